@@ -128,7 +128,8 @@ impl Copier {
                     return Ok(());
                 }
                 let Some(alone) = self.try_lock()? else { return Ok(()) };
-                self.copy_all(machine, mark, &alone, |_| {}).map(drop)
+                let at_least = news::head(&standing).map(|head| head.revision);
+                self.copy_all((machine, mark), at_least, &alone, |_| {}).map(drop)
             }
             (_, Standing::Publishing { .. }) => match self.try_lock()? {
                 Some(_alone) => self.end_interrupted_publication(),
@@ -159,11 +160,12 @@ impl Copier {
     }
 
     /// Replaces all records by those of the shared store, and returns their number. `progress` is told
-    /// how many there are so far.
+    /// how many there are so far. Records that end before the revision `at_least` are refused: they
+    /// are authentic, and would bring deleted keys back.
     fn copy_all(
         &mut self,
-        machine: u16,
-        mark: CommitId,
+        (machine, mark): (u16, CommitId),
+        at_least: Option<Revision>,
         _alone: &Lock,
         progress: impl Fn(usize),
     ) -> Result<usize, CopyError> {
@@ -174,6 +176,12 @@ impl Copier {
         let mut count = 0;
         let copied = loop {
             match replies.recv_timeout(PAGE) {
+                Ok(Reply::Records { last: Some(last), .. })
+                    if Some(last.head.revision) < at_least =>
+                {
+                    let why = "the shared store has sent older records than this machine has";
+                    break Err(CopyError::Refused(why.to_owned()));
+                }
                 Ok(Reply::Records { records, last }) => {
                     count += records.len();
                     progress(count);

@@ -137,7 +137,15 @@ impl Reader {
         if let Some(history) = &mut state.history {
             history.extend(commits.iter().map(|commit| commit.head));
         }
-        let found = if state.forged { found.map(|_| Finding::Forged) } else { found };
+        let has_parted = state.trouble.as_deref() == Finding::Parted.trouble();
+        let found = found.map(|finding| match finding {
+            _ if state.forged => Finding::Forged,
+            // Only a person gives up what this machine alone has, however far the others have gone.
+            Finding::TooOld | Finding::Incomplete if has_parted && state.copy == copy => {
+                Finding::Parted
+            }
+            finding => finding,
+        });
         state.complete = matches!(found, Ok(Finding::Complete));
         let has_changed = state.copy != copy;
         state.copy = copy;

@@ -182,7 +182,7 @@ impl Copier {
         }
         let told = std::cell::Cell::new(Instant::now());
         let wishes = self.wishes.clone();
-        let records = self.copy_all(machine, mark, alone, |count| {
+        let records = self.copy_all((machine, mark), None, alone, |count| {
             if told.get().elapsed() >= Duration::from_secs(1) {
                 told.set(Instant::now());
                 let _told_again_later =
@@ -247,7 +247,7 @@ impl Copier {
         }
         if confirmed {
             self.tell(wish, "copying all records".to_owned());
-            let records = self.copy_all(machine, mark, alone, |_| {})?;
+            let records = self.copy_all((machine, mark), None, alone, |_| {})?;
             return Ok(format!(
                 "this machine follows the shared store again, with {records} records"
             ));

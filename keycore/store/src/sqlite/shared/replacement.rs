@@ -123,7 +123,9 @@ fn end(db: &Connection, replacement: &Replacement, last: &Commit) -> Result<(), 
     let encoded = last.encode();
     let (mut proof, mut erased) = (Proof::None, copy.erased);
     if last.content == Content::Erasure {
-        if read::total(db)? > 0 {
+        // Otherwise whoever writes to the shared store could empty the copies of all machines.
+        let is_forged = sum.as_ref().is_some_and(|(key, sum)| !key.verifies(&encoded, *sum));
+        if is_forged || read::total(db)? > 0 {
             return Err(Error::Forged);
         }
         erased = revision;
