@@ -42,6 +42,7 @@ impl Traits {
                 | RefusalCode::ShuttingDown
                 | RefusalCode::Sealed
                 | RefusalCode::CutOff
+                | RefusalCode::ReadOnly
         );
         code.is_worth_retrying() && (self.repeatable || surely_not_done)
     }
@@ -54,7 +55,7 @@ pub(crate) fn stops_the_engine(code: RefusalCode) -> bool {
 
 /// Whether the next requests should go to other engines, because this one will refuse them as well.
 pub(crate) fn speaks_for_others(code: RefusalCode) -> bool {
-    stops_the_engine(code) || code == RefusalCode::StoreUnavailable
+    stops_the_engine(code) || matches!(code, RefusalCode::StoreUnavailable | RefusalCode::ReadOnly)
 }
 
 /// Whether the connection has to log in again before it can send other requests.

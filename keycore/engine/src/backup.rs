@@ -51,7 +51,11 @@ pub(crate) fn create(
     engine.backups.archive.check()?;
     engine.transact_as(permission, |_| Ok(()))?;
     let made = make(engine, now);
-    schedule::note(engine, now, &made)?;
+    let noted = schedule::note(engine, now, &made);
+    // A machine that is cut off can't tell the others of its backup, which is good all the same.
+    if engine.contact_trouble(now).is_none() {
+        noted?;
+    }
     made
 }
 

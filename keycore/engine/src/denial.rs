@@ -131,6 +131,18 @@ impl From<StoreError> for Denial {
                               there is room on it";
                 Self::new(RefusalCode::StoreUnavailable, detail).because(error.to_string())
             }
+            StoreError::Unreachable => Self::unreachable(),
+            StoreError::OutcomeUnknown => {
+                Self::new(RefusalCode::StoreUnavailable, error.to_string())
+            }
+            StoreError::Copying { .. } => Self::new(
+                RefusalCode::StoreUnavailable,
+                "the store is being copied to or from the shared store; try again when that is done",
+            ),
+            StoreError::Shared { remedy, .. } => Self::new(
+                RefusalCode::WrongClusterState,
+                format!("the store is shared with other machines; {remedy}"),
+            ),
             error => Self::store(&error),
         }
     }

@@ -14,7 +14,7 @@ use crate::pipeline::{self, Place, Served};
 use crate::self_test;
 use crate::session::audit_writer;
 use crate::session::connection::Connection;
-use crate::session::job::{Answer, Finished, Job, Leisure, Step};
+use crate::session::job::{Answer, Cost, Finished, Job, Leisure, Step};
 use crate::session::refusal_throttle::Throttle;
 use crate::session::{Session, SessionChange};
 use crate::state::Engine;
@@ -48,7 +48,7 @@ impl Engine {
         options: Options,
         now: Now,
     ) -> Result<Self, OpenError> {
-        let engine = Self::new(store, watch, log, unseal.into(), options, now);
+        let engine = Self::new(store, watch, log, unseal.into(), options, now)?;
         self_test::at_start(&engine.self_tests, &engine.audit, now);
         if engine.failed_self_test().is_none() {
             engine.load_everything(now)?;
@@ -122,6 +122,10 @@ impl Engine {
                 ))
             }
             Served::Deferred(cost) => {
+                // A change may wait for the network, and must not take the last worker from
+                // signatures meanwhile.
+                let cost =
+                    if cost == Cost::Change && self.is_shared() { Cost::Heavy } else { cost };
                 Step::Job(Job { body: Zeroizing::new(body.to_vec()), caller, cost })
             }
             Served::Finished(finished) => {

@@ -57,6 +57,12 @@ pub enum FollowError {
     /// The audit log can't be compared with its anchor. The engine stays sealed until it can.
     #[error("the audit log can't be held against its anchor: {0}")]
     Audit(#[from] AuditError),
+    /// The machine's copy of the shared store was changed by somebody without the cluster's key.
+    #[error(
+        "the store has a change that no engine of this cluster made; find out who writes to the \
+         shared store, and publish it anew from a machine that has refused the change"
+    )]
+    Forged,
     /// Changed records can't be decrypted. Their users are locked out.
     #[error("{0}; restore the store from a backup")]
     Damaged(String),
@@ -101,7 +107,8 @@ pub enum LeftBehind {
     #[error("what unseals the cluster was changed while this engine did not follow")]
     MethodChanged,
     /// The store's record of the cluster key is older than the engine's key. A restarted process
-    /// would accept the older record, so a person has to decide whether to restart.
+    /// would accept the older record, so a person has to decide whether to restart. The same
+    /// holds for a copy of a shared store with a forged change.
     #[error("{0}")]
     PutBack(String),
 }

@@ -83,7 +83,13 @@ fn serve_untimed(
     mut place: Place<'_>,
 ) -> Served {
     let mut facts = Facts::default();
-    let decided = decide(engine, request, caller, now, &place, &mut facts);
+    let mut decided = decide(engine, request, caller, now, &place, &mut facts);
+    if let (Err(denial), Place::Worker) = (&decided, &place)
+        && may_be_new_elsewhere(engine, request, denial)
+        && engine.fetch_news(now)
+    {
+        decided = decide(engine, request, caller, now, &place, &mut facts);
+    }
     let decided = match decided {
         Ok(Executed::Deferred(cost)) => return Served::Deferred(cost),
         Ok(Executed::Replied(reply, change)) => Ok((reply, change)),
@@ -111,6 +117,14 @@ fn serve_untimed(
     Served::Finished(Finished { result, session })
 }
 
+/// Whether a request was refused for want of something that another machine may have made a moment
+/// ago. Changes have fetched the news before.
+fn may_be_new_elsewhere(engine: &Engine, request: &Request<'_>, denial: &Denial) -> bool {
+    engine.is_shared()
+        && matches!(request.row().effect, Effect::Read | Effect::Use)
+        && matches!(denial.refusal.code, RefusalCode::NotFound | RefusalCode::QuorumRequired)
+}
+
 fn decide(
     engine: &Engine,
     request: &Request<'_>,
@@ -119,6 +133,10 @@ fn decide(
     place: &Place<'_>,
     facts: &mut Facts,
 ) -> Result<Executed, Denial> {
+    // Fetches the news of other machines first, so that all steps below know them.
+    if matches!(place, Place::Worker) {
+        engine.check_contact(request, now)?;
+    }
     // Refuses if the cluster was destroyed.
     engine.check_not_zeroized(request)?;
     // Refuses if this engine can no longer learn what changes in the cluster.
@@ -136,7 +154,9 @@ fn decide(
     engine.self_tests.check(request)?;
     // Authorize.
     let authorized = policy::authorize(action, asker)?;
-    if matches!(place, Place::Loop(..)) && authorized.service().is_some() {
+    if matches!(place, Place::Loop(..))
+        && (authorized.service().is_some() || engine.is_too_stale_for(request, now))
+    {
         return Ok(Executed::Deferred(action.rule().cost.unwrap_or(Cost::Change)));
     }
     // Quorum.
@@ -150,13 +170,8 @@ fn decide(
     }
     // A change is recorded before it is made. So the log has it even if this process is killed.
     record::announce(engine, request, caller, now, place, &permission, facts)?;
-    let executed = execute(
-        &Context { engine, caller, now, place, asked: &asked },
-        &permission,
-        action,
-        request,
-        facts,
-    );
+    let context = Context { engine, caller, now, place, asked: &asked };
+    let executed = execute(&context, &permission, action, request, facts);
     if let Some(by) = asked.approved.take() {
         let between = if facts.note.is_empty() { "" } else { "; " };
         facts.note = format!("{}{between}{by}", facts.note);
@@ -201,7 +216,7 @@ fn execute(
         Request::Ping(ping) => facts.answer(ping, Ok(())),
         Request::ClusterInfo(info) => facts.answer(info, lifecycle::status(engine, permission)),
         Request::EngineHealth(health) => {
-            facts.answer(health, Ok(troubles::list(engine, permission)))
+            facts.answer(health, Ok(troubles::list(engine, permission, now)))
         }
         Request::SelfTest(test) => {
             let (tests, audit) = (&engine.self_tests, &engine.audit);

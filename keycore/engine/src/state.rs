@@ -2,6 +2,7 @@
 //! date. Operations read it, and change the store by [`Engine::transact`].
 
 pub(crate) mod backups;
+pub(crate) mod contact;
 pub(crate) mod follow;
 pub(crate) mod identity;
 pub(crate) mod left_behind;
@@ -12,10 +13,9 @@ pub(crate) mod zeroized;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
-use std::time::Duration;
 
 use keycore_audit::Log;
-use keycore_store::{RecordId, Revision, Sharing, Store};
+use keycore_store::{RecordId, Revision, Sharing, Store, StoreError};
 use keycore_wire::{ClusterState, KeyId, Refusal, SpkiSha256, UnixMillis, UserId};
 
 use crate::crypto::mechanism::GcmNonces;
@@ -31,11 +31,13 @@ use crate::session::guess_limit::GuessLimit;
 use crate::session::registry::SessionRegistry;
 use crate::session::tie::LooseTies;
 use crate::state::backups::Backups;
+use crate::state::contact::Freshness;
 use crate::state::follow::{Watch, check_not_put_back};
 use crate::state::identity::ClusterIdentity;
 use crate::state::notary::Notary;
 use crate::state::unsealing::Unsealing;
 use crate::store::clock::WallClock;
+use crate::store::handles::{Handle, Handles};
 use crate::store::handover::Sighting;
 use crate::store::ledger::{Transact, Transaction, transact};
 use crate::store::records::{CLUSTER, ONLY};
@@ -48,7 +50,7 @@ const LOGIN_LOCKS: usize = 16;
 
 /// One replica of the engine, shared by all threads of the daemon.
 ///
-/// Locks are taken in this order: `watch`, `store`, then one of the others.
+/// Locks are taken in this order: `watch` or `writer`, `store`, then one of the others.
 pub struct Engine {
     pub(crate) options: Options,
     pub(crate) started_at: UnixMillis,
@@ -62,7 +64,10 @@ pub struct Engine {
     pub(crate) store_trouble: Mutex<Option<Refusal>>,
     /// The cluster's keys. Set once the cluster is initialized and this engine is unsealed.
     pub(crate) sealing: OnceLock<SealingKeys>,
-    pub(crate) store: Mutex<Box<dyn Store>>,
+    pub(crate) store: Handle,
+    /// The handle for commits, if they may go to other machines.
+    writer: Option<Handle>,
+    freshness: Freshness,
     /// The way to other machines; `None` if the store is this machine's own.
     pub(crate) sharing: Option<Arc<Sharing>>,
     pub(crate) watch: Mutex<Watch>,
@@ -118,9 +123,6 @@ impl Census {
 }
 
 impl Engine {
-    /// An engine that has learned of changes on other machines within this time is in touch.
-    pub(crate) const IN_TOUCH: Duration = Duration::from_secs(1);
-
     /// Makes an engine that has not read its store yet.
     pub(crate) fn new(
         store: Box<dyn Store>,
@@ -129,16 +131,20 @@ impl Engine {
         unseal: Option<UnsealSecret>,
         options: Options,
         now: Now,
-    ) -> Self {
-        Self {
+    ) -> Result<Self, StoreError> {
+        let sharing = store.sharing();
+        let writer = if sharing.is_some() { store.another()? } else { None };
+        Ok(Self {
             started_at: now.wall,
             unsealing: Unsealing::new(unseal),
-            clock: WallClock::among(store.sharing(), options.machine()),
+            clock: WallClock::among(sharing.clone(), options.machine()),
             handover: Sighting::default(),
             retired_seen: Mutex::default(),
             store_trouble: Mutex::default(),
             sealing: OnceLock::new(),
-            sharing: store.sharing(),
+            writer: writer.map(Mutex::new),
+            freshness: Freshness::new(sharing.is_some()),
+            sharing,
             store: Mutex::new(store),
             watch: Mutex::new(Watch::new(watch)),
             snapshot: RwLock::default(),
@@ -159,7 +165,7 @@ impl Engine {
             connections: AtomicU64::new(0),
             census: Census::default(),
             options,
-        }
+        })
     }
 
     /// The settings that it was opened with.
@@ -224,19 +230,20 @@ impl Engine {
         decide: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
     ) -> Result<T, Denial> {
         let keys = self.sealing()?;
-        let mut store = locked(&self.store);
+        let mut handles = Handles::new(&self.store, self.writer.as_ref());
+        let store = handles.reader();
         let (known, found) = (self.snapshot().revision, store.revision()?);
         check_not_put_back(known, found).map_err(|error| Denial::store(&error))?;
-        let outcome = transact(&mut **store, keys, decide);
+        let outcome = transact(&mut handles, keys, decide);
         self.note_store(&outcome);
         let (decided, committed) = outcome?;
         if let Some(committed) = committed {
             // The changes are committed. If they can't be read back now, [`Engine::follow`] does
             // it.
             if committed.records.contains(&(CLUSTER, ONLY)) {
-                let _followed = self.catch_up(&mut **store);
+                let _followed = self.catch_up(handles.reader());
             }
-            let _followed = self.refresh(&mut **store, keys, &committed.records);
+            let _followed = self.refresh(handles.reader(), keys, &committed.records);
             self.note_own(committed.revision);
         }
         Ok(decided)

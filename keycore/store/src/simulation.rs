@@ -36,9 +36,9 @@ use std::time::Duration;
 use keycore_link::{ArchivedRecord, Commit, Head};
 
 pub use machine::Machine;
+pub use random::Random;
 
 use link::Contact;
-use random::Random;
 use server::Server;
 use turns::Turns;
 
@@ -76,6 +76,8 @@ pub enum Bug {
     ConflictWithoutId,
     /// A machine that hears nothing takes its copy for complete.
     SilenceIsContact,
+    /// The changes of two commits that come together are applied in the other order.
+    OutOfOrder,
 }
 
 /// What of the network between a machine and the shared store is cut.

@@ -196,6 +196,9 @@ codes! {
     /// No request is refused with this code. The engine's health has it while the machine's clock
     /// differs from those of most other machines: the engine deletes nothing whose time is over.
     ClockOff = 109, Engine, false;
+    /// This engine can't reach the shared store, so it changes nothing and checks no password. It
+    /// still uses keys. Nothing was done: ask another one.
+    ReadOnly = 110, Engine, true;
 }
 
 impl From<RefusalCode> for u8 {

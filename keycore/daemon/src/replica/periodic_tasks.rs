@@ -18,7 +18,7 @@ use crate::link::StoreLink;
 /// has a thread of its own: if the store is locked, perhaps by another replica that was stopped,
 /// records must still be written.
 #[derive(Debug)]
-pub(super) struct PeriodicTasks([PeriodicTask; 6]);
+pub(super) struct PeriodicTasks([PeriodicTask; 7]);
 
 impl PeriodicTasks {
     /// How often the store is followed and records are written. A deleted key stops working within
@@ -60,7 +60,8 @@ impl PeriodicTasks {
         link: Option<&StoreLink>,
         clock: Clock,
     ) -> io::Result<Self> {
-        let [followed, recorded, signed, saved, resealed] = [(); 5].map(|()| Arc::clone(engine));
+        let [followed, tidied, recorded, signed, saved, resealed] =
+            [(); 6].map(|()| Arc::clone(engine));
         let [brings, shares] = [(); 2].map(|()| link.cloned());
         let follower = PeriodicTask::start("follower", move |stopped| {
             follow(&followed, brings.as_ref(), clock, stopped);
@@ -70,6 +71,7 @@ impl PeriodicTasks {
         }
         Ok(Self([
             follower,
+            PeriodicTask::start("tidier", move |stopped| tidy(&tidied, clock, stopped))?,
             PeriodicTask::start("recorder", move |stopped| record(&recorded, stopped))?,
             PeriodicTask::start("notary", move |stopped| {
                 sign(&signed, shares.as_ref(), clock, stopped);
@@ -112,9 +114,7 @@ impl PeriodicTask {
 
 fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mpsc::Receiver<()>) {
     let mut store = FailureLog::new("the store can't be followed");
-    let mut leftovers = FailureLog::new("keys whose time is over can't be deleted");
     let (mut pause, mut next_pause) = (0, 1);
-    let mut tidied = clock.mono();
     let mut stands_still = false;
     while stopped.recv_timeout(PeriodicTasks::PERIOD) != Err(RecvTimeoutError::Disconnected) {
         if link.is_some_and(StoreLink::is_renumbered) {
@@ -151,8 +151,14 @@ fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mps
             }
             _ => {}
         }
-        if clock.mono().saturating_sub(tidied) >= PeriodicTasks::TIDY_EVERY {
-            tidied = clock.mono();
+    }
+}
+
+/// Deletes what has expired. Its commits may hang, so the follower must not do this.
+fn tidy(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
+    let mut leftovers = FailureLog::new("keys whose time is over can't be deleted");
+    while stopped.recv_timeout(PeriodicTasks::TIDY_EVERY) == Err(RecvTimeoutError::Timeout) {
+        if !engine.is_zeroized() {
             leftovers.note(engine.tidy(clock.now()).as_ref().err());
         }
     }

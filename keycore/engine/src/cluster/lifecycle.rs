@@ -109,7 +109,15 @@ pub(crate) fn initialize_by(
             index: Vec::new(),
             group: None,
         };
-        match store.commit(base, &[change]) {
+        let set_commit_key =
+            |ring| engine.set_commit_key(ring).map_err(|error| Denial::internal(error.to_string()));
+        set_commit_key(Some(&ring))?;
+        let committed = store.commit(base, &[change]);
+        if committed.is_err() {
+            // The cluster may be one that another engine has made, with another key.
+            set_commit_key(None)?;
+        }
+        match committed {
             Ok(revision) => {
                 engine.clock.begin(now, revision, ring.newest().number);
                 if engine.sealing.set(SealingKeys::new(ring)).is_err() {

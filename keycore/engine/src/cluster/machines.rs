@@ -1,7 +1,7 @@
 //! The machines of a cluster with a shared store: which there are, and how far each is.
 
 use keycore_link::{MAX_MACHINE, REPLICAS_OF_A_MACHINE, Seen, replica_number};
-use keycore_wire::{Contact, ForgetMachine, MachineList, MachineStatus, RefusalCode};
+use keycore_wire::{ForgetMachine, MachineList, MachineStatus, RefusalCode};
 
 use crate::denial::Denial;
 use crate::options::Now;
@@ -67,27 +67,5 @@ fn status(seen: Seen) -> MachineStatus {
         clock_ahead_millis: ahead_millis,
         silent_secs: u32::try_from(silent_millis / 1000).unwrap_or(u32::MAX),
         stale_for_secs: machine.stale_for_secs,
-    }
-}
-
-impl Engine {
-    /// Whether this engine learns of changes on other machines.
-    pub(crate) fn contact(&self, now: Now) -> Contact {
-        let Some(sharing) = &self.sharing else { return Contact::Alone };
-        let link = sharing.link();
-        if let Some(why) = link.trouble() {
-            return Contact::Parted { why };
-        }
-        let since = link.contact().map(|at| now.mono.saturating_sub(at));
-        match since {
-            Some(since) if since < Self::IN_TOUCH => Contact::InTouch,
-            _ => {
-                let since = since.unwrap_or(now.mono);
-                let left = self.options.stale_for.saturating_sub(since);
-                let secs =
-                    |time: core::time::Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
-                Contact::CutOff { since_secs: secs(since), signs_for_secs: secs(left) }
-            }
-        }
     }
 }

@@ -4,18 +4,20 @@ use keycore_wire::EngineTroubles;
 
 use crate::denial::Denial;
 use crate::lock::locked;
+use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
 
 /// Returns each problem as the refusal that requests get because of it. A clock that is off is told,
 /// too, though no request is refused for it.
-pub(crate) fn list(engine: &Engine, _permission: &Permission) -> EngineTroubles {
+pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> EngineTroubles {
     let is_sealed = engine.sealing.get().is_none() && engine.unsealing.is_sealed();
     let denials = [
         engine.failed_self_test().map(Denial::self_test_failed),
         engine.left_behind().map(Denial::left_behind),
         is_sealed.then(Denial::sealed),
         engine.audit.trouble(),
+        engine.contact_trouble(now),
         engine.clock.trouble(),
     ];
     let denials = denials.into_iter().flatten().map(|denial| denial.refusal);

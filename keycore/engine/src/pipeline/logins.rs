@@ -104,7 +104,7 @@ pub(super) fn resume(
         // yet.
         (Err(_), Place::Loop(..)) => return Ok(Executed::Deferred(Cost::Lookup)),
         (Err(_), Place::Worker) => {
-            let _followed = engine.follow(now);
+            engine.fetch_news(now);
             Session::resume(&resume.token, keys, now, limits)?
         }
     };
@@ -112,8 +112,8 @@ pub(super) fn resume(
     match place {
         Place::Loop(..) if !good => Ok(Executed::Deferred(Cost::Lookup)),
         Place::Worker if !good => {
-            // If the store can't be read, this replica decides by what it knows.
-            let _followed = engine.follow(now);
+            // Without news this replica decides by what it knows.
+            engine.fetch_news(now);
             begin_session(context, session, facts)
         }
         _ => begin_session(context, session, facts),

@@ -62,6 +62,8 @@ impl Throttle {
                 | RefusalCode::ShuttingDown
                 | RefusalCode::SelfTestFailed
                 | RefusalCode::Sealed
+                | RefusalCode::CutOff
+                | RefusalCode::ReadOnly
                 // A client may send pieces of a backup without having begun one.
                 | RefusalCode::BadBackup
         )

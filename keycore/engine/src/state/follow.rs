@@ -9,6 +9,7 @@ use crate::error::{FollowError, OpenError};
 use crate::lock::locked;
 use crate::options::Now;
 use crate::state::Engine;
+use crate::state::contact::check_authentic;
 use crate::state::identity;
 use crate::state::identity::{ClusterCertificate, ClusterIdentity, IdentityKey};
 use crate::store::current_keys::{self, with_current_keys};
@@ -58,12 +59,33 @@ impl Engine {
         }
         self.backups.drop_orphans();
         let mut watch = locked(&self.watch);
+        // Asked first: the copy had everything up to this contact before its changes are read.
+        let contact = self.sharing.as_ref().and_then(|sharing| sharing.link().contact());
+        let is_shared = self.sharing.is_some() && watch.store.is_shared()?;
+        let changed = self.take_changes(&mut watch, is_shared, now)?;
+        self.freshness.note(is_shared, contact, now);
+        Ok(changed)
+    }
+
+    fn take_changes(
+        &self,
+        watch: &mut Watch,
+        is_shared: bool,
+        now: Now,
+    ) -> Result<bool, FollowError> {
         let seen = watch.seen;
         let (revision, changes) = watch.store.changes_since(seen)?;
-        if revision == seen {
-            return Ok(false);
+        // By `hsm-engine store follow` a machine takes over another history, which may be shorter.
+        let is_replaced = is_shared && changes == Changes::All;
+        if !is_replaced {
+            if revision == seen {
+                return Ok(false);
+            }
+            check_not_put_back(seen, revision)?;
         }
-        check_not_put_back(seen, revision)?;
+        if self.sealing.get().is_some() {
+            check_authentic(&mut *watch.store)?;
+        }
         let mut store = locked(&self.store);
         let initialized_elsewhere = self.sealing.get().is_none();
         let outcome = match &changes {
@@ -77,7 +99,8 @@ impl Engine {
         if !matches!(outcome, Err(FollowError::Store(_) | FollowError::Audit(_))) {
             watch.seen = revision;
             let mut snapshot = self.snapshot_mut();
-            snapshot.revision = snapshot.revision.max(revision);
+            snapshot.revision =
+                if is_replaced { revision } else { snapshot.revision.max(revision) };
         }
         outcome.map(|()| true)
     }
@@ -85,6 +108,9 @@ impl Engine {
     /// Reads the cluster, all users and all logged-out sessions, when the engine starts.
     pub(crate) fn load_everything(&self, now: Now) -> Result<(), OpenError> {
         let mut watch = locked(&self.watch);
+        if let Some(sharing) = &self.sharing {
+            self.freshness.note(watch.store.is_shared()?, sharing.link().contact(), now);
+        }
         let revision = watch.store.revision()?;
         match self.reload(&mut **locked(&self.store), now) {
             Ok(()) => {}
@@ -94,6 +120,7 @@ impl Engine {
             Err(
                 error @ (FollowError::PutBack { .. }
                 | FollowError::ClusterKeyPutBack { .. }
+                | FollowError::Forged
                 | FollowError::Audit(_)),
             ) => {
                 return Err(OpenError::Damaged(error.to_string()));
@@ -156,6 +183,8 @@ impl Engine {
         now: Now,
     ) -> Result<(), FollowError> {
         let revision = watch.store.revision()?;
+        self.set_commit_key(Some(&keys.ring()))?;
+        check_authentic(store)?;
         let (everything, outcome) = read_everything(store, &keys)?;
         outcome?;
         self.compare_with_anchor(store, &keys, now)?;
@@ -205,6 +234,8 @@ impl Engine {
             return Ok(());
         };
         let keys = current_keys::separate_sessions(store, wrapped.open(secret.expose())?)?;
+        self.set_commit_key(Some(&keys.ring()))?;
+        check_authentic(store)?;
         self.compare_with_anchor(store, &keys, now)?;
         self.clock.begin(now, store.revision()?, keys.ring().newest().number);
         let _set_once_as_the_store_is_locked = self.sealing.set(keys);

@@ -26,7 +26,9 @@ impl Engine {
             // The cluster that it knew was destroyed.
             FollowError::Unseal(UnsealError::AnotherCluster) => return self.forget_everything(),
             FollowError::Unseal(UnsealError::MethodChanged) => LeftBehind::MethodChanged,
-            FollowError::ClusterKeyPutBack { .. } => LeftBehind::PutBack(error.to_string()),
+            FollowError::ClusterKeyPutBack { .. } | FollowError::Forged => {
+                LeftBehind::PutBack(error.to_string())
+            }
             _ => return,
         };
         let _the_first_reason_stays = self.left_behind.set(why);

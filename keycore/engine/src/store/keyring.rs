@@ -9,7 +9,7 @@ use std::sync::Arc;
 use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::{hkdf, hmac, rand};
 use keycore_secmem::{SecmemError, SecretBytes};
-use keycore_store::Revision;
+use keycore_store::{CommitKey, Revision};
 use keycore_wire::{ClusterId, Secret};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -146,6 +146,12 @@ impl Keyring {
     /// The key of the index tags.
     pub(crate) fn tags(&self) -> &SecretBytes {
         &self.tags
+    }
+
+    /// The key that authenticates the commits of a shared store. It comes from the key of the index
+    /// tags, because the sum over all records has to outlast a rotation.
+    pub(crate) fn commit_key(&self) -> Result<CommitKey, Unspecified> {
+        derive_key(&self.cluster.0, self.tags.expose(), b"keycore commits v1").map(CommitKey::new)
     }
 
     /// The generation that seals.

@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 use crate::denial::Denial;
 use crate::error::{FollowError, UnsealError};
 use crate::store::current_keys::catch_up;
+use crate::store::handles::Handles;
 use crate::store::keyring::DeriveError;
 use crate::store::read::{Opened, another_record, damaged, load, open};
 use crate::store::records::{CLUSTER, Content, ONLY};
@@ -92,11 +93,12 @@ pub(crate) fn rehearse<T>(act: impl FnOnce() -> T) -> T {
 /// Runs a transaction. `decide` runs again if another replica changed the store first, so it must
 /// have no side effects. Returns its result, and the changed records if there are any.
 pub(crate) fn transact<T>(
-    store: &mut dyn Store,
+    handles: &mut Handles<'_>,
     keys: &SealingKeys,
     mut decide: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
 ) -> Result<(T, Option<Committed>), Denial> {
     for _ in 0..ATTEMPTS {
+        let store = handles.reader();
         let base = store.revision()?;
         // Uses the keys that the cluster has at this revision: records may be sealed with new ones,
         // and changes have to be.
@@ -132,7 +134,7 @@ pub(crate) fn transact<T>(
         if !known {
             return Err(Denial::zeroized());
         }
-        match store.commit(base, &changes) {
+        match handles.commit(base, &changes) {
             Ok(revision) => {
                 let records = changes.iter().map(Change::record).collect();
                 return Ok((decided, Some(Committed { revision, records })));
@@ -330,15 +332,16 @@ mod tests {
     #[test]
     fn a_rehearsal_changes_nothing() {
         let directory = tempfile::tempdir().unwrap();
-        let mut store = SqliteStore::open(&directory.path().join("store.db")).unwrap();
+        let store = SqliteStore::open(&directory.path().join("store.db")).unwrap();
+        let store = std::sync::Mutex::new(Box::new(store) as Box<dyn Store>);
         let keys = SealingKeys::new(new_ring().unwrap());
-        let mut change = || {
+        let change = || {
             let put = |records: &mut Transaction<'_>| {
                 records.put(ONLY, None, &StrayLogins { count: 1 }, Vec::new(), None)
             };
-            transact(&mut store, &keys, put).err().unwrap().refusal.code
+            transact(&mut Handles::new(&store, None), &keys, put).err().unwrap().refusal.code
         };
-        assert_eq!(rehearse(&mut change), RefusalCode::QuorumRequired);
+        assert_eq!(rehearse(change), RefusalCode::QuorumRequired);
         // After the rehearsal a change fails for another reason: the store has no cluster.
         assert_ne!(change(), RefusalCode::QuorumRequired);
     }

@@ -28,6 +28,10 @@ const LONGEST_ADMIN_PAUSE: Duration = Duration::from_hours(24);
 /// How often an account is looked at that seems to be locked, as long as its attempts change.
 const LOOKS: usize = 32;
 
+/// How often in a row its attempts must be unchanged where machines share the store. Another machine
+/// may be slower than this one, and its commit crosses the network.
+const QUIET_LOOKS: usize = 6;
+
 /// A password that was tried longer ago is not being checked any more.
 const RECENT: Duration = Duration::from_secs(10);
 
@@ -156,12 +160,16 @@ pub(crate) fn check_password(
     password: &[u8],
     now: Now,
 ) -> Result<Checked, Denial> {
-    let mut seen = None;
+    let (mut seen, mut quiet) = (None, 0);
+    let enough = if engine.is_shared() { QUIET_LOOKS } else { 1 };
     for _ in 0..LOOKS {
         let refused = match check_once(engine, name, password, now) {
             Err(denial) if denial.refusal.code == RefusalCode::AccountLocked => denial,
             checked => return checked,
         };
+        if engine.is_shared() && !engine.fetch_news(now) {
+            return Err(Denial::unreachable());
+        }
         let user = engine.transact(|records| find(records, name))?;
         let Some(user) = user.filter(|user| !now.has_passed(user.content.last_attempt, RECENT))
         else {
@@ -169,7 +177,8 @@ pub(crate) fn check_password(
         };
         // The refusal took as long as checking a password. Nobody has found one to be right in that
         // time, or tried another.
-        if seen.replace(user.version) == Some(user.version) {
+        quiet = if seen.replace(user.version) == Some(user.version) { quiet + 1 } else { 0 };
+        if quiet == enough {
             return Err(refused);
         }
     }

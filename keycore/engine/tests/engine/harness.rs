@@ -22,7 +22,7 @@ use serde::Deserialize;
 
 pub(crate) const PEER: Peer = Peer::Local { uid: 1000, gid: 1000, pid: 4242 };
 /// Cost of hashing passwords and passphrases in these tests.
-const COST: PasswordCost = PasswordCost::insecure_for_tests();
+pub(crate) const COST: PasswordCost = PasswordCost::insecure_for_tests();
 pub(crate) const PASSWORD: &str = "correct horse battery";
 
 /// Directory, clock and secret that the replicas share.
@@ -133,7 +133,7 @@ impl World {
         self.open_as(self.store(), self.store(), Some(&[7; 32]), options).unwrap()
     }
 
-    fn open_as(
+    pub(crate) fn open_as(
         &self,
         store: Box<dyn Store>,
         watch: Box<dyn Store>,

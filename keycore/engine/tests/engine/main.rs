@@ -34,6 +34,7 @@ mod replicas;
 mod rotation_races;
 mod session_ties;
 mod sessions;
+mod shared_store;
 mod sharing;
 mod signatures;
 mod stolen_proxy;

@@ -223,7 +223,11 @@ impl State {
                 }
                 continue;
             }
-            for commit in self.server.after(mine.revision) {
+            let mut news = self.server.after(mine.revision);
+            if let (Some(Bug::OutOfOrder), [first, second, ..]) = (self.bug, &mut news[..]) {
+                std::mem::swap(&mut first.content, &mut second.content);
+            }
+            for commit in news {
                 match copy.take(&commit).unwrap() {
                     Taken::Applied | Taken::Known => {}
                     Taken::Parted => return Err(PARTED),

@@ -1,14 +1,14 @@
 //! Random numbers that a seed decides.
 
 /// SplitMix64.
-pub(super) struct Random(u64);
+pub struct Random(u64);
 
 impl Random {
-    pub(super) fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    pub(super) fn below(&mut self, limit: usize) -> usize {
+    pub fn below(&mut self, limit: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -17,7 +17,7 @@ impl Random {
         usize::try_from(mixed % limit as u64).unwrap()
     }
 
-    pub(super) fn percent(&mut self, chance: u8) -> bool {
+    pub fn percent(&mut self, chance: u8) -> bool {
         self.below(100) < usize::from(chance)
     }
 }

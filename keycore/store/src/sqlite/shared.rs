@@ -173,8 +173,12 @@ impl Store for SharedStore {
         Ok(Some(Box::new(another)))
     }
 
+    /// A store that is being published for the first time is not shared yet.
     fn is_shared(&mut self) -> Result<bool, StoreError> {
-        self.copy.store.is_shared()
+        let store = &self.copy.store;
+        let copy = store.db.unchecked_transaction().and_then(|snapshot| tables::copy(&snapshot));
+        let copy = copy.map_err(|error| store.fail(error))?;
+        Ok(copy.is_some_and(|copy| copy.stage != tables::Stage::Publishing))
     }
 
     fn verify(&mut self) -> Result<bool, StoreError> {

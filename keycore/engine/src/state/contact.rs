@@ -1,0 +1,189 @@
+//! What an engine does when other machines share its store, and what it stops doing when it is cut
+//! off from them.
+//!
+//! * A change, or a login by password, begins by fetching the news. Without them it is refused.
+//! * Everything else is answered from the machine's copy. What is not found there is looked for
+//!   again after fetching the news.
+//! * After `stale-for` without news no key is used any more, because it may have been deleted.
+
+use core::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use keycore_store::Store;
+use keycore_wire::{Contact, Effect, Health, RefusalCode, Request};
+
+use crate::denial::Denial;
+use crate::error::{FollowError, UnsealError};
+use crate::options::Now;
+use crate::state::Engine;
+use crate::store::keyring::Keyring;
+
+/// An engine that has learned of changes on other machines within this time is in touch.
+const IN_TOUCH: Duration = Duration::from_secs(1);
+
+/// When the engine's memory was last known to have all changes of the cluster. Every request reads
+/// it, so it has no lock.
+pub(crate) struct Freshness {
+    /// Milliseconds of the monotonic clock, [`Self::ALWAYS`] or [`Self::NEVER`].
+    complete_at: AtomicU64,
+}
+
+impl Freshness {
+    /// The store is this machine's own.
+    const ALWAYS: u64 = u64::MAX;
+    const NEVER: u64 = 0;
+
+    pub(crate) fn new(may_be_shared: bool) -> Self {
+        let complete_at = if may_be_shared { Self::NEVER } else { Self::ALWAYS };
+        Self { complete_at: AtomicU64::new(complete_at) }
+    }
+
+    /// Notes that the engine has everything that the machine's copy had at the time of `contact`.
+    /// Only the holder of the lock `watch` calls it.
+    pub(super) fn note(&self, is_shared: bool, contact: Option<Duration>, now: Now) {
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(Self::NEVER);
+        let complete_at = match self.complete_at.load(Ordering::Acquire) {
+            _ if !is_shared => Self::ALWAYS,
+            // The store was published a moment ago, and the first news are still to come.
+            Self::ALWAYS => millis(now.mono),
+            before => before.max(contact.map_or(Self::NEVER, millis)),
+        };
+        self.complete_at.store(complete_at, Ordering::Release);
+    }
+
+    /// How old the engine's knowledge may be; `None` if the store is this machine's own.
+    fn age(&self, now: Now) -> Option<Duration> {
+        match self.complete_at.load(Ordering::Acquire) {
+            Self::ALWAYS => None,
+            Self::NEVER => Some(Duration::MAX),
+            millis => Some(now.mono.saturating_sub(Duration::from_millis(millis))),
+        }
+    }
+}
+
+impl Engine {
+    /// Whether other machines share the store now.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.freshness.complete_at.load(Ordering::Acquire) != Freshness::ALWAYS
+    }
+
+    /// Takes over every change that any replica of any machine has made until now. Returns false if
+    /// the shared store can't be asked. Waits for a second at most, so it is for workers.
+    pub(crate) fn fetch_news(&self, now: Now) -> bool {
+        let sharing = self.sharing.as_ref().filter(|_| self.is_shared());
+        let is_complete = sharing.is_none_or(|sharing| sharing.link().refresh());
+        // If the store can't be read, the engine decides by what it knows.
+        let _followed = self.follow(now);
+        is_complete || !self.is_shared()
+    }
+
+    /// Fetches the news if this request needs them, and refuses it if they can't be had. So the
+    /// refusals of a change are as exact as its commit.
+    pub(crate) fn check_contact(&self, request: &Request<'_>, now: Now) -> Result<(), Denial> {
+        let writes = self.is_shared() && writes(request);
+        if !writes && !self.is_too_stale_for(request, now) {
+            return Ok(());
+        }
+        let has_news = self.fetch_news(now);
+        if self.is_too_stale_for(request, now) {
+            return Err(self.cut_off());
+        }
+        if writes && !has_news { Err(self.read_only()) } else { Ok(()) }
+    }
+
+    /// Whether the engine has been without news for too long to answer this request. It always tells
+    /// its own state, and can be unsealed.
+    pub(crate) fn is_too_stale_for(&self, request: &Request<'_>, now: Now) -> bool {
+        self.is_stale(now)
+            && request.row().health == Health::Healthy
+            && !matches!(request, Request::ListMachines(_))
+    }
+
+    fn is_stale(&self, now: Now) -> bool {
+        self.freshness.age(now).is_some_and(|age| age >= self.options.stale_for)
+    }
+
+    /// Whether this engine learns of changes on other machines.
+    pub(crate) fn contact(&self, now: Now) -> Contact {
+        let Some(age) = self.freshness.age(now) else { return Contact::Alone };
+        if let Some(why) = self.link_trouble() {
+            return Contact::Parted { why };
+        }
+        if age < IN_TOUCH {
+            return Contact::InTouch;
+        }
+        let stale_for = self.options.stale_for;
+        // After a restart, a contact that is older than `stale-for` is not known any more.
+        let age = if age == Duration::MAX { stale_for } else { age };
+        let secs = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
+        Contact::CutOff {
+            since_secs: secs(age),
+            signs_for_secs: secs(stale_for.saturating_sub(age)),
+        }
+    }
+
+    /// What requests are refused with for want of contact, if any are.
+    pub(crate) fn contact_trouble(&self, now: Now) -> Option<Denial> {
+        match self.contact(now) {
+            Contact::Alone | Contact::InTouch => None,
+            _ if self.is_stale(now) => Some(self.cut_off()),
+            _ => Some(self.read_only()),
+        }
+    }
+
+    /// Gives the store the key that authenticates commits; `None` takes it back.
+    pub(crate) fn set_commit_key(&self, ring: Option<&Keyring>) -> Result<(), UnsealError> {
+        if let Some(sharing) = &self.sharing {
+            sharing.set_key(ring.map(Keyring::commit_key).transpose()?);
+        }
+        Ok(())
+    }
+
+    fn cut_off(&self) -> Denial {
+        let detail = format!(
+            "this engine has been without news of the other machines for {} (stale-for), and uses \
+             no key: {}",
+            keycore_files::duration_text(self.options.stale_for),
+            self.why_without_news()
+        );
+        Denial::new(RefusalCode::CutOff, detail)
+    }
+
+    fn read_only(&self) -> Denial {
+        let why = self.why_without_news();
+        let detail = format!("this engine changes nothing and checks no password: {why}");
+        Denial::new(RefusalCode::ReadOnly, detail)
+    }
+
+    fn why_without_news(&self) -> String {
+        self.link_trouble().unwrap_or_else(|| {
+            "the shared store is out of reach; `hsm-engine store status` on its machine says why"
+                .to_owned()
+        })
+    }
+
+    fn link_trouble(&self) -> Option<String> {
+        self.sharing.as_ref().and_then(|sharing| sharing.link().trouble())
+    }
+}
+
+/// Checks that the cluster's engines wrote what is in the store. A sealed replica of this machine
+/// takes commits unchecked.
+pub(super) fn check_authentic(store: &mut dyn Store) -> Result<(), FollowError> {
+    if store.verify()? { Ok(()) } else { Err(FollowError::Forged) }
+}
+
+/// Whether a request may write to the shared store.
+fn writes(request: &Request<'_>) -> bool {
+    match request {
+        Request::Logout(_) => true,
+        // A machine that is cut off has to survive a restart, and its copy may be the last one.
+        Request::UnsealCluster(_)
+        | Request::PeerLogin(_)
+        | Request::BackupCreate(_)
+        | Request::BackupVerify(_)
+        | Request::BackupChunk(_)
+        | Request::BackupEnd(_) => false,
+        _ => matches!(request.row().effect, Effect::Change | Effect::Login),
+    }
+}

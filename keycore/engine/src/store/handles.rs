@@ -1,0 +1,45 @@
+//! The handles of the store that one transaction locks.
+//!
+//! A commit to a shared store may hang for seconds. It has a handle of its own, and the one for
+//! reading is free meanwhile: keys are loaded, and those that were deleted elsewhere are dropped.
+
+use std::sync::{Mutex, MutexGuard};
+
+use keycore_store::{Change, CommitError, Revision, Store};
+
+use crate::lock::locked;
+
+/// A handle of the store that threads take turns with.
+pub(crate) type Handle = Mutex<Box<dyn Store>>;
+
+/// Locks handles when a transaction needs them. Dropping it frees them.
+pub(crate) struct Handles<'a> {
+    reader: &'a Handle,
+    reading: Option<MutexGuard<'a, Box<dyn Store>>>,
+    writer: Option<&'a Handle>,
+    /// Kept after a conflict, so that no other thread of this engine causes the next one.
+    writing: Option<MutexGuard<'a, Box<dyn Store>>>,
+}
+
+impl<'a> Handles<'a> {
+    /// Without a `writer`, the `reader` commits, too.
+    pub(crate) fn new(reader: &'a Handle, writer: Option<&'a Handle>) -> Self {
+        Self { reader, reading: None, writer, writing: None }
+    }
+
+    /// The handle for reading, locked.
+    pub(crate) fn reader(&mut self) -> &mut dyn Store {
+        &mut ***self.reading.get_or_insert_with(|| locked(self.reader))
+    }
+
+    /// As [`Store::commit`].
+    pub(crate) fn commit(
+        &mut self,
+        base: Revision,
+        changes: &[Change],
+    ) -> Result<Revision, CommitError> {
+        let Some(writer) = self.writer else { return self.reader().commit(base, changes) };
+        self.reading = None;
+        self.writing.get_or_insert_with(|| locked(writer)).commit(base, changes)
+    }
+}

@@ -1,0 +1,355 @@
+//! Engines on several machines: in contact, cut off, and with a shared store that misbehaves.
+
+mod cluster;
+mod histories;
+
+use std::sync::mpsc::{self, Sender};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use keycore_engine::{FollowError, Resealed};
+use keycore_link::{Content, Seen};
+use keycore_store::simulation::Cut;
+use keycore_store::{Carried, Change, Commit, CommitId, Head, Link, SharedCopy, Sharing, Taken};
+use keycore_wire::{
+    Attributes, ChangeUnseal, ClusterInfo, Contact, DeleteKey, EngineHealth, InitializeCluster,
+    KeyAlgorithm, KeyId, ListMachines, Logout, PeerLogin, RefusalCode, Resume, Role,
+    RotateClusterKey, Secret, Sign, SignatureScheme, UnsealCluster, UnsealMethod, UserLogout,
+    UserSetPeerUid, ZeroizeCluster,
+};
+
+use self::cluster::{Cluster, STALE_FOR, UNSEAL};
+use crate::harness::{Client, PASSWORD, Replica, generate, name, secret};
+
+const MOMENT: Duration = Duration::from_millis(25);
+
+fn sign(key: KeyId) -> Sign<'static> {
+    Sign { key, scheme: SignatureScheme::EcdsaP256Sha256, message: b"message" }
+}
+
+fn new_key(client: &mut Client, label: &str) -> KeyId {
+    client.generate(KeyAlgorithm::P256, Attributes::SIGN, label).id
+}
+
+fn clients(cluster: &Cluster) -> [Client; 3] {
+    [0, 1, 2].map(|machine| cluster.engines[machine].client_of("web"))
+}
+
+fn troubles(engine: &Replica) -> Vec<RefusalCode> {
+    let health = engine.client().call(&EngineHealth).unwrap();
+    health.troubles.iter().map(|trouble| trouble.code).collect()
+}
+
+#[test]
+fn what_is_made_on_one_machine_works_on_the_next_before_any_news() {
+    let cluster = Cluster::active(1);
+    let [mut here, mut there, _] = clients(&cluster);
+    let key = new_key(&mut here, "new");
+    there.call(&sign(key)).unwrap();
+    assert!(there.call_where(&sign(key)).1, "a warm key needs no worker");
+
+    cluster.engines[0].client_of("root").create_user("mail", Role::CryptoUser).unwrap();
+    let token = cluster.engines[0].client().login("mail", PASSWORD).unwrap().token;
+    cluster.engines[2].client().call(&Resume { token }).unwrap();
+
+    here.call(&DeleteKey { key }).unwrap();
+    cluster.pass(MOMENT);
+    assert_eq!(there.refused(&sign(key)), RefusalCode::NotFound);
+}
+
+#[test]
+fn a_session_that_ended_elsewhere_changes_nothing_before_any_news() {
+    let cluster = Cluster::active(1);
+    let [_, mut there, _] = clients(&cluster);
+    let key = new_key(&mut there, "kept");
+    cluster.engines[0].client_of("root").call(&UserLogout { name: name("web") }).unwrap();
+    assert_eq!(there.refused(&DeleteKey { key }), RefusalCode::SessionEnded);
+}
+
+#[test]
+fn a_machine_that_is_cut_off_signs_for_stale_for_and_changes_nothing() {
+    let cluster = Cluster::active(1);
+    let alone = &cluster.engines[1];
+    let uid = UserSetPeerUid { name: name("web"), peer_uid: Some(1000) };
+    alone.client_of("root").call(&uid).unwrap();
+    let [mut here, mut there, _] = clients(&cluster);
+    let (deleted, kept) = (new_key(&mut here, "deleted"), new_key(&mut here, "kept"));
+    let resume = Resume { token: here.login("web", PASSWORD).unwrap().token };
+    cluster.pass(MOMENT);
+    cluster.machines[1].cut(Cut::Everything);
+    here.call(&DeleteKey { key: deleted }).unwrap();
+
+    cluster.pass(STALE_FOR - Duration::from_secs(1));
+    there.call(&sign(deleted)).unwrap();
+    alone.client().call(&resume).unwrap();
+    assert_eq!(there.refused(&DeleteKey { key: kept }), RefusalCode::ReadOnly);
+    assert_eq!(there.refused(&Logout), RefusalCode::ReadOnly);
+    assert_eq!(alone.client().login("web", PASSWORD).unwrap_err().code, RefusalCode::ReadOnly);
+    assert_eq!(troubles(alone), [RefusalCode::ReadOnly]);
+    let contact = there.call(&ListMachines).unwrap().contact;
+    assert_eq!(contact, Contact::CutOff { since_secs: 29, signs_for_secs: 1 });
+
+    // An engine that starts now is unsealed as ever, and gets no more time.
+    let restarted = cluster.open(1, 1, &cluster.machines[1].sharing(), None).unwrap();
+    let mut late = restarted.client();
+    late.call(&UnsealCluster { part: Secret::new(UNSEAL.to_vec()) }).unwrap();
+    late.call(&PeerLogin { user: name("web") }).unwrap();
+    late.call(&sign(kept)).unwrap();
+
+    cluster.pass(Duration::from_secs(1));
+    assert_eq!(there.refused(&sign(deleted)), RefusalCode::CutOff);
+    assert_eq!(late.refused(&sign(kept)), RefusalCode::CutOff);
+    assert_eq!(alone.client().refused(&resume), RefusalCode::CutOff);
+    assert_eq!(troubles(alone), [RefusalCode::CutOff]);
+    alone.client().call(&ClusterInfo).unwrap();
+    here.call(&sign(kept)).unwrap();
+
+    // The copy is complete again, and the engine still has the deleted key in its memory.
+    cluster.machines[1].cut(Cut::Nothing);
+    assert!(cluster.machines[1].follow());
+    assert_eq!(there.refused(&sign(deleted)), RefusalCode::NotFound);
+    there.call(&sign(kept)).unwrap();
+    assert_eq!(troubles(alone), []);
+}
+
+#[test]
+fn a_store_that_is_not_published_needs_no_contact() {
+    let cluster = Cluster::apart(1);
+    cluster.engines[0].client().call(&InitializeCluster).unwrap();
+    cluster.activate(0);
+    cluster.pass(2 * STALE_FOR);
+    let mut web = cluster.engines[0].client_of("web");
+    let key = new_key(&mut web, "own");
+    assert_eq!(web.call(&ListMachines).unwrap().contact, Contact::Alone);
+
+    // Nor does one whose publication takes long.
+    let mut copy = SharedCopy::open(&cluster.file(0), Arc::clone(&cluster.links[0])).unwrap();
+    copy.begin_publish(0, CommitId([0; 16])).unwrap();
+    cluster.pass(MOMENT);
+    cluster.pass(2 * STALE_FOR);
+    web.call(&sign(key)).unwrap();
+    assert_eq!(web.refused(&DeleteKey { key }), RefusalCode::StoreUnavailable);
+}
+
+#[test]
+fn six_wrong_passwords_are_checked_in_all_whatever_the_network_does() {
+    let mut most = 0;
+    for seed in 0..12 {
+        let cluster = Cluster::active(seed);
+        let checks = || cluster.engines.iter().map(|of| of.engine.password_checks()).sum::<u64>();
+        let before = checks();
+        cluster.network.set_faults(keycore_store::simulation::Faults::MANY);
+        for round in 0..8 {
+            let cut = &cluster.machines[round % 3];
+            cut.cut(if round % 2 == 0 { Cut::Everything } else { Cut::Answers });
+            let guesses = cluster.engines.iter().map(|engine| {
+                Box::new(move || drop(engine.client().login("web", "a wrong password"))) as _
+            });
+            cluster.network.at_once(guesses.collect());
+            cut.cut(Cut::Nothing);
+            cluster.pass(Duration::from_secs(5));
+        }
+        cluster.network.settle();
+        let refused = cluster.engines[2].client().login("web", PASSWORD).unwrap_err();
+        assert_eq!(refused.code, RefusalCode::AccountLocked, "seed {seed}");
+        most = most.max(checks() - before);
+    }
+    // An attempt whose commit got no answer counts, and is not checked.
+    assert_eq!(most, 6);
+}
+
+#[test]
+fn right_passwords_at_many_engines_at_once_lock_nobody_out() {
+    let cluster = Cluster::active(1);
+    let open = |n: u16| {
+        let machine = usize::from(n % 3);
+        cluster.open(machine, n, &cluster.machines[machine].sharing(), Some(UNSEAL)).unwrap()
+    };
+    let engines: Vec<_> = (1..=12).map(open).collect();
+    for _ in 0..5 {
+        let logins = engines.iter().map(|engine| Box::new(|| drop(engine.client_of("web"))) as _);
+        cluster.network.at_once(logins.collect());
+    }
+}
+
+#[test]
+fn one_request_makes_one_key_on_whichever_machines_it_is_repeated() {
+    let cluster = Cluster::active(1);
+    let request = generate(KeyAlgorithm::P256, Attributes::SIGN, "once");
+    let (made, request) = (&Mutex::new(Vec::new()), &request);
+    let tasks = clients(&cluster).map(|mut client| {
+        Box::new(move || {
+            let key = client.call(request).unwrap().id;
+            made.lock().unwrap().push(key);
+        }) as _
+    });
+    cluster.network.at_once(tasks.into());
+    let made = made.lock().unwrap();
+    assert_eq!(*made, [made[0]; 3]);
+}
+
+#[test]
+fn of_machines_that_initialize_at_once_one_makes_the_cluster_for_all() {
+    for seed in 0..5 {
+        let cluster = Cluster::apart(seed);
+        cluster.share();
+        let made = &Mutex::new(0);
+        let tasks = cluster.engines.iter().map(|engine| {
+            Box::new(move || {
+                let is_made = engine.client().call(&InitializeCluster).is_ok();
+                *made.lock().unwrap() += u8::from(is_made);
+            }) as _
+        });
+        cluster.network.at_once(tasks.collect());
+        assert_eq!(*made.lock().unwrap(), 1);
+        cluster.pass(MOMENT);
+        cluster.activate(1);
+        let [mut here, _, mut there] = clients(&cluster);
+        there.call(&sign(new_key(&mut here, "first"))).unwrap();
+    }
+}
+
+#[test]
+fn all_machines_follow_another_secret_a_rotation_and_the_zeroization() {
+    let cluster = Cluster::active(1);
+    let key = new_key(&mut cluster.engines[2].client_of("web"), "old");
+    let mut root = cluster.engines[1].client_of("root");
+    let secret = Some(secret("correct horse battery staple"));
+    root.call(&ChangeUnseal { method: UnsealMethod::Passphrase, secret }).unwrap();
+    for _ in 0..2 {
+        cluster.pass(Duration::from_secs(11));
+        cluster.engines[2].engine.tidy(cluster.engines[2].now()).unwrap();
+    }
+    // Machine 2 misses the whole rotation.
+    cluster.machines[2].cut(Cut::Everything);
+    root.call(&RotateClusterKey).unwrap();
+    let rotator = &cluster.engines[1];
+    assert!((0..20).any(|_| rotator.engine.reseal(rotator.now()).unwrap() == Resealed::Complete));
+    cluster.network.settle();
+    for mut client in clients(&cluster) {
+        client.call(&sign(key)).unwrap();
+    }
+
+    let mut root = cluster.engines[0].client_of("root");
+    let id = root.call(&ClusterInfo).unwrap().cluster.unwrap();
+    root.call(&ZeroizeCluster { cluster: id }).unwrap();
+    cluster.pass(MOMENT);
+    assert!(cluster.engines.iter().all(|replica| replica.engine.is_zeroized()));
+    assert!(cluster.machines.iter().all(|machine| machine.records().is_empty()));
+}
+
+#[test]
+fn a_machine_that_has_parted_takes_over_the_other_history_of_any_length() {
+    for theirs in 1..=3 {
+        let cluster = Cluster::active(1);
+        let [mut here, mut there, _] = clients(&cluster);
+        cluster.pass(MOMENT);
+        let lost = ["one", "two"].map(|label| new_key(&mut here, label))[0];
+        here.call(&sign(lost)).unwrap();
+        cluster.network.forget_commits(2);
+        let keys: Vec<_> = (0..theirs).map(|n| new_key(&mut there, &format!("key-{n}"))).collect();
+        cluster.pass(MOMENT);
+        assert!(matches!(here.call(&ListMachines).unwrap().contact, Contact::Parted { .. }));
+        assert_eq!(here.refused(&DeleteKey { key: lost }), RefusalCode::ReadOnly);
+        here.call(&sign(lost)).unwrap();
+
+        cluster.machines[0].join(&cluster.links[0]).unwrap();
+        cluster.pass(MOMENT);
+        assert_eq!(here.refused(&sign(lost)), RefusalCode::NotFound, "{theirs}");
+        here.call(&DeleteKey { key: keys[0] }).unwrap();
+    }
+}
+
+/// A commit that follows the shared store's last one, by somebody without the cluster's key.
+fn forged(cluster: &Cluster, content: Content) -> Commit {
+    let last = cluster.network.head().unwrap();
+    let head = Head { revision: last.revision.next(), id: CommitId([9; 16]) };
+    Commit { before: last.id, head, machine: 0, content, mac: [0; 32] }
+}
+
+#[test]
+fn a_forged_change_that_a_sealed_replica_has_taken_stops_its_machine() {
+    let cluster = Cluster::active(1);
+    let [_, mut there, _] = clients(&cluster);
+    let key = new_key(&mut there, "key");
+    let record = cluster.network.records().pop().unwrap();
+    let delete = Change::Delete { kind: record.kind, id: record.id, expect: record.version };
+    let commit = forged(&cluster, Content::Changes(vec![delete]));
+    let take = |link| SharedCopy::open(&cluster.file(1), link).unwrap().take(&commit).unwrap();
+    assert_eq!(take(Arc::clone(&cluster.links[1])), Taken::Forged);
+    assert_eq!(take(cluster.machines[1].sharing()), Taken::Applied);
+
+    let replica = &cluster.engines[1];
+    assert!(matches!(replica.engine.follow(replica.now()), Err(FollowError::Forged)));
+    assert_eq!(there.refused(&sign(key)), RefusalCode::ShuttingDown);
+    let refused = cluster.open(1, 1, &cluster.machines[1].sharing(), Some(UNSEAL)).err().unwrap();
+    assert!(refused.to_string().contains("no engine of this cluster made"), "{refused}");
+}
+
+#[test]
+fn a_shared_store_that_claims_to_be_erased_empties_no_copy() {
+    let cluster = Cluster::active(1);
+    let mut copy = SharedCopy::open(&cluster.file(1), Arc::clone(&cluster.links[1])).unwrap();
+    copy.begin_replacement(1, CommitId([1; 16])).unwrap();
+    copy.end_replacement(&forged(&cluster, Content::Erasure)).unwrap_err();
+    assert_eq!(cluster.machines[1].records(), cluster.machines[0].records());
+}
+
+/// A link whose commits hang. Each sends a channel, and goes on when that is dropped.
+struct Hanging(Arc<Sharing>, Sender<Sender<()>>);
+
+impl Link for Hanging {
+    fn commit(&self, _commit: &Commit) -> Carried {
+        let (release, released) = mpsc::channel();
+        self.1.send(release).unwrap();
+        let waited = released.recv_timeout(Duration::from_mins(1));
+        assert_eq!(waited, Err(mpsc::RecvTimeoutError::Disconnected), "others waited for it");
+        Carried::Unknown
+    }
+
+    fn refresh(&self) -> bool {
+        self.0.link().refresh()
+    }
+
+    fn contact(&self) -> Option<Duration> {
+        self.0.link().contact()
+    }
+
+    fn forget(&self, machine: u16) -> bool {
+        self.0.link().forget(machine)
+    }
+
+    fn machines(&self) -> Vec<Seen> {
+        self.0.link().machines()
+    }
+
+    fn trouble(&self) -> Option<String> {
+        self.0.link().trouble()
+    }
+}
+
+#[test]
+fn a_commit_that_hangs_delays_neither_cold_keys_nor_deletions() {
+    let cluster = Cluster::active(1);
+    let (hangs, hanging) = mpsc::channel();
+    let link = Sharing::new(Box::new(Hanging(Arc::clone(&cluster.links[1]), hangs)));
+    let replica = cluster.open(1, 1, &link, Some(UNSEAL)).unwrap();
+    let mut here = cluster.engines[0].client();
+    let resume = Resume { token: here.login("web", PASSWORD).unwrap().token };
+    let key = new_key(&mut here, "cold");
+    let [mut writer, mut signer] = [replica.client(), replica.client()];
+    writer.call(&resume).and_then(|_| signer.call(&resume)).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let refusal = writer.call(&DeleteKey { key }).unwrap_err();
+            assert_eq!(refusal.code, RefusalCode::StoreUnavailable);
+            assert!(refusal.detail.contains("may have been made"), "{refusal}");
+        });
+        let _release = hanging.recv_timeout(Duration::from_mins(1)).unwrap();
+        signer.call(&sign(key)).unwrap();
+        here.call(&DeleteKey { key }).unwrap();
+        cluster.pass(MOMENT);
+        replica.follow();
+        assert_eq!(signer.refused(&sign(key)), RefusalCode::NotFound);
+    });
+}
