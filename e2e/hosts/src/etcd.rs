@@ -1,8 +1,8 @@
-//! etcd on each host, as docs/cluster.md has it.
+//! etcd on each host, as docs/machines.md has it.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use crate::host::Host;
 use crate::network::Network;
@@ -56,19 +56,26 @@ impl Etcd {
     }
 
     /// Starts the host's member, for the first time or again.
-    pub fn start(&self, host: &mut Host) {
+    pub fn start(&self, host: &Host) {
+        self.start_at(host, host.address());
+    }
+
+    /// The same, but the member listens at another address than the one that it is known by.
+    pub(crate) fn start_at(&self, host: &Host, listen: Ipv4Addr) {
         let number = host.number();
         let peers: Vec<_> = (1..=self.members)
-            .map(|number| format!("machine-{number}={}", url(number, 2380)))
+            .map(|number| format!("host-{number}={}", url(number, 2380)))
             .collect();
         let mut arguments = vec![
-            format!("--name=machine-{number}"),
+            format!("--name=host-{number}"),
             "--data-dir=etcd".to_owned(),
-            format!("--listen-client-urls={}", url(number, 2379)),
+            format!("--listen-client-urls=https://{listen}:2379"),
             format!("--advertise-client-urls={}", url(number, 2379)),
-            format!("--listen-peer-urls={}", url(number, 2380)),
+            format!("--listen-peer-urls=https://{listen}:2380"),
             format!("--initial-advertise-peer-urls={}", url(number, 2380)),
             format!("--initial-cluster={}", peers.join(",")),
+            // Or a member that was cut off deposes the leader. The default since etcd 3.5.
+            "--pre-vote".to_owned(),
             "--logger=zap".to_owned(),
         ];
         for prefix in ["", "peer-"] {
@@ -98,16 +105,25 @@ impl Etcd {
         run(command.args(arguments))
     }
 
+    /// Has etcd forget all its history, by a host's member. Returns whether it did.
+    pub fn compact(&self, host: &Host) -> bool {
+        let control = |arguments: &[&str]| self.control(host, &[host.number()], arguments);
+        let read = control(&["get", "/", "--write-out=json"]);
+        let read: serde_json::Value = serde_json::from_str(&read.stdout).unwrap_or_default();
+        let revision = read["header"]["revision"].as_u64();
+        revision.is_some_and(|at| control(&["compact", &at.to_string()]).code == Some(0))
+    }
+
     /// Waits until a host's member answers with the cluster's consent.
     ///
     /// # Panics
     ///
-    /// If it doesn't within a minute.
+    /// If it doesn't in time.
     #[track_caller]
     pub fn await_member(&self, host: &Host) {
-        wait::until("etcd answers", Duration::from_secs(60), || {
+        wait::patiently("etcd answers", || {
             let asked = self.control(host, &[host.number()], &["--command-timeout=2s", "get", "/"]);
-            (asked.code == Some(0)).then_some(())
+            asked.code == Some(0)
         });
     }
 }

@@ -1,13 +1,18 @@
 //! A host: processes and a network of its own, in the files of this machine.
 
+use std::fs::File;
 use std::net::Ipv4Addr;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::namespaces::Namespaces;
 use crate::network::Network;
 use crate::program::run;
-use crate::wait;
+use crate::wait::{self, PATIENCE};
 
 /// A host. Dropping this ends all its processes.
 #[derive(Debug)]
@@ -15,7 +20,8 @@ pub struct Host {
     number: u8,
     directory: PathBuf,
     namespaces: Namespaces,
-    clock: Option<String>,
+    /// What is put before the command of a program, so that it sees another time.
+    clock: Mutex<String>,
 }
 
 impl Host {
@@ -28,9 +34,8 @@ impl Host {
         std::fs::create_dir_all(directory).expect("a new directory");
         let namespaces = Namespaces::with_shell(&["--net", "--uts", "--ipc"]);
         network.connect(&namespaces, number);
-        let mut host = Self { number, directory: directory.to_owned(), namespaces, clock: None };
-        host.namespaces.tell(&format!("hostname machine-{number}"));
-        host
+        namespaces.tell(&format!("hostname host-{number}"));
+        Self { number, directory: directory.to_owned(), namespaces, clock: Mutex::default() }
     }
 
     /// Its number.
@@ -53,30 +58,94 @@ impl Host {
         &self.namespaces
     }
 
+    /// Moves the calling thread into the host's network, for good.
+    ///
+    /// # Panics
+    ///
+    /// If the host has ended.
+    pub fn enter_network(&self) {
+        let network = File::open(format!("/proc/{}/ns/net", self.namespaces.first()));
+        let network = network.expect("a host that runs");
+        move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))
+            .expect("a network that this process made");
+    }
+
     /// Starts a program in the background. Its output is added to `NAME.log`.
     ///
     /// # Panics
     ///
     /// If the host has ended.
-    pub fn start(&mut self, name: &str, program: &Path, arguments: &[String]) {
+    pub fn start(&self, name: &str, program: &Path, arguments: &[String]) {
         let words = arguments.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
-        let clock = self.clock.as_deref().unwrap_or_default();
+        let _was_not_there = std::fs::remove_file(self.path(&format!("{name}.pid")));
+        // `$!` would be the process id of faketime, which passes no signals on.
         self.namespaces.tell(&format!(
-            "cd {} && {clock} {} {words} >>{name}.log 2>&1 </dev/null &",
+            "cd {}; {} sh -c 'echo $$ >{name}.pid; exec \"$@\"' sh {} {words} \
+             >>{name}.log 2>&1 </dev/null &",
             quoted(&self.directory.display().to_string()),
+            self.clock(),
             quoted(&program.display().to_string()),
         ));
+        wait::until("the program starts", PATIENCE, || self.pid(name));
+    }
+
+    /// Whether the process in the file `NAME.pid` runs.
+    pub fn runs(&self, name: &str) -> bool {
+        let first = self.namespaces.first();
+        let process = |pid| PathBuf::from(format!("/proc/{first}/root/proc/{pid}"));
+        self.pid(name).is_some_and(|pid| {
+            // The first thread may be a zombie while others still hold its files and ports.
+            let threads = std::fs::read_dir(process(pid).join("task")).into_iter().flatten();
+            threads.flatten().any(|thread| wait::is_alive(&thread.path()))
+        })
+    }
+
+    /// Sends a signal, such as `TERM`, to the process in the file `NAME.pid`, if it runs.
+    pub fn signal(&self, name: &str, signal: &str) {
+        if let Some(pid) = self.pid(name) {
+            self.run(&format!("kill -{signal} {pid} || true"));
+        }
+    }
+
+    /// The same, and waits until it has ended.
+    ///
+    /// # Panics
+    ///
+    /// If it doesn't end in time.
+    #[track_caller]
+    pub fn stop(&self, name: &str, signal: &str) {
+        self.signal(name, signal);
+        wait::until(&format!("{name} ends"), PATIENCE, || (!self.runs(name)).then_some(()));
+    }
+
+    /// The id that a program from [`Self::start`] has outside the host.
+    pub fn process(&self, name: &str) -> Option<i32> {
+        let (first, inside) = (self.namespaces.first(), format!("\t{}", self.pid(name)?));
+        let children = std::fs::read_to_string(format!("/proc/{first}/task/{first}/children"));
+        children.ok()?.split_whitespace().filter_map(|pid| pid.parse().ok()).find(|pid| {
+            let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+            status.lines().any(|line| line.starts_with("NSpid:") && line.ends_with(&inside))
+        })
+    }
+
+    /// The content of `NAME.pid`: a process id that is valid on the host only.
+    fn pid(&self, name: &str) -> Option<u32> {
+        std::fs::read_to_string(self.path(&format!("{name}.pid"))).ok()?.trim().parse().ok()
     }
 
     /// Lets programs that are started from now on see another time: `+15m`, `-1d`. Their monotonic
     /// clocks stay right.
-    pub fn set_clock(&mut self, offset: &str) {
-        self.clock = Some(format!("FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f {}", quoted(offset)));
+    pub fn set_clock(&self, offset: &str) {
+        *self.clock() = format!("FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f {}", quoted(offset));
     }
 
     /// Gives programs that are started from now on the right time again.
-    pub fn correct_clock(&mut self) {
-        self.clock = None;
+    pub fn correct_clock(&self) {
+        self.clock().clear();
+    }
+
+    fn clock(&self) -> MutexGuard<'_, String> {
+        self.clock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Kills all its processes at the same moment, by `kill -9`, and waits until they are gone.
@@ -84,13 +153,15 @@ impl Host {
     /// # Panics
     ///
     /// If they are not in time.
-    pub fn kill(&mut self) {
+    pub fn kill(&self) {
         self.signal_all("KILL");
-        // The first process takes their exit codes, without which they would stay as zombies.
-        self.namespaces.tell("wait");
         let first = self.namespaces.first();
         let children = format!("/proc/{first}/task/{first}/children");
-        wait::until("all processes of the host have ended", Duration::from_secs(30), || {
+        wait::until("all processes of the host have ended", PATIENCE, || {
+            // While the shell waits for a child, it takes the exit codes of orphans, too. Without
+            // that they would stay as zombies.
+            self.namespaces.tell("(:)");
+            std::thread::sleep(Duration::from_millis(20));
             std::fs::read_to_string(&children).is_ok_and(|pids| pids.is_empty()).then_some(())
         });
     }
@@ -107,7 +178,7 @@ impl Host {
 
     fn signal_all(&self, signal: &str) {
         // All but the first process of the namespace, and the shell that runs this.
-        self.run(&format!("kill -{signal} -1"));
+        self.run(&format!("kill -{signal} -1 || true"));
     }
 
     /// Runs a line of shell commands on the host, to its end. Returns what it prints.

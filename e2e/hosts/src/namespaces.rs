@@ -3,7 +3,7 @@
 
 use std::io::{Read, Write};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -37,6 +37,8 @@ pub fn may_be_made() -> bool {
 pub struct Namespaces {
     program: Program,
     first: i32,
+    /// Input of the first process, if that is a shell.
+    shell: Option<ChildStdin>,
 }
 
 impl Namespaces {
@@ -87,7 +89,8 @@ impl Namespaces {
             assert!(ended.is_none(), "{command:?} ended: {ended:?}");
             std::fs::read_to_string(&children).ok()?.split_whitespace().next()?.parse().ok()
         });
-        Self { program, first }
+        let shell = program.child().stdin.take();
+        Self { program, first, shell }
     }
 
     /// Has the [shell](Self::with_shell) run a line. Does not wait for it.
@@ -96,9 +99,9 @@ impl Namespaces {
     ///
     /// If the first process is no shell, or has ended.
     #[track_caller]
-    pub fn tell(&mut self, line: &str) {
-        let shell = self.program.child().stdin.as_mut().expect("a shell");
-        writeln!(shell, "{line}").expect("a shell that runs");
+    pub fn tell(&self, line: &str) {
+        let mut shell = self.shell.as_ref().expect("a shell");
+        shell.write_all(format!("{line}\n").as_bytes()).expect("a shell that runs");
     }
 
     /// Process id of the first process, as seen from this process.

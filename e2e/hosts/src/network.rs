@@ -87,6 +87,15 @@ impl Network {
         }
     }
 
+    /// Mends the cable of one host.
+    pub fn reconnect(&self, number: u8) {
+        for set in ["send_nothing", "receive_nothing"] {
+            // One transaction. Deleting what is not there would be an error.
+            let element = format!("element bridge cables {set} {{ {} }}", cable(number));
+            self.rule(&format!("add {element}; delete {element}"));
+        }
+    }
+
     /// Mends all cables.
     pub fn mend(&self) {
         for set in ["send_nothing", "receive_nothing"] {

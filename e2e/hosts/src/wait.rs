@@ -1,7 +1,11 @@
 //! Waits for something that causes no event, such as a file or the death of another program's
 //! process.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
+
+/// Time limit for something that takes a few seconds at most on an idle machine.
+pub const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Calls `probe` until it returns something.
 ///
@@ -20,9 +24,29 @@ pub fn until<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Option<T
     }
 }
 
+/// Waits for a condition that is expensive to ask for, as by running a program.
+///
+/// # Panics
+///
+/// If it isn't met within [`PATIENCE`]; the message contains `what`.
+#[track_caller]
+pub fn patiently(what: &str, mut is_met: impl FnMut() -> bool) {
+    until(what, PATIENCE, || {
+        is_met().then_some(()).or_else(|| {
+            std::thread::sleep(Duration::from_millis(200));
+            None
+        })
+    });
+}
+
 /// Whether a process exists and is not a zombie.
 pub fn is_running(pid: i32) -> bool {
-    std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| {
+    is_alive(Path::new(&format!("/proc/{pid}")))
+}
+
+/// The same for a directory in `/proc`.
+pub(crate) fn is_alive(process: &Path) -> bool {
+    std::fs::read_to_string(process.join("stat")).is_ok_and(|stat| {
         stat.rsplit(')').next().is_some_and(|rest| !rest.trim_start().starts_with(['Z', 'X']))
     })
 }

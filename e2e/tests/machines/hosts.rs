@@ -18,10 +18,10 @@ fn boot(directory: &Path) -> Option<(Network, Vec<Host>, Etcd)> {
     }
     let network = Network::create();
     let etcd = Etcd::prepare(&directory.join("etcd"), 3);
-    let mut hosts: Vec<_> = (1..=3)
-        .map(|number| Host::boot(&network, number, &directory.join(format!("machine-{number}"))))
+    let hosts: Vec<_> = (1..=3)
+        .map(|number| Host::boot(&network, number, &directory.join(format!("host-{number}"))))
         .collect();
-    hosts.iter_mut().for_each(|host| etcd.start(host));
+    hosts.iter().for_each(|host| etcd.start(host));
     hosts.iter().for_each(|host| etcd.await_member(host));
     Some((network, hosts, etcd))
 }
@@ -29,13 +29,13 @@ fn boot(directory: &Path) -> Option<(Network, Vec<Host>, Etcd)> {
 #[test]
 fn hosts_can_be_killed_frozen_and_cut_off() {
     let directory = tempfile::tempdir().unwrap();
-    let Some((network, mut hosts, etcd)) = boot(directory.path()) else { return };
+    let Some((network, hosts, etcd)) = boot(directory.path()) else { return };
     let can_write = |host: &Host| etcd.control(host, &[host.number()], &PUT).code == Some(0);
     for cut in [Cut::BothWays, Cut::Sent, Cut::Received] {
         network.cut(1, cut);
         assert!(!can_write(&hosts[0]), "{cut:?}");
         etcd.await_member(&hosts[1]);
-        assert!(can_write(&hosts[1]), "{cut:?}");
+        wait::patiently("the others write", || can_write(&hosts[1]));
         network.mend();
         etcd.await_member(&hosts[0]);
     }
@@ -51,9 +51,9 @@ fn hosts_can_be_killed_frozen_and_cut_off() {
     hosts[0].kill();
     assert_eq!(etcds(&hosts[0]), 0);
     etcd.await_member(&hosts[1]);
-    etcd.start(&mut hosts[0]);
+    etcd.start(&hosts[0]);
     etcd.await_member(&hosts[0]);
-    assert_eq!(hosts[1].run("hostname").trim(), "machine-2");
+    assert_eq!(hosts[1].run("hostname").trim(), "host-2");
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn hosts_end_with_their_owner() {
 fn an_owner() {
     let directory = tempfile::tempdir().unwrap();
     let network = Network::create();
-    let mut host = Host::boot(&network, 1, directory.path());
+    let host = Host::boot(&network, 1, directory.path());
     host.start("sleep", Path::new("sleep"), &["600".to_owned()]);
     let first = host.namespaces().first();
     let children = format!("/proc/{first}/task/{first}/children");

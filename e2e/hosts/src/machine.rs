@@ -1,0 +1,311 @@
+//! The product on one host: etcd, the link, two engines and a proxy.
+
+use std::fs;
+use std::io::Write;
+use std::net::Ipv4Addr;
+use std::ops::Deref;
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::etcd::Etcd;
+use crate::host::Host;
+use crate::program::{Finished, run};
+use crate::{delay, wait};
+
+/// Password of all users. No secret: nothing outside this machine reaches the cluster.
+pub const PASSWORD: &str = "correct horse battery";
+/// The name in the cluster's certificate.
+pub const TLS_NAME: &str = "engines.hsm.test";
+/// The site that proxies serve at port 443. Behind it are the proxy's own pages, such as `/metrics`.
+pub const SITE: &str = "www.hsm.test";
+
+/// Ports of the engines.
+const PORTS: [u16; 2] = [2223, 2224];
+
+/// A [`Host`] with `engine.toml`, `link.toml` and `proxy.toml`, in the zone `zone-NUMBER`.
+///
+/// Its programs are named `etcd`, `link`, `engines` and `proxy`, for [`Host::log`] and
+/// [`Host::signal`]. Starting one that runs does nothing. Methods panic if they fail, except those
+/// that return how a command has ended. Spaces separate the arguments in a `line`.
+#[derive(Debug)]
+pub struct Machine {
+    host: Host,
+    setting: Arc<Setting>,
+}
+
+/// What the machines of a cluster have in common.
+#[derive(Debug)]
+pub(crate) struct Setting {
+    pub(crate) programs: PathBuf,
+    pub(crate) directory: PathBuf,
+    pub(crate) etcd: Etcd,
+    pub(crate) round_trip: Duration,
+}
+
+impl Machine {
+    pub(crate) fn install(host: Host, setting: Arc<Setting>, stale_for: &str) -> Self {
+        let machine = Self { host, setting };
+        machine.configure_engines(&format!("[cluster]\nstale-for = {stale_for:?}\n"));
+        machine.configure_link(&machine.etcd_table());
+        machine.configure_proxy(&machine.sockets().map(|path| path.display().to_string()), "");
+        if machine.has_etcd() && !machine.setting.round_trip.is_zero() {
+            for port in [2379, 2380] {
+                delay::relay(&machine, port, machine.setting.round_trip);
+            }
+        }
+        machine
+    }
+
+    /// Writes `engine.toml`. It ends with `more`, which has the table `[cluster]` if there is one.
+    pub fn configure_engines(&self, more: &str) {
+        let text = format!(
+            "state-dir = {:?}\nsocket-dir = {:?}\nunseal-file = {:?}\nlisten-tcp = {:?}\n\
+             zone = \"zone-{}\"\n{more}",
+            self.path("state"),
+            self.path("run"),
+            self.setting.directory.join("unseal"),
+            PORTS.map(|port| format!("{}:{port}", self.address())),
+            self.number(),
+        );
+        self.write("engine.toml", &text);
+    }
+
+    /// Writes `link.toml`. It ends with `more`, which has the table of the shared store.
+    pub fn configure_link(&self, more: &str) {
+        self.write("link.toml", &format!("socket-dir = {:?}\n{more}", self.path("run")));
+    }
+
+    /// The table `[etcd]`. The host's own member is first, because the link begins with the first.
+    pub fn etcd_table(&self) -> String {
+        let etcd = &self.setting.etcd;
+        let mut endpoints = etcd.endpoints();
+        if self.has_etcd() {
+            endpoints.rotate_left(usize::from(self.number()) - 1);
+        }
+        let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(|it| etcd.file(it));
+        format!(
+            "[etcd]\nendpoints = {endpoints:?}\nca = {ca:?}\ncertificate = {certificate:?}\n\
+             key = {key:?}\n"
+        )
+    }
+
+    /// Writes `proxy.toml`. It ends with the table `[hsm]`, and then `more`.
+    pub fn configure_proxy(&self, engines: &[String], more: &str) {
+        let [www, password, ca, certificate, key] =
+            ["www.crt", "password", "ca.crt", "client.crt", "client.key"]
+                .map(|name| self.setting.directory.join(name));
+        let address = self.address();
+        let text = format!(
+            "[proxy]\nlisten = [\"{address}:443\"]\nworkers = 1\n\
+             admin-listen = \"127.0.0.1:9443\"\nadmin-hosts = [{SITE:?}]\n\n\
+             [limits]\nexempt = [\"10.77.0.0/24\"]\n\n\
+             [[site]]\nhost = {SITE:?}\ncert = {www:?}\nto = \"http://127.0.0.1:9443\"\n\n\
+             [hsm]\nengines = {engines:?}\nuser = \"web\"\npassword-file = {password:?}\n\
+             tls-ca = {ca:?}\ntls-certificate = {certificate:?}\ntls-key = {key:?}\n\
+             tls-name = {TLS_NAME:?}\n{more}"
+        );
+        self.write("proxy.toml", &text);
+    }
+
+    /// Writes a file of the host, for its owner only.
+    pub fn write(&self, name: &str, text: &str) {
+        write_private(&self.path(name), text);
+    }
+
+    /// The sockets of its engines. This process can open them, also while the host is cut off.
+    pub fn sockets(&self) -> [PathBuf; 2] {
+        [0, 1].map(|index| self.path(&format!("run/engine-{index}.sock")))
+    }
+
+    /// The `tcp://` addresses of its engines.
+    pub fn addresses(&self) -> [String; 2] {
+        PORTS.map(|port| format!("tcp://{}:{port}", self.address()))
+    }
+
+    /// Whether a member of etcd belongs on this host.
+    pub fn has_etcd(&self) -> bool {
+        usize::from(self.number()) <= self.setting.etcd.endpoints().len()
+    }
+
+    /// Starts its member of etcd, if it has one. Does not wait for it.
+    pub fn start_etcd(&self) {
+        if self.has_etcd() && !self.runs("etcd") {
+            let is_relayed = !self.setting.round_trip.is_zero();
+            let listen = if is_relayed { Ipv4Addr::LOCALHOST } else { self.address() };
+            self.setting.etcd.start_at(self, listen);
+        }
+    }
+
+    /// Kills its member of etcd.
+    pub fn stop_etcd(&self) {
+        self.stop("etcd", "KILL");
+    }
+
+    /// Starts the link. Does not wait for it.
+    pub fn start_link(&self) {
+        self.serve("link", "hsm-store-link", "link.toml");
+    }
+
+    /// Ends the link.
+    pub fn stop_link(&self) {
+        self.stop("link", "TERM");
+    }
+
+    /// Starts the engines, and waits until both listen.
+    #[track_caller]
+    pub fn start_engines(&self) {
+        self.serve("engines", "hsm-engine", "engine.toml");
+        wait::patiently("the engines listen", || {
+            assert!(self.runs("engines"), "{}", self.log("engines"));
+            ["run/engine-0", "run/engine-1"].iter().all(|replica| self.runs(replica))
+                && self.sockets().iter().all(|socket| UnixStream::connect(socket).is_ok())
+        });
+    }
+
+    /// Ends the engines.
+    pub fn stop_engines(&self) {
+        self.stop("engines", "TERM");
+    }
+
+    /// Starts the proxy, and waits until it makes a handshake.
+    #[track_caller]
+    pub fn start_proxy(&self) {
+        self.spawn_proxy();
+        wait::patiently("the proxy serves", || {
+            assert!(self.runs("proxy"), "{}", self.log("proxy"));
+            self.curl(self, "/").code == Some(0)
+        });
+    }
+
+    /// Starts the proxy. Does not wait for it.
+    pub fn spawn_proxy(&self) {
+        self.serve("proxy", "hsm-proxy", "proxy.toml");
+    }
+
+    /// Ends the proxy.
+    pub fn stop_proxy(&self) {
+        self.stop("proxy", "TERM");
+    }
+
+    /// Starts etcd, engines and link again, as after [`Host::kill`]. Does not wait for contact.
+    #[track_caller]
+    pub fn revive(&self) {
+        self.start_etcd();
+        self.start_engines();
+        self.start_link();
+    }
+
+    fn serve(&self, name: &str, program: &str, file: &str) {
+        if !self.runs(name) {
+            let arguments =
+                ["run".into(), "--config".into(), self.path(file).display().to_string()];
+            self.start(name, &self.setting.programs.join(program), &arguments);
+        }
+    }
+
+    /// Starts engines and link, publishes the store, and waits for contact.
+    #[track_caller]
+    pub fn publish(&self) {
+        self.share("publish");
+    }
+
+    /// Starts engines and link, joins the cluster, and waits for contact.
+    #[track_caller]
+    pub fn join(&self) {
+        self.share("join");
+    }
+
+    #[track_caller]
+    fn share(&self, command: &str) {
+        self.start_engines();
+        self.start_link();
+        // On a busy machine etcd may be silent for a moment. Both commands can be repeated.
+        wait::patiently(&format!("hsm-engine store {command} succeeds"), || {
+            let ended = self.store(command);
+            if ended.code != Some(0) {
+                eprintln!("host {}: {}", self.number(), ended.stderr.trim());
+            }
+            ended.code == Some(0)
+        });
+        self.await_contact();
+    }
+
+    /// Waits until each engine lets `web` log in, which takes a commit in the shared store.
+    #[track_caller]
+    pub fn await_contact(&self) {
+        for index in [0, 1] {
+            let line = format!("--engine run/engine-{index}.sock crypto random --length 1");
+            wait::patiently("the engine is in contact", || {
+                self.hsm_as("web", &line).code == Some(0)
+            });
+        }
+    }
+
+    /// Runs `hsm-engine store`.
+    pub fn store(&self, line: &str) -> Finished {
+        run(self
+            .command("hsm-engine", &format!("store {line} --config"))
+            .arg(self.path("engine.toml")))
+    }
+
+    /// What `hsm-engine store status --json` says.
+    #[track_caller]
+    pub fn status(&self) -> Value {
+        self.store("status --json").json()
+    }
+
+    /// Runs `hsm`: for this host's engines, unless the line has `--engine`.
+    pub fn hsm(&self, line: &str) -> Finished {
+        run(&mut self.command("hsm", line))
+    }
+
+    /// The same as a user whose password is [`PASSWORD`].
+    pub fn hsm_as(&self, user: &str, line: &str) -> Finished {
+        self.hsm(&format!("--user {user} --password-file ../password {line}"))
+    }
+
+    /// Requests a path of [`SITE`] from this host, at the proxy of another or the same one.
+    pub fn curl(&self, proxy: &Host, path: &str) -> Finished {
+        let mut curl = self.namespaces().command(&self.path(""), &["curl", "-sS", "-m", "20"]);
+        curl.args(["--cacert", "../ca.crt", "--resolve"]);
+        run(curl.args([format!("{SITE}:443:{}", proxy.address()), format!("https://{SITE}{path}")]))
+    }
+
+    /// One of the workspace's programs, on the host and in its directory, with the variables that
+    /// `hsm` needs for all engines. It is killed after two minutes.
+    pub fn command(&self, program: &str, line: &str) -> Command {
+        let common = &self.setting.directory;
+        let mut command = self.namespaces().command(&self.path(""), &[]);
+        for (variable, value) in [
+            ("XDG_RUNTIME_DIR", self.path("")),
+            ("HSM_ENGINES", self.path("run")),
+            ("HSM_TLS_CA", common.join("ca.crt")),
+            ("HSM_TLS_CERTIFICATE", common.join("client.crt")),
+            ("HSM_TLS_KEY", common.join("client.key")),
+            ("HSM_TLS_NAME", TLS_NAME.into()),
+        ] {
+            command.arg(format!("{variable}={}", value.display()));
+        }
+        command.arg(self.setting.programs.join(program)).args(line.split_whitespace());
+        command
+    }
+}
+
+impl Deref for Machine {
+    type Target = Host;
+
+    fn deref(&self) -> &Host {
+        &self.host
+    }
+}
+
+pub(crate) fn write_private(path: &Path, text: &str) {
+    let file = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+    file.and_then(|mut file| file.write_all(text.as_bytes())).expect("the file is written");
+}

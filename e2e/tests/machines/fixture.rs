@@ -1,0 +1,28 @@
+//! The clusters of these tests, and their clients.
+
+use hsm_e2e::{binaries, namespaces, tool, writers};
+use hsm_hosts::{Cluster, ClusterOptions, Machine, PASSWORD};
+use keycore_client::Endpoint;
+use keycore_client::blocking::Client;
+
+/// Hosts on which nothing runs yet. `None` if this machine can't have them.
+pub(crate) fn boot(options: ClusterOptions) -> Option<Cluster> {
+    tool::find_all(["etcd", "etcdctl", "nft", "ip", "openssl", "curl"])?;
+    namespaces::may_be_made().then(|| Cluster::boot(&binaries(), options))
+}
+
+/// A cluster that all its machines have joined, without proxies.
+pub(crate) fn start(options: ClusterOptions) -> Option<Cluster> {
+    boot(options).inspect(Cluster::start)
+}
+
+/// The sockets of a machine's engines.
+pub(crate) fn endpoints(machine: &Machine) -> [Endpoint; 2] {
+    machine.sockets().map(Endpoint::Unix)
+}
+
+/// A client of one machine's engines that is logged in.
+#[track_caller]
+pub(crate) fn client(machine: &Machine, user: &str) -> Client {
+    writers::log_in(user, PASSWORD, &endpoints(machine))
+}

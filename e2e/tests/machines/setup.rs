@@ -1,0 +1,28 @@
+//! The real programs make one cluster of three machines.
+
+use hsm_e2e::wait;
+use hsm_hosts::ClusterOptions;
+use keycore_wire::{ListKeys, MAX_PAGE};
+
+use crate::fixture;
+
+#[test]
+fn machines_that_have_joined_serve_the_keys_of_the_first() {
+    let Some(cluster) = fixture::start(ClusterOptions::default()) else { return };
+    for (number, machine) in cluster.machines().iter().enumerate() {
+        assert_eq!(machine.status()["machine"], number);
+        let list = ListKeys { after: None, limit: MAX_PAGE };
+        assert_eq!(fixture::client(machine, "web").call(&list).unwrap().keys.len(), 1);
+    }
+
+    cluster.machine(1).kill();
+    let visitor = cluster.visitor();
+    visitor.configure_proxy(&cluster.machine(3).addresses(), "");
+    visitor.start_proxy();
+    let metrics = cluster.machine(2).curl(visitor, "/metrics").success();
+    assert!(metrics.contains("hsm_proxy_engine_up"), "{metrics}");
+
+    cluster.machine(1).revive();
+    let line = format!("--engine {} key info www", cluster.machine(1).addresses()[0]);
+    wait::patiently("the first is back", || visitor.hsm_as("web", &line).code == Some(0));
+}
