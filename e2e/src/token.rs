@@ -195,20 +195,7 @@ impl Token {
     /// If that fails.
     #[track_caller]
     pub fn open(&self) -> Library {
-        // The library has one state in a process. Tests that share a process take turns.
-        static TURN: Mutex<()> = Mutex::new(());
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        let pkcs11 = Pkcs11::new(Self::library()).expect("a library");
-        let settings = format!("config={}", self.settings().display());
-        let settings = CString::new(settings).expect("a path without zero bytes");
-        let reserved = NonNull::new(settings.as_ptr().cast_mut().cast()).expect("an address");
-        #[expect(unsafe_code, reason = "the process can't change its own environment either")]
-        // SAFETY: the library wants text here, and reads it during the call only.
-        let arguments = unsafe {
-            CInitializeArgs::new_with_reserved(CInitializeFlags::OS_LOCKING_OK, reserved)
-        };
-        pkcs11.initialize(arguments).expect("C_Initialize");
-        Library { pkcs11, _turn: turn }
+        Library::open(&self.settings())
     }
 }
 
@@ -219,6 +206,29 @@ pub struct Library {
 }
 
 impl Library {
+    /// Loads the library, and initializes it with the settings in this file.
+    ///
+    /// # Panics
+    ///
+    /// If that fails.
+    #[track_caller]
+    pub fn open(settings: &Path) -> Self {
+        // The library has one state in a process. Tests that share a process take turns.
+        static TURN: Mutex<()> = Mutex::new(());
+        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        let pkcs11 = Pkcs11::new(Token::library()).expect("a library");
+        let settings = format!("config={}", settings.display());
+        let settings = CString::new(settings).expect("a path without zero bytes");
+        let reserved = NonNull::new(settings.as_ptr().cast_mut().cast()).expect("an address");
+        #[expect(unsafe_code, reason = "the process can't change its own environment either")]
+        // SAFETY: the library wants text here, and reads it during the call only.
+        let arguments = unsafe {
+            CInitializeArgs::new_with_reserved(CInitializeFlags::OS_LOCKING_OK, reserved)
+        };
+        pkcs11.initialize(arguments).expect("C_Initialize");
+        Self { pkcs11, _turn: turn }
+    }
+
     /// The slot of the token.
     ///
     /// # Panics
