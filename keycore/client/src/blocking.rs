@@ -95,6 +95,15 @@ impl Client {
         self.link.as_ref().is_some_and(Link::is_open)
     }
 
+    /// Goes on to one of `engines` when the connection is lost, if the engine in use is among them.
+    pub fn fail_over_to(&mut self, engines: &Arc<Engines>) {
+        if !Arc::ptr_eq(&self.engines, engines)
+            && let Some(at) = engines.endpoints().iter().position(|it| it == self.endpoint())
+        {
+            (self.engines, self.current) = (Arc::clone(engines), at);
+        }
+    }
+
     /// Logs in, here and on every engine that the client moves to later.
     ///
     /// # Errors

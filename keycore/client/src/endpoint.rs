@@ -33,6 +33,8 @@ pub struct TcpEndpoint {
     /// What the engine's certificate must be for, if that is not the host.
     pub(crate) name: Option<TlsName>,
     pub(crate) tls: ClientTls,
+    /// Whether the client also has engines on its own machine, where it can log in by its uid.
+    pub(crate) is_beside_local: bool,
 }
 
 /// A DNS name or an IP address that the certificate of a cluster is for. All its engines show the
@@ -155,6 +157,15 @@ impl fmt::Display for EngineAddress {
 }
 
 impl Endpoint {
+    pub(crate) fn address(&self) -> EngineAddress {
+        match self {
+            Self::Unix(path) => EngineAddress::Unix(path.clone()),
+            Self::Tcp(TcpEndpoint { host, port, .. }) => {
+                EngineAddress::Tcp { host: host.clone(), port: *port }
+            }
+        }
+    }
+
     /// Whether both engines are on the same one of the other machines, so that they die together.
     #[cfg(feature = "pool")]
     pub(crate) fn shares_remote_host(&self, other: &Self) -> bool {

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use keycore_wire::frame::{self, MAX_FRAME};
 use keycore_wire::{
-    ClusterState, Done, HelloReply, Limits, RandomBytes, Refusal, RefusalCode, Reply, Request,
-    Role, Secret, SessionGrant, SessionToken, Signature, UnixMillis, UserId, VERSION,
+    ClusterState, Contact, Done, HelloReply, Limits, MachineList, RandomBytes, Refusal,
+    RefusalCode, Reply, Request, Role, Secret, SessionGrant, SessionToken, Signature, UnixMillis,
+    UserId, VERSION,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -306,6 +307,12 @@ fn answer(
         Request::Random(random) => {
             Ok(Reply::RandomBytes(RandomBytes { bytes: vec![4; usize::from(random.length)] }))
         }
+        Request::ListMachines(_) => Ok(Reply::MachineList(MachineList {
+            own: 0,
+            revision: 1,
+            contact: Contact::Alone,
+            machines: Vec::new(),
+        })),
         Request::FindKey(_) => Err(Refusal::new(RefusalCode::NotFound, "no such key")),
         Request::DeleteKey(_) | Request::UserDelete(_) => Ok(Reply::Done(Done)),
         other => Err(Refusal::new(RefusalCode::UnknownOperation, other.name())),

@@ -25,6 +25,8 @@ pub(crate) enum Fault {
     Login(Refusal),
     #[error("{0}")]
     Identity(IdentityError),
+    #[error("it sees no uid, so it needs a password or a session from an engine of this machine")]
+    NoLocalSession,
     #[error("the engine's limits leave no room for a login")]
     NoRoom,
     #[error("it is not an engine of this pool any more")]

@@ -11,6 +11,8 @@ use keycore_wire::{
 };
 use subtle::ConstantTimeEq;
 
+use crate::endpoint::Endpoint;
+
 mod password_file;
 #[cfg(test)]
 mod tests;
@@ -67,6 +69,8 @@ struct State {
     next_serial: u64,
     /// Whether a connection is logging in with the password now.
     permit_out: bool,
+    /// Whether a connection to another machine waits for the token of a login by uid.
+    is_token_wanted: bool,
     refused: Option<Refused>,
 }
 
@@ -211,19 +215,36 @@ impl Identity {
         self.user.as_ref()
     }
 
+    /// Returns the credential for this engine; `None` until a local engine has granted a token.
+    ///
+    /// Another machine sees no uid. It would refuse that login like a wrong password, and the pause
+    /// after that would keep the process from its local engines, too.
+    pub(crate) fn credential_for(
+        self: &Arc<Self>,
+        engine: &Endpoint,
+        now: Instant,
+    ) -> Option<Credential> {
+        let mut state = self.state();
+        if !(state.by_peer && matches!(engine, Endpoint::Tcp(remote) if remote.is_beside_local)) {
+            drop(state);
+            return Some(self.credential(now));
+        }
+        let resume = state.live_token(now).map(Token::credential);
+        state.is_token_wanted = resume.is_none();
+        resume
+    }
+
+    /// Whether a local connection should log in again, so that those to other machines get a token.
+    pub(crate) fn take_wish_for_token(&self) -> bool {
+        core::mem::take(&mut self.state().is_token_wanted)
+    }
+
     /// Returns the credential to log in with at `now`.
     pub(crate) fn credential(self: &Arc<Self>, now: Instant) -> Credential {
         let mut state = self.state();
-        let resume =
-            state.token.as_ref().filter(|token| token.expires_at.is_none_or(|at| now < at)).map(
-                |token| {
-                    let resume = Resume { token: SessionToken(token.secret.duplicate()) };
-                    (
-                        Credential::Resume { resume, serial: token.serial },
-                        token.refresh_at.is_some_and(|at| at <= now),
-                    )
-                },
-            );
+        let resume = state
+            .live_token(now)
+            .map(|token| (token.credential(), token.refresh_at.is_some_and(|at| at <= now)));
         let fallback = match resume {
             Some((resume, false)) => return resume,
             Some((resume, true)) => Some(resume),
@@ -265,6 +286,7 @@ impl Identity {
     pub(crate) fn granted(&self, grant: SessionGrant, now: Instant) -> LoggedIn {
         let mut state = self.state();
         state.refused = None;
+        state.is_token_wanted = false;
         if let Some(token) = &state.token
             && token.refresh_at.is_some()
             && bool::from(token.secret.expose().ct_eq(grant.token.0.expose()))
@@ -282,8 +304,7 @@ impl Identity {
 
     /// Whether there is a token that has not expired.
     pub(crate) fn has_session(&self, now: Instant) -> bool {
-        let state = self.state();
-        state.token.as_ref().is_some_and(|token| token.expires_at.is_none_or(|at| now < at))
+        self.state().live_token(now).is_some()
     }
 
     /// An engine refused the token, or ended the session that the token belongs to.
@@ -362,7 +383,18 @@ impl fmt::Debug for Identity {
     }
 }
 
+impl Token {
+    fn credential(&self) -> Credential {
+        let resume = Resume { token: SessionToken(self.secret.duplicate()) };
+        Credential::Resume { resume, serial: self.serial }
+    }
+}
+
 impl State {
+    fn live_token(&self, now: Instant) -> Option<&Token> {
+        self.token.as_ref().filter(|token| token.expires_at.is_none_or(|at| now < at))
+    }
+
     /// Whether it can log in again after a token was lost.
     fn can_log_in(&self) -> bool {
         self.password.is_some() || self.by_peer
@@ -377,6 +409,7 @@ impl State {
             is_own: false,
             next_serial: 1,
             permit_out: false,
+            is_token_wanted: false,
             refused: None,
         }
     }

@@ -7,8 +7,9 @@
 //!   when that is lost. [`blocking::Engines`] spreads the connections of a process over the engines.
 //! * [`Identity`]: the user that logs in. All connections of a process share its session token, so
 //!   that the engine hashes the password once and not once for each connection.
+//! * [`Members`]: the machines of a cluster, as its engines tell them.
 //!
-//! Both share the protocol of one connection (`session.rs`), which does no I/O of its own.
+//! Both clients share the protocol of one connection (`session.rs`), which does no I/O of its own.
 //!
 //! An operation that may be repeated ([`Repeat::Safe`](keycore_wire::Repeat)) is sent again when
 //! its connection is lost. For any other, the call fails with [`Error::OutcomeUnknown`]: the caller
@@ -33,6 +34,7 @@ pub mod eyeballs;
 mod fake_engine;
 mod fault;
 mod identity;
+mod members;
 mod operation;
 #[cfg(feature = "pool")]
 mod pool;
@@ -48,8 +50,9 @@ pub use error::{EngineFailure, Error};
 pub use identity::{
     Identity, IdentityError, KnownPassword, password_credential, read_password, read_password_file,
 };
+pub use members::{Distance, Member, Members};
 #[cfg(feature = "pool")]
 pub use pool::{
     EngineCounters, EngineState, EngineStatus, Hedging, Pool, PoolCounters, PoolEngine, PoolOptions,
 };
-pub use tls::{TlsError, TlsFiles};
+pub use tls::{RemoteAccess, TlsError, TlsFiles};

@@ -5,10 +5,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 
-use keycore_wire::{Operation, ReplyError, decode_reply, encode_request};
+use keycore_wire::{MachineList, Operation, ReplyError, decode_reply, encode_request};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, timeout_at};
 
+use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::operation::Traits;
 
@@ -32,7 +33,7 @@ pub use status::{EngineCounters, EngineState, EngineStatus, PoolCounters};
 /// Logged-in connections to all engines, for one thread.
 ///
 /// * A call goes to the engine with the fewest requests in flight, first of all to one that is near
-///   ([`PoolEngine::is_far`]). All requests of one turn of the
+///   ([`PoolEngine::distance`]). All requests of one turn of the
 ///   runtime are sent in one write, and all answers that have arrived are received in one read.
 /// * If a connection is lost, its requests go to another engine at once, if they may be repeated.
 /// * A late request is sent to a second engine as well ([`Hedging`]); the first answer counts.
@@ -84,6 +85,14 @@ impl Pool {
             new.into_iter()
                 .map(|at| spawn_local(connection::run(Rc::clone(&self.inner.dispatch), at))),
         );
+    }
+
+    /// Returns what engines have told of the cluster's machines since the last call. Asks those
+    /// that are newly connected, or have not told it for [`Members::INTERVAL`]. Does not wait.
+    ///
+    /// [`Members::INTERVAL`]: crate::Members::INTERVAL
+    pub fn machine_lists(&self) -> Vec<(Endpoint, MachineList)> {
+        self.inner.dispatch.borrow_mut().machine_lists(Instant::now())
     }
 
     /// The name of an engine, by the number that [`Pool::call_attributed`] returns: its endpoint.

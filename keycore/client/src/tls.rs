@@ -124,20 +124,25 @@ impl TlsFiles {
         name: Option<&TlsName>,
         addresses: Vec<EngineAddress>,
     ) -> Result<Vec<Endpoint>, TlsError> {
-        let mut loaded: Option<ClientTls> = None;
+        let mut loaded: Option<RemoteAccess> = None;
         addresses
             .into_iter()
-            .map(|address| match address {
-                EngineAddress::Unix(path) => Ok(Endpoint::Unix(path)),
-                EngineAddress::Tcp { host, port } => {
-                    let tls = match &loaded {
-                        Some(tls) => tls.clone(),
-                        None => loaded.insert(self.load()?).clone(),
-                    };
-                    Ok(Endpoint::Tcp(TcpEndpoint { host, port, name: name.cloned(), tls }))
-                }
+            .map(|address| match (address, &loaded) {
+                (EngineAddress::Unix(path), _) => Ok(Endpoint::Unix(path)),
+                (remote, Some(access)) => Ok(access.endpoint(remote)),
+                (remote, None) => Ok(loaded.insert(self.access(name)?).endpoint(remote)),
             })
             .collect()
+    }
+
+    /// Reads the files, for engines whose addresses are learned later. `name` is that of
+    /// [`TlsFiles::endpoints_certified_for`].
+    ///
+    /// # Errors
+    ///
+    /// As [`TlsFiles::endpoints`].
+    pub fn access(&self, name: Option<&TlsName>) -> Result<RemoteAccess, TlsError> {
+        Ok(RemoteAccess { tls: self.load()?, name: name.cloned() })
     }
 
     fn load(&self) -> Result<ClientTls, TlsError> {
@@ -165,6 +170,25 @@ impl TlsFiles {
         // Engines verify the certificate of every connection and resume no session.
         config.resumption = Resumption::disabled();
         Ok(ClientTls(Arc::new(config)))
+    }
+}
+
+/// All but the address that it takes to reach an engine on another machine.
+#[derive(Debug, Clone)]
+pub struct RemoteAccess {
+    pub(crate) tls: ClientTls,
+    pub(crate) name: Option<TlsName>,
+}
+
+impl RemoteAccess {
+    pub(crate) fn endpoint(&self, address: EngineAddress) -> Endpoint {
+        match address {
+            EngineAddress::Unix(path) => Endpoint::Unix(path),
+            EngineAddress::Tcp { host, port } => {
+                let Self { tls, name } = self.clone();
+                Endpoint::Tcp(TcpEndpoint { host, port, name, tls, is_beside_local: false })
+            }
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 use std::path::PathBuf;
 
 use keycore_client::EngineAddress;
-use keycore_wire::UserName;
+use keycore_wire::{UserName, ZoneName};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -31,6 +31,12 @@ pub struct HsmSettings {
     /// The name that the certificate of engines at `tcp://` must have; the host in their address if
     /// absent.
     pub tls_name: Option<TlsName>,
+    /// The zone whose engines are asked first; that of the engines on this machine if absent.
+    #[schemars(with = "Option<String>")]
+    pub zone: Option<ZoneName>,
+    /// Where the machines of the cluster are kept for the next start;
+    /// `$STATE_DIRECTORY/members.json` if absent.
+    pub members_file: Option<PathBuf>,
 }
 
 fn engine_addresses<'de, D: serde::Deserializer<'de>>(
@@ -51,6 +57,8 @@ impl Default for HsmSettings {
             tls_certificate: None,
             tls_key: None,
             tls_name: None,
+            zone: None,
+            members_file: None,
         }
     }
 }

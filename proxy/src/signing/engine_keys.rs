@@ -3,6 +3,7 @@
 mod algorithm;
 mod certificate_keys;
 mod engines;
+mod members;
 mod proofs;
 mod scheme;
 mod settings;
@@ -44,10 +45,7 @@ impl EngineKeys {
     /// The keys of the user `identity` in these engines; a signature may take `timeout`. Connects to
     /// nothing yet.
     pub fn new(endpoints: Vec<Endpoint>, identity: Arc<Identity>, timeout: Duration) -> Self {
-        Self::of(Location::Endpoints(endpoints), identity, timeout)
-    }
-
-    fn of(location: Location, identity: Arc<Identity>, timeout: Duration) -> Self {
+        let location = Location::Endpoints(endpoints);
         Self { engines: Arc::new(Engines::new(location, identity, timeout)) }
     }
 

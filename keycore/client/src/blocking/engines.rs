@@ -13,6 +13,7 @@ use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::fault::Fault;
 use crate::identity::Identity;
+use crate::members::Distance;
 use crate::operation::speaks_for_others;
 
 /// How long an engine that has failed is tried last.
@@ -25,6 +26,7 @@ const AVOIDED: Duration = Duration::from_secs(5);
 /// call. It has no lock, so a forked process can go on using it.
 pub struct Engines {
     endpoints: Vec<Endpoint>,
+    distances: Vec<Distance>,
     health: Vec<Health>,
     /// Counts the clients, to spread them.
     next: AtomicUsize,
@@ -39,14 +41,30 @@ struct Health(AtomicU64);
 impl Engines {
     /// The engines at these addresses. `descriptors` notes the connections to them.
     pub fn new(endpoints: Vec<Endpoint>, descriptors: Arc<OpenDescriptors>) -> Arc<Self> {
+        let near = endpoints.into_iter().map(|endpoint| (endpoint, Distance::Near));
+        Self::at_distances(near.collect(), descriptors)
+    }
+
+    /// As [`Engines::new`], with the nearest first. An engine is used while all nearer ones fail.
+    pub fn at_distances(
+        engines: Vec<(Endpoint, Distance)>,
+        descriptors: Arc<OpenDescriptors>,
+    ) -> Arc<Self> {
+        let (endpoints, distances): (Vec<_>, Vec<_>) = engines.into_iter().unzip();
         let health = endpoints.iter().map(|_| Health::default()).collect();
         let next = AtomicUsize::new(0);
-        Arc::new(Self { endpoints, health, next, since: Instant::now(), descriptors })
+        Arc::new(Self { endpoints, distances, health, next, since: Instant::now(), descriptors })
     }
 
     /// All engines, whether they work or not.
     pub fn endpoints(&self) -> &[Endpoint] {
         &self.endpoints
+    }
+
+    /// The number of engines that share the work while none fails.
+    pub fn nearest(&self) -> usize {
+        let least = self.distances.iter().min();
+        self.distances.iter().filter(|distance| Some(*distance) == least).count()
     }
 
     /// Connects to one of the engines that work, and logs in if there is an identity. Tries all,
@@ -60,7 +78,7 @@ impl Engines {
         identity: Option<&Arc<Identity>>,
         deadline: Instant,
     ) -> Result<Client, Error> {
-        let first = self.next.fetch_add(1, Ordering::Relaxed);
+        let first = self.next.fetch_add(1, Ordering::Relaxed) % self.nearest().max(1);
         let (current, link, hello) =
             self.open_one(first, identity, deadline, &mut Failures::default())?;
         Ok(Client {
@@ -93,7 +111,7 @@ impl Engines {
             Ok(_) => self.health[at].works(),
             Err(Fault::Login(refusal)) if speaks_for_others(refusal.code) => self.failed(at),
             // It answers, whatever it thinks of the user.
-            Err(Fault::Login(_) | Fault::Identity(_)) => {}
+            Err(Fault::Login(_) | Fault::Identity(_) | Fault::NoLocalSession) => {}
             Err(_) => self.failed(at),
         }
         opened
@@ -136,7 +154,8 @@ impl Engines {
     }
 
     /// The engines in the order in which they are tried: first one that has failed and is due to be
-    /// tried again, then those that work, beginning with `first`, then the others.
+    /// tried again, then those that work, beginning with `first`, then the others. A far engine
+    /// comes after the near ones that are due or work.
     fn order(&self, first: usize) -> Vec<usize> {
         let now = self.now();
         let engines = self.endpoints.len();
@@ -144,7 +163,7 @@ impl Engines {
             .map(|step| (first % engines + step) % engines)
             .map(|at| (self.health[at].rank(now), at))
             .collect();
-        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.sort_by_key(|&(rank, at)| (rank == Rank::Avoided, self.distances[at], rank));
         ranked.into_iter().map(|(_, at)| at).collect()
     }
 
@@ -203,6 +222,16 @@ mod tests {
         assert!(health.rank(later) == Rank::Avoided, "one client is enough");
         health.works();
         assert!(health.rank(later) == Rank::Works);
+    }
+
+    #[test]
+    fn a_far_engine_is_tried_when_the_near_ones_have_failed() {
+        let all = [("/a", Distance::Near), ("/b", Distance::Near), ("/c", Distance::OtherZone)];
+        let all = all.map(|(path, distance)| (Endpoint::Unix(path.into()), distance));
+        let engines = Engines::at_distances(all.to_vec(), Arc::default());
+        assert_eq!((engines.nearest(), engines.order(1)), (2, vec![1, 0, 2]));
+        engines.failed(0);
+        assert_eq!(engines.order(0), [1, 2, 0]);
     }
 
     #[test]

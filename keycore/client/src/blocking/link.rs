@@ -21,6 +21,7 @@ const LOGIN_POLL: Duration = Duration::from_millis(5);
 
 /// One open connection.
 pub(super) struct Link {
+    endpoint: Endpoint,
     stream: Stream,
     /// The timeouts that the socket has; zero for none.
     read_timeout: Duration,
@@ -62,6 +63,7 @@ impl Link {
         let stream = endpoint.connect_blocking(left, descriptors).map_err(Fault::Connect)?;
         let session = Session::new(concat!("keycore-client/", env!("CARGO_PKG_VERSION")));
         let mut link = Self {
+            endpoint: endpoint.clone(),
             stream,
             read_timeout: Duration::ZERO,
             write_timeout: Duration::ZERO,
@@ -93,7 +95,8 @@ impl Link {
     ) -> Result<(), Fault> {
         let started = Instant::now();
         loop {
-            let (sent, permit) = match identity.credential(Instant::now()) {
+            let credential = identity.credential_for(&self.endpoint, Instant::now());
+            let (sent, permit) = match credential.ok_or(Fault::NoLocalSession)? {
                 Credential::Resume { resume, serial } => {
                     self.token_serial = Some(serial);
                     (self.session.resume(&resume), None)

@@ -11,7 +11,7 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::task::Waker;
 use std::time::Duration;
 
-use keycore_wire::{Ping, Refusal, ReplyError, decode_reply};
+use keycore_wire::{ListMachines, MachineList, Ping, Refusal, ReplyError, decode_reply};
 use slab::Slab;
 use tokio::time::Instant;
 
@@ -20,8 +20,10 @@ use super::engine::{Engine, Tag};
 use super::hedging::{Budget, Latency};
 use super::options::{PoolEngine, PoolOptions};
 use super::status::PoolCounters;
+use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::fault::Fault;
+use crate::members::Distance;
 use crate::operation::{Traits, ends_the_session, speaks_for_others, stops_the_engine};
 use crate::session::{Event, NotSent, ProtocolError, Session};
 
@@ -59,7 +61,7 @@ impl Dispatch {
             engines: options
                 .endpoints
                 .iter()
-                .map(|endpoint| PoolEngine { endpoint: endpoint.clone(), is_far: false })
+                .map(|endpoint| PoolEngine { endpoint: endpoint.clone(), distance: Distance::Near })
                 .map(|engine| Engine::new(engine, now))
                 .collect(),
             calls: Slab::new(),
@@ -107,7 +109,7 @@ impl Dispatch {
                 .iter_mut()
                 .find(|engine| !engine.is_gone() && *engine.endpoint() == listed.endpoint);
             if let Some(engine) = known {
-                engine.stay(listed.is_far);
+                engine.stay(listed.distance);
                 continue;
             }
             let engine = Engine::new(listed.clone(), now);
@@ -123,6 +125,13 @@ impl Dispatch {
             }
         }
         new
+    }
+
+    pub(super) fn machine_lists(&mut self, now: Instant) -> Vec<(Endpoint, MachineList)> {
+        let told = |engine: &mut Engine| {
+            engine.machine_list(now).map(|list| (engine.endpoint().clone(), list))
+        };
+        self.engines.iter_mut().filter_map(told).collect()
     }
 
     /// Whether the engine has left the pool and needs no more connections.
@@ -229,6 +238,11 @@ impl Dispatch {
                     let mut took = None;
                     let refusal = match tag {
                         Tag::Ping => None,
+                        Tag::Machines => {
+                            let reply = decode_reply::<ListMachines>(body);
+                            self.engines[at].machines_told(&self.options, reply, now);
+                            None
+                        }
                         Tag::Call { key, .. } => {
                             let call = self.calls.get_mut(key.slot as usize);
                             let call = call.filter(|call| call.generation == key.generation);

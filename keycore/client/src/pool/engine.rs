@@ -17,11 +17,14 @@ use super::status::{EngineCounters, EngineState, EngineStatus};
 use crate::endpoint::Endpoint;
 use crate::error::EngineFailure;
 use crate::fault::Fault;
+use crate::members::Distance;
 use crate::session::{NotSent, Session};
 
 mod login;
+mod machines;
 
 use login::Login;
+use machines::Inquiry;
 
 /// If a connection was usable for this long, the pool connects again at once after its loss.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
@@ -38,6 +41,8 @@ pub(super) enum Tag {
         quick: bool,
     },
     Ping,
+    /// The question for the machines of the cluster.
+    Machines,
 }
 
 impl Tag {
@@ -45,6 +50,7 @@ impl Tag {
         match self {
             Self::Call { quick, .. } => quick,
             Self::Ping => true,
+            Self::Machines => false,
         }
     }
 }
@@ -53,8 +59,8 @@ impl Tag {
 pub(super) struct Engine {
     endpoint: Endpoint,
     name: Arc<str>,
-    /// Whether it is in another zone.
-    is_far: bool,
+    distance: Distance,
+    inquiry: Inquiry,
     membership: Membership,
     /// Recent latencies of quick operations.
     pub(super) latency: Latency,
@@ -111,11 +117,12 @@ enum Phase {
 
 impl Engine {
     pub(super) fn new(engine: PoolEngine, now: Instant) -> Self {
-        let PoolEngine { endpoint, is_far } = engine;
+        let PoolEngine { endpoint, distance } = engine;
         Self {
             name: endpoint.to_string().into(),
             endpoint,
-            is_far,
+            distance,
+            inquiry: Inquiry::Due(now),
             membership: Membership::Member,
             latency: Latency::new(),
             hedges: VecDeque::new(),
@@ -150,7 +157,7 @@ impl Engine {
     }
 
     pub(super) fn is_far(&self) -> bool {
-        self.is_far
+        self.distance != Distance::Near
     }
 
     pub(super) fn is_member(&self) -> bool {
@@ -162,9 +169,9 @@ impl Engine {
     }
 
     /// It belongs to the pool, perhaps again.
-    pub(super) fn stay(&mut self, is_far: bool) {
+    pub(super) fn stay(&mut self, distance: Distance) {
         self.membership = Membership::Member;
-        self.is_far = is_far;
+        self.distance = distance;
     }
 
     /// It gets no more requests. What it has already, it may answer.
@@ -231,7 +238,9 @@ impl Engine {
         const WAKE_COST: usize = 8;
         /// An engine that is working reads all new requests together, and need not be woken.
         const JOIN_COST: usize = 4;
-        /// The way to another zone and back: as long as this many signatures take.
+        /// The way to another machine and back: as long as this many signatures take.
+        const NETWORK_COST: usize = 8;
+        /// The same for another zone.
         const FAR_COST: usize = 16;
         /// More than any queue: another engine is asked if there is one.
         const REFUSAL_COST: usize = 1 << 20;
@@ -244,7 +253,11 @@ impl Engine {
                 0 => WAKE_COST,
                 _ => JOIN_COST,
             }
-            + if self.is_far { FAR_COST } else { 0 }
+            + match self.distance {
+                Distance::Near => 0,
+                Distance::OtherMachine => NETWORK_COST,
+                Distance::OtherZone => FAR_COST,
+            }
             + if self.will_refuse(changes) { REFUSAL_COST } else { 0 }
     }
 
@@ -307,6 +320,7 @@ impl Engine {
     pub(super) fn opened(&mut self, options: &PoolOptions, now: Instant) {
         self.phase = Phase::Greeting { until: now + options.connect_timeout };
         self.session = Some(Session::new(&options.client_name));
+        self.inquiry = Inquiry::Due(now);
         self.login = Login::Idle { refresh_at: None };
         self.fault = None;
         self.quick = 0;
@@ -446,6 +460,7 @@ impl Engine {
                     self.log_in(identity, options, now);
                 }
             }
+            (Phase::Open, Login::Idle { .. }) => self.log_in_for_others(options, now),
             _ => {}
         }
         if self.silence(now).is_some_and(|silence| silence >= options.drop_after) {

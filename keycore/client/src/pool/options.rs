@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::endpoint::Endpoint;
 use crate::identity::Identity;
+use crate::members::Distance;
 
 /// Options of a [`Pool`](crate::Pool); [`PoolOptions::new`] gives the defaults.
 pub struct PoolOptions {
@@ -56,14 +57,13 @@ impl PoolOptions {
     }
 }
 
-/// An engine of a pool, and whether it is far away.
+/// An engine of a pool, and how far away it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolEngine {
     /// Its address.
     pub endpoint: Endpoint,
-    /// Whether it is in another zone. Such an engine gets requests if those that are near have many
-    /// already, or can't take any.
-    pub is_far: bool,
+    /// It gets requests if those that are nearer have many already, or can't take any.
+    pub distance: Distance,
 }
 
 /// When a request without an answer is also sent to a second engine: after twice the 99th

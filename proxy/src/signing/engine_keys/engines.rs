@@ -9,21 +9,21 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use keycore_client::blocking::Client;
-use keycore_client::{Endpoint, EngineFailure, Error, Identity, Pool, PoolOptions, sockets_in};
+use keycore_client::{
+    Distance, Endpoint, EngineFailure, Error, Identity, Pool, PoolEngine, PoolOptions, sockets_in,
+};
 use keycore_wire::{Operation, RefusalCode, Signature, SpkiSha256, TlsSign, TlsSignTimed};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
+use super::members::Membership;
 use super::settings;
 use crate::signing::keys::{SignerStatus, SigningCounts, TicketSecretError};
 use crate::signing::{EngineTime, in_progress};
 use crate::throttle::Throttle;
 
-/// How often a directory is searched for the sockets of new engines.
+/// How often a worker looks for new sockets, and for changes of the cluster's machines.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-
-/// How long new connections to more engines may take before they replace the old ones in any case.
-const REPLACEMENT: Duration = Duration::from_secs(2);
 
 /// If an engine does not know the request for a signature with its time, no engine gets that
 /// request for this long. Afterwards a newer version may run there.
@@ -37,6 +37,8 @@ thread_local! {
 /// All engines of one cluster, for one crypto user.
 pub(super) struct Engines {
     location: Location,
+    /// `None` if the proxy has no certificate for other machines.
+    membership: Option<Arc<Membership>>,
     identity: Arc<Identity>,
     /// Longest that one signature may take.
     timeout: Duration,
@@ -59,9 +61,6 @@ pub(super) enum Location {
 #[derive(Clone)]
 struct Connected {
     pool: Pool,
-    endpoints: Rc<[Endpoint]>,
-    /// The name of each endpoint.
-    names: Rc<[Arc<str>]>,
     /// Until this time no engine is asked for the time of its signatures, since one did not know
     /// that request.
     timing_unsupported_until: Rc<Cell<Option<Instant>>>,
@@ -73,6 +72,7 @@ impl Engines {
     pub(super) fn new(location: Location, identity: Arc<Identity>, timeout: Duration) -> Self {
         Self {
             location,
+            membership: None,
             identity,
             timeout,
             blocking: Mutex::new(None),
@@ -81,15 +81,21 @@ impl Engines {
         }
     }
 
-    /// Connects the calling worker. If the engines are in a directory, goes on looking for new
-    /// ones.
+    /// Uses the engines of all machines of the cluster, and not only those at the location.
+    pub(super) fn learn_by(&mut self, membership: Membership) {
+        self.membership = Some(Arc::new(membership));
+    }
+
+    /// Connects the calling worker. If engines may come and go, goes on looking for them.
     pub(super) fn start_worker(self: &Arc<Self>) {
-        let endpoints = self.location.endpoints();
-        if !endpoints.is_empty() {
-            WORKER.set(Some(self.connect(endpoints)));
+        let configured = self.location.endpoints();
+        let used = self.with_members(&configured);
+        self.use_engines(&used);
+        if let Some(membership) = &self.membership {
+            spawn_local(Arc::clone(membership).follow(|| Self::pool().ok()));
         }
-        if let Location::Directory(_) = self.location {
-            spawn_local(Arc::clone(self).follow());
+        if self.membership.is_some() || matches!(self.location, Location::Directory(_)) {
+            spawn_local(Arc::clone(self).follow(configured, used));
         }
     }
 
@@ -130,7 +136,7 @@ impl Engines {
         &self,
         request: &T,
     ) -> Result<Vec<u8>, Error> {
-        let Some(Connected { pool, names, .. }) = worker() else {
+        let Some(Connected { pool, .. }) = worker() else {
             if handshake_fiber::in_fiber() {
                 return Err(Error::NoEngine {
                     engines: self.location.missing().into_iter().collect(),
@@ -142,7 +148,7 @@ impl Engines {
         let Ok(reply) = handshake_fiber::wait(call) else { return self.ask_blocking(request) };
         let (signature, engine) = reply?;
         if let Some(handshake) = in_progress::current() {
-            handshake.signed(names.get(engine).cloned(), None);
+            handshake.signed(pool.engine_name(engine), None);
         }
         Ok(signature.bytes)
     }
@@ -157,7 +163,7 @@ impl Engines {
             handshake_fiber::wait(worker.signed_and_timed(request, Instant::now() + self.timeout));
         let Ok(reply) = reply else { return self.ask_blocking(request) };
         let (bytes, engine, time) = reply?;
-        handshake.signed(worker.names.get(engine).cloned(), time);
+        handshake.signed(worker.pool.engine_name(engine), time);
         Ok(bytes)
     }
 
@@ -191,7 +197,8 @@ impl Engines {
 
     /// Connects to an engine for blocking calls, each of which may take `timeout` at most.
     pub(super) fn connect_blocking(&self, timeout: Duration) -> Result<Client, Error> {
-        let endpoints = self.location.endpoints();
+        let engines = self.with_members(&self.location.endpoints());
+        let endpoints: Vec<_> = engines.into_iter().map(|engine| engine.endpoint).collect();
         if endpoints.is_empty() {
             return Err(Error::NoEngine { engines: self.location.missing().into_iter().collect() });
         }
@@ -214,37 +221,50 @@ impl Engines {
     }
 
     fn connect(&self, endpoints: Vec<Endpoint>) -> Connected {
-        let names = endpoints.iter().map(|endpoint| endpoint.to_string().into()).collect();
-        let mut options = PoolOptions::new(endpoints.clone());
+        let mut options = PoolOptions::new(endpoints);
         options.identity = Some(Arc::clone(&self.identity));
         options.client_name = concat!("hsm-proxy/", env!("CARGO_PKG_VERSION")).to_owned();
         Connected {
             pool: Pool::start(options),
-            endpoints: endpoints.into(),
-            names,
             timing_unsupported_until: Rc::default(),
             refused: Rc::default(),
         }
     }
 
-    /// Connects to new engines as they appear, for ever. An engine that has gone stays in the list,
-    /// since it is expected back.
-    async fn follow(self: Arc<Self>) {
+    /// The `configured` engines and those that were learned, the nearest first.
+    fn with_members(&self, configured: &[Endpoint]) -> Vec<PoolEngine> {
+        let near = |endpoint| PoolEngine { endpoint, distance: Distance::Near };
+        match &self.membership {
+            Some(membership) => membership.engines(configured),
+            None => configured.iter().cloned().map(near).collect(),
+        }
+    }
+
+    /// Makes these the calling worker's engines. Connections to those that stay go on.
+    fn use_engines(&self, engines: &[PoolEngine]) {
+        if engines.is_empty() {
+            return Self::stop_worker();
+        }
+        let connected = worker().unwrap_or_else(|| self.connect(Vec::new()));
+        connected.pool.set_engines(engines);
+        WORKER.set(Some(connected));
+    }
+
+    /// Follows the sockets and the machines, for ever. A socket that has gone stays in the list,
+    /// since its engine is expected back.
+    async fn follow(self: Arc<Self>, mut configured: Vec<Endpoint>, mut used: Vec<PoolEngine>) {
         loop {
             sleep(LOOK_AGAIN).await;
-            let mut all = worker().map(|worker| worker.endpoints.to_vec()).unwrap_or_default();
-            let known = all.len();
-            let found = self.location.endpoints();
-            all.extend(
-                found.into_iter().filter(|endpoint| !all.contains(endpoint)).collect::<Vec<_>>(),
-            );
-            if all.len() == known {
-                continue;
+            for found in self.location.endpoints() {
+                if !configured.contains(&found) {
+                    configured.push(found);
+                }
             }
-            let connected = self.connect(all);
-            // The engines that are connected already are used until then.
-            connected.pool.ready(Instant::now() + REPLACEMENT).await;
-            WORKER.set(Some(connected));
+            let wanted = self.with_members(&configured);
+            if wanted != used {
+                self.use_engines(&wanted);
+                used = wanted;
+            }
         }
     }
 }

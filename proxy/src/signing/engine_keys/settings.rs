@@ -1,6 +1,7 @@
 //! Finds the engines and the proxy's user there from the configuration.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_client::{
@@ -9,7 +10,8 @@ use keycore_client::{
 };
 
 use super::EngineKeys;
-use super::engines::Location;
+use super::engines::{Engines, Location};
+use super::members::{MembersFile, Membership};
 use crate::config::HsmSettings;
 use crate::signing::keys::SignerStatus;
 
@@ -43,21 +45,34 @@ impl EngineKeys {
             Some(file) => Identity::from_file(settings.user.clone(), &file)?,
             None => Identity::of_this_process(settings.user.clone()),
         };
+        let files = TlsFiles {
+            ca: settings.tls_ca.clone(),
+            certificate: settings.tls_certificate.clone(),
+            key: settings.tls_key.clone(),
+        };
+        let name = settings.tls_name.clone().map(|name| keycore_client::TlsName::from(name.0));
         let location = match directory(settings) {
             Some(directory) => Location::Directory(directory.to_owned()),
             None => {
-                let files = TlsFiles {
-                    ca: settings.tls_ca.clone(),
-                    certificate: settings.tls_certificate.clone(),
-                    key: settings.tls_key.clone(),
-                };
-                let name =
-                    settings.tls_name.clone().map(|name| keycore_client::TlsName::from(name.0));
                 let engines = settings.engines.clone();
                 Location::Endpoints(files.endpoints_certified_for(name.as_ref(), engines)?)
             }
         };
-        Ok(Self::of(location, identity, timeout))
+        let mut engines = Engines::new(location, identity, timeout);
+        match files.access(name.as_ref()) {
+            Ok(access) => {
+                let file = MembersFile::of(settings);
+                engines.learn_by(Membership::new(access, settings.zone.clone(), file));
+            }
+            Err(TlsError::Incomplete { .. })
+                if settings.zone.is_none() && settings.members_file.is_none() => {}
+            // The local engines need none of the files.
+            Err(error) => {
+                let error = SettingsError::Tls(error);
+                tracing::warn!(%error, "engines on other machines are not used");
+            }
+        }
+        Ok(Self { engines: Arc::new(engines) })
     }
 }
 

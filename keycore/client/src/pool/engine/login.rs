@@ -8,11 +8,15 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::{Engine, PoolOptions};
+use crate::endpoint::Endpoint;
 use crate::fault::Fault;
 use crate::identity::{Credential, Identity, LoggedIn, LoginPermit, blames_the_password};
 
 /// How long to wait for the login of another connection of this process.
 const LOGIN_POLL: Duration = Duration::from_millis(5);
+
+/// How often a connection to another machine looks for the token of a login by uid.
+const TOKEN_POLL: Duration = Duration::from_millis(100);
 
 /// How often to ask the identity again after a refused login.
 const REFUSED_POLL: Duration = Duration::from_secs(1);
@@ -114,9 +118,24 @@ impl Engine {
         self.login = Login::Due { at: now + REFUSED_POLL };
     }
 
+    /// Logs in anew by the uid, if connections to other machines have lost the token.
+    pub(super) fn log_in_for_others(&mut self, options: &PoolOptions, now: Instant) {
+        if let (Some(identity), Endpoint::Unix(_)) = (&options.identity, &self.endpoint)
+            && self.logged_in_at.is_some_and(|at| at + REFRESH_INTERVAL <= now)
+            && identity.take_wish_for_token()
+        {
+            self.log_in(identity, options, now);
+        }
+    }
+
     pub(super) fn log_in(&mut self, identity: &Arc<Identity>, options: &PoolOptions, now: Instant) {
         let Some(session) = &mut self.session else { return };
-        let (sent, permit) = match identity.credential(now.into_std()) {
+        let Some(credential) = identity.credential_for(&self.endpoint, now.into_std()) else {
+            self.login = Login::Due { at: now + TOKEN_POLL };
+            self.last_error = Some(Fault::NoLocalSession.to_string());
+            return;
+        };
+        let (sent, permit) = match credential {
             Credential::Resume { resume, serial } => {
                 self.token_serial = Some(serial);
                 (session.resume(&resume), None)

@@ -6,6 +6,7 @@ use rustls::{ClientConfig, RootCertStore};
 
 use super::*;
 use crate::endpoint::{Endpoint, TcpEndpoint};
+use crate::members::Distance;
 use crate::operation::Traits;
 use crate::pool::PoolEngine;
 use crate::pool::dispatch::Dispatch;
@@ -16,7 +17,7 @@ impl Setup {
     fn place(&self, engines: &[(usize, bool)]) {
         let placed = |&(at, is_far): &(usize, bool)| PoolEngine {
             endpoint: self.engines[at].endpoint.clone(),
-            is_far,
+            distance: if is_far { Distance::OtherZone } else { Distance::Near },
         };
         self.pool.set_engines(&engines.iter().map(placed).collect::<Vec<_>>());
     }
@@ -184,7 +185,13 @@ fn two_machines(now: Instant) -> Dispatch {
     let tls = ClientTls(Arc::new(config));
     let endpoint = |(host, port): (&str, u16)| {
         let host = rustls::pki_types::ServerName::try_from(host).unwrap().to_owned();
-        Endpoint::Tcp(TcpEndpoint { host, port, name: None, tls: tls.clone() })
+        Endpoint::Tcp(TcpEndpoint {
+            host,
+            port,
+            name: None,
+            tls: tls.clone(),
+            is_beside_local: false,
+        })
     };
     let addresses =
         [("one.example", 1), ("one.example", 2), ("two.example", 1), ("two.example", 2)];
@@ -221,4 +228,26 @@ fn a_late_call_goes_to_another_machine_and_not_to_a_neighbour() {
             dispatch.call(key).unwrap().attempts().map(|attempt| attempt.engine / 2).collect();
         assert!(asked == [0, 1] || asked == [1, 0], "{asked:?}");
     }
+}
+
+#[test]
+fn machines_are_asked_for_every_ten_seconds_uncounted_and_an_older_engine_once() {
+    run(async {
+        let setup = Setup::new(2).await;
+        setup.engines[1].script(|request| match request {
+            Request::ListMachines(_) => Action::Refuse(RefusalCode::UnknownOperation),
+            _ => Action::Normally,
+        });
+        let (began, mut told) = (Instant::now(), Vec::new());
+        until("three lists", || {
+            told.extend(setup.pool.machine_lists());
+            told.len() == 3
+        })
+        .await;
+        assert_eq!(began.elapsed().as_secs(), 20);
+        assert!(told.iter().all(|(from, _)| *from == setup.engines[0].endpoint));
+        assert_eq!(setup.engines[1].behaviour.count("ListMachines"), 1);
+        assert_eq!((setup.usable(), setup.pool.counters().calls), (2, 0));
+        assert_eq!(setup.pool.status()[0].counters.answers, 0);
+    });
 }

@@ -44,7 +44,7 @@ async fn engines_may_come_after_the_proxy() {
                 let found = async {
                     let _connection = engine.accept().await.unwrap();
                     while engines.status().last().unwrap().name != path.to_string_lossy() {
-                        sleep(Duration::from_millis(100)).await; // until it replaces the connections before
+                        sleep(Duration::from_millis(100)).await;
                     }
                 };
                 timeout(Duration::from_secs(30), found).await.unwrap();

@@ -1,0 +1,103 @@
+use std::sync::Arc;
+
+use super::*;
+use crate::tls::ClientTls;
+
+fn access() -> RemoteAccess {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(rustls::RootCertStore::empty())
+        .with_no_client_auth();
+    RemoteAccess { tls: ClientTls(Arc::new(config)), name: None }
+}
+
+fn at(address: &str) -> Endpoint {
+    access().endpoint(address.parse().unwrap())
+}
+
+/// Machine 0 answers. Machine `n` is in `zones[n]`, at `tcp://mn:1`.
+fn list(zones: &[&str]) -> MachineList {
+    let status = |(machine, zone): (u16, &&str)| MachineStatus {
+        machine,
+        name: String::new(),
+        zone: zone.parse().ok(),
+        addresses: vec![format!("tcp://m{machine}:1")],
+        applied: 1,
+        engines: 1,
+        clock_ahead_millis: 0,
+        silent_secs: 0,
+        stale_for_secs: 30,
+    };
+    let machines = (0..).zip(zones).map(status).collect();
+    MachineList { own: 0, revision: 1, contact: Contact::InTouch, machines }
+}
+
+fn learned(from: &str, list: &MachineList) -> Members {
+    let mut members = Members::default();
+    members.learn(&at(from), list);
+    members
+}
+
+fn used(members: &Members, configured: &str, zone: &str) -> Vec<String> {
+    let engines = members.engines(&[at(configured)], &access(), zone.parse().ok().as_ref());
+    engines.iter().map(|(endpoint, distance)| format!("{endpoint} {distance:?}")).collect()
+}
+
+#[test]
+fn the_own_machine_comes_first_and_once_and_then_its_zone() {
+    let members = learned("/e", &list(&["a", "b", "a"]));
+    let expected = ["/e Near", "tcp://m2:1 OtherMachine", "tcp://m1:1 OtherZone"];
+    assert_eq!(used(&members, "/e", ""), expected);
+    let expected = ["/e Near", "tcp://m1:1 OtherMachine", "tcp://m2:1 OtherZone"];
+    assert_eq!(used(&members, "/e", "b"), expected);
+}
+
+#[test]
+fn a_configured_address_is_in_the_zone_of_its_machine_by_whatever_name() {
+    let members = learned("tcp://alias:1", &list(&["a", "b"]));
+    assert_eq!(used(&members, "tcp://m0:1", ""), ["tcp://m0:1 Near", "tcp://m1:1 Near"]);
+    let expected = ["tcp://m1:1 Near", "tcp://alias:1 OtherZone", "tcp://m0:1 OtherZone"];
+    assert_eq!(used(&members, "tcp://alias:1", "b"), expected);
+}
+
+#[test]
+fn only_an_engine_that_knows_takes_a_machine_away() {
+    let mut members = learned("/e", &list(&["a", "b"]));
+    let before = members.clone();
+    let contact = Contact::CutOff { since_secs: 5, signs_for_secs: 25 };
+    let cut_off = MachineList { contact, ..list(&["a"]) };
+    let mut stopped = list(&["a", ""]);
+    (stopped.machines[1].engines, stopped.machines[1].addresses) = (0, Vec::new());
+    for told in [&cut_off, &stopped, &list(&[])] {
+        members.learn(&at("/e"), told);
+        assert_eq!(members, before, "{told:?}");
+    }
+    members.learn(&at("/e"), &list(&["a"]));
+    assert_eq!(used(&members, "/e", ""), ["/e Near"]);
+    assert_eq!(learned("/e", &cut_off), members, "an old list is better than none");
+    members.learn(&at("/e"), &MachineList { contact: Contact::Alone, ..list(&[]) });
+    assert_eq!(members, Members::default());
+}
+
+#[test]
+fn a_list_names_no_sockets_and_is_bounded() {
+    let mut told = list(&["a"; 100]);
+    told.machines[1].addresses = vec!["/e".to_owned(), "tcp://\x1b".to_owned()];
+    told.machines[2].addresses = (1..100).map(|port| format!("tcp://m2:{port}")).collect();
+    let members = learned("/e", &told);
+    assert_eq!(members.machines().len(), MAX_MACHINES);
+    assert_eq!(members.machines()[1].addresses(), []);
+    assert_eq!(members.machines()[2].addresses().len(), 64);
+}
+
+#[test]
+fn a_uid_is_not_offered_to_another_machine_even_while_the_own_has_no_socket() {
+    let engines = learned("/e", &list(&["a", "b"])).engines(&[], &access(), None);
+    let identity = crate::Identity::of_this_process("web".parse().unwrap());
+    let now = std::time::Instant::now();
+    assert!(identity.credential_for(&engines[0].0, now).is_none());
+    assert!(identity.take_wish_for_token());
+    assert!(identity.credential_for(&at("/e"), now).is_some());
+}

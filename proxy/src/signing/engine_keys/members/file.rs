@@ -1,0 +1,151 @@
+//! `[hsm] members-file`: the machines of the cluster, kept for the next start.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use keycore_client::{Member, Members};
+use keycore_wire::ZoneName;
+use serde::{Deserialize, Serialize};
+
+use crate::config::HsmSettings;
+
+/// Longest file, in bytes: room for the most engines with the longest names.
+const LONGEST: u64 = 2 << 20;
+
+/// The file, and the configuration that it belongs to.
+pub(in crate::signing::engine_keys) struct MembersFile {
+    path: PathBuf,
+    configured: Vec<String>,
+}
+
+impl MembersFile {
+    /// The file that `[hsm]` names, or else one in the state directory that systemd has made.
+    pub(in crate::signing::engine_keys) fn of(settings: &HsmSettings) -> Option<Self> {
+        let path = settings.members_file.clone().or_else(|| {
+            let directories = std::env::var_os("STATE_DIRECTORY")?;
+            let first = std::env::split_paths(&directories).find(|path| path.is_absolute())?;
+            Some(first.join("members.json"))
+        })?;
+        Some(Self { path, configured: settings.engines.iter().map(ToString::to_string).collect() })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The machines in the file. Nothing that is wrong with it keeps the proxy from starting.
+    pub(super) fn members(&self) -> Members {
+        match self.read() {
+            Ok(Some(content)) if self.is_same_cluster(&content) => {
+                let member = |it: Machine| Member::new(it.machine, it.zone, &it.addresses);
+                Members::new(content.local, content.machines.into_iter().map(member))
+            }
+            Ok(_) => Members::default(),
+            Err(error) => {
+                let file = self.path.display();
+                tracing::warn!(%file, %error, "[hsm] members-file is not used");
+                Members::default()
+            }
+        }
+    }
+
+    /// Replaces the file in one step. Blocks until it is on the disk.
+    pub(super) fn write(&self, members: &Members) -> io::Result<()> {
+        // A mistaken setting must not destroy another file.
+        self.read()?;
+        let machine = |member: &Member| Machine {
+            machine: member.number,
+            zone: member.zone.clone(),
+            addresses: member.addresses().iter().map(ToString::to_string).collect(),
+        };
+        let text = serde_json::to_string_pretty(&Content {
+            configured: self.configured.clone(),
+            local: members.local(),
+            machines: members.machines().iter().map(machine).collect(),
+        })?;
+        // During an upgrade two processes write it.
+        let new = self.path.with_added_extension(format!("{}.new", std::process::id()));
+        let _ = fs::remove_file(&new);
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(&new)?;
+        writeln!(file, "{text}")
+            .and_then(|()| file.sync_all())
+            .and_then(|()| fs::rename(&new, &self.path))
+            .inspect_err(|_| drop(fs::remove_file(&new)))
+    }
+
+    /// `None` if the file is missing or empty.
+    fn read(&self) -> io::Result<Option<Content>> {
+        let foreign = || io::Error::other("it is no list of machines: remove it, or name another");
+        match fs::metadata(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+            Ok(file) if !file.is_file() || file.len() > LONGEST => Err(foreign()),
+            Ok(file) if file.len() == 0 => Ok(None),
+            Ok(_) => serde_json::from_slice(&fs::read(&self.path)?).map_err(|_| foreign()),
+        }
+    }
+
+    /// If all of `[hsm] engines` were replaced, they may be those of another cluster.
+    fn is_same_cluster(&self, content: &Content) -> bool {
+        let learned = content.machines.iter().flat_map(|machine| &machine.addresses);
+        let has_socket = self.configured.iter().any(|engine| !engine.starts_with("tcp://"));
+        content.configured == self.configured
+            || (content.local.is_none() || has_socket)
+                && learned.chain(&content.configured).any(|known| self.configured.contains(known))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Content {
+    /// `[hsm] engines` when the file was written.
+    configured: Vec<String>,
+    /// The machine that the proxy runs on.
+    local: Option<u16>,
+    machines: Vec<Machine>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Machine {
+    machine: u16,
+    zone: Option<ZoneName>,
+    addresses: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(directory: &Path, engine: &str) -> MembersFile {
+        MembersFile { path: directory.join("members.json"), configured: vec![engine.to_owned()] }
+    }
+
+    fn members(local: Option<u16>) -> Members {
+        Members::new(local, [Member::new(1, "b".parse().ok(), &["tcp://b:1".to_owned()])])
+    }
+
+    #[test]
+    fn machines_are_kept_for_the_same_cluster_only() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = |engine| file(directory.path(), engine);
+        file("tcp://a:1").write(&members(None)).unwrap();
+        assert_eq!(file("tcp://a:1").members(), members(None));
+        assert_eq!(file("tcp://b:1").members(), members(None));
+        assert_eq!(file("tcp://c:1").members(), Members::default());
+        file("/e").write(&members(Some(0))).unwrap();
+        assert_eq!(file("/e").members(), members(Some(0)));
+        assert_eq!(file("tcp://b:1").members(), Members::default(), "no machine is local now");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn another_file_is_neither_used_nor_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = file(directory.path(), "/e");
+        fs::write(&file.path, "a password").unwrap();
+        assert_eq!(file.members(), Members::default());
+        assert!(file.write(&members(None)).unwrap_err().to_string().contains("remove it"));
+        assert_eq!(fs::read_to_string(&file.path).unwrap(), "a password");
+    }
+}
