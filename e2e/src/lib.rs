@@ -11,6 +11,7 @@
 //! * [`Machine`]: a machine with systemd that runs the services
 //! * [`hsm_hosts`]: several hosts, each with engines, in a network of their own
 //! * [`nginx`]: a web server
+//! * [`PostgresServer`]: a database server and its standbys
 //! * [`Program`]: any other process that a test starts
 //! * [`address`]: free ports, and waiting until a program listens
 //! * [`writers`]: clients that change a cluster and remember what was acknowledged
@@ -33,6 +34,7 @@ pub mod memory;
 pub mod needle;
 mod nginx;
 pub mod page;
+mod postgres;
 mod replica;
 mod site;
 mod stack;
@@ -49,6 +51,7 @@ pub use front::Front;
 pub use hsm_hosts::{Finished, OpensslAuthority, Program, binaries, binary, namespaces, run, wait};
 pub use machine::Machine;
 pub use nginx::nginx;
+pub use postgres::PostgresServer;
 pub use site::{Site, SiteOptions, write_private};
 pub use stack::{Stack, StackOptions};
 pub use token::{Frozen, Library, Token, TokenOptions};

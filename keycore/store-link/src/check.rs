@@ -3,35 +3,30 @@
 use std::io::ErrorKind;
 
 use crate::config::Config;
-use crate::etcd::Etcd;
 use crate::exit::StartError;
-use crate::shared::SharedStore;
+use crate::shared::{Survey, Surveyed};
 
-/// Checks what a configuration refers to; returns remarks about one that works.
+/// Checks what a configuration refers to; returns lines to print about one that works.
 ///
 /// # Errors
 ///
 /// [`StartError::WouldNotServe`] with everything that has to be corrected.
-pub(crate) async fn check(config: &Config, etcd: &Etcd) -> Result<Vec<String>, StartError> {
-    let (mut problems, mut remarks) = (Vec::new(), Vec::new());
-    match etcd.look().await {
-        Ok(look) => {
-            remarks.push(match look.head {
-                Some(head) => format!(
-                    "etcd has the cluster \"{}\": machines {}, last change {}",
-                    config.cluster,
-                    look.machines.len(),
-                    head.revision
-                ),
-                None => format!(
-                    "etcd has no cluster \"{}\" yet: hsm-engine store publish makes it",
-                    config.cluster
-                ),
-            });
-            problems.extend(etcd.check_limits().await.err().map(|error| error.to_string()));
+pub(crate) async fn check<S: Surveyed>(
+    config: &Config,
+    store: &S,
+) -> Result<Vec<String>, StartError> {
+    let Survey { look, mut problems, risks, mut remarks } = store.survey().await;
+    let (store, cluster) = (S::NAME, &config.cluster);
+    remarks.extend(look.map(|look| match look.head {
+        Some(head) => format!(
+            "{store} has the cluster \"{cluster}\": machines {}, last change {}",
+            look.machines.len(),
+            head.revision
+        ),
+        None => {
+            format!("{store} has no cluster \"{cluster}\" yet: hsm-engine store publish makes it")
         }
-        Err(error) => problems.push(format!("etcd does not answer: {error}")),
-    }
+    }));
     let directory = &config.socket_dir;
     match std::fs::read_dir(directory) {
         Ok(_) => {}
@@ -44,5 +39,9 @@ pub(crate) async fn check(config: &Config, etcd: &Etcd) -> Result<Vec<String>, S
         )),
         Err(error) => problems.push(format!("{}: {error}", directory.display())),
     }
-    if problems.is_empty() { Ok(remarks) } else { Err(StartError::WouldNotServe(problems)) }
+    if !problems.is_empty() {
+        return Err(StartError::WouldNotServe(problems));
+    }
+    let notes = remarks.iter().map(|remark| format!("note: {remark}"));
+    Ok(notes.chain(risks.iter().map(|risk| format!("warning: {risk}"))).collect())
 }

@@ -11,10 +11,12 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
 
-use crate::config::Config;
-use crate::etcd::{Etcd, LimitsError};
+use crate::config::{Config, ConfigError};
+use crate::etcd::Etcd;
 use crate::exit::StartError;
 use crate::link::{About, Link};
+use crate::postgres::Postgres;
+use crate::shared::Surveyed;
 use crate::{check, logging, sandbox};
 
 /// Connects the HSM engines of this machine to the store that they share with other machines.
@@ -37,7 +39,7 @@ enum Command {
         config: PathBuf,
     },
     /// Check a configuration file and what it refers to: certificates, the shared store and its
-    /// limits, the engines' directory. Changes nothing.
+    /// settings, the engines' directory. Changes nothing.
     Check {
         /// Configuration file (TOML).
         #[arg(long, value_name = "FILE")]
@@ -47,11 +49,7 @@ enum Command {
 
 /// Runs the command until it has ended. Errors are logged, or printed if there is no log yet.
 pub fn run(cli: &Cli) -> ExitCode {
-    let outcome = match &cli.command {
-        Command::Run { config } => serve(config),
-        Command::Check { config } => checked(config),
-    };
-    match outcome {
+    match execute(&cli.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // If the log filter hides errors, standard error is the only place to say why the
@@ -66,24 +64,54 @@ pub fn run(cli: &Cli) -> ExitCode {
     }
 }
 
-fn checked(path: &Path) -> Result<(), StartError> {
+/// Reads the configuration and the files that it names, and runs the command with its shared store.
+fn execute(command: &Command) -> Result<(), StartError> {
+    let (Command::Run { config: path } | Command::Check { config: path }) = command;
     let config = Config::load(path)?;
-    let etcd = open(&config)?;
-    for remark in runtime()?.block_on(check::check(&config, &etcd))? {
-        println!("note: {remark}");
+    if let Command::Run { .. } = command {
+        logging::start(&config);
+    }
+    match (&config.etcd, &config.postgres) {
+        (Some(etcd), _) => {
+            let tls = etcd.tls().map(|files| files.load()).transpose()?;
+            execute_with(command, &config, Etcd::new(&config.cluster, &etcd.endpoints, tls)?)
+        }
+        (None, Some(postgres)) => {
+            let store = Postgres::new(&config.cluster, &postgres.hosts, postgres.account())?;
+            execute_with(command, &config, store)
+        }
+        (None, None) => {
+            Err(StartError::Config { path: path.clone(), source: ConfigError::NoStore })
+        }
+    }
+}
+
+fn execute_with(
+    command: &Command,
+    config: &Config,
+    store: impl Surveyed + 'static,
+) -> Result<(), StartError> {
+    match command {
+        Command::Run { .. } => serve(config, store),
+        Command::Check { config: path } => checked(path, config, &store),
+    }
+}
+
+fn checked(path: &Path, config: &Config, store: &impl Surveyed) -> Result<(), StartError> {
+    for line in runtime()?.block_on(check::check(config, store))? {
+        println!("{line}");
     }
     println!("{}: ok", path.display());
     Ok(())
 }
 
-fn serve(path: &Path) -> Result<(), StartError> {
-    let config = Config::load(path)?;
-    logging::start(&config);
-    let etcd = open(&config)?;
-    let about =
-        About::new(format!("etcd, cluster \"{}\"", config.cluster), config.socket_dir.clone());
+fn serve<S: Surveyed + 'static>(config: &Config, store: S) -> Result<(), StartError> {
+    let about = About::new(
+        format!("{}, cluster \"{}\"", S::NAME, config.cluster),
+        config.socket_dir.clone(),
+    );
     // Before the first thread, so that all are confined.
-    sandbox::confine(&config);
+    sandbox::confine(config);
     LocalSet::new().block_on(&runtime()?, async {
         let signal = |kind| signal(kind).map_err(StartError::system("can't await signals"));
         let mut terminate = signal(SignalKind::terminate())?;
@@ -91,34 +119,28 @@ fn serve(path: &Path) -> Result<(), StartError> {
         if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
             tracing::warn!("the service manager was not told of the start: {error}");
         }
-        let link = Link::new(etcd, about);
-        // Small commits work with low limits, too, so this does not end the program.
-        let limits = async {
-            if let Err(error @ LimitsError::TooLow(_)) = link.store().check_limits().await {
-                tracing::error!("{error}");
+        let link = Link::new(store, about);
+        // A store that is badly set up still does most of its work, so this does not end the program.
+        let survey = async {
+            link.answered().await;
+            let survey = link.store().survey().await;
+            for problem in survey.problems {
+                tracing::error!("{problem}");
+            }
+            for risk in survey.risks {
+                tracing::warn!("{risk}");
             }
             pending::<()>().await;
         };
         tokio::select! {
             () = Rc::clone(&link).run() => {}
-            () = limits => {}
+            () = survey => {}
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
         tracing::info!("stopped");
         Ok(())
     })
-}
-
-/// The shared store. Connects later.
-fn open(config: &Config) -> Result<Etcd, StartError> {
-    // `Config::parse` demands it.
-    let (endpoints, tls) = match &config.etcd {
-        Some(etcd) => (&etcd.endpoints[..], etcd.tls()),
-        None => (&[][..], None),
-    };
-    let tls = tls.map(|files| files.load()).transpose()?;
-    Ok(Etcd::new(&config.cluster, endpoints, tls)?)
 }
 
 fn runtime() -> Result<Runtime, StartError> {

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use crate::cluster_name::ClusterName;
 use crate::etcd::Endpoint;
 use crate::exit::StartError;
+use crate::postgres::{Account, Host};
 use crate::tls::{ClientFiles, TlsFiles};
 
 mod error;
@@ -31,6 +32,8 @@ pub struct Config {
     pub log_format: LogFormat,
     /// The shared store, if it is etcd.
     pub etcd: Option<EtcdConfig>,
+    /// The shared store, if it is PostgreSQL.
+    pub postgres: Option<PostgresConfig>,
 }
 
 /// Where etcd is, and how it knows this machine.
@@ -54,9 +57,50 @@ pub struct EtcdConfig {
 impl EtcdConfig {
     /// The files for TLS, if there are any.
     pub(crate) fn tls(&self) -> Option<TlsFiles> {
-        let client = self.certificate.clone().zip(self.key.clone());
-        let client = client.map(|(certificate, key)| ClientFiles { certificate, key });
-        Some(TlsFiles { ca: self.ca.clone()?, client })
+        tls_files([&self.ca, &self.certificate, &self.key])
+    }
+}
+
+/// Where PostgreSQL is, and how it knows this machine.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct PostgresConfig {
+    /// The primary and the standbys that may become it. Only the primary is used.
+    #[serde(deserialize_with = "value::some_of")]
+    pub hosts: Vec<Host>,
+    /// The database with the tables.
+    #[serde(default = "PostgresConfig::default_name", deserialize_with = "value::sql_name")]
+    pub database: String,
+    /// The role that logs in.
+    #[serde(default = "PostgresConfig::default_name", deserialize_with = "value::sql_name")]
+    pub user: String,
+    /// A file with its password.
+    #[serde(default, deserialize_with = "value::some_path")]
+    pub password_file: Option<PathBuf>,
+    /// Certificates of the authorities that sign the servers' certificates. Turns TLS on.
+    #[serde(default, deserialize_with = "value::some_path")]
+    pub ca: Option<PathBuf>,
+    /// This machine's certificate for PostgreSQL, with its chain.
+    #[serde(default, deserialize_with = "value::some_path")]
+    pub certificate: Option<PathBuf>,
+    /// The private key of the certificate.
+    #[serde(default, deserialize_with = "value::some_path")]
+    pub key: Option<PathBuf>,
+}
+
+impl PostgresConfig {
+    /// What logging in takes.
+    pub fn account(&self) -> Account {
+        Account {
+            database: self.database.clone(),
+            user: self.user.clone(),
+            password_file: self.password_file.clone(),
+            tls: tls_files([&self.ca, &self.certificate, &self.key]),
+        }
+    }
+
+    fn default_name() -> String {
+        "hsm".to_owned()
     }
 }
 
@@ -79,6 +123,7 @@ impl Default for Config {
             log: "info".into(),
             log_format: LogFormat::Text,
             etcd: None,
+            postgres: None,
         }
     }
 }
@@ -101,15 +146,26 @@ impl Config {
     /// similar valid one.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let config: Self = toml::from_str(text).map_err(|error| ConfigError::new(text, &error))?;
-        let Some(etcd) = &config.etcd else { return Err(ConfigError::NoStore) };
-        if etcd.certificate.is_some() != etcd.key.is_some() {
+        let (ca, certificate, key) = match (&config.etcd, &config.postgres) {
+            (None, None) => return Err(ConfigError::NoStore),
+            (Some(_), Some(_)) => return Err(ConfigError::TwoStores),
+            (Some(etcd), None) => (&etcd.ca, &etcd.certificate, &etcd.key),
+            (None, Some(postgres)) => (&postgres.ca, &postgres.certificate, &postgres.key),
+        };
+        if certificate.is_some() != key.is_some() {
             return Err(ConfigError::HalfACertificate);
         }
-        if etcd.ca.is_none() && etcd.key.is_some() {
+        if ca.is_none() && key.is_some() {
             return Err(ConfigError::NoCa);
         }
         Ok(config)
     }
+}
+
+fn tls_files([ca, certificate, key]: [&Option<PathBuf>; 3]) -> Option<TlsFiles> {
+    let client = certificate.clone().zip(key.clone());
+    let client = client.map(|(certificate, key)| ClientFiles { certificate, key });
+    Some(TlsFiles { ca: ca.clone()?, client })
 }
 
 #[cfg(test)]

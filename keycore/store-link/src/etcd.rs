@@ -34,7 +34,7 @@ use self::layout::{
 use self::messages::{Found, Outcome, Range, Transaction};
 use crate::cluster_name::ClusterName;
 use crate::last_changes::{After, last_changes};
-use crate::shared::{Decided, KEPT_COMMITS, Look, SharedStore, Unreachable};
+use crate::shared::{Decided, KEPT_COMMITS, Look, SharedStore, Survey, Surveyed, Unreachable};
 
 /// Time limit for a look.
 const LOOK: Duration = Duration::from_secs(1);
@@ -259,8 +259,7 @@ impl Etcd {
         }
         let found: Vec<_> = outcome.found.iter().filter_map(Found::value).collect();
         if found.len() < records.len() {
-            let reason = "the shared store lacks a record that the commit seals anew";
-            return Ok(Err(Decided::Refused(reason.to_owned())));
+            return Ok(Err(Decided::lacks_resealed()));
         }
         Ok(Ok(found.into_iter().map(decode_record).collect::<Result<_, _>>()?))
     }
@@ -538,6 +537,19 @@ impl SharedStore for Etcd {
             self.publish_by(publication, |end| end.delete(&self.keys.publication)).await?;
         }
         Ok(Decided::Made)
+    }
+}
+
+impl Surveyed for Etcd {
+    const NAME: &str = "etcd";
+
+    async fn survey(&self) -> Survey {
+        let look = self.look().await;
+        let problem = match &look {
+            Ok(_) => self.check_limits().await.err().map(|error| error.to_string()),
+            Err(error) => Some(format!("etcd does not answer: {error}")),
+        };
+        Survey { look: look.ok(), problems: problem.into_iter().collect(), ..Survey::default() }
     }
 }
 

@@ -5,7 +5,7 @@
 //! * [`Cli`], [`run`]: the command line
 //! * [`Config`], [`ConfigError`]: the configuration file
 //! * `link`: the loop between the engines' sockets and the shared store
-//! * [`SharedStore`]: what a shared store has to do; [`Etcd`] does it
+//! * [`SharedStore`]: what a shared store has to do; [`Etcd`] and [`Postgres`] do it
 //! * `sandbox`: the files, ports and system calls that this program gives up
 
 mod check;
@@ -14,16 +14,21 @@ mod cluster_name;
 mod config;
 mod etcd;
 mod exit;
+mod host_and_port;
 mod last_changes;
 mod link;
 mod logging;
+mod postgres;
+mod printable;
 mod sandbox;
 mod shared;
+mod stored_value;
 mod tls;
 
 pub use cli::{Cli, run};
 pub use cluster_name::{ClusterName, InvalidClusterName};
-pub use config::{Config, ConfigError, EtcdConfig, LogFormat};
+pub use config::{Config, ConfigError, EtcdConfig, LogFormat, PostgresConfig};
 pub use etcd::{Endpoint, Etcd, EtcdConfigError, InvalidEndpoint, LimitsError};
+pub use postgres::{Account, Host, InvalidHost, Postgres};
 pub use shared::{Decided, Look, SharedStore, Unreachable};
 pub use tls::{ClientFiles, TlsError, TlsFiles};

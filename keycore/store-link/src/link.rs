@@ -125,6 +125,12 @@ impl<S: SharedStore + 'static> Link<S> {
         &self.store
     }
 
+    /// Waits until the shared store has answered for the first time.
+    pub(crate) async fn answered(&self) {
+        // Fails only without a sender, and that is a part of `self`.
+        let _answered = self.view.subscribe().wait_for(|view| view.look > 0).await.is_ok();
+    }
+
     /// Works until it is dropped. Must run in a `LocalSet`.
     pub(crate) async fn run(self: Rc<Self>) {
         tokio::join!(self.look_again(), self.keep_entry(), self.find_engines());

@@ -14,6 +14,7 @@ use libc::c_long;
 use seccompiler::{BackendError, BpfProgram, SeccompAction, SeccompFilter, TargetArch};
 
 use crate::config::Config;
+use crate::postgres::Host;
 
 /// The version of Landlock that the rules are written for: Linux 6.12. An older kernel enforces the
 /// part that it supports.
@@ -71,11 +72,19 @@ struct Needs {
 impl Needs {
     fn of(config: &Config) -> Self {
         let endpoints = config.etcd.iter().flat_map(|etcd| &etcd.endpoints);
-        let mut ports: Vec<_> = endpoints.clone().map(|endpoint| endpoint.port).collect();
+        let mut servers: Vec<_> =
+            endpoints.map(|endpoint| (&endpoint.host, endpoint.port)).collect();
+        for host in config.postgres.iter().flat_map(|postgres| &postgres.hosts) {
+            // Connecting to a Unix socket takes no rule.
+            if let Host::Tcp { host, port } = host {
+                servers.push((host, *port));
+            }
+        }
+        let mut ports: Vec<_> = servers.iter().map(|(_, port)| *port).collect();
         let mut read = vec![config.socket_dir.clone()];
         read.extend(RANDOMNESS.map(PathBuf::from));
         let is_name = |host: &str| host.parse::<std::net::IpAddr>().is_err();
-        if endpoints.into_iter().any(|endpoint| is_name(&endpoint.host)) {
+        if servers.iter().any(|(host, _)| is_name(host)) {
             read.extend(NAMES.map(PathBuf::from));
             ports.push(NAME_SERVER);
         }

@@ -107,6 +107,27 @@ pub trait SharedStore {
     async fn clear(&self, head: Head) -> Result<Decided, Unreachable>;
 }
 
+/// A shared store that can tell how it is set up.
+pub(crate) trait Surveyed: SharedStore {
+    /// What people call it.
+    const NAME: &str;
+
+    /// Finds out whether it is fit for a cluster. Changes nothing.
+    async fn survey(&self) -> Survey;
+}
+
+/// How a shared store is set up, in sentences for its administrator.
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    /// What it has of the cluster, if it answers.
+    pub(crate) look: Option<Look>,
+    /// What has to be corrected.
+    pub(crate) problems: Vec<String>,
+    /// What works, but may lose commits.
+    pub(crate) risks: Vec<String>,
+    pub(crate) remarks: Vec<String>,
+}
+
 /// What one look shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Look {
@@ -127,6 +148,13 @@ pub enum Decided {
     /// The store can't take it, for this reason: it is too large, or the store is full. This call has
     /// changed nothing. Where an earlier one for the same commit went unanswered, that one may have.
     Refused(String),
+}
+
+impl Decided {
+    /// The refusal of a commit that seals a record anew which the store does not have.
+    pub(crate) fn lacks_resealed() -> Self {
+        Self::Refused("the shared store lacks a record that the commit seals anew".to_owned())
+    }
 }
 
 /// The store did not answer, or not as a store does.

@@ -1,4 +1,4 @@
-//! TLS to the shared store: whom this program trusts, and the certificate that it shows.
+//! Credentials: whom this program trusts, and the certificate or password that it shows.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -33,7 +33,7 @@ pub struct ClientFiles {
     pub key: PathBuf,
 }
 
-/// Why TLS can't be used as it is configured.
+/// Why a certificate, a key or a password can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file can't be read.
@@ -44,8 +44,8 @@ pub enum TlsError {
         /// The error.
         source: io::Error,
     },
-    /// Other users may read the key.
-    #[error("the key file {path} has mode {mode:04o}; only its owner may read it: chmod 600 {path}", path = .path.display())]
+    /// Other users may read the key or the password.
+    #[error("the file {path} has mode {mode:04o}; only its owner may read it: chmod 600 {path}", path = .path.display())]
     TooOpen {
         /// Path of the file.
         path: PathBuf,
@@ -101,6 +101,16 @@ impl TlsFiles {
         };
         Ok(Arc::new(config))
     }
+}
+
+/// The password in a file, without the end of its line.
+pub(crate) fn read_password(path: &Path) -> Result<Zeroizing<Vec<u8>>, TlsError> {
+    let password = keycore_files::password(&read(path, true)?);
+    if password.is_empty() {
+        let source = io::Error::other("it has no password in it");
+        return Err(TlsError::Unreadable { path: path.to_owned(), source });
+    }
+    Ok(password)
 }
 
 fn unusable(path: &Path) -> impl Fn(rustls::Error) -> TlsError {

@@ -28,12 +28,13 @@ pub enum ConfigError {
         message: String,
     },
     /// No shared store.
-    #[error("no shared store: write a table [etcd] with its endpoints")]
+    #[error("no shared store: write a table [etcd] with endpoints, or [postgres] with hosts")]
     NoStore,
+    /// Both shared stores.
+    #[error("a cluster has one shared store: remove the table [etcd] or [postgres]")]
+    TwoStores,
     /// A certificate for connections that have no TLS.
-    #[error(
-        "[etcd]: certificate and key need ca, too: the members' certificates are verified by it"
-    )]
+    #[error("certificate and key need ca, too: the servers' certificates are verified by it")]
     NoCa,
     /// A certificate without its key, or the other way round.
     #[error("set both certificate and key, or neither")]

@@ -10,7 +10,13 @@ fn the_sample_shows_every_key_with_its_default() {
         .map(|line| line.strip_prefix("#= ").unwrap_or(line))
         .flat_map(|line| [line, "\n"])
         .collect();
-    let mut config = Config::parse(&every_key).unwrap();
+    assert_eq!(Config::parse(&every_key), Err(ConfigError::TwoStores));
+    let (with_etcd, postgres) = every_key.split_at(every_key.find("\n[postgres]").unwrap());
+    let shown = Config::parse(postgres).unwrap().postgres.unwrap().account();
+    let default = Config::parse("[postgres]\nhosts = ['db']").unwrap().postgres.unwrap();
+    assert_eq!((shown.database, shown.user), (default.database, default.user));
+    assert!(shown.password_file.is_some() && shown.tls.unwrap().client.is_some());
+    let mut config = Config::parse(with_etcd).unwrap();
     // Where etcd is has no default.
     let etcd = config.etcd.take().unwrap();
     assert_eq!(etcd.endpoints.len(), 3);
@@ -19,7 +25,7 @@ fn the_sample_shows_every_key_with_its_default() {
     assert!(Config::parse(sample).unwrap().etcd.unwrap().tls().unwrap().client.is_none());
     let keys =
         every_key.lines().filter(|line| line.contains(" = ") && !line.starts_with('#')).count();
-    assert_eq!(keys, 8, "a key of the configuration is missing in the sample");
+    assert_eq!(keys, 15, "a key of the configuration is missing in the sample");
 }
 
 #[test]
@@ -37,7 +43,13 @@ fn mistakes_have_their_line_and_advice() {
         ),
         ("log = 'inof'", "line 1: \"inof\" is no log level: write \"info\" (key `log`)"),
         ("socket-dir = ''", "line 1: expected a path, got an empty text (key `socket-dir`)"),
-        ("", "no shared store: write a table [etcd] with its endpoints"),
+        ("", "no shared store: write a table [etcd] with endpoints, or [postgres] with hosts"),
+        ("[postgres]\nhost = 'db'", "line 2: unknown key `host`; did you mean `hosts`?"),
+        (
+            "[postgres]\nhosts = ['db']\nuser = ''",
+            "line 3: expected a name of 1 to 63 bytes in one line (key `user`)",
+        ),
+        ("[postgres]\nhosts = ['db']\nkey = '/a.key'", "set both certificate and key, or neither"),
     ] {
         assert_eq!(Config::parse(text).unwrap_err().to_string(), expected, "{text}");
     }
@@ -49,6 +61,14 @@ fn mistakes_have_their_line_and_advice() {
     assert_eq!(Config::parse(&insecure), Err(ConfigError::NoCa));
     let half = [ETCD, "key = '/key.pem'"].concat();
     assert_eq!(Config::parse(&half), Err(ConfigError::HalfACertificate));
+}
+
+#[test]
+fn a_password_in_the_wrong_place_is_not_repeated() {
+    for line in ["hosts = ['postgres://hsm:sesame@db']", "password = 'sesame'"] {
+        let error = Config::parse(&format!("[postgres]\n{line}")).unwrap_err().to_string();
+        assert!(error.starts_with("line 2: ") && !error.contains("sesame"), "{error}");
+    }
 }
 
 #[test]

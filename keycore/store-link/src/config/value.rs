@@ -35,6 +35,15 @@ pub(super) fn some_of<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     Ok(list)
 }
 
+/// The name of a database or a role. PostgreSQL would cut off a longer one.
+pub(super) fn sql_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    if !(1..=63).contains(&name.len()) || name.contains(char::is_control) {
+        return Err(D::Error::custom("expected a name of 1 to 63 bytes in one line"));
+    }
+    Ok(name)
+}
+
 /// A valid filter for the log.
 pub(super) fn log_filter<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let text =

@@ -20,8 +20,9 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::endpoint::Endpoint;
-use super::layout::UnknownValue;
 use super::protobuf::Malformed;
+use crate::printable::printable;
+use crate::stored_value::UnknownValue;
 
 /// Time limit for a connection with its TLS handshake.
 const CONNECT: Duration = Duration::from_millis(500);
@@ -174,7 +175,7 @@ impl Status {
     fn of(headers: &HeaderMap) -> Option<Self> {
         let code = headers.get("grpc-status")?.to_str().ok()?.parse().ok()?;
         let message = headers.get("grpc-message").map(HeaderValue::as_bytes).unwrap_or_default();
-        Some(Self { code, message: percent_decoded(message) })
+        Some(Self { code, message: printable(&percent_decoded(message)) })
     }
 }
 

@@ -5,6 +5,8 @@ use core::str::FromStr;
 
 use serde::Deserialize;
 
+use crate::host_and_port::host_and_port;
+
 /// Where a member of etcd listens for clients: `https://host:port`, or `http://host:port` without
 /// TLS. Without a port, it is 2379.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -33,19 +35,7 @@ impl FromStr for Endpoint {
             _ => return Err(invalid()),
         };
         let rest = rest.strip_suffix('/').unwrap_or(rest);
-        let (host, port) = match rest.strip_prefix('[') {
-            Some(address) => address.split_once(']').ok_or_else(invalid)?,
-            None => rest.split_at(rest.find(':').unwrap_or(rest.len())),
-        };
-        let port = match port.strip_prefix(':') {
-            Some(port) => port.parse().map_err(|_| invalid())?,
-            None if port.is_empty() => 2379,
-            None => return Err(invalid()),
-        };
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:%".contains(&byte);
-        if host.is_empty() || !host.bytes().all(allowed) {
-            return Err(invalid());
-        }
+        let (host, port) = host_and_port(rest, 2379).ok_or_else(invalid)?;
         Ok(Self { is_tls, host: host.to_owned(), port })
     }
 }

@@ -13,13 +13,9 @@
 use core::ops::RangeInclusive;
 
 use keycore_link::{ArchivedRecord, Commit, CommitId, Head, Kind, Machine, RecordId, Revision};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::cluster_name::ClusterName;
-
-/// First byte of records and machines.
-const FORMAT: u8 = 1;
+use crate::stored_value::{UnknownValue, decode, encode};
 
 /// The keys of a cluster.
 pub(super) struct Keys {
@@ -27,10 +23,6 @@ pub(super) struct Keys {
     pub(super) head: String,
     pub(super) publication: String,
 }
-
-/// A value that this version does not know.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct UnknownValue;
 
 impl Keys {
     pub(super) fn of(cluster: &ClusterName) -> Self {
@@ -102,18 +94,6 @@ pub(super) fn encode_record(record: &ArchivedRecord) -> Vec<u8> {
 
 pub(super) fn decode_record(value: &[u8]) -> Result<ArchivedRecord, UnknownValue> {
     decode(value)
-}
-
-fn encode(value: &impl Serialize) -> Vec<u8> {
-    // Only a type that postcard does not know would fail, and then every test does.
-    postcard::to_extend(value, vec![FORMAT]).unwrap_or_default()
-}
-
-fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, UnknownValue> {
-    match value.split_first() {
-        Some((&FORMAT, value)) => postcard::from_bytes(value).map_err(|_| UnknownValue),
-        _ => Err(UnknownValue),
-    }
 }
 
 fn hex(id: &[u8; 16]) -> String {

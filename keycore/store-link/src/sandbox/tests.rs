@@ -95,3 +95,11 @@ fn names_take_what_finds_their_addresses() {
     assert_eq!(needs("etcd.example.org").ports, [7, 53]);
     assert!(needs("etcd.example.org").read.contains(&"/etc".into()));
 }
+
+#[test]
+fn each_host_of_postgres_has_its_port() {
+    let ports =
+        |hosts| Needs::of(&Config::parse(&format!("[postgres]\nhosts = [{hosts}]")).unwrap()).ports;
+    assert!(ports("'/run/postgresql'").is_empty());
+    assert_eq!(ports("'10.0.0.1', 'db.example.org:7'"), [5432, 7, 53]);
+}

@@ -1,9 +1,8 @@
 //! What every shared store has to do.
 
-use std::time::Duration;
-
 use hsm_store_link::{Decided, SharedStore};
 use keycore_link::{Change, Commit, CommitId, Content, Head, Revision};
+use tokio::sync::mpsc;
 
 use crate::samples::{
     Records, apply, by_key, commit_on, copy, delete, machine, new_id, publish, put, record,
@@ -72,7 +71,7 @@ async fn changes(store: &impl SharedStore) {
     let reseal = |number: usize| {
         let record = &records[number];
         let (kind, id, expect) = (record.kind, record.id, record.version);
-        Change::Reseal { kind, id, expect, sealed: vec![1; 50] }
+        Change::Reseal { kind, id, expect, sealed: vec![number as u8; 50] }
     };
     let moved = record(21, Revision(0));
     let mut commits = Vec::new();
@@ -91,6 +90,12 @@ async fn changes(store: &impl SharedStore) {
     }
     let stale = commit_on(commits[0].head, vec![reseal(7)]);
     assert_eq!(store.commit(&stale).await, Ok(Decided::Conflict(Some(head))));
+    let of_deleted = store.commit(&commit_on(head, vec![reseal(0), delete(&records[8])])).await;
+    assert!(matches!(of_deleted, Ok(Decided::Refused(_))), "{of_deleted:?}");
+    // After a failover, another commit may have the same number.
+    let parted = commit_on(Head { id: new_id(), ..head }, vec![delete(&records[8]), put(&moved)]);
+    assert_eq!(store.commit(&parted).await, Ok(Decided::Conflict(Some(head))));
+    assert_eq!(copy(store).await.0, model);
     let erasure = Commit { content: Content::Erasure, ..commit_on(head, vec![]) };
     assert_eq!(store.commit(&erasure).await, Ok(Decided::Made));
     assert_eq!(copy(store).await, (Records::new(), Some(erasure.clone())));
@@ -168,33 +173,30 @@ async fn large_commits(store: &impl SharedStore) {
 async fn copies_are_of_one_moment(store: &impl SharedStore, writer: &impl SharedStore) {
     let records: Vec<_> = (0..12_000).map(|number| record(number, Revision(5))).collect();
     let mut head = publish(store, &records).await;
-    let begun = by_key(records.clone());
-    let mut commits = Vec::new();
-    let copying = async { [copy(store).await, copy(store).await, copy(store).await] };
-    tokio::pin!(copying);
-    let mut number = 0;
-    let copied = loop {
-        let (old, new) = (&records[number % 12_000], record(20_000 + number as u64, Revision(0)));
-        let commit = commit_on(head, vec![delete(old), put(&new)]);
-        let done = tokio::select! {
-            biased;
-            copied = &mut copying => break copied,
-            done = writer.commit(&commit) => done,
-        };
-        assert_eq!(done, Ok(Decided::Made));
-        head = commit.head;
-        commits.push(commit);
-        number += 1;
+    let begun = head;
+    let (sender, mut pages) = mpsc::channel(1);
+    let mut copied = Vec::new();
+    // The store is two pages ahead at most, so these commits change what it has not read yet.
+    let take_and_change = async {
+        let mut doomed = records.chunks(20);
+        while let Some(page) = pages.recv().await {
+            copied.extend(page);
+            let mut changes: Vec<_> = doomed.next().unwrap().iter().map(delete).collect();
+            changes.push(put(&record(20_000 + head.revision.0, Revision(0))));
+            let commit = commit_on(head, changes);
+            assert_eq!(writer.commit(&commit).await, Ok(Decided::Made));
+            head = commit.head;
+        }
     };
-    assert!(number > 10, "{number} commits in three copies are no load");
-    for (records, last) in copied {
-        let mut expected = begun.clone();
-        let last = last.unwrap().head.revision;
-        commits.iter().filter(|commit| commit.head.revision <= last).for_each(|commit| {
-            apply(&mut expected, commit);
-        });
-        assert!(records == expected, "a mixture of moments, around revision {last}");
-    }
+    let (last, ()) = tokio::join!(store.records(sender), take_and_change);
+    assert_eq!(last.unwrap().unwrap().head, begun);
+    assert!(head.revision.0 > begun.revision.0 + 4, "too few pages");
+    assert!(by_key(copied) == by_key(records), "a mixture of moments");
+
+    // A copy that nobody takes ends, and leaves the store fit for the next call.
+    let (sender, _) = mpsc::channel(1);
+    store.records(sender).await.unwrap();
+    assert_eq!(store.look().await.unwrap().head, Some(head));
 }
 
 async fn old_commits_go(store: &impl SharedStore) {
@@ -215,16 +217,4 @@ async fn old_commits_go(store: &impl SharedStore) {
         kept.extend(more);
     }
     assert!(kept == commits[4..], "{} commits are kept", kept.len());
-}
-
-/// Waits for a store that comes back.
-pub(crate) async fn until_it_answers(store: &impl SharedStore) -> Option<Head> {
-    for _ in 0..500 {
-        match store.look().await {
-            Ok(look) => return look.head,
-            // A store that refuses connections causes no event when it no longer does.
-            Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-        }
-    }
-    panic!("the store does not come back");
 }

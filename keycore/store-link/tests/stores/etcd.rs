@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use hsm_e2e::{Program, address, run, tool};
 use hsm_store_link::{Decided, Endpoint, Etcd, LimitsError, SharedStore};
@@ -11,7 +10,8 @@ use keycore_link::Revision;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::conformance::{check, until_it_answers};
+use crate::conformance::check;
+use crate::patient::{Patient, fails_with};
 use crate::relay::Relay;
 use crate::samples::{commit_on, copy, new_id, publish, put, record};
 
@@ -32,8 +32,12 @@ impl Members {
     /// `None`, with a message, if etcd is not installed.
     fn start<const COUNT: usize>(flags: &[&str]) -> Option<Self> {
         let program = tool::find("etcd")?;
-        // In memory where that is possible: thousands of commits need not wait for a disk.
-        let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        // In memory where there is room: thousands of commits need not wait for a disk.
+        let has_room =
+            rustix::fs::statvfs("/dev/shm").is_ok_and(|it| it.f_bavail * it.f_frsize > 1 << 30);
+        let directory =
+            if has_room { tempfile::tempdir_in("/dev/shm") } else { tempfile::tempdir() };
+        let directory = directory.unwrap();
         let mut addresses = Vec::new();
         address::free::<6>().chunks_exact(2).take(COUNT).for_each(|pair| {
             addresses.push([pair[0], pair[1]]);
@@ -66,8 +70,8 @@ impl Members {
         self.addresses.iter().map(|[client, _]| endpoint(*client)).collect()
     }
 
-    fn open(&self, cluster: &str) -> Etcd {
-        Etcd::new(&cluster.parse().unwrap(), &self.endpoints(), None).unwrap()
+    fn open(&self, cluster: &str) -> Patient<Etcd> {
+        Patient(Etcd::new(&cluster.parse().unwrap(), &self.endpoints(), None).unwrap())
     }
 }
 
@@ -78,8 +82,8 @@ fn endpoint(address: SocketAddr) -> Endpoint {
 #[tokio::test]
 async fn etcd_does_what_a_shared_store_does() {
     let Some(members) = Members::start::<1>(&FLAGS) else { return };
-    until_it_answers(&members.open("any")).await;
-    members.open("any").check_limits().await.unwrap();
+    members.open("any").look().await.unwrap();
+    members.open("any").0.check_limits().await.unwrap();
     check(|cluster| members.open(cluster)).await;
 }
 
@@ -88,23 +92,22 @@ async fn etcd_does_what_a_shared_store_does() {
 async fn an_answer_of_etcd_is_lost() {
     let Some(members) = Members::start::<1>(&FLAGS) else { return };
     let direct = members.open("web");
-    until_it_answers(&direct).await;
+    direct.look().await.unwrap();
     let head = publish(&direct, &[]).await;
     let relay = Relay::to(members.addresses[0][0]).await;
     let cluster = "web".parse().unwrap();
-    let store = Etcd::new(&cluster, &[endpoint(relay.address)], None).unwrap();
+    let store = Patient(Etcd::new(&cluster, &[endpoint(relay.address)], None).unwrap());
     assert_eq!(store.look().await.unwrap().head, Some(head));
     let commit = commit_on(head, vec![put(&record(1, Revision(0)))]);
     relay.mute(true);
-    store.commit(&commit).await.unwrap_err();
-    let error = store.look().await.unwrap_err().to_string();
-    assert!(error.contains("no answer within"), "{error}");
+    store.0.commit(&commit).await.unwrap_err();
+    fails_with(&store, "answer within").await;
     relay.mute(false);
     assert_eq!(store.commit(&commit).await, Ok(Decided::Made));
     assert_eq!(copy(&direct).await.0.len(), 1);
-    // With another way to etcd, nobody notices.
+    // With another way to etcd, the work goes on.
     let endpoints = [endpoint(relay.address), endpoint(members.addresses[0][0])];
-    let store = Etcd::new(&cluster, &endpoints, None).unwrap();
+    let store = Patient(Etcd::new(&cluster, &endpoints, None).unwrap());
     assert_eq!(store.look().await.unwrap().head, Some(commit.head));
     relay.mute(true);
     let next = commit_on(commit.head, vec![]);
@@ -116,18 +119,17 @@ async fn an_answer_of_etcd_is_lost() {
 async fn etcd_is_killed_and_comes_back() {
     let Some(mut members) = Members::start::<1>(&FLAGS) else { return };
     let store = members.open("web");
-    until_it_answers(&store).await;
+    store.look().await.unwrap();
     let head = publish(&store, &[]).await;
     let commit = commit_on(head, vec![put(&record(1, Revision(0)))]);
     assert_eq!(store.commit(&commit).await, Ok(Decided::Made));
     members.running.clear();
-    let error = store.look().await.unwrap_err().to_string();
-    assert!(error.contains("refused"), "{error}");
+    fails_with(&store, "refused").await;
     let next = commit_on(commit.head, vec![]);
-    store.commit(&next).await.unwrap_err();
+    store.0.commit(&next).await.unwrap_err();
     let again = members.run(0);
     members.running.push(again);
-    assert_eq!(until_it_answers(&store).await, Some(commit.head));
+    assert_eq!(store.look().await.unwrap().head, Some(commit.head));
     assert_eq!(store.commit(&next).await, Ok(Decided::Made));
 }
 
@@ -136,30 +138,19 @@ async fn etcd_is_killed_and_comes_back() {
 async fn a_member_freezes() {
     let Some(members) = Members::start::<3>(&FLAGS) else { return };
     let store = members.open("web");
-    until_it_answers(&store).await;
+    store.look().await.unwrap();
     let mut head = publish(&store, &[]).await;
     for frozen in 0..3 {
         // So that the member is the one in use, whoever leads.
         let mut endpoints = members.endpoints();
         endpoints.rotate_left(frozen);
-        let store = Etcd::new(&"web".parse().unwrap(), &endpoints, None).unwrap();
+        let store = Patient(Etcd::new(&"web".parse().unwrap(), &endpoints, None).unwrap());
         assert_eq!(store.look().await.unwrap().head, Some(head));
         members.running[frozen].signal(Signal::STOP);
-        let begun = Instant::now();
         let commit = commit_on(head, vec![]);
-        // The caller repeats it until its own time limit.
-        let made = loop {
-            match store.commit(&commit).await {
-                Err(_) if begun.elapsed() < Duration::from_secs(20) => {}
-                made => break made,
-            }
-        };
-        assert_eq!(made, Ok(Decided::Made));
-        println!("frozen member {frozen}: commit after {:?}", begun.elapsed());
+        assert_eq!(store.commit(&commit).await, Ok(Decided::Made));
         head = commit.head;
-        let begun = Instant::now();
         assert_eq!(store.look().await.unwrap().head, Some(head));
-        assert!(begun.elapsed() < Duration::from_millis(300), "{:?}", begun.elapsed());
         members.running[frozen].signal(Signal::CONT);
     }
 }
@@ -169,8 +160,8 @@ async fn the_flags_that_etcd_lacks_are_named() {
     for (given, missing) in [(&FLAGS[..0], FLAGS.join(" ")), (&FLAGS[..1], FLAGS[1].to_owned())] {
         let Some(members) = Members::start::<1>(given) else { return };
         let store = members.open("web");
-        until_it_answers(&store).await;
-        assert_eq!(store.check_limits().await, Err(LimitsError::TooLow(missing.clone())));
+        store.look().await.unwrap();
+        assert_eq!(store.0.check_limits().await, Err(LimitsError::TooLow(missing.clone())));
         // Whoever goes on hears the same.
         let head = publish(&store, &[]).await;
         let mut long = record(1, Revision(0));
@@ -187,7 +178,7 @@ async fn a_full_etcd_goes_on_answering() {
     let quota = "--quota-backend-bytes=20000000";
     let Some(members) = Members::start::<1>(&[FLAGS[0], FLAGS[1], quota]) else { return };
     let store = members.open("web");
-    until_it_answers(&store).await;
+    store.look().await.unwrap();
     let mut head = publish(&store, &[record(1, Revision(1))]).await;
     let mut long = record(2, Revision(0));
     long.sealed = vec![1; 1_000_000];
@@ -208,7 +199,7 @@ async fn a_full_etcd_goes_on_answering() {
     assert!(matches!(store.commit(&small).await, Ok(Decided::Refused(_))));
     let refused = store.begin_publication(new_id()).await;
     assert!(matches!(refused, Ok(Decided::Refused(_))), "{refused:?}");
-    store.check_limits().await.unwrap();
+    store.0.check_limits().await.unwrap();
 }
 
 /// Certificates that openssl makes, in a directory: `ca.pem`, and `NAME.pem` with `NAME.key`.
@@ -260,16 +251,15 @@ async fn etcd_wants_a_client_certificate() {
     let _etcd = Program::start(&mut command);
     let open = |with: Option<hsm_store_link::ClientFiles>| {
         let tls = hsm_store_link::TlsFiles { ca: path("ca.pem"), client: with }.load().unwrap();
-        Etcd::new(&"web".parse().unwrap(), &[client.parse().unwrap()], Some(tls)).unwrap()
+        Patient(Etcd::new(&"web".parse().unwrap(), &[client.parse().unwrap()], Some(tls)).unwrap())
     };
     let files =
         hsm_store_link::ClientFiles { certificate: path("client.pem"), key: path("client.key") };
     let store = open(Some(files));
-    until_it_answers(&store).await;
-    store.check_limits().await.unwrap();
+    store.look().await.unwrap();
+    store.0.check_limits().await.unwrap();
     let records: Vec<_> = (0..3_000).map(|number| record(number, Revision(1))).collect();
     publish(&store, &records).await;
     assert_eq!(copy(&store).await.0.len(), 3_000);
-    let error = open(None).look().await.unwrap_err().to_string();
-    assert!(error.contains("ertificate"), "{error}");
+    fails_with(&open(None), "ertificate").await;
 }

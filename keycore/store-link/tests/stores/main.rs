@@ -5,5 +5,7 @@
 
 mod conformance;
 mod etcd;
+mod patient;
+mod postgres;
 mod relay;
 mod samples;

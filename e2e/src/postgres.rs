@@ -1,0 +1,208 @@
+//! Servers of PostgreSQL, as Debian has it, in directories of the test.
+
+use std::fs::{File, Permissions};
+use std::io::Write;
+use std::net::SocketAddr;
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::{Signal, geteuid};
+use tempfile::TempDir;
+
+use crate::{Finished, Program, address, run, tool, wait};
+
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// PostgreSQL refuses to run as root, so root's tests run it as this user.
+const NOBODY: u32 = 65534;
+
+/// A server with the database `hsm`, which belongs to the ordinary user `hsm`. It listens at a Unix
+/// socket and on the loopback interface, and ends when this is dropped.
+pub struct PostgresServer {
+    programs: PathBuf,
+    directory: TempDir,
+    address: SocketAddr,
+    running: Option<Program>,
+}
+
+impl PostgresServer {
+    /// Starts a new primary. `None`, with a message, if PostgreSQL is not installed.
+    ///
+    /// # Panics
+    ///
+    /// If it fails, as all methods do.
+    pub fn primary() -> Option<Self> {
+        tool::find("pg_createcluster")?;
+        let versions = std::fs::read_dir("/usr/lib/postgresql").expect("the package postgresql");
+        let programs = versions.flatten().map(|version| version.path().join("bin"));
+        let programs = programs.filter(|programs| programs.join("initdb").exists()).max();
+        let mut server = Self::empty(programs.expect("the package postgresql"));
+        let options = ["--username=postgres", "--no-locale", "--no-sync", "--wal-segsize=1"];
+        run(server.command("initdb").args(options).arg("data")).success();
+        // Only the test can reach the socket; anybody on this machine can reach the port.
+        server.write(
+            "pg_hba.conf",
+            "local all all trust\nlocal replication all trust\n\
+                                     host hsm hsm 127.0.0.1/32 trust\n",
+        );
+        // With mmap, a server that is killed leaves nothing outside of its directory.
+        server.configure("shared_buffers = 16MB\ndynamic_shared_memory_type = mmap");
+        server.configure("wal_keep_size = 64MB\nwal_retrieve_retry_interval = 100ms");
+        server.start();
+        server.psql("postgres", "CREATE ROLE hsm LOGIN").success();
+        server.psql("postgres", "CREATE DATABASE hsm OWNER hsm").success();
+        Some(server)
+    }
+
+    /// Starts a standby of this server. Commits do not wait for it.
+    pub fn standby(&self) -> Self {
+        let mut standby = Self::empty(self.programs.clone());
+        let options = ["--write-recovery-conf", "--checkpoint=fast", "--no-sync", "--pgdata"];
+        run(self.command("pg_basebackup").args(options).arg(standby.path("data"))).success();
+        standby.start();
+        standby
+    }
+
+    /// Starts a standby that each commit waits for.
+    pub fn synchronous_standby(&mut self) -> Self {
+        let standby = self.standby();
+        self.restart_with("synchronous_standby_names = '*'");
+        self.await_true("SELECT sync_state = 'sync' FROM pg_stat_replication");
+        standby
+    }
+
+    fn empty(programs: PathBuf) -> Self {
+        // Not in TMPDIR, which may be closed to the server's user, or too long for a socket.
+        let private = Permissions::from_mode(0o700);
+        let directory = tempfile::Builder::new().permissions(private).tempdir_in("/tmp");
+        let directory = directory.expect("a new directory");
+        hand_over(directory.path());
+        let [address] = address::free();
+        Self { programs, directory, address, running: None }
+    }
+
+    /// Its address for TCP. Each start takes another port.
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The path of its Unix socket, which stays the same.
+    pub fn socket(&self) -> String {
+        self.path(".s.PGSQL.5432").display().to_string()
+    }
+
+    /// Starts it after [`Self::stop`], and waits until it answers.
+    pub fn start(&mut self) {
+        // Another test may take the port before the server does.
+        for _ in 0..5 {
+            [self.address] = address::free();
+            let log = File::create(self.path("log")).expect("a new file");
+            let mut command = self.command("postgres");
+            command.args(["-D", "data", "-h", "127.0.0.1", "-k"]).arg(self.directory.path());
+            command.args(["-p", &self.address.port().to_string()]).stderr(log);
+            self.running = Some(Program::start(&mut command));
+            let _first_start = std::fs::remove_file(self.socket());
+            std::os::unix::fs::symlink(format!(".s.PGSQL.{}", self.address.port()), self.socket())
+                .expect("a new link");
+            let answers = wait::until("PostgreSQL answers", LIMIT, || {
+                let ended = self.running.as_mut()?.child().try_wait().expect("own child");
+                ended
+                    .map(|_| false)
+                    .or_else(|| (self.psql("postgres", "").code == Some(0)).then_some(true))
+            });
+            if answers {
+                return;
+            }
+            self.running = None;
+        }
+        panic!("PostgreSQL does not start: {:?}", std::fs::read_to_string(self.path("log")));
+    }
+
+    /// Ends all its processes at once, as in a crash.
+    pub fn stop(&mut self) {
+        if let Some(mut server) = self.running.take() {
+            server.signal(Signal::QUIT);
+            server.wait(LIMIT);
+        }
+    }
+
+    /// Starts it anew with more lines in `postgresql.conf`.
+    pub fn restart_with(&mut self, settings: &str) {
+        self.stop();
+        self.configure(settings);
+        self.start();
+    }
+
+    /// Makes this standby a primary.
+    pub fn promote(&self) {
+        assert_eq!(self.sql("SELECT pg_promote(true, 120)"), "t");
+    }
+
+    /// Waits until this standby has all that its primary has now.
+    pub fn catch_up(&self, primary: &Self) {
+        let end = primary.sql("SELECT pg_current_wal_flush_lsn()");
+        self.await_true(&format!("SELECT pg_last_wal_replay_lsn() >= '{end}'"));
+    }
+
+    /// Writes a file of its data directory that only the server can read.
+    pub fn write(&self, name: &str, content: &str) {
+        let path = self.path("data").join(name);
+        std::fs::write(&path, content).expect("the data directory");
+        std::fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("own file");
+        hand_over(&path);
+    }
+
+    /// Runs statements in the database `hsm` as the superuser. Returns the rows as lines.
+    #[track_caller]
+    pub fn sql(&self, statements: &str) -> String {
+        self.psql("hsm", statements).success().trim().to_owned()
+    }
+
+    /// Repeats a query until it gives one row that is true.
+    #[track_caller]
+    pub fn await_true(&self, query: &str) {
+        wait::until(query, LIMIT, || (self.sql(query) == "t").then_some(()));
+    }
+
+    fn psql(&self, database: &str, statements: &str) -> Finished {
+        run(self.command("psql").args(["-XAtq", "-d", database, "-c", statements]))
+    }
+
+    fn configure(&self, settings: &str) {
+        let file = File::options().append(true).open(self.path("data/postgresql.conf"));
+        file.and_then(|mut file| writeln!(file, "{settings}")).expect("postgresql.conf");
+    }
+
+    /// A program of PostgreSQL that speaks to this server, whatever the test's environment names.
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(self.programs.join(program));
+        command.current_dir(self.directory.path()).env_clear();
+        command
+            .env("PGHOST", self.directory.path())
+            .envs([("PGPORT", "5432"), ("PGUSER", "postgres")]);
+        if geteuid().is_root() {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        command
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+}
+
+impl Drop for PostgresServer {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Gives a file to the server's user.
+fn hand_over(path: &Path) {
+    if geteuid().is_root() {
+        chown(path, Some(NOBODY), Some(NOBODY)).expect("root may give files away");
+    }
+}

@@ -1,0 +1,79 @@
+//! Why PostgreSQL has not done what it was asked.
+
+use core::error::Error;
+use core::time::Duration;
+use std::io;
+
+use tokio_postgres::error::{Severity, SqlState};
+
+use crate::printable::printable;
+use crate::stored_value::UnknownValue;
+
+/// Why a call has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Failure {
+    /// The server has rolled the transaction back.
+    #[error("{message}")]
+    RolledBack { code: SqlState, message: String },
+    /// The connection has failed or ended. What was asked may be done, or not.
+    #[error("{0}")]
+    Connection(String),
+    #[error("no answer within {} ms", .0.as_millis())]
+    Silent(Duration),
+    /// A commit whose wait for the standby was cancelled succeeds with only a warning.
+    #[error("the outcome is unknown, because it warns: {0}")]
+    Warned(String),
+    #[error("it is a standby, or read-only")]
+    ReadOnly,
+    #[error(
+        "it waits for a synchronous standby that does not answer: start the standby, or stop this \
+         server if another one was promoted"
+    )]
+    WaitsForStandby,
+    #[error(
+        "it is an old primary, on timeline {own}, and another server was promoted to timeline \
+         {newest}: stop it. If it is meant to be the primary, restart hsm-store-link"
+    )]
+    OldPrimary { own: u32, newest: u32 },
+    #[error("the cluster's tables are not as this version writes them")]
+    UnknownValue,
+}
+
+impl Failure {
+    /// Whether the transaction was rolled back for this reason.
+    pub(super) fn is(&self, reason: &SqlState) -> bool {
+        matches!(self, Self::RolledBack { code, .. } if code == reason)
+    }
+
+    /// Whether nothing was changed, and another try would end the same way.
+    pub(super) fn is_refusal(&self) -> bool {
+        [SqlState::DISK_FULL, SqlState::INSUFFICIENT_PRIVILEGE, SqlState::PROGRAM_LIMIT_EXCEEDED]
+            .iter()
+            .any(|reason| self.is(reason))
+    }
+}
+
+impl From<tokio_postgres::Error> for Failure {
+    fn from(error: tokio_postgres::Error) -> Self {
+        match (error.as_db_error(), error.source()) {
+            (Some(said), _) if said.parsed_severity() == Some(Severity::Error) => {
+                Self::RolledBack { code: said.code().clone(), message: printable(said.message()) }
+            }
+            (Some(said), _) => Self::Connection(printable(said.message())),
+            (None, Some(source)) => Self::Connection(printable(&format!("{error}: {source}"))),
+            (None, None) => Self::Connection(error.to_string()),
+        }
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Connection(printable(&error.to_string()))
+    }
+}
+
+impl From<UnknownValue> for Failure {
+    fn from(_: UnknownValue) -> Self {
+        Self::UnknownValue
+    }
+}

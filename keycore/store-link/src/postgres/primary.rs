@@ -1,0 +1,109 @@
+//! Finds the primary among the hosts, and keeps connections to it.
+
+use core::cell::{Cell, RefCell};
+use core::cmp::Reverse;
+use core::time::Duration;
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use super::failure::Failure;
+use super::host::Host;
+use super::session::{Login, Session, Timeline};
+use crate::shared::Unreachable;
+
+/// A connection that was unused for so long is closed: a firewall may have forgotten it.
+const IDLE: Duration = Duration::from_secs(20);
+
+/// Once a primary has answered, another host has so long to show that it is a newer one.
+const GRACE: Duration = Duration::from_millis(200);
+
+/// The server that takes writes, whichever of the hosts that is.
+pub(super) struct Primary {
+    pub(super) hosts: Vec<Host>,
+    pub(super) login: Arc<Login>,
+    /// Connections without a call, and since when.
+    idle: RefCell<Vec<(Session, Instant)>>,
+    /// The newest timeline that a server has shown.
+    newest: Cell<Option<Timeline>>,
+}
+
+impl Primary {
+    pub(super) fn new(hosts: Vec<Host>, login: Login) -> Self {
+        Self { hosts, login: Arc::new(login), idle: RefCell::default(), newest: Cell::new(None) }
+    }
+
+    /// Lends `work` a connection that nobody else uses. If the work fails or is dropped, the
+    /// connection is closed, so no call meets what another has left unfinished.
+    pub(super) async fn call<T>(
+        &self,
+        work: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
+    ) -> Result<T, Unreachable> {
+        let session = match self.warm() {
+            Some(session) => session,
+            None => self.find().await?,
+        };
+        let outcome = work(&session).await;
+        match outcome.and_then(|answer| self.check_not_old(&session).map(|()| answer)) {
+            Ok(answer) => {
+                self.idle.borrow_mut().push((session, Instant::now()));
+                Ok(answer)
+            }
+            Err(failure) => {
+                // They lead to the same server, and each would cost another timeout.
+                self.idle.borrow_mut().clear();
+                Err(Unreachable(format!("{}: {failure}", session.host)))
+            }
+        }
+    }
+
+    fn warm(&self) -> Option<Session> {
+        let mut idle = self.idle.borrow_mut();
+        idle.retain(|(session, since)| {
+            since.elapsed() < IDLE && !session.is_closed() && self.check_not_old(session).is_ok()
+        });
+        idle.pop().map(|(session, _)| session)
+    }
+
+    /// Asks all hosts at the same time, so that a dead one delays nothing for long.
+    async fn find(&self) -> Result<Session, Unreachable> {
+        let mut attempts = JoinSet::new();
+        for (index, host) in self.hosts.iter().cloned().enumerate() {
+            let login = Arc::clone(&self.login);
+            attempts.spawn(async move { (index, Session::open(&host, &login).await) });
+        }
+        let (mut found, mut reasons) = (Vec::new(), Vec::new());
+        loop {
+            // Each attempt has its own time limit.
+            let patience = if found.is_empty() { Duration::MAX } else { GRACE };
+            let Ok(Some(ended)) = timeout(patience, attempts.join_next()).await else { break };
+            // A panic has been logged.
+            let Ok((index, opened)) = ended else { continue };
+            match opened.and_then(|session| self.check_not_old(&session).map(|()| session)) {
+                Ok(session) => {
+                    self.newest.set(session.timeline.or(self.newest.get()));
+                    found.push((index, session));
+                }
+                Err(failure) => reasons.push(format!("{}: {failure}", self.hosts[index])),
+            }
+        }
+        reasons.sort();
+        let best = found.into_iter().max_by_key(|(index, session)| {
+            (session.timeline.map(|timeline| timeline.number), Reverse(*index))
+        });
+        best.map(|(_, session)| session).ok_or_else(|| Unreachable(reasons.join("; ")))
+    }
+
+    /// Without a synchronous standby, a primary that was replaced goes on taking writes.
+    fn check_not_old(&self, session: &Session) -> Result<(), Failure> {
+        match (session.timeline, self.newest.get()) {
+            (Some(own), Some(newest))
+                if own.system == newest.system && own.number < newest.number =>
+            {
+                Err(Failure::OldPrimary { own: own.number, newest: newest.number })
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Heads, commits and records as values of the columns in `tables.sql`.
+
+use keycore_link::{ArchivedRecord, Commit, CommitId, Content, Head, Kind, RecordId, Revision};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::failure::Failure;
+use super::session::Parameter;
+use crate::last_changes::{After, last_changes};
+use crate::shared::Look;
+use crate::stored_value::{decode, encode};
+
+/// What a commit does to the records.
+#[derive(Default)]
+pub(super) struct Changes {
+    is_erasure: bool,
+    deleted: Vec<Vec<u8>>,
+    resealed_keys: Vec<Vec<u8>>,
+    resealed: Vec<Vec<u8>>,
+    written: Records,
+}
+
+/// Records, with an array for each column.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Records {
+    keys: Vec<Vec<u8>>,
+    versions: Vec<i64>,
+    tags: Vec<Vec<u8>>,
+    sealed: Vec<Vec<u8>>,
+}
+
+impl Changes {
+    pub(super) fn of(commit: &Commit) -> Self {
+        let Content::Changes(changes) = &commit.content else {
+            return Self { is_erasure: true, ..Self::default() };
+        };
+        let mut all = Self::default();
+        for ((kind, id), after) in last_changes(changes, commit.head.revision) {
+            match after {
+                After::Written(record) => all.written.push(&record),
+                After::Deleted => all.deleted.push(key(kind, id)),
+                After::Resealed(sealed) => {
+                    all.resealed_keys.push(key(kind, id));
+                    all.resealed.push(sealed);
+                }
+            }
+        }
+        all
+    }
+
+    pub(super) fn parameters(&self) -> impl Iterator<Item = Parameter<'_>> {
+        let others: [Parameter<'_>; 4] = [
+            (&self.is_erasure, Type::BOOL),
+            (&self.deleted, Type::BYTEA_ARRAY),
+            (&self.resealed_keys, Type::BYTEA_ARRAY),
+            (&self.resealed, Type::BYTEA_ARRAY),
+        ];
+        others.into_iter().chain(self.written.parameters())
+    }
+}
+
+impl Records {
+    pub(super) fn push(&mut self, record: &ArchivedRecord) {
+        self.keys.push(key(record.kind, record.id));
+        self.versions.push(bigint(record.version));
+        self.tags.push(encode(&(&record.index, record.group)));
+        self.sealed.push(record.sealed.clone());
+    }
+
+    pub(super) fn parameters(&self) -> [Parameter<'_>; 4] {
+        [
+            (&self.keys, Type::BYTEA_ARRAY),
+            (&self.versions, Type::INT8_ARRAY),
+            (&self.tags, Type::BYTEA_ARRAY),
+            (&self.sealed, Type::BYTEA_ARRAY),
+        ]
+    }
+}
+
+/// PostgreSQL has no unsigned numbers. No cluster makes 2⁶³ commits.
+pub(super) fn bigint(revision: Revision) -> i64 {
+    i64::try_from(revision.0).unwrap_or(i64::MAX)
+}
+
+/// The head in the first two columns.
+pub(super) fn head(row: &Row) -> Result<Option<Head>, Failure> {
+    let Some(number) = row.try_get(0)? else { return Ok(None) };
+    Ok(Some(Head { revision: revision(number)?, id: CommitId(array(row.try_get(1)?)?) }))
+}
+
+/// The answer to the statement `LOOK`.
+pub(super) fn look(row: &Row) -> Result<Look, Failure> {
+    if row.try_get(3)? {
+        return Err(Failure::ReadOnly);
+    }
+    let entries: Vec<&[u8]> = row.try_get(2)?;
+    // An entry that a newer version wrote must not stop the others.
+    let machines = entries.into_iter().filter_map(|entry| decode(entry).ok()).collect();
+    Ok(Look { head: head(row)?, machines })
+}
+
+pub(super) fn commit(row: &Row) -> Result<Commit, Failure> {
+    let content: Option<&[u8]> = row.try_get(0)?;
+    content.and_then(|content| Commit::decode(content).ok()).ok_or(Failure::UnknownValue)
+}
+
+pub(super) fn record(row: &Row) -> Result<ArchivedRecord, Failure> {
+    let [kind, id @ ..] = array::<17>(row.try_get(0)?)?;
+    let version = revision(row.try_get(1)?)?;
+    let (index, group) = decode(row.try_get(2)?)?;
+    let sealed = row.try_get(3)?;
+    Ok(ArchivedRecord { kind: Kind(kind), id: RecordId(id), version, index, group, sealed })
+}
+
+fn key(kind: Kind, id: RecordId) -> Vec<u8> {
+    [&[kind.0][..], &id.0].concat()
+}
+
+fn revision(number: i64) -> Result<Revision, Failure> {
+    u64::try_from(number).map(Revision).map_err(|_| Failure::UnknownValue)
+}
+
+fn array<const LENGTH: usize>(bytes: &[u8]) -> Result<[u8; LENGTH], Failure> {
+    bytes.try_into().map_err(|_| Failure::UnknownValue)
+}
+
+#[cfg(test)]
+mod tests {
+    use keycore_link::{GroupTag, IndexTag};
+
+    use super::*;
+
+    /// Databases have these values.
+    #[test]
+    fn a_record_keeps_its_format() {
+        let mut records = Records::default();
+        records.push(&ArchivedRecord {
+            kind: Kind(4),
+            id: RecordId([5; 16]),
+            version: Revision(6),
+            index: vec![IndexTag([7; 32])],
+            group: Some(GroupTag([8; 32])),
+            sealed: vec![9],
+        });
+        let expected = Records {
+            keys: vec![[&[4][..], &[5; 16]].concat()],
+            versions: vec![6],
+            tags: vec![[&[1, 1][..], &[7; 32], &[1], &[8; 32]].concat()],
+            sealed: vec![vec![9]],
+        };
+        assert_eq!(records, expected);
+    }
+}

@@ -1,0 +1,208 @@
+//! One connection to a server that takes writes.
+
+use core::future::poll_fn;
+use core::sync::atomic::{AtomicBool, Ordering};
+use core::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_postgres::config::SslMode;
+use tokio_postgres::error::Severity;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{AsyncMessage, Client, NoTls, Row};
+use tokio_rustls::TlsConnector;
+use zeroize::Zeroizing;
+
+use super::failure::Failure;
+use super::host::Host;
+use super::stream::Stream;
+use crate::printable::printable;
+
+/// Time limit for a connection with its TLS handshake and login.
+const CONNECT: Duration = Duration::from_millis(1500);
+
+/// What the statements rely on, whatever the server's defaults are. The timeouts and keepalives end
+/// what a machine leaves behind when it dies. None of them cancels a wait for the standby.
+const SETTINGS: &str = "
+    SET client_min_messages = warning;
+    SET default_transaction_isolation = 'read committed';
+    SET statement_timeout = 0;
+    SET lock_timeout = '2s';
+    SET idle_in_transaction_session_timeout = '10s';
+    SET tcp_keepalives_idle = 20;
+    SET tcp_keepalives_interval = 5;
+    SET tcp_keepalives_count = 4;
+    SET jit = off";
+
+/// Whether the server is read-only, and whether writes of this user hang.
+///
+/// A server process that waits for the standby does not notice that its client has gone. If each
+/// new connection wrote again, they would soon take all of `max_connections`.
+const STATE: &str = "
+    SELECT current_setting('transaction_read_only')::bool,
+           EXISTS (SELECT FROM pg_stat_activity
+                   WHERE usename = session_user AND wait_event = 'SyncRep'
+                     AND query_start < clock_timestamp() - interval '1 s')";
+
+const TIMELINE: &str = "
+    SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8)
+    FROM pg_control_system()";
+
+/// A value of a statement. With its type given, a statement takes one round trip.
+pub(super) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
+
+/// A connection. Dropping it closes the socket, and never cancels what the server is doing.
+pub(super) struct Session {
+    pub(super) host: Host,
+    /// `None` where the server does not tell.
+    pub(super) timeline: Option<Timeline>,
+    client: Client,
+    in_transaction: AtomicBool,
+    /// The last warning of the server.
+    warning: watch::Receiver<String>,
+    task: JoinHandle<()>,
+}
+
+/// How this program logs in.
+pub(super) struct Login {
+    pub(super) database: String,
+    pub(super) user: String,
+    pub(super) password: Option<Zeroizing<Vec<u8>>>,
+    pub(super) tls: Option<TlsConnector>,
+}
+
+/// A server's place in the history of failovers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Timeline {
+    /// The same for a primary and its standbys.
+    pub(super) system: i64,
+    /// Grows with each promotion.
+    pub(super) number: u32,
+}
+
+impl Session {
+    /// Connects, and fails unless the server takes writes.
+    pub(super) async fn open(host: &Host, login: &Login) -> Result<Self, Failure> {
+        let open = async {
+            let mut session = Self::log_in(host, login).await?;
+            session.client.batch_execute(SETTINGS).await?;
+            // Warnings at the login, of collations for example, are about no commit.
+            session.warning.mark_unchanged();
+            let state = session.row(STATE, &[], CONNECT).await?;
+            if state.try_get(0)? {
+                return Err(Failure::ReadOnly);
+            }
+            if state.try_get(1)? {
+                return Err(Failure::WaitsForStandby);
+            }
+            session.timeline = session.read_timeline().await?;
+            Ok(session)
+        };
+        timeout(CONNECT, open).await.map_err(|_| Failure::Silent(CONNECT))?
+    }
+
+    async fn log_in(host: &Host, login: &Login) -> Result<Self, Failure> {
+        let stream = Stream::connect(host, login.tls.as_ref()).await?;
+        let mut config = tokio_postgres::Config::new();
+        config.dbname(&login.database).user(&login.user).application_name("hsm-store-link");
+        if let Some(password) = &login.password {
+            config.password(password.as_slice());
+        }
+        // The stream has its TLS already.
+        config.ssl_mode(SslMode::Disable);
+        let (client, mut connection) = config.connect_raw(stream, NoTls).await?;
+        let (warn, warning) = watch::channel(String::new());
+        // A warning is noted here before the answer that follows it reaches the caller.
+        let task = tokio::spawn(async move {
+            while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await
+            {
+                if let AsyncMessage::Notice(notice) = message
+                    && notice.parsed_severity() == Some(Severity::Warning)
+                {
+                    warn.send_replace(printable(notice.message()));
+                }
+            }
+        });
+        let in_transaction = AtomicBool::new(false);
+        Ok(Self { host: host.clone(), timeline: None, client, in_transaction, warning, task })
+    }
+
+    async fn read_timeline(&self) -> Result<Option<Timeline>, Failure> {
+        let row = match self.row(TIMELINE, &[], CONNECT).await {
+            // An administrator or a hosting service may have withdrawn these functions.
+            Err(Failure::RolledBack { .. }) => return Ok(None),
+            row => row?,
+        };
+        let number = u32::from_str_radix(row.try_get(1)?, 16).map_err(|_| Failure::UnknownValue)?;
+        Ok(Some(Timeline { system: row.try_get(0)?, number }))
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.client.is_closed()
+    }
+
+    /// Runs a statement. Outside of a transaction, it is committed when this returns.
+    pub(super) async fn rows(
+        &self,
+        statement: &str,
+        parameters: &[Parameter<'_>],
+        patience: Duration,
+    ) -> Result<Vec<Row>, Failure> {
+        self.answer(self.client.query_typed(statement, parameters), patience).await
+    }
+
+    /// The same for a statement that always gives one row.
+    pub(super) async fn row(
+        &self,
+        statement: &str,
+        parameters: &[Parameter<'_>],
+        patience: Duration,
+    ) -> Result<Row, Failure> {
+        self.rows(statement, parameters, patience).await?.pop().ok_or(Failure::UnknownValue)
+    }
+
+    /// Runs statements that have no parameters.
+    pub(super) async fn run(&self, statements: &str, patience: Duration) -> Result<(), Failure> {
+        self.answer(self.client.batch_execute(statements), patience).await
+    }
+
+    /// Begins a transaction by these statements.
+    pub(super) async fn begin(&self, statements: &str, patience: Duration) -> Result<(), Failure> {
+        self.in_transaction.store(true, Ordering::Relaxed);
+        self.run(statements, patience).await
+    }
+
+    pub(super) async fn commit(&self, patience: Duration) -> Result<(), Failure> {
+        self.in_transaction.store(false, Ordering::Relaxed);
+        self.run("COMMIT", patience).await
+    }
+
+    /// Ends the transaction, if one has begun: without one, PostgreSQL would warn.
+    pub(super) async fn roll_back(&self, patience: Duration) -> Result<(), Failure> {
+        if self.in_transaction.swap(false, Ordering::Relaxed) {
+            self.run("ROLLBACK", patience).await?;
+        }
+        Ok(())
+    }
+
+    /// Awaits an answer. Any warning makes it a failure, since their texts are translated.
+    async fn answer<T>(
+        &self,
+        call: impl Future<Output = Result<T, tokio_postgres::Error>>,
+        patience: Duration,
+    ) -> Result<T, Failure> {
+        let answer = timeout(patience, call).await.map_err(|_| Failure::Silent(patience))?;
+        let warning = self.warning.borrow();
+        if warning.has_changed() {
+            return Err(Failure::Warned(warning.clone()));
+        }
+        Ok(answer?)
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}

@@ -1,0 +1,106 @@
+//! The bytes to and from a server: by TCP, TLS or a Unix socket.
+
+use core::pin::Pin;
+use core::task::{Context, Poll, ready};
+use std::io;
+
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::{TcpStream, UnixStream};
+use tokio_rustls::TlsConnector;
+
+use super::host::Host;
+
+/// The message `SSLRequest` of PostgreSQL's protocol.
+const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+
+/// Longest answer in bytes. tokio-postgres has no limit of its own.
+const LONGEST: usize = 64 << 20;
+
+/// A connection that fails if the server sends too much for one request.
+pub(super) struct Stream {
+    transport: Box<dyn Transport>,
+    /// Bytes that were received since the last ones were sent.
+    received: usize,
+}
+
+trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
+
+impl Stream {
+    /// With `tls`, TCP is never used without it. PostgreSQL has no TLS on Unix sockets.
+    pub(super) async fn connect(host: &Host, tls: Option<&TlsConnector>) -> io::Result<Self> {
+        let (host, port) = match host {
+            Host::Unix(path) => return Ok(Self::over(UnixStream::connect(path).await?)),
+            Host::Tcp { host, port } => (host, *port),
+        };
+        let mut stream = TcpStream::connect((host.as_str(), port)).await?;
+        stream.set_nodelay(true)?;
+        let Some(tls) = tls else { return Ok(Self::over(stream)) };
+        stream.write_all(&SSL_REQUEST).await?;
+        // One byte and no buffer: nothing that came without TLS may pass for a later answer.
+        if stream.read_u8().await? != b'S' {
+            return Err(io::Error::other("it offers no TLS: set ssl = on in postgresql.conf"));
+        }
+        let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
+        Ok(Self::over(tls.connect(name, stream).await?))
+    }
+
+    fn over(transport: impl Transport + 'static) -> Self {
+        Self { transport: Box::new(transport), received: 0 }
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.received > LONGEST {
+            return Poll::Ready(Err(io::Error::other("the answer is too long")));
+        }
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.transport).poll_read(context, buffer))?;
+        self.received += buffer.filled().len() - before;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.transport).poll_write(context, bytes));
+        self.received = 0;
+        Poll::Ready(written)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.transport).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.transport).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{copy, join, repeat, sink};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn each_answer_has_a_limit() {
+        let mut stream = Stream::over(join(repeat(0), sink()));
+        for (length, fits) in [(LONGEST, true), (LONGEST, true), (2 * LONGEST, false)] {
+            stream.write_all(b"?").await.unwrap();
+            let read = copy(&mut (&mut stream).take(length as u64), &mut sink()).await;
+            assert_eq!(read.is_ok(), fits, "{read:?}");
+        }
+    }
+}

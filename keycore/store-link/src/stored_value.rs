@@ -1,0 +1,23 @@
+//! Values as shared stores keep them: the number of the format, then postcard.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// The first byte.
+const FORMAT: u8 = 1;
+
+/// A value that this version does not know.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct UnknownValue;
+
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
+    // Only a type that postcard does not know would fail, and then every test does.
+    postcard::to_extend(value, vec![FORMAT]).unwrap_or_default()
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, UnknownValue> {
+    match value.split_first() {
+        Some((&FORMAT, value)) => postcard::from_bytes(value).map_err(|_| UnknownValue),
+        _ => Err(UnknownValue),
+    }
+}
