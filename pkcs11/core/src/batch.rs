@@ -153,7 +153,7 @@ impl Module {
         };
         let deadline = self.deadline()?;
         let joined = self.with(|library| {
-            let engines = library.found.as_ref().map_or(1, |found| found.engines.endpoints().len());
+            let engines = library.found.as_ref().map_or(1, |found| found.engines.nearest());
             Ok(library.slot(slot)?.batching.join(request, engines.max(1)))
         })?;
         let reply = match &joined {

@@ -2,16 +2,19 @@
 //! kept for a while.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use cryptoki_sys::{CK_SLOT_ID, CKR_DEVICE_ERROR, CKR_GENERAL_ERROR};
-use keycore_client::blocking::{Client, Engines};
-use keycore_client::{EngineAddress, Error, TlsFiles, with_directories};
+use cryptoki_sys::CK_SLOT_ID;
+use keycore_client::Error;
+use keycore_client::blocking::Client;
 use keycore_wire::Operation;
 
-use crate::config::Config;
-use crate::fault::{Fault, Result};
+use crate::fault::Result;
 use crate::module::{Library, Module};
+
+mod found;
+
+pub(crate) use found::Found;
 
 /// How long an unused connection is kept.
 const KEPT: Duration = Duration::from_secs(30);
@@ -40,35 +43,6 @@ impl Connection {
         now.duration_since(self.last_used) < KEPT
             && now.duration_since(self.made) < USED
             && !self.client.is_doubtful()
-    }
-}
-
-/// Where the engines are, and what is known of each.
-#[derive(Clone)]
-pub(crate) struct Found {
-    place: Place,
-    pub(crate) engines: Arc<Engines>,
-}
-
-/// Everything that may change while the process runs: sockets, and certificates that are renewed.
-#[derive(Clone, PartialEq, Eq)]
-struct Place {
-    addresses: Vec<EngineAddress>,
-    files_of: Vec<Option<SystemTime>>,
-}
-
-impl Place {
-    fn of(config: &Config) -> Result<Self> {
-        let addresses = with_directories(config.engines.clone()).map_err(|none| {
-            let advice = "start hsm-engine, or name its socket in the settings or in $HSM_ENGINES";
-            Fault::new(CKR_DEVICE_ERROR, format!("{none}: {advice}"))
-        })?;
-        let is_remote = |address: &EngineAddress| matches!(address, EngineAddress::Tcp { .. });
-        let TlsFiles { ca, certificate, key } = config.tls_files();
-        let files = addresses.iter().any(is_remote).then_some([ca, certificate, key]);
-        let changed = |path: std::path::PathBuf| path.metadata().ok()?.modified().ok();
-        let files_of = files.into_iter().flatten().map(|path| path.and_then(changed)).collect();
-        Ok(Self { addresses, files_of })
     }
 }
 
@@ -112,53 +86,36 @@ impl Module {
         self.with(|library| Ok(Instant::now() + library.config.timeout))
     }
 
-    /// The engines. Looks for them again each time, because they may be started after the program.
-    /// This takes microseconds, and only a new connection needs it.
-    pub(crate) fn engines(&self) -> Result<Arc<Engines>> {
-        let (config, found) =
-            self.with(|library| Ok((Arc::clone(&library.config), library.found.clone())))?;
-        let looked = Place::of(&config).and_then(|place| {
-            if let Some(found) = found.as_ref().filter(|found| found.place == place) {
-                return Ok(found.clone());
-            }
-            let endpoints = config
-                .tls_files()
-                .endpoints_certified_for(config.tls_name.as_ref(), place.addresses.clone())
-                .map_err(|error| Fault::new(CKR_GENERAL_ERROR, error.to_string()))?;
-            Ok(Found { place, engines: Engines::new(endpoints, self.descriptors()) })
-        });
-        match (looked, found) {
-            (Ok(looked), _) => {
-                let engines = Arc::clone(&looked.engines);
-                self.with(|library| {
-                    library.found = Some(looked);
-                    Ok(())
-                })?;
-                Ok(engines)
-            }
-            // A file is being written, for example.
-            (Err(_), Some(found)) => Ok(found.engines),
-            (Err(fault), None) => Err(fault),
-        }
-    }
-
     pub(crate) fn connection(&self, slot: CK_SLOT_ID, deadline: Instant) -> Result<Connection> {
         let now = Instant::now();
-        let (kept, old, lost_tie) = self.with(|library| {
+        let (kept, old, lost_tie, asks) = self.with(|library| {
             let old = library.take_old_connections(now);
+            let asks = library.found.as_ref().is_none_or(|found| found.is_due(now));
+            let engines = library.found.as_ref().map(|found| Arc::clone(&found.engines));
             let slot = library.slot(slot)?;
             let lost_tie = if slot.login.is_logged_in() { slot.tie.take_lost() } else { None };
-            Ok((slot.idle.pop(), old, lost_tie))
+            let mut kept = slot.idle.pop();
+            if let (Some(kept), Some(engines)) = (&mut kept, engines) {
+                kept.client.fail_over_to(&engines);
+            }
+            Ok((kept, old, lost_tie, asks))
         })?;
         drop(old);
         if let Some(lost) = lost_tie {
             // If it fails, this call may succeed all the same, and the next one tries again.
             let _ = self.replace_tie(slot, lost, false, deadline);
         }
-        if let Some(connection) = kept {
-            return Ok(connection);
+        let mut connection = kept.map_or_else(|| self.connect(slot, deadline), Ok)?;
+        if asks {
+            match self.learn_machines(&mut connection.client, deadline) {
+                Err(Error::Login(refusal)) => {
+                    return Err(self.login_was_refused(slot, connection.login, refusal));
+                }
+                // The program's own request may succeed without the list.
+                _ => self.note_renewal(slot, &mut connection),
+            }
         }
-        self.connect(slot, deadline)
+        Ok(connection)
     }
 
     /// Opens a connection for the user of a slot.
