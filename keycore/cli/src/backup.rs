@@ -21,6 +21,7 @@ use crate::cluster::{Method, is_uncertain};
 use crate::connection::Connection;
 use crate::failure::Failure;
 use crate::file;
+use crate::machines::NotAsked;
 use crate::output::{Answer, table, timestamp};
 
 mod keygen;
@@ -268,7 +269,8 @@ fn list(connection: &Connection) -> Result<Answer, Failure> {
             .iter()
             .map(|(name, problem)| json!({ "name": name, "problem": problem }))
             .collect();
-        Ok(Answer::new(text, json!({ "backups": backups, "damaged": damaged })))
+        let answer = Answer::new(text, json!({ "backups": backups, "damaged": damaged }));
+        Ok(NotAsked::all_others(user)?.add_to(answer, "backups"))
     })
 }
 

@@ -7,8 +7,8 @@ use clap::Subcommand;
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error};
 use keycore_wire::{
-    ActivateCluster, ClusterId, ClusterInfo, ClusterStatus, RotateClusterKey, UserName,
-    ZeroizeCluster,
+    ActivateCluster, ClusterId, ClusterInfo, ClusterState, ClusterStatus, RotateClusterKey,
+    UserName, ZeroizeCluster,
 };
 use serde_json::{Value, json};
 
@@ -19,6 +19,7 @@ use crate::password::NewPassword;
 
 mod custodians;
 mod identity;
+mod machines;
 mod saved;
 mod self_test;
 mod troubles;
@@ -56,8 +57,17 @@ pub(crate) enum ClusterCommand {
     /// Install the engines' network certificate, which a CA has made for the request; before
     /// activation without a login, then admins only
     SetCertificate(identity::SetCertificate),
-    /// Show the state of every engine, waiting for at most 5 seconds; without a login
+    /// Show the state of every engine, waiting for at most 5 seconds; without a login. With one,
+    /// also the machines that share the store
     Info,
+    /// Forget a machine that is gone for good; admins only
+    Forget {
+        /// The machine's number, as hsm cluster info shows it
+        machine: u16,
+        /// Don't ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
     /// Destroy the cluster for good, with its key, all users and all keys; admins only
     Zeroize {
         /// The cluster's id, as hsm cluster info shows it
@@ -104,6 +114,7 @@ impl ClusterCommand {
             Self::Csr(csr) => csr.run(connection),
             Self::SetCertificate(set) => set.run(connection),
             Self::Info => info(connection),
+            Self::Forget { machine, yes } => machines::forget(connection, *machine, *yes),
             Self::Zeroize { cluster, yes } => {
                 let question = format!(
                     "Destroy cluster {cluster} with all users and keys for good? Only a backup \
@@ -196,7 +207,11 @@ fn info(connection: &Connection) -> Result<Answer, Failure> {
         return Err(no_engine_answers(answers));
     }
     let cluster = clusters.first().map(ToString::to_string);
-    Ok(Answer::new(text, json!({ "cluster": cluster, "engines": engines })))
+    let data = json!({ "cluster": cluster, "engines": engines });
+    if !answers.iter().flatten().any(|status| status.state == ClusterState::Active) {
+        return Ok(Answer::new(text, data));
+    }
+    Ok(machines::info(connection, &endpoints, &text, data))
 }
 
 /// An error with what is wrong with each engine.

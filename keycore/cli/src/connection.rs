@@ -9,8 +9,8 @@ use std::time::Duration;
 use clap::Args;
 use keycore_client::blocking::Client;
 use keycore_client::{
-    AddressError, Endpoint, EngineAddress, Error, Identity, SOCKET_DIRECTORY, TlsFiles, TlsName,
-    listed_engines, with_directories,
+    AddressError, Endpoint, EngineAddress, Error, Identity, RemoteAccess, SOCKET_DIRECTORY,
+    TlsFiles, TlsName, listed_engines, with_directories,
 };
 use keycore_wire::{
     Effect, FindKey, KeyId, KeyInfo, KeySelector, Logout, Operation, QuorumPropose, RefusalCode,
@@ -116,6 +116,11 @@ impl LoggedIn {
         Ok(self.client.borrow_mut().call(operation)?)
     }
 
+    /// The engine in use.
+    pub(crate) fn endpoint(&self) -> Endpoint {
+        self.client.borrow().endpoint().clone()
+    }
+
     /// Finds the key that was named. Other users' keys can be named only by their ids: an admin may
     /// not search for them, and a label is unique only among the keys of one owner.
     pub(crate) fn find(&self, key: &KeyArgument) -> Result<KeyInfo, Failure> {
@@ -217,13 +222,21 @@ impl Connection {
             vec![EngineAddress::Unix(SOCKET_DIRECTORY.into())]
         };
         let addresses = with_directories(addresses)?;
-        let files = TlsFiles {
+        Ok(self.tls_files().endpoints_certified_for(self.tls_name()?.as_ref(), addresses)?)
+    }
+
+    /// The way to engines on other machines.
+    pub(crate) fn remote_access(&self) -> Result<RemoteAccess, Failure> {
+        Ok(self.tls_files().access(self.tls_name()?.as_ref())?)
+    }
+
+    fn tls_files(&self) -> TlsFiles {
+        TlsFiles {
             ca: self.tls_ca.clone(),
             certificate: self.tls_certificate.clone(),
             key: self.tls_key.clone(),
         }
-        .or_from_variables(|name| std::env::var_os(name));
-        Ok(files.endpoints_certified_for(self.tls_name()?.as_ref(), addresses)?)
+        .or_from_variables(|name| std::env::var_os(name))
     }
 
     /// The name that the certificate of engines at TCP addresses must have, if one is given.

@@ -67,6 +67,9 @@ pub(crate) enum Failure {
     /// The change was not made but proposed: other users have to approve it.
     #[error("proposed as token {}", .0.id)]
     Proposed(Box<QuorumToken>),
+    /// `--wait` has given up, for this reason.
+    #[error("the change is made, but may not be in force everywhere: {0}")]
+    Unconfirmed(String),
     /// The system's random generator failed.
     #[error("the system gives no random numbers")]
     NoRandom,
@@ -108,6 +111,7 @@ impl Failure {
             Self::Read { .. } => Self::READ,
             Self::Write { .. } | Self::Exists { .. } | Self::KeyExists { .. } => Self::WRITE,
             Self::Declined { .. } | Self::Proposed(_) | Self::Pkcs11 { .. } => Self::REFUSED,
+            Self::Unconfirmed(_) => Self::LATER,
             Self::NoRandom | Self::SelfTest(_) => Self::FAULT,
         }
     }
@@ -194,6 +198,9 @@ impl Failure {
                 "an engine whose self-test has failed does no more work: restart it, and replace \
                  the machine if it fails again".to_owned(),
             ),
+            Self::Unconfirmed(_) => Some(
+                "don't repeat it: hsm cluster info shows how far each engine is".to_owned(),
+            ),
             Self::Exists { .. } => Some("give --force to replace it".to_owned()),
             Self::KeyExists { .. } => Some("a file that may contain a secret is never replaced: \
                                             name another file".to_owned()),
@@ -249,6 +256,10 @@ fn engine_exit_code(error: &ClientError) -> u8 {
 /// Advice for a user who may not open a socket or its directory.
 const SOCKET_ACCESS_ADVICE: &str = "this user may not open the engine's socket: see socket-access \
                                     in its configuration, and the groups of this user";
+
+/// Advice if a machine does not reach the store that it shares with others.
+const SHARED_STORE_ADVICE: &str = "run this on another machine, or name one with --engine; on this \
+                                   one, see hsm cluster info and the log of hsm-store-link";
 
 /// Whether an engine has taken a connection and closed it without an answer.
 pub(crate) fn one_hung_up(engines: &[EngineFailure]) -> bool {
@@ -342,6 +353,10 @@ fn engine_advice(error: &ClientError) -> Option<&'static str> {
         RefusalCode::NotATlsHandshake => {
             "a key of usage tls-server or tls-client signs TLS handshakes of its end and its own \
              CSR; make one with --usage sign for this"
+        }
+        RefusalCode::CutOff | RefusalCode::ReadOnly => SHARED_STORE_ADVICE,
+        RefusalCode::StoreUnavailable if refusal.detail.contains("shared store") => {
+            SHARED_STORE_ADVICE
         }
         RefusalCode::StoreUnavailable | RefusalCode::AuditUnavailable => {
             "make room on the disk of the engine's state-dir if it is full; the engine's own log \

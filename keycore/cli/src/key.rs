@@ -16,6 +16,7 @@ use crate::failure::Failure;
 use crate::file::{OutputFile, is_standard_input};
 use crate::key_argument::KeyArgument;
 use crate::output::Answer;
+use crate::wait::Wait;
 
 mod manage;
 mod names;
@@ -106,6 +107,8 @@ pub(crate) enum KeyCommand {
         /// User who may no longer use the key
         #[arg(long, value_name = "USER")]
         with: UserName,
+        #[command(flatten)]
+        wait: Wait,
     },
     /// List the users with whom a key is shared
     Shares {
@@ -132,6 +135,8 @@ pub(crate) enum KeyCommand {
         /// Don't ask for confirmation
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        wait: Wait,
     },
     /// Delete a key for good
     Delete {
@@ -140,6 +145,8 @@ pub(crate) enum KeyCommand {
         /// Don't ask for confirmation
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        wait: Wait,
     },
 }
 
@@ -185,7 +192,9 @@ impl KeyCommand {
                 connection.as_user(|engine| set_names(engine, key, names))
             }
             Self::Share { key, with } => connection.as_user(|engine| share(engine, key, with)),
-            Self::Unshare { key, with } => connection.as_user(|engine| unshare(engine, key, with)),
+            Self::Unshare { key, with, wait } => {
+                wait.as_user(connection, |engine| unshare(engine, key, with))
+            }
             Self::Shares { key } => connection.as_user(|engine| shares(engine, key)),
             Self::Rotate { key, grace, yes } => {
                 if grace.is_none() {
@@ -198,15 +207,15 @@ impl KeyCommand {
                 }
                 connection.as_user(|engine| rotate(engine, key, *grace))
             }
-            Self::Zeroize { owner, yes } => {
+            Self::Zeroize { owner, yes, wait } => {
                 connection.confirm(
                     *yes,
                     &format!("Delete all keys and objects of {owner} for good? No copy is kept. Type yes: "),
                 )?;
-                connection.as_user(|engine| zeroize(engine, owner))
+                wait.as_user(connection, |engine| zeroize(engine, owner))
             }
-            Self::Delete { key, yes } => {
-                connection.as_user(|engine| delete(connection, engine, key, *yes))
+            Self::Delete { key, yes, wait } => {
+                wait.as_user(connection, |engine| delete(connection, engine, key, *yes))
             }
         }
     }

@@ -12,6 +12,7 @@ mod file;
 mod key;
 mod key_argument;
 mod login;
+mod machines;
 mod object;
 mod output;
 mod own_key;
@@ -25,6 +26,7 @@ mod shell;
 mod split;
 mod user;
 mod user_key;
+mod wait;
 
 use std::process::ExitCode;
 

@@ -73,6 +73,15 @@ impl Answer {
         self
     }
 
+    /// Adds a field to the result for programs.
+    #[must_use]
+    pub(crate) fn with(mut self, name: &str, value: Value) -> Self {
+        if let Some(Value::Object(data)) = &mut self.data {
+            data.insert(name.to_owned(), value);
+        }
+        self
+    }
+
     /// Marks a result that can't be requested again. If it can't be printed, the command fails,
     /// also for a closed pipe. `meaning` explains the loss to the user, and what to do.
     #[must_use]
@@ -161,6 +170,12 @@ pub(crate) fn table<const N: usize>(head: [&str; N], rows: &[[String; N]]) -> St
 pub(crate) fn fields(fields: &[(&str, String)]) -> String {
     let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     fields.iter().map(|(name, value)| format!("{name:width$}  {value}\n")).collect()
+}
+
+/// Text that others have sent. Control characters are replaced, because they could manipulate the
+/// reader's terminal.
+pub(crate) fn printable(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
 /// A time in RFC 3339 and UTC, to the second.

@@ -1,7 +1,7 @@
 //! `hsm session`: lists and ends sessions. Each engine knows only the sessions that are connected
 //! to it, so all engines are asked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,14 +10,16 @@ use data_encoding::HEXLOWER;
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, Identity};
 use keycore_wire::{
-    MAX_SESSION_PAGE, RefusalCode, SessionEnd, SessionHandle, SessionInfo, SessionList,
+    Blame, MAX_SESSION_PAGE, RefusalCode, SessionEnd, SessionHandle, SessionInfo, SessionList,
     SessionPeer, SessionsOf, UserName,
 };
 use serde_json::{Value, json};
 
 use crate::connection::{Connection, LoggedIn, ask_all};
 use crate::failure::Failure;
+use crate::machines::{NotAsked, all_engines};
 use crate::output::{Answer, table, timestamp};
+use crate::wait::Wait;
 
 #[derive(Subcommand)]
 pub(crate) enum SessionCommand {
@@ -35,12 +37,14 @@ pub(crate) enum SessionCommand {
     End {
         /// Id of the session, as shown by hsm session list and in the audit log
         handle: SessionHandle,
+        #[command(flatten)]
+        wait: Wait,
     },
 }
 
 impl SessionCommand {
     pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
-        let (endpoints, timeout) = (connection.endpoints()?, connection.timeout());
+        let timeout = connection.timeout();
         connection.as_user(|engine| match self {
             Self::List { all, of } => {
                 let of = match of {
@@ -48,9 +52,19 @@ impl SessionCommand {
                     None if *all => SessionsOf::All,
                     None => SessionsOf::Own,
                 };
-                list(&endpoints, timeout, &engine.identity, &of)
+                let (endpoints, not_asked) = all_engines(connection, engine)?;
+                Ok(not_asked.add_to(list(&endpoints, timeout, &engine.identity, &of)?, "sessions"))
             }
-            Self::End { handle } => end(engine, &endpoints, timeout, *handle),
+            Self::End { handle, wait } => {
+                let (endpoints, not_asked) = all_engines(connection, engine)?;
+                let mut waiting = wait.prepare(connection, engine)?;
+                let ended = end(engine, &endpoints, timeout, *handle);
+                waiting.made_by = Some(ended.map_err(|failure| elsewhere(failure, &not_asked))?);
+                waiting.finish(Answer::new(
+                    format!("ended session {handle}"),
+                    json!({ "session": handle.to_string() }),
+                ))
+            }
         })
     }
 }
@@ -65,22 +79,27 @@ fn list(
     of: &SessionsOf,
 ) -> Result<Answer, Failure> {
     let answers = ask_all(endpoints, |endpoint| sessions_at(endpoint, timeout, identity, of));
-    let (mut merged, mut silent, mut answered) = (Merged::new(), Vec::new(), false);
+    let (mut merged, mut silent, mut answered) = (Merged::new(), Vec::new(), BTreeSet::new());
     for (endpoint, answer) in endpoints.iter().zip(answers) {
         match answer {
-            Ok(sessions) => {
-                answered = true;
+            // An engine may have two addresses.
+            Ok((replica, _)) if !answered.insert(replica) => {}
+            Ok((_, sessions)) => {
                 for session in sessions {
                     merged.entry(session.handle).or_default().push((endpoint, session));
                 }
             }
-            // If one engine refuses, the others do as well.
-            Err(refused @ Error::Refused(_)) => return Err(refused.into()),
+            // If one engine refuses the request, the others do as well.
+            Err(Error::Refused(refusal)) if refusal.code.blame() != Blame::Engine => {
+                return Err(Error::Refused(refusal).into());
+            }
             Err(error) => silent.push((endpoint, error)),
         }
     }
     // If no engine has answered, that is an error and not an empty list.
-    if !answered && let Some((_, error)) = silent.pop() {
+    if answered.is_empty()
+        && let Some((_, error)) = silent.pop()
+    {
         return Err(error.into());
     }
     let rows: Vec<_> = merged.values().filter_map(|parts| row(parts)).collect();
@@ -99,13 +118,13 @@ fn list(
     }))
 }
 
-/// All sessions that one engine knows.
+/// The number of one engine, and all sessions that it knows.
 fn sessions_at(
     endpoint: &Endpoint,
     timeout: Duration,
     identity: &Arc<Identity>,
     of: &SessionsOf,
-) -> Result<Vec<SessionInfo>, Error> {
+) -> Result<(u16, Vec<SessionInfo>), Error> {
     let mut client = logged_in(endpoint, timeout, identity)?;
     let (mut found, mut after) = (Vec::new(), None);
     loop {
@@ -114,18 +133,19 @@ fn sessions_at(
         found.extend(page.sessions);
         // Stops if an engine says that there are more but returns none, which would never end.
         if !page.more || after.is_none() {
-            return Ok(found);
+            return Ok((client.hello().replica, found));
         }
     }
 }
 
 /// Asks one engine after the other until one knows the session. Then it ends on all of them.
+/// Returns that engine.
 fn end(
     engine: &LoggedIn,
     endpoints: &[Endpoint],
     timeout: Duration,
     handle: SessionHandle,
-) -> Result<Answer, Failure> {
+) -> Result<Endpoint, Failure> {
     let (mut silent, mut unknown) = (None, None);
     for endpoint in endpoints {
         let asked = if engine.proposes {
@@ -138,20 +158,33 @@ fn end(
                 .map_err(Failure::from)
         };
         match asked {
-            Ok(()) => {
-                return Ok(Answer::new(
-                    format!("ended session {handle}"),
-                    json!({ "session": handle.to_string() }),
-                ));
-            }
+            Ok(()) => return Ok(endpoint.clone()),
             Err(failure) if is_not_found(&failure) => unknown = Some(failure),
-            Err(failure) if failure.is_lost_connection() => silent = Some(failure),
+            Err(failure) if failure.is_lost_connection() || is_out_of_service(&failure) => {
+                silent = Some(failure)
+            }
             Err(failure) => return Err(failure),
         }
     }
     // The session may be at an engine that did not answer.
     let why = silent.or(unknown);
     Err(why.unwrap_or_else(|| Failure::Usage("there is no engine to ask".to_owned())))
+}
+
+/// Names the machines at which a session that was not found may be.
+fn elsewhere(failure: Failure, not_asked: &NotAsked) -> Failure {
+    let machines = not_asked.describe().join("; ");
+    match (is_not_found(&failure) && !machines.is_empty(), failure) {
+        (true, Failure::Engine(error)) => {
+            let advice = format!("it may be at a machine that was not asked: {machines}").into();
+            Failure::Advised { error, advice }
+        }
+        (_, failure) => failure,
+    }
+}
+
+fn is_out_of_service(failure: &Failure) -> bool {
+    failure.refusal().is_some_and(|it| matches!(it.code, RefusalCode::CutOff | RefusalCode::Sealed))
 }
 
 fn is_not_found(failure: &Failure) -> bool {

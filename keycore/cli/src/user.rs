@@ -1,6 +1,7 @@
 //! `hsm user`: manages users, their passwords and their keys.
 
 use clap::Subcommand;
+use keycore_client::Identity;
 use keycore_wire::{
     KeyPurpose, MAX_PAGE, Role, UserChangePassword, UserCreate, UserDelete, UserInfo, UserList,
     UserLogout, UserName, UserRemoveKey, UserSetPeerUid,
@@ -13,6 +14,7 @@ use crate::key::idempotency_key;
 use crate::output::{Answer, table, timestamp};
 use crate::password::NewPassword;
 use crate::user_key::Registration;
+use crate::wait::{Wait, Waiting};
 
 #[derive(Subcommand)]
 pub(crate) enum UserCommand {
@@ -37,6 +39,8 @@ pub(crate) enum UserCommand {
     Delete {
         /// Name of the user
         name: UserName,
+        #[command(flatten)]
+        wait: Wait,
     },
     /// Set your own password, or any user's as an admin; ends the user's sessions and unlocks the
     /// account
@@ -45,6 +49,8 @@ pub(crate) enum UserCommand {
         name: Option<UserName>,
         #[command(flatten)]
         password: NewPassword,
+        #[command(flatten)]
+        wait: Wait,
     },
     /// Let processes with a certain uid log in as a user without a password, or stop that (admins
     /// only)
@@ -68,6 +74,8 @@ pub(crate) enum UserCommand {
     Logout {
         /// Name of the user
         name: UserName,
+        #[command(flatten)]
+        wait: Wait,
     },
 }
 
@@ -111,9 +119,10 @@ impl UserCommand {
                 create(engine, name, *role, *peer_uid, password)
             }
             Self::List => list(engine),
-            Self::Delete { name } => {
+            Self::Delete { name, wait } => {
+                let waiting = wait.prepare(connection, engine)?;
                 engine.call(&UserDelete { name: name.clone() })?;
-                Ok(Answer::new(format!("deleted user {name}"), json!({ "name": name })))
+                waiting.finish(Answer::new(format!("deleted user {name}"), json!({ "name": name })))
             }
             Self::SetPeerUid { name, peer_uid, none: _ } => {
                 let user =
@@ -128,12 +137,16 @@ impl UserCommand {
                 change.run(engine, KeyPurpose::Approval)
             }
             Self::ChangeMfa(change) => change.run(engine, KeyPurpose::SecondFactor),
-            Self::Logout { name } => {
+            Self::Logout { name, wait } => {
+                let waiting = wait.prepare(connection, engine)?;
                 engine.call(&UserLogout { name: name.clone() })?;
-                Ok(Answer::new(format!("ended all sessions of {name}"), json!({ "name": name })))
+                waiting.finish(Answer::new(
+                    format!("ended all sessions of {name}"),
+                    json!({ "name": name }),
+                ))
             }
-            Self::ChangePassword { name, password } => {
-                change_password(engine, name.as_ref(), password)
+            Self::ChangePassword { name, password, wait } => {
+                change_password(engine, name.as_ref(), password, wait.prepare(connection, engine)?)
             }
         })
     }
@@ -196,13 +209,15 @@ fn change_password(
     engine: &LoggedIn,
     name: Option<&UserName>,
     password: &NewPassword,
+    mut waiting: Waiting<'_>,
 ) -> Result<Answer, Failure> {
     let own = name.is_none_or(|name| *name == engine.user);
     let whose = name.unwrap_or(&engine.user);
     let current = if own { Some(engine.password()?) } else { None };
     let new = password.read(whose.as_str())?;
+    waiting.new_login = own.then(|| Identity::with_password(whose.clone(), new.duplicate()));
     engine.call(&UserChangePassword { name: name.filter(|_| !own).cloned(), current, new })?;
-    Ok(Answer::new(
+    waiting.finish(Answer::new(
         format!("{whose} has a new password; older sessions are ended"),
         json!({ "name": whose }),
     ))

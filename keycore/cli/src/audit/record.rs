@@ -6,7 +6,7 @@ use keycore_wire::UnixMillis;
 use serde_json::{Value, json};
 
 use crate::key_argument::SchemeArgument;
-use crate::output::timestamp;
+use crate::output::{printable, timestamp};
 
 /// A record as a row of a table and as JSON.
 pub(super) struct Line {
@@ -116,12 +116,6 @@ pub(super) fn peer_view(peer: Peer) -> Value {
             json!({ "address": address.to_string(), "certificate_sha256": certificate.to_string() })
         }
     }
-}
-
-/// Text that a client has sent. Control characters are replaced, because they could manipulate the
-/// reader's terminal.
-pub(super) fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
 pub(super) fn moment(micros: u64) -> String {

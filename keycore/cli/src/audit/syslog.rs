@@ -7,8 +7,9 @@ use data_encoding::HEXLOWER;
 use keycore_audit::{Outcome, Peer, Record, Subject};
 use keycore_wire::UnixMillis;
 
-use super::record::{command, outcome, printable, subject};
+use super::record::{command, outcome, subject};
 use crate::key_argument::SchemeArgument;
+use crate::output::printable;
 use crate::output::timestamp;
 
 /// Facility "log audit" (RFC 5424, table 1).

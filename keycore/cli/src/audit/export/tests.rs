@@ -221,7 +221,7 @@ proptest! {
             let found = parameters.iter().find(|(known, _)| known == name);
             found.map_or(String::new(), |(_, value)| value.clone())
         };
-        let clean = super::super::record::printable;
+        let clean = crate::output::printable;
         prop_assert_eq!(value("operation"), clean(&operation));
         prop_assert_eq!(value("user"), clean(&user));
         prop_assert_eq!(value("site"), clean(&site));

@@ -1,0 +1,213 @@
+//! The part of `hsm cluster info` about machines, and `hsm cluster forget`.
+
+use keycore_client::Endpoint;
+use keycore_wire::{Contact, ForgetMachine, MachineList, MachineStatus, RefusalCode};
+use serde_json::{Value, json};
+
+use crate::connection::Connection;
+use crate::failure::Failure;
+use crate::machines::{self, describe, is_silent};
+use crate::output::{Answer, printable, table};
+
+/// Clocks that differ by more than this many milliseconds are warned of.
+const CLOCK_TOLERANCE: u64 = 1000;
+
+/// Completes the answer of `hsm cluster info`. That needs no login, so a failure here is a note.
+pub(super) fn info(
+    connection: &Connection,
+    endpoints: &[Endpoint],
+    text: &str,
+    data: Value,
+) -> Answer {
+    match ask(connection, endpoints) {
+        Ok(None) => Answer::new(text, data),
+        Ok(Some(list)) => Answer::new(format!("{}\n\n{}", text.trim_end(), lines(&list)), data)
+            .with("contact", contact(&list))
+            .with("machines", list.machines.iter().map(|it| view(&list, it)).collect()),
+        Err(failure) => Answer::new(text, data)
+            .with("machines_error", failure.to_string().into())
+            .note(format!("the machines are not shown, which takes a login: {failure}")),
+    }
+}
+
+/// Forgets a machine.
+pub(super) fn forget(connection: &Connection, machine: u16, yes: bool) -> Result<Answer, Failure> {
+    connection.as_user(|engine| {
+        let all = machines::list(engine)?.map(|list| list.machines).unwrap_or_default();
+        let found = all.iter().find(|it| it.machine == machine);
+        let name = found.map_or_else(|| format!("machine {machine}"), describe);
+        let question = format!(
+            "Forget {name} for good? Its audit logs can't be verified against the cluster \
+             afterwards. Type yes: "
+        );
+        connection.confirm(yes, &question)?;
+        engine.call(&ForgetMachine { machine }).map_err(|failure| {
+            let advice = match failure.refusal().map(|refusal| refusal.code) {
+                Some(RefusalCode::NotFound) => "hsm cluster info shows the machines' numbers",
+                Some(RefusalCode::WrongClusterState) => {
+                    "a machine that works leaves by hsm-engine store leave; one that is gone can \
+                     be forgotten after 10 seconds"
+                }
+                _ => return failure,
+            };
+            match failure {
+                Failure::Engine(error) => Failure::Advised { error, advice: advice.into() },
+                other => other,
+            }
+        })?;
+        let text = match found {
+            Some(_) => format!("forgot {name}"),
+            None => format!("{name} is not listed; whatever was left of it is forgotten"),
+        };
+        Ok(Answer::new(text, json!({ "machine": machine, "was_listed": found.is_some() })))
+    })
+}
+
+/// A login is a record in the audit log, so none is made where the sockets show a single machine.
+fn ask(connection: &Connection, endpoints: &[Endpoint]) -> Result<Option<MachineList>, Failure> {
+    let has_link = |endpoint: &Endpoint| matches!(endpoint, Endpoint::Unix(path) if path.with_file_name("link-0.sock").exists());
+    let is_remote = |endpoint: &Endpoint| matches!(endpoint, Endpoint::Tcp(_));
+    let asks = endpoints.iter().any(has_link)
+        || endpoints.iter().any(is_remote) && connection.has_user(&connection.connect()?)?;
+    if asks { connection.as_user(machines::list) } else { Ok(None) }
+}
+
+fn lines(list: &MachineList) -> String {
+    let head = ["MACHINE", "NAME", "ZONE", "STATE", "ENGINES", "APPLIED", "CLOCK", "ADDRESSES"];
+    let rows: Vec<_> = list.machines.iter().map(|machine| row(list, machine)).collect();
+    let mut lines = vec![table(head, &rows).trim_end().to_owned()];
+    let own = list.own;
+    match &list.contact {
+        Contact::Alone | Contact::InTouch => {}
+        Contact::CutOff { since_secs, signs_for_secs } => lines.push(format!(
+            "machine {own} has been cut off for {since_secs} s: it changes nothing, and stops \
+             signing in {signs_for_secs} s. See the log of its hsm-store-link"
+        )),
+        Contact::Parted { why } => lines.push(format!(
+            "machine {own} has parted from the shared store, and changes nothing: {}",
+            printable(why)
+        )),
+    }
+    for machine in &list.machines {
+        let name = describe(machine);
+        if list.contact == Contact::InTouch && is_silent(machine) {
+            lines.push(format!(
+                "{name} has been silent for {} s. If it is gone for good: hsm cluster forget {}",
+                machine.silent_secs, machine.machine
+            ));
+        }
+        if clock_differs(machine) {
+            lines.push(format!(
+                "warning: the clock of {name} differs from that of machine {own} by {}: check \
+                 the time service of both",
+                clock(machine)
+            ));
+        }
+    }
+    lines.join("\n")
+}
+
+fn row(list: &MachineList, machine: &MachineStatus) -> [String; 8] {
+    let asked = if machine.machine == list.own { " (asked)" } else { "" };
+    [
+        format!("{}{asked}", machine.machine),
+        printable(&machine.name),
+        machine.zone.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
+        state(list, machine).to_owned(),
+        machine.engines.to_string(),
+        match list.revision.saturating_sub(machine.applied) {
+            0 => machine.applied.to_string(),
+            behind => format!("{} ({behind} behind)", machine.applied),
+        },
+        clock(machine),
+        printable(&machine.addresses.join(",")),
+    ]
+}
+
+fn state(list: &MachineList, machine: &MachineStatus) -> &'static str {
+    match list.contact {
+        _ if machine.machine == list.own => contact_name(&list.contact),
+        Contact::InTouch if is_silent(machine) => "silent",
+        Contact::InTouch if machine.engines == 0 => "no-engines",
+        Contact::InTouch => "in-touch",
+        _ => "unknown",
+    }
+}
+
+fn contact_name(contact: &Contact) -> &'static str {
+    match contact {
+        Contact::Alone => "alone",
+        Contact::InTouch => "in-touch",
+        Contact::CutOff { .. } => "cut-off",
+        Contact::Parted { .. } => "parted",
+    }
+}
+
+fn clock(machine: &MachineStatus) -> String {
+    format!("{:+.1} s", (machine.clock_ahead_millis / 100) as f64 / 10.0)
+}
+
+fn clock_differs(machine: &MachineStatus) -> bool {
+    machine.clock_ahead_millis.unsigned_abs() > CLOCK_TOLERANCE
+}
+
+fn contact(list: &MachineList) -> Value {
+    let mut view = match &list.contact {
+        Contact::Alone | Contact::InTouch => json!({}),
+        Contact::CutOff { since_secs, signs_for_secs } => {
+            json!({ "since_secs": since_secs, "signs_for_secs": signs_for_secs })
+        }
+        Contact::Parted { why } => json!({ "reason": why }),
+    };
+    view["machine"] = list.own.into();
+    view["revision"] = list.revision.into();
+    view["state"] = contact_name(&list.contact).into();
+    view
+}
+
+fn view(list: &MachineList, machine: &MachineStatus) -> Value {
+    json!({
+        "machine": machine.machine,
+        "name": machine.name,
+        "zone": machine.zone,
+        "state": state(list, machine),
+        "addresses": machine.addresses,
+        "engines": machine.engines,
+        "applied": machine.applied,
+        "clock_ahead_millis": machine.clock_ahead_millis,
+        "clock_differs": clock_differs(machine),
+        "silent_secs": machine.silent_secs,
+        "stale_for_secs": machine.stale_for_secs,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clocks_are_warned_of_above_a_second_and_names_stay_text() {
+        let mut list = machines::sample();
+        list.machines[1].clock_ahead_millis = 1000;
+        assert_eq!(lines(&list).lines().count(), 3);
+        list.machines[1].clock_ahead_millis = -1500;
+        list.machines[1].name = "\x1b[2J".to_owned();
+        let text = lines(&list);
+        assert!(text.contains("machine 0 by -1.5 s") && !text.contains('\x1b'), "{text}");
+    }
+
+    #[test]
+    fn a_machine_that_is_cut_off_does_not_advise_to_forget_the_others() {
+        let mut list = machines::sample();
+        (list.machines[1].silent_secs, list.machines[1].applied) = (20, 4);
+        let text = lines(&list);
+        assert!(text.contains("forget 1") && text.contains("4 (3 behind)"), "{text}");
+        list.contact = Contact::CutOff { since_secs: 20, signs_for_secs: 40 };
+        let text = lines(&list);
+        assert!(!text.contains("forget") && text.contains("signing in 40 s"), "{text}");
+        assert_eq!(view(&list, &list.machines[1])["state"], "unknown");
+        list.contact = Contact::Parted { why: "a fork".to_owned() };
+        assert!(lines(&list).ends_with("a fork"));
+        assert_eq!(contact(&list)["state"], "parted");
+    }
+}

@@ -1,0 +1,103 @@
+//! Which machines have not applied a change, and may still sign. Does no I/O.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use keycore_wire::{Contact, MachineList, MachineStatus};
+
+use super::Pending;
+use crate::machines::{describe, is_silent};
+
+/// A machine's last contact may be this many seconds later than its last report.
+const MARGIN_SECS: u64 = 2;
+
+/// How far the machines are with one change.
+pub(super) struct Progress {
+    revision: u64,
+    /// Since when a machine reports no engines. They may run on without its link.
+    without_engines: BTreeMap<u16, Instant>,
+    stopped: Vec<MachineStatus>,
+}
+
+impl Progress {
+    pub(super) fn new(revision: u64) -> Self {
+        Self { revision, without_engines: BTreeMap::new(), stopped: Vec::new() }
+    }
+
+    /// The machines that lacked the change at the last look, but had stopped signing.
+    pub(super) fn stopped(&self) -> &[MachineStatus] {
+        &self.stopped
+    }
+
+    /// The machines to wait for, by a `list` of `now`.
+    pub(super) fn pending(&mut self, list: &MachineList, now: Instant) -> Vec<Pending> {
+        // To a machine that is cut off itself, all others seem silent.
+        if list.contact != Contact::InTouch || list.machines.is_empty() {
+            let why = "it is asked about the others, and has no contact with them".to_owned();
+            return vec![Pending { who: format!("machine {}", list.own), why, stops_in: None }];
+        }
+        let longest = list.machines.iter().map(|it| it.stale_for_secs).max().unwrap_or(0);
+        let mut pending = Vec::new();
+        self.stopped.clear();
+        for machine in list.machines.iter().filter(|it| it.applied < self.revision) {
+            let silent = u64::from(machine.silent_secs);
+            let (why, cut_off_for) = if machine.engines == 0 {
+                let since = *self.without_engines.entry(machine.machine).or_insert(now);
+                let secs = now.duration_since(since).as_secs().max(silent);
+                ("none of its engines is in contact".to_owned(), Some(secs))
+            } else {
+                self.without_engines.remove(&machine.machine);
+                match is_silent(machine) {
+                    true => (format!("it has been silent for {silent} s"), Some(silent)),
+                    false => {
+                        (format!("it is at change {} of {}", machine.applied, self.revision), None)
+                    }
+                }
+            };
+            // A machine without engines may not tell their setting.
+            let stale_for = [machine.stale_for_secs, longest].into_iter().find(|&secs| secs > 0);
+            let left = |(limit, secs)| (u64::from(limit) + MARGIN_SECS).saturating_sub(secs);
+            match stale_for.zip(cut_off_for).map(left) {
+                Some(0) => self.stopped.push(machine.clone()),
+                stops_in => pending.push(Pending { who: describe(machine), why, stops_in }),
+            }
+        }
+        pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::machines::sample;
+
+    fn stops_in(progress: &mut Progress, list: &MachineList, now: Instant) -> Vec<Option<u64>> {
+        progress.pending(list, now).iter().map(|pending| pending.stops_in).collect()
+    }
+
+    #[test]
+    fn a_machine_is_waited_for_until_it_has_the_change_or_has_stopped() {
+        let (mut progress, mut list, now) = (Progress::new(7), sample(), Instant::now());
+        assert!(progress.pending(&list, now).is_empty());
+        list.machines[1].applied = 6;
+        for (silent, expected) in [(0, &[None][..]), (20, &[Some(42)]), (60, &[Some(2)]), (62, &[])]
+        {
+            list.machines[1].silent_secs = silent;
+            assert_eq!(stops_in(&mut progress, &list, now), expected);
+        }
+        assert_eq!(progress.stopped().len(), 1);
+        list.contact = Contact::CutOff { since_secs: 62, signs_for_secs: 100 };
+        assert_eq!(stops_in(&mut progress, &list, now), [None], "the silence proves nothing");
+    }
+
+    #[test]
+    fn engines_that_have_lost_their_link_may_still_sign() {
+        let (mut progress, mut list, now) = (Progress::new(7), sample(), Instant::now());
+        let machine = &mut list.machines[1];
+        (machine.applied, machine.engines, machine.stale_for_secs) = (6, 0, 0);
+        assert_eq!(stops_in(&mut progress, &list, now), [Some(62)]);
+        assert!(progress.pending(&list, now + Duration::from_secs(62)).is_empty());
+    }
+}
