@@ -65,7 +65,10 @@ pub(super) fn forget(connection: &Connection, machine: u16, yes: bool) -> Result
 
 /// A login is a record in the audit log, so none is made where the sockets show a single machine.
 fn ask(connection: &Connection, endpoints: &[Endpoint]) -> Result<Option<MachineList>, Failure> {
-    let has_link = |endpoint: &Endpoint| matches!(endpoint, Endpoint::Unix(path) if path.with_file_name("link-0.sock").exists());
+    let has_link = |endpoint: &Endpoint| match endpoint {
+        Endpoint::Unix(path) => path.with_file_name("link-0.sock").exists(),
+        _ => false,
+    };
     let is_remote = |endpoint: &Endpoint| matches!(endpoint, Endpoint::Tcp(_));
     let asks = endpoints.iter().any(has_link)
         || endpoints.iter().any(is_remote) && connection.has_user(&connection.connect()?)?;
