@@ -4,7 +4,7 @@
 //! What the kernel lacks is logged. The service manager adds its own limits
 //! (`docs/systemd/hsm-store-link.service`).
 
-use std::path::{Path, PathBuf};
+use std::path::{PathBuf, absolute};
 
 use landlock::{
     ABI, Access, AccessFs, AccessNet, CompatLevel, Compatible, NetPort, Ruleset, RulesetAttr,
@@ -23,9 +23,18 @@ const TARGET_VERSION: ABI = ABI::V6;
 /// Random numbers, for ids and for TLS.
 const RANDOMNESS: [&str; 2] = ["/dev/urandom", "/dev/sysgenid"];
 
-/// What the C library reads to find the address of a name.
-const NAMES: [&str; 6] =
-    ["/etc", "/lib", "/lib64", "/usr/lib", "/usr/lib64", "/run/systemd/resolve"];
+/// What the C library reads to find the address of a name. `resolv.conf` is often a link.
+const NAMES: [&str; 9] = [
+    "/etc",
+    "/etc/resolv.conf",
+    "/lib",
+    "/lib64",
+    "/usr/lib",
+    "/usr/lib64",
+    "/run/systemd/resolve",
+    "/run/resolvconf",
+    "/run/NetworkManager",
+];
 
 /// The port of name servers, for answers that are too long for UDP.
 const NAME_SERVER: u16 = 53;
@@ -63,7 +72,9 @@ const DEADLY: &[c_long] = &[
 /// The files and ports that are needed, as the configuration says.
 #[derive(Debug, PartialEq, Eq)]
 struct Needs {
-    /// Files and directories that are read.
+    /// The engines' directory, which is listed.
+    sockets: PathBuf,
+    /// Files and directories that are read, if they exist.
     read: Vec<PathBuf>,
     /// Ports of other machines.
     ports: Vec<u16>,
@@ -81,14 +92,13 @@ impl Needs {
             }
         }
         let mut ports: Vec<_> = servers.iter().map(|(_, port)| *port).collect();
-        let mut read = vec![config.socket_dir.clone()];
-        read.extend(RANDOMNESS.map(PathBuf::from));
+        let mut read = RANDOMNESS.map(PathBuf::from).to_vec();
         let is_name = |host: &str| host.parse::<std::net::IpAddr>().is_err();
         if servers.iter().any(|(host, _)| is_name(host)) {
             read.extend(NAMES.map(PathBuf::from));
             ports.push(NAME_SERVER);
         }
-        Self { read, ports }
+        Self { sockets: config.socket_dir.clone(), read, ports }
     }
 }
 
@@ -118,18 +128,20 @@ enum Gap {
 }
 
 fn confine_files(needs: &Needs) -> Result<(), Gap> {
-    // The engines' directory may be made later. A rule for a directory that is not there has no
-    // effect, so the nearest one above it is named.
-    let existing = |path: &PathBuf| path.ancestors().find(|path| path.exists()).map(Path::to_owned);
-    let read: Vec<_> = needs.read.iter().filter_map(existing).collect();
+    // A rule holds for the directory that is there now, and systemd makes the engines' anew at each of
+    // their starts. So the nearest one above it may be listed, too.
+    let sockets = &needs.sockets;
+    let sockets = sockets.canonicalize().or_else(|_| absolute(sockets)).unwrap_or_default();
+    let above = sockets.ancestors().skip(1).find(|path| path.exists()).unwrap_or(&sockets);
     let status = Ruleset::default()
         .set_compatibility(CompatLevel::BestEffort)
         .handle_access(AccessFs::from_all(TARGET_VERSION))?
         .handle_access(AccessNet::from_all(TARGET_VERSION))?
         .scope(Scope::from_all(TARGET_VERSION))?
         .create()?
+        .add_rules(path_beneath_rules([above], AccessFs::ReadDir))?
         .add_rules(path_beneath_rules(
-            &read,
+            &needs.read,
             AccessFs::from_read(TARGET_VERSION) & !AccessFs::Execute,
         ))?
         .add_rules(

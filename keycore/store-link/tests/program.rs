@@ -252,6 +252,10 @@ fn the_program_ends_as_it_is_asked_and_goes_on_when_it_is_started_anew() {
     machine.link = Program::start(program().args(["run", "--config"]).arg(&machine.config));
     let mut engine = machine.engine(None, None);
     while !matches!(engine.receive(), FromLink::News { head: None, .. }) {}
+    // The directory that was there at the program's start is replaced.
+    drop(engine);
+    let mut engine = machine.engine(None, None);
+    while !matches!(engine.receive(), FromLink::News { head: None, .. }) {}
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::Path;
 use std::process::Command;
 
 use super::*;
@@ -37,6 +38,9 @@ const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
         TcpStream::connect(("127.0.0.1", other)).map(drop)
     }),
     ("read the users of the system", Outcome::Fails, |_, _| std::fs::read("/etc/passwd").map(drop)),
+    ("read a file beside one that is needed and missing", Outcome::Fails, |sockets, _| {
+        std::fs::read(sockets.join("other")).map(drop)
+    }),
     ("write into the engines' directory", Outcome::Fails, |sockets, _| {
         std::fs::write(sockets.join("link-1.sock"), "")
     }),
@@ -53,7 +57,8 @@ fn attempt() {
     let ports: Vec<u16> = ports.split(' ').map(|port| port.parse().unwrap()).collect();
     let text =
         format!("socket-dir = '{sockets}'\n[etcd]\nendpoints = ['http://127.0.0.1:{}']", ports[0]);
-    let needs = Needs::of(&Config::parse(&text).unwrap());
+    let mut needs = Needs::of(&Config::parse(&text).unwrap());
+    needs.read.push(Path::new(&sockets).join("missing"));
     confine_files(&needs).unwrap();
     confine_system_calls().unwrap();
     let (_, _, attempt) = ATTEMPTS[number.parse::<usize>().unwrap()];
@@ -65,6 +70,7 @@ fn attempt() {
 fn what_is_needed_works_and_nothing_else() {
     let directory = tempfile::tempdir().unwrap();
     let _engine = UnixListener::bind(directory.path().join("link-0.sock")).unwrap();
+    std::fs::write(directory.path().join("other"), "").unwrap();
     let servers = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let [etcd, other] = servers.each_ref().map(|server| server.local_addr().unwrap().port());
     for (number, (what, expected, _)) in ATTEMPTS.iter().enumerate() {
@@ -91,7 +97,7 @@ fn names_take_what_finds_their_addresses() {
         Needs::of(&Config::parse(&format!("[etcd]\nendpoints = ['http://{host}:7']")).unwrap())
     };
     assert_eq!(needs("10.0.0.1").ports, [7]);
-    assert_eq!(needs("[::1]").read.len(), 3);
+    assert_eq!(needs("[::1]").read.len(), 2);
     assert_eq!(needs("etcd.example.org").ports, [7, 53]);
     assert!(needs("etcd.example.org").read.contains(&"/etc".into()));
 }
