@@ -165,7 +165,14 @@ impl Etcd {
         transaction.otherwise_get(&self.keys.commit(head.revision));
         let answer = match self.transact(transaction).await {
             Err(Failure::Refused(status)) if status.is_limit() || status.is_full() => {
-                return Ok(Decided::Refused(status.advice()));
+                // etcd may make the transaction that fills it, and still answer that it is full. Or an
+                // earlier try, at another member, was made.
+                let key = self.keys.commit(head.revision);
+                let range = Range { first: &key, ..Range::default() }.encode();
+                let answer = self.bulk.call(Call::Range, &range, PATIENCE).await?;
+                let there = Found::decode(&answer)?.value().map(decode_commit).transpose()?;
+                let is_made = there.is_some_and(|commit| commit.head == head);
+                return Ok(if is_made { Decided::Made } else { Decided::Refused(status.advice()) });
             }
             answer => answer?,
         };

@@ -195,6 +195,8 @@ async fn a_full_etcd_goes_on_answering() {
     assert_eq!(store.look().await.unwrap().head, Some(head));
     assert_eq!(copy(&store).await.0.len(), 2);
     assert!(!store.commits(Revision(42), head.revision).await.unwrap().is_empty());
+    let last = copy(&store).await.1.unwrap();
+    assert_eq!(store.commit(&last).await, Ok(Decided::Made), "as after a lost answer");
     let small = commit_on(head, vec![]);
     assert!(matches!(store.commit(&small).await, Ok(Decided::Refused(_))));
     let refused = store.begin_publication(new_id()).await;
