@@ -50,6 +50,9 @@ const SILENCE: Duration = Duration::from_secs(1);
 /// How long a look may take. It ends earlier by itself, once no member of the store answers.
 const PATIENCE: Duration = Duration::from_secs(2);
 
+/// Most reasons that are told of one outage.
+const REASONS: usize = 8;
+
 /// The link between the engines of this machine and a shared store.
 pub(crate) struct Link<S> {
     store: S,
@@ -138,27 +141,39 @@ impl<S: SharedStore + 'static> Link<S> {
 
     /// Looks at the shared store again and again, one look at a time.
     async fn look_again(&self) {
-        let mut answered = Instant::now();
+        // When the first look began that is not answered. A pause of this process between two looks
+        // is no silence of the store.
+        let mut unanswered = None;
+        let mut reasons = Vec::new();
         loop {
             let (began, asked_at) = (Instant::now(), clock::boot_millis());
+            let silent_since = *unanswered.get_or_insert(began);
             let number = self.begun.get() + 1;
             self.begun.set(number);
             let mut look = pin!(timeout(PATIENCE, self.store.look()));
             let outcome = tokio::select! {
-                outcome = &mut look => outcome,
-                () = sleep_until(answered + SILENCE) => {
-                    self.lose(|| format!("no answer within {} s", SILENCE.as_secs()));
-                    look.await
-                }
-            };
+                            biased;
+                            outcome = &mut look => outcome,
+                            () = sleep_until(silent_since + SILENCE) => {
+                                if !matches!(self.view.borrow().shut, Some(Shut::Unreachable(_))) {
+            self.lose(&format!("no answer within {} s", SILENCE.as_secs()));
+            }
+                                look.await
+                            }
+                        };
             let interval = match outcome {
                 Ok(Ok(look)) => {
-                    answered = Instant::now();
+                    unanswered = None;
+                    reasons.clear();
                     self.found(look, number, asked_at);
                     INTERVAL
                 }
-                Ok(Err(Unreachable(why))) if answered.elapsed() >= SILENCE => {
-                    self.lose(|| why);
+                Ok(Err(Unreachable(why))) if silent_since.elapsed() >= SILENCE => {
+                    // The first reason is often a mere timeout, and a later one says what to do.
+                    if reasons.len() < REASONS && !reasons.contains(&why) {
+                        self.lose(&why);
+                        reasons.push(why);
+                    }
                     INTERVAL_UNREACHABLE
                 }
                 _ => INTERVAL,
@@ -174,12 +189,9 @@ impl<S: SharedStore + 'static> Link<S> {
     }
 
     /// The shared store is out of reach.
-    fn lose(&self, why: impl FnOnce() -> String) {
-        if !matches!(self.view.borrow().shut, Some(Shut::Unreachable(_))) {
-            let why = why();
-            tracing::warn!("{} is out of reach: {why}", self.about.store);
-            self.view.send_modify(|view| view.shut = Some(Shut::Unreachable(why.into())));
-        }
+    fn lose(&self, why: &str) {
+        tracing::warn!("{} is out of reach: {why}", self.about.store);
+        self.view.send_modify(|view| view.shut = Some(Shut::Unreachable(why.into())));
     }
 
     /// Takes what a look has shown.

@@ -155,13 +155,10 @@ impl<S: SharedStore + 'static> Link<S> {
             let view = views.borrow_and_update().clone();
             if view.look > 0 {
                 self.write_entry(view.asked_at).await;
-                let own = self.own.borrow();
-                let (is_settled, excluded) = (own.is_settled(), own.excluded());
+                let is_settled = self.own.borrow().is_settled();
+                // If this machine is excluded, the next look says so.
                 self.view.send_if_modified(|view| {
-                    let changed = view.settled != is_settled;
-                    view.settled = is_settled;
-                    // The next look says that this machine is excluded.
-                    changed || excluded.is_some() && view.shut.is_none()
+                    std::mem::replace(&mut view.settled, is_settled) != is_settled
                 });
             }
             if views.changed().await.is_err() {
@@ -210,6 +207,9 @@ impl<S: SharedStore + 'static> Link<S> {
             .collect();
         addresses.sort();
         let applied = engines.iter().filter_map(|engine| engine.applied()).min();
+        // Engines that are down may start again without contact, and then sign for as long.
+        let stale_for_secs = engines.iter().map(|engine| engine.about.stale_for_secs).max();
+        let stale_for_secs = stale_for_secs.or(before.map(|before| before.stale_for_secs));
         Machine {
             number,
             mark,
@@ -218,7 +218,7 @@ impl<S: SharedStore + 'static> Link<S> {
             addresses: addresses.into_iter().map(|(_, address)| address).collect(),
             applied: applied.or(before.map(|before| before.applied)).unwrap_or(Revision(0)),
             engines: u16::try_from(engines.len()).unwrap_or(u16::MAX),
-            stale_for_secs: engines.iter().map(|it| it.about.stale_for_secs).max().unwrap_or(0),
+            stale_for_secs: stale_for_secs.unwrap_or(0),
             clock: clock::wall_millis(),
             beat: before.map_or(0, |before| before.beat.wrapping_add(1)),
             writer: self.about.writer,

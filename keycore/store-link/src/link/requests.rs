@@ -125,7 +125,7 @@ impl<S: SharedStore + 'static> Link<S> {
     /// Sends all records, as fast as the engine reads them.
     async fn send_all(&self, engine: &Engine, request: &Request) -> io::Result<Option<Answer>> {
         let (pages, mut received) = mpsc::channel(1);
-        let forward = async {
+        let forward = async move {
             while let Some(records) = received.recv().await {
                 let request = request.number;
                 engine.send(&FromLink::Records { request, records, last: None }).await?;
@@ -259,9 +259,11 @@ impl<S: SharedStore + 'static> Link<S> {
             let head =
                 engine.copy().unwrap_or(Head { revision: Revision(0), id: CommitId([0; 16]) });
             let deadline = Instant::now() + LONG_DEADLINE;
+            // Or the entry would be written again while the rest is being removed.
+            self.identify(None);
             let answer = answer(insist(deadline, || self.store.clear(head)).await);
-            if answer == Answer::Done {
-                self.identify(None);
+            if answer != Answer::Done {
+                self.identify(own);
             }
             return answer;
         }

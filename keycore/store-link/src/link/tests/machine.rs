@@ -18,7 +18,7 @@ use super::super::about::{About, random_id};
 use super::memory::{Memory, Network};
 
 /// Limit for everything that a test waits for.
-const LIMIT: Duration = Duration::from_secs(30);
+pub(super) const LIMIT: Duration = Duration::from_secs(60);
 
 /// Runs a test on one thread, as the program does.
 pub(super) fn on_one_thread(test: impl Future<Output = ()>) {

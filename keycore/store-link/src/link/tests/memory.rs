@@ -54,6 +54,7 @@ pub(super) struct Network {
     pub(super) looks: Cell<u64>,
     pub(super) fetches: Cell<u64>,
     pub(super) pages: Cell<usize>,
+    pub(super) copy_given_up: Notify,
 }
 
 impl Network {
@@ -138,6 +139,7 @@ impl SharedStore for Rc<Network> {
         let records = self.memory.records.borrow().clone();
         for record in records {
             if pages.send(vec![record]).await.is_err() {
+                self.copy_given_up.notify_one();
                 return Ok(None);
             }
             self.pages.set(self.pages.get() + 1);
