@@ -120,7 +120,8 @@ fn serve<S: Surveyed + 'static>(config: &Config, store: S) -> Result<(), StartEr
             tracing::warn!("the service manager was not told of the start: {error}");
         }
         let link = Link::new(store, about);
-        // A store that is badly set up still does most of its work, so this does not end the program.
+        // A store that is badly set up still does most of its work, so this does not end the
+        // program.
         let survey = async {
             link.answered().await;
             let survey = link.store().survey().await;

@@ -124,8 +124,8 @@ impl Etcd {
         Ok(Self { keys: Keys::of(cluster), quick, bulk })
     }
 
-    /// Tries transactions that are as large as a cluster's largest commits, and change nothing. To be
-    /// called once, at the start.
+    /// Tries transactions that are as large as a cluster's largest commits, and change nothing. To
+    /// be called once, at the start.
     ///
     /// # Errors
     ///
@@ -165,8 +165,8 @@ impl Etcd {
         transaction.otherwise_get(&self.keys.commit(head.revision));
         let answer = match self.transact(transaction).await {
             Err(Failure::Refused(status)) if status.is_limit() || status.is_full() => {
-                // etcd may make the transaction that fills it, and still answer that it is full. Or an
-                // earlier try, at another member, was made.
+                // etcd may make the transaction that fills it, and still answer that it is full. Or
+                // an earlier try, at another member, was made.
                 let key = self.keys.commit(head.revision);
                 let range = Range { first: &key, ..Range::default() }.encode();
                 let answer = self.bulk.call(Call::Range, &range, PATIENCE).await?;
@@ -576,8 +576,8 @@ impl Status {
     /// What to do about it.
     fn advice(&self) -> String {
         if self.is_full() {
-            "etcd is full and takes no changes: raise --quota-backend-bytes or let etcdctl compact and \
-             defrag, then run etcdctl alarm disarm"
+            "etcd is full and takes no changes: raise --quota-backend-bytes or let etcdctl \
+             compact and defrag, then run etcdctl alarm disarm"
                 .to_owned()
         } else if self.is_limit() {
             format!("{}: start each member with {}", self.message, FLAGS.join(" "))

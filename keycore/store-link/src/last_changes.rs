@@ -15,8 +15,8 @@ pub(crate) enum After {
     Deleted,
 }
 
-/// The records that a commit of this revision changes, each once: a shared store may refuse to write
-/// the same one twice.
+/// The records that a commit of this revision changes, each once: a shared store may refuse to
+/// write the same one twice.
 pub(crate) fn last_changes(
     changes: &[Change],
     version: Revision,

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  look_again ──▶ View ──▶ each engine's news      every 25 ms, and when an engine asks
-//!             └─▶ own entry                         every second, and when all engines have applied more
+//!             └─▶ own entry                         every second, and when engines have applied more
 //!  engine's requests ──▶ shared store               beside the looks, each in a task of its own
 //! ```
 //!

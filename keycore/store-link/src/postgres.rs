@@ -153,7 +153,8 @@ impl Postgres {
         parameters: &[Parameter<'_>],
     ) -> Result<Decided, Unreachable> {
         self.decide(async |session| {
-            // Two statements, so that the second sees all that was written before the head was locked.
+            // Two statements, so that the second sees all that was written before the head was
+            // locked.
             session.begin("BEGIN", PATIENCE).await?;
             if session.rows(statement, parameters, PATIENCE).await?.is_empty() {
                 session.roll_back(PATIENCE).await?;

@@ -128,8 +128,8 @@ enum Gap {
 }
 
 fn confine_files(needs: &Needs) -> Result<(), Gap> {
-    // A rule holds for the directory that is there now, and systemd makes the engines' anew at each of
-    // their starts. So the nearest one above it may be listed, too.
+    // A rule holds for the directory that is there now, and systemd makes the engines' anew at each
+    // of their starts. So the nearest one above it may be listed, too.
     let sockets = &needs.sockets;
     let sockets = sockets.canonicalize().or_else(|_| absolute(sockets)).unwrap_or_default();
     let above = sockets.ancestors().skip(1).find(|path| path.exists()).unwrap_or(&sockets);

@@ -26,8 +26,8 @@ pub trait SharedStore {
     /// [`Unreachable`].
     async fn commits(&self, after: Revision, last: Revision) -> Result<Vec<Commit>, Unreachable>;
 
-    /// If the store still ends at [`Commit::base`], makes the commit: the new head, the records, and
-    /// the commit itself, while the one 4,096 before it goes. Otherwise changes nothing.
+    /// If the store still ends at [`Commit::base`], makes the commit: the new head, the records,
+    /// and the commit itself, while the one 4,096 before it goes. Otherwise changes nothing.
     ///
     /// After a lost answer, the same commit can be given again: it is made once at most, and the
     /// answer is [`Decided::Made`] also if it was made before.
@@ -37,7 +37,8 @@ pub trait SharedStore {
     /// [`Unreachable`]: the commit may have been made, or may still be.
     async fn commit(&self, commit: &Commit) -> Result<Decided, Unreachable>;
 
-    /// Writes the entry of a machine, if the entry is still `before`. Returns whether it is written.
+    /// Writes the entry of a machine, if the entry is still `before`. Returns whether it is
+    /// written.
     ///
     /// # Errors
     ///
@@ -56,7 +57,8 @@ pub trait SharedStore {
     async fn remove_machine(&self, number: u16) -> Result<(), Unreachable>;
 
     /// Sends all records, in pages of about a megabyte, all as they were at one moment. Returns the
-    /// last commit of that moment; `None` if there is no cluster. Stops if nobody receives any more.
+    /// last commit of that moment; `None` if there is no cluster. Stops if nobody receives any
+    /// more.
     ///
     /// # Errors
     ///
@@ -87,7 +89,8 @@ pub trait SharedStore {
         records: &[ArchivedRecord],
     ) -> Result<Decided, Unreachable>;
 
-    /// Makes this commit the head, under the same condition. Its changes are in the records already.
+    /// Makes this commit the head, under the same condition. Its changes are in the records
+    /// already.
     ///
     /// # Errors
     ///
@@ -142,11 +145,12 @@ pub struct Look {
 pub enum Decided {
     /// It was made.
     Made,
-    /// The store ends elsewhere, so it was not made. For a publication, `None` means that another one
-    /// has begun.
+    /// The store ends elsewhere, so it was not made. For a publication, `None` means that another
+    /// one has begun.
     Conflict(Option<Head>),
-    /// The store can't take it, for this reason: it is too large, or the store is full. This call has
-    /// changed nothing. Where an earlier one for the same commit went unanswered, that one may have.
+    /// The store can't take it, for this reason: it is too large, or the store is full. This call
+    /// has changed nothing. Where an earlier one for the same commit went unanswered, that one may
+    /// have.
     Refused(String),
 }
 

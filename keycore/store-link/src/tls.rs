@@ -19,8 +19,8 @@ const LONGEST: u64 = 256 * 1024;
 pub struct TlsFiles {
     /// The CA that made the certificates of the shared store.
     pub ca: PathBuf,
-    /// The certificate that this program shows, with its private key. A database may want a password
-    /// instead.
+    /// The certificate that this program shows, with its private key. A database may want a
+    /// password instead.
     pub client: Option<ClientFiles>,
 }
 
@@ -45,7 +45,10 @@ pub enum TlsError {
         source: io::Error,
     },
     /// Other users may read the key or the password.
-    #[error("the file {path} has mode {mode:04o}; only its owner may read it: chmod 600 {path}", path = .path.display())]
+    #[error(
+        "the file {path} has mode {mode:04o}; only its owner may read it: chmod 600 {path}",
+        path = .path.display()
+    )]
     TooOpen {
         /// Path of the file.
         path: PathBuf,

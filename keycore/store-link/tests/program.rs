@@ -169,7 +169,8 @@ impl Engine {
         }
     }
 
-    /// Repeats a request, which has the number 0, until it is done: a busy store may be out of reach.
+    /// Repeats a request, which has the number 0, until it is done: a busy store may be out of
+    /// reach.
     fn insist(&mut self, request: &FromEngine) {
         wait::until("the request is done", LIMIT, || {
             self.send(request);

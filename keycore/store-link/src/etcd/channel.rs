@@ -1,5 +1,5 @@
-//! Calls of etcd's methods: gRPC on one warm connection to one member, and to the next one when that
-//! does not answer.
+//! Calls of etcd's methods: gRPC on one warm connection to one member, and to the next one when
+//! that does not answer.
 
 use core::fmt;
 use core::sync::atomic::{AtomicUsize, Ordering};

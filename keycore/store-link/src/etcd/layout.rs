@@ -5,7 +5,7 @@
 //! | `commit/REVISION`, 20 digits | a commit, as [`Commit::encode`] writes it |
 //! | `head` | revision and id of the last commit, as text |
 //! | `machine/NUMBER` | 1, then what the machine tells, in postcard |
-//! | `publication` | id of the publication that is filling the cluster; there is no head meanwhile |
+//! | `publication` | id of the publication that is filling the cluster; no head meanwhile |
 //! | `record/KIND/ID` | 1, then the record, in postcard |
 //!
 //! Nothing sorts between `head` and `machine`, so one range reads both.
@@ -43,8 +43,8 @@ impl Keys {
         format!("{}record/{:03}/{}", self.prefix, kind.0, hex(&id.0))
     }
 
-    /// The first key that records of this kind may have from this id on, and the one behind the last
-    /// up to another id.
+    /// The first key that records of this kind may have from this id on, and the one behind the
+    /// last up to another id.
     pub(super) fn records(&self, kind: Kind, ids: &RangeInclusive<u128>) -> (String, String) {
         let [first, last] =
             [ids.start(), ids.end()].map(|id| self.record(kind, RecordId(id.to_be_bytes())));

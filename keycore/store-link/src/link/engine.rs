@@ -225,8 +225,8 @@ impl<S: SharedStore + 'static> Link<S> {
         }
     }
 
-    /// Tells an engine what a look has shown, with the commits that follow its copy. Returns false if
-    /// there are more, which it gets when it has taken these.
+    /// Tells an engine what a look has shown, with the commits that follow its copy. Returns false
+    /// if there are more, which it gets when it has taken these.
     ///
     /// The first commit is always the one that follows the copy: by any later one, an engine that
     /// can't take the first would find its copy too old, and replace it.

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use keycore_link::{Machine, Seen};
 
-/// Engines are told at least this often, in milliseconds: how long a machine has been silent changes
-/// all the time.
+/// Engines are told at least this often, in milliseconds: how long a machine has been silent
+/// changes all the time.
 const RETOLD: u64 = 1000;
 
 /// Clock differences that are remembered for each machine.

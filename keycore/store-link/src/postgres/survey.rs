@@ -41,7 +41,8 @@ impl Surveyed for Postgres {
         // Two addresses of one server have the same timeline.
         if let Some(other) = primaries.iter().find(|other| other.timeline != primary.timeline) {
             survey.problems.push(format!(
-                "both {} and {} take writes, so machines may go different ways: stop the old primary",
+                "both {} and {} take writes, so machines may go different ways: stop the old \
+                 primary",
                 primary.host, other.host
             ));
         }
