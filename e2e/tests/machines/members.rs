@@ -1,0 +1,210 @@
+//! Clients learn the machines of a cluster, and `hsm` shows them and waits for them.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use cryptoki::mechanism::Mechanism;
+use cryptoki::object::{Attribute, ObjectClass};
+use cryptoki::session::UserType;
+use cryptoki::types::AuthPin;
+use hsm_e2e::{Library, Token, wait};
+use hsm_hosts::{ClusterOptions, Cut, Machine, PASSWORD, TLS_NAME};
+use serde_json::{Value, json};
+
+use crate::fixture;
+
+const NEW_KEY: &str = "key generate-asymmetric-pair ec --curve p256 --label";
+
+#[test]
+fn a_proxy_follows_the_machines_and_starts_without_its_configured_one() {
+    let Some(cluster) = fixture::boot(with_one_etcd(3)) else { return };
+    let [first, second, third] = [1, 2, 3].map(|host| cluster.machine(host));
+    cluster.start_etcd();
+    cluster.found();
+    first.publish();
+    second.join();
+    let proxy = cluster.visitor();
+    let file = proxy.path("members.json");
+    let more = format!("zone = \"zone-3\"\nmembers-file = {file:?}\n");
+    proxy.configure_proxy(&first.addresses()[..1], &more);
+    proxy.start_proxy();
+    await_engines(proxy, &[first.addresses(), second.addresses()]);
+
+    third.join();
+    await_engines(proxy, &[first.addresses(), second.addresses(), third.addresses()]);
+    await_preference(proxy, &third.address().to_string());
+
+    let refused = first.hsm_as("alice", "cluster forget 1 --yes");
+    assert!(refused.stderr.contains("store leave"), "{}", refused.stderr);
+    second.kill();
+    let unasked = first.hsm_as("alice", "cluster forget 1");
+    assert!(unasked.stderr.contains("--yes"), "{}", unasked.stderr);
+    wait::patiently("it is forgotten", || {
+        first.hsm_as("alice", "cluster forget 1 --yes").code == Some(0)
+    });
+    await_engines(proxy, &[first.addresses(), third.addresses()]);
+    wait::patiently("the file follows", || {
+        let kept = fs::read_to_string(&file).unwrap();
+        kept.contains(&third.addresses()[0]) && !kept.contains(&second.addresses()[0])
+    });
+
+    proxy.stop_proxy();
+    first.stop_engines();
+    proxy.start_proxy();
+}
+
+#[test]
+fn a_proxy_without_a_password_takes_its_session_to_other_machines() {
+    let Some(cluster) = fixture::start(with_one_etcd(2)) else { return };
+    let [first, second] = [1, 2].map(|host| cluster.machine(host));
+    second.hsm_as("alice", "user set-peer-uid web --peer-uid 0").success();
+    let settings = fs::read_to_string(second.path("proxy.toml")).unwrap();
+    second.write("proxy.toml", &settings.replace("password-file", "# password-file"));
+    second.start_proxy();
+    let engines = [second.sockets().map(|path| path.display().to_string()), first.addresses()];
+    await_engines(second, &engines);
+    await_preference(second, ".sock");
+
+    first.hsm_as("alice", "user logout web --wait").success();
+    wait::patiently("the new session is at all engines", || {
+        let listed = data(first, "alice", "session list --of web");
+        listed["sessions"][0]["engines"].as_array().is_some_and(|engines| engines.len() == 4)
+    });
+    second.stop_engines();
+    wait::patiently("the other machine signs", || second.curl(second, "/").code == Some(0));
+}
+
+#[test]
+fn the_library_signs_on_without_its_configured_machine() {
+    let Some(cluster) = fixture::start(with_one_etcd(2)) else { return };
+    let (second, visitor) = (cluster.machine(2), cluster.visitor());
+    second.hsm_as("web", &format!("{NEW_KEY} ec")).success();
+    let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(|it| cluster.path(it));
+    let settings = format!(
+        "engines = {:?}\ntls-ca = {ca:?}\ntls-certificate = {certificate:?}\ntls-key = {key:?}\n\
+         tls-name = {TLS_NAME:?}\ntimeout = \"60s\"\n[[slot]]\nlabel = \"web\"\nuser = \"web\"\n",
+        second.addresses()
+    );
+    visitor.write("pkcs11.toml", &settings);
+    let program = || {
+        visitor.enter_network();
+        let library = Library::open(&visitor.path("pkcs11.toml"));
+        let session = library.open_rw_session(library.slot()).unwrap();
+        session.login(UserType::User, Some(&AuthPin::new(PASSWORD.into()))).unwrap();
+        let wanted = [Attribute::Class(ObjectClass::PRIVATE_KEY), Attribute::Label("ec".into())];
+        let key = session.find_objects(&wanted).unwrap()[0];
+        second.kill();
+        session.sign(&Mechanism::Ecdsa, key, &[7; 32]).unwrap();
+    };
+    std::thread::scope(|scope| scope.spawn(program).join().unwrap());
+}
+
+#[test]
+fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
+    let options = ClusterOptions { stale_for: "30s", ..with_one_etcd(2) };
+    let Some(cluster) = fixture::start(options) else { return };
+    let [first, second] = [1, 2].map(|host| cluster.machine(host));
+    let anonymous = first.hsm("cluster info");
+    assert!(anonymous.stderr.contains("takes a login"), "{}", anonymous.stderr);
+    anonymous.success();
+    wait::patiently("both are in touch", || {
+        let other = &data(first, "alice", "cluster info")["machines"][1];
+        other["state"] == "in-touch" && other["zone"] == "zone-2"
+    });
+    for label in ["early", "late"] {
+        first.hsm_as("web", &format!("{NEW_KEY} {label}")).success();
+    }
+
+    let _connected = fixture::client(second, "web");
+    let listed = data(first, "alice", "session list --of web");
+    let handle = listed["sessions"][0]["session"].as_str().unwrap();
+    first.hsm_as("alice", &format!("session end {handle} --wait")).success();
+
+    second.hsm_as("web", "login").success();
+    let waited = &data(first, "web", "key delete early --yes --wait")["waited"];
+    assert_eq!(waited["stopped_machines"], json!([]));
+    assert_eq!(refusal(second, "key info early"), "NotFound");
+    first.write("new", "another password of alice");
+    first.hsm_as("alice", "user change-password --new-password-file new --wait").success();
+
+    cluster.network().cut(2, Cut::BothWays);
+    wait::patiently("it knows that it is cut off", || {
+        let info = second.hsm("--output json cluster info").json();
+        // After stale-for it lets nobody in.
+        info["data"]["contact"]["state"] == "cut-off" || refusal(second, "key list") == "CutOff"
+    });
+    let refused = second.hsm("key delete late --yes");
+    assert!(refused.stderr.contains("log of hsm-store-link"), "{}", refused.stderr);
+    let waited = &data(first, "web", "key delete late --yes --wait")["waited"];
+    assert_eq!(waited["stopped_machines"], json!([1]));
+    assert_eq!(refusal(second, "key info late"), "CutOff");
+    wait::patiently("it is shown as silent", || {
+        first.hsm_as("web", "cluster info").success().contains("hsm cluster forget 1")
+            && data(first, "web", "session list")["machines_not_asked"][0]["machine"] == 1
+    });
+}
+
+#[test]
+fn on_one_machine_hsm_waits_for_all_replicas() {
+    let token = Token::start();
+    let site = token.site();
+    assert!(site.json("alice", "cluster info").get("machines").is_none());
+    let waited = &site.json("web", "key delete rsa --yes --wait")["waited"];
+    assert!(waited["revision"].is_u64(), "{waited}");
+
+    let (pid, _frozen) = (site.pid(1), token.freeze(1));
+    let line = "--user web --password-file web --timeout 10 key delete ec --yes --wait";
+    let ended = hsm_e2e::run(&mut site.hsm_at(&[0], line));
+    // The supervisor replaces a frozen replica sooner or later.
+    if wait::is_running(pid) {
+        assert!(ended.stderr.contains("engine-1.sock: it does not answer"), "{}", ended.stderr);
+        assert_eq!(ended.code, Some(75));
+    }
+}
+
+/// Only the first machine has etcd, which saves processes.
+fn with_one_etcd(machines: u8) -> ClusterOptions {
+    ClusterOptions { machines, etcd_members: 1, ..ClusterOptions::default() }
+}
+
+#[track_caller]
+fn data(machine: &Machine, user: &str, line: &str) -> Value {
+    machine.hsm_as(user, &format!("--output json {line}")).json()["data"].take()
+}
+
+/// The name of the refusal that a command gets in the stored session.
+fn refusal(machine: &Machine, line: &str) -> Value {
+    let printed = machine.hsm(&format!("--output json {line}")).stdout;
+    serde_json::from_str::<Value>(&printed).unwrap()["refusal"]["name"].take()
+}
+
+/// A metric of each engine, by its name. Asking for it is a handshake.
+fn by_engine(proxy: &Machine, metric: &str) -> BTreeMap<String, u64> {
+    let start = format!("hsm_proxy_engine_{metric}{{engine=\"");
+    let sample = |line: &str| {
+        let (engine, value) = line.strip_prefix(&start)?.split_once("\"} ")?;
+        Some((engine.to_owned(), value.parse().ok()?))
+    };
+    proxy.curl(proxy, "/metrics").stdout.lines().filter_map(sample).collect()
+}
+
+/// Waits until the proxy uses these engines and knows no others.
+#[track_caller]
+fn await_engines(proxy: &Machine, engines: &[[String; 2]]) {
+    let up: BTreeMap<_, _> = engines.concat().into_iter().map(|engine| (engine, 1)).collect();
+    wait::patiently(&format!("the proxy uses {engines:?}"), || by_engine(proxy, "up") == up);
+}
+
+/// Waits for a row of handshakes that only engines with `near` in their names have signed.
+#[track_caller]
+fn await_preference(proxy: &Machine, near: &str) {
+    let of_others = || {
+        let mut answers = by_engine(proxy, "timed_answers_total");
+        answers.retain(|engine, _| !engine.contains(near));
+        answers
+    };
+    wait::patiently("the near engines sign", || {
+        let before = of_others();
+        !before.is_empty() && (0..6).all(|_| of_others() == before)
+    });
+}
