@@ -17,6 +17,7 @@ mod idle;
 mod instructions;
 mod library;
 mod machine;
+mod machines;
 mod origin;
 mod peers;
 mod rotation;
@@ -62,7 +63,7 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     concurrency: Option<u16>,
     /// Keys of the largest store that `scale` fills and sites of `sites` (1,000,000 by default),
-    /// and keys of the one of `rotation` (100,000)
+    /// and keys of those of `rotation` and `machines` (100,000)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(10..))]
     keys: Option<u64>,
     /// Connections that `idle` keeps.
@@ -112,7 +113,10 @@ enum Work {
     /// Instructions for each operation of the proxy and the engine, by callgrind, compared with
     /// those on record. Needs valgrind.
     Instructions,
-    /// Everything, one after the other, but instructions.
+    /// Three hosts with etcd in network namespaces: commits, revocation, handshakes, and a machine
+    /// that joins 100,000 keys. Needs root.
+    Machines,
+    /// Everything, one after the other, but instructions and machines.
     All,
 }
 
@@ -136,6 +140,7 @@ impl Work {
             | Self::Rotation
             | Self::Abuse
             | Self::Idle
+            | Self::Machines
             | Self::Instructions => Vec::new(),
         }
     }
@@ -152,6 +157,14 @@ impl Work {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-bench-clients"]
             }
             Self::Instructions => &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"],
+            Self::Machines => &[
+                "hsm-proxy",
+                "hsm-engine",
+                "hsm-store-link",
+                "hsm-cli",
+                "hsm-loadtest",
+                "hsm-bench-signatures",
+            ],
             _ => &[
                 "hsm-proxy",
                 "hsm-engine",
@@ -195,6 +208,9 @@ pub(crate) fn exercise(programs: &Path) -> Result<(), Error> {
 impl Bench {
     pub(crate) fn run(&self) -> Result<(), Error> {
         let cores = Cores::choose()?;
+        if self.work == Work::Machines {
+            tools::for_hosts()?;
+        }
         let workspace = Workspace::find()?;
         let programs = match &self.programs {
             Some(directory) => directory.clone(),
@@ -225,6 +241,7 @@ impl Bench {
             Work::Abuse => abuse(),
             Work::Idle => idle(),
             Work::Instructions => instructions::run(self, &programs, root, &cores),
+            Work::Machines => machines::run(self, self.keys.unwrap_or(100_000), &programs, root),
             Work::All => {
                 self.compare(root, &programs, &cores)?;
                 engine()?;

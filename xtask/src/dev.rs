@@ -1,4 +1,6 @@
-//! `cargo xtask dev`: builds the programs and runs `hsm-proxy dev`.
+//! `cargo xtask dev`: builds the programs and runs `hsm-proxy dev`, or several machines.
+
+mod machines;
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -8,6 +10,7 @@ use clap::Args;
 
 use crate::cargo::{LIBRARY, Workspace};
 use crate::error::Error;
+use crate::tools;
 
 /// The options of `hsm-proxy dev`, which defines their defaults.
 #[derive(Args)]
@@ -25,18 +28,31 @@ pub(crate) struct Dev {
     /// How many engines.
     #[arg(long, value_name = "N")]
     replicas: Option<u16>,
+    /// Start so many machines in network namespaces instead, each with etcd, hsm-store-link, two
+    /// engines and a proxy. Needs root.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..=7),
+          conflicts_with_all = ["to", "listen", "state_dir", "replicas"])]
+    machines: Option<u8>,
+    /// Run the programs of this directory, such as target/debug, instead of building them.
+    #[arg(long, value_name = "DIR")]
+    programs: Option<PathBuf>,
 }
 
 /// The programs that run, and the tools that are useful meanwhile.
 const PACKAGES: [&str; 5] = ["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest", LIBRARY];
 
+/// The same for several machines.
+const OF_MACHINES: [&str; 5] =
+    ["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest", "hsm-store-link"];
+
 impl Dev {
-    /// Returns only if it fails. On success this process becomes the proxy, so that signals reach
-    /// it.
+    /// Without `--machines` this process becomes the proxy, so that signals reach it.
     pub(crate) fn run(&self) -> Result<(), Error> {
-        let workspace = Workspace::find()?;
-        workspace.build_release(&PACKAGES)?;
-        let program = workspace.release().join("hsm-proxy");
+        if let Some(machines) = self.machines {
+            tools::for_hosts()?;
+            return machines::run(&self.programs(&OF_MACHINES)?, machines);
+        }
+        let program = self.programs(&PACKAGES)?.join("hsm-proxy");
         let mut command = Command::new(&program);
         command.arg("dev");
         if let Some(to) = &self.to {
@@ -52,5 +68,16 @@ impl Dev {
             command.arg("--replicas").arg(replicas.to_string());
         }
         Err(Error::Start { program: program.display().to_string(), source: command.exec() })
+    }
+
+    /// The directory of the programs. Builds them, unless one is given.
+    fn programs(&self, packages: &[&str]) -> Result<PathBuf, Error> {
+        if let Some(directory) = &self.programs {
+            let engine = directory.join("hsm-engine");
+            return engine.metadata().map(|_| directory.clone()).map_err(Error::file(&engine));
+        }
+        let workspace = Workspace::find()?;
+        workspace.build_release(packages)?;
+        Ok(workspace.release())
     }
 }

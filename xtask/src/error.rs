@@ -43,6 +43,11 @@ pub(crate) enum Error {
     #[error("more instructions than in {}: {regressions}. If that is meant: cargo xtask bench \
              instructions --accept", baseline.display())]
     Regression { baseline: PathBuf, regressions: String },
+    #[error(
+        "several machines need network namespaces: run this as root, outside a container or \
+             in a privileged one"
+    )]
+    NoNamespaces,
     #[error("a scanner gave a report that can't be read: {0}")]
     ScanReport(String),
     #[error("{0} findings of medium severity or worse, see above")]

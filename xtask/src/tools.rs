@@ -19,7 +19,7 @@ pub(crate) struct Tool {
 }
 
 /// All programs that tests need.
-pub(crate) const TOOLS: [Tool; 39] = [
+pub(crate) const TOOLS: [Tool; 40] = [
     Tool {
         program: "curl",
         package: "curl",
@@ -103,6 +103,7 @@ pub(crate) const TOOLS: [Tool; 39] = [
     Tool { program: "ldapadd", package: "ldap-utils", tests: "the same" },
     Tool { program: "etcd", package: "etcd-server", tests: "engines on several machines" },
     Tool { program: "etcdctl", package: "etcd-client", tests: "the same" },
+    Tool { program: "sqlite3", package: "sqlite3", tests: "the same" },
     Tool {
         program: "faketime",
         package: "faketime",
@@ -167,9 +168,19 @@ pub(crate) fn valgrind() -> Result<PathBuf, Error> {
 
 /// Checks for the programs that a load of every kind needs.
 pub(crate) fn for_load() -> Result<(), Error> {
-    const PROGRAMS: [&str; 4] = ["nginx", "wrk", "h2load", "openssl"];
+    require(&["nginx", "wrk", "h2load", "openssl"])
+}
 
-    let mut tools = TOOLS.into_iter().filter(|tool| PROGRAMS.contains(&tool.program));
+/// Checks for the rights and the programs that hosts in namespaces need.
+pub(crate) fn for_hosts() -> Result<(), Error> {
+    if !hsm_hosts::namespaces::may_be_made() {
+        return Err(Error::NoNamespaces);
+    }
+    require(&["etcd", "etcdctl", "nft", "ip", "openssl", "curl"])
+}
+
+fn require(programs: &[&str]) -> Result<(), Error> {
+    let mut tools = TOOLS.into_iter().filter(|tool| programs.contains(&tool.program));
     tools.try_for_each(|tool| found_or_installed(|| find(tool.program), tool.package).map(drop))
 }
 

@@ -113,6 +113,13 @@ impl Machine {
         self.write("proxy.toml", &text);
     }
 
+    /// Writes `proxy.toml` for the host's own engines, with a file for the other machines. Such a
+    /// proxy can log in after a boot, before its own engines are in contact.
+    pub fn let_proxy_keep_members(&self) {
+        let more = format!("members-file = {:?}\n", self.path("members.json"));
+        self.configure_proxy(&self.sockets().map(|path| path.display().to_string()), &more);
+    }
+
     /// Writes a file of the host, for its owner only.
     pub fn write(&self, name: &str, text: &str) {
         write_private(&self.path(name), text);

@@ -151,7 +151,8 @@ fn password() -> Secret {
     Secret::new(PASSWORD.as_bytes().to_vec())
 }
 
-fn fresh() -> Outcome<IdempotencyKey> {
+/// A random idempotency key.
+pub(crate) fn fresh() -> Outcome<IdempotencyKey> {
     let mut key = [0; 16];
     aws_lc_rs::rand::fill(&mut key)?;
     Ok(IdempotencyKey(key))

@@ -6,6 +6,7 @@
 
 mod cluster;
 mod library;
+mod machines;
 mod pipeline;
 mod raw;
 mod rotation;
@@ -105,6 +106,22 @@ enum Command {
         #[arg(long)]
         keys: u64,
     },
+    /// Makes keys at this engine and at others, one at a time at each.
+    Commits {
+        #[command(flatten)]
+        engine: Engine,
+        #[arg(long)]
+        seconds: u64,
+        /// Sockets of the others.
+        others: Vec<PathBuf>,
+    },
+    /// Makes and deletes keys at this engine, in turns, while others sign with them.
+    Revocations {
+        #[command(flatten)]
+        engine: Engine,
+        /// Sockets of the others.
+        others: Vec<PathBuf>,
+    },
     /// Rotates the cluster key, and signs for some seconds before and until it is done.
     Rotate {
         #[command(flatten)]
@@ -115,7 +132,7 @@ enum Command {
 }
 
 /// Where an engine listens, and how to log in there.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 struct Engine {
     #[arg(long)]
     socket: PathBuf,
@@ -183,6 +200,10 @@ fn run(command: &Command) -> Outcome<Value> {
         Command::Rotate { engine, seconds } => {
             rotation::rotate(engine, Duration::from_secs(*seconds))
         }
+        Command::Commits { engine, seconds, others } => {
+            machines::commits(engine, others, Duration::from_secs(*seconds))
+        }
+        Command::Revocations { engine, others } => machines::revocations(engine, others),
         Command::Touch { engine, keys } => cluster::touch(engine, *keys).map(done),
     }
 }

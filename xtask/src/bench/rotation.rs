@@ -90,7 +90,7 @@ fn table(rotation: &Value) -> String {
 }
 
 /// Copies a directory with its content.
-fn copy(from: &Path, to: &Path) -> Result<(), Error> {
+pub(super) fn copy(from: &Path, to: &Path) -> Result<(), Error> {
     fs::create_dir(to).map_err(Error::file(to))?;
     let permissions = fs::metadata(from).map_err(Error::file(from))?.permissions();
     fs::set_permissions(to, permissions).map_err(Error::file(to))?;

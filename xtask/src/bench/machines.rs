@@ -1,0 +1,40 @@
+//! `cargo xtask bench machines`: what a shared store costs, on hosts in network namespaces.
+//!
+//! All hosts share this machine's cores and its disk.
+
+mod commits;
+mod handshakes;
+mod hosts;
+mod join;
+mod revocation;
+
+use std::path::Path;
+
+use serde_json::json;
+
+use super::figures::{now, write_json};
+use super::{Bench, machine};
+use crate::error::Error;
+
+pub(super) fn run(bench: &Bench, keys: u64, programs: &Path, root: &Path) -> Result<(), Error> {
+    let single = hosts::boot(programs, 1, 0)?;
+    single.machine(1).configure_engines("");
+    single.found();
+    let shared = hosts::boot(programs, 3, 3)?;
+    revocation::prepare(&shared);
+    shared.start();
+    let commits = commits::measure(&single, &shared, bench.seconds)?;
+    let revocation = revocation::measure(&shared, 20 * bench.rounds)?;
+    let handshakes = handshakes::measure(&single, &shared, bench)?;
+    drop((single, shared));
+    let results = json!({
+        "when": now(),
+        "machine": machine::describe(root),
+        "round_trip_ms": hosts::ROUND_TRIP.as_millis(),
+        "commits": commits,
+        "revocation": revocation,
+        "handshakes": handshakes,
+        "join": join::measure(programs, keys)?,
+    });
+    write_json(&bench.reports(root), "machines", &results)
+}

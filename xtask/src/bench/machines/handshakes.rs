@@ -1,0 +1,83 @@
+//! The CPU time of a full handshake: with a store of one's own, and with etcd up and down.
+
+use std::time::Duration;
+
+use hsm_hosts::{Cluster, Machine, SITE};
+use rustix::process::Pid;
+use serde_json::{Value, json};
+
+use super::hosts::number;
+use crate::bench::figures::median;
+use crate::bench::{Bench, cores};
+use crate::error::Error;
+
+const CASES: [&str; 4] = [
+    "own store",
+    "shared store, etcd up",
+    "shared store, etcd down",
+    "etcd up, and four far engines",
+];
+
+pub(super) fn measure(single: &Cluster, shared: &Cluster, bench: &Bench) -> Result<Value, Error> {
+    cores::check_accounting()?;
+    let load = |cluster, seconds| load(cluster, seconds, bench.handshakes_at_a_time());
+    for cluster in [single, shared] {
+        cluster.machine(1).start_proxy();
+        load(cluster, 1)?;
+    }
+    // A saturated proxy asks far engines, too, by TLS. That is measured once, and then left out, so
+    // that the cases differ in their store only.
+    let far = load(shared, bench.seconds)?;
+    for machine in &shared.machines()[1..] {
+        machine.stop_engines();
+        machine.stop_link();
+    }
+    let mut rounds = Vec::new();
+    for _ in 0..bench.rounds {
+        shared.start_etcd();
+        shared.machine(1).await_contact();
+        let up = load(shared, bench.seconds)?;
+        shared.stop_etcd();
+        rounds.push([load(single, bench.seconds)?, up, load(shared, bench.seconds)?, far]);
+    }
+    println!("| full handshakes, P-256 | per second | CPU of proxy and engines | to own store |");
+    println!("|---|---|---|---|");
+    let rows = CASES.iter().enumerate().map(|(case, what)| {
+        let rate = median(rounds.iter().map(|round| round[case].rate).collect());
+        let costs: Vec<_> = rounds.iter().map(|round| round[case].micros).collect();
+        let ratio = median(rounds.iter().map(|it| it[case].micros / it[0].micros).collect());
+        println!("| {what} | {rate:.0} | {:.0} µs | {ratio:.2} |", median(costs.clone()));
+        json!({ "what": what, "per_second": rate, "cpu_us": costs, "to_own_store": ratio })
+    });
+    let rows = rows.collect();
+    println!();
+    Ok(rows)
+}
+
+#[derive(Clone, Copy)]
+struct Round {
+    rate: f64,
+    /// CPU time of each handshake.
+    micros: f64,
+}
+
+fn load(cluster: &Cluster, seconds: u16, concurrency: u16) -> Result<Round, Error> {
+    let line = format!(
+        "handshakes --connect {}:443 --server-name {SITE} --ca ../ca.crt --key-exchange x25519 \
+         --duration {seconds}s --concurrency {concurrency} --json report.json",
+        cluster.machine(1).address()
+    );
+    let before = cpu_time(cluster)?;
+    hsm_hosts::run(&mut cluster.visitor().command("hsm-loadtest", &line)).success();
+    let micros = cpu_time(cluster)?.saturating_sub(before).as_secs_f64() * 1e6;
+    let report = std::fs::read(cluster.visitor().path("report.json"))?;
+    let report = serde_json::from_slice(&report).map_err(std::io::Error::from)?;
+    Ok(Round { rate: number(&report, "rate")?, micros: micros / number(&report, "handshakes")? })
+}
+
+/// Of the proxy, and of the engines of all machines.
+fn cpu_time(cluster: &Cluster) -> Result<Duration, Error> {
+    let programs = |machine: &Machine| ["proxy", "engines"].map(|name| machine.process(name));
+    let processes = cluster.machines().iter().flat_map(programs).flatten();
+    processes.filter_map(Pid::from_raw).map(cores::cpu_time).sum()
+}

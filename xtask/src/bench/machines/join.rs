@@ -1,0 +1,58 @@
+//! A large store is published, and a second machine joins.
+
+use std::fs;
+use std::path::Path;
+use std::time::Instant;
+
+use hsm_hosts::Cluster;
+use serde_json::{Value, json};
+
+use super::{hosts, revocation};
+use crate::bench::engine_process::memory_directory;
+use crate::bench::rotation::copy;
+use crate::error::Error;
+use crate::process::{HelperProgram, report_of};
+
+/// Keys that one run of the client makes, well within the time limit of a command on a host.
+const BATCH: u16 = 10_000;
+
+pub(super) fn measure(programs: &Path, keys: u64) -> Result<Value, Error> {
+    let cluster = hosts::boot(programs, 3, 3)?;
+    fill(&cluster, keys)?;
+    cluster.start_etcd();
+    let began = Instant::now();
+    cluster.machine(1).publish();
+    let (published, began) = (began.elapsed().as_secs_f64(), Instant::now());
+    cluster.machine(2).join();
+    let joined = began.elapsed().as_secs_f64();
+    let client = hosts::client(&cluster, "revocations", &cluster.machine(2).sockets());
+    let mut client = HelperProgram::start(client)?;
+    let signed = revocation::make(&mut client)?;
+    revocation::delete(&mut client)?;
+    revocation::end(client)?;
+    println!(
+        "{keys} keys: published in {published:.1} s; a second machine joins in {joined:.1} s, and \
+         signs with a key {signed:.0} ms after the first has made it\n"
+    );
+    Ok(json!({
+        "keys": keys, "publish_seconds": published, "join_seconds": joined,
+        "first_signature_ms": signed,
+    }))
+}
+
+/// Makes the keys in memory, where commits are faster, and moves the store to the disk.
+fn fill(cluster: &Cluster, keys: u64) -> Result<(), Error> {
+    let (first, memory) = (cluster.machine(1), memory_directory()?);
+    let (fast, lasting) = (memory.path().join("state"), first.path("state"));
+    let settings = fs::read_to_string(first.path("engine.toml"))?;
+    first.write("engine.toml", &settings.replace(&format!("{lasting:?}"), &format!("{fast:?}")));
+    cluster.found();
+    // The site's key is the first.
+    for from in (1..keys).step_by(BATCH.into()) {
+        let to = keys.min(from + u64::from(BATCH));
+        report_of(hosts::client(cluster, &format!("fill --from {from} --to {to}"), &[]))?;
+    }
+    first.stop_engines();
+    first.write("engine.toml", &settings);
+    copy(&fast, &lasting)
+}

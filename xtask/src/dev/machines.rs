@@ -1,0 +1,115 @@
+//! `cargo xtask dev --machines`: one cluster on several hosts in namespaces, which can be killed and
+//! cut off.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+
+use hsm_hosts::{Cluster, ClusterOptions, Cut, SITE};
+use rustix::fs::{CWD, Mode, mkfifoat};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+
+use crate::error::Error;
+
+/// Starts the cluster, and does what is written to its control pipe until a signal comes.
+pub(super) fn run(programs: &Path, machines: u8) -> Result<(), Error> {
+    let options = ClusterOptions { machines, etcd_members: machines, ..ClusterOptions::default() };
+    println!("starting {machines} hosts, each with etcd, hsm-store-link, two engines and a proxy");
+    let cluster = Cluster::boot(programs, options);
+    cluster.start();
+    for machine in cluster.machines() {
+        machine.let_proxy_keep_members();
+        machine.start_proxy();
+    }
+
+    let path = cluster.path("control");
+    mkfifoat(CWD, &path, Mode::RUSR | Mode::WUSR).map_err(std::io::Error::from)?;
+    // Open for writing, too, so that it does not end with each `echo`.
+    let control = File::options().read(true).write(true).open(&path).map_err(Error::file(&path))?;
+    let (mut signals, mut pipe) = (Signals::new([SIGINT, SIGTERM, SIGHUP])?, control.try_clone()?);
+    std::thread::spawn(move || signals.forever().try_for_each(|_| pipe.write_all(b"\nquit\n")));
+
+    let functions = cluster.path("functions");
+    let text = shell_functions(&cluster, &programs.canonicalize()?);
+    std::fs::write(&functions, text).map_err(Error::file(&functions))?;
+    println!("{}", greeting(&cluster));
+    for line in BufReader::new(control).split(b'\n') {
+        match String::from_utf8_lossy(&line?).trim() {
+            "quit" => break,
+            "" => {}
+            line if obey(&cluster, line).is_some() => println!("done: {line}"),
+            line => println!("{line:?}: write kill, freeze, cut or back, then 1 to {machines}"),
+        }
+    }
+    Ok(())
+}
+
+/// Carries out a line such as `kill 2`; `None` if it means nothing.
+fn obey(cluster: &Cluster, line: &str) -> Option<()> {
+    let (verb, host) = line.split_once(' ')?;
+    let machine = cluster.machines().iter().find(|it| host.parse() == Ok(it.number()))?;
+    match verb {
+        "kill" => machine.kill(),
+        "freeze" => machine.freeze(),
+        "cut" => cluster.network().cut(machine.number(), Cut::BothWays),
+        "back" => {
+            cluster.network().reconnect(machine.number());
+            machine.thaw();
+            machine.revive();
+            // It can't log in while most hosts are away, and the next line may bring them back.
+            machine.spawn_proxy();
+        }
+        _ => return None,
+    }
+    Some(())
+}
+
+/// Short names for commands in the hosts' network.
+fn shell_functions(cluster: &Cluster, programs: &Path) -> String {
+    let (root, programs) = (cluster.path(""), programs.display());
+    let root = root.display();
+    let visitor = format!("nsenter --net --target {}", cluster.visitor().namespaces().first());
+    let proxies: Vec<_> =
+        cluster.machines().iter().map(|machine| format!("{}:443", machine.address())).collect();
+    let proxies = proxies.join(" --fallback ");
+    format!(
+        r#"machine() {{ echo "$*" > '{root}control'; }}
+curl_at() (
+    host=$1; shift
+    {visitor} curl --noproxy '*' --max-time 10 --cacert '{root}ca.crt' \
+        --resolve "{SITE}:443:10.77.0.$host" "$@"
+)
+hsm_at() (
+    host=$1; shift
+    '{programs}/hsm' --engine '{root}'"host-$host/run" --password-file '{root}password' "$@"
+)
+handshakes() {{
+    {visitor} '{programs}/hsm-loadtest' handshakes --ca '{root}ca.crt' \
+        --server-name {SITE} --connect {proxies} "$@"
+}}
+"#
+    )
+}
+
+fn greeting(cluster: &Cluster) -> String {
+    let root = cluster.path("");
+    let root = root.display();
+    format!(
+        "
+In another terminal, as root:
+
+  . {root}functions
+  curl_at 1 https://{SITE}/readyz        # a request to the proxy of host 1
+  hsm_at 2 --user web key list                 # the engines of host 2; the admin is alice
+  hsm_at 2 --user alice cluster info
+  handshakes --rate 100 --duration 60s &       # with all proxies in turn
+  machine kill 1                               # kill -9 of all its processes
+  machine back 1
+  machine cut 2                                # no packet in or out; or: machine freeze 2
+  machine back 2
+
+Configurations and logs are in {root}host-N.
+ready; Ctrl-C ends all hosts and removes their files"
+    )
+}
