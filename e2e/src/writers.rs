@@ -1,4 +1,4 @@
-//! Clients that change a cluster without a pause while a test disturbs it, and remember what was
+//! Clients that change a cluster while a test disturbs it, and remember what was
 //! acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,8 +10,8 @@ use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, Identity};
 use keycore_wire::{
     Attributes, DeleteKey, GenerateKey, IdempotencyKey, KeyAlgorithm, KeyId, KeyTemplate, ListKeys,
-    MAX_PAGE, Role, Secret, Sign, SignatureScheme, UserChangePassword, UserCreate, UserDelete,
-    UserList,
+    MAX_PAGE, RefusalCode, Role, Secret, Sign, SignatureScheme, UserChangePassword, UserCreate,
+    UserDelete, UserList,
 };
 use serde_json::Value;
 
@@ -23,6 +23,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// How many passwords of each writer are checked: the engines hash them slowly on purpose.
 const LOGINS: usize = 3;
 
+/// A client sends a request again to another engine after the first was silent for so long.
+const SILENCE: Duration = Duration::from_secs(1);
+
 /// Changes keys as a crypto user of its own, and users as an admin.
 pub struct Writer {
     name: String,
@@ -31,6 +34,11 @@ pub struct Writer {
     chance: Chance,
     made: usize,
     history: History,
+    /// The pause after each change, if the store is shared.
+    pause: Option<Duration>,
+    /// Users whose creation may still wait in an engine that was given up. Deleting one would let
+    /// that engine create it again.
+    sent_twice: BTreeSet<String>,
 }
 
 /// The replies that a writer has received.
@@ -70,7 +78,23 @@ impl Writer {
             changes: Vec::new(),
         };
         let (name, chance) = (name.to_owned(), Chance::new());
-        Self { name, admin, crypto_user, chance, made: 0, history }
+        Self {
+            name,
+            admin,
+            crypto_user,
+            chance,
+            made: 0,
+            history,
+            pause: None,
+            sent_twice: BTreeSet::new(),
+        }
+    }
+
+    /// For a shared store: engines may say that it is out of reach. Pauses after each change.
+    #[must_use]
+    pub const fn of_shared_store(mut self, pause: Duration) -> Self {
+        self.pause = Some(pause);
+        self
     }
 
     /// Makes changes until it is told to stop.
@@ -87,6 +111,7 @@ impl Writer {
                 5 => self.change_password(),
                 _ => self.make_key(),
             }
+            std::thread::sleep(self.pause.unwrap_or_default());
         }
         self.history
     }
@@ -98,7 +123,7 @@ impl Writer {
             (KeyAlgorithm::Ed25519, KeyTemplate::new(label, Attributes::SIGN));
         let request = GenerateKey { idempotency_key: fresh(&mut self.chance), algorithm, template };
         // If the reply is lost, the key may exist, but its id is unknown.
-        if let Some(key) = answered(self.crypto_user.call(&request)) {
+        if let Some(key) = answered(self.pause.is_some(), self.crypto_user.call(&request)) {
             self.history.keys.0.insert(key.id, Some(true));
             self.history.changes.push(("GenerateKey", key.id.to_string()));
         }
@@ -106,7 +131,8 @@ impl Writer {
 
     fn delete_key(&mut self) {
         let Some(key) = pick(&self.history.keys, &mut self.chance) else { return };
-        let gone = answered(self.crypto_user.call(&DeleteKey { key })).map(|_done| false);
+        let gone = answered(self.pause.is_some(), self.crypto_user.call(&DeleteKey { key }))
+            .map(|_done| false);
         self.history.keys.0.insert(key, gone);
         self.history.changes.extend(gone.map(|_| ("DeleteKey", key.to_string())));
     }
@@ -115,7 +141,11 @@ impl Writer {
         self.made += 1;
         let user = format!("{}-{}", self.name, self.made);
         let password = password_of(&user, 0);
-        let there = answered(create(&mut self.admin, &user, &password));
+        let began = Instant::now();
+        let there = answered(self.pause.is_some(), create(&mut self.admin, &user, &password));
+        if began.elapsed() >= SILENCE {
+            self.sent_twice.insert(user.clone());
+        }
         self.history.users.0.insert(user.clone(), there.map(|()| true));
         self.history.passwords.0.insert(user.clone(), there.map(|()| password));
         self.history.changes.extend(there.map(|()| ("UserCreate", user)));
@@ -123,8 +153,14 @@ impl Writer {
 
     fn delete_user(&mut self) {
         let Some(user) = pick(&self.history.users, &mut self.chance) else { return };
-        let gone = answered(self.admin.call(&UserDelete { name: user.parse().expect("a name") }))
-            .map(|_done| false);
+        if self.sent_twice.contains(&user) {
+            return;
+        }
+        let gone = answered(
+            self.pause.is_some(),
+            self.admin.call(&UserDelete { name: user.parse().expect("a name") }),
+        )
+        .map(|_done| false);
         self.history.users.0.insert(user.clone(), gone);
         self.history.passwords.0.remove(&user);
         self.history.changes.extend(gone.map(|_| ("UserDelete", user)));
@@ -139,7 +175,8 @@ impl Writer {
             current: None,
             new: Secret::new(password.clone().into_bytes()),
         };
-        let changed = answered(self.admin.call(&request)).map(|_done| password);
+        let changed =
+            answered(self.pause.is_some(), self.admin.call(&request)).map(|_done| password);
         self.history.changes.extend(changed.iter().map(|_| ("UserChangePassword", user.clone())));
         self.history.passwords.0.insert(user, changed);
     }
@@ -248,16 +285,29 @@ fn pick<T: Ord + Clone>(fates: &Fates<T, bool>, chance: &mut Chance) -> Option<T
     there.get(at).map(|(thing, _)| (*thing).clone())
 }
 
-/// The reply; `None` if the engines died before it came. A refusal fails the test.
+/// The reply; `None` if the engines died before it came. A refusal fails the test, unless it says
+/// that a shared store is out of reach.
 #[track_caller]
-fn answered<T>(result: Result<T, Error>) -> Option<T> {
+fn answered<T>(is_shared: bool, result: Result<T, Error>) -> Option<T> {
     match result {
         Ok(answer) => Some(answer),
         Err(Error::OutcomeUnknown { .. } | Error::NoEngine { .. } | Error::DeadlineExceeded) => {
             None
         }
+        Err(Error::Refused(refusal)) if is_shared && is_of_an_outage(refusal.code) => None,
         Err(error) => panic!("{error}"),
     }
+}
+
+/// Whether an engine may refuse so because other machines are dead or out of reach.
+pub const fn is_of_an_outage(code: RefusalCode) -> bool {
+    matches!(
+        code,
+        RefusalCode::StoreUnavailable
+            | RefusalCode::ReadOnly
+            | RefusalCode::CutOff
+            | RefusalCode::Overloaded
+    )
 }
 
 fn create(admin: &mut Client, user: &str, password: &str) -> Result<(), Error> {
@@ -287,7 +337,8 @@ fn password_of(user: &str, number: usize) -> String {
     format!("password {number} of {user}")
 }
 
-fn fresh(chance: &mut Chance) -> IdempotencyKey {
+/// An idempotency key that no other request has.
+pub fn fresh(chance: &mut Chance) -> IdempotencyKey {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&chance.next().to_le_bytes());
     key[8..].copy_from_slice(&chance.next().to_le_bytes());

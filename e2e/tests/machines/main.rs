@@ -5,4 +5,7 @@
 
 mod fixture;
 mod hosts;
+mod lifecycle;
+mod outages;
+mod page;
 mod setup;

@@ -1,0 +1,241 @@
+//! One of three hosts after the other is killed, frozen or cut off, under handshakes and changes.
+//! No handshake may fail, and no acknowledged change may be lost.
+//!
+//! `HSM_OUTAGE_SECONDS=3600` sets how long that goes on.
+
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, ScopedJoinHandle};
+use std::time::{Duration, Instant};
+
+use hsm_e2e::writers::{Chance, History, Recorded, Writer};
+use hsm_e2e::{run, tool, wait};
+use hsm_hosts::{Cluster, ClusterOptions, Cut, Machine, PASSWORD, TLS_NAME};
+use keycore_client::{Endpoint, TlsFiles};
+
+use crate::fixture;
+use contest::Contest;
+
+mod connection;
+mod contest;
+mod handshakes;
+mod label;
+
+const SECONDS: u64 = 90;
+/// An outage lasts longer than engines, links and proxies wait for any answer.
+const OUTAGE: Duration = Duration::from_secs(11);
+/// Pause of a writer after each change. Each fifth one hashes a password.
+const PAUSE: Duration = Duration::from_secs(1);
+/// The hosts with engines that have a proxy, too.
+const PROXIES: [u8; 2] = [1, 2];
+
+#[derive(Debug, Clone, Copy)]
+enum Outage {
+    Killed,
+    Frozen,
+    CutOff(Cut),
+}
+
+const OUTAGES: [Outage; 5] = [
+    Outage::Killed,
+    Outage::Frozen,
+    Outage::CutOff(Cut::BothWays),
+    Outage::CutOff(Cut::Sent),
+    Outage::CutOff(Cut::Received),
+];
+
+#[test]
+fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
+    let seconds = std::env::var("HSM_OUTAGE_SECONDS").map_or(SECONDS, |it| it.parse().unwrap());
+    let Some(cluster) = &start() else { return };
+    let (contest, stop) = (&Contest::new(cluster), &AtomicBool::new(false));
+    let (loads, histories) = thread::scope(|scope| {
+        let stopper = StopOnDrop(stop);
+        let writers = start_writers(scope, cluster, stop);
+        let contenders: Vec<_> = (cluster.machines().iter())
+            .flat_map(|machine| [(machine, 0), (machine, 1)])
+            .map(|(machine, index)| scope.spawn(move || contest.contend(machine, index, stop)))
+            .collect();
+        let beside = PROXIES.map(|host| cluster.machine(host)).to_vec();
+        let loads = [beside, vec![cluster.visitor()]]
+            .map(|proxies| scope.spawn(move || handshakes::make(cluster, &proxies, stop)));
+
+        // Five outages and three hosts: fifteen rounds have each pair.
+        let first = usize::try_from(Chance::new().below(3)).unwrap();
+        let rounds = OUTAGES.iter().cycle().zip(cluster.machines().iter().cycle().skip(first));
+        let began = Instant::now();
+        for (round, (&outage, victim)) in rounds.enumerate() {
+            let second = began.elapsed().as_secs();
+            if round >= OUTAGES.len() && second >= seconds {
+                println!("{round} outages in {second} s");
+                break;
+            }
+            println!("{second:>5} s: host {} is {outage:?}", victim.number());
+            suffer(cluster, contest, victim, outage);
+            assert!(!writers.iter().any(ScopedJoinHandle::is_finished), "a writer has failed");
+            assert!(!contenders.iter().any(ScopedJoinHandle::is_finished), "a client has failed");
+        }
+        drop(stopper);
+        let histories: Vec<_> = writers.into_iter().map(|it| it.join().unwrap()).collect();
+        (loads.map(|load| load.join().unwrap()), histories)
+    });
+    println!("proxies beside engines: {}\nthe proxy without engines: {}", loads[0], loads[1]);
+    await_equal_copies(cluster);
+    check_changes(cluster, &histories);
+    contest.check(cluster.machine(1));
+    check_audit(cluster, &histories);
+    assert!(loads.iter().all(handshakes::Tally::is_flawless), "handshakes have failed");
+}
+
+fn start() -> Option<Cluster> {
+    tool::find("sqlite3")?;
+    let cluster = fixture::boot(ClusterOptions::default())?;
+    for machine in cluster.machines() {
+        machine.configure_engines("max-users = 65536\n[cluster]\n");
+    }
+    cluster.start();
+    for machine in PROXIES.map(|host| cluster.machine(host)) {
+        machine.let_proxy_keep_members();
+        machine.start_proxy();
+    }
+    // This proxy survives every outage, so its clients need no other. It is told of one engine.
+    let visitor = cluster.visitor();
+    visitor.configure_proxy(&cluster.machine(1).addresses()[..1], "");
+    visitor.start_proxy();
+    await_all_engines(visitor);
+    Some(cluster)
+}
+
+/// Waits until a proxy uses all six engines.
+fn await_all_engines(proxy: &Machine) {
+    wait::patiently("the proxy uses all engines", || {
+        let is_up = |line: &&str| line.starts_with("hsm_proxy_engine_up") && line.ends_with(" 1");
+        proxy.curl(proxy, "/metrics").stdout.lines().filter(is_up).count() == 6
+    });
+}
+
+/// Starts a writer on each machine, and one that uses all machines. Returns once they are logged in.
+fn start_writers<'a>(
+    scope: &'a thread::Scope<'a, '_>,
+    cluster: &'a Cluster,
+    stop: &'a AtomicBool,
+) -> Vec<ScopedJoinHandle<'a, History>> {
+    let local = cluster.machines().iter().map(|it| (it, fixture::endpoints(it).to_vec()));
+    let start = |(machine, endpoints): (&'a Machine, Vec<Endpoint>)| {
+        let new = scope.spawn(move || {
+            machine.enter_network();
+            Writer::new(&format!("writer-{}", machine.number()), "alice", PASSWORD, &endpoints)
+        });
+        let writer = new.join().unwrap().of_shared_store(PAUSE);
+        scope.spawn(move || {
+            machine.enter_network();
+            writer.write_until(stop)
+        })
+    };
+    local.chain([(cluster.visitor(), remote_endpoints(cluster))]).map(start).collect()
+}
+
+fn remote_endpoints(cluster: &Cluster) -> Vec<Endpoint> {
+    let [ca, certificate, key] =
+        ["ca.crt", "client.crt", "client.key"].map(|name| Some(cluster.path(name)));
+    let addresses = cluster.machines().iter().flat_map(Machine::addresses);
+    let addresses = addresses.map(|address| address.parse().unwrap()).collect();
+    let name = TLS_NAME.parse().unwrap();
+    TlsFiles { ca, certificate, key }.endpoints_certified_for(Some(&name), addresses).unwrap()
+}
+
+/// One outage, from its beginning until all is as before.
+fn suffer(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage) {
+    let has_proxy = PROXIES.contains(&victim.number());
+    let others: Vec<_> =
+        cluster.machines().iter().filter(|it| it.number() != victim.number()).collect();
+    match outage {
+        Outage::Killed => victim.kill(),
+        Outage::Frozen => victim.freeze(),
+        Outage::CutOff(cut) => cluster.network().cut(victim.number(), cut),
+    }
+    let began = Instant::now();
+    contest.await_changes(&others);
+    let went_on = began.elapsed();
+    thread::sleep(OUTAGE.saturating_sub(went_on));
+    wait::patiently("etcd is compacted", || cluster.etcd().compact(others[0]));
+    if has_proxy && matches!(outage, Outage::CutOff(_)) {
+        // Clients in its own zone are still served.
+        victim.curl(victim, "/readyz").success();
+    }
+
+    let ended = Instant::now();
+    match outage {
+        Outage::Killed => victim.revive(),
+        Outage::Frozen => victim.thaw(),
+        Outage::CutOff(_) => cluster.network().mend(),
+    }
+    if has_proxy {
+        // As after a boot: its own engines are not in contact yet.
+        victim.start_proxy();
+    }
+    contest.await_changes(&[victim]);
+    let back = ended.elapsed();
+    cluster.etcd().await_member(victim);
+    await_all_engines(cluster.visitor());
+    println!(
+        "         changes went on after {went_on:.1?}; on this host {back:.1?} after its return"
+    );
+}
+
+/// Anchors of the audit logs are still committed, so the copies are equal only between two of them.
+fn await_equal_copies(cluster: &Cluster) {
+    const DIGEST: &str = "SELECT 'revision ' || revision || ', SHA-3 ' || hex(sha3_query('
+        SELECT * FROM records ORDER BY kind, id; SELECT * FROM tags ORDER BY kind, tag')) FROM state";
+    let digest = |host| {
+        let copy = cluster.machine(host).path("state/store.db");
+        let mut sqlite = Command::new("sqlite3");
+        run(sqlite.args(["-readonly", "-cmd", ".timeout 30000"]).arg(copy).arg(DIGEST)).success()
+    };
+    wait::patiently("all copies are equal", || {
+        let first = digest(1);
+        first == digest(2) && first == digest(3)
+    });
+    print!("all copies are equal: {}", digest(1));
+}
+
+fn check_changes(cluster: &Cluster, histories: &[History]) {
+    for machine in cluster.machines() {
+        let mut admin = fixture::client(machine, "alice");
+        histories.iter().for_each(|it| it.check(&mut admin, &fixture::endpoints(machine)));
+    }
+    let counts: Vec<_> = histories.iter().map(History::acknowledged).collect();
+    assert!(!counts.contains(&0), "a writer has changed nothing: {counts:?}");
+    println!("acknowledged changes of the writers, all on every machine: {counts:?}");
+}
+
+fn check_audit(cluster: &Cluster, histories: &[History]) {
+    let mut recorded = Recorded::default();
+    for machine in cluster.machines() {
+        machine.hsm_as("alice", "audit verify --dir state/audit --live").success();
+    }
+    for machine in cluster.machines() {
+        machine.stop_engines();
+        let changes =
+            ["GenerateKey", "DeleteKey", "UserCreate", "UserDelete", "UserChangePassword"];
+        let changes = changes.join(" --operation ");
+        // User by user, because the last 100,000 records of all don't go back for hours.
+        let writers = [machine, cluster.visitor()].map(|it| format!("writer-{}", it.number()));
+        for user in ["alice", &writers[0], &writers[1]] {
+            let tail = "audit tail --dir state/audit --count 100000 --output json";
+            recorded
+                .add(&machine.hsm(&format!("{tail} --user {user} --operation {changes}")).json());
+        }
+    }
+    histories.iter().for_each(|history| history.check_audit(&recorded));
+    println!("all audit logs verify, and have these changes");
+}
+
+/// Ends the clients' threads, also if the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,43 @@
+//! A connection that sends each request once. The real client repeats requests, and a history must
+//! know of each that an engine may have carried out.
+
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use hsm_e2e::wait::PATIENCE;
+use keycore_wire::{
+    Hello, Operation, Refusal, ReplyError, Resume, SessionToken, decode_reply, encode_request,
+    frame,
+};
+
+pub(super) struct Connection(UnixStream);
+
+impl Connection {
+    /// Connects and resumes a session; `None` if the engine is not ready for that.
+    pub(super) fn open(socket: &Path, token: SessionToken) -> Option<Self> {
+        let mut connection = Self(UnixStream::connect(socket).ok()?);
+        connection.0.set_read_timeout(Some(PATIENCE)).unwrap();
+        connection.ask(&Hello::new("a test"))?.ok()?;
+        connection.ask(&Resume { token })?.ok()?;
+        Some(connection)
+    }
+
+    /// The engine's answer; `None` if the connection is lost.
+    pub(super) fn ask<T: Operation>(&mut self, request: &T) -> Option<Result<T::Reply, Refusal>> {
+        let (mut bytes, mut buffer) = (Vec::new(), [0; 4096]);
+        frame::append(&mut bytes, 1, |body| encode_request(request, body)).unwrap();
+        self.0.write_all(&bytes).ok()?;
+        bytes.clear();
+        loop {
+            let length = self.0.read(&mut buffer).ok().filter(|&length| length > 0)?;
+            bytes.extend_from_slice(&buffer[..length]);
+            if let Some((frame, _)) = frame::split(&bytes, frame::MAX_FRAME).unwrap() {
+                return Some(decode_reply::<T>(frame.body).map_err(|error| match error {
+                    ReplyError::Refused(refusal) => refusal,
+                    error => panic!("{error}"),
+                }));
+            }
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! A client of each engine makes, deletes and looks up keys with the same label as all the others.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use hsm_e2e::wait::{self, PATIENCE};
+use hsm_e2e::writers::{Chance, fresh, is_of_an_outage};
+use hsm_history::{Event, Verdict};
+use hsm_hosts::{Cluster, Machine};
+use keycore_client::Identity;
+use keycore_client::blocking::Client;
+use keycore_wire::{
+    Attributes, DeleteKey, FindKey, GenerateKey, KeyAlgorithm, KeyId, KeyLabel, KeySelector,
+    KeyTemplate, Refusal, RefusalCode,
+};
+
+use super::connection::Connection;
+use super::label::{self, Step};
+use crate::fixture;
+
+/// All clients ask at multiples of this time, so that their requests meet. In microseconds.
+const BEAT: u64 = 400_000;
+/// Each label is used for so long, which bounds the checker's work however long the test runs.
+const EPOCH: u64 = 6 * BEAT;
+
+pub(super) struct Contest {
+    began: Instant,
+    identity: Arc<Identity>,
+    /// The history of each epoch's label.
+    histories: Mutex<BTreeMap<u64, Vec<Event<Step>>>>,
+    /// Acknowledged changes, by host.
+    changes: BTreeMap<u8, AtomicUsize>,
+}
+
+/// What a request has shown.
+enum Outcome {
+    Answered(Step),
+    /// The step may be made at any later time, or never. `None` if surely nothing changes.
+    Open(Option<Step>),
+}
+
+impl Contest {
+    pub(super) fn new(cluster: &Cluster) -> Self {
+        let identity = Identity::from_file("web".parse().unwrap(), &cluster.path("password"));
+        let identity = identity.unwrap();
+        let mut client =
+            Client::connect(&fixture::endpoints(cluster.machine(1)), PATIENCE).unwrap();
+        wait::patiently("web logs in", || client.login(&identity).is_ok());
+        let changes = cluster.machines().iter().map(|it| (it.number(), 0.into())).collect();
+        Self { began: Instant::now(), identity, histories: Mutex::default(), changes }
+    }
+
+    /// Is the client of one engine until it is told to stop.
+    pub(super) fn contend(&self, machine: &Machine, index: usize, stop: &AtomicBool) {
+        let (mut chance, mut connection, mut last_change) = (Chance::new(), None, 0);
+        while !stop.load(Ordering::Relaxed) {
+            // The spread lets the slower machines win sometimes.
+            let pause = BEAT - self.now() % BEAT + chance.below(20_000);
+            std::thread::sleep(Duration::from_micros(pause));
+            let Some(engine) = &mut connection else {
+                let token = self.identity.token().unwrap();
+                connection = Connection::open(&machine.sockets()[index], token);
+                continue;
+            };
+            let epoch = self.now() / EPOCH;
+            let (known, began) = (self.newest_key(epoch), self.now());
+            let outcome = match (chance.below(5), known) {
+                (0, _) => find(engine, epoch),
+                (1 | 2, Some(key)) => delete(engine, key),
+                _ => make(engine, epoch, &mut chance),
+            };
+            let ended = Some(self.now());
+            let event = match outcome {
+                // A lookup may be stale, but not older than the last change by the same engine.
+                Outcome::Answered(operation @ Step::Found(_)) => {
+                    Event { began: last_change, ended, operation }
+                }
+                Outcome::Answered(operation) => {
+                    if matches!(operation, Step::Made(_) | Step::Deleted(_)) {
+                        last_change = began;
+                        self.changes[&machine.number()].fetch_add(1, Ordering::Relaxed);
+                    }
+                    Event { began, ended, operation }
+                }
+                Outcome::Open(step) => {
+                    connection = None;
+                    let Some(operation) = step else { continue };
+                    Event { began, ended: None, operation }
+                }
+            };
+            self.histories.lock().unwrap().entry(epoch).or_default().push(event);
+        }
+    }
+
+    /// Waits until each of these machines has acknowledged another change.
+    #[track_caller]
+    pub(super) fn await_changes(&self, machines: &[&Machine]) {
+        let count = |machine: &&Machine| self.changes[&machine.number()].load(Ordering::Relaxed);
+        let before: Vec<_> = machines.iter().map(count).collect();
+        wait::patiently("the machines change keys", || {
+            machines.iter().map(count).zip(&before).all(|(now, &before)| now > before)
+        });
+    }
+
+    /// Checks that each label's history is linearizable, and ends with what a machine has now.
+    pub(super) fn check(&self, machine: &Machine) {
+        let mut engine = wait::until("the session is resumed", PATIENCE, || {
+            Connection::open(&machine.sockets()[0], self.identity.token().unwrap())
+        });
+        let mut histories = self.histories.lock().unwrap();
+        let mut wrong = 0;
+        for (&epoch, history) in &mut *histories {
+            let began = self.now();
+            let operation = wait::until("an answer", PATIENCE, || match find(&mut engine, epoch) {
+                Outcome::Answered(step) => Some(step),
+                Outcome::Open(_) => None,
+            });
+            history.push(Event { began, ended: Some(self.now()), operation });
+            let verdict = label::check(history);
+            if verdict != Verdict::Linearizable {
+                wrong += 1;
+                println!("FAILED: the history of {}: {verdict:?}", label_of(epoch));
+                history.iter().for_each(|event| println!("{event:?}"));
+            }
+        }
+        let events = || histories.values().flatten();
+        println!(
+            "{} requests about {} labels, {} without an answer, changes by host {:?}: {wrong} \
+             histories are not linearizable",
+            events().count(),
+            histories.len(),
+            events().filter(|event| event.ended.is_none()).count(),
+            self.changes,
+        );
+        assert_eq!(wrong, 0);
+    }
+
+    /// The last key with the epoch's label that any client has heard of.
+    fn newest_key(&self, epoch: u64) -> Option<KeyId> {
+        let histories = self.histories.lock().unwrap();
+        histories.get(&epoch)?.iter().rev().find_map(|event| match event.operation {
+            Step::Made(key) | Step::Found(key) => key,
+            _ => None,
+        })
+    }
+
+    fn now(&self) -> u64 {
+        self.began.elapsed().as_micros().try_into().unwrap()
+    }
+}
+
+fn make(engine: &mut Connection, epoch: u64, chance: &mut Chance) -> Outcome {
+    let template = KeyTemplate::new(label_of(epoch), Attributes::SIGN);
+    let (idempotency_key, algorithm) = (fresh(chance), KeyAlgorithm::Ed25519);
+    let answer = engine.ask(&GenerateKey { idempotency_key, algorithm, template });
+    let no = (RefusalCode::AlreadyExists, Step::Taken);
+    outcome(answer, |key| Step::Made(Some(key.id)), no, Some(Step::Made(None)))
+}
+
+fn delete(engine: &mut Connection, key: KeyId) -> Outcome {
+    let (yes, no) = (Step::Deleted(key), (RefusalCode::NotFound, Step::Gone(key)));
+    outcome(engine.ask(&DeleteKey { key }), |_| yes, no, Some(yes))
+}
+
+fn find(engine: &mut Connection, epoch: u64) -> Outcome {
+    let answer = engine.ask(&FindKey { key: KeySelector::Label(label_of(epoch)) });
+    outcome(
+        answer,
+        |key| Step::Found(Some(key.id)),
+        (RefusalCode::NotFound, Step::Found(None)),
+        None,
+    )
+}
+
+/// What an answer means. A refusal that no outage explains fails the test.
+#[track_caller]
+fn outcome<T>(
+    answer: Option<Result<T, Refusal>>,
+    yes: impl FnOnce(T) -> Step,
+    no: (RefusalCode, Step),
+    perhaps: Option<Step>,
+) -> Outcome {
+    match answer {
+        Some(Ok(reply)) => Outcome::Answered(yes(reply)),
+        Some(Err(refusal)) => match refusal.code {
+            code if code == no.0 => Outcome::Answered(no.1),
+            RefusalCode::StoreUnavailable => Outcome::Open(perhaps),
+            // The others promise that nothing was done, and the history holds the engine to that.
+            code if is_of_an_outage(code) => Outcome::Open(None),
+            _ => panic!("{refusal}"),
+        },
+        None => Outcome::Open(perhaps),
+    }
+}
+
+fn label_of(epoch: u64) -> KeyLabel {
+    format!("contested-{epoch}").parse().unwrap()
+}

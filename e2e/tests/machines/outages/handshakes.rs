@@ -1,0 +1,64 @@
+//! Full handshakes at a fixed rate.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use hsm_e2e::run;
+use hsm_hosts::{Cluster, Machine, SITE};
+use serde_json::Value;
+
+/// Short runs, so that failures are shown beside the outage that caused them.
+const RUN: &str = "--rate 10 --duration 10s --timeout 30s --ca ../ca.crt --json -";
+
+/// How often a client tries each of several proxies. It leaves one after a second of silence, which
+/// a healthy proxy on a busy machine may exceed. A proxy's alert is a failure at once.
+const TRIES: usize = 8;
+
+/// What became of the handshakes.
+#[derive(Default)]
+pub(super) struct Tally {
+    made: u64,
+    failed: u64,
+    elsewhere: u64,
+    longest_ms: f64,
+}
+
+impl Tally {
+    pub(super) fn is_flawless(&self) -> bool {
+        self.made > 0 && self.failed == 0
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { made, failed, elsewhere, longest_ms } = self;
+        write!(
+            f,
+            "{made} handshakes, {failed} failed, {elsewhere} at another proxy than the first, the \
+             longest {longest_ms:.0} ms"
+        )
+    }
+}
+
+/// Makes handshakes from the visitor's host with these proxies in turn, until it is told to stop.
+pub(super) fn make(cluster: &Cluster, proxies: &[&Machine], stop: &AtomicBool) -> Tally {
+    let tries = if proxies.len() > 1 { TRIES } else { 1 };
+    let addresses: Vec<_> =
+        proxies.repeat(tries).iter().map(|proxy| format!("{}:443", proxy.address())).collect();
+    let addresses = addresses.join(" --fallback ");
+    let line = format!("handshakes {RUN} --server-name {SITE} --connect {addresses}");
+    let mut tally = Tally::default();
+    while !stop.load(Ordering::Relaxed) {
+        let ended = run(&mut cluster.visitor().command("hsm-loadtest", &line));
+        let report: Value = serde_json::from_str(&ended.stdout).expect(&ended.stderr);
+        let count = |name: &str| report[name].as_u64().unwrap();
+        if count("failed") > 0 {
+            println!("FAILED handshakes: {}", ended.stderr);
+        }
+        tally.made += count("handshakes");
+        tally.failed += count("failed");
+        tally.elsewhere += count("elsewhere");
+        tally.longest_ms = tally.longest_ms.max(report["latency_ms"]["max"].as_f64().unwrap());
+    }
+    tally
+}
