@@ -19,7 +19,7 @@ pub(crate) struct Tool {
 }
 
 /// All programs that tests need.
-pub(crate) const TOOLS: [Tool; 40] = [
+pub(crate) const TOOLS: [Tool; 41] = [
     Tool {
         program: "curl",
         package: "curl",
@@ -109,6 +109,7 @@ pub(crate) const TOOLS: [Tool; 40] = [
         package: "faketime",
         tests: "the same, with clocks that are wrong",
     },
+    Tool { program: "pg_createcluster", package: "postgresql", tests: "the same, on PostgreSQL" },
 ];
 
 /// Python modules that tests import. The modules of one test are in one list, because it needs a
