@@ -8,4 +8,5 @@ mod hosts;
 mod lifecycle;
 mod outages;
 mod page;
+mod postgres;
 mod setup;
