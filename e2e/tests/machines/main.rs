@@ -6,6 +6,7 @@
 mod fixture;
 mod hosts;
 mod lifecycle;
+mod members;
 mod outages;
 mod page;
 mod postgres;
