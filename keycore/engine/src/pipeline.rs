@@ -215,12 +215,8 @@ fn execute(
         Request::Hello(hello) => facts.answer(hello, logins::hello(engine, hello)),
         Request::Ping(ping) => facts.answer(ping, Ok(())),
         Request::ClusterInfo(info) => {
-            // `hsm --wait` needs a revision that includes this engine's last commit, also if another
-            // engine's came just before. The follower reports failures.
-            if engine.sealing.get().is_some() {
-                let _followed = engine.follow(now);
-            }
-            facts.answer(info, lifecycle::status(engine, permission))
+            let followed = engine.follow_to_own_commit(now);
+            facts.answer(info, followed.and_then(|()| lifecycle::status(engine, permission)))
         }
         Request::EngineHealth(health) => {
             facts.answer(health, Ok(troubles::list(engine, permission, now)))

@@ -68,6 +68,8 @@ pub struct Engine {
     /// The handle for commits, if they may go to other machines.
     writer: Option<Handle>,
     freshness: Freshness,
+    /// The revision of this engine's last commit.
+    own_commit: AtomicU64,
     /// The way to other machines; `None` if the store is this machine's own.
     pub(crate) sharing: Option<Arc<Sharing>>,
     pub(crate) watch: Mutex<Watch>,
@@ -144,6 +146,7 @@ impl Engine {
             sealing: OnceLock::new(),
             writer: writer.map(Mutex::new),
             freshness: Freshness::new(sharing.is_some()),
+            own_commit: AtomicU64::new(0),
             sharing,
             store: Mutex::new(store),
             watch: Mutex::new(Watch::new(watch)),
@@ -265,6 +268,7 @@ impl Engine {
 
     /// Notes that this engine's own change brought the store to `revision`.
     pub(crate) fn note_own(&self, revision: Revision) {
+        self.own_commit.fetch_max(revision.0, Ordering::Relaxed);
         let mut snapshot = self.snapshot.write().unwrap_or_else(PoisonError::into_inner);
         if snapshot.revision.next() == revision {
             snapshot.revision = revision;

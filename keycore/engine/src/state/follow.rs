@@ -1,10 +1,12 @@
 //! Keeps the engine's memory up to date with the store, which other replicas change, too.
 
+use std::sync::atomic::Ordering;
 use std::sync::{PoisonError, RwLockWriteGuard};
 
 use keycore_store::{Changes, Kind, Record, RecordId, Revision, Store};
 use keycore_wire::KeyId;
 
+use crate::denial::Denial;
 use crate::error::{FollowError, OpenError};
 use crate::lock::locked;
 use crate::options::Now;
@@ -50,6 +52,19 @@ impl Engine {
             self.note_unfollowed(error);
         }
         followed
+    }
+
+    /// Follows if another engine's commit came just before this one's last. Afterwards the revision
+    /// includes all that this engine has acknowledged, which `hsm --wait` relies on.
+    pub(crate) fn follow_to_own_commit(&self, now: Now) -> Result<(), Denial> {
+        if self.own_commit.load(Ordering::Relaxed) <= self.snapshot().revision.0 {
+            return Ok(());
+        }
+        match self.follow(now) {
+            // Damage is reported once. The follower meets all other failures again.
+            Err(error @ FollowError::Damaged(_)) => Err(Denial::store(&error)),
+            _ => Ok(()),
+        }
     }
 
     fn follow_changes(&self, now: Now) -> Result<bool, FollowError> {

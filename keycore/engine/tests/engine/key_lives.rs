@@ -285,3 +285,15 @@ fn keys_of_a_session_are_not_destroyed_because_its_user_can_t_be_read() {
     here.engine.follow(here.now()).unwrap_err();
     assert_eq!(web.refused(&mac(key)), RefusalCode::SessionEnded);
 }
+
+#[test]
+fn the_revision_includes_a_deletion_that_came_just_after_the_commit_of_another_replica() {
+    let (world, here) = World::active();
+    let there = world.replica(1);
+    let mut web = here.client_of("web");
+    let key = web.call(&generate(KeyAlgorithm::P256, Attributes::SIGN, "k")).unwrap().id;
+    there.client_of("web").call(&generate(KeyAlgorithm::P256, Attributes::SIGN, "l")).unwrap();
+    web.call(&DeleteKey { key }).unwrap();
+    let told = web.call(&keycore_wire::ClusterInfo).unwrap().revision;
+    assert_eq!(told, world.store().revision().unwrap().0);
+}
