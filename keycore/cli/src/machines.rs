@@ -72,7 +72,9 @@ pub(crate) fn all_engines(
     let Some(list) = list(engine)? else { return Ok((endpoints, NotAsked::default())) };
     let local = matches!(engine.endpoint(), Endpoint::Unix(_)).then_some(list.own);
     let access = connection.remote_access();
-    for machine in list.machines.into_iter().filter(|it| Some(it.machine) != local) {
+    for machine in
+        list.machines.into_iter().filter(|it| Some(it.machine) != local && !it.has_left())
+    {
         let why = match access.as_ref().map(|access| Member::from(&machine).endpoints(access)) {
             // Asking it would take the whole timeout.
             _ if list.contact == Contact::InTouch && is_silent(&machine) => {

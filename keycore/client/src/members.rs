@@ -57,7 +57,7 @@ impl Members {
         let address = from.address();
         let was_listed = self.listed_with(&address).is_some();
         if is_believed {
-            let told = list.machines.iter().take(MAX_MACHINES);
+            let told = list.machines.iter().filter(|it| !it.has_left()).take(MAX_MACHINES);
             self.machines = told.map(|status| self.updated(status)).collect();
         }
         self.aliases.retain(|(alias, _)| *alias != address);

@@ -48,6 +48,23 @@ pub struct Machine {
     pub boot: CommitId,
 }
 
+impl Machine {
+    /// What a machine without records has applied: nobody has to wait for it.
+    const NOTHING_MISSING: Revision = Revision(u64::MAX);
+
+    /// The entry that stays when the machine leaves. It keeps the number taken until an admin has
+    /// the machine forgotten, because anchors and peer uids in the store still have that number.
+    #[must_use]
+    pub fn after_leaving(&self) -> Self {
+        Self { addresses: Vec::new(), applied: Self::NOTHING_MISSING, engines: 0, ..self.clone() }
+    }
+
+    /// Whether the machine has left the cluster.
+    pub fn has_left(&self) -> bool {
+        self.applied == Self::NOTHING_MISSING
+    }
+}
+
 /// What is known of a machine here.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {

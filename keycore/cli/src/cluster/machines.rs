@@ -93,6 +93,11 @@ fn lines(list: &MachineList) -> String {
     }
     for machine in &list.machines {
         let name = describe(machine);
+        if machine.has_left() {
+            let number = machine.machine;
+            lines.push(format!("{name} has left. To free its number: hsm cluster forget {number}"));
+            continue;
+        }
         if list.contact == Contact::InTouch && is_silent(machine) {
             lines.push(format!(
                 "{name} has been silent for {} s. If it is gone for good: hsm cluster forget {}",
@@ -119,6 +124,7 @@ fn row(list: &MachineList, machine: &MachineStatus) -> [String; 8] {
         state(list, machine).to_owned(),
         machine.engines.to_string(),
         match list.revision.saturating_sub(machine.applied) {
+            _ if machine.has_left() => "-".to_owned(),
             0 => machine.applied.to_string(),
             behind => format!("{} ({behind} behind)", machine.applied),
         },
@@ -130,6 +136,7 @@ fn row(list: &MachineList, machine: &MachineStatus) -> [String; 8] {
 fn state(list: &MachineList, machine: &MachineStatus) -> &'static str {
     match list.contact {
         _ if machine.machine == list.own => contact_name(&list.contact),
+        _ if machine.has_left() => "left",
         Contact::InTouch if is_silent(machine) => "silent",
         Contact::InTouch if machine.engines == 0 => "no-engines",
         Contact::InTouch => "in-touch",
@@ -176,7 +183,7 @@ fn view(list: &MachineList, machine: &MachineStatus) -> Value {
         "state": state(list, machine),
         "addresses": machine.addresses,
         "engines": machine.engines,
-        "applied": machine.applied,
+        "applied": (!machine.has_left()).then_some(machine.applied),
         "clock_ahead_millis": machine.clock_ahead_millis,
         "clock_differs": clock_differs(machine),
         "silent_secs": machine.silent_secs,

@@ -82,7 +82,7 @@ impl Now {
 
 /// Whether a machine is there.
 pub(crate) fn is_in_contact(seen: &Seen) -> bool {
-    seen.silent_millis < HEARD_MILLIS
+    seen.silent_millis < HEARD_MILLIS && !seen.machine.has_left()
 }
 
 impl WallClock {

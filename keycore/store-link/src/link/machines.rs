@@ -77,9 +77,10 @@ impl Machines {
         self.known.get(&number).map(|known| &known.machine)
     }
 
-    /// The lowest number that no machine has.
+    /// The lowest number that no machine has. 0 is never given away: the peer uids of the first
+    /// machine stay in the users' records, and would let other programs log in on a new one.
     pub(super) fn free_number(&self) -> Option<u16> {
-        (0..=keycore_link::MAX_MACHINE).find(|number| !self.known.contains_key(number))
+        (1..=keycore_link::MAX_MACHINE).find(|number| !self.known.contains_key(number))
     }
 
     /// The number of the machine with this mark.
@@ -176,7 +177,7 @@ pub(super) mod tests {
     #[test]
     fn the_lowest_free_number_is_given() {
         let mut machines = Machines::default();
-        assert_eq!(machines.free_number(), Some(0));
+        assert_eq!(machines.free_number(), Some(1));
         machines.take([0, 1, 3].map(|number| machine(number, 0, 0)).into(), 0, 0);
         assert_eq!(machines.free_number(), Some(2));
         assert_eq!(machines.number_of(CommitId([3; 16])), Some(3));

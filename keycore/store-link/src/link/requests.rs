@@ -168,7 +168,8 @@ impl<S: SharedStore + 'static> Link<S> {
             }
             let Some(number) = free else {
                 return Answer::Refused(
-                    "the cluster has 64 machines, which is the most".to_owned(),
+                    "all 64 numbers of machines are taken; `hsm cluster forget` frees one"
+                        .to_owned(),
                 );
             };
             let machine = self.entry(number, mark, None);
@@ -248,7 +249,7 @@ impl<S: SharedStore + 'static> Link<S> {
                 .seen(clock::boot_millis())
                 .into_iter()
                 .filter(|seen| Some(seen.machine.number) != own.map(|(number, _)| number))
-                .filter(|seen| seen.silent_millis < THERE)
+                .filter(|seen| seen.silent_millis < THERE && !seen.machine.has_left())
                 .map(|seen| format!("{} ({})", seen.machine.number, seen.machine.name))
                 .collect();
             if !others.is_empty() {
@@ -267,14 +268,29 @@ impl<S: SharedStore + 'static> Link<S> {
             }
             return answer;
         }
-        let Some((number, _)) = own else { return Answer::Done };
+        let Some((number, mark)) = own else { return Answer::Done };
         // From now on the entry is not written any more.
         self.identify(None);
-        let answer = self.remove(number).await;
+        let answer = self.note_leaving(number, mark).await;
         if answer != Answer::Done {
             self.identify(own);
         }
         answer
+    }
+
+    /// Writes the last entry of this machine, unless its number is another one's by now.
+    async fn note_leaving(&self, number: u16, mark: CommitId) -> Answer {
+        let deadline = Instant::now() + DEADLINE;
+        while Instant::now() < deadline && self.look_now(deadline).await.is_some() {
+            let found = self.machines.borrow().entry(number).cloned();
+            let Some(found) = found.filter(|found| found.mark == mark && !found.has_left()) else {
+                return Answer::Done;
+            };
+            let last = found.after_leaving();
+            let _the_next_look_tells =
+                timeout_at(deadline, self.store.write_machine(Some(&found), &last)).await;
+        }
+        Answer::Unknown
     }
 }
 

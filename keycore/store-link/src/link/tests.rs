@@ -398,7 +398,7 @@ fn a_machine_joins_leaves_and_is_forgotten() {
             numbers.push(number);
         }
         numbers.sort_unstable();
-        assert_eq!(numbers, [0, 1]);
+        assert_eq!(numbers, [1, 2]);
         // Asked again, because an answer was lost.
         engines[1].send(&FromEngine::Claim { request: 2, mark: machines[1].0 }).await;
         let Answer::Number(own) = engines[1].answer(2).await else { panic!("no number") };
@@ -409,15 +409,15 @@ fn a_machine_joins_leaves_and_is_forgotten() {
         assert!(matches!(engines[1].answer(4).await, Answer::Refused(_)));
         engines[0].send(&FromEngine::Leave { request: 4, last: false }).await;
         assert_eq!(engines[0].answer(4).await, Answer::Done);
+        let other = 3 - own;
+        assert!(memory.machines.borrow()[&other].has_left());
+        engines[1].send(&FromEngine::Forget { request: 7, machine: other }).await;
+        assert_eq!(engines[1].answer(7).await, Answer::Done);
         assert_eq!(memory.machines.borrow().keys().copied().collect::<Vec<_>>(), [own]);
 
         // The copy has to have everything.
-        engines[1]
-            .until(|message| match message {
-                FromLink::Machines(seen) if seen.len() == 1 => Some(()),
-                _ => None,
-            })
-            .await;
+        engines[1].send(&FromEngine::Refresh { request: 8 }).await;
+        assert_eq!(engines[1].answer(8).await, Answer::Done);
         engines[1].send(&FromEngine::Leave { request: 5, last: true }).await;
         assert_eq!(engines[1].answer(5).await, Answer::Conflict(Some(FIRST)));
         engines[1].copy = Some(FIRST);

@@ -74,6 +74,13 @@ pub struct MachineStatus {
     pub stale_for_secs: u32,
 }
 
+impl MachineStatus {
+    /// Whether it has left the cluster. It is listed until it is forgotten.
+    pub const fn has_left(&self) -> bool {
+        self.applied == u64::MAX
+    }
+}
+
 /// Forgets a machine that is gone for good: its entry, its uids of users, and the anchors of its
 /// audit logs. Needs the role admin. A machine that is in contact can't be forgotten.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

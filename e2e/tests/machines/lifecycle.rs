@@ -1,0 +1,182 @@
+//! What docs/machines.md leads through: machines come and go, are cut off, and the shared store is
+//! lost or goes back in time.
+
+use hsm_e2e::wait;
+use hsm_hosts::{Cluster, ClusterOptions, Cut, Finished, Machine};
+use serde_json::Value;
+
+use crate::fixture;
+
+/// So many machines, and one member of etcd on the first.
+fn small(machines: u8) -> ClusterOptions {
+    ClusterOptions { machines, etcd_members: 1, ..ClusterOptions::default() }
+}
+
+/// Repeats a command until it succeeds: on a busy machine etcd may be silent for a moment.
+#[track_caller]
+fn eventually(mut command: impl FnMut() -> Finished) -> String {
+    let mut printed = String::new();
+    wait::patiently("the command succeeds", || {
+        let ended = command();
+        eprint!("{}", ended.stderr);
+        printed = ended.stdout;
+        ended.code == Some(0)
+    });
+    printed
+}
+
+#[track_caller]
+fn make(machine: &Machine, label: &str) {
+    let line = format!("key generate-asymmetric-pair ec --curve p256 --label {label} --usage sign");
+    eventually(|| {
+        machine.hsm_as("web", &line);
+        machine.hsm_as("web", &format!("key info {label}"))
+    });
+}
+
+/// Whether a machine lists a key. Waits until it lets a user log in.
+#[track_caller]
+fn has(machine: &Machine, label: &str) -> bool {
+    eventually(|| machine.hsm_as("web", "key list")).contains(label)
+}
+
+#[track_caller]
+fn await_trouble(machine: &Machine, words: &str) {
+    wait::patiently(words, || machine.status()["trouble"].to_string().contains(words));
+}
+
+/// Stops etcd, runs a line of the shell on its data, and starts it.
+fn with_etcd_stopped(cluster: &Cluster, line: &str) {
+    cluster.stop_etcd();
+    cluster.machine(1).run(line);
+    cluster.start_etcd();
+}
+
+#[test]
+fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
+    let Some(cluster) = fixture::boot(small(3)) else { return };
+    let [first, second, third] = [1, 2, 3].map(|host| cluster.machine(host));
+    cluster.start_etcd();
+    cluster.found();
+    first.publish();
+    second.join();
+    make(second, "made-on-second");
+    assert!(second.store("leave --last").stderr.contains("others are still there"));
+
+    // The number of a machine that has left is not given away while the store has its anchors.
+    second.stop_engines();
+    second.start_engines();
+    eventually(|| second.store("leave"));
+    assert_eq!(second.status()["standing"], "own");
+    third.join();
+    assert_eq!(third.status()["machine"], 2);
+    wait::patiently("the machine is shown as one that has left", || {
+        third.hsm_as("alice", "cluster info").stdout.contains("machine 1 (host-2) has left")
+    });
+    eventually(|| third.hsm_as("alice", "cluster forget 1 --yes"));
+    second.join();
+    assert_eq!(second.status()["machine"], 1);
+
+    eventually(|| first.store("leave"));
+    eventually(|| second.store("leave"));
+    eventually(|| third.store("leave --last"));
+    let left = eventually(|| cluster.etcd().control(first, &[1], &["get", "--prefix", "/hsm/"]));
+    assert_eq!(left, "");
+    cluster.stop_etcd();
+    third.stop_link();
+    make(third, "made-alone");
+    third.stop_engines();
+    third.configure_engines("");
+    third.start_engines();
+    assert!(["www", "made-on-second", "made-alone"].iter().all(|label| has(third, label)));
+    third.hsm_as("alice", "audit verify --live --dir state/audit").success();
+}
+
+#[test]
+fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
+    let Some(cluster) = fixture::start(small(2)) else { return };
+    let [first, second] = [1, 2].map(|host| cluster.machine(host));
+    first.start_proxy();
+    make(second, "made-before");
+    with_etcd_stopped(&cluster, "rm -r etcd");
+    await_trouble(first, "has lost this cluster");
+    await_trouble(second, "has lost this cluster");
+    second.curl(first, "/").success();
+
+    second.publish();
+    assert!(has(first, "made-before"));
+    make(first, "made-after");
+    assert!(has(second, "made-after"));
+}
+
+#[test]
+fn a_shared_store_that_went_back_in_time_is_mended_or_a_person_chooses() {
+    let Some(cluster) = fixture::start(small(2)) else { return };
+    let [first, second] = [1, 2].map(|host| cluster.machine(host));
+    let lose = |label| {
+        first.stop_link();
+        with_etcd_stopped(&cluster, "cp -a etcd snapshot");
+        make(second, label);
+        cluster.stop_etcd();
+        first.run("rm -r etcd && mv snapshot etcd");
+    };
+
+    // The machine that has the lost change is the first to come back.
+    lose("given-back");
+    cluster.start_etcd();
+    second.await_contact();
+    first.start_link();
+    assert!(has(first, "given-back"));
+
+    // The other one is, and changes something.
+    lose("given-up");
+    second.stop_link();
+    cluster.start_etcd();
+    first.start_link();
+    make(first, "in-its-place");
+    second.start_link();
+    await_trouble(second, "gone another way");
+    let refused = second.hsm_as("web", "key list");
+    assert!(refused.stderr.contains("hsm-engine store follow"), "{refused:?}");
+    wait::patiently("it lists what would be given up", || {
+        second.store("follow").stdout.contains("changes are only on this machine")
+    });
+    assert_eq!(second.status()["parted"], true);
+
+    eventually(|| second.store("follow --yes"));
+    second.await_contact();
+    assert!(has(second, "in-its-place") && !has(second, "given-up"));
+    wait::patiently("the trouble is over", || second.status()["trouble"] == Value::Null);
+}
+
+#[test]
+fn a_machine_that_is_cut_off_signs_after_a_restart_and_stops_after_stale_for() {
+    let Some(cluster) = fixture::start(small(2)) else { return };
+    let [first, alone] = [1, 2].map(|host| cluster.machine(host));
+    eventually(|| alone.hsm_as("alice", "user set-peer-uid web --peer-uid 0"));
+    alone.start_proxy();
+    cluster.network().cut(2, Cut::BothWays);
+    eventually(|| first.hsm_as("web", "key delete www --yes"));
+
+    alone.stop_engines();
+    alone.start_engines();
+    eventually(|| alone.curl(alone, "/"));
+    let by_uid = |line| alone.hsm(&format!("--user web --peer {line}"));
+    by_uid("key info www").success();
+    for refused in [by_uid("key delete www --yes"), alone.hsm_as("web", "key list")] {
+        assert!(refused.stderr.contains("changes nothing and checks no password"), "{refused:?}");
+    }
+
+    // The time counts from the last contact, whenever the engines were started.
+    alone.stop_engines();
+    alone.configure_engines("[cluster]\nstale-for = \"30s\"\n");
+    alone.start_engines();
+    for engine in ["run/engine-0.sock", "run/engine-1.sock"] {
+        let line = format!("--engine {engine} --user web --peer key info www");
+        wait::patiently("the engine stops", || alone.hsm(&line).stderr.contains("(stale-for)"));
+    }
+    assert_ne!(alone.curl(alone, "/").code, Some(0));
+
+    cluster.network().mend();
+    assert!(!has(alone, "www"));
+}
