@@ -63,7 +63,7 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     concurrency: Option<u16>,
     /// Keys of the largest store that `scale` fills and sites of `sites` (1,000,000 by default),
-    /// and keys of those of `rotation` and `machines` (100,000)
+    /// and keys of those of `rotation`, `pkcs11` and `machines` (100,000)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(10..))]
     keys: Option<u64>,
     /// Connections that `idle` keeps.
@@ -96,7 +96,8 @@ enum Work {
     Tail,
     /// Signatures through an engine's socket, beside raw ones of aws-lc-rs.
     Engine,
-    /// Signatures by the PKCS#11 library, from programs and from nginx, beside SoftHSM.
+    /// Signatures by the PKCS#11 library, from programs and from nginx, beside SoftHSM; and
+    /// searches among 100,000 keys.
     Pkcs11,
     /// Start and memory of an engine with 10³ to 10⁶ keys. The largest store takes a quarter of an
     /// hour to fill.

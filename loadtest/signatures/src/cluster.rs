@@ -19,7 +19,7 @@ const ADMIN: &str = "admin";
 pub(crate) const USER: &str = "web";
 
 /// Not a secret: the cluster exists only in a temporary directory while the benchmark runs.
-const PASSWORD: &str = "the benchmark's password";
+pub(crate) const PASSWORD: &str = "the benchmark's password";
 
 /// Longer than it takes to generate an RSA key.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -124,7 +124,7 @@ pub(crate) fn token(engine: &Engine) -> Outcome<SessionToken> {
     Ok(token)
 }
 
-fn numbered(number: u64) -> String {
+pub(crate) fn numbered(number: u64) -> String {
     format!("key-{number:07}")
 }
 

@@ -36,15 +36,8 @@ impl Signers {
         algorithm: Algorithm,
         threads: usize,
     ) -> Outcome<Self> {
-        let library = Pkcs11::new(library)?;
-        library.initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK))?;
-        let slots = library.get_slots_with_initialized_token()?;
-        let slot = *slots.first().ok_or("the library has no token")?;
-        let sessions = (0..threads)
-            .map(|_| library.open_ro_session(slot))
-            .collect::<cryptoki::error::Result<Vec<_>>>()?;
+        let sessions = log_in(library, pin, threads)?;
         let first = sessions.first().ok_or("no threads")?;
-        first.login(UserType::User, Some(&AuthPin::new(pin.into())))?;
         let label = cluster::label(algorithm);
         let wanted =
             [Attribute::Class(ObjectClass::PRIVATE_KEY), Attribute::Label(label.as_bytes().into())];
@@ -81,6 +74,20 @@ impl Signers {
             "cpu_seconds": cpu_time()?.saturating_sub(before).as_secs_f64(),
         }))
     }
+}
+
+/// Loads a library, and returns a session of its first token for each thread.
+pub(crate) fn log_in(library: &Path, pin: &str, threads: usize) -> Outcome<Vec<Session>> {
+    let library = Pkcs11::new(library)?;
+    library.initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK))?;
+    let slots = library.get_slots_with_initialized_token()?;
+    let slot = *slots.first().ok_or("the library has no token")?;
+    let sessions = (0..threads)
+        .map(|_| library.open_ro_session(slot))
+        .collect::<cryptoki::error::Result<Vec<_>>>()?;
+    let first = sessions.first().ok_or("no threads")?;
+    first.login(UserType::User, Some(&AuthPin::new(pin.into())))?;
+    Ok(sessions)
 }
 
 fn sign_until(

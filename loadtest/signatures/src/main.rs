@@ -10,6 +10,7 @@ mod machines;
 mod pipeline;
 mod raw;
 mod rotation;
+mod searches;
 mod sites;
 
 use std::path::PathBuf;
@@ -66,6 +67,15 @@ enum Command {
         algorithm: Algorithm,
         #[arg(long)]
         threads: usize,
+    },
+    /// Finds single keys through the PKCS#11 library, among so many that `fill` has made.
+    Searches {
+        #[command(flatten)]
+        engine: Engine,
+        #[arg(long)]
+        library: PathBuf,
+        #[arg(long)]
+        keys: u64,
     },
     /// One signature at a time, by the engine and raw in turns; medians in microseconds.
     Latency {
@@ -193,6 +203,7 @@ fn run(command: &Command) -> Outcome<Value> {
             let mut signers = Signers::new(library, pin, *algorithm, *threads)?;
             take_turns(|time| signers.run_for(time))
         }
+        Command::Searches { engine, library, keys } => searches::measure(engine, library, *keys),
         Command::Latency { engine, algorithm, count } => latency(engine, *algorithm, *count),
         Command::Fill { engine, from, to } => cluster::fill(engine, *from..*to).map(done),
         Command::Sites { engine, sites } => sites::make(engine, sites).map(done),

@@ -86,6 +86,22 @@ impl EngineSetup {
         cores.on_client(|| report_of(self.speaking(0, command, arguments)))
     }
 
+    /// The same for a client that loads the PKCS#11 library, whose token is the provisioned user.
+    pub(super) fn client_with_library(
+        &self,
+        cores: &Cores,
+        command: &str,
+        arguments: &[&str],
+    ) -> Result<Value, Error> {
+        let (settings, engines) = (self.directory.path("pkcs11.toml"), [self.directory.socket(0)]);
+        let text = format!("engines = {engines:?}\n[[slot]]\nlabel = \"web\"\nuser = \"web\"\n");
+        std::fs::write(&settings, text).map_err(Error::file(&settings))?;
+        let mut client = self.speaking(0, command, arguments);
+        client.arg("--library").arg(self.programs.join("libhsm_pkcs11.so"));
+        client.env("HSM_PKCS11_CONFIG", settings);
+        cores.on_client(|| report_of(client))
+    }
+
     /// Runs a client of this engine on the engine's core.
     pub(super) fn neighbour(
         &self,

@@ -1,8 +1,12 @@
 //! `cargo xtask bench pkcs11`: compares our PKCS#11 library and its engines with SoftHSM.
 //!
-//! First the signatures of one process with one thread and with many, all cores for both sides.
+//! First searches among many keys, by our library alone.
+//!
+//! Then the signatures of one process with one thread and with many, all cores for both sides.
 //! They alternate quickly, because the speed of a shared machine changes. Then the handshakes of
 //! nginx with either library, on one core, per CPU-second of all processes.
+
+mod searches;
 
 use std::path::Path;
 use std::process::Command;
@@ -19,6 +23,7 @@ use super::peers::{Kind, PIN, Peer, Setting, Stage, Token};
 use super::scenario::WITH_A_TOKEN;
 use crate::error::Error;
 use crate::process::HelperProgram;
+use searches::Searches;
 
 /// Lowest rate, as a multiple of SoftHSM's.
 const GOAL: f64 = 3.0;
@@ -33,6 +38,7 @@ const TURN_MILLIS: u64 = 500;
 struct Results {
     when: String,
     machine: Machine,
+    searches: Searches,
     signatures: Vec<Row>,
     nginx: Comparison,
 }
@@ -62,6 +68,9 @@ struct Signer {
 }
 
 pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) -> Result<(), Error> {
+    let searches = Searches::measure(bench.keys.unwrap_or(100_000), programs, cores)?;
+    print!("\n{}", searches.table());
+
     let stage = Stage::set(programs, cores)?;
     let signatures = signatures(bench, &Setting { on_all_cores: true, ..stage.setting() })?;
     print!("\n{}", table(&signatures));
@@ -92,7 +101,8 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
         }
     }
     println!("\n{}", nginx.table());
-    let results = Results { when: now(), machine: machine::describe(root), signatures, nginx };
+    let results =
+        Results { when: now(), machine: machine::describe(root), searches, signatures, nginx };
     write_json(&bench.reports(root), "pkcs11", &results)
 }
 

@@ -26,7 +26,7 @@ const SECONDS: f64 = 1.0;
 
 /// Keys of a provisioned cluster, one for each algorithm. They count for the limit of 1,000,000
 /// keys.
-const PROVISIONED: u64 = 2;
+pub(super) const PROVISIONED: u64 = 2;
 
 /// Room for all keys, to measure the memory that each takes.
 const SETTINGS: &str = "key-cache = 2000000";

@@ -1,0 +1,63 @@
+//! How long a program takes to find one key among many through the library.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::bench::cores::Cores;
+use crate::bench::engine_process::{EngineSetup, memory_directory};
+use crate::bench::figures::median;
+use crate::bench::scale::PROVISIONED;
+use crate::error::Error;
+
+/// No search after the first list may take as long.
+const GOAL_MILLIS: f64 = 10.0;
+
+/// The time of each search, from `C_FindObjectsInit` to `C_FindObjectsFinal`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Searches {
+    /// As many as the first list had.
+    keys: u64,
+    before_list_ms: Vec<f64>,
+    first_list_ms: f64,
+    by_label_ms: Vec<f64>,
+    by_id_ms: Vec<f64>,
+    after_deletion_ms: Vec<f64>,
+}
+
+impl Searches {
+    /// Fills the store of a new engine with `keys`, and searches there.
+    pub(super) fn measure(keys: u64, programs: &Path, cores: &Cores) -> Result<Self, Error> {
+        let scratch = memory_directory()?;
+        let setup = EngineSetup::prepare(scratch.path(), programs, "")?;
+        let mut engine = setup.start(cores)?;
+        setup.await_ready(&mut engine)?;
+        setup.client(cores, "provision", &[])?;
+        let numbered = (keys - PROVISIONED).to_string();
+        setup.client(cores, "fill", &["--from", "0", "--to", &numbered])?;
+        let report = setup.client_with_library(cores, "searches", &["--keys", &numbered])?;
+        serde_json::from_value(report).map_err(|error| Error::LoadReport(error.to_string()))
+    }
+
+    pub(super) fn table(&self) -> String {
+        let mut text = format!(
+            "The first list of {} keys took {:.0} ms.\n\n\
+             | one key is found | median | most | goal |\n|---|---|---|---|\n",
+            self.keys, self.first_list_ms
+        );
+        for (how, millis) in [
+            ("by label, before the first list", &self.before_list_ms),
+            ("by label", &self.by_label_ms),
+            ("by id", &self.by_id_ms),
+            ("by label, after another program has deleted a key", &self.after_deletion_ms),
+        ] {
+            let (middle, most) =
+                (median(millis.clone()), millis.iter().copied().fold(0.0, f64::max));
+            let verdict = if most < GOAL_MILLIS { "met" } else { "**not met**" };
+            text += &format!(
+                "| {how} | {middle:.2} ms | {most:.2} ms | {GOAL_MILLIS} ms: {verdict} |\n"
+            );
+        }
+        text
+    }
+}
