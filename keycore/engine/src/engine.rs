@@ -19,6 +19,7 @@ use crate::session::refusal_throttle::Throttle;
 use crate::session::{Session, SessionChange};
 use crate::state::Engine;
 use crate::store::unseal_secret::UnsealSecret;
+use crate::users::login;
 
 /// Longest request that waits for a worker before its connection is logged in, in bytes: logins,
 /// resumes and activations are shorter. The limit keeps clients that are not logged in from filling
@@ -266,7 +267,8 @@ impl Engine {
         {
             return Ok(());
         }
-        self.end_handover(now)
+        login::take_back_right_attempts(self)
+            .and_then(|()| self.end_handover(now))
             .and_then(|()| self.end_preparation(now))
             .and_then(|()| self.end_untied_sessions(now))
             .and_then(|()| self.delete_retired(now))

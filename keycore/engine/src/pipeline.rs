@@ -86,9 +86,10 @@ fn serve_untimed(
     let mut decided = decide(engine, request, caller, now, &place, &mut facts);
     if let (Err(denial), Place::Worker) = (&decided, &place)
         && may_be_new_elsewhere(engine, request, denial)
-        && engine.fetch_news(now)
     {
-        decided = decide(engine, request, caller, now, &place, &mut facts);
+        decided = engine
+            .look_again(now)
+            .and_then(|()| decide(engine, request, caller, now, &place, &mut facts));
     }
     let decided = match decided {
         Ok(Executed::Deferred(cost)) => return Served::Deferred(cost),

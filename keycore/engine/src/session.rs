@@ -235,6 +235,11 @@ impl Session {
         ))
     }
 
+    /// Whether its user, or the user's credentials, may be newer than the snapshot.
+    pub(crate) fn may_be_newer_than(&self, snapshot: &Snapshot) -> bool {
+        snapshot.users.get(&self.user).is_none_or(|user| user.credential < self.credential)
+    }
+
     /// When it was opened, by the clock of the engine that opened it.
     pub(crate) fn issued_at(&self) -> UnixMillis {
         self.issued_at

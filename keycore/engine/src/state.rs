@@ -11,6 +11,7 @@ pub(crate) mod store_trouble;
 pub(crate) mod unsealing;
 pub(crate) mod zeroized;
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 
@@ -90,6 +91,9 @@ pub struct Engine {
     /// concurrent right passwords are not counted as wrong attempts.
     pub(crate) logins: [Mutex<()>; LOGIN_LOCKS],
     pub(crate) guesses: GuessLimit,
+    /// Users whose right password still counts as an attempt, because the store failed after it was
+    /// checked; each with its `credential` counter.
+    pub(crate) right_attempts: Mutex<HashMap<UserId, u64>>,
     /// The sessions with connections to this replica.
     pub(crate) sessions: Arc<SessionRegistry>,
     /// Connections that sessions end with, and that have ended.
@@ -162,6 +166,7 @@ impl Engine {
             identity: RwLock::default(),
             logins: [const { Mutex::new(()) }; LOGIN_LOCKS],
             guesses: GuessLimit::default(),
+            right_attempts: Mutex::default(),
             sessions: Arc::default(),
             loose_ties: Arc::default(),
             password_checks: AtomicU64::new(0),

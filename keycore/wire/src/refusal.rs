@@ -197,7 +197,7 @@ codes! {
     /// differs from those of most other machines: the engine deletes nothing whose time is over.
     ClockOff = 109, Engine, false;
     /// This engine can't reach the shared store, so it changes nothing and checks no password. It
-    /// still uses keys. Nothing was done: ask another one.
+    /// still uses the keys that it knows. Nothing was done: ask another one.
     ReadOnly = 110, Engine, true;
 }
 

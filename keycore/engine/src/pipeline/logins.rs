@@ -104,7 +104,7 @@ pub(super) fn resume(
         // yet.
         (Err(_), Place::Loop(..)) => return Ok(Executed::Deferred(Cost::Lookup)),
         (Err(_), Place::Worker) => {
-            engine.fetch_news(now);
+            let _or_the_client_logs_in_anew = engine.look_again(now);
             Session::resume(&resume.token, keys, now, limits)?
         }
     };
@@ -112,8 +112,11 @@ pub(super) fn resume(
     match place {
         Place::Loop(..) if !good => Ok(Executed::Deferred(Cost::Lookup)),
         Place::Worker if !good => {
-            // Without news this replica decides by what it knows.
-            engine.fetch_news(now);
+            // A client throws away a token that is said to have ended.
+            let looked = engine.look_again(now);
+            if session.may_be_newer_than(&engine.snapshot()) {
+                looked?;
+            }
             begin_session(context, session, facts)
         }
         _ => begin_session(context, session, facts),

@@ -77,6 +77,18 @@ impl Engine {
         is_complete || !self.is_shared()
     }
 
+    /// Fetches the news because something was not found. Refuses if they can't be had, so that the
+    /// client asks an engine that knows. An engine that is out of touch does not wait for them:
+    /// such requests may take all workers.
+    pub(crate) fn look_again(&self, now: Now) -> Result<(), Denial> {
+        if self.freshness.age(now).is_none_or(|age| age < IN_TOUCH) && self.fetch_news(now) {
+            return Ok(());
+        }
+        let why = self.why_without_news();
+        let detail = format!("not known here, but another machine may have made it: {why}");
+        Err(Denial::new(RefusalCode::ReadOnly, detail))
+    }
+
     /// Fetches the news if this request needs them, and refuses it if they can't be had. So the
     /// refusals of a change are as exact as its commit.
     pub(crate) fn check_contact(&self, request: &Request<'_>, now: Now) -> Result<(), Denial> {

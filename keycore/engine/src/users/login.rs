@@ -10,6 +10,7 @@ use keycore_wire::{Login, PeerLogin, RefusalCode, Role, UserId, UserName};
 
 use crate::crypto::password;
 use crate::denial::Denial;
+use crate::lock::locked;
 use crate::options::Now;
 use crate::policy::Permission;
 use crate::session::Session;
@@ -160,6 +161,7 @@ pub(crate) fn check_password(
     password: &[u8],
     now: Now,
 ) -> Result<Checked, Denial> {
+    take_back_right_attempts(engine)?;
     let (mut seen, mut quiet) = (None, 0);
     let enough = if engine.is_shared() { QUIET_LOOKS } else { 1 };
     for _ in 0..LOOKS {
@@ -242,7 +244,7 @@ fn check_once(
         ));
     }
     let credential = user.content.credential;
-    engine.transact(|records| {
+    let reset = engine.transact(|records| {
         let now = records.load::<User>(user.id)?;
         let Some(mut now) = now.filter(|now| now.content.credential == credential) else {
             return Err(Denial::bad_credentials(
@@ -251,9 +253,36 @@ fn check_once(
         };
         now.content.attempts = 0;
         put(records, UserId(now.id.0), Some(now.version), &now.content)
-    })?;
+    });
+    if reset.is_err() {
+        locked(&engine.right_attempts).insert(UserId(user.id.0), credential);
+    }
+    reset?;
     let second_factor = user.content.second_factor.is_some();
     Ok(Checked { id: UserId(user.id.0), credential, second_factor })
+}
+
+/// Takes back the attempts whose passwords were right, where the store has failed before they were
+/// reset. Otherwise an outage during a rush of logins would lock the user.
+pub(crate) fn take_back_right_attempts(engine: &Engine) -> Result<(), Denial> {
+    loop {
+        let next = locked(&engine.right_attempts).extract_if(|_, _| true).next();
+        let Some((id, credential)) = next else { return Ok(()) };
+        let taken = engine.transact(|records| match records.load::<User>(RecordId(id.0))? {
+            Some(mut user)
+                if user.content.credential == credential && user.content.attempts > 0 =>
+            {
+                user.content.attempts -= 1;
+                put(records, id, Some(user.version), &user.content)
+            }
+            _ => Ok(()),
+        });
+        // A damaged record must not keep other users from logging in.
+        if taken.as_ref().is_err_and(|denial| denial.refusal.code != RefusalCode::Internal) {
+            locked(&engine.right_attempts).insert(id, credential);
+            return taken;
+        }
+    }
 }
 
 /// Refuses a locked account. It stays locked until an admin sets a new password. An admin's account

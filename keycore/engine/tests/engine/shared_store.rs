@@ -3,8 +3,8 @@
 mod cluster;
 mod histories;
 
-use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use keycore_engine::{FollowError, Resealed};
@@ -110,6 +110,21 @@ fn a_machine_that_is_cut_off_signs_for_stale_for_and_changes_nothing() {
     assert_eq!(there.refused(&sign(deleted)), RefusalCode::NotFound);
     there.call(&sign(kept)).unwrap();
     assert_eq!(troubles(alone), []);
+}
+
+#[test]
+fn a_machine_that_is_cut_off_does_not_deny_what_it_cannot_know() {
+    let cluster = Cluster::active(1);
+    let [mut here, mut there, mut gone] = clients(&cluster);
+    let ended = Resume { token: gone.login("web", PASSWORD).unwrap().token };
+    gone.call(&Logout).unwrap();
+    cluster.pass(MOMENT);
+    cluster.machines[1].cut(Cut::Everything);
+    assert_eq!(there.refused(&sign(new_key(&mut here, "new"))), RefusalCode::ReadOnly);
+    cluster.engines[0].client_of("root").call(&UserLogout { name: name("web") }).unwrap();
+    let newer = Resume { token: here.login("web", PASSWORD).unwrap().token };
+    assert_eq!(there.refused(&newer), RefusalCode::ReadOnly);
+    assert_eq!(there.refused(&ended), RefusalCode::SessionEnded);
 }
 
 #[test]
@@ -295,16 +310,12 @@ fn a_shared_store_that_claims_to_be_erased_empties_no_copy() {
     assert_eq!(cluster.machines[1].records(), cluster.machines[0].records());
 }
 
-/// A link whose commits hang. Each sends a channel, and goes on when that is dropped.
-struct Hanging(Arc<Sharing>, Sender<Sender<()>>);
+/// A link with a function that may answer a commit in its place.
+struct Disturbed<F>(Arc<Sharing>, F);
 
-impl Link for Hanging {
-    fn commit(&self, _commit: &Commit) -> Carried {
-        let (release, released) = mpsc::channel();
-        self.1.send(release).unwrap();
-        let waited = released.recv_timeout(Duration::from_mins(1));
-        assert_eq!(waited, Err(mpsc::RecvTimeoutError::Disconnected), "others waited for it");
-        Carried::Unknown
+impl<F: Fn() -> Option<Carried> + Send + Sync> Link for Disturbed<F> {
+    fn commit(&self, commit: &Commit) -> Carried {
+        self.1().unwrap_or_else(|| self.0.link().commit(commit))
     }
 
     fn refresh(&self) -> bool {
@@ -329,10 +340,37 @@ impl Link for Hanging {
 }
 
 #[test]
+fn an_outage_while_right_passwords_are_checked_locks_nobody_for_good() {
+    let cluster = Cluster::active(1);
+    let interrupted = |index| {
+        // The first commit counts the attempt, and the second would reset it.
+        let commits = AtomicU32::new(0);
+        let fail =
+            move || (commits.fetch_add(1, Ordering::SeqCst) == 1).then_some(Carried::Unreachable);
+        let link = Sharing::new(Box::new(Disturbed(Arc::clone(&cluster.links[1]), fail)));
+        let replica = cluster.open(1, index, &link, Some(UNSEAL)).unwrap();
+        replica.client().login("web", PASSWORD).unwrap_err();
+        replica
+    };
+    let replicas: Vec<_> = (1..=6).map(interrupted).collect();
+    let log_in = || cluster.engines[0].client().login("web", PASSWORD);
+    assert_eq!(log_in().unwrap_err().code, RefusalCode::AccountLocked);
+    replicas[0].engine.tidy(replicas[0].now()).unwrap();
+    log_in().unwrap();
+}
+
+#[test]
 fn a_commit_that_hangs_delays_neither_cold_keys_nor_deletions() {
     let cluster = Cluster::active(1);
     let (hangs, hanging) = mpsc::channel();
-    let link = Sharing::new(Box::new(Hanging(Arc::clone(&cluster.links[1]), hangs)));
+    let hang = move || {
+        let (release, released) = mpsc::channel::<()>();
+        hangs.send(release).unwrap();
+        let ended = released.recv_timeout(Duration::from_mins(1));
+        assert_eq!(ended, Err(mpsc::RecvTimeoutError::Disconnected), "others waited for it");
+        Some(Carried::Unknown)
+    };
+    let link = Sharing::new(Box::new(Disturbed(Arc::clone(&cluster.links[1]), hang)));
     let replica = cluster.open(1, 1, &link, Some(UNSEAL)).unwrap();
     let mut here = cluster.engines[0].client();
     let resume = Resume { token: here.login("web", PASSWORD).unwrap().token };
