@@ -61,7 +61,9 @@ fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
     first.publish();
     second.join();
     make(second, "made-on-second");
-    assert!(second.store("leave --last").stderr.contains("others are still there"));
+    wait::patiently("only the last machine takes the cluster with it", || {
+        second.store("leave --last").stderr.contains("others are still there")
+    });
 
     // The number of a machine that has left is not given away while the store has its anchors.
     second.stop_engines();
@@ -102,6 +104,7 @@ fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
     await_trouble(first, "has lost this cluster");
     await_trouble(second, "has lost this cluster");
     second.curl(first, "/").success();
+    assert!(second.store("leave").stderr.contains("may have records that no other has"));
 
     second.publish();
     assert!(has(first, "made-before"));
@@ -136,12 +139,17 @@ fn a_shared_store_that_went_back_in_time_is_mended_or_a_person_chooses() {
     make(first, "in-its-place");
     second.start_link();
     await_trouble(second, "gone another way");
-    let refused = second.hsm_as("web", "key list");
-    assert!(refused.stderr.contains("hsm-engine store follow"), "{refused:?}");
+    wait::patiently("clients are told what to do", || {
+        second.hsm_as("web", "key list").stderr.contains("hsm-engine store follow")
+    });
     wait::patiently("it lists what would be given up", || {
         second.store("follow").stdout.contains("changes are only on this machine")
     });
     assert_eq!(second.status()["parted"], true);
+    assert_ne!(second.store("join").code, Some(0));
+    wait::patiently("the others see that it applies nothing", || {
+        first.hsm_as("alice", "cluster info").stdout.contains(" 0 (")
+    });
 
     eventually(|| second.store("follow --yes"));
     second.await_contact();

@@ -161,7 +161,7 @@ fn end(
             Ok(()) => return Ok(endpoint.clone()),
             Err(failure) if is_not_found(&failure) => unknown = Some(failure),
             Err(failure) if failure.is_lost_connection() || is_out_of_service(&failure) => {
-                silent = Some(failure)
+                silent = Some(failure);
             }
             Err(failure) => return Err(failure),
         }

@@ -27,6 +27,7 @@ mod copier;
 mod listener;
 mod news;
 pub(crate) mod number;
+mod parted;
 mod reader;
 pub(crate) mod status;
 mod stream;
@@ -125,8 +126,8 @@ struct State {
     told: Option<(Option<Head>, Revision)>,
     /// Wakes the thread that follows the store.
     follower: Weak<SyncSender<()>>,
-    /// The machine has got another number, so this process has to be started anew.
-    renumbered: bool,
+    /// Why this process has to be started anew.
+    restart: Option<&'static str>,
     /// Records in the copy were not written by this cluster's engines.
     forged: bool,
     /// Collects the commits of the shared store, while somebody asks for its past.
@@ -180,8 +181,9 @@ impl StoreLink {
         let (socket, file) = listener::bind(config, index)?;
         let copiers = SharedCopy::open(&store_path(config), Arc::clone(&sharing))?;
         let allowed = listener::filter(cluster.link_uid, overflow_uid);
+        let parted = parted::Parted::read(&config.state_dir, index);
         let started = listener::start(socket, allowed, &link)
-            .and_then(|streams| reader::start(link.clone(), copy, streams))
+            .and_then(|streams| reader::start(link.clone(), copy, parted, streams))
             .and_then(|()| copier::start(link.clone(), copiers, Arc::clone(&sharing), config));
         started.map_err(StartError::system("can't start a thread"))?;
         let status = status::path(config, index);
@@ -253,9 +255,13 @@ impl StoreLink {
         self.state().copy.is_some()
     }
 
-    /// Whether the machine has got another number in the cluster since this process was started.
-    pub(crate) fn is_renumbered(&self) -> bool {
-        self.state().renumbered
+    /// Why this process has to be started anew, if it has to.
+    pub(crate) fn reason_to_restart(&self) -> Option<&'static str> {
+        self.state().restart
+    }
+
+    fn note_renumbered(&self) {
+        self.state().restart = Some("this machine has another number in the cluster");
     }
 
     /// Tells the link what this replica has, if that is new.
@@ -263,7 +269,7 @@ impl StoreLink {
         let Some(connection) = self.state().connection.clone() else { return };
         connection.send_latest(|| {
             let mut state = self.state();
-            let now = (state.copy, state.applied);
+            let now = (state.copy, state.applied_of_the_cluster());
             let is_new = state.told.replace(now) != Some(now);
             is_new.then_some(FromEngine::Have { copy: now.0, applied: now.1 })
         });
@@ -349,7 +355,7 @@ impl StoreLink {
             connection.send_latest(|| {
                 let mut state = self.state();
                 state.told = None;
-                Some(FromEngine::Have { copy: Some(base), applied: state.applied })
+                Some(FromEngine::Have { copy: Some(base), applied: state.applied_of_the_cluster() })
             });
         }
         let mut state = self.state();
@@ -413,6 +419,12 @@ impl Shared {
 }
 
 impl State {
+    /// How far the engine has applied the shared store's commits. Those of another history have the
+    /// same numbers, and must not make `hsm --wait` believe that a deletion has arrived.
+    fn applied_of_the_cluster(&self) -> Revision {
+        if self.trouble.is_some() { Revision(0) } else { self.applied }
+    }
+
     /// The connection, if the shared store can be reached by it.
     fn reachable(&self, now: Duration) -> Option<&Arc<Writer>> {
         let in_reach = self.unreachable.is_none() && now.saturating_sub(self.heard) < SILENCE;

@@ -1,6 +1,7 @@
 //! `hsm-engine store`: has the running engines share their store with other machines.
 
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -95,6 +96,15 @@ impl StoreCommand {
         if config.cluster.is_none() {
             return Err(StartError::NoCluster { path: self.config().to_owned() });
         }
+        // Root would follow links that the engines' user has put there.
+        if let Ok(state) = std::fs::metadata(&config.state_dir)
+            && state.uid() != rustix::process::geteuid().as_raw()
+        {
+            let (path, owner) = (config.state_dir.display(), state.uid());
+            return Err(unfulfilled(&format!(
+                "{path} belongs to user {owner}: run this as that user"
+            )));
+        }
         let said = match self {
             Self::Publish { .. } => fulfil(config, Want::Publish)?,
             Self::Join { .. } => fulfil(config, Want::Join)?,
@@ -126,14 +136,14 @@ fn follow(config: &Config, yes: bool) -> Result<String, StartError> {
 
 /// Has an engine fulfil a wish, shows its progress, and returns the last word.
 fn fulfil(config: &Config, want: Want) -> Result<String, StartError> {
-    let only_one = Lock::try_take(&config.state_dir.join("wish.lock"))?;
+    let wishes = Wishes::of(&config.state_dir);
+    let only_one = Lock::try_take(&wishes.lock_path())?;
     let Some(_only_one) = only_one else {
         return Err(unfulfilled("another `hsm-engine store` is at work"));
     };
     if !engines_run(config) {
         return Err(unfulfilled("no engine runs here with this configuration: start hsm-engine"));
     }
-    let wishes = Wishes::of(&config.state_dir);
     wishes.clear();
     let number = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
     // JSON's numbers are exact up to 2^53.
@@ -172,8 +182,7 @@ fn fulfil(config: &Config, want: Want) -> Result<String, StartError> {
             }
         } else if heard.elapsed() >= RESTARTED {
             return Err(unfulfilled(
-                "the engines have ended, and go on with this when they are started; their log says \
-                 why",
+                "the engines have ended, and their log says why; start them, and repeat this",
             ));
         }
         std::thread::sleep(LOOK_EVERY);

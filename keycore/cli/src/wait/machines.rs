@@ -14,6 +14,7 @@ const MARGIN_SECS: u64 = 2;
 /// How far the machines are with one change.
 pub(super) struct Progress {
     revision: u64,
+    first_look: Option<Instant>,
     /// Since when a machine reports no engines. They may run on without its link.
     without_engines: BTreeMap<u16, Instant>,
     stopped: Vec<MachineStatus>,
@@ -21,7 +22,7 @@ pub(super) struct Progress {
 
 impl Progress {
     pub(super) fn new(revision: u64) -> Self {
-        Self { revision, without_engines: BTreeMap::new(), stopped: Vec::new() }
+        Self { revision, first_look: None, without_engines: BTreeMap::new(), stopped: Vec::new() }
     }
 
     /// The machines that lacked the change at the last look, but had stopped signing.
@@ -39,7 +40,15 @@ impl Progress {
         let longest = list.machines.iter().map(|it| it.stale_for_secs).max().unwrap_or(0);
         let mut pending = Vec::new();
         self.stopped.clear();
-        for machine in list.machines.iter().filter(|it| it.applied < self.revision) {
+        // What a machine reported before the change is of another history, however high its number:
+        // the shared store has gone back in time since.
+        let waited = now.duration_since(*self.first_look.get_or_insert(now)).as_secs();
+        let revision = self.revision;
+        let lacks_it = |it: &&MachineStatus| {
+            let is_from_before = is_silent(it) && u64::from(it.silent_secs) > waited + MARGIN_SECS;
+            it.applied < revision || is_from_before && !it.has_left()
+        };
+        for machine in list.machines.iter().filter(lacks_it) {
             let silent = u64::from(machine.silent_secs);
             let (why, cut_off_for) = if machine.engines == 0 {
                 let since = *self.without_engines.entry(machine.machine).or_insert(now);
@@ -90,6 +99,13 @@ mod tests {
         assert_eq!(progress.stopped().len(), 1);
         list.contact = Contact::CutOff { since_secs: 62, signs_for_secs: 100 };
         assert_eq!(stops_in(&mut progress, &list, now), [None], "the silence proves nothing");
+    }
+
+    #[test]
+    fn a_report_from_before_the_change_proves_nothing() {
+        let (mut list, now) = (sample(), Instant::now());
+        (list.machines[1].applied, list.machines[1].silent_secs) = (1000, 20);
+        assert_eq!(stops_in(&mut Progress::new(7), &list, now), [Some(42)]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use keycore_link::{Answer, CommitId, FromEngine, Revision};
 use keycore_store::{Lost, SharedCopy, Sharing, Standing, StoreError};
 
-use super::wish::{Progress, Wish, Wishes};
+use super::wish::{Progress, Want, Wish, Wishes};
 use super::{OutOfReach, Reply, StoreLink, Task, news, number, status};
 use crate::config::Config;
 use crate::directory::Lock;
@@ -108,7 +108,7 @@ impl Copier {
         let own = number::kept(&self.config.state_dir);
         let number = news::machine(&standing).map_or(own, |(number, _)| number);
         if number != self.link.0.introduction.machine {
-            self.link.state().renumbered = true;
+            self.link.note_renumbered();
             return Ok(());
         }
         self.report();
@@ -249,6 +249,13 @@ impl Copier {
         let Some(alone) = self.try_lock()? else { return Ok(()) };
         // Another replica may have fulfilled it just now.
         if self.wishes.wish() != Some(wish) {
+            return Ok(());
+        }
+        // An interrupted command must not give up records later. A join goes on after a restart.
+        if wish.want != Want::Join
+            && let Ok(Some(_nobody_waits)) = Lock::try_take(&self.wishes.lock_path())
+        {
+            self.wishes.clear();
             return Ok(());
         }
         let progress = match self.fulfil(wish, &alone) {

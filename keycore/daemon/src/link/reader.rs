@@ -10,6 +10,7 @@ use keycore_link::{Answer, Commit, CommitId, FromLink, Head, VERSION};
 use keycore_store::SharedCopy;
 
 use super::news::{Finding, Follower};
+use super::parted::Parted;
 use super::stream::Writer;
 use super::{Reply, State, StoreLink, Task};
 use crate::clock::Clock;
@@ -23,11 +24,12 @@ const HELLO: Duration = Duration::from_secs(5);
 pub(super) fn start(
     link: StoreLink,
     copy: SharedCopy,
+    parted: Parted,
     streams: Receiver<UnixStream>,
 ) -> io::Result<()> {
     let follower = Follower::new(copy, link.0.clock);
     let failures = RateLimit::default();
-    let mut reader = Reader { link, follower, introduced: None, failures };
+    let mut reader = Reader { link, follower, parted, introduced: None, failures };
     std::thread::Builder::new().name("link".into()).spawn(move || {
         let _guard = ExitOnPanic;
         for stream in streams {
@@ -50,6 +52,7 @@ pub(super) fn start(
 struct Reader {
     link: StoreLink,
     follower: Follower,
+    parted: Parted,
     /// The machine's number and mark, as the link was told.
     introduced: Option<(u16, CommitId)>,
     failures: RateLimit,
@@ -93,7 +96,8 @@ impl Reader {
             FromLink::Hello { .. } => return Err(io::Error::other("a second hello")),
             FromLink::News { asked_at, head, commits } => {
                 let asked_at = Clock::at_boottime(Duration::from_millis(asked_at));
-                self.take_news(asked_at, head, &commits);
+                // A time in the future would put off the end of `stale-for`.
+                self.take_news(asked_at.min(self.link.0.clock.mono()), head, &commits);
                 if self.follower.machine_is_other_than(self.introduced) {
                     return Err(io::Error::other("it is greeted again with the machine's number"));
                 }
@@ -115,8 +119,9 @@ impl Reader {
                 let sender = self.link.state().waiting.get(&request).cloned();
                 let is_last = last.is_some();
                 // This waits while the copier writes the records before. It may have given up.
-                let taken = sender.map(|sender| sender.send(Reply::Records { records, last }));
-                if is_last || !matches!(taken, Some(Ok(()))) {
+                let taken = sender
+                    .is_some_and(|sender| sender.send(Reply::Records { records, last }).is_ok());
+                if is_last || !taken {
                     self.link.state().waiting.remove(&request);
                 }
             }
@@ -129,6 +134,11 @@ impl Reader {
     fn take_news(&mut self, asked_at: Duration, shared: Option<Head>, commits: &[Commit]) {
         let found = self.follower.apply(asked_at, shared, commits);
         let copy = self.follower.head();
+        let found = found.map(|finding| self.parted.complete(finding, copy));
+        let is_replaced = self.parted.is_replaced_by(copy);
+        if let Ok(Err(error)) = found.as_ref().map(|finding| self.parted.note(finding, copy)) {
+            self.complain(&error);
+        }
         let mut state = self.link.state();
         if state.unreachable.take().is_some() {
             tracing::info!("the shared store is in reach again");
@@ -137,15 +147,11 @@ impl Reader {
         if let Some(history) = &mut state.history {
             history.extend(commits.iter().map(|commit| commit.head));
         }
-        let has_parted = state.trouble.as_deref() == Finding::Parted.trouble();
-        let found = found.map(|finding| match finding {
-            _ if state.forged => Finding::Forged,
-            // Only a person gives up what this machine alone has, however far the others have gone.
-            Finding::TooOld | Finding::Incomplete if has_parted && state.copy == copy => {
-                Finding::Parted
-            }
-            finding => finding,
-        });
+        let found = if state.forged { found.map(|_| Finding::Forged) } else { found };
+        if is_replaced && found.is_ok() {
+            // The other history may have an older cluster key, or other keys for sessions.
+            state.restart = Some("this machine has taken over the shared store's history");
+        }
         state.complete = matches!(found, Ok(Finding::Complete));
         let has_changed = state.copy != copy;
         state.copy = copy;

@@ -62,6 +62,11 @@ impl Wishes {
         Self { wish: state_dir.join("wish"), outcome: state_dir.join("wish-outcome") }
     }
 
+    /// The command has this lock for as long as it waits.
+    pub(crate) fn lock_path(&self) -> PathBuf {
+        self.wish.with_extension("lock")
+    }
+
     /// The wish that is not fulfilled yet.
     pub(crate) fn wish(&self) -> Option<Wish> {
         read(&self.wish)

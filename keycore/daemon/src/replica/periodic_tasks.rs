@@ -117,8 +117,8 @@ fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mps
     let (mut pause, mut next_pause) = (0, 1);
     let mut stands_still = false;
     while stopped.recv_timeout(PeriodicTasks::PERIOD) != Err(RecvTimeoutError::Disconnected) {
-        if link.is_some_and(StoreLink::is_renumbered) {
-            exit_for_restart(engine, stopped, "this machine has another number in the cluster");
+        if let Some(why) = link.and_then(StoreLink::reason_to_restart) {
+            exit_for_restart(engine, stopped, why);
         }
         if pause > 0 {
             pause -= 1;

@@ -43,13 +43,13 @@ fn a_link_is_greeted_and_one_is_enough() {
     link.send(&FromLink::Hello { version: VERSION, store: "a test's".into() });
     assert!(matches!(link.next(), FromEngine::Have { copy: None, .. }));
 
-    assert!(Connection::open(&socket).is_closed(), "the first one still speaks");
+    assert!(Connection::open(&socket).ends(), "the first one still speaks");
     daemon.await_log("another hsm-store-link is connected");
     // Whoever hangs makes room.
     std::thread::sleep(Duration::from_millis(1100));
     let mut second = Connection::open(&socket);
     assert!(matches!(second.next(), FromEngine::Hello { .. }));
-    assert!(link.is_closed());
+    assert!(link.ends());
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_link_of_another_version_is_sent_away_with_the_reason() {
     let mut link = Connection::open(&daemon.site().path("run/link-0.sock"));
     link.next();
     link.send(&FromLink::Hello { version: VERSION + 1, store: String::new() });
-    assert!(link.is_closed());
+    assert!(link.ends());
     daemon.await_log("install both from one release");
 }
 
@@ -146,6 +146,17 @@ fn a_link_that_hangs_is_out_of_reach_until_it_goes_on() {
     assert!(machine.refused(&["publish"]).contains("hsm-store-link does not answer"));
     link.freeze(false);
     machine.store(&["publish"]);
+}
+
+#[test]
+fn what_an_interrupted_command_asked_for_is_not_done_later() {
+    let store = SimulatedStore::default();
+    let machine = Machine::start(&store);
+    machine.store(&["publish"]);
+    let wish = machine.daemon.site().path("state/wish");
+    fs::write(&wish, r#"{"number":1,"want":{"leave":{"last":true}}}"#).unwrap();
+    await_some("the wish is dropped", || (!wish.exists()).then_some(()));
+    assert!(machine.store(&["status"]).contains("The store is shared"));
 }
 
 #[test]

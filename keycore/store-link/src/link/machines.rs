@@ -52,11 +52,11 @@ impl Machines {
                     }
                     Known { machine, heard: now, ahead: known.ahead }
                 }
-                // When it was written can only be told by its clock.
+                // Its clock may be behind, and `hsm --wait` takes a long silence as proof that the
+                // machine has stopped. So only silence that was seen counts.
                 None => {
                     changed = true;
-                    let age = wall.saturating_sub(machine.clock);
-                    Known { machine, heard: now.saturating_sub(age), ahead: VecDeque::new() }
+                    Known { machine, heard: now, ahead: VecDeque::new() }
                 }
             };
             self.known.insert(known.machine.number, known);
@@ -152,10 +152,10 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_machine_that_died_before_this_process_began_is_silent_for_as_long() {
+    fn silence_does_not_depend_on_the_other_machines_clock() {
         let mut machines = Machines::default();
         machines.take(vec![machine(1, 9, 900_000)], 500_000, 1_000_000);
-        assert_eq!(machines.seen(500_010)[0].silent_millis, 100_010);
+        assert_eq!(machines.seen(500_010)[0].silent_millis, 10);
     }
 
     #[test]

@@ -111,7 +111,7 @@ impl OwnEntry {
         if found.mark != mark {
             return self.exclude(format!(
                 "machine number {number} was given to another one, {name}, after this one had been \
-                 forgotten: have it leave the cluster and join again"
+                 forgotten: stop its engines, move their state-dir away, and join again"
             ));
         }
         match &self.state {

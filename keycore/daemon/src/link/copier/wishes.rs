@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::rand;
 use keycore_link::{Answer, ArchivedRecord, Commit, CommitId, FromEngine, Head, Revision};
-use keycore_store::{SharedStore, Standing};
+use keycore_store::{Link, SharedStore, Standing};
 
 use super::{Copier, CopyError, JOINING};
 use crate::directory::Lock;
@@ -48,12 +48,8 @@ impl Copier {
                 ));
             }
             (Standing::Shared { machine, .. }, Some(_)) => {
-                return match self.link.state().trouble.clone() {
-                    Some(trouble) => Err(CopyError::Refused(trouble)),
-                    None => {
-                        Ok(format!("{store} has this store already; this is machine {machine}"))
-                    }
-                };
+                self.check_no_trouble()?;
+                return Ok(format!("{store} has this store already; this is machine {machine}"));
             }
             (Standing::Own { .. }, Some(_)) => {
                 return Err(CopyError::Refused(format!(
@@ -149,6 +145,7 @@ impl Copier {
     fn join(&mut self, wish: u64, alone: &Lock) -> Result<Option<String>, CopyError> {
         let (machine, mark) = match self.copy.standing()? {
             Standing::Shared { machine, .. } => {
+                self.check_no_trouble()?;
                 return Ok(Some(format!("this machine shares its store; it is machine {machine}")));
             }
             Standing::Joining { machine, mark } => (machine, mark),
@@ -174,7 +171,7 @@ impl Copier {
         };
         if machine != self.link.0.introduction.machine {
             self.tell(wish, format!("this is machine {machine} now; its engines are started anew"));
-            self.link.state().renumbered = true;
+            self.link.note_renumbered();
             return Ok(None);
         }
         if self.started.elapsed() < JOINING {
@@ -210,6 +207,14 @@ impl Copier {
         let Some((machine, _)) = news::machine(&standing) else {
             return Ok("this machine's store is its own already".to_owned());
         };
+        // The records are about to be erased, so the shared store must have them all.
+        if !last && matches!(standing, Standing::Shared { .. }) && !self.link.refresh() {
+            let why = self.check_no_trouble().err().unwrap_or_else(|| self.out_of_reach());
+            return Err(CopyError::Refused(format!(
+                "this machine may have records that no other has: {why}. To give them up, stop the \
+                 engines and move state-dir away"
+            )));
+        }
         match self.link.call_within(LONG, |request| FromEngine::Leave { request, last }) {
             Some(Answer::Done) => {}
             Some(Answer::Conflict(_)) => {
@@ -241,6 +246,7 @@ impl Copier {
             return Err(refused(Finding::Emptied.trouble().unwrap_or_default()));
         };
         if self.link.state().trouble.as_deref() != Finding::Parted.trouble() {
+            self.check_no_trouble()?;
             return Ok(
                 "this machine and the shared store agree: there is nothing to give up".into()
             );
@@ -260,6 +266,10 @@ impl Copier {
             None => Vec::new(),
         };
         Ok(describe_fork(&own, &theirs))
+    }
+
+    fn check_no_trouble(&self) -> Result<(), CopyError> {
+        self.link.trouble().map_or(Ok(()), |trouble| Err(CopyError::Refused(trouble)))
     }
 
     /// The shared store's head.

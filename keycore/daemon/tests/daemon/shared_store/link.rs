@@ -55,7 +55,7 @@ impl Connection {
     }
 
     /// Whether the engine closes the connection, perhaps after further messages.
-    pub(super) fn is_closed(mut self) -> bool {
+    pub(super) fn ends(mut self) -> bool {
         while self.try_next().is_some() {}
         matches!(self.0.read(&mut [0]), Ok(0) | Err(_))
     }

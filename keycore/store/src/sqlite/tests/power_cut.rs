@@ -133,7 +133,7 @@ fn recorded() {
     tell(&mut store);
 
     // The machine leaves, and publishes what it has.
-    let mut copy = SharedCopy::open(&path, sharing.clone()).unwrap();
+    let mut copy = SharedCopy::open(&path, std::sync::Arc::clone(&sharing)).unwrap();
     copy.leave(true).unwrap();
     make(&mut store, 21);
     tell(&mut store);

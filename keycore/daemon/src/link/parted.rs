@@ -1,0 +1,80 @@
+//! Remembers over restarts that the machine has parted from the shared store.
+//!
+//! Once the shared store has dropped the commit at which the histories differ, the copy only looks
+//! too old. It would then be replaced without asking, and what it alone has would be lost.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use keycore_link::Head;
+
+use super::news::Finding;
+use super::wish;
+
+/// The copy's last commit at the time when it was found to have parted.
+pub(super) struct Parted {
+    file: PathBuf,
+    at: Option<Head>,
+}
+
+impl Parted {
+    pub(super) fn read(state_dir: &Path, index: u16) -> Self {
+        let file = state_dir.join(format!("parted-{index}"));
+        Self { at: wish::read(&file), file }
+    }
+
+    /// Completes what news have shown of the copy that ends at `copy`.
+    pub(super) fn complete(&self, finding: Finding, copy: Option<Head>) -> Finding {
+        match finding {
+            Finding::TooOld | Finding::Incomplete if self.at.is_some() && self.at == copy => {
+                Finding::Parted
+            }
+            finding => finding,
+        }
+    }
+
+    /// Whether a copy that had parted is another one now.
+    pub(super) fn is_replaced_by(&self, copy: Option<Head>) -> bool {
+        self.at.is_some() && self.at != copy
+    }
+
+    /// Notes a finding. Writes the file only if that changes it.
+    pub(super) fn note(&mut self, finding: &Finding, copy: Option<Head>) -> io::Result<()> {
+        let at = match finding {
+            Finding::Parted => copy,
+            Finding::Complete => None,
+            _ => self.at.filter(|&at| Some(at) == copy),
+        };
+        if std::mem::replace(&mut self.at, at) == at {
+            return Ok(());
+        }
+        match at.map_or_else(|| std::fs::remove_file(&self.file), |at| wish::write(&self.file, &at))
+        {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use keycore_link::{CommitId, Revision};
+
+    use super::*;
+
+    #[test]
+    fn a_copy_that_has_parted_is_not_merely_too_old_after_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let [own, other] =
+            [1, 2].map(|n| Some(Head { revision: Revision(7), id: CommitId([n; 16]) }));
+        let restarted = || Parted::read(dir.path(), 0);
+        assert_eq!(restarted().complete(Finding::TooOld, own), Finding::TooOld);
+        restarted().note(&Finding::Parted, own).unwrap();
+        restarted().note(&Finding::Emptied, own).unwrap();
+        assert_eq!(restarted().complete(Finding::TooOld, own), Finding::Parted);
+        assert_eq!(restarted().complete(Finding::TooOld, other), Finding::TooOld);
+        assert!(restarted().is_replaced_by(other) && !restarted().is_replaced_by(own));
+        restarted().note(&Finding::Complete, own).unwrap();
+        assert_eq!(restarted().complete(Finding::TooOld, own), Finding::TooOld);
+    }
+}
