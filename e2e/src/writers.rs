@@ -68,7 +68,8 @@ impl Writer {
     /// If no engine allows it.
     pub fn new(name: &str, admin: &str, password: &str, endpoints: &[Endpoint]) -> Self {
         let mut admin = log_in(admin, password, endpoints);
-        create(&mut admin, name, &password_of(name, 0)).expect("a new user");
+        let request = creation(name, &password_of(name, 0));
+        wait::patiently("the writer has a user", || answered(true, admin.call(&request)).is_some());
         let crypto_user = log_in(name, &password_of(name, 0), endpoints);
         let history = History {
             name: name.to_owned(),
@@ -142,7 +143,8 @@ impl Writer {
         let user = format!("{}-{}", self.name, self.made);
         let password = password_of(&user, 0);
         let began = Instant::now();
-        let there = answered(self.pause.is_some(), create(&mut self.admin, &user, &password));
+        let there =
+            answered(self.pause.is_some(), self.admin.call(&creation(&user, &password)).map(drop));
         if began.elapsed() >= SILENCE {
             self.sent_twice.insert(user.clone());
         }
@@ -310,11 +312,11 @@ pub const fn is_of_an_outage(code: RefusalCode) -> bool {
     )
 }
 
-fn create(admin: &mut Client, user: &str, password: &str) -> Result<(), Error> {
+fn creation(user: &str, password: &str) -> UserCreate {
     let idempotency_key = fresh(&mut Chance::new());
     let password = Some(Secret::new(password.as_bytes().to_vec()));
     let (name, role) = (user.parse().expect("a name"), Role::CryptoUser);
-    admin.call(&UserCreate { idempotency_key, name, role, password, peer_uid: None }).map(|_| ())
+    UserCreate { idempotency_key, name, role, password, peer_uid: None }
 }
 
 /// A client that has logged in by a password. Waits for engines that are just starting.

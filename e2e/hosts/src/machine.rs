@@ -22,7 +22,7 @@ use crate::{delay, wait};
 pub const PASSWORD: &str = "correct horse battery";
 /// The name in the cluster's certificate.
 pub const TLS_NAME: &str = "engines.hsm.test";
-/// The site that proxies serve at port 443. Behind it are the proxy's own pages, such as `/metrics`.
+/// The site that proxies serve at port 443. Behind it are the proxy's own pages, like `/metrics`.
 pub const SITE: &str = "www.hsm.test";
 
 /// Ports of the engines.

@@ -114,7 +114,7 @@ fn await_all_engines(proxy: &Machine) {
     });
 }
 
-/// Starts a writer on each machine, and one that uses all machines. Returns once they are logged in.
+/// Starts a writer on each machine, and one that uses them all. Returns once they are logged in.
 fn start_writers<'a>(
     scope: &'a thread::Scope<'a, '_>,
     cluster: &'a Cluster,
@@ -186,7 +186,8 @@ fn suffer(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage
 /// Anchors of the audit logs are still committed, so the copies are equal only between two of them.
 fn await_equal_copies(cluster: &Cluster) {
     const DIGEST: &str = "SELECT 'revision ' || revision || ', SHA-3 ' || hex(sha3_query('
-        SELECT * FROM records ORDER BY kind, id; SELECT * FROM tags ORDER BY kind, tag')) FROM state";
+        SELECT * FROM records ORDER BY kind, id;
+        SELECT * FROM tags ORDER BY kind, tag')) FROM state";
     let digest = |host| {
         let copy = cluster.machine(host).path("state/store.db");
         let mut sqlite = Command::new("sqlite3");
@@ -212,7 +213,9 @@ fn check_changes(cluster: &Cluster, histories: &[History]) {
 fn check_audit(cluster: &Cluster, histories: &[History]) {
     let mut recorded = Recorded::default();
     for machine in cluster.machines() {
-        machine.hsm_as("alice", "audit verify --dir state/audit --live").success();
+        // A login takes a commit, and on a busy machine etcd may be silent for a moment.
+        wait::patiently("alice logs in", || machine.hsm_as("alice", "login").code == Some(0));
+        machine.hsm("audit verify --dir state/audit --live").success();
     }
     for machine in cluster.machines() {
         machine.stop_engines();

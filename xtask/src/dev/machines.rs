@@ -1,5 +1,5 @@
-//! `cargo xtask dev --machines`: one cluster on several hosts in namespaces, which can be killed and
-//! cut off.
+//! `cargo xtask dev --machines`: one cluster on several hosts in namespaces, which can be killed
+//! and cut off.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
