@@ -86,7 +86,15 @@ impl Wishes {
     pub(crate) fn tell(&self, number: u64, progress: Progress) -> io::Result<()> {
         let is_over = !matches!(progress, Progress::Working(_));
         write(&self.outcome, &Outcome { number, progress })?;
-        if is_over { fs::remove_file(&self.wish) } else { Ok(()) }
+        // The command may have seen the outcome already and removed its wish, and the next command
+        // may have made one.
+        if !is_over || self.wish().is_some_and(|wish| wish.number != number) {
+            return Ok(());
+        }
+        match fs::remove_file(&self.wish) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Removes both files.
@@ -114,6 +122,17 @@ pub(crate) fn write(path: &Path, content: &impl Serialize) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_end_of_a_wish_that_is_gone_leaves_the_next_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let wishes = Wishes::of(dir.path());
+        wishes.tell(7, Progress::Done(String::new())).unwrap();
+        let next = Wish { number: 8, want: Want::Join };
+        wishes.make(&next).unwrap();
+        wishes.tell(7, Progress::Done(String::new())).unwrap();
+        assert_eq!(wishes.wish(), Some(next));
+    }
 
     #[test]
     fn a_wish_stays_until_it_is_over() {
