@@ -60,8 +60,8 @@ mod tests {
 
     const PAGE: &str = "# A page\n\n## One\n\nText.\n\n```ini\n# /etc/one.ini, as root\nkey = 1\n\
                         ```\n\n```console\n# first --long \\\n  line       # why\nan answer\n$ \
-                        second\n```\n\n```text\na drawing\n```\n\n```xml\n<!-- /etc/two.xml, below <Two> \
-                        -->\n<Three/>\n```\n\n## Two\n\n```console\n$ \
+                        second\n```\n\n```text\na drawing\n```\n\n```xml\n<!-- /etc/two.xml, below \
+                        <Two> -->\n<Three/>\n```\n\n## Two\n\n```console\n$ \
                         other\n```\n";
 
     #[test]

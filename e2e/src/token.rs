@@ -31,8 +31,8 @@ pub struct TokenOptions<'a> {
 
 /// Two engines with the crypto user web, and settings of the library with one slot for it.
 ///
-/// The user has the keys `ec` (P-256) and `rsa` (2048 bits), which sign, and `aes` (256 bits), which
-/// encrypts.
+/// The user has the keys `ec` (P-256) and `rsa` (2048 bits), which sign, and `aes` (256 bits),
+/// which encrypts.
 #[derive(Debug)]
 pub struct Token {
     site: Site,
@@ -44,8 +44,8 @@ impl Token {
     /// Its PIN.
     pub const PIN: &str = "the password of web";
 
-    /// The same with engines that programs reach by TCP, with TLS on both sides. `None` if openssl is
-    /// missing, as for [`tool::find`].
+    /// The same with engines that programs reach by TCP, with TLS on both sides. `None` if openssl
+    /// is missing, as for [`tool::find`].
     ///
     /// # Panics
     ///

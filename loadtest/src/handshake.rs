@@ -35,8 +35,8 @@ pub(crate) struct Negotiated {
     pub(crate) key_exchange: String,
 }
 
-/// Makes a handshake at the first of the server's addresses that gives one. Returns whether that was
-/// another than the first one that was tried. `first` says that this client has no ticket yet.
+/// Makes a handshake at the first of the server's addresses that gives one. Returns whether that
+/// was another than the first one that was tried. `first` says that this client has no ticket yet.
 pub(crate) async fn handshake(
     target: &Target,
     name: &ServerName<'static>,

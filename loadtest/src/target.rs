@@ -119,8 +119,8 @@ impl Target {
         })
     }
 
-    /// Gives the server further addresses. Handshakes begin at all of them in turn. One that gets no
-    /// answer at its address within a second, or loses the connection, goes on to the next.
+    /// Gives the server further addresses. Handshakes begin at all of them in turn. One that gets
+    /// no answer at its address within a second, or loses the connection, goes on to the next.
     ///
     /// # Errors
     ///

@@ -1,10 +1,11 @@
-//! Decides whether a history is linearizable: whether all operations can be put into one order, each
-//! between its beginning and its end, so that a single copy of the data would have given the same
-//! answers.
+//! Decides whether a history is linearizable: whether all operations can be put into one order,
+//! each between its beginning and its end, so that a single copy of the data would have given the
+//! same answers.
 //!
-//! The algorithm is that of Wing and Gong with Lowe's memory of what was tried. An operation without
-//! an answer may have happened at any time after its beginning, or never. Check each key's history by
-//! itself: it is linearizable as a whole exactly if each part is, and much faster to check.
+//! The algorithm is that of Wing and Gong with Lowe's memory of what was tried. An operation
+//! without an answer may have happened at any time after its beginning, or never. Check each key's
+//! history by itself: it is linearizable as a whole exactly if each part is, and much faster to
+//! check.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -45,8 +46,8 @@ pub enum Verdict {
 }
 
 /// Looks for an order of `history` that `model` allows, beginning with `start`, in at most `steps`
-/// steps. Each operation without an answer may double what has to be tried before there is certainly
-/// no order.
+/// steps. Each operation without an answer may double what has to be tried before there is
+/// certainly no order.
 pub fn check<M: Model>(
     model: &M,
     start: M::State,
@@ -66,8 +67,8 @@ pub fn check<M: Model>(
         // The next operation must have begun before any other of those that are left has ended.
         let rest = || events.iter().enumerate().filter(|&(index, _)| !at.done.has(index));
         let first_end = rest().filter_map(|(_, event)| event.ended).min().unwrap_or(u64::MAX);
-        // What is pushed last is tried first: the earliest, and before all others those with an answer,
-        // because the others need not have happened.
+        // What is pushed last is tried first: the earliest, and before all others those with an
+        // answer, because the others need not have happened.
         let mut next: Vec<_> = rest().take_while(|(_, event)| event.began <= first_end).collect();
         next.sort_by_key(|(index, event)| (event.ended.is_some(), Reverse(*index)));
         for (index, event) in next {

@@ -35,7 +35,8 @@ const HANG_UP_PAUSES: [Duration; 3] =
 pub(crate) struct Connection {
     /// Socket of an engine, a directory of sockets, or tcp://HOST:PORT; may be given several times,
     /// and the first that answers is used
-    /// [default: $HSM_ENGINES, separated by colons (by commas if one is tcp://), or /run/hsm-engine]
+    /// [default: $HSM_ENGINES, separated by colons (by commas if one is tcp://), or
+    /// /run/hsm-engine]
     #[arg(long = "engine", global = true, value_name = "SOCKET")]
     engines: Vec<EngineAddress>,
 
@@ -260,8 +261,8 @@ impl Connection {
 
     /// Connects to the first engine that answers, without a login.
     ///
-    /// After a reload, the engines end and start again one after the other. One that is about to end
-    /// may be the only one with a socket. If it hangs up, all are looked for again.
+    /// After a reload, the engines end and start again one after the other. One that is about to
+    /// end may be the only one with a socket. If it hangs up, all are looked for again.
     pub(crate) fn connect(&self) -> Result<Client, Failure> {
         for pause in HANG_UP_PAUSES {
             match Client::connect(&self.endpoints()?, self.timeout()) {

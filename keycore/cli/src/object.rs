@@ -54,8 +54,8 @@ pub(crate) struct NewObject {
     /// Label by which programs find it
     #[arg(long, value_name = "TEXT", value_parser = given_label)]
     label: GivenLabel,
-    /// Id by which programs find it, in hexadecimal digits [default: that of its private key, if you
-    /// have that]
+    /// Id by which programs find it, in hexadecimal digits [default: that of its private key, if
+    /// you have that]
     #[arg(long, value_name = "HEX", value_parser = given_id)]
     id: Option<GivenId>,
     /// The file; it is not changed

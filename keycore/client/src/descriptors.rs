@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 /// The descriptors of open connections.
 ///
-/// A forked process inherits them, but the connections are its parent's. It has to close them before
-/// it uses any descriptor, or else the engines keep connections that nobody uses. Those of threads
-/// that were not forked are owned by nobody in the child, so they can only be closed by number.
+/// A forked process inherits them, but the connections are its parent's. It has to close them
+/// before it uses any descriptor, or else the engines keep connections that nobody uses. Those of
+/// threads that were not forked are owned by nobody in the child, so they can only be closed by
+/// number.
 pub struct OpenDescriptors([AtomicU64; Self::WORDS]);
 
 impl OpenDescriptors {

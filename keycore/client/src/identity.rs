@@ -141,8 +141,8 @@ impl Identity {
     }
 
     /// As [`Identity::from_file`]. If this process may not read the file, it logs in with the
-    /// password that its parent has read, for as long as the file stays as it was. So the workers of
-    /// a server don't lock the user when the password changes.
+    /// password that its parent has read, for as long as the file stays as it was. So the workers
+    /// of a server don't lock the user when the password changes.
     ///
     /// # Errors
     ///

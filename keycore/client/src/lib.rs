@@ -4,7 +4,8 @@
 //!   logged-in connection to each engine and sends a request to the least busy one. It has
 //!   failover, hedging and a deadline for each call.
 //! * [`blocking::Client`]: for tools. It has one connection at a time, and moves to the next engine
-//!   when that is lost. [`blocking::Engines`] spreads the connections of a process over the engines.
+//!   when that is lost. [`blocking::Engines`] spreads the connections of a process over the
+//!   engines.
 //! * [`Identity`]: the user that logs in. All connections of a process share its session token, so
 //!   that the engine hashes the password once and not once for each connection.
 //! * [`Members`]: the machines of a cluster, as its engines tell them.

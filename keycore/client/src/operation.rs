@@ -48,7 +48,8 @@ impl Traits {
     }
 }
 
-/// Whether the engine does no work for anybody until somebody has mended something. Another one may.
+/// Whether the engine does no work for anybody until somebody has mended something. Another one
+/// may.
 pub(crate) fn stops_the_engine(code: RefusalCode) -> bool {
     matches!(code, RefusalCode::SelfTestFailed | RefusalCode::Sealed | RefusalCode::CutOff)
 }

@@ -118,8 +118,8 @@ impl Pool {
     }
 
     /// As [`Pool::call`], and also returns the number of the engine that answered: its index in
-    /// [`PoolOptions::endpoints`], or a higher one if it came later. [`Pool::engine_name`] says which
-    /// that is.
+    /// [`PoolOptions::endpoints`], or a higher one if it came later. [`Pool::engine_name`] says
+    /// which that is.
     ///
     /// # Errors
     ///
@@ -170,8 +170,8 @@ impl Pool {
         timeout_at(deadline, ready).await.is_ok()
     }
 
-    /// The state of each engine, in the order of [`PoolOptions::endpoints`], then of those that came
-    /// later.
+    /// The state of each engine, in the order of [`PoolOptions::endpoints`], then of those that
+    /// came later.
     pub fn status(&self) -> Vec<EngineStatus> {
         self.inner.dispatch.borrow().members().map(engine::Engine::status).collect()
     }

@@ -114,8 +114,8 @@ impl Write for Stream {
     }
 }
 
-/// A socket that raises no SIGPIPE when it is written to after the engine has closed it. That signal
-/// would end a program that is not written in Rust.
+/// A socket that raises no SIGPIPE when it is written to after the engine has closed it. That
+/// signal would end a program that is not written in Rust.
 pub(crate) struct Quiet<S> {
     /// Dropped first: the number may be another file's as soon as the socket is closed.
     _open: Registered,

@@ -133,8 +133,8 @@ pub(crate) fn remarks(config: &Config) -> Vec<String> {
     remarks
 }
 
-/// Runs this command again as the owner of `state-dir` if this process is root's, and returns its exit
-/// status. Root may read and enter everything, so its own check would prove nothing about the
+/// Runs this command again as the owner of `state-dir` if this process is root's, and returns its
+/// exit status. Root may read and enter everything, so its own check would prove nothing about the
 /// engine, and the engine could not open files that root has made. `None` if this process has to do
 /// it by itself.
 pub(crate) fn as_the_owner(config: &Path) -> Option<ExitCode> {

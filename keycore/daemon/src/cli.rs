@@ -45,8 +45,8 @@ enum Command {
     },
     /// Share the store with other machines, by hsm-store-link.
     ///
-    /// The engines have to run: they do what is asked for. If root runs this, it does so as the owner
-    /// of state-dir.
+    /// The engines have to run: they do what is asked for. If root runs this, it does so as the
+    /// owner of state-dir.
     #[command(subcommand)]
     Store(StoreCommand),
     /// Run one replica. The supervisor starts it, and it ends when its standard input is closed.

@@ -99,8 +99,8 @@ pub struct Config {
     /// Users with whom one key can be shared; 1 to 64.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 64, _, _>")]
     pub max_key_shares: NonZeroUsize,
-    /// Whether RSA keys may be made that both sign and decrypt. It must be the same on every machine
-    /// of the cluster.
+    /// Whether RSA keys may be made that both sign and decrypt. It must be the same on every
+    /// machine of the cluster.
     pub rsa_sign_and_decrypt: bool,
     /// Sessions of one user with connections to one replica; 1 to 65,536. Further logins are
     /// refused.

@@ -20,8 +20,8 @@ pub(crate) const SOFTWARE: u8 = 70;
 pub(crate) const RESTART: u8 = 75;
 
 /// Ends the process when a background thread panics. Without the thread that follows the store, or
-/// the one that takes news of other machines, deleted keys would go on to work; without the one that
-/// writes records, signatures would go unrecorded.
+/// the one that takes news of other machines, deleted keys would go on to work; without the one
+/// that writes records, signatures would go unrecorded.
 pub(crate) struct ExitOnPanic;
 
 impl Drop for ExitOnPanic {

@@ -303,8 +303,8 @@ impl StoreLink {
         self.call_within(ANSWER, message)
     }
 
-    /// Like `call`, for what may take longer. Gives up earlier if the link is silent for as long as any
-    /// other answer may take.
+    /// Like `call`, for what may take longer. Gives up earlier if the link is silent for as long as
+    /// any other answer may take.
     fn call_within(
         &self,
         time: Duration,

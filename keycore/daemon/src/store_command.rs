@@ -52,8 +52,8 @@ pub(crate) enum StoreCommand {
     Leave {
         #[command(flatten)]
         file: ConfigFile,
-        /// Keep the records, and remove them from the shared store: for the last machine, which has a
-        /// store of its own again.
+        /// Keep the records, and remove them from the shared store: for the last machine, which has
+        /// a store of its own again.
         #[arg(long)]
         last: bool,
     },

@@ -137,7 +137,7 @@ impl From<StoreError> for Denial {
             }
             StoreError::Copying { .. } => Self::new(
                 RefusalCode::StoreUnavailable,
-                "the store is being copied to or from the shared store; try again when that is done",
+                "the store is being copied to or from the shared store; try again afterwards",
             ),
             StoreError::Shared { remedy, .. } => Self::new(
                 RefusalCode::WrongClusterState,

@@ -13,11 +13,11 @@
 //! and `options`, `error`, `denial` and `lock` at the bottom. `cargo xtask rooms` checks it.
 //!
 //! **Two planes.** The data plane (handshake signatures, signatures, random bytes) uses a snapshot
-//! of users and sessions and a limited cache of decrypted keys, and is answered in `begin`. It needs
-//! a worker only for a key that is not cached, an RSA or P-521 key, or a long message. The control
-//! plane (logins, users, keys) runs on workers. Each of its changes is one compare-and-swap on the
-//! store's revision, so that replicas that share the store agree. [`Engine::follow`] takes over the
-//! changes by other replicas, and removes changed and deleted keys from the cache.
+//! of users and sessions and a limited cache of decrypted keys, and is answered in `begin`. It
+//! needs a worker only for a key that is not cached, an RSA or P-521 key, or a long message. The
+//! control plane (logins, users, keys) runs on workers. Each of its changes is one compare-and-swap
+//! on the store's revision, so that replicas that share the store agree. [`Engine::follow`] takes
+//! over the changes by other replicas, and removes changed and deleted keys from the cache.
 //!
 //! **One pipeline.** Every request goes through `pipeline.rs`: session → self-tests → authorize →
 //! quorum → execute → audit. Code that uses a key or changes a user needs a `Permission`, which
@@ -38,11 +38,11 @@
 //! (`state/left_behind.rs`).
 //!
 //! **Audit.** Every operation, signatures included, is recorded before its answer is sent.
-//! Management is on the disk before that. If the log can't be written, nothing is done. Not recorded
-//! one by one are successful hellos, pings and cluster information, which reveal no secret and need
-//! no login; the pieces of a backup between its begin and its end; and floods of refusals that cost
-//! the peer nothing (malformed, not logged in). Those get one record per second and connection, and
-//! 32 per second in all, with the number of the others.
+//! Management is on the disk before that. If the log can't be written, nothing is done. Not
+//! recorded one by one are successful hellos, pings and cluster information, which reveal no secret
+//! and need no login; the pieces of a backup between its begin and its end; and floods of refusals
+//! that cost the peer nothing (malformed, not logged in). Those get one record per second and
+//! connection, and 32 per second in all, with the number of the others.
 //!
 //! **Backups.** A backup is the store as it is at one revision, still sealed, with the cluster key.
 //! It is encrypted to recipients whose private keys the engine does not have (`backup.rs`). It can
@@ -62,9 +62,9 @@
 //!
 //! **Lockout.** Six wrong passwords in a row lock an account on all replicas. Each attempt is
 //! counted in the store before the password is checked. An admin unlocks the account by setting a
-//! new password. Existing sessions continue, so nobody can stop a logged-in proxy by guessing at its
-//! password. An admin's own account accepts one more attempt after a pause, which doubles from a
-//! quarter of an hour up to a day, so that guessing can't lock a cluster forever.
+//! new password. Existing sessions continue, so nobody can stop a logged-in proxy by guessing at
+//! its password. An admin's own account accepts one more attempt after a pause, which doubles from
+//! a quarter of an hour up to a day, so that guessing can't lock a cluster forever.
 
 mod approval;
 mod backup;

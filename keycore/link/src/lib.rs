@@ -1,9 +1,9 @@
 //! What engines of several machines tell each other through a shared store, etcd or a database.
 //!
 //! Each machine has a full copy of the sealed records. Every change is a [`Commit`]: they are
-//! numbered without a gap, and each names the one before it. `hsm-store-link` carries commits between
-//! the engines of its machine and the shared store. It has no keys: records are sealed, and commits
-//! authenticated, by the engines.
+//! numbered without a gap, and each names the one before it. `hsm-store-link` carries commits
+//! between the engines of its machine and the shared store. It has no keys: records are sealed, and
+//! commits authenticated, by the engines.
 //!
 //! * [`Kind`], [`Change`], [`ArchivedRecord`]: sealed records, and changes to them
 //! * [`Commit`], [`Head`]: the chain of commits

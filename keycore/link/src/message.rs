@@ -1,8 +1,9 @@
-//! The messages between an engine and `hsm-store-link`, on a Unix socket at which the engine listens.
+//! The messages between an engine and `hsm-store-link`, on a Unix socket at which the engine
+//! listens.
 //!
 //! Each is a length (4 bytes, big-endian) and the message in postcard. The link connects, and both
-//! sides begin with their `Hello`. Then the engine says what it [has](FromEngine::Have), and the link
-//! sends what follows, again and again: it knows nothing that it can't ask for again.
+//! sides begin with their `Hello`. Then the engine says what it [has](FromEngine::Have), and the
+//! link sends what follows, again and again: it knows nothing that it can't ask for again.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -36,8 +37,8 @@ pub enum FromEngine {
         /// How long it signs without the shared store, in seconds.
         stale_for_secs: u32,
     },
-    /// Where the machine's copy ends, and up to which commit this engine has applied it. Sent once at
-    /// the beginning, and after each change.
+    /// Where the machine's copy ends, and up to which commit this engine has applied it. Sent once
+    /// at the beginning, and after each change.
     Have {
         /// The copy's last commit; `None` if there is no copy yet.
         copy: Option<Head>,
@@ -91,7 +92,8 @@ pub enum FromEngine {
     EndPublish {
         /// The answer has the same number.
         request: u64,
-        /// The last commit. A copy that never was shared has none, so its engine makes an empty one.
+        /// The last commit. A copy that never was shared has none, so its engine makes an empty
+        /// one.
         commit: Commit,
     },
     /// Remove the entry of a machine that is gone for good.
@@ -122,14 +124,15 @@ pub enum FromLink {
     },
     /// What the shared store had at a moment.
     News {
-        /// When the question was sent, in milliseconds of `CLOCK_BOOTTIME`: the answer is not older.
+        /// When the question was sent, in milliseconds of `CLOCK_BOOTTIME`: the answer is not
+        /// older.
         asked_at: u64,
         /// Its head; `None` if the shared store has no such cluster. The copy was complete at that
         /// time if it ends here once the commits are applied.
         head: Option<Head>,
-        /// What follows the engine's copy, in order, beginning with the next commit. If the first one
-        /// is a later one, the copy is too old. More come once the engine [has](FromEngine::Have)
-        /// these; until then, the first one is repeated.
+        /// What follows the engine's copy, in order, beginning with the next commit. If the first
+        /// one is a later one, the copy is too old. More come once the engine
+        /// [has](FromEngine::Have) these; until then, the first one is repeated.
         commits: Vec<Commit>,
     },
     /// What is known of all machines, sent when it has changed.

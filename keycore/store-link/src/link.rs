@@ -152,15 +152,15 @@ impl<S: SharedStore + 'static> Link<S> {
             self.begun.set(number);
             let mut look = pin!(timeout(PATIENCE, self.store.look()));
             let outcome = tokio::select! {
-                            biased;
-                            outcome = &mut look => outcome,
-                            () = sleep_until(silent_since + SILENCE) => {
-                                if !matches!(self.view.borrow().shut, Some(Shut::Unreachable(_))) {
-            self.lose(&format!("no answer within {} s", SILENCE.as_secs()));
-            }
-                                look.await
-                            }
-                        };
+                biased;
+                outcome = &mut look => outcome,
+                () = sleep_until(silent_since + SILENCE) => {
+                    if !matches!(self.view.borrow().shut, Some(Shut::Unreachable(_))) {
+                        self.lose(&format!("no answer within {} s", SILENCE.as_secs()));
+                    }
+                    look.await
+                }
+            };
             let interval = match outcome {
                 Ok(Ok(look)) => {
                     unanswered = None;

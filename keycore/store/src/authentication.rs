@@ -1,8 +1,8 @@
 //! Authenticates the commits of a shared store, and with each of them all records.
 //!
-//! A commit's code covers a sum over all records as they are after it. The sum is the XOR of one code
-//! for each record, so it follows a commit without reading the other records. Nobody without the key
-//! can compute a record's code, so no other set of records has the same sum.
+//! A commit's code covers a sum over all records as they are after it. The sum is the XOR of one
+//! code for each record, so it follows a commit without reading the other records. Nobody without
+//! the key can compute a record's code, so no other set of records has the same sum.
 //!
 //! A record's code is made from its [`digest`], which needs no key. So a sealed engine notes the
 //! digests of what a commit changes, and an unsealed one checks the commit later.
@@ -14,8 +14,8 @@ use keycore_link::{ArchivedRecord, Commit, CommitId, Mac};
 
 use crate::sharing::CommitKey;
 
-/// The sum over a set of records. It stays secret: who knew many sums could combine records that have
-/// one of them.
+/// The sum over a set of records. It stays secret: who knew many sums could combine records that
+/// have one of them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Sum([u8; 32]);
 
@@ -82,7 +82,8 @@ impl Authenticator {
             .is_some_and(|(found, right)| verify_slices_are_equal(found, &right).is_ok())
     }
 
-    /// The code of an encoded commit. Its last 32 bytes are the place of the code, and count as zeros.
+    /// The code of an encoded commit. Its last 32 bytes are the place of the code, and count as
+    /// zeros.
     fn code(&self, encoded: &[u8], after: Sum) -> Option<Mac> {
         let (content, _place) = encoded.split_last_chunk::<32>()?;
         let mut code = hmac::Context::with_key(&self.0);
@@ -93,7 +94,8 @@ impl Authenticator {
         code.sign().as_ref().try_into().ok()
     }
 
-    /// Encrypts the sum that the records have after the commit `id`, to be kept in the store's file.
+    /// Encrypts the sum that the records have after the commit `id`, to be kept in the store's
+    /// file.
     pub(crate) fn hide(&self, sum: Sum, id: CommitId) -> [u8; 32] {
         let mut code = hmac::Context::with_key(&self.0);
         code.update(b"sum");

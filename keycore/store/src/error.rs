@@ -72,7 +72,8 @@ pub enum StoreError {
         remedy: &'static str,
     },
     /// The store is being published or copied. It can be read, and changed again afterwards.
-    #[error("the store {} is being copied to or from the shared store: wait until that is done", path.display())]
+    #[error("the store {} is being copied to or from the shared store: wait until that is \
+             done", path.display())]
     Copying {
         /// The machine's copy.
         path: PathBuf,
@@ -85,7 +86,8 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// Changes of a shared store are authenticated by a key that only an unsealed engine has.
-    #[error("the store {} is shared with other machines, so only an unsealed engine changes it", path.display())]
+    #[error("the store {} is shared with other machines, so only an unsealed engine changes \
+             it", path.display())]
     Sealed {
         /// The machine's copy.
         path: PathBuf,

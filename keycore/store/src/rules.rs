@@ -1,5 +1,5 @@
-//! Exhaustive checks of the rules that machines follow when messages or commits get lost. Each rule is
-//! checked once as it is, and once with a fault that the check has to find.
+//! Exhaustive checks of the rules that machines follow when messages or commits get lost. Each rule
+//! is checked once as it is, and once with a fault that the check has to find.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::Hash;

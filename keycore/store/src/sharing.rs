@@ -27,8 +27,8 @@ pub trait Link: Send + Sync {
     /// What is known of all machines, by number.
     fn machines(&self) -> Vec<Seen>;
 
-    /// Why this machine can't change anything although the shared store answers: it has gone another
-    /// way, or was not written by this cluster's engines.
+    /// Why this machine can't change anything although the shared store answers: it has gone
+    /// another way, or was not written by this cluster's engines.
     fn trouble(&self) -> Option<String>;
 }
 
@@ -80,8 +80,8 @@ impl Sharing {
         &*self.link
     }
 
-    /// Sets the key of an unsealed engine; `None` once its cluster is gone. Without a key, commits are
-    /// taken as they come, and checked when the key is there.
+    /// Sets the key of an unsealed engine; `None` once its cluster is gone. Without a key, commits
+    /// are taken as they come, and checked when the key is there.
     pub fn set_key(&self, key: Option<CommitKey>) {
         *self.locked() = ClusterKey { key, since: None };
     }

@@ -2,9 +2,9 @@
 //!
 //! Each [`Machine`] has its own copy, and each of its replicas a
 //! [`Sharing`](crate::Sharing). The link between them
-//! and the shared store loses, delays and repeats what it carries, as [`Faults`] says. Nothing waits
-//! and nothing reads a clock: time passes when the test says so. With the same seed, everything
-//! happens in the same order, also what [`Simulation::at_once`] runs.
+//! and the shared store loses, delays and repeats what it carries, as [`Faults`] says. Nothing
+//! waits and nothing reads a clock: time passes when the test says so. With the same seed,
+//! everything happens in the same order, also what [`Simulation::at_once`] runs.
 //!
 //! ```no_run
 //! # use std::path::Path;
@@ -115,8 +115,8 @@ impl World {
 }
 
 impl Simulation {
-    /// No machine and an empty shared store. `seed` decides what happens to messages, and whose turn
-    /// it is.
+    /// No machine and an empty shared store. `seed` decides what happens to messages, and whose
+    /// turn it is.
     pub fn new(seed: u64) -> Self {
         let state = State {
             random: Random::new(seed),
@@ -152,7 +152,8 @@ impl Simulation {
         self.world.state().bug = Some(bug);
     }
 
-    /// The time since the machines were started, as [`Link::contact`](crate::Link::contact) counts it.
+    /// The time since the machines were started, as [`Link::contact`](crate::Link::contact) counts
+    /// it.
     pub fn now(&self) -> Duration {
         self.world.state().now
     }
@@ -175,8 +176,8 @@ impl Simulation {
         self.world.state().server.forget(number);
     }
 
-    /// The shared store keeps this many commits at most from now on. Machines that are further behind
-    /// copy all records.
+    /// The shared store keeps this many commits at most from now on. Machines that are further
+    /// behind copy all records.
     pub fn keep_commits(&self, number: usize) {
         self.world.state().server.keep(number);
     }
@@ -206,9 +207,9 @@ impl Simulation {
         self.world.state().server.records()
     }
 
-    /// Runs tasks at the same time, each on its own thread. Only one runs at any moment; another may go
-    /// on wherever one speaks to the shared store. Tasks must not wait for each other: give each engine
-    /// one task.
+    /// Runs tasks at the same time, each on its own thread. Only one runs at any moment; another
+    /// may go on wherever one speaks to the shared store. Tasks must not wait for each other: give
+    /// each engine one task.
     pub fn at_once<'a>(&self, tasks: Vec<Box<dyn FnOnce() + Send + 'a>>) {
         self.world.turns.run(tasks);
     }

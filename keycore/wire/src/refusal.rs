@@ -190,8 +190,8 @@ codes! {
     CertificateOfAnotherKey = 106, Content, false;
     /// The certificate does not lead to the trust anchor.
     UntrustedCertificate = 107, Content, false;
-    /// This engine has been cut off from the other machines for too long, so it may not know what was
-    /// deleted. Ask another one.
+    /// This engine has been cut off from the other machines for too long, so it may not know what
+    /// was deleted. Ask another one.
     CutOff = 108, Engine, true;
     /// No request is refused with this code. The engine's health has it while the machine's clock
     /// differs from those of most other machines: the engine deletes nothing whose time is over.

@@ -421,8 +421,8 @@ fn key() -> KeyInfo {
     }
 }
 
-/// Prints frames as the document has them: the operations by their codes, each with its request, its
-/// reply and, for one of them, a refusal.
+/// Prints frames as the document has them: the operations by their codes, each with its request,
+/// its reply and, for one of them, a refusal.
 fn printed(frames: &Frames) -> String {
     let mut page = String::new();
     for (opcode, name) in Request::TABLE {

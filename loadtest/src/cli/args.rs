@@ -39,8 +39,9 @@ pub(super) struct HandshakesArgs {
     /// The server: host:port.
     #[arg(long, value_name = "ADDR")]
     pub(super) connect: String,
-    /// Another address of the server; may be repeated. Handshakes begin at all addresses in turn. One
-    /// that gets no answer within a second, or loses its connection, goes on to the next address.
+    /// Another address of the server; may be repeated. Handshakes begin at all addresses in turn.
+    /// One that gets no answer within a second, or loses its connection, goes on to the next
+    /// address.
     #[arg(long, value_name = "ADDR")]
     pub(super) fallback: Vec<String>,
     /// PEM file of the certificates to trust.

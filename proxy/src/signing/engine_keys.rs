@@ -42,8 +42,8 @@ pub struct EngineKeys {
 }
 
 impl EngineKeys {
-    /// The keys of the user `identity` in these engines; a signature may take `timeout`. Connects to
-    /// nothing yet.
+    /// The keys of the user `identity` in these engines; a signature may take `timeout`. Connects
+    /// to nothing yet.
     pub fn new(endpoints: Vec<Endpoint>, identity: Arc<Identity>, timeout: Duration) -> Self {
         let location = Location::Endpoints(endpoints);
         Self { engines: Arc::new(Engines::new(location, identity, timeout)) }

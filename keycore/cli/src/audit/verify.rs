@@ -93,7 +93,8 @@ pub(super) fn verify(dir: &Path, trusted: &Trusted) -> Result<Answer, Failure> {
     Ok(Answer::new(text, data))
 }
 
-/// Names the logs that were held against neither the key nor the anchors; nothing if there are none.
+/// Names the logs that were held against neither the key nor the anchors; nothing if there are
+/// none.
 fn describe_others(others: &[u16]) -> String {
     let numbers: Vec<_> = others.iter().map(ToString::to_string).collect();
     match &numbers[..] {

@@ -185,8 +185,8 @@ impl Link {
         }
     }
 
-    /// Sends several requests at once, and hands over the answers as they come, with the position of
-    /// the request. Ends with an error as [`Link::ask`] does; then some have no answer.
+    /// Sends several requests at once, and hands over the answers as they come, with the position
+    /// of the request. Ends with an error as [`Link::ask`] does; then some have no answer.
     pub(super) fn ask_together(
         &mut self,
         requests: &[&SmallRequest],

@@ -10,8 +10,8 @@ use super::Client;
 use crate::operation::Traits;
 use crate::session::encoded;
 
-/// Longest body of a request that is sent with others. With longer ones, both sides could wait until
-/// the other has read.
+/// Longest body of a request that is sent with others. With longer ones, both sides could wait
+/// until the other has read.
 const MAX_SMALL: usize = 1024;
 
 /// A request that may be sent together with others: a small use of a key, which may be repeated.
@@ -33,9 +33,9 @@ impl SmallRequest {
 }
 
 impl Client {
-    /// Sends requests to the engine in use, and hands over the body of each answer as it comes, with
-    /// the position of its request. What gets no answer has to be sent again by [`Client::call`],
-    /// which finds another engine.
+    /// Sends requests to the engine in use, and hands over the body of each answer as it comes,
+    /// with the position of its request. What gets no answer has to be sent again by
+    /// [`Client::call`], which finds another engine.
     pub fn call_together(
         &mut self,
         requests: &[&SmallRequest],

@@ -409,8 +409,8 @@ impl Dispatch {
         self.arm(late);
     }
 
-    /// The latencies that this engine's answers are compared with. Until there are enough of its own,
-    /// those of all engines stand for one that is near.
+    /// The latencies that this engine's answers are compared with. Until there are enough of its
+    /// own, those of all engines stand for one that is near.
     fn latency_of(&self, at: usize) -> &Latency {
         let engine = &self.engines[at];
         if engine.latency.p99().is_some() || engine.is_far() {

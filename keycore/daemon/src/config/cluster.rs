@@ -14,12 +14,12 @@ pub struct ClusterConfig {
     /// replica, or none, and then those of `listen-tcp` are.
     #[serde(deserialize_with = "addresses")]
     pub advertise: Vec<String>,
-    /// How long keys are used without news of other machines, from 30 seconds to 30 days. A key that
-    /// is deleted elsewhere stops working here after this time, whatever the network does.
+    /// How long keys are used without news of other machines, from 30 seconds to 30 days. A key
+    /// that is deleted elsewhere stops working here after this time, whatever the network does.
     #[serde(deserialize_with = "value::duration_between::<30, 2_592_000, _>")]
     pub stale_for: Duration,
-    /// The user of `hsm-store-link`, who may connect to `link-<n>.sock` besides root and the engine's
-    /// own user.
+    /// The user of `hsm-store-link`, who may connect to `link-<n>.sock` besides root and the
+    /// engine's own user.
     #[serde(deserialize_with = "uid")]
     pub link_uid: Option<u32>,
 }

@@ -25,8 +25,8 @@ const PERIOD: Duration = Duration::from_millis(250);
 const PAGES: usize = 4;
 /// Longest wait for the next page.
 const PAGE: Duration = Duration::from_secs(30);
-/// A machine that joins begins to copy so long after the start of this process: every replica has to
-/// know the machine's number before the first record is there.
+/// A machine that joins begins to copy so long after the start of this process: every replica has
+/// to know the machine's number before the first record is there.
 const JOINING: Duration = Duration::from_secs(1);
 /// A wish is left for so long to replicas that have a link, if this one has none.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -159,9 +159,9 @@ impl Copier {
         })
     }
 
-    /// Replaces all records by those of the shared store, and returns their number. `progress` is told
-    /// how many there are so far. Records that end before the revision `at_least` are refused: they
-    /// are authentic, and would bring deleted keys back.
+    /// Replaces all records by those of the shared store, and returns their number. `progress` is
+    /// told how many there are so far. Records that end before the revision `at_least` are refused:
+    /// they are authentic, and would bring deleted keys back.
     fn copy_all(
         &mut self,
         (machine, mark): (u16, CommitId),

@@ -54,8 +54,8 @@ impl Follower {
         self.copy.standing().map(|standing| machine(&standing))
     }
 
-    /// Whether the machine was another one, or none, when the last news came. While a store is being
-    /// published, it is not decided what it will be.
+    /// Whether the machine was another one, or none, when the last news came. While a store is
+    /// being published, it is not decided what it will be.
     pub(super) fn machine_is_other_than(&self, known: Option<(u16, CommitId)>) -> bool {
         match &self.standing {
             None | Some(Standing::Publishing { .. }) => false,

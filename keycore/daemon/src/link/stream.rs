@@ -40,8 +40,8 @@ impl Writer {
         }
     }
 
-    /// Sends what `message` returns when it is this thread's turn to write, so that an older message
-    /// never follows a newer one.
+    /// Sends what `message` returns when it is this thread's turn to write, so that an older
+    /// message never follows a newer one.
     pub(super) fn send_latest(&self, message: impl FnOnce() -> Option<FromEngine>) {
         let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(bytes) = message().and_then(|message| frame(&message).ok()) {

@@ -8,8 +8,8 @@ use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
 
-/// Returns each problem as the refusal that requests get because of it. A clock that is off is told,
-/// too, though no request is refused for it.
+/// Returns each problem as the refusal that requests get because of it. A clock that is off is
+/// told, too, though no request is refused for it.
 pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> EngineTroubles {
     let is_sealed = engine.sealing.get().is_none() && engine.unsealing.is_sealed();
     let denials = [

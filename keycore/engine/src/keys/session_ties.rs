@@ -1,5 +1,5 @@
-//! Sessions that end with the processes that use them, and their keys with them. `session/tie.rs` has
-//! what is in memory of it.
+//! Sessions that end with the processes that use them, and their keys with them. `session/tie.rs`
+//! has what is in memory of it.
 
 use aws_lc_rs::rand;
 use keycore_store::RecordId;

@@ -60,8 +60,8 @@ pub(crate) fn attributes_of_unwrapped(
 ) -> Result<Attributes, Denial> {
     attributes::require(unwrapping, Attribute::Unwrap)?;
     let template = unwrapping.unwrap_template.unwrap_or_default();
-    // A key that must end with its session is not modifiable either, or else `KeepKey` would make it
-    // permanent.
+    // A key that must end with its session is not modifiable either, or else `KeepKey` would make
+    // it permanent.
     let off = template.off.set(
         Attribute::Modifiable,
         template.off.has_any(Attributes::of(&[Attribute::Token, Attribute::Modifiable])),

@@ -2,8 +2,8 @@
 //!
 //! A process ties its session to one of its connections. The store notes which one it is
 //! (`SessionTies`), and the connection has the [`Tie`]. When the connection ends, the tie comes to
-//! [`LooseTies`]. A minute later `keys/session_ties.rs` looks into the store: if the process has tied
-//! the session to another connection meanwhile, at any replica, nothing happens.
+//! [`LooseTies`]. A minute later `keys/session_ties.rs` looks into the store: if the process has
+//! tied the session to another connection meanwhile, at any replica, nothing happens.
 //!
 //! The ties of a replica that was killed are left in the store, and nobody acts on them. So its
 //! death ends no session.

@@ -103,8 +103,8 @@ impl Engine {
         if writes && !has_news { Err(self.read_only()) } else { Ok(()) }
     }
 
-    /// Whether the engine has been without news for too long to answer this request. It always tells
-    /// its own state, and can be unsealed.
+    /// Whether the engine has been without news for too long to answer this request. It always
+    /// tells its own state, and can be unsealed.
     pub(crate) fn is_too_stale_for(&self, request: &Request<'_>, now: Now) -> bool {
         self.is_stale(now)
             && request.row().health == Health::Healthy

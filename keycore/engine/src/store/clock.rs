@@ -91,8 +91,8 @@ impl WallClock {
         Self { others: sharing.map(|sharing| (sharing, machine)), ..Self::default() }
     }
 
-    /// Says by how much this clock differs from most others in contact, if it differs from more than
-    /// half of them by more than 30 s.
+    /// Says by how much this clock differs from most others in contact, if it differs from more
+    /// than half of them by more than 30 s.
     pub(crate) fn trouble(&self) -> Option<Denial> {
         let (sharing, own) = self.others.as_ref()?;
         let others = sharing.link().machines();

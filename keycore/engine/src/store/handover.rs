@@ -75,8 +75,8 @@ impl Handover {
 pub(crate) struct Sighting(Mutex<Option<(Revision, Duration)>>);
 
 impl Sighting {
-    /// Notes that the record of this version is there. Returns whether it has been for as long as it
-    /// has to exist.
+    /// Notes that the record of this version is there. Returns whether it has been for as long as
+    /// it has to exist.
     pub(crate) fn is_over(&self, version: Revision, now: Now) -> bool {
         let mut seen = locked(&self.0);
         match *seen {

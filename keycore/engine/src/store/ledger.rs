@@ -21,12 +21,12 @@ use crate::store::wrapped_ring::WrappedRing;
 /// How often a transaction is repeated because another replica changed the store first.
 const ATTEMPTS: usize = 64;
 
-/// Changes after which a loop ends its transaction and goes on in the next one. A shared store takes
-/// 9,000 in a commit, and one key that 64 users share is some 300.
+/// Changes after which a loop ends its transaction and goes on in the next one. A shared store
+/// takes 9,000 in a commit, and one key that 64 users share is some 300.
 const MANY: usize = 1_000;
 
-/// Sealed bytes after which it does so. A shared store takes 8 MiB, and has each record twice: in the
-/// commit, and by itself.
+/// Sealed bytes after which it does so. A shared store takes 8 MiB, and has each record twice: in
+/// the commit, and by itself.
 const LARGE: usize = 1 << 20;
 
 thread_local! {

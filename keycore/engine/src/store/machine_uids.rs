@@ -1,6 +1,6 @@
-//! The uids whose processes log in as a user without a password. Each machine has its own: uid 990 is
-//! one program here and another one there. That of machine 0 is a field of the user's record; the
-//! others have a record for each machine.
+//! The uids whose processes log in as a user without a password. Each machine has its own: uid 990
+//! is one program here and another one there. That of machine 0 is a field of the user's record;
+//! the others have a record for each machine.
 
 use keycore_link::MAX_MACHINE;
 use keycore_store::{IndexTag, RecordId};
@@ -51,8 +51,9 @@ pub(crate) fn info(
     Ok(UserInfo { peer_uid, ..KnownUser::from(user).info(id) })
 }
 
-/// Adds a change: sets or removes the uid that logs in as this user on a machine. Refuses a uid that
-/// is another user's there. The user's record is changed in `user` only, and the caller writes it.
+/// Adds a change: sets or removes the uid that logs in as this user on a machine. Refuses a uid
+/// that is another user's there. The user's record is changed in `user` only, and the caller writes
+/// it.
 pub(crate) fn set(
     records: &mut Transaction<'_>,
     machine: u16,
@@ -98,8 +99,8 @@ pub(crate) fn forget_user(records: &mut Transaction<'_>, id: UserId) -> Result<(
     Ok(())
 }
 
-/// Adds changes: deletes uids of a machine that is gone for good. Returns whether it has more, which
-/// another transaction has to delete.
+/// Adds changes: deletes uids of a machine that is gone for good. Returns whether it has more,
+/// which another transaction has to delete.
 pub(crate) fn forget_machine(records: &mut Transaction<'_>, machine: u16) -> Result<bool, Denial> {
     if machine == 0 {
         return Ok(false);

@@ -29,8 +29,8 @@ const LONGEST_ADMIN_PAUSE: Duration = Duration::from_hours(24);
 /// How often an account is looked at that seems to be locked, as long as its attempts change.
 const LOOKS: usize = 32;
 
-/// How often in a row its attempts must be unchanged where machines share the store. Another machine
-/// may be slower than this one, and its commit crosses the network.
+/// How often in a row its attempts must be unchanged where machines share the store. Another
+/// machine may be slower than this one, and its commit crosses the network.
 const QUIET_LOOKS: usize = 6;
 
 /// A password that was tried longer ago is not being checked any more.
@@ -151,10 +151,11 @@ pub(crate) fn revoke(
     })
 }
 
-/// Checks a password as [`check_once`] does. If the account seems to be locked, looks again once the
-/// passwords that other replicas are checking just now must be done: each of them counts as an
+/// Checks a password as [`check_once`] does. If the account seems to be locked, looks again once
+/// the passwords that other replicas are checking just now must be done: each of them counts as an
 /// attempt until it is found to be right. Otherwise the workers of a web server that log in at the
-/// same time, at more than [`User::MAX_ATTEMPTS`] replicas, would be told that the account is locked.
+/// same time, at more than [`User::MAX_ATTEMPTS`] replicas, would be told that the account is
+/// locked.
 pub(crate) fn check_password(
     engine: &Engine,
     name: &UserName,

@@ -81,8 +81,8 @@ fn ten_thousand_parallel_guesses_over_all_replicas_check_six() {
     println!("{GUESSES} guesses over 3 replicas, 6 checked");
 }
 
-/// The workers of a web server log in like this when it starts. The password's hash takes as long as
-/// a real one, so all of them are being checked at the same time.
+/// The workers of a web server log in like this when it starts. The password's hash takes as long
+/// as a real one, so all of them are being checked at the same time.
 #[test]
 fn right_passwords_at_many_replicas_at_once_lock_nobody_out() {
     let real = |options: &mut Options| options.password_cost = PasswordCost::default();

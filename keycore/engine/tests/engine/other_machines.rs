@@ -1,5 +1,5 @@
-//! What an engine does, and leaves alone, because other machines share its store: their clocks differ,
-//! and a commit has to fit the shared store.
+//! What an engine does, and leaves alone, because other machines share its store: their clocks
+//! differ, and a commit has to fit the shared store.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! A commit is repeated as it is until the shared store answers; if another one took its place, that
-//! one's id says so. Then what was told to be made is there, once, and what was told not to be made
-//! never appears.
+//! A commit is repeated as it is until the shared store answers; if another one took its place,
+//! that one's id says so. Then what was told to be made is there, once, and what was told not to be
+//! made never appears.
 
 use std::collections::BTreeSet;
 

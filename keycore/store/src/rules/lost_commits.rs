@@ -1,6 +1,6 @@
-//! A shared store may lose its last commits. A machine whose copy is ahead, and has the store's last
-//! commit at that number, makes the missing ones again. Then no acknowledged commit is gone while all
-//! machines are content.
+//! A shared store may lose its last commits. A machine whose copy is ahead, and has the store's
+//! last commit at that number, makes the missing ones again. Then no acknowledged commit is gone
+//! while all machines are content.
 
 use std::collections::BTreeSet;
 

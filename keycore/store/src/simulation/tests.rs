@@ -59,8 +59,8 @@ fn make(store: &mut SharedStore, id: RecordId) -> Told {
     Told::NotMade
 }
 
-/// Three machines with two replicas each make records, while the link fails and machines are cut off.
-/// Returns what the clients were told, or what is wrong in the end.
+/// Three machines with two replicas each make records, while the link fails and machines are cut
+/// off. Returns what the clients were told, or what is wrong in the end.
 fn history(seed: u64, bug: Option<Bug>) -> Result<BTreeMap<RecordId, Told>, String> {
     let directory = directory();
     let cluster = Simulation::new(seed);

@@ -11,7 +11,8 @@ use crate::sqlite::{read, schema};
 use keycore_link::{ArchivedRecord, GroupTag, IndexTag, Kind, RecordId, Revision};
 
 /// What to do instead of restoring a backup into a shared store.
-const RESTORE_ELSEWHERE: &str = "restore the backup on a machine with a store of its own, and run hsm-engine store publish there";
+const RESTORE_ELSEWHERE: &str = "restore the backup on a machine with a store of its own, and \
+    run hsm-engine store publish there";
 
 /// Begins a read transaction; its snapshot is taken by the first read.
 pub(super) fn begin_export(db: &Connection) -> Result<Inventory> {

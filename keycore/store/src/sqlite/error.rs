@@ -39,8 +39,8 @@ pub(super) fn commit_error(path: &Path, error: Error) -> CommitError {
     }
 }
 
-/// Converts an error of something whose caller did not choose the changes: where they contradict the
-/// store or each other, no engine made them.
+/// Converts an error of something whose caller did not choose the changes: where they contradict
+/// the store or each other, no engine made them.
 pub(super) fn without_changes(path: &Path, error: Error) -> StoreError {
     let path = path.to_owned();
     match error {

@@ -12,8 +12,8 @@ use crate::sqlite::open::BUSY_TIMEOUT;
 /// `PRAGMA application_id` of a store: "HSMK".
 pub(super) const APPLICATION_ID: i32 = i32::from_be_bytes(*b"HSMK");
 
-/// `PRAGMA user_version`: the formats that `docs/store-format.md` describes. This is a machine's own
-/// store.
+/// `PRAGMA user_version`: the formats that `docs/store-format.md` describes. This is a machine's
+/// own store.
 pub(super) const FORMAT: u32 = 1;
 
 /// The format of a store that is shared with other machines.

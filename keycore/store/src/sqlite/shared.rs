@@ -32,9 +32,9 @@ const ATTEMPTS: usize = 64;
 ///
 /// A store that was never published works as [`SqliteStore`](crate::SqliteStore) does. Once it is
 /// shared, everything is read from this machine's copy, and commits go through the
-/// [`Link`](crate::Link) to the shared store before they are applied here. A commit that returned is
-/// seen by all handles of this machine at once, and by other machines once they have heard of it:
-/// [`Link::refresh`](crate::Link::refresh) makes sure of that.
+/// [`Link`](crate::Link) to the shared store before they are applied here. A commit that returned
+/// is seen by all handles of this machine at once, and by other machines once they have heard of
+/// it: [`Link::refresh`](crate::Link::refresh) makes sure of that.
 pub struct SharedStore {
     copy: SharedCopy,
     /// The last commit that [`Store::changes_since`] told of, with its id if the store was shared.
@@ -153,8 +153,8 @@ impl Store for SharedStore {
         self.copy.store.purge(patience)
     }
 
-    /// As the trait says. If the machine has taken over another history, [`Changes::All`] comes even if
-    /// its last commit has the same number.
+    /// As the trait says. If the machine has taken over another history, [`Changes::All`] comes
+    /// even if its last commit has the same number.
     fn changes_since(&mut self, since: Revision) -> Result<(Revision, Changes), StoreError> {
         let last = self.copy.store.last()?;
         let known = self.followed.filter(|(revision, _)| *revision == since).and_then(|(_, id)| id);

@@ -118,8 +118,8 @@ pub struct NamedKeyPage {
     pub total: u64,
 }
 
-/// Makes a key of the session permanent, under a label that no permanent key of the user has. Its id
-/// stays.
+/// Makes a key of the session permanent, under a label that no permanent key of the user has. Its
+/// id stays.
 ///
 /// Refused with `NotFound` if it is not a key of this session, with `AttributeFixed` if it is not
 /// modifiable, and with `AlreadyExists` if the user has a key with that label or with the same key

@@ -35,8 +35,8 @@ impl Described for CreateObject {
     }
 }
 
-/// Replaces the content of an object. Refused with `ChangedMeanwhile` if somebody else has changed it
-/// since the client read it, and with `InvalidAttributes` if the class is another one.
+/// Replaces the content of an object. Refused with `ChangedMeanwhile` if somebody else has changed
+/// it since the client read it, and with `InvalidAttributes` if the class is another one.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReplaceObject {
     /// The object.

@@ -14,7 +14,8 @@ use crate::link::number;
 use crate::link::wish::{Progress, Want, Wish};
 use crate::replica::{read_unseal_secret, store_path};
 
-/// Longest wait for an answer that concerns all records. The link itself gives up after ten minutes.
+/// Longest wait for an answer that concerns all records. The link itself gives up after ten
+/// minutes.
 const LONG: Duration = Duration::from_mins(11);
 /// Most records and bytes that are published at once.
 const RECORDS: usize = 1000;
@@ -54,8 +55,8 @@ impl Copier {
             (Standing::Own { .. }, Some(_)) => {
                 return Err(CopyError::Refused(format!(
                     "{store} exists already. If this machine is to be one of its machines, give it \
-                     an empty store, then `hsm-engine store join`. If this is to be another cluster, \
-                     name it in the configuration of hsm-store-link"
+                     an empty store, then `hsm-engine store join`. If this is to be another \
+                     cluster, name it in the configuration of hsm-store-link"
                 )));
             }
             (Standing::Publishing { .. }, Some(_)) => {
@@ -114,8 +115,8 @@ impl Copier {
             Some(Answer::Done) => Ok(self.copy.end_publish(&last)?),
             // It may have been made: what the shared store has next tells.
             None | Some(Answer::Unknown) => Err(refused(
-                "the shared store did not say whether it has a head now; the engines look again, and \
-                 `hsm-engine store status` shows what they find",
+                "the shared store did not say whether it has a head now; the engines look again, \
+                 and `hsm-engine store status` shows what they find",
             )),
             other => {
                 self.copy.abort_publish()?;
@@ -154,8 +155,8 @@ impl Copier {
                 self.shared_head()?;
                 if !self.copy.records(None, 1)?.is_empty() {
                     return Err(refused(
-                        "this machine's store has a cluster of its own. To join another, zeroize it, \
-                         or stop the engines and move store.db away",
+                        "this machine's store has a cluster of its own. To join another, zeroize \
+                         it, or stop the engines and move store.db away",
                     ));
                 }
                 let mark = random()?;
@@ -232,7 +233,7 @@ impl Copier {
         Ok(if last {
             "the cluster is this machine's own, with all its records; the shared store is empty"
         } else {
-            "this machine has left the cluster; its store is empty, and its engines are started anew"
+            "this machine has left the cluster; its store is empty, and its engines restart"
         }
         .to_owned())
     }

@@ -14,8 +14,8 @@ use crate::crypto::{hash, not_of};
 use crate::denial::Denial;
 
 impl PrivateKey {
-    /// Signs `data`, or its digest if it is `prehashed`. Every signature of the engine is made here,
-    /// also those of TLS handshakes.
+    /// Signs `data`, or its digest if it is `prehashed`. Every signature of the engine is made
+    /// here, also those of TLS handshakes.
     pub(crate) fn sign_by(
         &self,
         mechanism: SignMechanism,

@@ -97,8 +97,8 @@ const USAGES: &[(KeyAlgorithm, &str)] = &[
     (KeyAlgorithm::GenericSecret(20), "sign verify | derive"),
 ];
 
-/// Tries all 1024 sets of usages with each type of key, first as the engine is by default, then where
-/// RSA keys may sign and decrypt. Nothing else is allowed there in addition.
+/// Tries all 1024 sets of usages with each type of key, first as the engine is by default, then
+/// where RSA keys may sign and decrypt. Nothing else is allowed there in addition.
 #[test]
 fn a_key_has_usages_of_one_purpose_that_its_type_has() {
     let more = set("sign verify encrypt decrypt pkcs1-decrypt");

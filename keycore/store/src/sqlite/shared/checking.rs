@@ -25,9 +25,9 @@ pub(in crate::sqlite) enum Checked {
 }
 
 impl SharedCopy {
-    /// Checks that the cluster's engines wrote what is in the copy. Costs microseconds if that is known,
-    /// and little if only some commits were taken without a key. Otherwise reads all records. Returns
-    /// false if somebody else has changed them; true without a key.
+    /// Checks that the cluster's engines wrote what is in the copy. Costs microseconds if that is
+    /// known, and little if only some commits were taken without a key. Otherwise reads all
+    /// records. Returns false if somebody else has changed them; true without a key.
     ///
     /// # Errors
     ///

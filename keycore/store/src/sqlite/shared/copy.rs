@@ -77,8 +77,8 @@ pub enum Taken {
 /// What a shared store lacks that ends before this machine's copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Lost {
-    /// These commits, in this order; none if it lacks nothing. If they are many, these are the first
-    /// few megabytes: ask again when the shared store has them.
+    /// These commits, in this order; none if it lacks nothing. If they are many, these are the
+    /// first few megabytes: ask again when the shared store has them.
     These(Vec<Commit>),
     /// The copy and the shared store have gone different ways, or too much is lost.
     Parted,
@@ -120,8 +120,8 @@ impl SharedCopy {
         })
     }
 
-    /// Notes when the shared store last answered, in milliseconds since 1970-01-01T00:00:00Z. A power
-    /// cut may undo that.
+    /// Notes when the shared store last answered, in milliseconds since 1970-01-01T00:00:00Z. A
+    /// power cut may undo that.
     ///
     /// # Errors
     ///

@@ -55,8 +55,8 @@ impl SharedCopy {
         kept().map_err(|error| self.store.fail(error))
     }
 
-    /// Makes a commit out of these changes, to follow the copy's last one, which must be `base` if that
-    /// is given. The copy stays as it is.
+    /// Makes a commit out of these changes, to follow the copy's last one, which must be `base` if
+    /// that is given. The copy stays as it is.
     pub(super) fn draft(
         &mut self,
         base: Option<Revision>,
@@ -155,8 +155,8 @@ pub(super) fn shared(db: &Connection) -> rusqlite::Result<Option<Copy>> {
     Ok(tables::copy(db)?.filter(|copy| copy.stage == Stage::Shared))
 }
 
-/// Makes the changes of a commit within a transaction. Returns the digests of the changed records, as
-/// they were before and as they are after it.
+/// Makes the changes of a commit within a transaction. Returns the digests of the changed records,
+/// as they were before and as they are after it.
 fn apply(db: &Connection, at: Revision, content: &Content) -> Result<Vec<Digest>, Error> {
     let changes = match content {
         Content::Changes(changes) => changes,

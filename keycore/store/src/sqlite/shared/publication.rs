@@ -20,13 +20,14 @@ impl SharedCopy {
     ///
     /// # Errors
     ///
-    /// [`StoreError`] if the store can't be read or written, or is being copied from the shared store.
+    /// [`StoreError`] if the store can't be read or written, or is being copied from the shared
+    /// store.
     pub fn begin_publish(&mut self, machine: u16, mark: CommitId) -> Result<Head, StoreError> {
         begin(&mut self.store.db, machine, mark).map_err(|error| self.fail(error))
     }
 
-    /// At most `limit` records of a store that is being published, ordered by kind and id, beginning
-    /// after `after`.
+    /// At most `limit` records of a store that is being published, ordered by kind and id,
+    /// beginning after `after`.
     ///
     /// # Errors
     ///
@@ -40,13 +41,13 @@ impl SharedCopy {
         archive::export(&self.store.db, after, limit).map_err(|error| self.store.fail(error))
     }
 
-    /// The commit that the shared store begins with: the last one, or an empty one where there never
-    /// was any. Reads all records then.
+    /// The commit that the shared store begins with: the last one, or an empty one where there
+    /// never was any. Reads all records then.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Sealed`] if the engine has no key yet; [`StoreError`] if the store can't be read,
-    /// or is not being published.
+    /// [`StoreError::Sealed`] if the engine has no key yet; [`StoreError`] if the store can't be
+    /// read, or is not being published.
     pub fn founding_commit(&mut self) -> Result<Commit, StoreError> {
         found(&mut self.store.db, &self.sharing).map_err(|error| self.fail(error))
     }
@@ -61,8 +62,8 @@ impl SharedCopy {
         end(&mut self.store.db, commit).map_err(|error| self.fail(error))
     }
 
-    /// Gives the publishing up: the store is again what it was before. Does nothing if it is not being
-    /// published.
+    /// Gives the publishing up: the store is again what it was before. Does nothing if it is not
+    /// being published.
     ///
     /// # Errors
     ///

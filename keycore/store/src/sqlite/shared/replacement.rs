@@ -31,8 +31,8 @@ impl SharedCopy {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Occupied`] if the store is the machine's own and has records; [`StoreError`] if it
-    /// can't be written, or is being published.
+    /// [`StoreError::Occupied`] if the store is the machine's own and has records; [`StoreError`]
+    /// if it can't be written, or is being published.
     pub fn begin_replacement(&mut self, machine: u16, mark: CommitId) -> Result<(), StoreError> {
         self.abort_replacement();
         let erased = begin(&mut self.store.db, machine, mark).map_err(|error| self.fail(error))?;
@@ -46,8 +46,8 @@ impl SharedCopy {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Forged`] if the records contradict each other; [`StoreError`] if the store can't be
-    /// written, or no replacement is under way. After an error it can only be given up.
+    /// [`StoreError::Forged`] if the records contradict each other; [`StoreError`] if the store
+    /// can't be written, or no replacement is under way. After an error it can only be given up.
     pub fn replace(&mut self, records: &[ArchivedRecord]) -> Result<(), StoreError> {
         let Some(replacement) = &mut self.replacement else {
             return Err(self.fail(Error::Copying));
@@ -62,10 +62,10 @@ impl SharedCopy {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Forged`] if the records are not those of this commit: they were changed on their
-    /// way, or the cluster was zeroized and made anew. For the latter, a person decides to forget the
-    /// key (`Sharing::set_key`) and to take them. [`StoreError`] if the store can't be written. In all
-    /// these cases the old records stay.
+    /// [`StoreError::Forged`] if the records are not those of this commit: they were changed on
+    /// their way, or the cluster was zeroized and made anew. For the latter, a person decides to
+    /// forget the key (`Sharing::set_key`) and to take them. [`StoreError`] if the store can't be
+    /// written. In all these cases the old records stay.
     pub fn end_replacement(&mut self, last: &Commit) -> Result<(), StoreError> {
         let Some(replacement) = self.replacement.take() else {
             return Err(self.fail(Error::Copying));
@@ -77,7 +77,8 @@ impl SharedCopy {
 
     /// Gives the replacement up. The old records stay. A store that was empty stays
     /// [`Standing::Joining`](crate::Standing::Joining), with the machine's number, until another
-    /// replacement ends or the machine [leaves](SharedCopy::leave). Does nothing if none is under way.
+    /// replacement ends or the machine [leaves](SharedCopy::leave). Does nothing if none is under
+    /// way.
     pub fn abort_replacement(&mut self) {
         archive::end(&self.store.db);
         self.store.seen = None;

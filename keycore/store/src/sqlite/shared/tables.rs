@@ -1,5 +1,5 @@
-//! The two tables that a shared store has besides those of a machine's own: what it is, and its last
-//! commits.
+//! The two tables that a shared store has besides those of a machine's own: what it is, and its
+//! last commits.
 
 use keycore_link::{Commit, CommitId, Head, Revision};
 use rusqlite::types::Type;
@@ -11,7 +11,8 @@ use crate::sqlite::schema::{FORMAT, SHARED_FORMAT, is_shared};
 /// Number of commits that are kept, to be made again if the shared store loses them.
 const KEPT: u64 = 4096;
 
-/// Most bytes of kept commits, besides the oldest. After a rotation of the cluster key they would else be half a gigabyte.
+/// Most bytes of kept commits, besides the oldest. After a rotation of the cluster key they would
+/// else be half a gigabyte.
 const KEPT_BYTES: u64 = 64 << 20;
 
 const TABLES: &str = "
@@ -155,7 +156,8 @@ pub(in crate::sqlite) fn keep(
         .prepare_cached("SELECT written FROM commits ORDER BY revision DESC LIMIT 1")?
         .query_row([], |row| row.get(0))
         .optional()?;
-    // Bytes of all commits that were ever kept, so that the oldest can go without counting the rest.
+    // Bytes of all commits that were ever kept, so that the oldest can go without counting the
+    // rest.
     let written = before.unwrap_or(0) + encoded.len() as u64;
     loop {
         let oldest: Option<(u64, u64)> = db
@@ -196,7 +198,8 @@ pub(super) fn id(db: &Connection, revision: Revision) -> Result<Option<CommitId>
 /// The newest commit that was checked, with its hidden sum.
 pub(super) fn last_checked(db: &Connection) -> Result<Option<(Head, [u8; 32])>> {
     db.prepare_cached(
-        "SELECT revision, id, sum FROM commits WHERE sum IS NOT NULL ORDER BY revision DESC LIMIT 1",
+        "SELECT revision, id, sum FROM commits WHERE sum IS NOT NULL
+         ORDER BY revision DESC LIMIT 1",
     )?
     .query_row([], |row| {
         let head = Head { revision: Revision(row.get(0)?), id: CommitId(row.get(1)?) };

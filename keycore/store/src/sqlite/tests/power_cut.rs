@@ -1,5 +1,5 @@
-//! A copy of a shared store is whole after a power cut at any write or sync. The engine's tests have
-//! what records a history and makes the disks that a cut leaves.
+//! A copy of a shared store is whole after a power cut at any write or sync. The engine's tests
+//! have what records a history and makes the disks that a cut leaves.
 
 #[path = "../../../../engine/tests/engine/crash/disk.rs"]
 mod disk;
@@ -49,8 +49,8 @@ fn a_power_cut_at_any_write_or_sync_leaves_the_copy_whole() {
     assert_eq!(standings.len(), 4, "some moments are missing: {standings:?}");
 }
 
-/// Checks the store that a power cut left, whose commits up to `told` were acknowledged. Returns what
-/// it was.
+/// Checks the store that a power cut left, whose commits up to `told` were acknowledged. Returns
+/// what it was.
 fn check(path: &Path, told: Revision) -> &'static str {
     let sharing = Simulation::new(0).machine(path).sharing();
     sharing.set_key(Some(key(7)));
