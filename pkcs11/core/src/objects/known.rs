@@ -262,8 +262,13 @@ impl From<NamedKey> for Key {
 
 impl Module {
     /// Brings a list up to date: at most every 100 ms, unless it must be `now`. Returns whether an
-    /// engine was asked.
-    pub(super) fn refresh<T: Remote>(&self, slot: CK_SLOT_ID, now: bool) -> Result<bool> {
+    /// engine was asked. If entries are gone, the list stays whole only if all are `wanted`.
+    pub(super) fn refresh<T: Remote>(
+        &self,
+        slot: CK_SLOT_ID,
+        wanted: &Which,
+        now: bool,
+    ) -> Result<bool> {
         let question = || {
             self.with(|library| {
                 Ok(T::list(&mut library.slot(slot)?.known).question(Instant::now(), now))
@@ -272,12 +277,18 @@ impl Module {
         let Some(first) = question()? else { return Ok(false) };
         self.learn::<T>(slot, &first)?;
         // Changes can show that entries are gone. Then all are listed again.
-        let is_whole =
-            self.with(|library| Ok(T::list(&mut library.slot(slot)?.known).is_whole()))?;
-        if !is_whole && let Some(second) = question()? {
+        if *wanted == Which::All
+            && !self.is_whole::<T>(slot)?
+            && let Some(second) = question()?
+        {
             self.learn::<T>(slot, &second)?;
         }
         Ok(true)
+    }
+
+    /// Whether all entries of a list are known.
+    pub(super) fn is_whole<T: Remote>(&self, slot: CK_SLOT_ID) -> Result<bool> {
+        self.with(|library| Ok(T::list(&mut library.slot(slot)?.known).is_whole()))
     }
 
     /// Asks an engine for the entries with an id or a label. Returns them.

@@ -126,24 +126,25 @@ impl Module {
         if !is_logged_in {
             return known();
         }
-        if !is_whole && *which != Which::All {
-            let listed: HashSet<_> = self.look_up::<T>(slot, which)?.into_iter().collect();
-            // What was known under this name before may have another one now.
-            let is_current = |entry: &Arc<T>| !entry.is_permanent() || listed.contains(&entry.id());
-            return Ok(known()?.into_iter().filter(is_current).collect());
+        let wants_all = *which == Which::All;
+        if is_whole || wants_all {
+            let was_asked = match self.refresh::<T>(slot, which, false) {
+                // The objects are there, even if no engine is at the moment.
+                Err(fault) if fault.code == CKR_DEVICE_ERROR && is_whole => return known(),
+                other => other?,
+            };
+            if !wants_all && !was_asked && known()?.is_empty() {
+                // Another process may have made it just now.
+                self.refresh::<T>(slot, which, true)?;
+            }
+            if wants_all || self.is_whole::<T>(slot)? {
+                return known();
+            }
         }
-        let was_asked = match self.refresh::<T>(slot, false) {
-            // The objects are there, even if no engine is at the moment.
-            Err(fault) if fault.code == CKR_DEVICE_ERROR && is_whole => return known(),
-            other => other?,
-        };
-        let found = known()?;
-        if found.is_empty() && *which != Which::All && !was_asked {
-            // Another process may have made it just now.
-            self.refresh::<T>(slot, true)?;
-            return known();
-        }
-        Ok(found)
+        let listed: HashSet<_> = self.look_up::<T>(slot, which)?.into_iter().collect();
+        // What was known under this name before may have another one now, or be gone.
+        let is_current = |entry: &Arc<T>| !entry.is_permanent() || listed.contains(&entry.id());
+        Ok(known()?.into_iter().filter(is_current).collect())
     }
 }
 
