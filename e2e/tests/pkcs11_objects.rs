@@ -13,8 +13,9 @@ use cryptoki::object::{
     Attribute, AttributeType, CertificateType, KeyType, ObjectClass, ObjectHandle,
 };
 use cryptoki::session::Session;
-use hsm_e2e::{SelfMadeKey, Token, TokenOptions, tool, wait};
+use hsm_e2e::{SelfMadeKey, Token, TokenOptions, files, needle, tool, wait};
 use keycore_wire::{Attributes, DeleteKey, FindKey, KeyAlgorithm, KeySelector};
+use rustix::process::Signal;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
@@ -370,4 +371,61 @@ fn keys_are_wrapped_unwrapped_and_derived() {
     refused_with(readable, RvError::TemplateInconsistent);
     let theirs = derive(theirs, our_public, &[]).unwrap();
     assert_eq!(check_value(ours), check_value(theirs));
+}
+
+#[test]
+fn objects_are_sealed_on_disk_and_their_changes_are_audited() {
+    let mut token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let [value, name, new_name] =
+        ["what the object contains", "the first name of it", "the second name of it"];
+    let data = Attribute::Class(ObjectClass::DATA);
+    let template = [data, Attribute::Token(true), label(name), Attribute::Value(value.into())];
+    let object = session.create_object(&template).unwrap();
+    session.update_attributes(object, &[label(new_name)]).unwrap();
+    drop((session, library));
+
+    token.site_mut().stop_engines(Signal::TERM);
+    let (state, audit) = (token.site().path("state"), token.site().path("state/audit"));
+    // The audit log may name an object.
+    for (text, except) in [(value, None), (name, Some(&*audit)), (new_name, Some(&*audit))] {
+        let hits = files::hits(&state, except, &needle::forms(text, text.as_bytes()));
+        assert!(hits.is_empty(), "{hits:?}");
+    }
+    // Yet it is in these files.
+    token.site_mut().start_engines();
+    let library = token.open();
+    let session = library.session();
+    let object = one(&session, &[label(new_name)]);
+    assert_eq!(read(&session, object, AttributeType::Value), Attribute::Value(value.into()));
+    session.destroy_object(object).unwrap();
+
+    for operation in ["CreateObject", "ReplaceObject", "DeleteObject"] {
+        let tail = ["audit", "tail", "--dir", "state/audit", "--operation", operation];
+        wait::until(operation, Duration::from_secs(60), || {
+            let records = token.site().hsm(&tail).success();
+            records
+                .lines()
+                .any(|line| line.contains(" web") && line.contains(" done"))
+                .then_some(())
+        });
+    }
+}
+
+/// The library learns only that some key is gone, and then asks for each name.
+#[test]
+fn names_lead_to_the_keys_that_are_left_after_another_program_has_deleted_one() {
+    let token = Token::start();
+    let key = token.make_key("other", KeyAlgorithm::P256, Attributes::SIGN).id;
+    let library = token.open();
+    let session = library.session();
+    assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 3);
+    let private = one(&session, &[PRIVATE, label("ec")]);
+    token.site().client(&token.site().endpoints()).call(&DeleteKey { key }).unwrap();
+    wait::until("the deleted key is missed", Duration::from_secs(60), || {
+        session.find_objects(&[PRIVATE, label("other")]).unwrap().is_empty().then_some(())
+    });
+    assert_eq!(one(&session, &[PRIVATE, label("ec")]), private);
+    assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 2);
 }

@@ -1,10 +1,36 @@
 //! opensc, OpenSSL and GnuTLS.
 
-use hsm_e2e::{Machine, tool};
+use std::time::Duration;
+
+use hsm_e2e::{Machine, tool, wait};
 
 use crate::PAGES;
 
 const TOOL: &str = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token-label apps";
+
+/// How openssl reaches the key `signer`.
+struct Way {
+    openssl: &'static str,
+    /// What follows an option such as `-key`.
+    key: &'static str,
+    form: &'static str,
+    /// In the machine's own network.
+    port: u16,
+}
+
+const PROVIDER: Way = Way {
+    openssl: "env OPENSSL_CONF=/etc/ssl/hsm.cnf openssl",
+    key: "signer.key",
+    form: "PEM",
+    port: 4433,
+};
+
+const ENGINE: Way = Way {
+    openssl: "env OPENSSL_CONF=/etc/ssl/hsm-engine.cnf openssl",
+    key: "'pkcs11:token=apps;object=signer' -engine pkcs11",
+    form: "engine",
+    port: 4434,
+};
 
 #[test]
 fn command_lines_sign_and_certify() {
@@ -27,23 +53,10 @@ fn command_lines_sign_and_certify() {
     machine.run(verify).success();
     machine.follow(&PAGES, "### OpenSSL's engine", &[]);
     machine.run(verify).success();
-    // As a CA, with the file that names the key.
-    machine
-        .run(
-            "openssl req -new -newkey rsa:2048 -nodes -keyout own.key -subj /CN=own -out own.csr \
-             && OPENSSL_CONF=/etc/ssl/hsm.cnf openssl x509 -req -in own.csr -CA signer.pem -CAkey \
-             signer.key -days 30 -out own.pem && openssl verify -CAfile signer.pem own.pem",
-        )
-        .success();
-
-    machine
-        .run(
-            "(OPENSSL_CONF=/etc/ssl/hsm.cnf setsid openssl s_server -accept 4433 -naccept 1 -www -cert \
-             signer.pem -key signer.key >/dev/null 2>&1 &); for n in $(seq 100); do echo | openssl \
-             s_client -connect localhost:4433 -CAfile signer.pem -verify_return_error && exit; \
-             sleep 0.1; done; exit 1",
-        )
-        .success();
+    for way in [PROVIDER, ENGINE] {
+        sign_with_openssl(&machine, &way);
+        serve_with_openssl(&machine, &way);
+    }
 
     machine.follow(&PAGES, "## GnuTLS", &[]);
     machine.run("openssl verify -CAfile ca.pem ca.pem").success();
@@ -52,4 +65,38 @@ fn command_lines_sign_and_certify() {
         let line = keys.lines().find(|line| line.starts_with(&format!("{label} ")));
         assert!(line.is_some_and(|line| line.contains("engine")), "{label}: {keys}");
     }
+}
+
+/// req, x509 and cms. An openssl without the library verifies each result.
+fn sign_with_openssl(machine: &Machine, Way { openssl, key, form, .. }: &Way) {
+    for (sign, verify) in [
+        (
+            format!("req -new -subj /CN=own -key {key} -keyform {form} -out own.csr"),
+            "req -in own.csr -noout -verify 2>&1 | grep 'verify OK'",
+        ),
+        (
+            format!("x509 -req -in own.csr -CA signer.pem -CAkey {key} -CAkeyform {form} >own.pem"),
+            "verify -CAfile signer.pem own.pem",
+        ),
+        (
+            format!("cms -sign -in text -signer signer.pem -inkey {key} -keyform {form} >own.p7m"),
+            "cms -verify -in own.p7m -CAfile signer.pem -purpose any",
+        ),
+    ] {
+        machine.run(&format!("{openssl} {sign} && openssl {verify}")).success();
+    }
+}
+
+/// s_server, which ends after one connection.
+fn serve_with_openssl(machine: &Machine, Way { openssl, key, form, port }: &Way) {
+    let serve = format!(
+        "trap '' HUP; setsid --fork {openssl} s_server -accept {port} -naccept 1 -www -cert \
+         signer.pem -key {key} -keyform {form} </dev/null >server.log 2>&1"
+    );
+    machine.run(&serve).success();
+    wait::until("s_server listens", Duration::from_secs(120), || {
+        machine.run("cat server.log").stdout.contains("ACCEPT").then_some(())
+    });
+    let connect = format!("-connect localhost:{port} -CAfile signer.pem -verify_return_error");
+    machine.run(&format!("echo | openssl s_client {connect}")).success();
 }

@@ -12,8 +12,10 @@ mod openssh;
 mod oracle;
 mod python;
 mod suite;
+mod table;
 mod tomcat;
 mod web_servers;
+mod without_settings;
 
 const PAGES: [&str; 1] = [include_str!("../../../docs/pkcs11.md")];
 

@@ -7,7 +7,7 @@ use crate::PAGES;
 #[test]
 fn the_script_of_the_page_signs_and_encrypts() {
     let Some(python) = tool::from_pypi("python3") else { return };
-    let (_, section) = PAGES[0].split_once("\n## Python\n").unwrap();
+    let (_, section) = PAGES[0].split_once("## Python").unwrap();
     let script = section.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
     let library = Token::library();
     let script = script

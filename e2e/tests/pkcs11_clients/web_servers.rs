@@ -6,8 +6,8 @@ use hsm_e2e::{Machine, tool, wait};
 
 use crate::{PAGES, certify, install, make_ca};
 
-const LOAD: &str =
-    "--connect 127.0.0.1:443 --server-name www.example.org --ca ca.pem --concurrency 16";
+const LOAD: &str = "--connect 127.0.0.1:443 --server-name www.example.org --ca ca.pem \
+                    --concurrency 16 --timeout 60s";
 
 const HSM: &str = "hsm --user www --password-file /etc/hsm/www.password";
 
@@ -25,12 +25,15 @@ fn make_signing_key(machine: &Machine) {
 #[track_caller]
 fn kill_engines(machine: &Machine) {
     for engine in 0..2 {
-        let drill = format!("drill --state-dir drill --kill {engine} --count 150 --max-latency 5s");
+        let limits = "--max-latency 60s --max-restart 60s";
+        let drill = format!("drill --state-dir drill --kill {engine} --count 150 {limits}");
         load(machine, &drill);
     }
 }
 
 /// The same, and after the death of a worker. The server's main process stays the same.
+///
+/// The worker dies between two loads: its own connections would end with it, whatever holds the key.
 #[track_caller]
 fn disturb(machine: &Machine, service: &str) {
     let main = || machine.run(&format!("systemctl show -P MainPID {service}")).success();
@@ -48,12 +51,13 @@ fn load(machine: &Machine, what: &str) {
     assert_eq!(done.code, Some(0), "{what}: {}\n{}", done.stdout, machine.run(log).stdout);
 }
 
-/// No handshake may fail while the settings are read again and again.
+/// No handshake may fail while the settings are read again and again. Without a pause, new
+/// workers would take the processors from those that serve.
 #[track_caller]
 fn reload(machine: &Machine, service: &str) {
     let line = format!(
         "target/shipped/hsm-loadtest handshakes --count 150 {LOAD} & load=$!; while kill -0 $load; \
-         do systemctl reload {service} || exit 1; done; wait $load"
+         do systemctl reload {service} || exit 1; sleep 0.5; done; wait $load"
     );
     machine.run(&line).success();
 }

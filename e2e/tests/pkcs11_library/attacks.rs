@@ -5,6 +5,8 @@
 //! The library's templates can say things that the engine's can't, and the library narrows them. So
 //! each attack is tried again through it. Each ends at a refusal.
 
+mod sign_and_decrypt;
+
 use std::cell::Cell;
 
 use cryptoki::error::{Error, RvError};
@@ -22,6 +24,18 @@ const WRAPS: [Attribute; 2] = [Attribute::Wrap(true), Attribute::Unwrap(true)];
 const ENCRYPTS: [Attribute; 2] = [Attribute::Encrypt(true), Attribute::Decrypt(true)];
 const LEAVES: [Attribute; 3] =
     [Attribute::Sign(true), Attribute::Verify(true), Attribute::Extractable(true)];
+
+const ATTACKS: [fn(&Attacker<'_>); 9] = [
+    wrap_and_decrypt_with_one_key,
+    wrap_then_change_the_key_to_one_that_decrypts,
+    encrypt_and_unwrap_with_one_key,
+    wrap_and_unwrap_into_conflicting_roles,
+    wrap_with_a_key_that_is_known_outside,
+    unwrap_again_with_weaker_attributes,
+    change_attributes_back,
+    conjure_keys_out_of_noise,
+    derive_keys_that_can_be_guessed_or_that_wrap,
+];
 
 struct Attacker<'a> {
     token: &'a Token,
@@ -96,6 +110,7 @@ impl Attacker<'_> {
             [
                 Attribute::Wrap(on)
                 | Attribute::Unwrap(on)
+                | Attribute::Sign(on)
                 | Attribute::Encrypt(on)
                 | Attribute::Decrypt(on)
                 | Attribute::Sensitive(on)
@@ -119,6 +134,12 @@ impl Attacker<'_> {
     }
 }
 
+fn oaep() -> Mechanism<'static> {
+    let (hash, mask) = (MechanismType::SHA256, PkcsMgfType::MGF1_SHA256);
+    let oaep = PkcsOaepParams::new(hash, mask, PkcsOaepSource::empty());
+    Mechanism::RsaPkcsOaep(oaep)
+}
+
 #[track_caller]
 fn refused(result: Result<impl Sized, Error>, expected: RvError) {
     match result.map(|_| ()) {
@@ -132,17 +153,7 @@ fn attacks_on_keys_end_at_a_refusal() {
     let token = Token::start();
     let library = token.open();
     let attacker = Attacker { token: &token, session: library.session(), keys: Cell::new(0) };
-    for attack in [
-        wrap_and_decrypt_with_one_key,
-        wrap_then_change_the_key_to_one_that_decrypts,
-        encrypt_and_unwrap_with_one_key,
-        wrap_and_unwrap_into_conflicting_roles,
-        wrap_with_a_key_that_is_known_outside,
-        unwrap_again_with_weaker_attributes,
-        change_attributes_back,
-        conjure_keys_out_of_noise,
-        derive_keys_that_can_be_guessed_or_that_wrap,
-    ] {
+    for attack in ATTACKS {
         attack(&attacker);
     }
 }
@@ -294,12 +305,10 @@ fn conjure_keys_out_of_noise(attacker: &Attacker<'_>) {
             &attacker.template(&[Attribute::Unwrap(true)]),
         )
         .expect("a key");
-    let (hash, mask) = (MechanismType::SHA256, PkcsMgfType::MGF1_SHA256);
-    let oaep = PkcsOaepParams::new(hash, mask, PkcsOaepSource::empty());
     for (by, mechanism, lengths) in [
         (aes, Mechanism::AesKeyWrap, &[24, 32, 40][..]),
         (aes, Mechanism::AesKeyWrapPad, &[24, 32, 40]),
-        (rsa, Mechanism::RsaPkcsOaep(oaep), &[256]),
+        (rsa, oaep(), &[256]),
     ] {
         for &length in lengths.iter().cycle().take(30) {
             let noise = attacker.session.generate_random_vec(length).expect("bytes");

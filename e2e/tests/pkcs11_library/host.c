@@ -4,6 +4,7 @@
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <glob.h>
 #include <pthread.h>
 #include <signal.h>
 #include <stdio.h>
@@ -194,6 +195,26 @@ static void survive(void) {
     sign(session);
 }
 
+/* The same, and the host stays the only thread. The library would call this pthread_create, which
+   comes before that of libc. */
+
+static _Atomic word started;
+
+int pthread_create(pthread_t *thread, const pthread_attr_t *how, void *(*run)(void *), void *with) {
+    __typeof__(pthread_create) *of_libc = dlsym(RTLD_NEXT, "pthread_create");
+    started++;
+    return of_libc(thread, how, run, with);
+}
+
+static void alone(void) {
+    glob_t threads;
+    survive();
+    CHECK(glob("/proc/self/task/*", 0, NULL, &threads), 0);
+    CHECK(threads.gl_pathc, 1);
+    CHECK(C(Finalize, NULL), OK);
+    CHECK(started, 0);
+}
+
 /* A web server's worker: it has neither the environment nor the files that its parent has read. */
 
 static void work(void) {
@@ -297,6 +318,7 @@ int main(int count, char **arguments) {
     static const struct { const char *name; void (*run)(void); } all[] = {
         {"reload", reload}, {"leave", leave}, {"children", children}, {"survive", survive},
         {"work", work}, {"out-of-order", out_of_order}, {"combinations", combinations},
+        {"alone", alone},
     };
     if (count != 4) return 2;
     path = arguments[1], pin = arguments[2];

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 mod attacks;
+mod check;
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
@@ -61,13 +62,17 @@ struct Host {
 impl Host {
     /// `None` if there is no C compiler.
     fn build() -> Option<Self> {
+        Self::with(Token::start())
+    }
+
+    fn with(token: Token) -> Option<Self> {
         let compiler = tool::find("cc")?;
         let directory = tempfile::tempdir().expect("a directory");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/pkcs11_library/host.c");
         let mut compile = Command::new(compiler);
-        compile.args(["-Wall", "-Werror", "-pthread", source, "-ldl", "-o"]);
+        compile.args(["-Wall", "-Werror", "-pthread", "-rdynamic", source, "-ldl", "-o"]);
         run(compile.arg(directory.path().join("host"))).success();
-        Some(Self { token: Token::start(), directory })
+        Some(Self { token, directory })
     }
 
     fn command(&self, what: &str) -> Command {
@@ -138,6 +143,19 @@ fn a_lost_connection_does_not_end_the_host() {
             token.restart(replica);
         }
     });
+}
+
+/// The host counts the threads that are started, also those that end at once.
+#[test]
+fn no_thread_is_started_for_sockets_for_tls_or_for_a_lost_connection() {
+    for build in [Host::build, || Host::with(Token::start_remote()?)] {
+        let Some(host) = build() else { return };
+        interrupt(&host, "alone", |token| {
+            for replica in [0, 1] {
+                token.restart(replica);
+            }
+        });
+    }
 }
 
 /// The workers of web servers are no longer root, and nginx clears their environment.

@@ -1,0 +1,114 @@
+//! The attacks where the operator allows RSA keys that sign and decrypt.
+
+use std::cell::Cell;
+use std::fs;
+
+use cryptoki::error::{Error, RvError};
+use cryptoki::mechanism::{Mechanism, MechanismType};
+use cryptoki::object::{Attribute, AttributeType, ObjectHandle};
+use hsm_e2e::{SiteOptions, Token, TokenOptions};
+use rustix::process::Signal;
+
+use super::{ATTACKS, Attacker, ENCRYPTS, KNOWN, LEAVES, oaep, refused};
+
+const ALLOWED: &str = "rsa-sign-and-decrypt = true\n";
+
+/// What precedes a digest of SHA-256 in its DigestInfo (RFC 8017, section 9.2).
+const SHA256: &[u8] =
+    b"\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20";
+
+fn allowing() -> Token {
+    let site = SiteOptions { configuration: ALLOWED, ..SiteOptions::default() };
+    Token::with(TokenOptions { site, ..TokenOptions::default() })
+}
+
+/// Asks for a pair that signs and decrypts, and perhaps wraps. Returns the public key first.
+fn make_pair(attacker: &Attacker<'_>, wraps: bool) -> Result<(ObjectHandle, ObjectHandle), Error> {
+    let public = [Attribute::ModulusBits(2048.into()), Attribute::Wrap(wraps)];
+    let private = [
+        Attribute::Sign(true),
+        Attribute::Decrypt(true),
+        Attribute::Unwrap(wraps),
+        Attribute::AllowedMechanisms(vec![MechanismType::RSA_PKCS, MechanismType::RSA_PKCS_OAEP]),
+    ];
+    let (public, private) = (attacker.template(&public), attacker.template(&private));
+    attacker.session.generate_key_pair(&Mechanism::RsaPkcsKeyPairGen, &public, &private)
+}
+
+#[test]
+fn all_attacks_still_end_at_a_refusal() {
+    let token = allowing();
+    let library = token.open();
+    let attacker = Attacker { token: &token, session: library.session(), keys: Cell::new(0) };
+    for attack in ATTACKS {
+        attack(&attacker);
+    }
+    wrap_or_unwrap_with_a_key_that_signs_and_decrypts(&attacker);
+    decrypt_for_a_signature_and_sign_for_a_plaintext(&attacker);
+}
+
+/// Clulow's attacks with such a key: it handles no other keys, though its template asks for that.
+fn wrap_or_unwrap_with_a_key_that_signs_and_decrypts(attacker: &Attacker<'_>) {
+    let session = &attacker.session;
+    let (public, private) = make_pair(attacker, true).unwrap();
+    assert!(attacker.has(private, AttributeType::Sign));
+    let known = session.encrypt(&oaep(), public, &KNOWN).unwrap();
+    assert_eq!(session.decrypt(&oaep(), private, &known).unwrap(), KNOWN);
+    let target = attacker.make(&LEAVES);
+    refused(session.wrap_key(&oaep(), public, target), RvError::KeyFunctionNotPermitted);
+    let unwrapped = attacker.unwrap_by(&oaep(), private, &known, &ENCRYPTS);
+    refused(unwrapped, RvError::KeyFunctionNotPermitted);
+    refused(attacker.turn(public, Attribute::Wrap(true)), RvError::AttributeReadOnly);
+    refused(attacker.turn(private, Attribute::Unwrap(true)), RvError::AttributeReadOnly);
+
+    // Other types of keys still have one purpose.
+    let aes = attacker.make(&[Attribute::Sign(true), Attribute::Decrypt(true)]);
+    assert_ne!(attacker.has(aes, AttributeType::Sign), attacker.has(aes, AttributeType::Decrypt));
+}
+
+/// Decrypting is the same computation as signing. So have a padded digest "decrypted", which is its
+/// signature, and a ciphertext "signed", which is its plaintext.
+fn decrypt_for_a_signature_and_sign_for_a_plaintext(attacker: &Attacker<'_>) {
+    let session = &attacker.session;
+    let (public, private) = make_pair(attacker, false).unwrap();
+    let info = [SHA256, &[0x5a; 32]].concat();
+    let padded = [&[0, 1][..], &vec![0xff; 256 - 3 - info.len()], &[0], &info].concat();
+    let signature = session.sign(&Mechanism::RsaPkcs, private, &info).unwrap();
+    // Wrong padding gives made-up bytes, so that the answer tells nothing.
+    let got = session.decrypt(&Mechanism::RsaPkcs, private, &padded).unwrap();
+    assert!(got.len() < signature.len() - 10);
+    assert!(got.len() < 8 || !signature.windows(got.len()).any(|part| part == got));
+    refused(session.decrypt(&oaep(), private, &padded), RvError::EncryptedDataInvalid);
+    refused(session.decrypt(&Mechanism::RsaX509, private, &padded), RvError::MechanismInvalid);
+
+    let secret = session.encrypt(&oaep(), public, &KNOWN).unwrap();
+    refused(session.sign(&Mechanism::RsaX509, private, &secret), RvError::MechanismInvalid);
+    refused(session.sign(&Mechanism::RsaPkcs, private, &secret), RvError::DataInvalid);
+}
+
+/// Without the setting no such key is made. One that was made before goes on, and can only lose
+/// usages.
+#[test]
+fn a_key_signs_and_decrypts_only_if_the_operator_allowed_it() {
+    let mut token = allowing();
+    let library = token.open();
+    let attacker = Attacker { token: &token, session: library.session(), keys: Cell::new(0) };
+    let (public, private) = make_pair(&attacker, false).unwrap();
+    let Attacker { session, keys, .. } = attacker;
+    token.site_mut().stop_engines(Signal::TERM);
+    let file = token.site().path("engine.toml");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace(ALLOWED, "")).unwrap();
+    token.site_mut().start_engines();
+    let attacker = Attacker { token: &token, session, keys };
+
+    let secret = attacker.session.encrypt(&Mechanism::RsaPkcs, public, &KNOWN).unwrap();
+    let decrypt = |key| attacker.session.decrypt(&Mechanism::RsaPkcs, key, &secret);
+    assert_eq!(decrypt(private).unwrap(), KNOWN);
+    attacker.turn(private, Attribute::Decrypt(false)).unwrap();
+    let (_, narrowed) = make_pair(&attacker, false).unwrap();
+    for key in [private, narrowed] {
+        refused(attacker.turn(key, Attribute::Decrypt(true)), RvError::AttributeReadOnly);
+        refused(decrypt(key), RvError::KeyFunctionNotPermitted);
+        attacker.session.sign(&Mechanism::Sha256RsaPkcs, key, b"message").unwrap();
+    }
+}

@@ -1,0 +1,42 @@
+//! `hsm pkcs11 check` leads from a set-up in which everything is wrong to one that works.
+
+use std::fs;
+
+use hsm_e2e::{Finished, Token, binary, run, write_private};
+use rustix::process::Signal;
+
+fn check(token: &Token, options: &str) -> Finished {
+    let mut hsm = token.command(&binary("hsm"), &["--password-file", "pin", "pkcs11", "check"]);
+    run(hsm.args(options.split(' ')))
+}
+
+#[track_caller]
+fn names(token: &Token, options: &str, expected: &[&str]) {
+    let done = check(token, options);
+    assert_eq!(done.code, Some(1), "{done:?}");
+    for words in expected {
+        assert!(done.stderr.contains(words), "no {words:?} in {done:?}");
+    }
+}
+
+#[test]
+fn the_first_thing_that_is_wrong_is_named() {
+    let mut token = Token::start();
+    let pin = token.site().path("pin");
+    write_private(&pin, "a wrong password");
+    token.write_settings("colour = \"red\"", "");
+    token.site_mut().stop_engines(Signal::TERM);
+
+    names(&token, "--library ./none.so --token wbe --key aes", &["can't load ./none.so"]);
+    names(&token, "--token wbe --key aes", &["can't initialize", "pkcs11.toml", "colour"]);
+    token.write_settings("", "");
+    names(&token, "--token wbe --key aes", &["no token has the label \"wbe\"; there are: web"]);
+    let sockets = token.site().path("run").display().to_string();
+    names(&token, "--token web --key aes", &["DeviceError", &sockets]);
+    token.site_mut().start_engines();
+    names(&token, "--token web --key aes", &["can't log in", "the PIN is the user's password"]);
+    fs::write(&pin, Token::PIN).unwrap();
+    names(&token, "--token web --key aes", &["no RSA or EC key with label \"aes\" that signs"]);
+    let report = check(&token, "--token web --key rsa").success();
+    assert!(report.contains("with the key \"rsa\", 256 bytes, verified"), "{report}");
+}
