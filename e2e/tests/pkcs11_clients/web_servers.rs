@@ -33,7 +33,7 @@ fn kill_engines(machine: &Machine) {
 
 /// The same, and after the death of a worker. The server's main process stays the same.
 ///
-/// The worker dies between two loads: its own connections would end with it, whatever holds the key.
+/// The worker dies between two loads: its own connections would end with it, with any token.
 #[track_caller]
 fn disturb(machine: &Machine, service: &str) {
     let main = || machine.run(&format!("systemctl show -P MainPID {service}")).success();

@@ -9,12 +9,12 @@ const TOOL: &str = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token
 fn the_pin_names_the_user() {
     let Some(_) = tool::find("pkcs11-tool") else { return };
     let Some(machine) = Machine::with_library() else { return };
-    let prepare = "rm /etc/hsm/pkcs11.toml && (umask 077; echo with:a-colon-in-it > password) && \
-                   hsm --user alice user create bob --role crypto-user --new-password-file password";
+    let prepare = "rm /etc/hsm/pkcs11.toml && (umask 077; echo with:a-colon-in-it > secret) && \
+                   hsm --user alice user create bob --role crypto-user --new-password-file secret";
     machine.run(prepare).success();
     let bob = format!("{TOOL} --pin bob:with:a-colon-in-it");
     machine.run(&format!("{bob} --keypairgen --key-type EC:prime256v1 --label own")).success();
-    machine.run("hsm --user bob --password-file password key public own").success();
+    machine.run("hsm --user bob --password-file secret key public own").success();
 
     for wrong in ["bob:another-password", "apps:with:a-colon-in-it", "without-any-user"] {
         let refused = machine.run(&format!("{TOOL} --pin {wrong} --list-objects"));
