@@ -5,7 +5,7 @@ use hsm_e2e::{Machine, tool, wait};
 const PAGE: &str = include_str!("../../../docs/machines.md");
 
 /// Makes a CA and a certificate for both sides, and starts one member of etcd.
-const START_ETCD: &str = "mkdir /etc/hsm-store-link && cd /etc/hsm-store-link && \
+const START_ETCD: &str = "mkdir /etc/hsm-store-link && cd /etc/hsm-store-link && umask 077 && \
     new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes' && \
     $new -subj /CN=CA -keyout ca.key -out ca.pem && \
     $new -subj /CN=link -keyout link.key -out link.pem -CA ca.pem -CAkey ca.key \

@@ -38,7 +38,7 @@ pub(crate) enum StoreCommand {
     /// Make this machine's store the one that all machines share.
     ///
     /// The first machine of a cluster does this, and any machine after the shared store was lost
-    /// altogether. Keys can be used meanwhile; changes wait until all records are published.
+    /// altogether. Keys can be used meanwhile; changes are refused until it has ended.
     Publish {
         #[command(flatten)]
         file: ConfigFile,

@@ -40,7 +40,9 @@ pub(crate) fn forget(
     let known = sharing.link().machines();
     let found = known.iter().find(|seen| seen.machine.number == machine);
     if found.is_some_and(is_in_contact) {
-        return Err(Denial::cluster_state("this machine is in contact: stop its engines first"));
+        return Err(Denial::cluster_state(
+            "this machine is in contact: stop its engines and its hsm-store-link first",
+        ));
     }
     let mut has_more_uids = engine.transact_as(permission, |records| {
         user_index::check_exists(records, admin)?;
