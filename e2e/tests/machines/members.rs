@@ -7,7 +7,7 @@ use cryptoki::mechanism::Mechanism;
 use cryptoki::object::{Attribute, ObjectClass};
 use cryptoki::session::UserType;
 use cryptoki::types::AuthPin;
-use hsm_e2e::{Library, Token, wait};
+use hsm_e2e::{Library, Token, tool, wait};
 use hsm_hosts::{ClusterOptions, Cut, Machine, PASSWORD, TLS_NAME};
 use serde_json::{Value, json};
 
@@ -141,6 +141,31 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     wait::patiently("it is shown as silent", || {
         first.hsm_as("web", "cluster info").success().contains("hsm cluster forget 1")
             && data(first, "web", "session list")["machines_not_asked"][0]["machine"] == 1
+    });
+}
+
+#[test]
+fn hsm_warns_of_a_clock_that_differs() {
+    let Some(cluster) = tool::find("faketime").and_then(|_| fixture::start(with_one_etcd(2)))
+    else {
+        return;
+    };
+    let [first, second] = [1, 2].map(|host| cluster.machine(host));
+    let info = |machine: &Machine| machine.hsm_as("alice", "cluster info").stdout;
+    // The link tells the machine's time.
+    second.stop_link();
+    second.set_clock("+15m");
+    second.start_link();
+    wait::patiently("both machines see it", || {
+        info(first).contains("the clock of machine 1 (host-2) differs")
+            && info(second).contains("s ahead of most others")
+    });
+    second.stop_link();
+    second.correct_clock();
+    second.start_link();
+    wait::patiently("the warning ends", || {
+        let info = info(first);
+        info.contains("host-2") && !info.contains("differs")
     });
 }
 
