@@ -5,6 +5,11 @@ use hsm_hosts::{Cluster, ClusterOptions, Machine, PASSWORD};
 use keycore_client::Endpoint;
 use keycore_client::blocking::Client;
 
+/// Only the first machine has etcd, which saves processes.
+pub(crate) fn with_one_etcd(machines: u8) -> ClusterOptions {
+    ClusterOptions { machines, etcd_members: 1, ..ClusterOptions::default() }
+}
+
 /// Hosts on which nothing runs yet. `None` if this machine can't have them.
 pub(crate) fn boot(options: ClusterOptions) -> Option<Cluster> {
     tool::find_all(["etcd", "etcdctl", "nft", "ip", "openssl", "curl"])?;

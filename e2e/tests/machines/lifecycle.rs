@@ -2,15 +2,10 @@
 //! lost or goes back in time.
 
 use hsm_e2e::wait;
-use hsm_hosts::{Cluster, ClusterOptions, Cut, Finished, Machine};
+use hsm_hosts::{Cluster, Cut, Finished, Machine};
 use serde_json::Value;
 
-use crate::fixture;
-
-/// So many machines, and one member of etcd on the first.
-fn small(machines: u8) -> ClusterOptions {
-    ClusterOptions { machines, etcd_members: 1, ..ClusterOptions::default() }
-}
+use crate::fixture::{self, with_one_etcd};
 
 /// Repeats a command until it succeeds: on a busy machine etcd may be silent for a moment.
 #[track_caller]
@@ -54,7 +49,7 @@ fn with_etcd_stopped(cluster: &Cluster, line: &str) {
 
 #[test]
 fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
-    let Some(cluster) = fixture::boot(small(3)) else { return };
+    let Some(cluster) = fixture::boot(with_one_etcd(3)) else { return };
     let [first, second, third] = [1, 2, 3].map(|host| cluster.machine(host));
     cluster.start_etcd();
     cluster.found();
@@ -96,7 +91,7 @@ fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
 
 #[test]
 fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
-    let Some(cluster) = fixture::start(small(2)) else { return };
+    let Some(cluster) = fixture::start(with_one_etcd(2)) else { return };
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     first.start_proxy();
     make(second, "made-before");
@@ -114,7 +109,7 @@ fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
 
 #[test]
 fn a_shared_store_that_went_back_in_time_is_mended_or_a_person_chooses() {
-    let Some(cluster) = fixture::start(small(2)) else { return };
+    let Some(cluster) = fixture::start(with_one_etcd(2)) else { return };
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     let lose = |label| {
         first.stop_link();
@@ -159,7 +154,7 @@ fn a_shared_store_that_went_back_in_time_is_mended_or_a_person_chooses() {
 
 #[test]
 fn a_machine_that_is_cut_off_signs_after_a_restart_and_stops_after_stale_for() {
-    let Some(cluster) = fixture::start(small(2)) else { return };
+    let Some(cluster) = fixture::start(with_one_etcd(2)) else { return };
     let [first, alone] = [1, 2].map(|host| cluster.machine(host));
     eventually(|| alone.hsm_as("alice", "user set-peer-uid web --peer-uid 0"));
     alone.start_proxy();

@@ -11,7 +11,7 @@ use hsm_e2e::{Library, Token, tool, wait};
 use hsm_hosts::{ClusterOptions, Cut, Machine, PASSWORD, TLS_NAME};
 use serde_json::{Value, json};
 
-use crate::fixture;
+use crate::fixture::{self, with_one_etcd};
 
 const NEW_KEY: &str = "key generate-asymmetric-pair ec --curve p256 --label";
 
@@ -185,11 +185,6 @@ fn on_one_machine_hsm_waits_for_all_replicas() {
         assert!(ended.stderr.contains("engine-1.sock: it does not answer"), "{}", ended.stderr);
         assert_eq!(ended.code, Some(75));
     }
-}
-
-/// Only the first machine has etcd, which saves processes.
-fn with_one_etcd(machines: u8) -> ClusterOptions {
-    ClusterOptions { machines, etcd_members: 1, ..ClusterOptions::default() }
 }
 
 #[track_caller]
