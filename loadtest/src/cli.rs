@@ -26,6 +26,7 @@ pub fn run(cli: &Cli) -> ExitCode {
     let outcome = match &cli.command {
         Command::Handshakes(args) => handshakes(args),
         Command::Drill(args) => drill(args),
+        Command::Manual(manual) => return manual.run::<Cli>(),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,

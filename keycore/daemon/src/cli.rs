@@ -49,6 +49,8 @@ enum Command {
     /// owner of state-dir.
     #[command(subcommand)]
     Store(StoreCommand),
+    #[command(flatten)]
+    Manual(keycore_manual::Manual),
     /// Run one replica. The supervisor starts it, and it ends when its standard input is closed.
     #[command(hide = true)]
     Replica {
@@ -83,6 +85,7 @@ pub fn run(cli: &Cli) -> ExitCode {
             Some(status) => return status,
             None => with_config(command.config(), |loaded| command.run(&loaded)),
         },
+        Command::Manual(manual) => return manual.run::<Cli>(),
         Command::Replica { config, index, give_way } => with_config(config, |loaded| {
             logging::start(&loaded);
             replica::run(&loaded, *index, *give_way)

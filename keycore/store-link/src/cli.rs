@@ -27,7 +27,15 @@ use crate::{check, logging, sandbox};
 #[command(name = "hsm-store-link", version)]
 pub struct Cli {
     #[command(subcommand)]
-    command: Command,
+    command: AnyCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum AnyCommand {
+    #[command(flatten)]
+    WithConfig(Command),
+    #[command(flatten)]
+    Manual(keycore_manual::Manual),
 }
 
 #[derive(Debug, Subcommand)]
@@ -49,7 +57,11 @@ enum Command {
 
 /// Runs the command until it has ended. Errors are logged, or printed if there is no log yet.
 pub fn run(cli: &Cli) -> ExitCode {
-    match execute(&cli.command) {
+    let command = match &cli.command {
+        AnyCommand::WithConfig(command) => command,
+        AnyCommand::Manual(manual) => return manual.run::<Cli>(),
+    };
+    match execute(command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // If the log filter hides errors, standard error is the only place to say why the

@@ -32,6 +32,8 @@ pub(super) enum Command {
     /// Kills or freezes an engine of `hsm-proxy dev` during a load, and fails if a client notices
     /// it.
     Drill(DrillArgs),
+    #[command(flatten)]
+    Manual(keycore_manual::Manual),
 }
 
 #[derive(Debug, Args)]

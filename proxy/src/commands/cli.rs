@@ -58,6 +58,8 @@ enum Command {
     ///
     /// The first run makes them, later runs reuse them. Everything stops when this process does.
     Dev(Dev),
+    #[command(flatten)]
+    Manual(keycore_manual::Manual),
 }
 
 #[derive(Debug, clap::Args)]
@@ -114,7 +116,7 @@ pub fn main() -> ExitCode {
     };
     start_logging(match arguments.command {
         Command::Dev(_) | Command::Drill(_) => "warn",
-        Command::Run(_) | Command::Check(_) | Command::Schema => "info",
+        Command::Run(_) | Command::Check(_) | Command::Schema | Command::Manual(_) => "info",
     });
     match arguments.command {
         Command::Run(file) => run(&file.config),
@@ -127,6 +129,7 @@ pub fn main() -> ExitCode {
             prove(&file.config)
         }
         Command::Drill(options) => exercise(&options),
+        Command::Manual(manual) => manual.run::<Arguments>(),
         Command::Schema => {
             // A failed write is ignored: nobody reads the output.
             let _ = write!(std::io::stdout(), "{}", Config::json_schema());
