@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::entry::Entry;
 
-/// Longest body, in bytes. An entry with all its texts at their limits has about 1,700.
+/// Longest body, in bytes. An entry with all its texts at their limits has about 1,700, and with a
+/// context 3,900.
 pub(crate) const MAX_BODY: usize = 4096;
 
 /// Bytes of a record besides its body.

@@ -1,10 +1,11 @@
 //! The content of a record.
 
 use keycore_wire::{
-    ClusterId, KeyId, RefusalCode, SessionHandle, SignatureScheme, SpkiSha256, UserId,
+    AuditContext, ClusterId, KeyId, RefusalCode, SessionHandle, SignatureScheme, SpkiSha256, UserId,
 };
 use serde::{Deserialize, Serialize};
 
+use crate::context::MAX_DETAIL_IN_CONTEXT;
 use crate::peer::{self, Peer};
 
 /// Longest detail, in bytes; a longer one is cut.
@@ -39,7 +40,8 @@ pub struct Entry<'a> {
     pub subject: Subject<'a>,
     /// How it ended.
     pub outcome: Outcome,
-    /// Explanation for people; at most [`MAX_DETAIL`] bytes are kept.
+    /// Explanation for people; at most [`MAX_DETAIL`] bytes are kept. A context may stand before
+    /// them: [`Entry::context_and_detail`].
     pub detail: &'a str,
 }
 
@@ -172,12 +174,15 @@ impl Entry<'_> {
                 },
             },
             outcome: self.outcome,
-            detail: cut(self.detail, MAX_DETAIL),
+            detail: match AuditContext::comes_with(self.opcode) {
+                true => cut(self.detail, MAX_DETAIL_IN_CONTEXT),
+                false => cut(self.detail, MAX_DETAIL),
+            },
         }
     }
 }
 
 /// The longest beginning of `text` that has at most `max` bytes.
-fn cut(text: &str, max: usize) -> &str {
+pub(crate) fn cut(text: &str, max: usize) -> &str {
     &text[..text.floor_char_boundary(max)]
 }

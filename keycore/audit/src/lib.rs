@@ -13,6 +13,7 @@
 
 mod chain;
 pub mod checkpoint;
+mod context;
 mod entry;
 pub mod file;
 mod kept;
@@ -25,6 +26,7 @@ mod verify;
 
 pub use chain::{Chain, Head};
 pub use checkpoint::AuditKey;
+pub use context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_context};
 pub use entry::{Command, Entry, MAX_DETAIL, Outcome, Subject, User};
 pub use file::{Outlived, Retention};
 pub use kept::KeptRecord;

@@ -249,9 +249,9 @@ impl Engine {
         }
     }
 
-    /// Deletes rotated keys whose grace period is over, and the keys of sessions that ended. Ends
-    /// sessions whose clients have died, if they asked for that. The daemon calls it every few
-    /// seconds; without anything to delete it costs four queries. After a
+    /// Deletes rotated keys whose grace period is over, keys whose deletion is due, and the keys of
+    /// sessions that ended. Ends sessions whose clients have died, if they asked for that. The
+    /// daemon calls it every few seconds; without anything to delete it costs five queries. After a
     /// jump of the clock nothing is deleted (`clock.rs`). A rotated key stays if it is not
     /// destroyable any more.
     ///
@@ -272,6 +272,7 @@ impl Engine {
             .and_then(|()| self.end_preparation(now))
             .and_then(|()| self.end_untied_sessions(now))
             .and_then(|()| self.delete_retired(now))
+            .and_then(|()| self.delete_scheduled(now))
             .and_then(|()| self.delete_what_ended(now))
             .and_then(|()| self.clock.trouble().map_or(Ok(()), Err))
             .map_err(|denial| format!("{} {}", denial.refusal, denial.reason))

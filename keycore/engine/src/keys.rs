@@ -9,6 +9,8 @@ pub(crate) mod rotation;
 pub(crate) mod session_keys;
 pub(crate) mod session_ties;
 pub(crate) mod sharing;
+pub(crate) mod states;
+pub(crate) mod versions;
 
 use std::sync::Arc;
 
@@ -26,6 +28,7 @@ use crate::crypto::material::Material;
 use crate::crypto::private_key::spki_sha256;
 use crate::denial::Denial;
 use crate::keys::sharing::{delete_share, for_sharee, share_new, shared_pair};
+use crate::keys::versions::Version;
 use crate::lock::locked;
 use crate::options::Now;
 use crate::policy::Permission;
@@ -139,6 +142,9 @@ pub(crate) fn delete(
 ) -> Result<KeyInfo, Denial> {
     engine.transact(|records| {
         let key = find_own(records, permission, &KeySelector::Id(key))?;
+        let version = Version::of(records, key)?;
+        states::check_deletable_alone(records, &version)?;
+        let key = version.key;
         if !key.content.info.attributes.has(Attribute::Destroyable) {
             return Err(Denial::new(RefusalCode::AttributeFixed, "the key is not destroyable"));
         }
@@ -162,6 +168,7 @@ pub(crate) fn remove(
     if let Some(retirement) = records.load::<Retirement>(key.id)? {
         records.delete::<Retirement>(key.id, retirement.version);
     }
+    versions::forget(records, key.content.info.id)?;
     delete_records(records, &key)?;
     Ok(key.content.info)
 }
@@ -179,7 +186,8 @@ pub(crate) fn delete_records(
     Ok(())
 }
 
-/// Reads and decrypts a key, and adds it to the cache.
+/// Reads and decrypts a key, and adds it to the cache. Refuses a key that is not enabled, so the
+/// cache has no such keys.
 pub(crate) fn load(
     engine: &Engine,
     permission: &Permission,
@@ -190,12 +198,21 @@ pub(crate) fn load(
         let epoch = locked(&engine.keys).epoch();
         let (public, secret) = engine.transact(|records| {
             let public = find(records, permission, selector)?;
+            if !public.content.info.attributes.has_any(Attributes::USAGES) {
+                states::check_enabled(
+                    versions::standing_of(records, public.content.info.id)?.state,
+                )?;
+            }
             let secret = records.load::<SecretKeyPart>(public.id)?;
-            Ok((public, secret.ok_or_else(|| Denial::no_key("deleted while it was looked up"))?))
+            let secret = secret.ok_or_else(|| Denial::no_key("deleted while it was looked up"))?;
+            // If another replica has changed the key in between, the transaction runs again.
+            if public.version != secret.version {
+                return Err(Denial::internal(
+                    "the halves of a stored key were not written together",
+                ));
+            }
+            Ok((public, secret))
         })?;
-        if public.version != secret.version {
-            return Err(Denial::internal("the halves of a stored key were not written together"));
-        }
         let material = Material::load(public.content.info.algorithm, secret.content.secret)?;
         let key = Arc::new(LoadedKey::new(public.content, material));
         attempt += 1;

@@ -10,8 +10,8 @@ mod signing;
 use std::cell::RefCell;
 
 use keycore_wire::{
-    Action, BackupEndBy, BackupRestore, Blame, Done, Effect, Recorded, RefusalCode, Reply, Request,
-    TlsSignTimed, UserName, ZeroizeKeys,
+    Action, BackupEndBy, BackupRestore, Blame, Done, Effect, MAX_AUDIT_CONTEXT, Recorded,
+    RefusalCode, Reply, Request, TlsSignTimed, UserName, ZeroizeKeys,
 };
 
 use crate::approval::Proposal;
@@ -20,6 +20,7 @@ use crate::cluster::{identity, key_rotation, lifecycle, machines, troubles, unse
 use crate::denial::Denial;
 use crate::keys::{
     self, changes, expiry, given_names, named_list, rotation, session_keys, session_ties, sharing,
+    states, versions,
 };
 use crate::objects;
 use crate::options::Now;
@@ -123,7 +124,13 @@ fn serve_untimed(
 fn may_be_new_elsewhere(engine: &Engine, request: &Request<'_>, denial: &Denial) -> bool {
     engine.is_shared()
         && matches!(request.row().effect, Effect::Read | Effect::Use)
-        && matches!(denial.refusal.code, RefusalCode::NotFound | RefusalCode::QuorumRequired)
+        && matches!(
+            denial.refusal.code,
+            RefusalCode::NotFound
+                | RefusalCode::QuorumRequired
+                | RefusalCode::KeyDisabled
+                | RefusalCode::KeyPendingDeletion
+        )
 }
 
 fn decide(
@@ -211,6 +218,9 @@ fn execute(
     }
     if let (Place::Loop(..), Some(cost)) = (place, action.rule().cost) {
         return Ok(Executed::Deferred(cost));
+    }
+    if request.context().is_some_and(|said| said.size() > MAX_AUDIT_CONTEXT) {
+        return Err(Denial::malformed(format!("a context has at most {MAX_AUDIT_CONTEXT} bytes")));
     }
     match request {
         Request::Hello(hello) => facts.answer(hello, logins::hello(engine, hello)),
@@ -370,7 +380,14 @@ fn execute(
             facts.answer(list, sharing::list_shared(engine, permission, *list))
         }
         Request::RotateKey(rotate) => {
-            facts.answer(rotate, rotation::rotate(engine, permission, rotate, asked))
+            facts.answer(rotate, rotation::rotate(engine, permission, &rotate.into(), asked))
+        }
+        Request::RotateAndKeep(rotate) => {
+            facts.answer(rotate, rotation::rotate(engine, permission, &rotate.into(), asked))
+        }
+        Request::SetKeyState(set) => facts.answer(set, states::set(engine, permission, set, asked)),
+        Request::ListKeyVersions(list) => {
+            facts.answer(list, versions::list(engine, permission, list))
         }
         Request::ListSessionKeys(list) => {
             facts.answer(list, session_keys::list(engine, permission))
@@ -402,6 +419,19 @@ fn execute(
         Request::VerifyData(verify) => crypto::verify(context, permission, verify, facts),
         Request::Encrypt(encrypt) => crypto::encrypt(context, permission, encrypt, facts),
         Request::Decrypt(decrypt) => crypto::decrypt(context, permission, decrypt, facts),
+        Request::SignInContext(sign) => crypto::sign(context, permission, &sign.request, facts),
+        Request::VerifyInContext(verify) => {
+            crypto::verify(context, permission, &verify.request, facts)
+        }
+        Request::EncryptInContext(encrypt) => {
+            crypto::encrypt(context, permission, &encrypt.request, facts)
+        }
+        Request::DecryptInContext(decrypt) => {
+            crypto::decrypt(context, permission, &decrypt.request, facts)
+        }
+        Request::GenerateDataKey(make) => crypto::data_key(context, permission, make, facts),
+        Request::ReEncrypt(again) => crypto::encrypt_again(context, permission, again, facts),
+        Request::RecordEvent(event) => facts.answer(event, Ok(())),
         Request::Digest(digest) => crypto::digest(context, digest),
         Request::Random(random) => facts.answer(random, crypto::random(engine, *random)),
         Request::DeriveKey(derive) => {

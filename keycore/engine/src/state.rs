@@ -61,6 +61,8 @@ pub struct Engine {
     /// The last rotated key that was checked for the end of its grace period, if there are more
     /// after it.
     pub(crate) retired_seen: Mutex<Option<RecordId>>,
+    /// The same for keys whose deletion is scheduled.
+    pub(crate) scheduled_seen: Mutex<Option<RecordId>>,
     /// Why the store refused the last change; `None` after a change that succeeded.
     pub(crate) store_trouble: Mutex<Option<Refusal>>,
     /// The cluster's keys. Set once the cluster is initialized and this engine is unsealed.
@@ -146,6 +148,7 @@ impl Engine {
             clock: WallClock::among(sharing.clone(), options.machine()),
             handover: Sighting::default(),
             retired_seen: Mutex::default(),
+            scheduled_seen: Mutex::default(),
             store_trouble: Mutex::default(),
             sealing: OnceLock::new(),
             writer: writer.map(Mutex::new),

@@ -96,6 +96,18 @@ operations! {
     0x55 ListNamedKeys         safe   -      quick read    soon   -      lookup - - - C - -;
     0x56 KeepKey               safe   -      -     change  twice  -      change - - - C - -;
 
+    0x60 EncryptInContext<'a>  safe   secret quick use     soon   -      now    - - - C - use;
+    0x61 DecryptInContext<'a>  safe   secret quick use     soon   -      now    - - - C - use;
+    0x62 SignInContext<'a>     safe   secret quick use     soon   -      now    - - - C - use;
+    0x63 VerifyInContext<'a>   safe   secret quick use     soon   -      now    - - - C - -;
+    0x64 GenerateDataKey<'a>   safe   secret quick use     soon   -      now    - - - C - use;
+    0x65 ReEncrypt<'a>         safe   secret quick use     soon   -      now    - - - C - use;
+    0x66 RecordEvent<'a>       safe   -      quick use     soon   -      now    - - - C - -;
+
+    0x6a SetKeyState           safe   -      -     change  twice  -      change - - - C - manage;
+    0x6b RotateAndKeep         safe   -      -     change  twice  -      heavy  - - - C - manage;
+    0x6c ListKeyVersions       safe   -      quick read    soon   -      lookup - - - C - -;
+
     0x70 QuorumPropose         safe   secret -     change  twice  -      change - - A C - -;
     0x71 QuorumApprove         safe   -      -     change  twice  -      change - - A C - -;
     0x72 QuorumDelete          unsafe -      -     change  twice  -      change - - A C - -;

@@ -145,6 +145,10 @@ codes! {
     AttributeFixed = 75, Content, false;
     /// Somebody else has changed the object since it was read: read it again.
     ChangedMeanwhile = 76, Content, false;
+    /// The key is disabled. Its owner can enable it.
+    KeyDisabled = 77, Content, false;
+    /// The key is going to be deleted. Until then its owner can cancel that.
+    KeyPendingDeletion = 78, Content, false;
     /// This engine makes no backups: its configuration names no directory or no recipients, or the
     /// directory fails.
     BackupsUnavailable = 89, Content, false;

@@ -6,11 +6,11 @@ use crate::refusal::{Refusal, RefusalCode};
 use crate::request::{Done, Operation, encode_content};
 use crate::{
     AnchorPage, AuditAnchorList, BackupContent, BackupInfo, BackupPage, CertificationRequest,
-    Challenge, Ciphertext, ClusterStatus, DigestValue, EngineTroubles, HelloReply, KeyInfo,
-    KeyPage, KeyShares, MachineList, NamedKeyPage, NewUnseal, ObjectInfo, ObjectPage, Plaintext,
-    PreparedCustodians, PublicKeyReply, QuorumRules, QuorumToken, QuorumTokens, RandomBytes,
-    SelfTestReport, SessionGrant, SessionKeyList, SessionPage, Signature, TimedSignature, UserInfo,
-    UserPage, WrappedKey, Zeroized,
+    Challenge, Ciphertext, ClusterStatus, DataKey, DigestValue, EngineTroubles, HelloReply,
+    KeyInfo, KeyPage, KeyShares, KeyVersions, MachineList, NamedKeyPage, NewUnseal, ObjectInfo,
+    ObjectPage, Plaintext, PreparedCustodians, PublicKeyReply, QuorumRules, QuorumToken,
+    QuorumTokens, RandomBytes, SelfTestReport, SessionGrant, SessionKeyList, SessionPage,
+    Signature, TimedSignature, UserInfo, UserPage, WrappedKey, Zeroized,
 };
 
 /// The content of a successful reply: one of the types that a [`Reply`] can have.
@@ -75,6 +75,7 @@ replies! {
     KeyInfo(KeyInfo) boxed;
     KeyPage(KeyPage);
     KeyShares(KeyShares);
+    KeyVersions(KeyVersions) boxed;
     SessionKeyList(SessionKeyList);
     NamedKeyPage(NamedKeyPage);
     ObjectInfo(ObjectInfo) boxed;
@@ -86,6 +87,7 @@ replies! {
     RandomBytes(RandomBytes);
     Ciphertext(Ciphertext);
     Plaintext(Plaintext);
+    DataKey(DataKey);
     Digest(DigestValue);
     WrappedKey(WrappedKey);
     MachineList(MachineList);

@@ -168,11 +168,40 @@ operations! {
     DeriveKey (DeriveKey { idempotency_key: IdempotencyKey([0xdd; 16]), key: KeyId([0xaa; 16]), mechanism: DeriveMechanism::Hkdf { hash: Hash::Sha256, salt: b"salt", info: b"info" }, algorithm: KeyAlgorithm::Aes256, template: KeyTemplate::new("derived".parse().unwrap(), Attributes::ENCRYPT) }) => KeyInfo (Box::new(key()));
     WrapKey (WrapKey { wrapping: KeyId([0xaa; 16]), key: KeyId([0xab; 16]), mechanism: WrapMechanism::RsaAes(Hash::Sha256) }) => WrappedKey (WrappedKey { bytes: vec![1, 2, 3, 4] });
     UnwrapKey (UnwrapKey { idempotency_key: IdempotencyKey([0xdd; 16]), unwrapping: KeyId([0xaa; 16]), mechanism: WrapMechanism::AesKwp, form: KeyForm::Pkcs8, wrapped: &[1, 2, 3, 4], template: KeyTemplate::new("unwrapped".parse().unwrap(), Attributes::SIGN) }) => KeyInfo (Box::new(key()));
+    EncryptInContext (EncryptInContext { context: CONTEXT, request: Encrypt { key: KeyId([0xaa; 16]), mechanism: CipherMechanism::AesGcm { aad: b"header" }, iv: &[], data: b"message" } }) => Ciphertext (Ciphertext { iv: vec![9; 12], bytes: vec![1, 2, 3, 4] });
+    DecryptInContext (DecryptInContext { context: CONTEXT, request: DECRYPT }) => Plaintext (Plaintext { bytes: secret() });
+    SignInContext (SignInContext { context: CONTEXT, request: SignData { key: KeyId([0xaa; 16]), mechanism: SignMechanism::AesCmac, prehashed: false, data: b"message" } }) => Signature (Signature { bytes: vec![1, 2, 3, 4] });
+    VerifyInContext (VerifyInContext { context: CONTEXT, request: VerifyData { signer: Signer::Key(KeyId([0xaa; 16])), mechanism: SignMechanism::AesCmac, prehashed: false, data: b"message", signature: &[1, 2, 3, 4] } }) => Done (Done);
+    GenerateDataKey (GenerateDataKey { context: CONTEXT, key: KeyId([0xaa; 16]), aad: b"header", length: 32, with_plaintext: true }) => DataKey (DataKey { ciphertext: Ciphertext { iv: vec![9; 12], bytes: vec![1, 2, 3, 4] }, plaintext: Some(secret()) });
+    ReEncrypt (ReEncrypt { context: CONTEXT, from: DECRYPT, to: KeyId([0xab; 16]), mechanism: CipherMechanism::AesGcm { aad: b"other" } }) => Ciphertext (Ciphertext { iv: vec![9; 12], bytes: vec![1, 2, 3, 4] });
+    RecordEvent (RecordEvent { context: CONTEXT, error: "AccessDeniedException" }) => Done (Done);
+    SetKeyState (SetKeyState { key: KeyId([0xaa; 16]), change: StateChange::ScheduleDeletion { after_secs: 86_400 } }) => KeyVersions (versions(KeyState::PendingDeletion { at: UnixMillis(1_700_086_400_000) }).into());
+    RotateAndKeep (RotateAndKeep { idempotency_key: IdempotencyKey([0xdd; 16]), key: KeyId([0xaa; 16]) }) => KeyInfo (key().into());
+    ListKeyVersions (ListKeyVersions { key: KeySelector::Id(KeyId([0xaa; 16])) }) => KeyVersions (versions(KeyState::Disabled).into());
     SelfTest (SelfTest) => SelfTestReport (self_test_report());
     ListMachines (ListMachines) => MachineList (machine_list());
     ForgetMachine (ForgetMachine { machine: 2 }) => Done (Done);
     AuditAnchors (AuditAnchors) => AuditAnchorList (anchors());
     ListAnchors (ListAnchors { after: Some(0), limit: 512 }) => AnchorPage (AnchorPage { list: anchors(), more: false });
+}
+
+const CONTEXT: AuditContext<'_> = AuditContext {
+    service: "kms",
+    action: "Decrypt",
+    principal: "app",
+    request_id: "17",
+    parameters: "{}",
+};
+
+const DECRYPT: Decrypt<'_> = Decrypt {
+    key: KeyId([0xaa; 16]),
+    mechanism: CipherMechanism::AesGcm { aad: b"header" },
+    iv: &[9; 12],
+    data: &[1, 2, 3, 4],
+};
+
+fn versions(state: KeyState) -> KeyVersions {
+    KeyVersions { current: key(), state, versions: vec![KeyVersion::from(&key())] }
 }
 
 fn anchors() -> AuditAnchorList {
@@ -462,7 +491,7 @@ fn every_operation_with_a_secret_is_marked_in_the_table() {
     assert!(unmarked.is_empty(), "{unmarked:?} hold a secret: write so in the table of operations");
     assert_eq!(
         secrecy.iter().filter(|(_, has_secret, _)| *has_secret).count(),
-        20,
+        22,
         "samples lost their secrets"
     );
 }
@@ -499,5 +528,18 @@ fn every_operation_and_every_refusal_code_is_documented() {
         let retry = if code.is_worth_retrying() { "yes" } else { "no" };
         let row = format!("| {} | {code:?} | {blame} | {retry} | ", code.code());
         assert!(PROTOCOL.contains(&row), "no row {row}");
+    }
+}
+
+/// Readers of the audit log go by the opcode, engines by the request.
+#[test]
+fn the_opcode_tells_whether_a_request_has_a_context() {
+    for (name, bytes) in samples().iter().filter(|(name, _)| name.ends_with(" request")) {
+        let request = Request::decode(body(bytes)).unwrap();
+        assert_eq!(
+            AuditContext::comes_with(request.opcode()),
+            request.context().is_some(),
+            "{name}"
+        );
     }
 }

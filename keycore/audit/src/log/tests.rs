@@ -154,3 +154,26 @@ fn long_texts_are_cut_at_a_character() {
     log.flush().unwrap();
     assert_eq!(disk.details(), ["é".repeat(crate::MAX_DETAIL / 2)]);
 }
+
+#[test]
+fn the_longest_context_fits_into_a_record_and_only_its_opcodes_have_one() {
+    let disk = Disk::default();
+    let mut log = Log::new(Chain::new(0), Box::new(disk.clone()));
+    let long = &*"€".repeat(10_000);
+    let context = keycore_wire::AuditContext {
+        service: long,
+        action: long,
+        principal: long,
+        request_id: long,
+        parameters: long,
+    };
+    let detail = crate::detail_in_context(&context, long, long);
+    assert_eq!(entry(&detail).context_and_detail(), (None, &*detail));
+    let (user, subject) = (Some(crate::User { id: None, name: long }), Subject::User(long));
+    let longest = Entry { opcode: 0x66, operation: long, user, subject, ..entry(&detail) };
+    let (context, own_words) = longest.context_and_detail();
+    assert_eq!((context.unwrap().said.principal.len(), own_words.len()), (1023, 510));
+    log.append(&longest).unwrap();
+    log.flush().unwrap();
+    assert_eq!(disk.details(), [&*detail]);
+}

@@ -44,7 +44,7 @@ fn whatever_is_approved_has_words_that_a_person_reads() {
         }
     }
     // All but the change of another user's password: the sample changes the user's own.
-    assert_eq!(approved, 29, "operations that take approvals");
+    assert_eq!(approved, 36, "operations that take approvals");
 }
 
 #[test]
@@ -74,6 +74,6 @@ fn an_operation_that_takes_approvals_of_keys_says_of_which() {
         let body = sample(operation);
         let request = Request::decode(&body).unwrap().untimed();
         let takes = service_of(&request).is_some();
-        assert_eq!(keys_of(&request) != (None, None), takes, "{operation}");
+        assert_eq!(keys_of(&request) != (Vec::new(), None), takes, "{operation}");
     }
 }

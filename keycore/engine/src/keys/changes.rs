@@ -1,12 +1,14 @@
 //! Changes of existing keys.
 
-use keycore_wire::{AttributeChange, KeyInfo, KeySelector, SetAttribute};
+use keycore_wire::{Attribute, AttributeChange, KeyInfo, KeySelector, KeyState, SetAttribute};
 
 use crate::approval::Proposal;
 use crate::approval::key::KeyApproval;
 use crate::denial::Denial;
 use crate::keys;
 use crate::keys::sharing::note_change;
+use crate::keys::states::pending_deletion;
+use crate::keys::versions::Version;
 use crate::options::RsaPurposes;
 use crate::policy::{Permission, attributes};
 use crate::state::Engine;
@@ -23,7 +25,15 @@ pub(crate) fn set_attribute(
     let owner = permission.actor()?;
     engine.transact(|records| {
         user_index::check_exists(records, owner)?;
-        let mut key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
+        let key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
+        let mut version = Version::of(records, key)?;
+        // The attribute would promise what the deletion does not keep.
+        if matches!(version.standing.state, KeyState::PendingDeletion { .. })
+            && request.change == AttributeChange::Set(Attribute::Destroyable, false)
+        {
+            return Err(pending_deletion());
+        }
+        let key = &mut version.key;
         let info = &mut key.content.info;
         attributes::check_modifiable(info.attributes)?;
         let is_so = match &request.change {
@@ -46,11 +56,11 @@ pub(crate) fn set_attribute(
         let KeyInfo { algorithm, attributes, .. } = key.content.info;
         attributes::check_together(algorithm, attributes, RsaPurposes::SignAndDecrypt)?;
         if is_so {
-            return Ok(key.content.info);
+            return Ok(version.key.content.info);
         }
         KeyApproval::take(records, asked, &key.content.info)?;
         note_change(records, &key.content)?;
-        rewrite(records, &key)
+        version.write(records)
     })
 }
 

@@ -1,10 +1,11 @@
-//! Deletes keys that have expired, and all keys of a user.
+//! Deletes keys that have expired or whose deletion is due, and all keys of a user.
 
 use keycore_audit::{Entry, Subject};
 use keycore_store::RecordId;
 use keycore_wire::{Attribute, KeyId, KeyInfo, UserId, ZeroizeKeys, Zeroized};
 
 use crate::denial::Denial;
+use crate::keys::versions::{self, Lineage, Version};
 use crate::keys::{self, session_keys};
 use crate::lock::locked;
 use crate::objects;
@@ -12,14 +13,16 @@ use crate::options::Now;
 use crate::policy::Permission;
 use crate::session::{Caller, audit_writer};
 use crate::state::Engine;
-use crate::store::records::{PublicKeyPart, Retirement, SessionKeys};
+use crate::store::ledger::Transaction;
+use crate::store::read::Opened;
+use crate::store::records::{PublicKeyPart, Retirement, ScheduledDeletion, SessionKeys};
 use crate::store::seal::TagOf;
 use crate::store::{key_index, user_index};
 
 /// Most keys that one transaction deletes, and sessions that are read at a time.
 const AT_ONCE: usize = 64;
 
-/// Rotated keys that are looked at in one go; the next one continues behind them.
+/// Keys with a date that are looked at in one go; the next one continues behind them.
 const RETIRED_AT_ONCE: usize = 1024;
 
 /// The engine itself, as the caller in audit records.
@@ -47,6 +50,38 @@ impl Engine {
             })?;
             if let Some(info) = deleted {
                 self.tell(now, &info, "its grace period after a rotation ended")?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes all versions of the keys whose deletion is due.
+    pub(crate) fn delete_scheduled(&self, now: Now) -> Result<(), Denial> {
+        let after = *locked(&self.scheduled_seen);
+        let scheduled = self
+            .transact(|records| records.scan::<ScheduledDeletion>(None, after, RETIRED_AT_ONCE))?;
+        *locked(&self.scheduled_seen) =
+            scheduled.last().filter(|_| scheduled.len() == RETIRED_AT_ONCE).map(|last| last.id);
+        for key in scheduled.iter().filter(|key| key.content.begun || now.wall >= key.content.at) {
+            loop {
+                let deleted = self.transact(|records| {
+                    let clock = self.clock.look(now, records);
+                    // It is read again, because it may have been cancelled since.
+                    match records.load::<ScheduledDeletion>(key.id)? {
+                        Some(due)
+                            if due.content.begun || clock.is_over(due.content.at, due.version) =>
+                        {
+                            delete_oldest(records, &due)
+                        }
+                        _ => Ok(Vec::new()),
+                    }
+                })?;
+                if deleted.is_empty() {
+                    break;
+                }
+                for info in &deleted {
+                    self.tell(now, info, "the date of its scheduled deletion has come")?;
+                }
             }
         }
         Ok(())
@@ -87,6 +122,30 @@ impl Engine {
         self.audit
             .append(&Entry { subject, ..audit_writer::entry("DeleteKey", &ENGINE, now, None, why) })
     }
+}
+
+/// Adds changes: deletes as many versions of a key as a transaction takes, and returns them. The
+/// newest is the last to go, because the others are found by it.
+fn delete_oldest(
+    records: &mut Transaction<'_>,
+    due: &Opened<ScheduledDeletion>,
+) -> Result<Vec<KeyInfo>, Denial> {
+    let mut deleted = Vec::new();
+    let Some(newest) = Version::load(records, KeyId(due.id.0))? else {
+        // An engine of an earlier release has deleted the key, and left these records.
+        return versions::forget(records, KeyId(due.id.0)).map(|()| deleted);
+    };
+    for version in Lineage::of(records, &newest)?.versions {
+        if records.is_full() {
+            let begun = ScheduledDeletion { begun: true, ..due.content };
+            records.put(due.id, Some(due.version), &begun, Vec::new(), None)?;
+            break;
+        }
+        if let Some(key) = key_index::load(records, version.id)? {
+            deleted.push(keys::remove(records, key)?);
+        }
+    }
+    Ok(deleted)
 }
 
 /// Deletes all keys and objects of a user, as an admin, a page at a time. If it is interrupted, the

@@ -8,6 +8,7 @@ use crate::denial::Denial;
 use crate::keys;
 use crate::keys::changes::rewrite;
 use crate::keys::sharing::note_change;
+use crate::keys::versions::standing_of;
 use crate::policy::{Permission, attributes};
 use crate::state::Engine;
 use crate::store::key_index::key_record;
@@ -27,7 +28,8 @@ pub(crate) fn set(
     engine.transact(|records| {
         user_index::check_exists(records, owner)?;
         let key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
-        attributes::check_modifiable(key.content.info.attributes)?;
+        let withheld = standing_of(records, request.key)?.withheld;
+        attributes::check_modifiable(key.content.info.attributes.with(withheld))?;
         if of(records, request.key)? == request.names {
             return Ok(key.content.info);
         }

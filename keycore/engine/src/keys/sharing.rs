@@ -14,6 +14,7 @@ use crate::denial::Denial;
 use crate::keys;
 use crate::keys::changes::rewrite;
 use crate::keys::given_names;
+use crate::keys::versions::kept_before;
 use crate::policy::Permission;
 use crate::state::Engine;
 use crate::store::key_index::{self, pair_record};
@@ -23,7 +24,7 @@ use crate::store::records::{Content, KeyShare, PublicKeyPart};
 use crate::store::seal::{SealingKeys, TagOf};
 use crate::store::user_index;
 
-/// Shares a key, and returns what is known of it.
+/// Shares a key with its kept versions, and returns what is known of it.
 pub(crate) fn share(
     engine: &Engine,
     permission: &Permission,
@@ -42,15 +43,23 @@ pub(crate) fn share(
             return Err(too_many(engine));
         }
         KeyApproval::take(records, asked, &key.content.info)?;
-        key.content.shares.push(user);
-        put_share(records, &key.content.info, user)?;
-        let names = given_names::of(records, request.key)?;
-        given_names::index(records, user.0, request.key, &names)?;
+        for mut older in kept_before(records, request.key)? {
+            let shares = &older.key.content.shares;
+            if shares.contains(&user) {
+                continue;
+            }
+            if shares.len() >= engine.options.max_key_shares {
+                return Err(too_many(engine));
+            }
+            begin_share(records, &mut older.key.content, user)?;
+            older.write(records)?;
+        }
+        begin_share(records, &mut key.content, user)?;
         rewrite(records, &key)
     })
 }
 
-/// Ends a share, and returns what is known of the key.
+/// Ends a share, also of the kept versions, and returns what is known of the key.
 pub(crate) fn unshare(
     engine: &Engine,
     permission: &Permission,
@@ -66,13 +75,40 @@ pub(crate) fn unshare(
         if !key.content.shares.contains(&user) {
             return Err(Denial::no_user().because("the key is not shared with this user"));
         }
-        key.content.shares.retain(|sharee| *sharee != user);
-        reach::check_key(records, &key.content, None)?;
+        end_share(records, &mut key.content, user)?;
+        for mut older in kept_before(records, request.key)? {
+            if older.key.content.shares.contains(&user) {
+                end_share(records, &mut older.key.content, user)?;
+                older.write(records)?;
+            }
+        }
         KeyApproval::take(records, asked, &key.content.info)?;
-        delete_share(records, &key.content.info, user)?;
-        given_names::index(records, user.0, request.key, &GivenNames::default())?;
         rewrite(records, &key)
     })
+}
+
+/// Adds changes: shares one version, which the caller has to write.
+fn begin_share(
+    records: &mut Transaction<'_>,
+    key: &mut PublicKeyPart,
+    user: UserId,
+) -> Result<(), Denial> {
+    key.shares.push(user);
+    put_share(records, &key.info, user)?;
+    let names = given_names::of(records, key.info.id)?;
+    given_names::index(records, user.0, key.info.id, &names)
+}
+
+/// Adds changes: ends a share of one version, which the caller has to write.
+fn end_share(
+    records: &mut Transaction<'_>,
+    key: &mut PublicKeyPart,
+    user: UserId,
+) -> Result<(), Denial> {
+    key.shares.retain(|sharee| *sharee != user);
+    reach::check_key(records, key, None)?;
+    delete_share(records, &key.info, user)?;
+    given_names::index(records, user.0, key.info.id, &GivenNames::default())
 }
 
 /// Shares a new key with the users of its template, before it is written.

@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use keycore_wire::{
-    Attribute, CipherMechanism, Decrypt, Digest, DigestValue, Done, Encrypt, KeyId, KeySelector,
-    MAX_CRYPTO_INPUT, MAX_RANDOM, Plaintext, Random, RandomBytes, Refusal, RefusalCode, Reply,
-    SignData, Signature, Signer, VerifyData,
+    Attribute, CipherMechanism, DataKey, Decrypt, Digest, DigestValue, Done, Encrypt,
+    GenerateDataKey, KeyId, KeySelector, MAX_CRYPTO_INPUT, MAX_DATA_KEY, MAX_RANDOM, Plaintext,
+    Random, RandomBytes, ReEncrypt, Refusal, RefusalCode, Reply, Secret, SignData, Signature,
+    Signer, VerifyData,
 };
 
 use super::record::Facts;
 use super::signing::MAX_INLINE_MESSAGE;
 use super::{Context, Executed, Place};
+use crate::approval::key::KeyApproval;
 use crate::crypto::material::Material;
 use crate::crypto::mechanism::{self, PublicKey};
 use crate::denial::Denial;
@@ -141,6 +143,77 @@ pub(super) fn decrypt(
     });
     let bytes = bytes.map_err(|denial| of_its_predecessor(denial, &key))?;
     Ok(replied(Reply::Plaintext(Plaintext { bytes })))
+}
+
+/// Makes a data key, and encrypts it.
+pub(super) fn data_key(
+    context: &Context<'_>,
+    permission: &Permission,
+    request: &GenerateDataKey<'_>,
+    facts: &mut Facts,
+) -> Result<Executed, Denial> {
+    let &GenerateDataKey { aad, length, with_plaintext, .. } = request;
+    if !(1..=MAX_DATA_KEY).contains(&length) {
+        return Err(Denial::malformed(format!("a data key has 1 to {MAX_DATA_KEY} bytes")));
+    }
+    let Some(key) = context.use_key(permission, request.key, Attribute::Encrypt, facts)? else {
+        return Ok(Executed::Deferred(Cost::Lookup));
+    };
+    let gcm = CipherMechanism::AesGcm { aad };
+    mechanism::check_cipher(key.info.algorithm, gcm)?;
+    if context.is_to_defer(&key, false, aad) {
+        return Ok(Executed::Deferred(Cost::Signature));
+    }
+    let plain = Secret::new(random(context.engine, Random { length })?.bytes);
+    let nonce = || locked(&context.engine.nonces).next(request.key);
+    let ciphertext = context.with_material(permission, &key, |material| {
+        mechanism::encrypt(material, gcm, &[], plain.expose(), nonce)
+    })?;
+    Ok(replied(Reply::DataKey(DataKey { ciphertext, plaintext: with_plaintext.then_some(plain) })))
+}
+
+/// Decrypts with one key, and encrypts with another.
+pub(super) fn encrypt_again(
+    context: &Context<'_>,
+    permission: &Permission,
+    request: &ReEncrypt<'_>,
+    facts: &mut Facts,
+) -> Result<Executed, Denial> {
+    let (from, asked) = (&request.from, context.asked);
+    check_length(from.data, MAX_CRYPTO_INPUT + MAX_EXPANSION)?;
+    let Some(old) = context.use_key(permission, from.key, Attribute::Decrypt, facts)? else {
+        return Ok(Executed::Deferred(Cost::Lookup));
+    };
+    // The record's subject is the first key, so a refusal has to say if it is about the second.
+    let new = context.use_key(permission, request.to, Attribute::Encrypt, &mut Facts::default());
+    let new = new.map_err(|denial| {
+        let detail = format!("encrypting with id:{}: {}", request.to, denial.refusal);
+        let reason = format!("{detail} {}", denial.reason).trim_end().to_owned();
+        Denial::new(denial.refusal.code, detail).because(reason)
+    })?;
+    let Some(new) = new else { return Ok(Executed::Deferred(Cost::Lookup)) };
+    for (key, cipher) in [(&old, from.mechanism), (&new, request.mechanism)] {
+        require_pkcs1(key, cipher)?;
+        mechanism::check_cipher(key.info.algorithm, cipher)?;
+        if context.is_to_defer(key, key.is_slow(), from.data) {
+            return Ok(Executed::Deferred(Cost::Signature));
+        }
+    }
+    let approval = KeyApproval::find(asked, &old.info)?.and(KeyApproval::find(asked, &new.info)?);
+    let plain = mechanism::decrypt(
+        old.material(permission, &approval)?,
+        from.mechanism,
+        from.iv,
+        from.data,
+    )
+    .map_err(|denial| of_its_predecessor(denial, &old))?;
+    // Anything longer could not be decrypted again.
+    check_length(plain.expose(), MAX_CRYPTO_INPUT)?;
+    let nonce = || locked(&context.engine.nonces).next(request.to);
+    let material = new.material(permission, &approval)?;
+    let encrypted = mechanism::encrypt(material, request.mechanism, &[], plain.expose(), nonce)?;
+    approval.spend_now(asked)?;
+    Ok(replied(Reply::Ciphertext(encrypted)))
 }
 
 /// Hashes data. This uses no key.

@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use keycore_audit::{Command, Entry, Outcome, Subject, User};
+use keycore_audit::{Command, Entry, Outcome, Subject, User, detail_in_context};
 use keycore_wire::{
-    ClusterState, Done, KeyId, KeyInfo, Operation, Recorded, Refusal, Reply, Request, Target,
-    UserId, UserName, Words,
+    AuditContext, ClusterState, Done, KeyId, KeyInfo, Operation, Recorded, Refusal, Reply, Request,
+    Target, UserId, UserName, Words,
 };
 
 use super::{Executed, Place};
@@ -68,6 +68,7 @@ impl Facts {
         match &reply {
             Reply::KeyInfo(info) => self.note_key(info),
             Reply::PublicKey(public) => self.note_key(&public.info),
+            Reply::KeyVersions(versions) => self.note_key(&versions.current),
             _ => {}
         }
         Ok(Executed::Replied(reply, SessionChange::Keep))
@@ -175,6 +176,7 @@ pub(super) fn audit(
             (request.about(None), Some(refusal), details)
         }
     };
+    let details = in_context(request, facts, details);
     let entry = entry_of(request, about.target, caller, now, facts, refusal, &details);
     if facts.announced {
         engine.audit.conclude(&entry)
@@ -183,6 +185,17 @@ pub(super) fn audit(
     } else {
         engine.audit.append(&entry)
     }
+}
+
+/// Puts the request's context before the details, if the operation has one.
+fn in_context<'a>(request: &Request<'_>, facts: &Facts, details: Cow<'a, str>) -> Cow<'a, str> {
+    let Some(context) = request.context() else { return details };
+    Cow::Owned(match request {
+        // A peer that has never logged in must not name a principal in the log.
+        _ if facts.user.is_none() => detail_in_context(&AuditContext::default(), "", &details),
+        Request::RecordEvent(event) => detail_in_context(context, event.error, &details),
+        _ => detail_in_context(context, "", &details),
+    })
 }
 
 fn entry_of<'a>(

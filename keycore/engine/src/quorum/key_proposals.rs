@@ -149,35 +149,45 @@ fn guarded_keys(
 ) -> Result<Vec<KeyInfo>, Denial> {
     let (used, owned) = keys_of(operation);
     let mut found = Vec::new();
-    if let Some(selector) = used {
+    for selector in used {
         found.push(keys::find(records, permission, &selector)?.content.info);
     }
     if let Some(id) = owned {
         found.push(keys::find_own(records, permission, &KeySelector::Id(id))?.content.info);
     }
     found.retain(|key| value(key, service) > 1);
+    found.dedup_by_key(|key| key.id);
     Ok(found)
 }
 
-/// Returns the keys of an operation that can need a key's approvals: the one that it uses, and the
+/// Returns the keys of an operation that can need a key's approvals: those that it uses, and the
 /// one that it changes.
-pub(crate) fn keys_of(operation: &Request<'_>) -> (Option<KeySelector>, Option<KeyId>) {
+pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyId>) {
+    let uses = |key| (vec![KeySelector::Id(key)], None);
+    let changes = |key| (Vec::new(), Some(key));
     match operation {
-        Request::SetAttribute(set) => (None, Some(set.key)),
-        Request::ShareKey(share) => (None, Some(share.key)),
-        Request::UnshareKey(unshare) => (None, Some(unshare.key)),
-        Request::RotateKey(rotate) => (None, Some(rotate.key)),
-        Request::SetGivenNames(set) => (None, Some(set.key)),
-        Request::DeleteKey(delete) => (None, Some(delete.key)),
-        Request::WrapKey(wrap) => (Some(KeySelector::Id(wrap.wrapping)), Some(wrap.key)),
-        Request::UnwrapKey(unwrap) => (Some(KeySelector::Id(unwrap.unwrapping)), None),
-        Request::TlsSign(sign) => (Some(KeySelector::SpkiSha256(sign.key)), None),
-        Request::Sign(sign) => (Some(KeySelector::Id(sign.key)), None),
-        Request::SignData(sign) => (Some(KeySelector::Id(sign.key)), None),
-        Request::Encrypt(encrypt) => (Some(KeySelector::Id(encrypt.key)), None),
-        Request::Decrypt(decrypt) => (Some(KeySelector::Id(decrypt.key)), None),
-        Request::DeriveKey(derive) => (Some(KeySelector::Id(derive.key)), None),
-        _ => (None, None),
+        Request::SetAttribute(set) => changes(set.key),
+        Request::ShareKey(share) => changes(share.key),
+        Request::UnshareKey(unshare) => changes(unshare.key),
+        Request::RotateKey(rotate) => changes(rotate.key),
+        Request::RotateAndKeep(rotate) => changes(rotate.key),
+        Request::SetKeyState(set) => changes(set.key),
+        Request::SetGivenNames(set) => changes(set.key),
+        Request::DeleteKey(delete) => changes(delete.key),
+        Request::WrapKey(wrap) => (vec![KeySelector::Id(wrap.wrapping)], Some(wrap.key)),
+        Request::UnwrapKey(unwrap) => uses(unwrap.unwrapping),
+        Request::TlsSign(sign) => (vec![KeySelector::SpkiSha256(sign.key)], None),
+        Request::Sign(sign) => uses(sign.key),
+        Request::SignData(sign) => uses(sign.key),
+        Request::SignInContext(sign) => uses(sign.request.key),
+        Request::Encrypt(encrypt) => uses(encrypt.key),
+        Request::EncryptInContext(encrypt) => uses(encrypt.request.key),
+        Request::Decrypt(decrypt) => uses(decrypt.key),
+        Request::DecryptInContext(decrypt) => uses(decrypt.request.key),
+        Request::GenerateDataKey(generate) => uses(generate.key),
+        Request::ReEncrypt(again) => ([again.from.key, again.to].map(KeySelector::Id).into(), None),
+        Request::DeriveKey(derive) => uses(derive.key),
+        _ => (Vec::new(), None),
     }
 }
 

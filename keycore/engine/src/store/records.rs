@@ -5,8 +5,8 @@
 
 use keycore_store::{Kind, RecordId};
 use keycore_wire::{
-    BackupHealth, ClientProcess, GivenNames, IdempotencyKey, KeyId, KeyInfo, ObjectInfo,
-    QuorumService, Role, Secret, SpkiSha256, UnixMillis, UserId, UserName,
+    Attributes, BackupHealth, ClientProcess, GivenNames, IdempotencyKey, KeyId, KeyInfo, KeyState,
+    KeyVersion, ObjectInfo, QuorumService, Role, Secret, SpkiSha256, UnixMillis, UserId, UserName,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -186,6 +186,45 @@ pub(crate) struct Retirement {
 
 impl Content for Retirement {
     const KIND: Kind = Kind(18);
+}
+
+/// What is known of a key since it was first rotated or disabled; the record's id is the key's.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeyStanding {
+    pub(crate) state: KeyState,
+    /// The id of the [`VersionList`] that it is in.
+    pub(crate) list: Option<KeyId>,
+    /// Whether it is a version, maybe the newest, of a key that keeps its versions.
+    pub(crate) kept: bool,
+    /// Attributes that the key has, but that are left out of its [`PublicKeyPart`] for now.
+    pub(crate) withheld: Attributes,
+}
+
+impl Content for KeyStanding {
+    const KIND: Kind = Kind(22);
+}
+
+/// The versions of a key at its last rotation, the oldest first. The record's id is that of the
+/// version with which it was first written. It is deleted with the last version in it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct VersionList {
+    pub(crate) versions: Vec<KeyVersion>,
+}
+
+impl Content for VersionList {
+    const KIND: Kind = Kind(23);
+}
+
+/// When all versions of a key are to be deleted; the record's id is that of the newest.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ScheduledDeletion {
+    pub(crate) at: UnixMillis,
+    /// Whether some versions are deleted already, so that it can't be cancelled.
+    pub(crate) begun: bool,
+}
+
+impl Content for ScheduledDeletion {
+    const KIND: Kind = Kind(28);
 }
 
 /// The names that programs gave to a key; the record's id is the key's.

@@ -202,7 +202,11 @@ pub struct DigestValue {
 }
 
 /// Adds to the text for approvers how data is encrypted.
-fn cipher<'a>(words: Words<'a>, mechanism: &CipherMechanism<'a>, iv: &[u8]) -> Words<'a> {
+pub(crate) fn cipher<'a>(
+    words: Words<'a>,
+    mechanism: &CipherMechanism<'a>,
+    iv: &[u8],
+) -> Words<'a> {
     let words = words.line("mechanism", mechanism);
     let words = match iv {
         [] => words.line("iv", "none given"),

@@ -4,7 +4,8 @@ use crate::ids::KeyId;
 use crate::request::Done;
 use crate::words::{About, Approved, Described, Words};
 
-/// Deletes a key of the user, on all replicas, for good. Refused with `NotFound`.
+/// Deletes a key of the user, on all replicas, for good. Refused with `NotFound`, and with
+/// `AttributeFixed` for every version of a key that keeps its versions.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct DeleteKey {
     /// The key. It is named by its id, so that no other key is deleted by mistake.

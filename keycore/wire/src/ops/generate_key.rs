@@ -125,7 +125,7 @@ pub struct KeyInfo {
     /// The key that it replaced by a rotation.
     pub predecessor: Option<KeyId>,
     /// Set when the key was rotated. Until this time it still verifies, unwraps and decrypts. Then
-    /// it is deleted.
+    /// it is deleted, unless the time is [`KEPT_FOR_EVER`](crate::KEPT_FOR_EVER).
     pub retired_until: Option<UnixMillis>,
     /// When it was made or imported.
     pub created_at: UnixMillis,

@@ -37,7 +37,9 @@ pub(crate) fn encrypt(
         }
         Material::Secret(_) => return Err(not_offered("a generic secret does not encrypt")),
     };
-    let mut bytes = data.to_vec();
+    // A buffer that grows for the padding or the tag would leave a copy of the plaintext behind.
+    let mut bytes = Zeroizing::new(Vec::with_capacity(data.len() + BLOCK));
+    bytes.extend_from_slice(data);
     let iv = match mechanism {
         CipherMechanism::AesEcb => {
             without_iv(iv)?;
@@ -59,7 +61,7 @@ pub(crate) fn encrypt(
         CipherMechanism::AesCbcPad => {
             let (iv, context) = start(iv)?;
             PaddedBlockEncryptingKey::cbc_pkcs7(aes(secret)?)?
-                .less_safe_encrypt(&mut bytes, context)?;
+                .less_safe_encrypt(&mut *bytes, context)?;
             iv.to_vec()
         }
         CipherMechanism::AesGcm { aad } => {
@@ -74,7 +76,7 @@ pub(crate) fn encrypt(
             return Err(not_offered(format!("an AES key has no {mechanism}")));
         }
     };
-    Ok(Ciphertext { iv, bytes })
+    Ok(Ciphertext { iv, bytes: core::mem::take(&mut *bytes) })
 }
 
 /// Decrypts. All errors that depend on the content of the ciphertext are the same, so that they

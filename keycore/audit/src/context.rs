@@ -1,0 +1,93 @@
+//! What a client says of its request, as a record keeps it.
+//!
+//! It stands at the beginning of the record's detail, so programs that know no contexts still read
+//! and verify the log. Each field is its length in decimal, a colon, its text and a space. The
+//! opcode tells whether a detail begins so: no client's text can pass for a context or a field.
+
+use core::fmt::Write;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use keycore_wire::AuditContext;
+
+use crate::entry::{Entry, MAX_DETAIL, cut};
+
+/// A context is recorded whole if its fields and the error have at most this many bytes together.
+pub const MAX_RECORDED_CONTEXT: usize = 2048;
+
+/// What is kept of each field of a longer context, in bytes. The parameters get what is left.
+const KEPT: [usize; 6] = [64, 64, 1024, 128, 128, MAX_RECORDED_CONTEXT];
+
+/// Most bytes of the hash, and of the lengths and separators of all seven fields.
+const FRAMING: usize = 64 + 7 * "2048: ".len();
+
+/// Longest detail that begins with a context, in bytes.
+pub(crate) const MAX_DETAIL_IN_CONTEXT: usize = MAX_RECORDED_CONTEXT + FRAMING + MAX_DETAIL;
+
+/// The context in a record.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RecordedContext<'a> {
+    /// What the client said.
+    pub said: AuditContext<'a>,
+    /// The error of an event that the client reported; otherwise empty.
+    pub error: &'a str,
+    /// If the fields were cut: the SHA-256 of their whole encoding, in hexadecimal.
+    pub whole_sha256: Option<&'a str>,
+}
+
+impl<'a> Entry<'a> {
+    /// Splits the detail into the context, unless there is none or it is empty, and the engine's
+    /// own words.
+    pub fn context_and_detail(&self) -> (Option<RecordedContext<'a>>, &'a str) {
+        match AuditContext::comes_with(self.opcode).then(|| parse(self.detail)).flatten() {
+            Some((context, rest)) => {
+                ((context != RecordedContext::default()).then_some(context), rest)
+            }
+            None => (None, self.detail),
+        }
+    }
+}
+
+/// Returns the detail for the record of an operation that has a context.
+pub fn detail_in_context(context: &AuditContext<'_>, error: &str, detail: &str) -> String {
+    let AuditContext { service, action, principal, request_id, parameters } = *context;
+    let fields = [service, action, principal, request_id, error, parameters];
+    let size = context.size() + error.len();
+    let mut text = String::with_capacity(size + FRAMING + detail.len());
+    for field in fields {
+        push(&mut text, field);
+    }
+    let mut hash = String::new();
+    if size > MAX_RECORDED_CONTEXT {
+        for byte in digest(&SHA256, text.as_bytes()).as_ref() {
+            let _ = write!(hash, "{byte:02x}");
+        }
+        text.clear();
+        let mut room = MAX_RECORDED_CONTEXT;
+        for (field, most) in fields.into_iter().zip(KEPT) {
+            let field = cut(field, most.min(room));
+            room -= field.len();
+            push(&mut text, field);
+        }
+    }
+    push(&mut text, &hash);
+    text.push_str(cut(detail, MAX_DETAIL));
+    text
+}
+
+fn push(text: &mut String, field: &str) {
+    // Writing to a string does not fail.
+    let _ = write!(text, "{}:{field} ", field.len());
+}
+
+fn parse(mut text: &str) -> Option<(RecordedContext<'_>, &str)> {
+    let mut fields = [""; 7];
+    for field in &mut fields {
+        let (length, rest) = text.split_once(':')?;
+        let (content, rest) = rest.split_at_checked(length.parse().ok()?)?;
+        *field = content;
+        text = rest.strip_prefix(' ')?;
+    }
+    let [service, action, principal, request_id, error, parameters, hash] = fields;
+    let said = AuditContext { service, action, principal, request_id, parameters };
+    Some((RecordedContext { said, error, whole_sha256: (!hash.is_empty()).then_some(hash) }, text))
+}

@@ -1,0 +1,154 @@
+//! Disables and enables keys, and schedules their deletion.
+
+use core::time::Duration;
+
+use keycore_wire::{
+    Attribute, KeyId, KeySelector, KeyState, KeyVersions, RefusalCode, SetKeyState, StateChange,
+    UnixMillis,
+};
+
+use crate::approval::Proposal;
+use crate::approval::key::KeyApproval;
+use crate::denial::Denial;
+use crate::keys;
+use crate::keys::sharing::note_change;
+use crate::keys::versions::{Lineage, Version};
+use crate::policy::Permission;
+use crate::state::Engine;
+use crate::store::key_index::key_record;
+use crate::store::ledger::Transaction;
+use crate::store::records::ScheduledDeletion;
+use crate::store::user_index;
+
+/// Changes the state of all versions of a key, as its owner.
+pub(crate) fn set(
+    engine: &Engine,
+    permission: &Permission,
+    request: &SetKeyState,
+    asked: &Proposal<'_>,
+) -> Result<KeyVersions, Denial> {
+    let owner = permission.actor()?;
+    engine.transact(|records| {
+        user_index::check_exists(records, owner)?;
+        let newest = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
+        let newest = Version::of(records, newest)?;
+        let lineage = Lineage::of(records, &newest)?;
+        check_has_state(&newest, &lineage)?;
+        let current = newest.info().clone();
+        let state = next(newest.standing.state, request.change, asked.now.wall)?;
+        if state != newest.standing.state {
+            let mut all = lineage.older(records)?;
+            all.push(newest);
+            schedule(records, request.key, &all, state)?;
+            KeyApproval::take(records, asked, &current)?;
+            for mut version in all.into_iter().rev() {
+                // The shares of very many versions don't fit into a commit. They only tell
+                // sharees' lists of changes: the state holds without them.
+                if !records.is_full() {
+                    note_change(records, &version.key.content)?;
+                }
+                version.standing.state = state;
+                version.write(records)?;
+            }
+        }
+        Ok(KeyVersions { current, state, versions: lineage.versions })
+    })
+}
+
+/// Refuses a key that is not enabled.
+pub(crate) fn check_enabled(state: KeyState) -> Result<(), Denial> {
+    match state {
+        KeyState::Enabled => Ok(()),
+        KeyState::Disabled => Err(Denial::new(
+            RefusalCode::KeyDisabled,
+            "the key is disabled; its owner can enable it: hsm key enable",
+        )),
+        KeyState::PendingDeletion { .. } => Err(pending_deletion()),
+    }
+}
+
+/// Refuses to delete one version by itself if others depend on it.
+pub(crate) fn check_deletable_alone(
+    records: &mut Transaction<'_>,
+    version: &Version,
+) -> Result<(), Denial> {
+    // Without the newest version nobody could enable the older ones again.
+    let holds_state = version.standing.state != KeyState::Enabled
+        && version.info().retired_until.is_none()
+        && Lineage::of(records, version)?.versions.len() > 1;
+    if version.standing.kept || holds_state {
+        return Err(fixed(
+            "the versions of this key are only deleted together: hsm key schedule-deletion",
+        ));
+    }
+    Ok(())
+}
+
+pub(crate) fn pending_deletion() -> Denial {
+    Denial::new(
+        RefusalCode::KeyPendingDeletion,
+        "the key is going to be deleted; its owner can cancel that: hsm key cancel-deletion",
+    )
+}
+
+fn check_has_state(key: &Version, lineage: &Lineage) -> Result<(), Denial> {
+    if key.key.content.session.is_some() {
+        return Err(fixed("a session key is always enabled; delete it instead"));
+    }
+    let is_in_grace = key.info().retired_until.is_some() && !key.standing.kept;
+    if is_in_grace || !lineage.ends_with(key.info().id) {
+        return Err(fixed("the key was rotated: name its newest version, whose state it has"));
+    }
+    lineage.check_length(key.info().algorithm)
+}
+
+/// Returns the state after a change.
+fn next(state: KeyState, change: StateChange, now: UnixMillis) -> Result<KeyState, Denial> {
+    let is_pending = matches!(state, KeyState::PendingDeletion { .. });
+    Ok(match (change, is_pending) {
+        (StateChange::Enable | StateChange::Disable, true) => return Err(pending_deletion()),
+        (StateChange::Enable, false) => KeyState::Enabled,
+        (StateChange::Disable, false) | (StateChange::CancelDeletion, true) => KeyState::Disabled,
+        (StateChange::ScheduleDeletion { after_secs }, false) => {
+            KeyState::PendingDeletion { at: now.plus(Duration::from_secs(after_secs.into())) }
+        }
+        (StateChange::ScheduleDeletion { .. }, true) | (StateChange::CancelDeletion, false) => {
+            state
+        }
+    })
+}
+
+/// Adds a change: schedules or cancels the deletion, as the new state says.
+fn schedule(
+    records: &mut Transaction<'_>,
+    newest: KeyId,
+    all: &[Version],
+    state: KeyState,
+) -> Result<(), Denial> {
+    let record = key_record(newest);
+    if let KeyState::PendingDeletion { at } = state {
+        let mut all = all.iter().map(Version::info);
+        if let Some(key) = all.find(|key| !key.attributes.has(Attribute::Destroyable)) {
+            return Err(fixed(format!("version id:{} of the key is not destroyable", key.id)));
+        }
+        return records.put(
+            record,
+            None,
+            &ScheduledDeletion { at, begun: false },
+            Vec::new(),
+            None,
+        );
+    }
+    if let Some(deletion) = records.load::<ScheduledDeletion>(record)? {
+        if deletion.content.begun {
+            let detail = "it is too late: some versions of the key are deleted already";
+            return Err(Denial::new(RefusalCode::KeyPendingDeletion, detail));
+        }
+        records.delete::<ScheduledDeletion>(record, deletion.version);
+    }
+    Ok(())
+}
+
+fn fixed(detail: impl Into<String>) -> Denial {
+    Denial::new(RefusalCode::AttributeFixed, detail)
+}
