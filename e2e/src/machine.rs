@@ -213,6 +213,14 @@ impl Machine {
         self.namespaces.type_line(&self.clone_of_the_repository(), line, password)
     }
 
+    /// The same with several questions in this order: some words of each, and its answer.
+    pub fn converse(&self, line: &str, dialogue: &[(&str, &str)]) -> Finished {
+        let mut dialogue = dialogue.iter().peekable();
+        self.namespaces.converse(&[], &self.clone_of_the_repository(), line, |screen| {
+            dialogue.next_if(|(words, _)| screen.contains(words)).map(|(_, answer)| *answer)
+        })
+    }
+
     fn clone_of_the_repository(&self) -> PathBuf {
         self.folder.path().join("clone")
     }

@@ -164,6 +164,22 @@ impl Namespaces {
         line: &str,
         password: &str,
     ) -> Finished {
+        self.converse(by, folder, line, |_question| Some(password))
+    }
+
+    /// The same with any answers. `answer` gets the screen since the last answer, and returns
+    /// `None` if that is no question yet.
+    ///
+    /// # Panics
+    ///
+    /// As [`Self::type_line`].
+    pub fn converse<'a>(
+        &self,
+        by: &[String],
+        folder: &Path,
+        line: &str,
+        mut answer: impl FnMut(&str) -> Option<&'a str>,
+    ) -> Finished {
         // A user's terminal stays open. This one closes after the line, and would end a program
         // that the line put into the background before it has left the terminal's session.
         let line = &format!("trap '' HUP\n{line}");
@@ -179,9 +195,10 @@ impl Namespaces {
             text.push_str(&String::from_utf8_lossy(&buffer[..length]));
             // After a question the cursor stays on its line. systemd's end with a hint.
             if [": ", "(press TAB for no echo) "].iter().any(|end| text[answered..].ends_with(end))
+                && let Some(answer) = answer(&text[answered..])
             {
                 answered = text.len();
-                let _ended = writeln!(keyboard, "{password}");
+                let _ended = writeln!(keyboard, "{answer}");
             }
         }
         let code = terminal.wait(Duration::from_secs(60));

@@ -17,6 +17,7 @@ use crate::output::Format;
 use crate::pkcs11::Pkcs11Command;
 use crate::quorum::QuorumCommand;
 use crate::sessions::SessionCommand;
+use crate::setup::Setup;
 use crate::user::UserCommand;
 
 /// Manages an HSM cluster: users, keys, certificates and the audit log.
@@ -40,6 +41,8 @@ pub(crate) struct Cli {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
+    /// Make this machine serve its first site: engines, users, key, certificate and proxy; as root
+    Setup(Setup),
     /// Set up the cluster, or show the state of its engines
     #[command(subcommand)]
     Cluster(ClusterCommand),

@@ -70,6 +70,9 @@ pub(crate) enum Failure {
     /// `--wait` has given up, for this reason.
     #[error("the change is made, but may not be in force everywhere: {0}")]
     Unconfirmed(String),
+    /// A step of `hsm setup` can't be done on this machine as it is.
+    #[error("{problem}")]
+    Setup { exit: u8, problem: String, advice: String },
     /// The system's random generator failed.
     #[error("the system gives no random numbers")]
     NoRandom,
@@ -95,6 +98,11 @@ impl Failure {
     /// Exit code: not logged in, or not permitted (EX_NOPERM).
     pub(crate) const PERMISSION: u8 = 77;
 
+    /// The error of a step of `hsm setup`, with one of the exit codes above.
+    pub(crate) fn setup(exit: u8, problem: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self::Setup { exit, problem: problem.into(), advice: advice.into() }
+    }
+
     /// The exit code of the process, as in the table in `docs/cli.md`.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
@@ -112,6 +120,7 @@ impl Failure {
             Self::Write { .. } | Self::Exists { .. } | Self::KeyExists { .. } => Self::WRITE,
             Self::Declined { .. } | Self::Proposed(_) | Self::Pkcs11 { .. } => Self::REFUSED,
             Self::Unconfirmed(_) => Self::LATER,
+            Self::Setup { exit, .. } => *exit,
             Self::NoRandom | Self::SelfTest(_) => Self::FAULT,
         }
     }
@@ -173,6 +182,7 @@ impl Failure {
             Self::Engine(error) => engine_advice(error).map(str::to_owned),
             Self::Advised { advice, .. } => Some(advice.clone().into_owned()),
             Self::NotLoggedIn { advice, .. } | Self::Exposed { advice, .. } => Some(advice.clone()),
+            Self::Setup { advice, .. } => Some(advice.clone()),
             Self::Content { advice, .. } => advice.clone(),
             Self::Tls(TlsError::Incomplete { .. }) => Some(
                 "name all three: --tls-ca, --tls-certificate and --tls-key, or $HSM_TLS_CA, \

@@ -22,6 +22,7 @@ mod private_key;
 mod quorum;
 mod session;
 mod sessions;
+mod setup;
 mod shell;
 mod split;
 mod user;
@@ -47,6 +48,7 @@ fn main() -> ExitCode {
 
 fn run(connection: &Connection, output: Format, command: Command) -> Result<Answer, Failure> {
     match command {
+        Command::Setup(setup) => setup.run(connection),
         Command::Cluster(command) => command.run(connection),
         Command::Login(login) => login.run(connection),
         Command::Logout => login::log_out(connection),

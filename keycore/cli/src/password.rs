@@ -26,6 +26,11 @@ pub(crate) struct NewPassword {
 }
 
 impl NewPassword {
+    /// The password in this file; without one, it is asked for.
+    pub(crate) fn in_file(file: Option<&Path>) -> Self {
+        Self { new_password_file: file.map(Path::to_owned), new_password_fd: None }
+    }
+
     /// Whether an option says where the new password is.
     pub(crate) fn is_given(&self) -> bool {
         self.new_password_file.is_some() || self.new_password_fd.is_some()

@@ -1,0 +1,110 @@
+//! The users of the system that the services run as.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::path::Path;
+
+use rustix::process::{Gid, Uid};
+use rustix::thread::{set_thread_groups, set_thread_res_uid};
+
+use super::files;
+use super::program::{command, query, run};
+use super::report::Report;
+use crate::failure::Failure;
+
+const BY_HAND: &str = "make the user as in section 1 of docs/operations.md";
+
+/// A user of the system, with a group of the same name.
+pub(super) struct Account {
+    pub(super) name: &'static str,
+    pub(super) uid: u32,
+    gid: u32,
+    groups: Vec<u32>,
+}
+
+impl Account {
+    /// Finds or makes the user, as a member of the group of `member_of`.
+    pub(super) fn ensure(
+        name: &'static str,
+        member_of: Option<&Self>,
+        report: &Report,
+    ) -> Result<Self, Failure> {
+        if Self::find(name).is_some() {
+            report.kept(format_args!("system user {name}"));
+        } else {
+            let has_group = query("getent", &["group", name]).is_some();
+            let group: &[&str] = if has_group { &["--gid", name] } else { &["--user-group"] };
+            let mut add = command("useradd");
+            add.args(["--system", "--shell", "/usr/sbin/nologin"]).args(group).arg(name);
+            run(&mut add, BY_HAND)?;
+            report.made(format_args!("system user {name}"));
+        }
+        let mut account = Self::find(name).ok_or_else(|| {
+            Failure::setup(Failure::REFUSED, format!("id(1) knows no user {name}"), BY_HAND)
+        })?;
+        if let Some(other) = member_of.filter(|other| !account.groups.contains(&other.gid)) {
+            run(command("usermod").args(["--append", "--groups", other.name, name]), BY_HAND)?;
+            account.groups.push(other.gid);
+            report.made(format_args!("{name} a member of the group {}", other.name));
+        }
+        Ok(account)
+    }
+
+    /// Asks id(1), which also knows the users of a directory service.
+    fn find(name: &'static str) -> Option<Self> {
+        let id = |option| query("id", &[option, name]);
+        Some(Self {
+            name,
+            uid: id("-u")?.parse().ok()?,
+            gid: id("-g")?.parse().ok()?,
+            groups: id("-G")?.split(' ').filter_map(|number| number.parse().ok()).collect(),
+        })
+    }
+
+    /// Makes a directory of this user. One that has content stays as it is.
+    pub(super) fn ensure_directory(&self, path: &Path, mode: u32) -> Result<(), Failure> {
+        if !files::exists(path) {
+            fs::create_dir_all(path.parent().unwrap_or(path))
+                .and_then(|()| DirBuilder::new().mode(mode).create(path))
+                .map_err(files::unwritable(path))?;
+        }
+        let is_empty = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
+        if is_empty { self.take_from_root(path) } else { Ok(()) }
+    }
+
+    /// Makes this user the owner of a file, if root is.
+    pub(super) fn take_from_root(&self, path: &Path) -> Result<(), Failure> {
+        if path.symlink_metadata().is_ok_and(|found| found.uid() == 0) {
+            lchown(path, Some(self.uid), Some(self.gid)).map_err(files::unwritable(path))?;
+        }
+        Ok(())
+    }
+
+    /// Runs `work` on a thread whose connections the engines see as this user's.
+    ///
+    /// On Linux each thread has its own rights. Only the effective uid changes, so that processes
+    /// of this user can neither signal nor trace `hsm`.
+    pub(super) fn act<T: Send>(
+        &self,
+        work: impl FnOnce() -> Result<T, Failure> + Send,
+    ) -> Result<T, Failure> {
+        let groups: Vec<_> = self.groups.iter().copied().map(Gid::from_raw).collect();
+        let as_user = || {
+            set_thread_groups(&groups)
+                .and_then(|()| set_thread_res_uid(None, Uid::from_raw(self.uid), None))
+                .map_err(|error| {
+                    Failure::setup(
+                        Failure::PERMISSION,
+                        format!("can't act as {}: {error}", self.name),
+                        "in a container, root needs CAP_SETUID and CAP_SETGID",
+                    )
+                })?;
+            // The change of user has set this back to the system's default.
+            let no_dumps = rustix::process::DumpableBehavior::NotDumpable;
+            let _ = rustix::process::set_dumpable_behavior(no_dumps);
+            work()
+        };
+        std::thread::scope(|scope| scope.spawn(as_user).join())
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}

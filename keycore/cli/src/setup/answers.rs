@@ -1,0 +1,220 @@
+//! What the operator wants, as the file of answers says it.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use hsm_certs::{DnsName, ServerNames};
+use keycore_wire::UserName;
+use serde::Deserialize;
+use toml::{Table, Value};
+
+use super::files;
+use crate::failure::Failure;
+
+pub(super) const DEFAULT_ADMIN: &str = "admin";
+
+/// Answers that fit together.
+pub(super) struct Answers {
+    /// The file that they are from.
+    pub(super) path: PathBuf,
+    /// Never empty.
+    pub(super) hosts: Vec<DnsName>,
+    /// Checked by the proxy, which knows its forms.
+    pub(super) to: String,
+    pub(super) source: Source,
+    pub(super) admin: UserName,
+    pub(super) admin_password_file: Option<PathBuf>,
+    pub(super) listen: Option<Vec<SocketAddr>>,
+    pub(super) redirect_listen: Vec<SocketAddr>,
+    pub(super) admin_listen: Option<SocketAddr>,
+}
+
+/// Where the site's certificate comes from.
+pub(super) enum Source {
+    /// With the proxy's table `[acme]`.
+    Acme(Table),
+    OwnCa {
+        password_file: Option<PathBuf>,
+    },
+    Files {
+        certificate: PathBuf,
+        key: PathBuf,
+    },
+}
+
+impl Answers {
+    pub(super) fn read(path: &Path) -> Result<Self, Failure> {
+        let invalid = |problem: &str| Failure::Content {
+            path: path.to_owned(),
+            problem: problem.to_owned(),
+            advice: Some("docs/setup.md explains the answers".to_owned()),
+        };
+        let written: Written = files::read_toml(path)?;
+        let absolute = std::path::absolute(path)
+            .map_err(|source| Failure::Read { path: path.to_owned(), source })?;
+        let beside = |file: PathBuf| absolute.with_file_name(file);
+
+        let hosts = written.host.names().iter().map(|name| name.parse::<DnsName>());
+        let hosts = hosts.collect::<Result<Vec<_>, _>>();
+        let hosts = hosts.map_err(|error| invalid(&format!("`host`: {error}")))?;
+        if !(1..=ServerNames::MAX).contains(&hosts.len()) {
+            return Err(invalid(&format!("`host` has 1 to {} names", ServerNames::MAX)));
+        }
+        if written.listen.as_ref().is_some_and(|listen| {
+            listen.is_empty() || listen.iter().any(|address| address.port() == 0)
+        }) {
+            return Err(invalid("`listen` needs an address, and ports other than 0"));
+        }
+        if let Some(key) = written.key_of_another_source() {
+            return Err(invalid(&format!("`{key}` does not go with this `certificate`")));
+        }
+        let source = match written.certificate {
+            SourceName::Acme => {
+                let acme = written.acme.unwrap_or_default();
+                if hosts.iter().any(is_wildcard) {
+                    return Err(invalid("names with a wildcard can't be had by ACME"));
+                }
+                if acme.get("terms-agreed") != Some(&Value::Boolean(true)) {
+                    return Err(invalid(
+                        "nothing is ordered without terms-agreed = true in [acme]",
+                    ));
+                }
+                Source::Acme(acme)
+            }
+            SourceName::OwnCa => {
+                Source::OwnCa { password_file: written.ca_password_file.map(beside) }
+            }
+            SourceName::Files => {
+                let (certificate, key) = written
+                    .certificate_file
+                    .zip(written.key_file)
+                    .ok_or_else(|| invalid("\"files\" needs `certificate-file` and `key-file`"))?;
+                Source::Files { certificate: beside(certificate), key: beside(key) }
+            }
+        };
+        let admin = written.admin.as_deref().unwrap_or(DEFAULT_ADMIN).parse();
+        Ok(Self {
+            path: path.to_owned(),
+            hosts,
+            to: written.to,
+            source,
+            admin: admin.map_err(|error| invalid(&format!("`admin`: {error}")))?,
+            admin_password_file: written.admin_password_file.map(beside),
+            listen: written.listen,
+            redirect_listen: written.redirect_listen,
+            admin_listen: written.admin_listen,
+        })
+    }
+
+    /// The name of the site's file and key: its first host, with `_` for a wildcard.
+    pub(super) fn site_name(&self) -> String {
+        self.hosts[0].as_str().replace('*', "_")
+    }
+
+    /// Where the proxy finds a certificate that does not come by ACME.
+    pub(super) fn certificate_path(&self) -> PathBuf {
+        format!("/etc/hsm-proxy/{}.pem", self.site_name()).into()
+    }
+}
+
+pub(super) fn is_wildcard(host: &DnsName) -> bool {
+    host.as_str().starts_with('*')
+}
+
+/// The value of a key `host`, here and in the proxy's configuration.
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "`host` is a name in quotes, or an array of them")]
+pub(super) enum Hosts {
+    One(String),
+    Several(Vec<String>),
+}
+
+impl Hosts {
+    pub(super) fn names(&self) -> &[String] {
+        match self {
+            Self::One(name) => core::slice::from_ref(name),
+            Self::Several(names) => names,
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+struct Written {
+    host: Hosts,
+    to: String,
+    certificate: SourceName,
+    admin: Option<String>,
+    admin_password_file: Option<PathBuf>,
+    ca_password_file: Option<PathBuf>,
+    certificate_file: Option<PathBuf>,
+    key_file: Option<PathBuf>,
+    listen: Option<Vec<SocketAddr>>,
+    #[serde(default)]
+    redirect_listen: Vec<SocketAddr>,
+    admin_listen: Option<SocketAddr>,
+    acme: Option<Table>,
+}
+
+impl Written {
+    fn key_of_another_source(&self) -> Option<&'static str> {
+        let keys = [
+            ("acme", self.acme.is_some(), SourceName::Acme),
+            ("ca-password-file", self.ca_password_file.is_some(), SourceName::OwnCa),
+            ("certificate-file", self.certificate_file.is_some(), SourceName::Files),
+            ("key-file", self.key_file.is_some(), SourceName::Files),
+        ];
+        keys.into_iter()
+            .find_map(|(key, is_set, source)| (is_set && source != self.certificate).then_some(key))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum SourceName {
+    Acme,
+    OwnCa,
+    Files,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: &str = "host = '*.Example.org'\nto = 'unix:/a'\ncertificate = 'own-ca'\n";
+
+    fn read(content: impl AsRef<[u8]>) -> Result<Answers, Failure> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, content).unwrap();
+        Answers::read(file.path())
+    }
+
+    #[test]
+    fn a_file_from_windows_is_read_and_paths_begin_beside_it() {
+        let text = format!("\u{feff}{GOOD}admin-password-file = 'a/b'\n").replace('\n', "\r\n");
+        let bytes: Vec<_> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let answers = read(bytes).unwrap();
+        assert_eq!(answers.certificate_path(), Path::new("/etc/hsm-proxy/_.example.org.pem"));
+        assert_eq!(answers.admin_password_file, Some(answers.path.parent().unwrap().join("a/b")));
+    }
+
+    #[test]
+    fn mistakes_are_named_and_no_password_is_quoted() {
+        for (text, expected) in [
+            (String::new(), "missing field `host`"),
+            (format!("{GOOD}admin-password = 'hunter2'"), "line 4: unknown field"),
+            (format!("{GOOD}lisen = []"), "did you mean `listen`?"),
+            (format!("{GOOD}listen = []"), "needs an address"),
+            (format!("{GOOD}key-file = 'k'"), "`key-file` does not go with"),
+            (format!("{GOOD}admin = 'a b'"), "`admin`: a user name"),
+            (GOOD.replace("*.", "../"), "no valid DNS name"),
+            (GOOD.replace("'*.Example.org'", "[]"), "1 to 100 names"),
+            (GOOD.replace("own-ca", "files"), "needs `certificate-file`"),
+            (GOOD.replace("own-ca", "acme"), "wildcard"),
+            (GOOD.replace("own-ca", "acme").replace("*.", ""), "terms-agreed"),
+        ] {
+            let said = read(&text).err().unwrap().text();
+            assert!(said.contains(expected) && !said.contains("hunter2"), "{text}\n{said}");
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Section 2 of `docs/operations.md`: the engines' configuration, their secret and their start.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use keycore_client::blocking::Client;
+use keycore_client::{Endpoint, SOCKET_DIRECTORY, sockets_in};
+use keycore_wire::{ClusterState, InitializeCluster};
+use serde::Deserialize;
+
+use super::account::Account;
+use super::files;
+use super::program::{command, has_systemd, run};
+use super::report::Report;
+use super::service::Service;
+use crate::failure::Failure;
+
+/// Where the unit takes the unseal secret from.
+const UNSEAL: &str = "/etc/hsm-engine/unseal";
+
+const STATE_DIRECTORY: &str = "/var/lib/hsm-engine";
+
+/// Leaves engines that run and have a cluster key. Returns the directory of their sockets.
+pub(super) fn ensure(
+    service: &Service<'_>,
+    proxy: &Account,
+    timeout: Duration,
+    report: &Report,
+) -> Result<PathBuf, Failure> {
+    let path = service.configuration;
+    files::ensure(path, files::PUBLIC, report, || {
+        let lines = Settings::default().missing_lines(proxy);
+        Ok(format!("# Every setting and its default: engine.sample.toml\n{lines}"))
+    })?;
+    let settings: Settings = files::read_toml(path)?;
+    let missing = settings.missing_lines(proxy);
+    if !missing.is_empty() {
+        let lines = format!("# Above the first [table]. Restart engines that run.\n{missing}");
+        return Err(files::lacks(path, "lacks settings", &lines));
+    }
+    let sockets = settings.socket_dir.clone().unwrap_or_else(|| SOCKET_DIRECTORY.into());
+    let is_running = connect(&sockets, timeout).is_ok();
+    if !is_running {
+        let state = settings.state_dir.as_deref().unwrap_or(Path::new(STATE_DIRECTORY));
+        settings.ensure_secret(state, service.account, report)?;
+        service.account.ensure_directory(state, 0o700)?;
+        service.account.ensure_directory(&sockets, 0o750)?;
+        let mut check = command(&service.program);
+        run(check.args(["check", "--config"]).arg(path), "mend that, and run hsm setup again")?;
+    }
+    // All steps ask the first replica that answers, so each sees at once what the last has made.
+    // After a start, that must not change half way.
+    let first = [Endpoint::Unix(sockets.join("engine-0.sock"))];
+    let mut engine = service.ensure(is_running, timeout, report, || {
+        if is_running { connect(&sockets, timeout) } else { Ok(Client::connect(&first, timeout)?) }
+    })?;
+    settings.ensure_cluster_key(&mut engine, report)?;
+    Ok(sockets)
+}
+
+/// Connects to the first engine in a directory that answers.
+pub(super) fn connect(directory: &Path, timeout: Duration) -> Result<Client, Failure> {
+    let none = |source| Failure::NoSocket { directory: directory.to_owned(), source };
+    let sockets = sockets_in(directory).map_err(|error| none(Some(error)))?;
+    if sockets.is_empty() {
+        return Err(none(None));
+    }
+    let endpoints: Vec<_> = sockets.into_iter().map(Endpoint::Unix).collect();
+    Ok(Client::connect(&endpoints, timeout)?)
+}
+
+/// The settings that the steps depend on. `hsm-engine check` judges the whole file.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct Settings {
+    state_dir: Option<PathBuf>,
+    socket_dir: Option<PathBuf>,
+    socket_access: String,
+    allow_uids: Vec<u32>,
+    unseal: String,
+    unseal_file: Option<PathBuf>,
+    cluster: Option<toml::Table>,
+}
+
+impl Settings {
+    fn has_custodians(&self) -> bool {
+        self.unseal == "custodians"
+    }
+
+    /// The lines without which the engines would not start, or would keep the proxy out.
+    fn missing_lines(&self, proxy: &Account) -> String {
+        let mut lines = String::new();
+        if !self.allow_uids.contains(&proxy.uid) {
+            let uids = [&self.allow_uids[..], &[proxy.uid]].concat();
+            lines += &format!("allow-uids = {uids:?} # {} is {}\n", proxy.uid, proxy.name);
+        }
+        if self.socket_access != "group" {
+            lines += "socket-access = \"group\"\n";
+        }
+        if self.unseal_file.is_none() && !self.has_custodians() && !has_systemd() {
+            lines += &format!("unseal-file = \"{UNSEAL}\"\n");
+        }
+        lines
+    }
+
+    fn ensure_secret(&self, state: &Path, owner: &Account, report: &Report) -> Result<(), Failure> {
+        if self.has_custodians() {
+            return Ok(());
+        }
+        let path = self.unseal_file.as_deref().unwrap_or(Path::new(UNSEAL));
+        let is_new = !files::exists(path);
+        files::ensure(path, files::PRIVATE, report, || {
+            if files::exists(&state.join("store.db")) {
+                return Err(Failure::setup(
+                    Failure::READ,
+                    format!("{} has a store, but {} is missing", state.display(), path.display()),
+                    "a new secret would not open it: bring your copy back. If the engines get it \
+                     in another way, start them first",
+                ));
+            }
+            files::random_secret()
+        })?;
+        if is_new {
+            let path = path.display();
+            report.warn(format_args!("copy {path} to a safe place: without it every key is lost"));
+        }
+        // Otherwise systemd reads it, as root.
+        if self.unseal_file.is_some() { owner.take_from_root(path) } else { Ok(()) }
+    }
+
+    fn ensure_cluster_key(&self, engine: &mut Client, report: &Report) -> Result<(), Failure> {
+        let by_hand = |problem: &str, step: &str| {
+            Err(Failure::setup(Failure::REFUSED, problem, format!("{step}, then hsm setup again")))
+        };
+        match engine.hello().state {
+            ClusterState::Sealed => by_hand("the engines are sealed", "run hsm cluster unseal"),
+            ClusterState::Uninitialized if self.has_custodians() => {
+                by_hand("the custodians have no shares", "run hsm cluster init --custodians M/N")
+            }
+            ClusterState::Uninitialized if self.cluster.is_some() => by_hand(
+                "this machine is configured as one of several, and has no cluster",
+                "run the steps of docs/machines.md",
+            ),
+            ClusterState::Uninitialized => {
+                engine.call(&InitializeCluster)?;
+                report.made("the cluster key");
+                Ok(())
+            }
+            ClusterState::Initialized | ClusterState::Active => {
+                report.kept("the cluster key");
+                Ok(())
+            }
+        }
+    }
+}

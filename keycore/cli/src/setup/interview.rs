@@ -1,0 +1,110 @@
+//! Asks for the answers at a terminal.
+
+use std::fmt::Display;
+use std::io::{self, IsTerminal, Write};
+use std::num::NonZeroU16;
+
+use hsm_certs::DnsName;
+use keycore_wire::UserName;
+use toml::{Table, Value};
+
+use super::answers::{DEFAULT_ADMIN, is_wildcard};
+use super::ports;
+use crate::failure::Failure;
+use crate::key::confirm;
+
+const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+
+const SOURCES: &str = "\
+Where does the certificate come from?
+  acme    Let's Encrypt or another authority; it renews itself
+  own-ca  a new CA in the engines, which your clients have to trust
+  files   a certificate and a key that you have, such as nginx's
+Certificate";
+
+/// Returns the text of a file of answers.
+pub(super) fn ask() -> Result<String, Failure> {
+    if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
+        return Err(Failure::Usage(
+            "there is no terminal to ask on: give --answers FILE, as in docs/setup.md".to_owned(),
+        ));
+    }
+    let mut answers = Table::new();
+    let mut set = |key: &str, value: Value| answers.insert(key.to_owned(), value);
+    let hosts = question("Names of the site, such as www.example.org", "", |line| {
+        let names = line.split([' ', ',']).filter(|name| !name.is_empty());
+        names.map(str::parse).collect::<Result<Vec<DnsName>, _>>()
+    })?;
+    set("host", hosts.iter().map(DnsName::as_str).collect::<Vec<_>>().into());
+    set("to", question("Your web server", "http://127.0.0.1:3000", web_server)?);
+    if ports::everywhere(ports::HTTPS).iter().any(ports::is_taken) {
+        let port = question("Port 443 is in use. Another port", "8443", str::parse::<NonZeroU16>)?;
+        set("listen", ports::to_toml(&ports::everywhere(port.get())));
+    }
+    let source = question(SOURCES, "", |line| match line {
+        "acme" if hosts.iter().any(is_wildcard) => Err("wildcards can't be had by ACME"),
+        "acme" | "own-ca" | "files" => Ok(line.to_owned()),
+        _ => Err("type acme, own-ca or files"),
+    })?;
+    if source == "acme" {
+        set("acme", authority()?.into());
+    } else if source == "files" {
+        set("certificate-file", question("Its file (nginx's ssl_certificate)", "", existing_file)?);
+        set("key-file", question("Its key (nginx's ssl_certificate_key)", "", existing_file)?);
+    }
+    set("certificate", source.into());
+    let admin = question("Name of the admin", DEFAULT_ADMIN, str::parse::<UserName>)?;
+    set("admin", admin.as_str().into());
+    Ok(format!("# Answers to hsm setup. Remove this file to be asked again.\n{answers}"))
+}
+
+/// Asks for the table `[acme]`.
+fn authority() -> Result<Table, Failure> {
+    let directory = question("The authority's directory", LETS_ENCRYPT, |line| {
+        line.starts_with("https://").then(|| line.into()).ok_or("it begins with https://")
+    })?;
+    let contact = question("Mail address for its notices", "none", |line| match line {
+        "none" => Ok(Vec::new()),
+        _ if line.contains('@') => Ok(vec![format!("mailto:{}", line.replace("mailto:", ""))]),
+        _ => Err("write it like operator@example.org"),
+    })?;
+    confirm("Do you agree to its terms of service? Type yes: ")?;
+    let keys =
+        [("directory", directory), ("contact", contact.into()), ("terms-agreed", true.into())];
+    Ok(keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
+}
+
+fn web_server(line: &str) -> Result<Value, &'static str> {
+    line.contains(":/").then(|| line.into()).ok_or("write it as http://HOST:PORT or unix:/PATH")
+}
+
+fn existing_file(line: &str) -> io::Result<Value> {
+    let path = std::path::absolute(line)?;
+    if path.metadata()?.is_dir() {
+        return Err(io::ErrorKind::IsADirectory.into());
+    }
+    Ok(path.display().to_string().into())
+}
+
+/// Asks until `parse` accepts the answer. An empty line means `default`, unless that is empty.
+fn question<T, E: Display>(
+    text: &str,
+    default: &str,
+    parse: impl Fn(&str) -> Result<T, E>,
+) -> Result<T, Failure> {
+    let hint = if default.is_empty() { String::new() } else { format!(" [{default}]") };
+    let mut objection = String::new();
+    loop {
+        let mut line = String::new();
+        let asked = write!(io::stderr(), "{objection}{text}{hint}: ");
+        if !matches!(asked.and_then(|()| io::stdin().read_line(&mut line)), Ok(1..)) {
+            return Err(Failure::Declined { what: "a question was not answered", advice: None });
+        }
+        let answer = [line.trim(), default].into_iter().find(|answer| !answer.is_empty());
+        objection = match answer.map(&parse) {
+            Some(Ok(value)) => return Ok(value),
+            Some(Err(error)) => format!("{error}\n"),
+            None => String::new(),
+        };
+    }
+}

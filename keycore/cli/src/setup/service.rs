@@ -1,0 +1,196 @@
+//! Starts the engines or the proxy: by systemd, or in the background where there is none.
+
+use std::fmt::Display;
+use std::fs::{File, TryLockError};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Resource, Rlimit, setrlimit};
+use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
+
+use super::account::Account;
+use super::files;
+use super::program::{command, has_systemd, query, run};
+use super::report::Report;
+use crate::failure::Failure;
+
+/// The first and the longest pause between two looks at a service that is starting.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
+/// How many lines of its log are shown when a service fails.
+const LOG_LINES: usize = 10;
+
+/// A service. Its program, its unit and its user have the same name.
+pub(super) struct Service<'a> {
+    pub(super) program: PathBuf,
+    pub(super) account: &'a Account,
+    pub(super) configuration: &'static Path,
+    unit: &'static str,
+    needs_low_ports: bool,
+}
+
+impl<'a> Service<'a> {
+    pub(super) fn engine(program: PathBuf, account: &'a Account) -> Self {
+        let configuration = Path::new("/etc/hsm-engine/engine.toml");
+        let unit = include_str!("../../../../docs/systemd/hsm-engine.service");
+        Self { program, account, configuration, unit, needs_low_ports: false }
+    }
+
+    pub(super) fn proxy(program: PathBuf, account: &'a Account) -> Self {
+        let configuration = Path::new("/etc/hsm-proxy/hsm-proxy.toml");
+        let unit = include_str!("../../../../docs/systemd/hsm-proxy.service");
+        Self { program, account, configuration, unit, needs_low_ports: true }
+    }
+
+    /// Starts the service unless it `is_running`, and waits until `probe` succeeds.
+    pub(super) fn ensure<T, E: Display>(
+        &self,
+        is_running: bool,
+        timeout: Duration,
+        report: &Report,
+        probe: impl Fn() -> Result<T, E>,
+    ) -> Result<T, Failure> {
+        let name = self.account.name;
+        let is_running = is_running || is_active(name);
+        let mut process = None;
+        if !is_running && has_systemd() {
+            self.start_unit(report)?;
+        }
+        let deadline = Instant::now() + timeout;
+        let mut pause = FIRST_PAUSE;
+        let found = loop {
+            if !is_running && !has_systemd() && process.is_none() {
+                process = self.start_process()?;
+            }
+            let reason = match probe() {
+                Ok(found) => break found,
+                Err(reason) => reason,
+            };
+            if let Some(Ok(Some(status))) = process.as_mut().map(Child::try_wait) {
+                return Err(self.failed(Failure::REFUSED, &format!("{name} has ended: {status}")));
+            }
+            if Instant::now() >= deadline {
+                let problem = format!("{name} does not serve after {timeout:?}: {reason}");
+                return Err(self.failed(Failure::LATER, &problem));
+            }
+            std::thread::sleep(pause);
+            pause = LONGEST_PAUSE.min(2 * pause);
+        };
+        if is_running {
+            report.kept(format_args!("{name} running"));
+        } else {
+            report.made(format_args!("{name} run; its log: {}", self.log_place()));
+        }
+        Ok(found)
+    }
+
+    fn start_unit(&self, report: &Report) -> Result<(), Failure> {
+        let unit = format!("{}.service", self.account.name);
+        let state = query("systemctl", &["show", "--property=LoadState", &unit]);
+        if state.is_some_and(|state| state.ends_with("=not-found")) {
+            let path = Path::new("/etc/systemd/system").join(&unit);
+            let text = with_program(self.unit, self.account.name, &self.program);
+            files::ensure(&path, files::PUBLIC, report, || Ok(text))?;
+        }
+        // After several failures in a row, systemd refuses another start.
+        let _had_not_failed = query("systemctl", &["reset-failed", &unit]);
+        // Some versions of systemd report no failed start by `enable --now`.
+        for verb in ["enable", "start"] {
+            run(command("systemctl").args([verb, &unit]), "")
+                .map_err(|failure| self.failed(Failure::REFUSED, &failure.to_string()))?;
+        }
+        Ok(())
+    }
+
+    /// Does what "Without systemd" in `docs/operations.md` says. `None` while the process of an
+    /// earlier run is still starting or ending: it has inherited the lock on its log.
+    fn start_process(&self) -> Result<Option<Child>, Failure> {
+        let name = self.account.name;
+        let path = PathBuf::from(self.log_place());
+        let opened = File::options().create(true).append(true).mode(0o640).open(&path);
+        let log = opened.map_err(files::unwritable(&path))?;
+        if matches!(log.try_lock(), Err(TryLockError::WouldBlock)) {
+            return Ok(None);
+        }
+        // Root in a container may not raise limits. The programs log it if they get too little.
+        let _ = setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None });
+        if keycore_files::raise_open_files(65_536) < 65_536 {
+            let files = Some(65_536);
+            let _ = setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files });
+        }
+        let mut start = command("setsid");
+        start.args(["setpriv", "--reuid", name, "--regid", name]);
+        start.args(["--init-groups", "--no-new-privs"]);
+        if self.needs_low_ports
+            && capability_is_in_bounding_set(CapabilitySet::NET_BIND_SERVICE) == Ok(true)
+        {
+            start.args(["--inh-caps=+net_bind_service", "--ambient-caps=+net_bind_service"]);
+        }
+        start.arg(&self.program).args(["run", "--config"]).arg(self.configuration);
+        start.stdout(log.try_clone().map_err(files::unwritable(&path))?).stderr(log);
+        start.spawn().map(Some).map_err(|error| {
+            Failure::setup(
+                Failure::READ,
+                format!("can't run setsid: {error}"),
+                "install util-linux",
+            )
+        })
+    }
+
+    fn log_place(&self) -> String {
+        let name = self.account.name;
+        if has_systemd() { format!("journalctl -u {name}") } else { format!("/var/log/{name}.log") }
+    }
+
+    /// An error with the end of the service's log.
+    fn failed(&self, exit: u8, problem: &str) -> Failure {
+        let log = if has_systemd() {
+            query("journalctl", &["--unit", self.account.name, "--output=cat", "--lines=1000"])
+        } else {
+            query("tail", &["--lines=1000", &self.log_place()])
+        };
+        // The handshakes that this command has tried would hide the reason why they failed.
+        let lines = log.iter().flat_map(|log| log.lines());
+        let lines: Vec<_> = lines.filter(|line| !line.contains("handshake failed")).collect();
+        let end = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
+        let advice = format!(
+            "see {} and {}, then run hsm setup again",
+            self.log_place(),
+            self.configuration.display()
+        );
+        Failure::setup(exit, format!("{problem}\n{end}").trim_end(), advice)
+    }
+}
+
+/// Whether systemd runs this unit.
+pub(super) fn is_active(unit: &str) -> bool {
+    has_systemd() && query("systemctl", &["is-active", unit]).is_some()
+}
+
+/// A unit whose commands run `program`, wherever the shipped one expects the program `name`.
+fn with_program(unit: &str, name: &str, program: &Path) -> String {
+    let escaped = program.display().to_string().replace('%', "%%");
+    let rewritten = |line: &str| {
+        let (key, command) = line.split_once('=').filter(|(key, _)| key.starts_with("Exec"))?;
+        let (shipped, arguments) = command.split_once(' ')?;
+        Path::new(shipped).ends_with(name).then(|| format!("{key}=\"{escaped}\" {arguments}"))
+    };
+    unit.split_inclusive('\n').map(|line| rewritten(line).unwrap_or_else(|| line.into())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_services_own_program_is_replaced() {
+        let unit = "ExecStart=/usr/bin/a run /etc/a\nExecReload=/bin/kill 1\nUser=a\n";
+        assert_eq!(
+            with_program(unit, "a", Path::new("/opt/100% new/a")),
+            "ExecStart=\"/opt/100%% new/a\" run /etc/a\nExecReload=/bin/kill 1\nUser=a\n"
+        );
+    }
+}
