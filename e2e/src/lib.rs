@@ -6,13 +6,14 @@
 //! * [`Token`]: such engines as programs see them by PKCS#11
 //! * [`Authority`]: a certificate authority that speaks ACME
 //! * [`OpensslAuthority`]: a certificate authority that signs requests from files
-//! * [`containers`]: the containers of `docker/compose.yaml`, without a container engine
+//! * [`containers`]: images and `docker/compose.yaml`, run without a container engine
 //! * [`Browser`][]: Debian's Chromium
 //! * [`Machine`]: a machine with systemd that runs the services
 //! * [`hsm_hosts`]: several hosts, each with engines, in a network of their own
 //! * [`nginx`]: a web server
 //! * [`PostgresServer`]: a database server and its standbys
-//! * [`Program`]: any other process that a test starts
+//! * [`Program`]: any other process that a test starts; [`Orphan`]: one that such a process starts
+//! * [`Load`]: clients that make handshakes all the time
 //! * [`address`]: free ports, and waiting until a program listens
 //! * [`writers`]: clients that change a cluster and remember what was acknowledged
 //! * [`memory`], [`files`]: search the memory of processes, and files, for secrets
@@ -29,10 +30,12 @@ mod certificate;
 pub mod containers;
 pub mod files;
 pub mod front;
+mod load;
 mod machine;
 pub mod memory;
 pub mod needle;
 mod nginx;
+mod orphan;
 pub mod page;
 mod postgres;
 mod replica;
@@ -49,8 +52,10 @@ pub use browser::Browser;
 pub use certificate::{SelfMadeKey, self_signed};
 pub use front::Front;
 pub use hsm_hosts::{Finished, OpensslAuthority, Program, binaries, binary, namespaces, run, wait};
+pub use load::Load;
 pub use machine::Machine;
 pub use nginx::nginx;
+pub use orphan::Orphan;
 pub use postgres::PostgresServer;
 pub use site::{Site, SiteOptions, write_private};
 pub use stack::{Stack, StackOptions};

@@ -2,105 +2,20 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::process::Command;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{Front, Stack, Upstream, binary, self_signed, tool, wait};
-use rustix::process::{Pid, Signal, kill_process};
-use rustls_pki_types::pem::PemObject;
-
-/// Clients that connect all the time, with a new handshake each time.
-struct Load {
-    done: Arc<AtomicBool>,
-    served: Arc<AtomicUsize>,
-    clients: Vec<std::thread::JoinHandle<Result<(), String>>>,
-}
-
-impl Load {
-    fn start(address: SocketAddr, ca: &Path) -> Self {
-        let mut roots = rustls::RootCertStore::empty();
-        roots.add(rustls_pki_types::CertificateDer::from_pem_file(ca).unwrap()).unwrap();
-        let config = Arc::new(
-            rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth(),
-        );
-        let (done, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let clients = (0..4).map(|_| {
-            let (config, done, served) =
-                (Arc::clone(&config), Arc::clone(&done), Arc::clone(&served));
-            std::thread::spawn(move || {
-                while !done.load(Relaxed) {
-                    get(address, &config).map_err(|error| error.to_string())?;
-                    served.fetch_add(1, Relaxed);
-                }
-                Ok(())
-            })
-        });
-        let clients = clients.collect();
-        Self { done, served, clients }
-    }
-
-    fn go_on(&self) {
-        let enough = self.served.load(Relaxed) + 40;
-        wait::until("clients are served", Duration::from_secs(30), || {
-            (self.served.load(Relaxed) >= enough
-                || self.clients.iter().any(std::thread::JoinHandle::is_finished))
-            .then_some(())
-        });
-    }
-
-    fn end(self) {
-        self.done.store(true, Relaxed);
-        for client in self.clients {
-            assert_eq!(client.join().unwrap(), Ok(()));
-        }
-    }
-}
-
-fn get(address: SocketAddr, config: &Arc<rustls::ClientConfig>) -> std::io::Result<()> {
-    let tls =
-        rustls::ClientConnection::new(Arc::clone(config), "localhost".try_into().unwrap()).unwrap();
-    let socket = TcpStream::connect(address)?;
-    socket.set_read_timeout(Some(Duration::from_secs(30)))?;
-    let mut stream = rustls::StreamOwned::new(tls, socket);
-    stream.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    if answer.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(std::io::Error::other(answer)) }
-}
+use hsm_e2e::{Front, Load, Orphan, Stack, Upstream, binary, self_signed, tool, wait};
+use rustix::process::Signal;
 
 /// The process that has taken over, according to the message to the service manager.
 fn successor(front: &Front) -> i32 {
     let message = front.next_message();
     let pid = message.strip_prefix("MAINPID=").and_then(|rest| rest.strip_suffix("\nREADY=1"));
     pid.and_then(|pid| pid.parse().ok()).unwrap_or_else(|| panic!("{message}"))
-}
-
-/// A process that is not this one's child. Dropping this ends it.
-struct Orphan(i32);
-
-impl Orphan {
-    fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_raw(self.0).unwrap(), signal).unwrap();
-    }
-
-    fn gone(&self) {
-        wait::until("the process ends", Duration::from_secs(30), || {
-            (!wait::is_running(self.0)).then_some(())
-        });
-    }
-}
-
-impl Drop for Orphan {
-    fn drop(&mut self) {
-        let _gone = kill_process(Pid::from_raw(self.0).unwrap(), Signal::KILL);
-    }
 }
 
 #[test]

@@ -1,0 +1,103 @@
+//! Clients that connect all the time, and none of which may fail.
+
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use rustls::client::Resumption;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+
+use crate::wait;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Four clients, with a new connection for each request.
+#[derive(Debug)]
+pub struct Load {
+    done: Arc<AtomicBool>,
+    served: Arc<AtomicUsize>,
+    clients: Vec<JoinHandle<()>>,
+}
+
+impl Load {
+    /// Starts clients of `localhost` that resume their sessions where they can.
+    pub fn start(address: SocketAddr, ca: &Path) -> Self {
+        Self::with(address, "localhost", ca, Resumption::default())
+    }
+
+    /// Starts clients for which each connection takes a signature.
+    pub fn of_full_handshakes(address: SocketAddr, host: &'static str, ca: &Path) -> Self {
+        Self::with(address, host, ca, Resumption::disabled())
+    }
+
+    fn with(address: SocketAddr, host: &'static str, ca: &Path, resumption: Resumption) -> Self {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(ca).expect("a certificate")).expect("a CA");
+        let mut config =
+            ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        config.resumption = resumption;
+        let config = Arc::new(config);
+        let (done, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let clients = (0..4).map(|_| {
+            let (config, done, served) =
+                (Arc::clone(&config), Arc::clone(&done), Arc::clone(&served));
+            std::thread::spawn(move || {
+                while !done.load(Relaxed) {
+                    get(address, host, &config).expect("a response");
+                    served.fetch_add(1, Relaxed);
+                }
+            })
+        });
+        let clients = clients.collect();
+        Self { done, served, clients }
+    }
+
+    /// Waits until some more requests are answered.
+    pub fn go_on(&self) {
+        self.go_on_for(40);
+    }
+
+    /// Waits until so many more are answered. Returns their number since the start.
+    ///
+    /// # Panics
+    ///
+    /// If one has failed.
+    pub fn go_on_for(&self, requests: usize) -> usize {
+        let enough = self.served.load(Relaxed) + requests;
+        wait::until("clients are served", TIMEOUT, || {
+            assert!(!self.clients.iter().any(JoinHandle::is_finished), "a client has failed");
+            Some(self.served.load(Relaxed)).filter(|served| *served >= enough)
+        })
+    }
+
+    /// Ends the clients.
+    ///
+    /// # Panics
+    ///
+    /// If a request has failed.
+    pub fn end(self) {
+        self.done.store(true, Relaxed);
+        for client in self.clients {
+            assert!(client.join().is_ok(), "a client has failed");
+        }
+    }
+}
+
+fn get(address: SocketAddr, host: &'static str, config: &Arc<ClientConfig>) -> io::Result<()> {
+    let name = host.try_into().map_err(io::Error::other)?;
+    let tls = ClientConnection::new(Arc::clone(config), name).map_err(io::Error::other)?;
+    let socket = TcpStream::connect(address)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    let mut stream = StreamOwned::new(tls, socket);
+    let request = format!("GET / HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer)?;
+    if answer.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(io::Error::other(answer)) }
+}
