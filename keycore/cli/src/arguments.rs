@@ -11,6 +11,7 @@ use crate::cluster::ClusterCommand;
 use crate::connection::Connection;
 use crate::crypto::CryptoCommand;
 use crate::key::KeyCommand;
+use crate::kms::KmsCommand;
 use crate::login::LogIn;
 use crate::object::ObjectCommand;
 use crate::output::Format;
@@ -74,6 +75,9 @@ pub(crate) enum Command {
     /// Find out why programs can't use keys through the PKCS#11 library
     #[command(subcommand)]
     Pkcs11(Pkcs11Command),
+    /// Manage the clients of hsm-kms, as its crypto user
+    #[command(subcommand)]
+    Kms(KmsCommand),
     /// Back up the cluster, or restore it
     #[command(subcommand)]
     Backup(BackupCommand),

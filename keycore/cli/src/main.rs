@@ -11,6 +11,7 @@ mod failure;
 mod file;
 mod key;
 mod key_argument;
+mod kms;
 mod login;
 mod machines;
 mod object;
@@ -60,6 +61,7 @@ fn run(connection: &Connection, output: Format, command: Command) -> Result<Answ
         Command::Crypto(command) => command.run(connection),
         Command::Cert(command) => command.run(connection),
         Command::Pkcs11(command) => command.run(connection),
+        Command::Kms(command) => command.run(connection),
         Command::Backup(command) => command.run(connection),
         Command::Audit(command) => command.run(connection, output),
         Command::Completions { shell } => Ok(shell::completions(shell)),

@@ -209,17 +209,21 @@ fn find(engine: &LoggedIn, object: &ObjectArgument) -> Result<ObjectInfo, Failur
     }
 }
 
-fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
+/// All pages of a list.
+pub(crate) fn all(engine: &LoggedIn, which: &ObjectsWanted) -> Result<Vec<ObjectInfo>, Failure> {
     let mut objects: Vec<ObjectInfo> = Vec::new();
     loop {
         let after = objects.last().map(|last| last.id);
-        let page =
-            engine.call(&ListObjects { which: ObjectsWanted::All, after, limit: MAX_PAGE })?;
+        let page = engine.call(&ListObjects { which: which.clone(), after, limit: MAX_PAGE })?;
         objects.extend(page.objects);
         if !page.more {
-            break;
+            return Ok(objects);
         }
     }
+}
+
+fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
+    let mut objects = all(engine, &ObjectsWanted::All)?;
     objects.sort_by(|a, b| a.content.label.cmp(&b.content.label));
     let rows: Vec<_> = objects
         .iter()

@@ -1,0 +1,183 @@
+//! `hsm kms access-key`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, ValueEnum};
+use data_encoding::{BASE32_NOPAD, HEXLOWER};
+use hsm_kms_records::{AccessKey, AccessKeyId, Credential, PrincipalName, Record, XksPrefix};
+use keycore_wire::{
+    Attribute, Attributes, DeleteKey, DeleteObject, ImportKey, KeyId, KeyTemplate, PlainKey,
+    RefusalCode, Secret,
+};
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use super::principal::Rights;
+use super::records::{self, declined, unless};
+use crate::connection::{Connection, LoggedIn};
+use crate::failure::Failure;
+use crate::file::Reserved;
+use crate::key::idempotency_key;
+use crate::output::{Answer, table, timestamp};
+
+#[derive(Subcommand)]
+pub(crate) enum AccessKeyCommand {
+    /// Make an access key, and its principal if that is new; the secret is shown once
+    Create(NewAccessKey),
+    /// List the access keys, without secrets
+    List,
+    /// Take an access key back; gateways refuse it within a second
+    Delete {
+        id: AccessKeyId,
+        /// Don't ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+#[derive(Args)]
+pub(crate) struct NewAccessKey {
+    /// The principal whose access key it is
+    #[arg(long)]
+    name: PrincipalName,
+    /// The API that it is good for
+    #[arg(long = "for", value_name = "API", value_enum, default_value = "kms")]
+    api: Api,
+    /// XKS: what its paths have before /kms/xks/v1, such as /payments
+    #[arg(long, value_name = "PATH")]
+    prefix: Option<XksPrefix>,
+    #[command(flatten)]
+    rights: Rights,
+    /// Write it to a new file that only you can read, and print no secret
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum Api {
+    Kms,
+    Xks,
+    Transit,
+}
+
+impl AccessKeyCommand {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+        match self {
+            Self::Create(new) => new.run(connection),
+            Self::List => connection.as_user(list),
+            Self::Delete { id, yes } => connection.as_user(|engine| {
+                let found = records::find::<AccessKey>(engine, id.as_str())?.ok_or_else(|| {
+                    declined("there is no such access key", "see hsm kms access-key list")
+                })?;
+                let what = format!("the access key {id} of {}", found.record.principal);
+                connection.confirm(*yes, &format!("Delete {what}? Type yes: "))?;
+                // The record goes last, so that an interrupted command can be repeated.
+                if let Some(key) = found.record.credential.secret() {
+                    unless(RefusalCode::NotFound, engine.call(&DeleteKey { key }))?;
+                }
+                engine.call(&DeleteObject { object: found.object })?;
+                Ok(Answer::new(format!("deleted {what}"), view(&found.record)))
+            }),
+        }
+    }
+}
+
+impl NewAccessKey {
+    fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+        if self.prefix.is_some() && self.api != Api::Xks {
+            return Err(Failure::Usage("--prefix needs --for xks".to_owned()));
+        }
+        let file = self.out.as_deref().map(|path| Reserved::new(path, 512)).transpose()?;
+        let (access_key, secret) = connection.as_user(|engine| self.create(engine))?;
+        let text = Zeroizing::new(for_client(&access_key, &secret));
+        let Some(file) = file else {
+            let answer = Answer::new(text.as_str(), view(&access_key));
+            return Ok(answer
+                .with("secret", secret.as_str().into())
+                .note("The secret is shown only this once.")
+                .shown_once(
+                    "delete the new access key (hsm kms access-key list), and make another",
+                ));
+        };
+        let done = format!("wrote the access key {} to {}", access_key.id, file.path().display());
+        file.fill(text.as_bytes())?;
+        Ok(Answer::new(done, view(&access_key)))
+    }
+
+    /// Returns also the secret; for Transit, that is the whole token.
+    fn create(&self, engine: &LoggedIn) -> Result<(AccessKey, Zeroizing<String>), Failure> {
+        let principal = self.rights.give(engine, &self.name, false)?.name;
+        let mut random = Zeroizing::new([0; 42]);
+        aws_lc_rs::rand::fill(&mut *random).map_err(|_| Failure::NoRandom)?;
+        let (id, secret) = random.split_at(10);
+        let id: AccessKeyId =
+            format!("HSMK{}", BASE32_NOPAD.encode(id)).parse().expect("20 digits of Base32");
+        // XKS takes 64 characters at most. These need no quotes in a shell or a URL.
+        let mut secret = Zeroizing::new(HEXLOWER.encode(secret));
+        let credential = match self.api {
+            Api::Kms => Credential::Kms { secret: import(engine, &id, &secret)? },
+            Api::Xks => Credential::Xks {
+                secret: import(engine, &id, &secret)?,
+                prefix: self.prefix.clone().unwrap_or_default(),
+            },
+            Api::Transit => {
+                secret = Zeroizing::new([id.as_str(), ".", &secret].concat());
+                Credential::Transit { token_hash: Credential::token_hash(&secret) }
+            }
+        };
+        let access_key = AccessKey { id, principal, created_at: records::now(), credential };
+        records::create(engine, &access_key)?;
+        Ok((access_key, secret))
+    }
+}
+
+/// Stores the key with which Signature Version 4 begins its derivation. It can't be extracted.
+fn import(engine: &LoggedIn, id: &AccessKeyId, secret: &str) -> Result<KeyId, Failure> {
+    let request = ImportKey {
+        idempotency_key: idempotency_key()?,
+        template: KeyTemplate::new(id.label(), Attributes::of(&[Attribute::Sign])),
+        key: PlainKey::GenericSecret(Secret::new([b"AWS4", secret.as_bytes()].concat())),
+    };
+    Ok(engine.call(&request)?.id)
+}
+
+/// Variables for a shell, or the file that the console of AWS KMS takes.
+fn for_client(access_key: &AccessKey, secret: &str) -> String {
+    let id = access_key.id.as_str();
+    match &access_key.credential {
+        Credential::Kms { .. } => {
+            ["export AWS_ACCESS_KEY_ID=", id, " AWS_SECRET_ACCESS_KEY=", secret, "\n"].concat()
+        }
+        Credential::Transit { .. } => ["export VAULT_TOKEN=", secret, "\n"].concat(),
+        Credential::Xks { prefix, .. } => {
+            let credential = json!({ "AccessKeyId": id, "RawSecretAccessKey": secret });
+            let file = json!({
+                "XksProxyUriPath": format!("{prefix}/kms/xks/v1"),
+                "XksProxyAuthenticationCredential": credential,
+            });
+            format!("{file:#}\n")
+        }
+    }
+}
+
+fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
+    let all = records::list::<AccessKey>(engine, &AccessKey::in_group(""))?;
+    let views: Vec<_> = all.iter().map(|stored| view(&stored.record)).collect();
+    let row = |view: &Value| {
+        let cell = |name: &str| view[name].as_str().unwrap_or_default().to_owned();
+        ["id", "principal", "api", "created_at", "prefix"].map(cell)
+    };
+    let rows: Vec<_> = views.iter().map(row).collect();
+    let text = table(["ID", "PRINCIPAL", "API", "CREATED", "PREFIX"], &rows);
+    Ok(Answer::new(text, json!({ "access_keys": views })))
+}
+
+fn view(AccessKey { id, principal, created_at, credential }: &AccessKey) -> Value {
+    json!({
+        "id": id,
+        "principal": principal,
+        "api": credential.api(),
+        "created_at": timestamp(*created_at),
+        "prefix": if let Credential::Xks { prefix, .. } = credential { Some(prefix) } else { None },
+    })
+}

@@ -1,0 +1,85 @@
+//! `hsm kms key`: what the KMS API can't do for its keys.
+
+use clap::Subcommand;
+use hsm_kms_records::{Alias, AliasName, KeyRecord, KeySpec, Uuid};
+use keycore_wire::{AttributeChange, KeyLabel, KeySelector, ListKeyVersions, SetAttribute};
+use serde_json::json;
+
+use super::records::{self, declined};
+use crate::connection::LoggedIn;
+use crate::failure::Failure;
+use crate::output::Answer;
+
+#[derive(Subcommand)]
+pub(crate) enum KmsKeyCommand {
+    /// Make a key that you generated, imported or unwrapped a KMS key; its label becomes kms/ID
+    Adopt {
+        /// The label that it has now; one like kms/ID chooses the id
+        label: KeyLabel,
+        /// Give it this alias, such as alias/orders
+        #[arg(long)]
+        alias: Option<AliasName>,
+    },
+    /// Give a KMS key the default policy, if its own has locked everybody out
+    ResetPolicy {
+        /// The id in its ARN
+        id: Uuid,
+    },
+}
+
+impl KmsKeyCommand {
+    pub(super) fn run(&self, engine: &LoggedIn) -> Result<Answer, Failure> {
+        match self {
+            Self::Adopt { label, alias } => adopt(engine, label, alias.as_ref()),
+            Self::ResetPolicy { id } => {
+                let mut found = records::find::<KeyRecord>(engine, &id.to_string())?
+                    .ok_or_else(|| declined("there is no such KMS key", "see hsm key list"))?;
+                let old = found.record.policy.take();
+                engine.call(&found.replacement())?;
+                let done = format!("the KMS key {id} has the default policy");
+                Ok(Answer::new(done, json!({ "key_id": id, "old_policy": old })))
+            }
+        }
+    }
+}
+
+fn adopt(
+    engine: &LoggedIn,
+    label: &KeyLabel,
+    alias: Option<&AliasName>,
+) -> Result<Answer, Failure> {
+    let key = engine.call(&ListKeyVersions { key: KeySelector::Label(label.clone()) })?;
+    let first = key.versions.first().map_or(key.current.id, |version| version.id);
+    let id = match label.as_str().split_once('/').map(|(area, rest)| (area, rest.parse())) {
+        Some(("kms", Ok(id))) => id,
+        Some(("kms" | "sigv4", _)) => {
+            return Err(declined("hsm-kms needs this key for itself", "name another key"));
+        }
+        // The same each time, because approvers of the new label have signed it.
+        _ => Uuid::from_random(first.0),
+    };
+    if KeySpec::of(&key.current).is_none() || key.current.quorum_usage > 1 {
+        return Err(declined(
+            "KMS has no such keys",
+            "take AES-256 that encrypts, a key pair that signs, RSA that encrypts, or a secret of \
+             28, 32, 48 or 64 bytes that signs, without a quorum for its use",
+        ));
+    }
+    let known =
+        alias.map(|name| records::find::<Alias>(engine, name.as_str())).transpose()?.flatten();
+    if known.as_ref().is_some_and(|alias| alias.record.key != id) {
+        return Err(declined("another key has this alias", "choose another one"));
+    }
+    if *label != id.label() {
+        let change = AttributeChange::Label(id.label());
+        engine.call(&SetAttribute { key: key.current.id, change })?;
+    }
+    if records::find::<KeyRecord>(engine, &id.to_string())?.is_none() {
+        records::create(engine, &KeyRecord::new(id, first, records::now()))?;
+    }
+    if let (Some(name), None) = (alias, known) {
+        records::create(engine, &Alias::new(name.clone(), id, records::now()))?;
+    }
+    let done = format!("{label} is the KMS key {id}, and has the label {}", id.label());
+    Ok(Answer::new(done, json!({ "key_id": id, "alias": alias })))
+}

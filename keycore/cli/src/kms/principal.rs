@@ -1,0 +1,137 @@
+//! `hsm kms principal`.
+
+use clap::{Args, Subcommand};
+use hsm_kms_records::{
+    AccessKey, ActionPattern, KeyPattern, Pattern, Principal, PrincipalName, Record,
+};
+use keycore_wire::DeleteObject;
+use serde_json::json;
+
+use super::records::{self, declined};
+use crate::connection::{Connection, LoggedIn};
+use crate::failure::Failure;
+use crate::output::{Answer, printable, table};
+
+#[derive(Subcommand)]
+pub(crate) enum PrincipalCommand {
+    /// List the principals with their rights
+    List,
+    /// Make a principal, or replace those of its rights that are named
+    Set {
+        name: PrincipalName,
+        #[command(flatten)]
+        rights: Rights,
+    },
+    /// Delete a principal that has no access keys
+    Delete { name: PrincipalName },
+}
+
+#[derive(Args)]
+pub(crate) struct Rights {
+    /// What it may do, such as 'Decrypt,GenerateDataKey*', or '*'
+    #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
+    actions: Vec<ActionPattern>,
+    /// With which keys: alias/NAME, key/ID, xks/LABEL, own for those that it creates, or '*'
+    #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
+    keys: Vec<KeyPattern>,
+    /// XKS: the ARNs of the callers for whom AWS KMS may ask [default: all]
+    #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
+    aws_principals: Vec<Pattern>,
+    /// XKS: the AWS services through which they must call [default: any or none]
+    #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
+    via_services: Vec<Pattern>,
+}
+
+impl PrincipalCommand {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+        connection.as_user(|engine| match self {
+            Self::List => {
+                let all = records::list::<Principal>(engine, &Principal::in_group(""))?;
+                let all: Vec<_> = all.into_iter().map(|stored| stored.record).collect();
+                Ok(Answer::new(describe(&all), json!({ "principals": all })))
+            }
+            Self::Set { name, rights } => {
+                let principal = rights.give(engine, name, true)?;
+                Ok(Answer::new(describe(core::slice::from_ref(&principal)), principal))
+            }
+            Self::Delete { name } => delete(engine, name),
+        })
+    }
+}
+
+impl Rights {
+    /// Makes the principal if there is none. One that exists is changed only if `may_replace`.
+    pub(super) fn give(
+        &self,
+        engine: &LoggedIn,
+        name: &PrincipalName,
+        may_replace: bool,
+    ) -> Result<Principal, Failure> {
+        let Some(mut stored) = records::find::<Principal>(engine, name.as_str())? else {
+            return self.create(engine, name);
+        };
+        let before = json!(stored.record);
+        let Principal { actions, keys, aws_principals, via_services, .. } = &mut stored.record;
+        replace_if_named(actions, &self.actions);
+        replace_if_named(keys, &self.keys);
+        replace_if_named(aws_principals, &self.aws_principals);
+        replace_if_named(via_services, &self.via_services);
+        if json!(stored.record) != before {
+            if !may_replace {
+                let advice = "choose another name, or change them with hsm kms principal set";
+                return Err(declined("this principal has other rights", advice));
+            }
+            engine.call(&stored.replacement())?;
+        }
+        Ok(stored.record)
+    }
+
+    fn create(&self, engine: &LoggedIn, name: &PrincipalName) -> Result<Principal, Failure> {
+        if self.actions.is_empty() || self.keys.is_empty() {
+            return Err(Failure::Usage(format!(
+                "{name} is a new principal: say what it may do, such as --actions Encrypt,Decrypt \
+                 --keys 'alias/{name}-*'"
+            )));
+        }
+        let principal = Principal {
+            name: name.clone(),
+            actions: self.actions.clone(),
+            keys: self.keys.clone(),
+            aws_principals: self.aws_principals.clone(),
+            via_services: self.via_services.clone(),
+        };
+        records::create(engine, &principal).map(|()| principal)
+    }
+}
+
+fn replace_if_named<T: Clone>(old: &mut Vec<T>, named: &[T]) {
+    if !named.is_empty() {
+        named.clone_into(old);
+    }
+}
+
+fn delete(engine: &LoggedIn, name: &PrincipalName) -> Result<Answer, Failure> {
+    let found = records::find::<Principal>(engine, name.as_str())?
+        .ok_or_else(|| declined("there is no such principal", "see hsm kms principal list"))?;
+    // They would be valid again for the next principal of this name.
+    let access_keys = records::list::<AccessKey>(engine, &AccessKey::in_group(""))?;
+    if access_keys.iter().any(|stored| stored.record.principal == *name) {
+        let advice = "see hsm kms access-key list, and delete them first";
+        return Err(declined("the principal has access keys", advice));
+    }
+    engine.call(&DeleteObject { object: found.object })?;
+    Ok(Answer::new(format!("deleted the principal {name}"), found.record))
+}
+
+fn describe(principals: &[Principal]) -> String {
+    let row = |it: &Principal| {
+        let (actions, keys) = (joined(&it.actions), joined(&it.keys));
+        [it.name.to_string(), actions, keys, joined(&it.aws_principals), joined(&it.via_services)]
+    };
+    let rows: Vec<_> = principals.iter().map(row).collect();
+    table(["NAME", "ACTIONS", "KEYS", "AWS PRINCIPALS", "VIA SERVICES"], &rows)
+}
+
+fn joined(patterns: &[impl ToString]) -> String {
+    printable(&patterns.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
+}

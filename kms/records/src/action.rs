@@ -1,0 +1,62 @@
+//! The actions that principals and key policies allow.
+
+macro_rules! actions {
+    ($($action:ident)*) => {
+        /// Something that needs a permission. The names are those of AWS KMS.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Action {
+            $(#[doc = concat!("`kms:", stringify!($action), "`")] $action,)*
+        }
+
+        impl Action {
+            /// All actions.
+            pub const ALL: &[Self] = &[$(Self::$action),*];
+
+            /// The name, without `kms:`.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$action => stringify!($action),)*
+                }
+            }
+        }
+    };
+}
+
+actions! {
+    Encrypt Decrypt ReEncryptFrom ReEncryptTo GenerateRandom
+    GenerateDataKey GenerateDataKeyWithoutPlaintext
+    GenerateDataKeyPair GenerateDataKeyPairWithoutPlaintext
+    Sign Verify GetPublicKey GenerateMac VerifyMac
+    CreateKey DescribeKey ListKeys UpdateKeyDescription
+    EnableKey DisableKey ScheduleKeyDeletion CancelKeyDeletion
+    EnableKeyRotation DisableKeyRotation GetKeyRotationStatus RotateKeyOnDemand ListKeyRotations
+    CreateAlias UpdateAlias DeleteAlias ListAliases
+    TagResource UntagResource ListResourceTags
+    GetKeyPolicy PutKeyPolicy ListKeyPolicies
+}
+
+impl Action {
+    /// The other actions of AWS KMS. Nobody can do them here, so policies may name them.
+    pub const NOT_OFFERED: &[&str] = &[
+        "ConnectCustomKeyStore",
+        "CreateCustomKeyStore",
+        "CreateGrant",
+        "Decapsulate",
+        "DeleteCustomKeyStore",
+        "DeleteImportedKeyMaterial",
+        "DeriveSharedSecret",
+        "DescribeCustomKeyStores",
+        "DisconnectCustomKeyStore",
+        "Encapsulate",
+        "GetKeyLastUsage",
+        "GetParametersForImport",
+        "ImportKeyMaterial",
+        "ListGrants",
+        "ListRetirableGrants",
+        "ReplicateKey",
+        "RetireGrant",
+        "RevokeGrant",
+        "UpdateCustomKeyStore",
+        "UpdatePrimaryRegion",
+    ];
+}

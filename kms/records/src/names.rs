@@ -1,0 +1,214 @@
+//! Names and ids, checked where they come in.
+
+use core::fmt;
+use core::ops::RangeInclusive;
+use core::str::FromStr;
+
+use keycore_wire::{KeyId, KeyLabel};
+use serde::{Deserialize, Serialize};
+
+/// A text that is not what it should be. The message says what is expected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Invalid(pub(crate) String);
+
+/// Lets serde read and write a type by its `FromStr` and `Display`.
+macro_rules! as_text {
+    ($name:ident) => {
+        impl Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+                out.collect_str(self)
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+                String::deserialize(source)?.parse().map_err(serde::de::Error::custom)
+            }
+        }
+    };
+}
+pub(crate) use as_text;
+
+macro_rules! name {
+    ($(#[$doc:meta])* $name:ident, $rule:literal, |$text:ident| $is_valid:expr) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+        pub struct $name(Box<str>);
+
+        impl $name {
+            /// The text.
+            pub fn as_str(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl FromStr for $name {
+            type Err = Invalid;
+
+            fn from_str($text: &str) -> Result<Self, Invalid> {
+                if $is_valid { Ok(Self($text.into())) } else { Err(Invalid($rule.to_owned())) }
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(&self.0)
+            }
+        }
+
+        as_text!($name);
+    };
+}
+
+name! {
+    /// The name of a principal: the end of `arn:aws:iam::ACCOUNT:user/NAME`.
+    PrincipalName,
+    "a principal's name has 1 to 64 letters, digits or characters of +=.@_-",
+    |text| is_word(text, 1..=64, "+=.@_-")
+}
+name! {
+    /// `alias/` and a name. Unlike at AWS it may have dots, as names of Transit keys do.
+    AliasName,
+    "an alias is alias/ and 1 to 250 letters, digits or characters of /_-. and does not begin \
+     with alias/aws/",
+    |text| text
+        .strip_prefix("alias/")
+        .is_some_and(|name| is_word(name, 1..=250, "/_-.") && !name.starts_with("aws/"))
+}
+name! {
+    /// The public half of an access key, in the form that XKS demands.
+    AccessKeyId,
+    "an access key id has 20 to 30 capital letters or digits from 2 to 7",
+    |text| (20..=30).contains(&text.len())
+        && text.bytes().all(|byte| matches!(byte, b'A'..=b'Z' | b'2'..=b'7'))
+}
+name! {
+    /// What the paths of an external key store have before `/kms/xks/v1`; may be empty.
+    #[derive(Default)]
+    XksPrefix,
+    "a prefix is like /eu/payments: at most 117 letters, digits or characters of /_- with a \
+     slash before each part",
+    |text| text.is_empty()
+        || is_word(text, 2..=117, "/_-")
+            && text.starts_with('/')
+            && !text.ends_with('/')
+            && !text.contains("//")
+}
+name! {
+    /// The account in ARNs.
+    Account,
+    "an account has 12 digits",
+    |text| text.len() == 12 && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+name! {
+    /// The region in ARNs.
+    Region,
+    "a region has 1 to 32 letters, digits or hyphens, such as us-east-1",
+    |text| is_word(text, 1..=32, "-")
+}
+
+impl Default for Account {
+    fn default() -> Self {
+        Self("000000000000".into())
+    }
+}
+
+impl Default for Region {
+    fn default() -> Self {
+        Self("us-east-1".into())
+    }
+}
+
+impl PrincipalName {
+    /// The name in key policies and audit records.
+    pub fn arn(&self, account: &Account) -> String {
+        format!("arn:aws:iam::{account}:user/{self}")
+    }
+}
+
+impl AccessKeyId {
+    /// The label of its secret in the engines.
+    pub fn label(&self) -> KeyLabel {
+        label(&format!("sigv4/{self}"))
+    }
+}
+
+/// The id of a KMS key, which stays when the key is rotated, or of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Uuid(pub [u8; 16]);
+
+impl Uuid {
+    /// Makes a UUID of version 4 (RFC 9562) from random bytes.
+    pub fn from_random(mut bytes: [u8; 16]) -> Self {
+        bytes[6] = bytes[6] & 0x0f | 0x40;
+        bytes[8] = bytes[8] & 0x3f | 0x80;
+        Self(bytes)
+    }
+
+    /// The label that the key's newest version has in the engines.
+    pub fn label(self) -> KeyLabel {
+        label(&format!("kms/{self}"))
+    }
+
+    /// The label of the secret for Transit's HMACs that goes with a version of the key.
+    pub fn hmac_label(self, version: u32) -> KeyLabel {
+        label(&format!("kms/{self}/hmac-{version}"))
+    }
+}
+
+impl FromStr for Uuid {
+    type Err = Invalid;
+
+    fn from_str(text: &str) -> Result<Self, Invalid> {
+        let is_grouped = text.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+        match text.replace('-', "").parse() {
+            Ok(KeyId(bytes)) if is_grouped => Ok(Self(bytes)),
+            _ => Err(Invalid("a key id is like 0b7c52e1-6f0a-4c3d-9e55-2a41d8c07f19".to_owned())),
+        }
+    }
+}
+
+impl fmt::Display for Uuid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let all = u128::from_be_bytes(self.0);
+        let [b, c, d] = [80, 64, 48].map(|shift| (all >> shift) as u16);
+        write!(f, "{:08x}-{b:04x}-{c:04x}-{d:04x}-{:012x}", all >> 96, all & 0xffff_ffff_ffff)
+    }
+}
+
+as_text!(Uuid);
+
+fn is_word(text: &str, length: RangeInclusive<usize>, others: &str) -> bool {
+    length.contains(&text.len())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+}
+
+fn label(text: &str) -> KeyLabel {
+    text.parse().expect("labels made of ids are printable, and have at most 56 characters")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_uuid_is_read_as_it_is_written() {
+        let text = "0b7c52e1-0f0a-4c3d-9e55-0041d8c07f19";
+        let uuid: Uuid = text.parse().unwrap();
+        assert_eq!(uuid.to_string(), text);
+        assert_eq!(uuid.hmac_label(u32::MAX).as_str().len(), 56);
+        for wrong in ["", &text.replace('-', ""), &text.replace('b', "g"), &format!("{text}-")] {
+            assert!(wrong.parse::<Uuid>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn prefixes_are_whole_parts_of_a_path() {
+        for (text, is_valid) in
+            [("", true), ("/a/b-c", true), ("/", false), ("a", false), ("/a/", false)]
+        {
+            assert_eq!(text.parse::<XksPrefix>().is_ok(), is_valid, "{text}");
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Key policies in the language of IAM. What is parsed is enforced, and the rest is refused.
+
+use core::fmt;
+use core::str::FromStr;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::action::Action;
+use crate::names::{Account, Invalid, PrincipalName, as_text};
+use crate::pattern::{ActionPattern, Pattern};
+
+mod condition;
+mod json;
+#[cfg(test)]
+mod tests;
+
+use condition::Condition;
+use json::{each, elements, texts};
+
+/// Pairs that a ciphertext is bound to, sorted by their keys.
+pub type EncryptionContext<'a> = BTreeMap<&'a str, &'a str>;
+
+/// A key policy. It is displayed as it was written.
+#[derive(Debug, Clone)]
+pub struct Policy {
+    text: Box<str>,
+    statements: Vec<Statement>,
+}
+
+impl Policy {
+    /// Decides a request.
+    pub fn decide(&self, question: &Question<'_>) -> Verdict {
+        let verdicts = self.statements.iter().map(|statement| statement.decide(question));
+        verdicts.max().unwrap_or(Verdict::NotAllowed)
+    }
+
+    /// The accounts that it names, each with the principal if it names one.
+    pub fn principals(&self) -> impl Iterator<Item = (&Account, Option<&PrincipalName>)> {
+        self.statements.iter().flat_map(|it| &it.principals).filter_map(|who| match who {
+            Who::Anyone => None,
+            Who::Account(account) => Some((account, None)),
+            Who::User(account, name) => Some((account, Some(name))),
+        })
+    }
+
+    /// The text of the policy that leaves all to the rights of principals.
+    pub fn default_text(account: &Account) -> String {
+        let statement = serde_json::json!({
+            "Sid": "Enable IAM User Permissions",
+            "Effect": "Allow",
+            "Principal": { "AWS": format!("arn:aws:iam::{account}:root") },
+            "Action": "kms:*",
+            "Resource": "*",
+        });
+        format!(r#"{{"Version":"2012-10-17","Id":"key-default-1","Statement":[{statement}]}}"#)
+    }
+}
+
+impl FromStr for Policy {
+    type Err = MalformedPolicy;
+
+    fn from_str(text: &str) -> Result<Self, MalformedPolicy> {
+        let document = json::parse(text)?;
+        let [version, _, statements] = elements(&document, ["Version", "Id", "Statement"])?;
+        if version.is_some_and(|it| it != "2012-10-17" && it != "2008-10-17") {
+            return Err(malformed("Version must be 2012-10-17"));
+        }
+        let parse = |(at, statement)| {
+            Statement::parse(statement).map_err(|why| malformed(format!("statement {at}: {why}")))
+        };
+        let statements = (1..).zip(each("Statement", statements)?).map(parse);
+        Ok(Self { text: text.into(), statements: statements.collect::<Result<_, _>>()? })
+    }
+}
+
+impl fmt::Display for Policy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+as_text!(Policy);
+
+/// A request, as far as policies can look at it.
+#[derive(Debug, Clone, Copy)]
+pub struct Question<'a> {
+    /// The gateway's account.
+    pub account: &'a Account,
+    /// Who asks.
+    pub principal: &'a PrincipalName,
+    /// What for.
+    pub action: Action,
+    /// The ARN of the key.
+    pub key: &'a str,
+    /// Empty if the request has none.
+    pub context: &'a EncryptionContext<'a>,
+}
+
+/// What a policy says. Of several statements, the one that comes later in this list counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// No statement allows it.
+    NotAllowed,
+    /// It is allowed to the account, so the principal's own rights decide.
+    LeftToPrincipal,
+    /// It is allowed to this principal, or to all.
+    Allowed,
+    /// A statement denies it.
+    Denied,
+}
+
+/// Why a policy is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct MalformedPolicy(String);
+
+impl From<Invalid> for MalformedPolicy {
+    fn from(invalid: Invalid) -> Self {
+        Self(invalid.0)
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Statement {
+    denies: bool,
+    principals: Vec<Who>,
+    actions: Vec<ActionPattern>,
+    /// Whether it is about all actions but those.
+    excepts_actions: bool,
+    resources: Vec<Pattern>,
+    conditions: Vec<Condition>,
+}
+
+impl Statement {
+    fn parse(statement: &Value) -> Result<Self, MalformedPolicy> {
+        let names = ["Sid", "Effect", "Principal", "Action", "NotAction", "Resource", "Condition"];
+        let [_, effect, principal, action, not_action, resource, condition] =
+            elements(statement, names)?;
+        let denies = match effect.and_then(Value::as_str) {
+            Some("Allow") => false,
+            Some("Deny") => true,
+            _ => return Err(malformed("Effect must be Allow or Deny")),
+        };
+        if action.is_some() && not_action.is_some() {
+            return Err(malformed("write Action or NotAction, but not both"));
+        }
+        let resources = texts("Resource", resource)?;
+        // Such a statement would never apply, which is dangerous if it denies.
+        let is_key = |it: &str| it == "*" || it.starts_with("arn:") && !it.contains(":alias/");
+        if let Some(other) = resources.iter().find(|it| !is_key(it)) {
+            return Err(malformed(format!("the Resource {other:?} is no key; write \"*\"")));
+        }
+        Ok(Self {
+            denies,
+            principals: Who::all_in(principal)?,
+            actions: parse_all(&texts("Action", action.or(not_action))?)?,
+            excepts_actions: not_action.is_some(),
+            resources: parse_all(&resources)?,
+            conditions: condition.map(Condition::all_in).transpose()?.unwrap_or_default(),
+        })
+    }
+
+    fn decide(&self, question: &Question<'_>) -> Verdict {
+        let is_listed = self.actions.iter().any(|pattern| pattern.matches(question.action));
+        let applies = is_listed != self.excepts_actions
+            && self.resources.iter().any(|pattern| pattern.matches(question.key))
+            && self.conditions.iter().all(|condition| condition.holds(question));
+        match self.principals.iter().filter_map(|who| who.allowing(question)).max() {
+            Some(_) if applies && self.denies => Verdict::Denied,
+            Some(verdict) if applies => verdict,
+            _ => Verdict::NotAllowed,
+        }
+    }
+}
+
+/// Whom a statement is about.
+#[derive(Debug, Clone)]
+enum Who {
+    Anyone,
+    Account(Account),
+    User(Account, PrincipalName),
+}
+
+impl Who {
+    /// Services of AWS never call the gateway, so a statement about one is about nobody.
+    fn all_in(principal: Option<&Value>) -> Result<Vec<Self>, MalformedPolicy> {
+        let principal = principal.ok_or_else(|| malformed("Principal is missing"))?;
+        if principal == "*" {
+            return Ok(vec![Self::Anyone]);
+        }
+        match elements(principal, ["AWS", "Service"])? {
+            [None, Some(_service)] => Ok(Vec::new()),
+            [aws, _] => texts("AWS", aws)?.iter().map(|text| Self::parse(text)).collect(),
+        }
+    }
+
+    fn parse(text: &str) -> Result<Self, MalformedPolicy> {
+        if text == "*" {
+            return Ok(Self::Anyone);
+        }
+        let arn = text.strip_prefix("arn:aws:iam::").and_then(|rest| rest.split_once(':'));
+        let (account, name) = arn.unwrap_or((text, "root"));
+        match (account.parse(), name.strip_prefix("user/")) {
+            (Ok(account), Some(user)) => Ok(Self::User(account, user.parse()?)),
+            (Ok(account), None) if name == "root" => Ok(Self::Account(account)),
+            _ => Err(malformed(format!(
+                "the principal {text:?} is not offered; write arn:aws:iam::ACCOUNT:root or \
+                 arn:aws:iam::ACCOUNT:user/NAME"
+            ))),
+        }
+    }
+
+    /// What an `Allow` for it means to the caller; none if that is somebody else.
+    fn allowing(&self, question: &Question<'_>) -> Option<Verdict> {
+        match self {
+            Self::Anyone => Some(Verdict::Allowed),
+            Self::Account(account) => {
+                (account == question.account).then_some(Verdict::LeftToPrincipal)
+            }
+            Self::User(account, name) => (account == question.account
+                && name == question.principal)
+                .then_some(Verdict::Allowed),
+        }
+    }
+}
+
+fn parse_all<T: FromStr<Err = Invalid>>(texts: &[String]) -> Result<Vec<T>, Invalid> {
+    texts.iter().map(|text| text.parse()).collect()
+}
+
+fn malformed(why: impl Into<String>) -> MalformedPolicy {
+    MalformedPolicy(why.into())
+}

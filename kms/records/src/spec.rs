@@ -1,0 +1,96 @@
+//! The sorts of keys, with their names in the KMS and Transit APIs.
+
+use keycore_wire::{Attributes, KeyAlgorithm, KeyInfo};
+
+/// A sort of key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeySpec {
+    /// `KeySpec` of the KMS API.
+    pub name: &'static str,
+    /// `type` of the Transit API, if it has one for this.
+    pub transit_type: Option<&'static str>,
+    /// What it is in the engines.
+    pub algorithm: KeyAlgorithm,
+}
+
+impl KeySpec {
+    /// All that are offered.
+    pub const ALL: [Self; 16] = [
+        Self::new("SYMMETRIC_DEFAULT", Some("aes256-gcm96"), KeyAlgorithm::Aes256),
+        Self::new("RSA_2048", Some("rsa-2048"), KeyAlgorithm::Rsa2048),
+        Self::new("RSA_3072", Some("rsa-3072"), KeyAlgorithm::Rsa3072),
+        Self::new("RSA_4096", Some("rsa-4096"), KeyAlgorithm::Rsa4096),
+        Self::new("ECC_NIST_P256", Some("ecdsa-p256"), KeyAlgorithm::P256),
+        Self::new("ECC_NIST_P384", Some("ecdsa-p384"), KeyAlgorithm::P384),
+        Self::new("ECC_NIST_P521", Some("ecdsa-p521"), KeyAlgorithm::P521),
+        Self::new("ECC_SECG_P256K1", None, KeyAlgorithm::Secp256k1),
+        Self::new("ECC_NIST_EDWARDS25519", Some("ed25519"), KeyAlgorithm::Ed25519),
+        Self::new("ML_DSA_44", None, KeyAlgorithm::MlDsa44),
+        Self::new("ML_DSA_65", None, KeyAlgorithm::MlDsa65),
+        Self::new("ML_DSA_87", None, KeyAlgorithm::MlDsa87),
+        Self::new("HMAC_224", None, KeyAlgorithm::GenericSecret(28)),
+        Self::new("HMAC_256", Some("hmac"), KeyAlgorithm::GenericSecret(32)),
+        Self::new("HMAC_384", Some("hmac"), KeyAlgorithm::GenericSecret(48)),
+        Self::new("HMAC_512", Some("hmac"), KeyAlgorithm::GenericSecret(64)),
+    ];
+
+    const fn new(
+        name: &'static str,
+        transit_type: Option<&'static str>,
+        algorithm: KeyAlgorithm,
+    ) -> Self {
+        Self { name, transit_type, algorithm }
+    }
+
+    /// Sort and usage of a key of the engines; none if it can't be a KMS key.
+    pub fn of(key: &KeyInfo) -> Option<(Self, KeyUsage)> {
+        let spec = Self::ALL.into_iter().find(|spec| spec.algorithm == key.algorithm)?;
+        let usage = spec.usages().iter().find(|it| key.attributes.has_any(it.attributes()))?;
+        Some((spec, *usage))
+    }
+
+    /// Whether it is the symmetric key for encryption.
+    pub fn is_symmetric(self) -> bool {
+        self.algorithm == KeyAlgorithm::Aes256
+    }
+
+    /// What such a key can be made for; never empty. Transit makes it for the first.
+    pub fn usages(self) -> &'static [KeyUsage] {
+        match self.algorithm {
+            KeyAlgorithm::Aes256 => &[KeyUsage::Encrypt],
+            KeyAlgorithm::GenericSecret(_) => &[KeyUsage::Mac],
+            rsa if rsa.is_rsa() => &[KeyUsage::Sign, KeyUsage::Encrypt],
+            _ => &[KeyUsage::Sign],
+        }
+    }
+}
+
+/// The one purpose of a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyUsage {
+    /// Encrypts and decrypts.
+    Encrypt,
+    /// Signs and verifies.
+    Sign,
+    /// Makes and verifies HMACs.
+    Mac,
+}
+
+impl KeyUsage {
+    /// `KeyUsage` of the KMS API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Encrypt => "ENCRYPT_DECRYPT",
+            Self::Sign => "SIGN_VERIFY",
+            Self::Mac => "GENERATE_VERIFY_MAC",
+        }
+    }
+
+    /// The usages in the engines.
+    pub fn attributes(self) -> Attributes {
+        match self {
+            Self::Encrypt => Attributes::ENCRYPT,
+            Self::Sign | Self::Mac => Attributes::SIGN,
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! The time of day, in the forms that the APIs have.
+
+use std::time::{Duration, SystemTime};
+
+use keycore_wire::UnixMillis;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+pub(crate) const DAY_SECS: u32 = 86_400;
+
+pub(crate) fn now() -> UnixMillis {
+    UnixMillis(0).plus(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+/// Seconds since 1970, as the KMS API has them.
+pub(crate) fn seconds(at: UnixMillis) -> f64 {
+    at.0 as f64 / 1000.0
+}
+
+pub(crate) fn rfc3339(at: UnixMillis) -> String {
+    let at = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(at.0);
+    at.format(&Rfc3339).unwrap_or_default()
+}

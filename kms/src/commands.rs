@@ -1,0 +1,146 @@
+//! The command line, and the process from its start to its end.
+
+use std::io;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use clap::{Args, CommandFactory, Parser};
+use hsm_kms_records::AccessKey;
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use tokio::task::{LocalSet, spawn_local};
+
+use crate::cluster::{EnginesError, Gateway};
+use crate::config::{Config, ConfigError, LogFormat};
+use crate::error::Error;
+use crate::server::{self, ListenError};
+use crate::upkeep;
+
+/// Serves the APIs of AWS KMS, its external key stores (XKS) and Vault Transit, with keys in the
+/// HSM engines
+#[derive(Parser)]
+#[command(name = "hsm-kms", version)]
+pub(crate) enum Command {
+    /// Serve until SIGTERM or SIGINT
+    Run(ConfigFile),
+    /// Try the configuration: log in, encrypt and decrypt with a test key, read the access keys
+    Check(ConfigFile),
+    /// Print a script that completes commands in a shell
+    Completions { shell: clap_complete::Shell },
+    /// Write the manual pages into a directory
+    Man { directory: PathBuf },
+}
+
+#[derive(Args)]
+pub(crate) struct ConfigFile {
+    /// The configuration file
+    #[arg(long, value_name = "FILE", default_value = "/etc/hsm-kms/hsm-kms.toml")]
+    config: PathBuf,
+}
+
+impl Command {
+    pub(crate) fn run(self) -> Result<(), Failure> {
+        match self {
+            Self::Run(file) => {
+                let config = Config::load(&file.config)?;
+                start_log(&config);
+                with_gateway(config, serve)
+            }
+            Self::Check(file) => with_gateway(Config::load(&file.config)?, check),
+            Self::Completions { shell } => {
+                clap_complete::generate(shell, &mut Self::command(), "hsm-kms", &mut io::stdout());
+                Ok(())
+            }
+            Self::Man { directory } => std::fs::create_dir_all(&directory)
+                .and_then(|()| clap_mangen::generate_to(Self::command(), &directory))
+                .map_err(|source| Failure::Write { directory, source }),
+        }
+    }
+}
+
+/// Why a command has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error("[hsm]: {0}")]
+    Engines(#[from] EnginesError),
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    #[error(
+        "{}\n         check `engines` and `user` in [hsm], and `hsm cluster info`",
+        .0.for_operators()
+    )]
+    Check(#[from] Error),
+    #[error("can't write into {}: {source}", .directory.display())]
+    Write { directory: PathBuf, source: io::Error },
+    #[error("can't start: {0}")]
+    System(#[from] io::Error),
+}
+
+impl Failure {
+    /// As in `sysexits.h`.
+    pub(crate) fn exit_code(&self) -> u8 {
+        match self {
+            Self::Config(_) | Self::Engines(_) => 64,
+            Self::Check(_) => 69,
+            Self::Listen(_) | Self::System(_) => 71,
+            Self::Write { .. } => 73,
+        }
+    }
+}
+
+fn with_gateway(
+    config: Config,
+    job: impl AsyncFnOnce(Rc<Gateway>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    // No core dumps, and no debuggers of the same user.
+    set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(io::Error::from)?;
+    // The one further thread makes key pairs.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .max_blocking_threads(1)
+        .enable_all()
+        .build()?;
+    let (tasks, period) = (LocalSet::new(), config.forget_after);
+    let gateway = tasks.block_on(&runtime, async { Gateway::start(config) })?;
+    let mut job = Box::pin(job(Rc::clone(&gateway)));
+    loop {
+        let turn = async { tokio::time::timeout(period, &mut job).await };
+        if let Ok(outcome) = tasks.block_on(&runtime, turn) {
+            return outcome;
+        }
+        gateway.forget();
+        // Only outside of the runtime is all of the stack free that requests have used.
+        zeroize::zeroize_stack::<{ 1 << 20 }>();
+    }
+}
+
+async fn serve(gateway: Rc<Gateway>) -> Result<(), Failure> {
+    let server = server::Server::bind(&gateway)?;
+    spawn_local(upkeep::run(gateway));
+    Ok(server.run().await?)
+}
+
+async fn check(gateway: Rc<Gateway>) -> Result<(), Failure> {
+    let cluster = gateway.within(Duration::from_secs(30));
+    cluster.prove_health().await?;
+    let access_keys = cluster.group::<AccessKey>("").await?.len();
+    println!("ok: the engines encrypt and decrypt for {}", gateway.config.hsm.user);
+    match access_keys {
+        0 => println!("no access keys yet: make one with `hsm kms access-key create`"),
+        count => println!("access keys: {count}"),
+    }
+    Ok(())
+}
+
+fn start_log(config: &Config) {
+    let log = tracing_subscriber::fmt().with_env_filter(&config.log).with_writer(io::stderr);
+    match config.log_format {
+        LogFormat::Text => log.with_target(false).with_ansi(false).init(),
+        LogFormat::Json => log.with_target(false).json().flatten_event(true).init(),
+    }
+    // The message of a panic may quote a request.
+    std::panic::set_hook(Box::new(|panic| {
+        tracing::error!(at = panic.location().map(ToString::to_string), "panic");
+    }));
+}

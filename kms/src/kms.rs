@@ -1,0 +1,231 @@
+//! The API of AWS KMS: JSON 1.1 at `POST /`, with the operation in `X-Amz-Target`.
+
+use std::time::Duration;
+
+use hsm_kms_records::Action;
+use http::{HeaderValue, Method, StatusCode};
+use hyper::body::Incoming;
+use serde_json::{Value, json};
+
+use crate::authentication::Caller;
+use crate::call::{Call, Effect};
+use crate::cluster::Gateway;
+use crate::error::{Error, Kind, Result};
+use crate::fields::{self, Fields, not_offered};
+use crate::message::{MAX_SIGNED_BODY, Request, Response, json_bytes, read_body, respond};
+
+mod algorithms;
+mod aliases;
+mod blob;
+mod cipher;
+mod data_keys;
+mod keys;
+mod parameters;
+mod policies;
+mod rotation;
+mod signing;
+mod tags;
+
+/// How long a request may wait for the engines. SDKs wait for a minute, and RSA-4096 takes seconds.
+const DEADLINE: Duration = Duration::from_secs(50);
+
+/// Parameters that the audit log has as they were sent. None is a secret.
+const RECORDED: [&str; 25] = [
+    "AliasName",
+    "BypassPolicyLockoutSafetyCheck",
+    "Description",
+    "DestinationEncryptionContext",
+    "DestinationKeyId",
+    "DryRun",
+    "EncryptionAlgorithm",
+    "EncryptionContext",
+    "KeyId",
+    "KeyPairSpec",
+    "KeySpec",
+    "KeyUsage",
+    "MacAlgorithm",
+    "MessageType",
+    "NumberOfBytes",
+    "Origin",
+    "PendingWindowInDays",
+    "Policy",
+    "RotationPeriodInDays",
+    "SigningAlgorithm",
+    "SourceEncryptionContext",
+    "SourceKeyId",
+    "TagKeys",
+    "Tags",
+    "TargetKeyId",
+];
+
+/// Makes `perform` from a table: effect, operation, function, and the parameters that it takes.
+macro_rules! operations {
+    ($($effect:ident $name:ident $function:path [$($parameter:ident)*];)*) => {
+        async fn perform(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Value> {
+            let (effect, parameters): (_, &[&str]) = match name {
+                $(stringify!($name) => (Effect::$effect, &[$(stringify!($parameter)),*]),)*
+                _ => return Err(unknown(name)),
+            };
+            let operation = async || {
+                fields.only(parameters)?;
+                if !fields.list("GrantTokens")?.is_empty() {
+                    return Err(Kind::InvalidGrantToken.because("Grants are not offered."));
+                }
+                match name {
+                    $(stringify!($name) => Box::pin($function(call, fields)).await,)*
+                    _ => Err(unknown(name)),
+                }
+            };
+            call.run(effect, exception, operation).await
+        }
+    };
+}
+
+operations! {
+    Use Encrypt cipher::encrypt
+        [KeyId Plaintext EncryptionContext EncryptionAlgorithm GrantTokens DryRun];
+    Use Decrypt cipher::decrypt
+        [KeyId CiphertextBlob EncryptionContext EncryptionAlgorithm GrantTokens DryRun];
+    Use ReEncrypt cipher::re_encrypt
+        [CiphertextBlob SourceKeyId SourceEncryptionContext SourceEncryptionAlgorithm GrantTokens
+         DestinationKeyId DestinationEncryptionContext DestinationEncryptionAlgorithm DryRun];
+    Use GenerateDataKey data_keys::key::<true>
+        [KeyId EncryptionContext KeySpec NumberOfBytes GrantTokens DryRun];
+    Use GenerateDataKeyWithoutPlaintext data_keys::key::<false>
+        [KeyId EncryptionContext KeySpec NumberOfBytes GrantTokens DryRun];
+    Use GenerateDataKeyPair data_keys::pair::<true>
+        [KeyId EncryptionContext KeyPairSpec GrantTokens DryRun];
+    Use GenerateDataKeyPairWithoutPlaintext data_keys::pair::<false>
+        [KeyId EncryptionContext KeyPairSpec GrantTokens DryRun];
+    Use GenerateRandom data_keys::random [NumberOfBytes];
+    Use Sign signing::sign [KeyId Message MessageType SigningAlgorithm GrantTokens DryRun];
+    Use Verify signing::verify
+        [KeyId Message MessageType SigningAlgorithm Signature GrantTokens DryRun];
+    Use GenerateMac signing::generate_mac [KeyId Message MacAlgorithm GrantTokens DryRun];
+    Use VerifyMac signing::verify_mac [KeyId Message MacAlgorithm Mac GrantTokens DryRun];
+
+    Manage CreateKey keys::create
+        [Description KeySpec CustomerMasterKeySpec KeyUsage Origin MultiRegion Tags
+         Policy BypassPolicyLockoutSafetyCheck];
+    Manage DescribeKey keys::describe [KeyId GrantTokens];
+    Manage GetPublicKey keys::public_key [KeyId GrantTokens];
+    Manage ListKeys keys::list [Limit Marker];
+    Manage UpdateKeyDescription keys::update_description [KeyId Description];
+    Manage EnableKey keys::set_enabled::<true> [KeyId];
+    Manage DisableKey keys::set_enabled::<false> [KeyId];
+    Manage ScheduleKeyDeletion keys::schedule_deletion [KeyId PendingWindowInDays];
+    Manage CancelKeyDeletion keys::cancel_deletion [KeyId];
+
+    Manage EnableKeyRotation rotation::enable [KeyId RotationPeriodInDays];
+    Manage DisableKeyRotation rotation::disable [KeyId];
+    Manage GetKeyRotationStatus rotation::status [KeyId];
+    Manage RotateKeyOnDemand rotation::on_demand [KeyId];
+    Manage ListKeyRotations rotation::list [KeyId IncludeKeyMaterial Limit Marker];
+
+    Manage CreateAlias aliases::create [AliasName TargetKeyId];
+    Manage UpdateAlias aliases::update [AliasName TargetKeyId];
+    Manage DeleteAlias aliases::delete [AliasName];
+    Manage ListAliases aliases::list [KeyId Limit Marker];
+
+    Manage TagResource tags::add [KeyId Tags];
+    Manage UntagResource tags::remove [KeyId TagKeys];
+    Manage ListResourceTags tags::list [KeyId Limit Marker];
+
+    Manage GetKeyPolicy policies::read [KeyId PolicyName];
+    Manage PutKeyPolicy policies::put [KeyId PolicyName Policy BypassPolicyLockoutSafetyCheck];
+    Manage ListKeyPolicies policies::list [KeyId Limit Marker];
+}
+
+pub(crate) async fn answer(
+    gateway: &Gateway,
+    request: &Request,
+    body: Incoming,
+) -> Result<Response> {
+    let is_post = request.head.method == Method::POST && request.head.uri.query().is_none();
+    let name = request.field("x-amz-target").and_then(|it| it.strip_prefix("TrentService."));
+    let Some(name) = name.filter(|_| is_post) else {
+        let why = "This is hsm-kms. Send POST / with X-Amz-Target: TrentService.OPERATION.";
+        return Err(Kind::UnknownOperation.because(why));
+    };
+    let body = read_body(body, MAX_SIGNED_BODY).await?;
+    let cluster = gateway.within(DEADLINE);
+    let caller = Caller::by_signature(cluster, request, &body, None).await?;
+    let (body, id) = (fields::parse(&body)?, request.id.to_string());
+    let call = Call::new(cluster, caller, name, &id);
+    for (name, value) in body.iter().filter(|(name, _)| RECORDED.contains(&name.as_str())) {
+        // CloudTrail spells them with a small first letter.
+        call.note(&(name[..1].to_ascii_lowercase() + &name[1..]), value.clone());
+    }
+    let mut reply = perform(&call, name, Fields(&body)).await?;
+    drop_nulls(&mut reply);
+    Ok(response(StatusCode::OK, id, &reply))
+}
+
+pub(crate) fn refusal(request: &Request, error: &Error) -> Response {
+    let status = match error.kind {
+        Kind::Timeout | Kind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+        _ => StatusCode::BAD_REQUEST,
+    };
+    let body = json!({ "__type": exception(error.kind), "message": error.message });
+    response(status, request.id.to_string(), &body)
+}
+
+fn response(status: StatusCode, id: String, body: &Value) -> Response {
+    let mut response = respond(status, "application/x-amz-json-1.1", json_bytes(body));
+    if let Ok(id) = HeaderValue::try_from(id) {
+        response.headers_mut().insert("x-amzn-requestid", id);
+    }
+    response
+}
+
+/// AWS leaves out the fields that have no value.
+fn drop_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, value| !value.is_null());
+            fields.values_mut().for_each(drop_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+        _ => {}
+    }
+}
+
+fn unknown(operation: &str) -> Error {
+    match Action::NOT_OFFERED.contains(&operation) {
+        true => not_offered(operation),
+        false => Kind::UnknownOperation.because(format!("There is no operation {operation}.")),
+    }
+}
+
+pub(crate) fn exception(kind: Kind) -> &'static str {
+    match kind {
+        Kind::NoCredentials => "MissingAuthenticationTokenException",
+        Kind::IncompleteSignature => "IncompleteSignatureException",
+        Kind::UnknownClient => "UnrecognizedClientException",
+        Kind::WrongRequestSignature => "InvalidSignatureException",
+        Kind::AccessDenied => "AccessDeniedException",
+        Kind::UnknownOperation | Kind::WrongMethod => "UnknownOperationException",
+        Kind::NotJson => "SerializationException",
+        Kind::Invalid | Kind::TooLarge => "ValidationException",
+        Kind::NotOffered => "UnsupportedOperationException",
+        Kind::InvalidAlias => "InvalidAliasNameException",
+        Kind::InvalidGrantToken => "InvalidGrantTokenException",
+        Kind::InvalidMarker => "InvalidMarkerException",
+        Kind::InvalidTag => "TagException",
+        Kind::MalformedPolicy => "MalformedPolicyDocumentException",
+        Kind::NotFound => "NotFoundException",
+        Kind::AlreadyExists => "AlreadyExistsException",
+        Kind::Disabled => "DisabledException",
+        Kind::WrongState => "KMSInvalidStateException",
+        Kind::WrongUsage => "InvalidKeyUsageException",
+        Kind::WrongKey => "IncorrectKeyException",
+        Kind::WrongCiphertext => "InvalidCiphertextException",
+        Kind::WrongSignature => "KMSInvalidSignatureException",
+        Kind::WrongMac => "KMSInvalidMacException",
+        Kind::LimitReached => "LimitExceededException",
+        Kind::DryRun => "DryRunOperationException",
+        Kind::Throttled => "ThrottlingException",
+        Kind::Timeout => "DependencyTimeoutException",
+        Kind::Internal => "KMSInternalException",
+    }
+}

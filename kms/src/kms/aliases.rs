@@ -1,0 +1,97 @@
+//! Aliases. They decide which principals may use a key, so a change needs the permission for the
+//! alias and for each key that it touches.
+
+use std::rc::Rc;
+
+use hsm_kms_records::{Action, Alias, AliasName, Record, Stored};
+use keycore_wire::ObjectsWanted;
+use serde_json::{Value, json};
+
+use super::parameters::{Page, managed_key, no_alias, no_key, resolve};
+use crate::call::{Call, NO_CONTEXT};
+use crate::clock::{self, seconds};
+use crate::cluster::Key;
+use crate::error::{Kind, Result};
+use crate::fields::Fields;
+
+/// Most aliases of one key. A request may have to compare each with the principal's patterns.
+const MAX_ALIASES: usize = 100;
+
+pub(super) async fn create(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    let name = name(call, Action::CreateAlias, fields)?;
+    let key = target(call, Action::CreateAlias, fields).await?;
+    call.cluster.create(&Alias::new(name, key.id(), clock::now())).await?;
+    Ok(json!({}))
+}
+
+pub(super) async fn update(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    let (alias, old) = existing(call, Action::UpdateAlias, fields).await?;
+    let key = target(call, Action::UpdateAlias, fields).await?;
+    let purpose = |key: &Key| (key.usage, key.spec.is_symmetric());
+    if old.is_some_and(|old| purpose(&old) != purpose(&key)) {
+        return Err(
+            Kind::Invalid.because("An alias moves only to a key of the same type and usage.")
+        );
+    }
+    let change = call.cluster.change(&alias, |alias| {
+        (alias.key, alias.updated_at) = (key.id(), clock::now());
+        Ok(())
+    });
+    change.await.map(|()| json!({}))
+}
+
+pub(super) async fn delete(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    let (alias, _) = existing(call, Action::DeleteAlias, fields).await?;
+    call.cluster.delete(&alias).await.map(|()| json!({}))
+}
+
+pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    call.permit(Action::ListAliases)?;
+    let Page { limit, after } = Page::of(fields)?;
+    let mut which = ObjectsWanted::All;
+    if let Some(name) = fields.optional_text("KeyId")? {
+        let id = resolve(call, name).await?;
+        call.cluster.key(id, true).await?.ok_or_else(|| no_key(call, id))?;
+        which = Alias::in_group(&id.to_string());
+    }
+    let (aliases, next) = call.cluster.page::<Alias>(which, after, limit).await?;
+    let entries = aliases.iter().map(|Stored { record: alias, .. }| {
+        json!({
+            "AliasName": alias.name,
+            "AliasArn": call.config().arn(&alias.name),
+            "TargetKeyId": alias.key,
+            "CreationDate": seconds(alias.created_at),
+            "LastUpdatedDate": seconds(alias.updated_at),
+        })
+    });
+    Ok(Page::reply("Aliases", &entries.collect::<Vec<_>>(), next))
+}
+
+fn name(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<AliasName> {
+    let name = fields.text("AliasName")?.parse::<AliasName>();
+    let name = name.map_err(|why| Kind::InvalidAlias.because(format!("AliasName: {why}")))?;
+    call.permit_on(action, name.as_str())?;
+    Ok(name)
+}
+
+/// An alias, and its key unless that is deleted.
+async fn existing(
+    call: &Call<'_>,
+    action: Action,
+    fields: Fields<'_>,
+) -> Result<(Rc<Stored<Alias>>, Option<Key>)> {
+    let name = name(call, action, fields)?;
+    let alias = call.cluster.record::<Alias>(name.as_str()).await?;
+    let alias = alias.ok_or_else(|| no_alias(call, name.as_str()))?;
+    let key = call.key_for(action, alias.record.key, NO_CONTEXT).await?;
+    Ok((alias, key))
+}
+
+async fn target(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Key> {
+    let key = managed_key(call, action, fields.text("TargetKeyId")?).await?;
+    key.material.check_not_pending()?;
+    if call.cluster.group::<Alias>(&key.id().to_string()).await?.len() >= MAX_ALIASES {
+        return Err(Kind::LimitReached.because(format!("A key has at most {MAX_ALIASES} aliases.")));
+    }
+    Ok(key)
+}

@@ -1,0 +1,76 @@
+//! Rotation of symmetric keys. Old versions are kept as long as the key.
+
+use hsm_kms_records::Action;
+use serde_json::{Value, json};
+
+use super::blob::material_id;
+use super::parameters::{Page, managed_key};
+use crate::call::Call;
+use crate::clock::{self, DAY_SECS, seconds};
+use crate::cluster::Key;
+use crate::error::Result;
+use crate::fields::{Fields, not_offered};
+
+pub(super) async fn enable(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    let days = fields.number("RotationPeriodInDays", 90..=2560)?.unwrap_or(365);
+    schedule(call, &rotatable(call, Action::EnableKeyRotation, fields).await?, days).await
+}
+
+pub(super) async fn disable(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    schedule(call, &rotatable(call, Action::DisableKeyRotation, fields).await?, 0).await
+}
+
+pub(super) async fn status(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    let key = managed_key(call, Action::GetKeyRotationStatus, fields.text("KeyId")?).await?;
+    let schedule = key.record().rotation.filter(|_| key.material.check_not_pending().is_ok());
+    Ok(json!({
+        "KeyId": key.arn(),
+        "KeyRotationEnabled": schedule.is_some(),
+        "RotationPeriodInDays": schedule.map(|it| it.period_secs.div_ceil(DAY_SECS)),
+        "NextRotationDate": schedule.map(|it| seconds(it.due_at())),
+    }))
+}
+
+pub(super) async fn on_demand(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    let key = rotatable(call, Action::RotateKeyOnDemand, fields).await?;
+    call.cluster.rotate(&key).await?;
+    Ok(json!({ "KeyId": key.arn() }))
+}
+
+pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    let skipped = [("ROTATIONS_ONLY", 1), ("ALL_KEY_MATERIAL", 0)];
+    let skipped = fields.choice("IncludeKeyMaterial", &skipped)?;
+    let key = managed_key(call, Action::ListKeyRotations, fields.text("KeyId")?).await?;
+    let entries = (1..).zip(&key.material.key.versions).skip(skipped).map(|(number, version)| {
+        let is_automatic = key.record().automatic_versions.contains(&number);
+        let how = if is_automatic { "AUTOMATIC" } else { "ON_DEMAND" };
+        let state = if number == key.material.latest() { "CURRENT" } else { "NON_CURRENT" };
+        let entry = json!({
+            "KeyId": key.arn(),
+            "KeyMaterialId": material_id(version.id),
+            "KeyMaterialState": state,
+            "RotationDate": (number > 1).then(|| seconds(version.created_at)),
+            "RotationType": (number > 1).then_some(how),
+        });
+        (number, entry)
+    });
+    Ok(Page::of(fields)?.cut("Rotations", entries))
+}
+
+async fn rotatable(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Key> {
+    let key = managed_key(call, action, fields.text("KeyId")?).await?;
+    key.material.check_enabled()?;
+    if !key.spec.is_symmetric() {
+        return Err(not_offered(format_args!("Rotation of {} keys", key.spec.name)));
+    }
+    key.check_rotatable()?;
+    Ok(key)
+}
+
+async fn schedule(call: &Call<'_>, key: &Key, days: u32) -> Result<Value> {
+    let change = call.cluster.change(&key.stored, |record| {
+        record.rotate_every(days * DAY_SECS, clock::now());
+        Ok(())
+    });
+    change.await.map(|()| json!({}))
+}

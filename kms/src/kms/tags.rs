@@ -1,0 +1,57 @@
+//! Tags of keys.
+
+use data_encoding::HEXLOWER;
+use hsm_kms_records::{Action, KeyRecord};
+use serde_json::{Value, json};
+
+use super::keys::edit;
+use super::parameters::{Page, managed_key};
+use crate::call::Call;
+use crate::error::{Kind, Result};
+use crate::fields::{Fields, must_be};
+
+const MAX_TAGS: usize = 50;
+
+pub(super) async fn add(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    edit(call, Action::TagResource, fields, |record| merge(record, fields)).await
+}
+
+pub(super) async fn remove(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    edit(call, Action::UntagResource, fields, |record| {
+        for name in fields.list("TagKeys")? {
+            record.tags.remove(name.as_str().ok_or_else(|| must_be("TagKeys", "strings"))?);
+        }
+        Ok(())
+    })
+    .await
+}
+
+pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    let key = managed_key(call, Action::ListResourceTags, fields.text("KeyId")?).await?;
+    // Markers must be in Latin-1, and tags need not be. Hexadecimal digits keep their order.
+    let entries = key.record().tags.iter().map(|(name, value)| {
+        (HEXLOWER.encode(name.as_bytes()), json!({ "TagKey": name, "TagValue": value }))
+    });
+    Ok(Page::of(fields)?.cut("Tags", entries))
+}
+
+/// Adds the tags of a request to a record.
+pub(super) fn merge(record: &mut KeyRecord, fields: Fields<'_>) -> Result<()> {
+    for tag in fields.list("Tags")? {
+        let tag = Fields::of("A tag", tag)?;
+        let (name, value) = (tag.text("TagKey")?, tag.text("TagValue")?);
+        let is_reserved = name.to_ascii_lowercase().starts_with("aws:");
+        if is_reserved || !(1..=128).contains(&name.chars().count()) || value.chars().count() > 256
+        {
+            return Err(Kind::InvalidTag.because(format!(
+                "A TagKey has 1 to 128 characters and does not begin with aws:, and a TagValue has \
+                 at most 256. Change the tag {name:?}."
+            )));
+        }
+        record.tags.insert(name.to_owned(), value.to_owned());
+    }
+    match record.tags.len() {
+        ..=MAX_TAGS => Ok(()),
+        _ => Err(Kind::LimitReached.because(format!("A key has at most {MAX_TAGS} tags."))),
+    }
+}

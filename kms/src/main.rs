@@ -1,0 +1,39 @@
+//! `hsm-kms`: the APIs of AWS KMS, its external key stores and Vault Transit, with keys in the
+//! engines. `docs/kms.md` is its manual.
+
+mod authentication;
+mod call;
+mod clock;
+mod cluster;
+mod commands;
+mod config;
+mod error;
+mod fields;
+mod kms;
+mod message;
+mod server;
+mod sigv4;
+mod transit;
+mod upkeep;
+mod xks;
+
+use std::alloc::System;
+use std::process::ExitCode;
+
+use clap::Parser;
+use zeroizing_alloc::ZeroAlloc;
+
+/// Plaintext passes through buffers of hyper and serde_json, which wipe nothing. So all memory is
+/// wiped when it is freed.
+#[global_allocator]
+static ALLOCATOR: ZeroAlloc<System> = ZeroAlloc(System);
+
+fn main() -> ExitCode {
+    match commands::Command::parse().run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            eprintln!("hsm-kms: {failure}");
+            ExitCode::from(failure.exit_code())
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Vault's Transit API at `/v1/transit/`. Its key `NAME` is the key with the alias `alias/NAME`.
+
+use std::time::Duration;
+
+use http::StatusCode;
+use hyper::body::Incoming;
+use serde_json::{Value, json};
+
+use crate::authentication::Caller;
+use crate::call::{Call, Effect};
+use crate::cluster::Gateway;
+use crate::error::{Error, Kind, Result};
+use crate::fields::{self, Fields};
+use crate::message::{Request, Response, json_bytes, read_body, respond};
+
+mod batch;
+mod cipher;
+mod keys;
+mod parameters;
+mod signing;
+
+use batch::Reply;
+
+const DEADLINE: Duration = Duration::from_secs(50);
+
+/// Longest body. It is read only for a client with a valid token.
+const MAX_BODY: usize = 4 << 20;
+
+pub(crate) async fn answer(
+    gateway: &Gateway,
+    request: &Request,
+    body: Incoming,
+) -> Result<Response> {
+    let cluster = gateway.within(DEADLINE);
+    let caller = Caller::by_token(cluster, request).await?;
+    let mut body = fields::parse(&read_body(body, MAX_BODY).await?)?;
+    let Route { operation, name, last } = Route::of(request)?;
+    // hvac repeats the name, and Vault takes the one in the path.
+    body.remove("name");
+    body.extend(last.map(|(field, value)| (field.to_owned(), value.into())));
+    let (action, id) = (format!("{operation:?}"), request.id.to_string());
+    let call = &Call::new(cluster, caller, &action, &id);
+    call.note("name", name);
+    let perform = async || operation.perform(call, name, Fields(&body)).await;
+    let Reply { status, data } =
+        call.run(operation.effect(), crate::kms::exception, perform).await?;
+    let envelope = json!({
+        "request_id": id,
+        "lease_id": "",
+        "renewable": false,
+        "lease_duration": 0,
+        "data": data,
+        "wrap_info": null,
+        "warnings": null,
+        "auth": null,
+    });
+    Ok(match status {
+        StatusCode::NO_CONTENT => respond(status, "application/json", "".into()),
+        _ => respond(status, "application/json", json_bytes(&envelope)),
+    })
+}
+
+pub(crate) fn refusal(request: &Request, error: &Error) -> Response {
+    let is_read = matches!(request.head.method.as_str(), "GET" | "LIST");
+    let status = match error.kind {
+        kind if kind.is_of_authentication() => StatusCode::FORBIDDEN,
+        Kind::AccessDenied => StatusCode::FORBIDDEN,
+        Kind::NotFound if is_read => StatusCode::NOT_FOUND,
+        Kind::UnknownOperation => StatusCode::NOT_FOUND,
+        Kind::Throttled => StatusCode::TOO_MANY_REQUESTS,
+        Kind::Timeout | Kind::Internal => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::BAD_REQUEST,
+    };
+    let message = match status {
+        StatusCode::FORBIDDEN => format!("permission denied: {error}"),
+        _ => error.to_string(),
+    };
+    respond(status, "application/json", json_bytes(&json!({ "errors": [message] })))
+}
+
+/// The names are those of the events in the audit log.
+#[derive(Debug, Clone, Copy)]
+enum Operation {
+    Encrypt,
+    Decrypt,
+    Rewrap,
+    GenerateDataKey,
+    GenerateDataKeyWithoutPlaintext,
+    Sign,
+    Verify,
+    Hmac,
+    CreateKey,
+    ReadKey,
+    ListKeys,
+    ConfigureKey,
+    RotateKey,
+    DeleteKey,
+    LookUpToken,
+}
+
+impl Operation {
+    fn effect(self) -> Effect {
+        match self {
+            Self::CreateKey
+            | Self::ReadKey
+            | Self::ListKeys
+            | Self::ConfigureKey
+            | Self::RotateKey
+            | Self::DeleteKey => Effect::Manage,
+            _ => Effect::Use,
+        }
+    }
+
+    /// Each is boxed, so that a request allocates and wipes only the state of its own operation.
+    async fn perform(self, call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
+        match self {
+            Self::Encrypt => Box::pin(cipher::encrypt(call, name, fields)).await,
+            Self::Decrypt => Box::pin(cipher::decrypt(call, name, fields)).await,
+            Self::Rewrap => Box::pin(cipher::rewrap(call, name, fields)).await,
+            Self::GenerateDataKey => Box::pin(cipher::data_key(call, name, fields, true)).await,
+            Self::GenerateDataKeyWithoutPlaintext => {
+                Box::pin(cipher::data_key(call, name, fields, false)).await
+            }
+            Self::Sign => Box::pin(signing::sign(call, name, fields)).await,
+            Self::Verify => Box::pin(signing::verify(call, name, fields)).await,
+            Self::Hmac => Box::pin(signing::hmac(call, name, fields)).await,
+            Self::CreateKey => Box::pin(keys::create(call, name, fields)).await,
+            Self::ReadKey => Box::pin(keys::read(call, name)).await,
+            Self::ListKeys => Box::pin(keys::list(call)).await,
+            Self::ConfigureKey => Box::pin(keys::configure(call, name, fields)).await,
+            Self::RotateKey => Box::pin(keys::rotate(call, name, fields)).await,
+            Self::DeleteKey => Box::pin(keys::delete(call, name)).await,
+            Self::LookUpToken => Ok(describe_token(&call.caller).into()),
+        }
+    }
+}
+
+struct Route<'a> {
+    operation: Operation,
+    /// Of the key; empty if the operation has none.
+    name: &'a str,
+    /// A parameter that is the last part of the path.
+    last: Option<(&'static str, &'a str)>,
+}
+
+impl<'a> Route<'a> {
+    fn of(request: &'a Request) -> Result<Self> {
+        use Operation as Op;
+        // Who sets these expects another key, or a reply that only its recipient can open.
+        for field in ["x-vault-namespace", "x-vault-wrap-ttl"] {
+            if request.head.headers.get(field).is_some_and(|value| !value.is_empty()) {
+                return Err(fields::not_offered(field));
+            }
+        }
+        let (asked, uri) = (request.head.method.as_str(), &request.head.uri);
+        let method = match (asked, uri.query()) {
+            ("GET" | "LIST", Some("list=true" | "list=1")) => "LIST",
+            (_, Some(_)) => return Err(fields::not_offered("A query other than list=true")),
+            ("PUT", None) => "POST",
+            (other, None) => other,
+        };
+        let parts: Vec<_> = uri.path().split('/').filter(|part| !part.is_empty()).collect();
+        let route = |operation, name| Self { operation, name, last: None };
+        let with =
+            |operation, name, field, last| Self { operation, name, last: Some((field, last)) };
+        Ok(match (method, parts.strip_prefix(&["v1", "transit"]).unwrap_or(&parts)) {
+            ("POST", &["encrypt", name]) => route(Op::Encrypt, name),
+            ("POST", &["decrypt", name]) => route(Op::Decrypt, name),
+            ("POST", &["rewrap", name]) => route(Op::Rewrap, name),
+            ("POST", &["datakey", "plaintext", name]) => route(Op::GenerateDataKey, name),
+            ("POST", &["datakey", "wrapped", name]) => {
+                route(Op::GenerateDataKeyWithoutPlaintext, name)
+            }
+            ("POST", &["sign", name]) => route(Op::Sign, name),
+            ("POST", &["sign", name, hash]) => with(Op::Sign, name, "hash_algorithm", hash),
+            ("POST", &["verify", name]) => route(Op::Verify, name),
+            ("POST", &["verify", name, hash]) => with(Op::Verify, name, "hash_algorithm", hash),
+            ("POST", &["hmac", name]) => route(Op::Hmac, name),
+            ("POST", &["hmac", name, hash]) => with(Op::Hmac, name, "algorithm", hash),
+            ("POST", &["keys", name]) => route(Op::CreateKey, name),
+            ("GET", &["keys", name]) => route(Op::ReadKey, name),
+            ("LIST", ["keys"]) => route(Op::ListKeys, ""),
+            ("POST", &["keys", name, "config"]) => route(Op::ConfigureKey, name),
+            ("POST", &["keys", name, "rotate"]) => route(Op::RotateKey, name),
+            ("DELETE", &["keys", name]) => route(Op::DeleteKey, name),
+            ("GET", ["v1", "auth", "token", "lookup-self"]) => route(Op::LookUpToken, ""),
+            _ => {
+                return Err(Kind::UnknownOperation.because(format!(
+                    "{asked} {} is not offered by hsm-kms. Below /v1/transit/ it has keys, \
+                     encrypt, decrypt, rewrap, datakey, sign, verify and hmac.",
+                    uri.path()
+                )));
+            }
+        })
+    }
+}
+
+/// Clients ask this to learn whether their token is valid, and when to renew it: never.
+fn describe_token(caller: &Caller) -> Value {
+    let access_key = caller.access_key();
+    json!({
+        "accessor": access_key.id,
+        "display_name": access_key.principal,
+        "creation_time": access_key.created_at.0 / 1000,
+        "expire_time": null,
+        "ttl": 0,
+        "renewable": false,
+        "type": "service",
+    })
+}

@@ -1,0 +1,223 @@
+//! Making, describing, configuring, rotating and deleting keys.
+
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use hsm_kms_records::{Action, Alias, AliasName, KeyRecord, KeySpec, KeyUsage};
+use http::StatusCode;
+use keycore_wire::{Attribute, KeyAlgorithm, KeyVersion, ObjectsWanted, StateChange};
+use serde_json::{Map, Value, json};
+
+use super::batch::Reply;
+use super::parameters;
+use crate::call::{Call, NO_CONTEXT};
+use crate::clock::{self, DAY_SECS};
+use crate::cluster::{Cluster, Key};
+use crate::error::{Except, Kind, Result};
+use crate::fields::{Fields, must_be};
+
+const NO_CONTENT: Reply = Reply { status: StatusCode::NO_CONTENT, data: Value::Null };
+
+/// Settings that decide what can be done with a key. They need the right to change its policy.
+const RULES: [&str; 3] = ["deletion_allowed", "min_decryption_version", "min_encryption_version"];
+
+const PERIOD: &str = "auto_rotate_period";
+
+pub(super) async fn create(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
+    parameters::only(fields, &[&["type", "key_size", PERIOD]])?;
+    provide(call, name, fields).await?;
+    after_change(call, name).await
+}
+
+pub(super) fn permit_creation(call: &Call<'_>, name: &str) -> Result<AliasName> {
+    let alias = parameters::alias(name)?;
+    call.permit(Action::CreateKey)?;
+    call.permit_on(Action::CreateAlias, alias.as_str())?;
+    Ok(alias)
+}
+
+/// Makes the key, unless there is one of this name.
+pub(super) async fn provide(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<()> {
+    let (alias, spec, cluster) = (permit_creation(call, name)?, spec(fields)?, call.cluster);
+    if let Some(known) = cluster.record::<Alias>(alias.as_str()).await? {
+        return match cluster.key(known.record.key, false).await? {
+            Some(key) if key.spec == spec || fields.value("type").is_none() => Ok(()),
+            _ => Err(Kind::AlreadyExists
+                .because(format!("{alias} names a key of another type, or a deleted one."))),
+        };
+    }
+    let mut draft = Cluster::draft()?;
+    draft.creator = Some(call.caller.principal().name.clone());
+    draft.transit.is_origin = true;
+    draft.rotate_every(period(fields)?.unwrap_or(0), clock::now());
+    let key = cluster.create_key(draft, spec, spec.usages()[0]).await?;
+    let named = cluster.create(&Alias::new(alias, key.id(), clock::now())).await;
+    if named.except(Kind::AlreadyExists)?.is_none() {
+        // Another request has made a key of this name meanwhile.
+        return cluster.discard(&key).await;
+    }
+    call.note("createdKeyArn", key.arn());
+    Ok(())
+}
+
+pub(super) async fn read(call: &Call<'_>, name: &str) -> Result<Reply> {
+    let key = parameters::key(call, Action::DescribeKey, name).await?;
+    let (KeyRecord { transit, rotation, .. }, material) = (key.record(), &key.material.key);
+    if material.current.spki_sha256.is_some() {
+        call.permit_with(Action::GetPublicKey, key.record(), NO_CONTEXT).await?;
+    }
+    let oldest = transit.min_decryption_version.max(1);
+    let mut versions = Map::new();
+    for (number, version) in (1..).zip(&material.versions).filter(|(number, _)| *number >= oldest) {
+        versions.insert(u32::to_string(&number), describe_version(call, &key, version).await?);
+    }
+    Ok(Reply::from(json!({
+        "name": name,
+        "type": type_of(&key),
+        "keys": versions,
+        "latest_version": key.material.latest(),
+        "min_available_version": 0,
+        "min_decryption_version": oldest,
+        "min_encryption_version": transit.min_encryption_version,
+        "deletion_allowed": transit.deletion_allowed,
+        "auto_rotate_period": rotation.map_or(0, |schedule| schedule.period_secs),
+        "imported_key": !material.current.attributes.has(Attribute::Local),
+        "derived": false,
+        "exportable": false,
+        "allow_plaintext_backup": false,
+        "supports_derivation": false,
+        "supports_encryption": key.usage == KeyUsage::Encrypt,
+        "supports_decryption": key.usage == KeyUsage::Encrypt,
+        "supports_signing": key.usage == KeyUsage::Sign,
+    })))
+}
+
+pub(super) async fn list(call: &Call<'_>) -> Result<Reply> {
+    call.permit(Action::ListAliases)?;
+    let (aliases, _) = call.cluster.page::<Alias>(ObjectsWanted::All, None, usize::MAX).await?;
+    let names = aliases.iter().filter_map(|it| it.record.name.as_str().strip_prefix("alias/"));
+    let mut names: Vec<_> = names.filter(|name| !name.contains('/')).collect();
+    names.sort_unstable();
+    match names.is_empty() {
+        true => Err(Kind::NotFound.because("There are no keys.")),
+        false => Ok(json!({ "keys": names }).into()),
+    }
+}
+
+pub(super) async fn configure(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
+    parameters::only(fields, &[&RULES, &[PERIOD]])?;
+    call.note("settings", fields.0.clone());
+    let period = period(fields)?;
+    let action = match period {
+        None => Action::PutKeyPolicy,
+        Some(0) => Action::DisableKeyRotation,
+        Some(_) => Action::EnableKeyRotation,
+    };
+    let key = parameters::key(call, action, name).await?;
+    if RULES.iter().any(|rule| fields.value(rule).is_some()) {
+        call.permit_with(Action::PutKeyPolicy, key.record(), NO_CONTEXT).await?;
+    }
+    if action == Action::EnableKeyRotation {
+        key.check_rotatable()?;
+    }
+    let version = |name| fields.number(name, 0..=key.material.latest());
+    let change = call.cluster.change(&key.stored, |record| {
+        let rules = &mut record.transit;
+        let [deletion, decryption, encryption] = RULES;
+        rules.deletion_allowed = fields.optional_flag(deletion)?.unwrap_or(rules.deletion_allowed);
+        rules.min_decryption_version = version(decryption)?.unwrap_or(rules.min_decryption_version);
+        rules.min_encryption_version = version(encryption)?.unwrap_or(rules.min_encryption_version);
+        if (1..rules.min_decryption_version).contains(&rules.min_encryption_version) {
+            return Err(must_be(encryption, format_args!("0, or at least {decryption}")));
+        }
+        if let Some(period) = period {
+            record.rotate_every(period, clock::now());
+        }
+        Ok(())
+    });
+    change.await?;
+    after_change(call, name).await
+}
+
+pub(super) async fn rotate(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
+    parameters::only(fields, &[])?;
+    let key = parameters::key(call, Action::RotateKeyOnDemand, name).await?;
+    key.material.check_enabled()?;
+    key.check_rotatable()?;
+    call.cluster.rotate(&key).await?;
+    after_change(call, name).await
+}
+
+/// The name is free at once. The key waits as long as the KMS API demands at least, so that no API
+/// destroys a key beyond recall.
+pub(super) async fn delete(call: &Call<'_>, name: &str) -> Result<Reply> {
+    let alias = parameters::alias(name)?;
+    call.permit_on(Action::DeleteAlias, alias.as_str())?;
+    let Some(alias) = call.cluster.record::<Alias>(alias.as_str()).await? else {
+        return Err(Kind::NotFound.because(format!("encryption key not found: {name}")));
+    };
+    if let Some(key) = call.key_for(Action::DeleteAlias, alias.record.key, NO_CONTEXT).await? {
+        call.permit_with(Action::ScheduleKeyDeletion, key.record(), NO_CONTEXT).await?;
+        if !key.record().transit.deletion_allowed {
+            let why = "deletion is not allowed for this key: set deletion_allowed in its config";
+            return Err(Kind::WrongState.because(why));
+        }
+        let change = StateChange::ScheduleDeletion { after_secs: 7 * DAY_SECS };
+        call.cluster.set_state(&key, change).await?;
+    }
+    call.cluster.delete(&alias).await.map(|()| NO_CONTENT)
+}
+
+/// The key as it is now, if the caller may read that.
+async fn after_change(call: &Call<'_>, name: &str) -> Result<Reply> {
+    Ok(read(call, name).await.except(Kind::AccessDenied)?.unwrap_or(NO_CONTENT))
+}
+
+fn spec(fields: Fields<'_>) -> Result<KeySpec> {
+    let types = KeySpec::ALL.into_iter().filter_map(|spec| Some((spec.transit_type?, spec)));
+    let spec = fields.choice("type", &types.collect::<Vec<_>>())?;
+    let Some(size @ 1..) = fields.number("key_size", 0..=512)? else { return Ok(spec) };
+    let sized = KeySpec::ALL.into_iter().find(|other| {
+        other.transit_type == spec.transit_type
+            && other.algorithm == KeyAlgorithm::GenericSecret(size as u16)
+    });
+    sized.ok_or_else(|| must_be("key_size", "32, 48 or 64 for the type hmac, and else absent"))
+}
+
+/// In seconds; 0 turns automatic rotation off.
+fn period(fields: Fields<'_>) -> Result<Option<u32>> {
+    let most = 3650 * DAY_SECS;
+    let with_unit = |text| {
+        let period =
+            keycore_files::duration(text, Duration::ZERO..=Duration::from_secs(most.into()));
+        period.ok().map(|period| period.as_secs() as u32)
+    };
+    let Some(value) = fields.value(PERIOD) else { return Ok(None) };
+    match fields.number(PERIOD, 0..=most).ok().flatten().or_else(|| with_unit(value.as_str()?)) {
+        Some(seconds @ (0 | 3600..)) => Ok(Some(seconds)),
+        _ => Err(must_be(PERIOD, "0, or from 1h to 3650d, in seconds or with one unit")),
+    }
+}
+
+fn type_of(key: &Key) -> &'static str {
+    key.spec.transit_type.unwrap_or(key.spec.name)
+}
+
+async fn describe_version(call: &Call<'_>, key: &Key, version: &KeyVersion) -> Result<Value> {
+    if key.material.key.current.spki_sha256.is_none() {
+        return Ok((version.created_at.0 / 1000).into());
+    }
+    let spki = call.cluster.public_key(version.id).await?;
+    let public_key = match (key.spec.algorithm, spki.last_chunk::<32>()) {
+        (KeyAlgorithm::Ed25519, Some(point)) => BASE64.encode(point),
+        _ => {
+            let lines: Vec<_> = spki.chunks(48).map(|line| BASE64.encode(line)).collect();
+            format!("-----BEGIN PUBLIC KEY-----\n{}\n-----END PUBLIC KEY-----\n", lines.join("\n"))
+        }
+    };
+    Ok(json!({
+        "name": type_of(key).replace("ecdsa-p", "P-"),
+        "creation_time": clock::rfc3339(version.created_at),
+        "public_key": public_key,
+    }))
+}

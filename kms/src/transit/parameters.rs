@@ -1,0 +1,92 @@
+//! Parameters that many operations have: names of keys, and versions.
+
+use data_encoding::Encoding;
+use hsm_kms_records::{Action, Alias, AliasName};
+use keycore_wire::KeyId;
+use serde_json::Value;
+
+use crate::call::{Call, NO_CONTEXT};
+use crate::cluster::Key;
+use crate::error::{Kind, Result};
+use crate::fields::{Fields, must_be, not_offered};
+
+/// Refuses parameters that are in none of the lists. Clients send those of features that they don't
+/// use as empty or false, and these ask for nothing.
+pub(super) fn only(fields: Fields<'_>, lists: &[&[&str]]) -> Result<()> {
+    let is_off = |it: &Value| it.is_null() || it == false || it == "false" || it == "" || it == 0;
+    let is_known = |name: &str| lists.iter().any(|list| list.contains(&name));
+    match fields.0.iter().find(|(name, value)| !is_off(value) && !is_known(name)) {
+        Some((other, _)) => Err(not_offered(format_args!("In this place, the parameter {other}"))),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn alias(name: &str) -> Result<AliasName> {
+    let alias = format!("alias/{name}").parse();
+    alias.map_err(|_| must_be("A key's name", "1 to 250 letters, digits or characters of _-."))
+}
+
+/// Finds a key by its name, and checks the permission.
+pub(super) async fn key(call: &Call<'_>, action: Action, name: &str) -> Result<Key> {
+    let alias = alias(name)?;
+    if let Some(found) = call.cluster.record::<Alias>(alias.as_str()).await?
+        && let Some(key) = call.key_for(action, found.record.key, NO_CONTEXT).await?
+    {
+        return Ok(key);
+    }
+    call.permit_on(action, alias.as_str())?;
+    Err(Kind::NotFound.because(format!("encryption key not found: {name}")))
+}
+
+/// `key_version`, or else the number of the newest.
+pub(super) fn asked_version(key: &Key, fields: Fields<'_>) -> Result<u32> {
+    match fields.number("key_version", 0..=u32::MAX)? {
+        None | Some(0) => Ok(key.material.latest()),
+        Some(number) => version(key, number).map(|_| number),
+    }
+}
+
+/// The engines let only the newest version encrypt and sign.
+pub(super) fn check_is_latest(key: &Key, number: u32) -> Result<()> {
+    match key.material.latest() {
+        latest if latest == number => Ok(()),
+        latest => Err(must_be("key_version", format_args!("that of the newest version, {latest}"))),
+    }
+}
+
+/// A ciphertext, a signature or an HMAC: `vault:v1:` and Base64.
+pub(super) struct Versioned {
+    pub(super) number: u32,
+    pub(super) version: KeyId,
+    pub(super) bytes: Vec<u8>,
+}
+
+impl Versioned {
+    pub(super) fn read(
+        key: &Key,
+        input: Fields<'_>,
+        name: &str,
+        base64: &Encoding,
+    ) -> Result<Self> {
+        let parts = input.text(name)?.trim().strip_prefix("vault:v").and_then(|rest| {
+            let (number, bytes) = rest.split_once(':')?;
+            Some((number.parse().ok()?, base64.decode(bytes.as_bytes()).ok()?))
+        });
+        let (number, bytes) = parts.ok_or_else(|| must_be(name, "like vault:v1:BASE64"))?;
+        let oldest = key.record().transit.min_decryption_version;
+        if number < oldest {
+            let why = format!("{name} is too old: min_decryption_version is {oldest}.");
+            return Err(Kind::Invalid.because(why));
+        }
+        Ok(Self { number, version: version(key, number)?, bytes })
+    }
+
+    pub(super) fn text(number: u32, bytes: &[u8], base64: &Encoding) -> String {
+        format!("vault:v{number}:{}", base64.encode(bytes))
+    }
+}
+
+fn version(key: &Key, number: u32) -> Result<KeyId> {
+    let unknown = || Kind::WrongCiphertext.because(format!("The key has no version {number}."));
+    key.material.numbered(number).ok_or_else(unknown)
+}
