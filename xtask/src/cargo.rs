@@ -151,6 +151,6 @@ fn host() -> Result<String, Error> {
 }
 
 /// The cargo that has started this program, to use the same toolchain.
-fn cargo() -> Command {
+pub(crate) fn cargo() -> Command {
     Command::new(std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo")))
 }

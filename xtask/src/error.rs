@@ -48,12 +48,24 @@ pub(crate) enum Error {
              in a privileged one"
     )]
     NoNamespaces,
+    #[error("{} has no SHA256SUMS; make the packages first: cargo xtask dist", .0.display())]
+    NotPackaged(PathBuf),
+    #[error("{} has a blank in it, which CFLAGS can't carry; name another directory in \
+             CARGO_TARGET_DIR or CARGO_HOME", .0.display())]
+    BlankInPath(PathBuf),
+    #[error("--check makes a root of Debian and boots it: run this as root")]
+    CheckNeedsRoot,
+    #[error("the second build, in {}, differs in {names}. Was the first one of this commit, \
+             without changes, and by the same tools?", kept.display())]
+    NotReproduced { names: String, kept: PathBuf },
     #[error("a scanner gave a report that can't be read: {0}")]
     ScanReport(String),
     #[error("{0} findings of medium severity or worse, see above")]
     Findings(usize),
     #[error("{0}")]
     Circles(String),
+    #[error("{0}")]
+    Images(String),
     #[error("{}: this is no Rust that can be read", file.display())]
     NotRust { file: PathBuf },
     #[error("{0}")]

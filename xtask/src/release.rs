@@ -27,7 +27,7 @@ pub(crate) struct Release {
 }
 
 /// The packages that are shipped.
-const PACKAGES: [&str; 6] =
+pub(crate) const PACKAGES: [&str; 6] =
     ["hsm-proxy", "hsm-engine", "hsm-store-link", "hsm-cli", "hsm-loadtest", LIBRARY];
 
 /// Packages that are optimized with the profile of hsm-proxy: itself, and its code with another
@@ -113,17 +113,6 @@ impl<'a> Profiled<'a> {
         let training = self.directory.join("training");
         copy_programs(&self.workspace.release(), &FOR_LOAD, &training)?;
         copy_programs(&counting, &["hsm-proxy"], &training)?;
-        empty(&counts)?;
-        println!("hsm-proxy runs under load, for its profile");
-        bench::exercise(&training)?;
-
-        let mut raw = Vec::new();
-        for entry in fs::read_dir(&counts).map_err(Error::file(&counts))? {
-            raw.push(entry?.path());
-        }
-        if raw.is_empty() {
-            return Err(Error::NoProfile(counts));
-        }
         // Old profiles are useless and large.
         empty(&self.optimized())?;
         for entry in fs::read_dir(&self.directory).map_err(Error::file(&self.directory))? {
@@ -132,14 +121,36 @@ impl<'a> Profiled<'a> {
                 fs::remove_file(&path).map_err(Error::file(&path))?;
             }
         }
-        // Written under another name first, so that the file is always complete.
-        let unfinished = profile.with_extension("unfinished");
-        let mut command = Command::new(&self.merge);
-        command.args(["merge", "-o"]).arg(&unfinished).args(raw);
-        run(command, "llvm-profdata merge")?;
-        fs::rename(&unfinished, &profile).map_err(Error::file(&profile))?;
+        record_profile(&training, &counts, &self.merge, &profile)?;
         Ok(profile)
     }
+}
+
+/// Loads the hsm-proxy of `programs`, which was built to write to the directory `counts`. Then
+/// `merge`, which is llvm-profdata, makes the `profile` of that.
+pub(crate) fn record_profile(
+    programs: &Path,
+    counts: &Path,
+    merge: &Path,
+    profile: &Path,
+) -> Result<(), Error> {
+    empty(counts)?;
+    println!("hsm-proxy runs under load, for its profile");
+    bench::exercise(programs)?;
+
+    let mut raw = Vec::new();
+    for entry in fs::read_dir(counts).map_err(Error::file(counts))? {
+        raw.push(entry?.path());
+    }
+    if raw.is_empty() {
+        return Err(Error::NoProfile(counts.to_owned()));
+    }
+    // Written under another name first, so that the file is always complete.
+    let unfinished = profile.with_extension("unfinished");
+    let mut command = Command::new(merge);
+    command.args(["merge", "-o"]).arg(&unfinished).args(raw);
+    run(command, "llvm-profdata merge")?;
+    fs::rename(&unfinished, profile).map_err(Error::file(profile))
 }
 
 fn flag(option: &str, path: &Path) -> OsString {
@@ -149,7 +160,7 @@ fn flag(option: &str, path: &Path) -> OsString {
 }
 
 /// Identifies builds.
-fn digest(programs: &[&Path]) -> Result<u64, Error> {
+pub(crate) fn digest(programs: &[&Path]) -> Result<u64, Error> {
     let mut hasher = DefaultHasher::new();
     for program in programs {
         fs::read(program).map_err(Error::file(*program))?.hash(&mut hasher);
@@ -165,15 +176,24 @@ fn empty(directory: &Path) -> Result<(), Error> {
     fs::create_dir_all(directory).map_err(Error::file(directory))
 }
 
+/// The file name of a package's program or library.
+pub(crate) fn file_of(package: &'static str) -> &'static str {
+    match package {
+        "hsm-cli" => "hsm",
+        LIBRARY => "libhsm_pkcs11.so",
+        package => package,
+    }
+}
+
 /// Copies the programs of these packages from one directory to another.
-fn copy_programs(from: &Path, packages: &[&'static str], to: &Path) -> Result<(), Error> {
+pub(crate) fn copy_programs(
+    from: &Path,
+    packages: &[&'static str],
+    to: &Path,
+) -> Result<(), Error> {
     fs::create_dir_all(to).map_err(Error::file(to))?;
     for package in packages {
-        let program = match *package {
-            "hsm-cli" => "hsm",
-            LIBRARY => "libhsm_pkcs11.so",
-            package => package,
-        };
+        let program = file_of(package);
         let (source, copy) = (from.join(program), to.join(program));
         // Copied under another name first, so that the file is always complete, and a running
         // program keeps the old one.

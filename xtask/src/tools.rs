@@ -180,6 +180,11 @@ pub(crate) fn for_hosts() -> Result<(), Error> {
     require(&["etcd", "etcdctl", "nft", "ip", "openssl", "curl"])
 }
 
+/// Checks for a program that no test needs, by its name and that of its package in Debian.
+pub(crate) fn program(name: &str, package: &'static str) -> Result<(), Error> {
+    found_or_installed(|| find(name), package).map(drop)
+}
+
 fn require(programs: &[&str]) -> Result<(), Error> {
     let mut tools = TOOLS.into_iter().filter(|tool| programs.contains(&tool.program));
     tools.try_for_each(|tool| found_or_installed(|| find(tool.program), tool.package).map(drop))

@@ -1,0 +1,73 @@
+# Runs after the files of a .deb or .rpm are in place, also at an upgrade. It enables and starts
+# nothing. The lines above set $package and $units.
+
+make_users() {
+    if command -v systemd-sysusers >/dev/null; then
+        systemd-sysusers "$package.conf"
+        return
+    fi
+    while read -r kind name group _; do
+        case $kind in
+            g | u) groupadd --system --force "$name" ;;
+            m) usermod --append --groups "$group" "$name" ;;
+        esac
+        if [ "$kind" = u ] && ! getent passwd "$name" >/dev/null; then
+            useradd --system --gid "$name" --home-dir / --shell /usr/sbin/nologin "$name"
+        fi
+    done <"/usr/lib/sysusers.d/$package.conf"
+}
+
+make_directories() {
+    # systemd-tmpfiles refuses to work in a chroot without /proc.
+    if command -v systemd-tmpfiles >/dev/null && [ -d /proc/self ]; then
+        systemd-tmpfiles --create "$package.conf"
+        return
+    fi
+    while read -r _ path mode user group; do
+        [ -d "$path" ] || install -d -m "$mode" -o "$user" -g "$group" "$path"
+    done <"/usr/lib/tmpfiles.d/$package.conf"
+}
+
+# Whether a process that does the work of service $1 runs a file that the package has replaced.
+is_outdated() {
+    processes=$(systemctl show --property=MainPID --value "$1.service")
+    if [ "$1" = hsm-engine ]; then
+        processes=$(grep -ls "^PPid:.$processes$" /proc/[0-9]*/status | cut -d / -f 3)
+    fi
+    for process in $processes; do
+        case $(readlink "/proc/$process/exe") in
+            "/usr/bin/$1"*" (deleted)") return 0 ;;
+        esac
+    done
+    return 1
+}
+
+# Has service $1 change to the new program while it serves. If it can't, the old one goes on.
+hand_over() {
+    systemctl kill --signal=USR2 --kill-who=main "$1.service" || return 1
+    for _ in $(seq 200); do
+        is_outdated "$1" || return 0
+        sleep 0.2
+    done
+    return 1
+}
+
+renew() {
+    case $1 in
+        hsm-engine | hsm-proxy) hand_over "$1" ;;
+        *) systemctl try-restart "$1.service" ;;
+    esac
+}
+
+make_users
+make_directories
+if [ -d /run/systemd/system ]; then
+    systemctl daemon-reload || true
+    for unit in $units; do
+        service=${unit%.service}
+        if [ "$service" != "$unit" ] && is_outdated "$service" && ! renew "$service"; then
+            echo "$service does not run the new version yet; \`journalctl -u $service\` says why." \
+                "When that is settled: systemctl restart $service" >&2
+        fi
+    done
+fi

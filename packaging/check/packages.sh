@@ -1,0 +1,93 @@
+# The life of the packages: installed, tried, set up, upgraded under load, removed, installed again.
+# usage: packages.sh deb|rpm
+source /check/steps.sh
+format=$1
+architecture=$(dpkg --print-architecture)
+names=$(cd /packages && printf '%s\n' *_"$architecture.$format" | cut -d _ -f 1)
+units=(hsm-{engine,proxy,store-link,kms}.service hsm-proxy.socket)
+
+if [ "$format" = deb ]; then
+    install_from() { dpkg --install "$1"/*_"$architecture.deb" >/dev/null; }
+    remove() { dpkg --purge $names >/dev/null; }
+else
+    # Debian's rpm knows of no other package, such as the C library.
+    install_from() { rpm --force-debian --nodeps -U --oldpackage "$1"/*_"$architecture.rpm"; }
+    remove() { rpm --force-debian --erase $names; }
+fi
+
+nothing_runs() {
+    not systemctl --quiet is-active "${units[@]}"
+    [ -z "$(find /etc/systemd/system -name 'hsm-*')" ]
+}
+
+serving_processes() {
+    systemctl show --property=MainPID --value hsm-proxy
+    cat /run/hsm-engine/engine-{0,1}.pid
+}
+
+# Installs the packages of directory $1 while clients make full handshakes.
+change_under_load() {
+    local before load process
+    before=$(serving_processes)
+    : >/var/log/hsm-proxy/access.log
+    hsm-loadtest handshakes --connect 127.0.0.1:443 --server-name www.example.org --request \
+        --ca /etc/hsm-proxy/ca.pem --rate 100 --duration 600s >/root/load &
+    load=$!
+    await test -s /var/log/hsm-proxy/access.log
+    install_from "$1"
+    for process in $(serving_processes); do
+        not grep -qx "$process" <<<"$before"
+        test -x "$(readlink "/proc/$process/exe")"
+    done
+    # The load goes on until the old processes have drained.
+    for process in $before; do await test ! -e "/proc/$process"; done
+    kill -TERM $load
+    wait $load || { cat /root/load; false; }
+    head -1 /root/load
+}
+
+start_clock
+install_from /packages
+nothing_runs
+set_up_site
+echo "ok: on Debian $(</etc/debian_version), installing started nothing;" \
+    "installed, set up and fetched the site in $(elapsed)"
+
+start_clock
+setpriv --reuid nobody --regid nogroup --clear-groups env --chdir=/tmp hsm-proxy dev >/root/dev &
+dev=$!
+await grep -q '^ready on' /root/dev
+echo "ok: hsm-proxy dev is ready after $(elapsed)"
+curl --silent --show-error --fail --cacert /tmp/.hsm-dev/ca.pem https://localhost:8443/ >/dev/null
+kill $dev
+wait $dev
+
+cp /usr/share/doc/libhsm-pkcs11/examples/pkcs11.toml /etc/hsm
+admin=(hsm --user admin --password-file /root/admin.password)
+"${admin[@]}" user create apps --role crypto-user --peer-uid 0 >/dev/null
+hsm --user apps --peer key generate-asymmetric-pair ec --curve p256 --label first >/dev/null
+hsm pkcs11 check >/dev/null
+echo 'ok: the PKCS#11 library signs'
+
+printf '[log]\naccess = "/var/log/hsm-proxy/access.log"\n' >>/etc/hsm-proxy/hsm-proxy.toml
+systemctl restart hsm-proxy
+is_logged() { site_serves && [ -s /var/log/hsm-proxy/access.log ]; }
+await is_logged
+logrotate --force /etc/logrotate.d/hsm-proxy
+[ -s /var/log/hsm-proxy/access.log.1 ]
+await is_logged
+echo 'ok: the access log is rotated'
+
+change_under_load /upgrades
+change_under_load /packages
+echo 'ok: upgraded and went back under load, without a lost handshake'
+
+certificate=$(</etc/hsm-proxy/www.example.org.pem)
+remove
+nothing_runs
+[ ! -e /usr/bin/hsm-engine ]
+install_from /packages
+systemctl start hsm-engine hsm-proxy
+site_serves
+[ "$certificate" = "$(</etc/hsm-proxy/www.example.org.pem)" ]
+echo 'ok: removing stopped all and kept the store: installed again, the same key serves'

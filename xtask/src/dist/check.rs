@@ -1,0 +1,93 @@
+//! `cargo xtask dist --check`: runs the scripts of packaging/check. Some look at the packages from
+//! outside. The others use them as an administrator does, each in a fresh Debian without a network.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use super::architecture::Architecture;
+use super::edition::Edition;
+use super::tree::Contents;
+use super::{Format, build, files, pack, sums, tarball};
+use crate::error::Error;
+use crate::process::run;
+use crate::tools;
+
+/// Programs, and their packages in Debian.
+const TOOLS: [(&str, &str); 5] = [
+    ("debootstrap", "debootstrap"),
+    ("systemd-nspawn", "systemd-container"),
+    ("lintian", "lintian"),
+    ("rpmlint", "rpmlint"),
+    ("rpmbuild", "rpm"),
+];
+
+/// What the scripts need besides the least that is Debian. busybox is the web server.
+const IN_ROOT: &str = "--include=systemd,curl,busybox,logrotate,rpm";
+
+pub(super) fn run_all(edition: &Edition, out: &Path, suite: &str) -> Result<(), Error> {
+    let sums = sums::verify(out)?;
+    if !rustix::process::geteuid().is_root() {
+        return Err(Error::CheckNeedsRoot);
+    }
+    TOOLS.iter().try_for_each(|(program, package)| tools::program(program, package))?;
+    let scripts = edition.packaging("check");
+    let python = build::from_pypi(&scripts.join("tools.txt"), &edition.work.join("check-tools"))?;
+    let debian = bootstrap(edition, suite)?;
+
+    // The same programs under a higher version, to upgrade to.
+    let next = Edition { version: format!("{}.1", edition.version), ..edition.clone() };
+    let (programs, upgrades) = (tarball::programs(edition, out)?, edition.scratch()?);
+    let contents = Contents::new(&next, Architecture::HOST, programs.path(), programs.path())?;
+    pack(&contents, &[Format::Deb, Format::Rpm], upgrades.path())?;
+
+    let mut checks = vec![
+        "lint.sh",
+        "binaries.sh",
+        "boot.sh packages.sh deb",
+        "boot.sh packages.sh rpm",
+        "boot.sh tarball.sh",
+        "boot.sh without-systemd.sh",
+    ];
+    if Architecture::HOST != Architecture::Arm64 && sums.contains("_arm64.tar") {
+        tools::program("qemu-aarch64", "qemu-user")?;
+        tools::program("/usr/aarch64-linux-gnu/lib/libc.so.6", "libc6-arm64-cross")?;
+        tools::program("ip", "iproute2")?;
+        checks.push("arm64.sh");
+    }
+    let mut failed = Vec::new();
+    for check in checks {
+        println!("== {check}");
+        let scratch = edition.scratch()?;
+        let mut bash = Command::new("bash");
+        bash.current_dir(&scripts).args(check.split(' ')).stdin(Stdio::null());
+        bash.env("PACKAGES", out).env("UPGRADES", upgrades.path()).env("SCRATCH", scratch.path());
+        bash.env("DEBIAN", &debian).env("PYTHON", python.join("python")).env("GLIBC", build::GLIBC);
+        if !bash.status()?.success() {
+            failed.push(check.to_owned());
+        }
+    }
+    if !failed.is_empty() {
+        return Err(Error::Tests(failed));
+    }
+    println!("all passed");
+    Ok(())
+}
+
+/// A root of Debian. It is kept for the next run; checks work in copies of it.
+fn bootstrap(edition: &Edition, suite: &str) -> Result<PathBuf, Error> {
+    let root = edition.work.join(format!("debian-{suite}"));
+    if !root.is_dir() {
+        println!("== debootstrap {suite}");
+        let scratch = edition.scratch()?;
+        let unfinished = scratch.path().join("root");
+        files::make_directory(&unfinished)?;
+        // With mounts of its own, so that none stays behind after a failure.
+        let mut debootstrap = Command::new("unshare");
+        debootstrap.args(["--mount", "debootstrap", "--variant=minbase", IN_ROOT, suite]);
+        debootstrap.arg(&unfinished).args(std::env::var_os("DEBIAN_MIRROR"));
+        run(debootstrap, "debootstrap")?;
+        fs::rename(&unfinished, &root).map_err(Error::file(&root))?;
+    }
+    Ok(root)
+}

@@ -1,0 +1,94 @@
+//! Makes a .deb, by dpkg-deb.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::edition::Edition;
+use super::elf::Needs;
+use super::package::Package;
+use super::tree::Contents;
+use super::{Format, files};
+use crate::error::Error;
+use crate::process::{output_of, run};
+
+/// dpkg's scripts, their sources, and when they act.
+const SCRIPTS: [(&str, &str, &str); 3] = [
+    ("postinst", "after-install.sh", r#"[ "$1" = configure ]"#),
+    ("prerm", "before-removal.sh", r#"[ "$1" = remove ]"#),
+    ("postrm", "after-removal.sh", r#"[ "$1" = remove ]"#),
+];
+
+pub(super) fn make(contents: &Contents, package: &Package, out: &Path) -> Result<(), Error> {
+    let edition = contents.edition;
+    let scratch = edition.scratch()?;
+    let root = scratch.path().join("root");
+    contents.lay_out(package, Format::Deb, &root)?;
+    write_changelog(edition, package.name, &root)?;
+
+    let installed = files::below(&root)?;
+    let mut kibibytes = 0;
+    for file in &installed {
+        kibibytes += root.join(file).metadata()?.len().div_ceil(1024);
+    }
+    let write =
+        |name, text: String, mode| files::write(&root.join("DEBIAN").join(name), text, mode);
+    write("control", control(contents, package, kibibytes)?, 0o644)?;
+    let (editable, fixed): (Vec<_>, Vec<_>) =
+        installed.iter().partition(|file| file.starts_with("etc"));
+    let mut md5sum = Command::new("md5sum");
+    md5sum.current_dir(&root).args(fixed);
+    write("md5sums", output_of(md5sum)?, 0o644)?;
+    if !editable.is_empty() {
+        let lines = editable.iter().map(|file| format!("/{}\n", file.display()));
+        write("conffiles", lines.collect(), 0o644)?;
+    }
+    if !package.units.is_empty() {
+        for (name, file, condition) in SCRIPTS {
+            let script = package.script(edition, file, condition)?;
+            write(name, format!("#!/bin/sh\n{script}"), 0o755)?;
+        }
+    }
+    // Debian 11 can't read zstd, and xz takes longer to unpack than it saves on the way.
+    let mut dpkg = edition.command("dpkg-deb");
+    dpkg.args(["--root-owner-group", "-Zgzip", "-z6", "--build"]).arg(&root).stdout(Stdio::null());
+    dpkg.arg(out.join(contents.file_name(package.name, "deb")));
+    run(dpkg, "dpkg-deb")
+}
+
+fn control(contents: &Contents, package: &Package, kibibytes: u64) -> Result<String, Error> {
+    let needs = Needs::of(package.binaries().map(|name| contents.programs.join(name)))?;
+    let mut depends = format!("libc6 (>= 2.{})", needs.glibc);
+    if needs.libgcc {
+        depends += ", libgcc-s1";
+    }
+    if !package.units.is_empty() {
+        depends += ", passwd | systemd";
+    }
+    let description = format!("{}\n{}", package.summary, package.description);
+    let fields = [
+        ("Package", package.name),
+        ("Version", &contents.edition.version),
+        ("Architecture", contents.architecture.debian()),
+        ("Maintainer", &contents.edition.maintainer),
+        ("Installed-Size", &kibibytes.to_string()),
+        ("Depends", &depends),
+        ("Recommends", &package.recommends.join(", ")),
+        ("Section", if package.name.starts_with("lib") { "libs" } else { "net" }),
+        ("Priority", "optional"),
+        ("Description", &description.replace('\n', "\n ")),
+    ];
+    let given = fields.iter().filter(|(_, value)| !value.is_empty());
+    Ok(given.map(|(field, value)| format!("{field}: {value}\n")).collect())
+}
+
+fn write_changelog(edition: &Edition, name: &str, root: &Path) -> Result<(), Error> {
+    let Edition { version, commit, maintainer, .. } = edition;
+    let date = edition.date("--rfc-email")?;
+    let text = format!(
+        "{name} ({version}) stable; urgency=medium\n\n  * Built from commit {commit}.\n    \
+         The changes are in CHANGELOG.md, in the package hsm-tools.\n\n -- {maintainer}  {date}\n"
+    );
+    let path = root.join(format!("usr/share/doc/{name}/changelog"));
+    files::write(&path, text, 0o644)?;
+    files::compress(&path)
+}

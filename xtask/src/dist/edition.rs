@@ -1,0 +1,85 @@
+//! The commit that packages are made of: its sources, version and time.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use super::architecture::Architecture;
+use crate::error::Error;
+use crate::process::{output_of, run};
+
+#[derive(Clone)]
+pub(super) struct Edition {
+    pub(super) sources: PathBuf,
+    /// The directory for tools, builds and whatever else is not published.
+    pub(super) work: PathBuf,
+    /// As dpkg and rpm sort it: `1.0.0~rc1` is before `1.0.0`.
+    pub(super) version: String,
+    pub(super) commit: String,
+    /// The time of the commit, in seconds since 1970. Every file in the packages has it.
+    pub(super) epoch: String,
+    /// The committer's name and address.
+    pub(super) maintainer: String,
+}
+
+impl Edition {
+    pub(super) fn of(sources: &Path, work: PathBuf) -> Result<Self, Error> {
+        let last = |field: &str| {
+            let mut git = Command::new("git");
+            git.current_dir(sources).args(["log", "-1", "--no-show-signature"]);
+            git.arg(format!("--format=format:{field}"));
+            output_of(git)
+        };
+        Ok(Self {
+            sources: sources.to_owned(),
+            work,
+            version: env!("CARGO_PKG_VERSION").replace('-', "~"),
+            commit: last("%H")?,
+            epoch: last("%ct")?,
+            maintainer: last("%cn <%ce>")?,
+        })
+    }
+
+    /// The same commit in another directory, without changes that are not committed.
+    pub(super) fn clone_to(&self, directory: &Path) -> Result<Self, Error> {
+        let sources = directory.join("clone");
+        let mut git = Command::new("git");
+        git.args(["clone", "--quiet"]).arg(&self.sources).arg(&sources);
+        run(git, "git clone")?;
+        Self::of(&sources, directory.join("work"))
+    }
+
+    /// The time of the commit in UTC, in a format of `date`.
+    pub(super) fn date(&self, format: &str) -> Result<String, Error> {
+        let mut date = self.command("date");
+        date.arg(format!("--date=@{}", self.epoch)).arg(format);
+        Ok(output_of(date)?.trim().to_owned())
+    }
+
+    /// A command whose output does not depend on this machine's clock and language.
+    pub(super) fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        command.env("SOURCE_DATE_EPOCH", &self.epoch).env("TZ", "UTC").env("LC_ALL", "C");
+        command
+    }
+
+    pub(super) fn file_name(&self, name: &str, architecture: Architecture, kind: &str) -> String {
+        format!("{name}_{}_{}.{kind}", self.version, architecture.debian())
+    }
+
+    /// The name under which the proxy's profile is published.
+    pub(super) fn profile(&self) -> String {
+        self.file_name("hsm-proxy", Architecture::HOST, "profdata")
+    }
+
+    pub(super) fn packaging(&self, file: &str) -> PathBuf {
+        self.sources.join("packaging").join(file)
+    }
+
+    pub(super) fn scratch(&self) -> Result<TempDir, Error> {
+        fs::create_dir_all(&self.work).map_err(Error::file(&self.work))?;
+        TempDir::with_prefix_in("scratch-", &self.work).map_err(Error::file(&self.work))
+    }
+}

@@ -1,0 +1,138 @@
+//! The packages, and what each of them holds.
+
+use super::edition::Edition;
+use super::files;
+use crate::cargo::LIBRARY;
+use crate::error::Error;
+use crate::release::file_of;
+
+pub(super) struct Package {
+    pub(super) name: &'static str,
+    pub(super) summary: &'static str,
+    /// In lines of at most 78 columns.
+    pub(super) description: &'static str,
+    /// The crates whose programs it holds.
+    pub(super) crates: &'static [&'static str],
+    /// Files of docs/systemd. A package with units has its users and directories in packaging/NAME.
+    pub(super) units: &'static [&'static str],
+    /// Empty directories in /etc, for the administrator's configuration.
+    pub(super) configuration: &'static [&'static str],
+    pub(super) samples: &'static [&'static str],
+    pub(super) recommends: &'static [&'static str],
+}
+
+pub(super) const ALL: &[Package] = &[
+    Package {
+        name: "hsm-proxy",
+        summary: "Reverse proxy that terminates TLS without a private key",
+        description: "It serves HTTP/1.1 and HTTP/2 in front of web servers. Each handshake is\n\
+                      signed by an HSM engine, on this machine or on another.",
+        crates: &["hsm-proxy"],
+        units: &["hsm-proxy.socket", "hsm-proxy.service"],
+        configuration: &["hsm-proxy"],
+        samples: &["docs/samples/hsm-proxy.toml", "docs/samples/hsm-proxy-complete.toml"],
+        recommends: &["hsm-engine", "hsm-tools", "ca-certificates", "logrotate"],
+    },
+    Package {
+        name: "hsm-engine",
+        summary: "Software HSM that keeps keys and records their use",
+        description: "Engines run as replicas over one sealed store, and use its keys for clients\n\
+                      that are allowed to. hsm-store-link joins those of several machines.",
+        crates: &["hsm-engine", "hsm-store-link"],
+        units: &["hsm-engine.service", "hsm-store-link.service"],
+        configuration: &["hsm-engine", "hsm-store-link"],
+        samples: &["keycore/daemon/engine.sample.toml", "keycore/store-link/link.sample.toml"],
+        recommends: &["hsm-tools"],
+    },
+    Package {
+        name: "hsm-tools",
+        summary: "Command line and load test for HSM engines",
+        description: "The program hsm sets up a first site, and manages users, keys, certificates\n\
+                      and backups. hsm-loadtest makes TLS handshakes under load.",
+        crates: &["hsm-cli", "hsm-loadtest"],
+        units: &[],
+        configuration: &[],
+        samples: &[],
+        recommends: &[],
+    },
+    Package {
+        name: "libhsm-pkcs11",
+        summary: "PKCS#11 module for the keys in HSM engines",
+        description: "It lets OpenSSL, nginx, OpenSSH, Java and other programs use keys that\n\
+                      never leave the engines.",
+        crates: &[LIBRARY],
+        units: &[],
+        configuration: &["hsm"],
+        samples: &["packaging/libhsm-pkcs11/pkcs11.toml"],
+        recommends: &["hsm-tools"],
+    },
+];
+
+impl Package {
+    /// The file names of its programs and libraries.
+    pub(super) fn binaries(&self) -> impl Iterator<Item = &'static str> {
+        self.crates.iter().copied().map(file_of)
+    }
+
+    /// A script of packaging/ for dpkg or rpm. It does nothing unless the shell's `condition`
+    /// holds.
+    pub(super) fn script(
+        &self,
+        edition: &Edition,
+        file: &str,
+        condition: &str,
+    ) -> Result<String, Error> {
+        let (name, units) = (self.name, self.units.join(" "));
+        let body = files::read(&edition.packaging(file))?;
+        Ok(format!("set -e\n{condition} || exit 0\npackage={name}\nunits='{units}'\n\n{body}"))
+    }
+}
+
+/// The crates of all packages.
+pub(super) fn crates() -> impl Iterator<Item = &'static str> {
+    ALL.iter().flat_map(|package| package.crates).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::path::{Path, PathBuf};
+
+    use super::*;
+
+    fn source(path: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
+    }
+
+    #[test]
+    fn every_unit_and_every_shipped_crate_is_in_a_package() {
+        let mut units: Vec<_> = ALL.iter().flat_map(|one| one.units).map(PathBuf::from).collect();
+        units.sort();
+        assert_eq!(units, files::below(&source("docs/systemd")).unwrap());
+        assert_eq!(crates().collect::<BTreeSet<_>>(), crate::release::PACKAGES.into());
+        for sample in ALL.iter().flat_map(|package| package.samples) {
+            assert!(source(sample).is_file(), "{sample}");
+        }
+    }
+
+    #[test]
+    fn a_package_makes_the_users_and_groups_of_its_units() {
+        for package in ALL {
+            for unit in package.units {
+                let users = source(&format!("packaging/{}/sysusers.conf", package.name));
+                let users = files::read(&users).unwrap();
+                let makes = |kind, name: &str| users.contains(&format!("{kind} {name} -"));
+                for line in files::read(&source("docs/systemd").join(unit)).unwrap().lines() {
+                    let is_made = match line.split_once('=') {
+                        Some(("User", user)) => makes('u', user),
+                        Some(("Group" | "SupplementaryGroups", group)) => {
+                            makes('u', group) || makes('g', group)
+                        }
+                        _ => true,
+                    };
+                    assert!(is_made, "{unit}: {line}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Makes an .rpm, by rpmbuild.
+
+use std::path::Path;
+use std::process::Stdio;
+
+use super::edition::Edition;
+use super::package::Package;
+use super::tree::Contents;
+use super::{Format, files};
+use crate::error::Error;
+use crate::process::run;
+
+/// rpm's scripts, their sources, and when they act. `$1` counts the versions that stay installed.
+const SCRIPTS: [(&str, &str, &str); 3] = [
+    ("post", "after-install.sh", r#"[ "$1" -ge 1 ]"#),
+    ("preun", "before-removal.sh", r#"[ "$1" = 0 ]"#),
+    ("postun", "after-removal.sh", r#"[ "$1" = 0 ]"#),
+];
+
+/// Macros with which rpmbuild leaves the files as they are, and adds nothing of this machine.
+const MACROS: [&str; 8] = [
+    "__os_install_post %{nil}",
+    "debug_package %{nil}",
+    "_build_id_links none",
+    "_buildhost reproducible",
+    "use_source_date_epoch_as_buildtime 1",
+    "clamp_mtime_to_source_date_epoch 1",
+    "_binary_payload w6.gzdio",
+    "_rpmfilename package.rpm",
+];
+
+pub(super) fn make(contents: &Contents, package: &Package, out: &Path) -> Result<(), Error> {
+    // Not below the checkout: rpmbuild fails at blanks in a path.
+    let scratch = tempfile::tempdir()?;
+    let top = scratch.path();
+    let root = top.join("SOURCES");
+    contents.lay_out(package, Format::Rpm, &root)?;
+    files::write(&top.join("package.spec"), spec(contents.edition, package, &root)?, 0o644)?;
+    let mut rpmbuild = contents.edition.command("rpmbuild");
+    // HOME keeps the user's own macros out.
+    rpmbuild.current_dir(top).env("HOME", top).stdout(Stdio::null());
+    rpmbuild.args(["-bb", "--quiet", "--nodeps", "package.spec"]);
+    rpmbuild.arg(format!("--target={}-linux", contents.architecture.gnu()));
+    rpmbuild.arg("--define").arg(format!("_topdir {}", top.display()));
+    rpmbuild.args(MACROS.iter().flat_map(|definition| ["--define", definition]));
+    run(rpmbuild, "rpmbuild")?;
+    let name = contents.file_name(package.name, "rpm");
+    files::copy(&top.join("RPMS/package.rpm"), &out.join(name), 0o644)
+}
+
+fn spec(edition: &Edition, package: &Package, root: &Path) -> Result<String, Error> {
+    let Package { name, summary, description, .. } = package;
+    let Edition { version, commit, .. } = edition;
+    let maintainer = escape(&edition.maintainer);
+    let mut lines = vec![
+        format!("Name: {name}\nVersion: {version}\nRelease: 1\nSummary: {summary}"),
+        format!("License: {}\nPackager: {maintainer}", env!("CARGO_PKG_LICENSE")),
+        "Group: Productivity/Security".to_owned(),
+    ];
+    lines.extend(package.recommends.iter().map(|other| format!("Recommends: {other}")));
+    let mut scripts = Vec::new();
+    if !package.units.is_empty() {
+        lines.push("Requires(post): coreutils, /usr/sbin/useradd".to_owned());
+        for (section, file, condition) in SCRIPTS {
+            let script = escape(&package.script(edition, file, condition)?);
+            scripts.push(format!("%{section}\n{script}"));
+        }
+    }
+    lines.push(format!("%description\n{description}"));
+    lines.push("%install\ncp -a %{_sourcedir}/. %{buildroot}".to_owned());
+    lines.extend(scripts);
+    lines.push(format!("%files\n%defattr(-,root,root)\n/usr/share/doc/{name}"));
+    lines.extend(package.configuration.iter().map(|directory| format!("%dir /etc/{directory}")));
+    for file in files::below(root)?.iter().filter(|file| !file.starts_with("usr/share/doc")) {
+        let kind = if file.starts_with("etc") { "%config(noreplace) " } else { "" };
+        lines.push(format!("{kind}/{}", file.display()));
+    }
+    if root.join("etc/logrotate.d").is_dir() {
+        // The script makes it, once its owner exists.
+        lines.push(format!("%ghost %dir %attr(0750,{name},{name}) /var/log/{name}"));
+    }
+    let day = edition.date("+%a %b %d %Y")?;
+    lines.push(format!("%changelog\n* {day} {maintainer} - {version}-1"));
+    lines.push(format!("- Built from commit {commit}.\n"));
+    Ok(lines.join("\n"))
+}
+
+/// Keeps rpmbuild from finding macros in a text.
+fn escape(text: &str) -> String {
+    text.replace('%', "%%")
+}

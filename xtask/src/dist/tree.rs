@@ -1,0 +1,144 @@
+//! Lays out the files that a package installs.
+
+use std::path::Path;
+use std::process::Command;
+
+use super::Format;
+use super::architecture::Architecture;
+use super::crates::Crates;
+use super::edition::Edition;
+use super::files;
+use super::package::Package;
+use crate::error::Error;
+use crate::process::output_of;
+
+/// What the packages for one processor are made of.
+pub(super) struct Contents<'a> {
+    pub(super) edition: &'a Edition,
+    pub(super) architecture: Architecture,
+    pub(super) programs: &'a Path,
+    pub(super) crates: Crates,
+    /// The same programs for this machine's processor. They write pages and completions.
+    native: &'a Path,
+}
+
+impl<'a> Contents<'a> {
+    pub(super) fn new(
+        edition: &'a Edition,
+        architecture: Architecture,
+        programs: &'a Path,
+        native: &'a Path,
+    ) -> Result<Self, Error> {
+        let crates = Crates::find(&edition.sources, architecture)?;
+        Ok(Self { edition, architecture, programs, crates, native })
+    }
+
+    pub(super) fn file_name(&self, name: &str, kind: &str) -> String {
+        self.edition.file_name(name, self.architecture, kind)
+    }
+
+    /// Puts the package's files below `root`, which stands for /, or in the tarball for /usr/local.
+    pub(super) fn lay_out(
+        &self,
+        package: &Package,
+        format: Format,
+        root: &Path,
+    ) -> Result<(), Error> {
+        let is_tarball = matches!(format, Format::Tar);
+        let prefix = if is_tarball { root.to_owned() } else { root.join("usr") };
+        for binary in package.binaries() {
+            if binary.ends_with(".so") {
+                self.library(binary, format, &prefix)?;
+            } else {
+                self.program(binary, format, &prefix)?;
+            }
+        }
+        if !package.units.is_empty() {
+            self.services(package, if is_tarball { "/usr/local" } else { "/usr" }, &prefix)?;
+        }
+        let documents = prefix.join("share/doc").join(package.name);
+        self.documents(package, &documents)?;
+        let rotation = self.edition.packaging(package.name).join("logrotate");
+        if rotation.is_file() {
+            let place = if is_tarball { documents.join("examples") } else { root.join("etc") };
+            files::copy(&rotation, &place.join("logrotate.d").join(package.name), 0o644)?;
+        }
+        if !is_tarball {
+            for directory in package.configuration {
+                files::make_directory(&root.join("etc").join(directory))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn library(&self, name: &str, format: Format, prefix: &Path) -> Result<(), Error> {
+        let (directory, mode) = match format {
+            Format::Deb => (format!("lib/{}-linux-gnu/pkcs11", self.architecture.gnu()), 0o644),
+            // rpm looks for dependencies in executable files only.
+            Format::Rpm => ("lib64/pkcs11".to_owned(), 0o755),
+            Format::Tar => ("lib".to_owned(), 0o644),
+        };
+        files::copy(&self.programs.join(name), &prefix.join(directory).join(name), mode)
+    }
+
+    fn program(&self, name: &str, format: Format, prefix: &Path) -> Result<(), Error> {
+        files::copy(&self.programs.join(name), &prefix.join("bin").join(name), 0o755)?;
+        let pages = prefix.join("share/man/man1");
+        let mut man = Command::new(self.native.join(name));
+        man.arg("man").arg(&pages);
+        output_of(man)?;
+        files::compress(&pages)?;
+        let zsh = match format {
+            Format::Deb => "vendor-completions",
+            Format::Rpm | Format::Tar => "site-functions",
+        };
+        for (shell, file) in [
+            ("bash", format!("bash-completion/completions/{name}")),
+            ("fish", format!("fish/vendor_completions.d/{name}.fish")),
+            ("zsh", format!("zsh/{zsh}/_{name}")),
+        ] {
+            let mut completions = Command::new(self.native.join(name));
+            completions.args(["completions", shell]);
+            files::write(&prefix.join("share").join(file), output_of(completions)?, 0o644)?;
+        }
+        Ok(())
+    }
+
+    /// `installed` is where `prefix` is on the user's machine.
+    fn services(&self, package: &Package, installed: &str, prefix: &Path) -> Result<(), Error> {
+        for unit in package.units {
+            let text = files::read(&self.edition.sources.join("docs/systemd").join(unit))?;
+            let text = text.replace("/usr/local", installed);
+            files::write(&prefix.join("lib/systemd/system").join(unit), text, 0o644)?;
+        }
+        let name = package.name;
+        for kind in ["sysusers", "tmpfiles"] {
+            let source = self.edition.packaging(&format!("{name}/{kind}.conf"));
+            files::copy(&source, &prefix.join(format!("lib/{kind}.d/{name}.conf")), 0o644)?;
+        }
+        Ok(())
+    }
+
+    fn documents(&self, package: &Package, directory: &Path) -> Result<(), Error> {
+        let copy = |from: &str, to: &str| {
+            files::copy(&self.edition.sources.join(from), &directory.join(to), 0o644)
+        };
+        for sample in package.samples {
+            let name = sample.rsplit('/').next().unwrap_or(sample);
+            copy(sample, &format!("examples/{name}"))?;
+        }
+        // Messages and --help refer to these pages.
+        if package.name == "hsm-tools" {
+            let mut git = Command::new("git");
+            git.current_dir(&self.edition.sources);
+            git.args(["ls-files", "-z", "docs", "README.md", "CHANGELOG.md", "SECURITY.md"]);
+            output_of(git)?.split_terminator('\0').try_for_each(|page| copy(page, page))?;
+        }
+        let copyright = files::read(&self.edition.packaging("copyright"))?
+            + &files::read(&self.edition.sources.join("LICENSE-MIT"))?;
+        files::write(&directory.join("copyright"), copyright, 0o644)?;
+        let notices = directory.join("third-party-notices");
+        files::write(&notices, self.crates.notices(package)?, 0o644)?;
+        files::compress(&notices)
+    }
+}
