@@ -1,9 +1,11 @@
-# The engines and the proxy in two containers that share nothing but a directory with sockets, and a web server behind them.
-# From the repository's root:
+# The engines and the proxy in two containers that share nothing but a directory with sockets, and
+# a web server behind them. Make the images as docs/deploy.md says. Then, in the repository's root:
 #
+#   docker load --input target/images/hsm-engine.tar
+#   docker load --input target/images/hsm-proxy.tar
 #   (umask 077; head -c 32 /dev/urandom | base64 > unseal) && chown 991 unseal
 #   alias dc='docker compose -f docker/compose.yaml'
-#   dc up --build --detach engine
+#   dc up --detach engine
 #
 # Make the cluster, the proxy's user, who needs no password, and the site's key, as docs/operations.md says:
 #
@@ -19,8 +21,8 @@
 #   dc up --detach
 services:
   engine:
-    build: { context: .., dockerfile: docker/Dockerfile }
-    image: hsm-proxy
+    image: localhost/hsm-engine:0.1.0
+    pull_policy: never
     command: [hsm-engine, run, --config, /etc/hsm/engine.toml]
     user: "991:990"             # its sockets belong to the proxy's group
     network_mode: none          # the key server has no network
@@ -39,7 +41,8 @@ services:
     secrets: [unseal]
 
   proxy:
-    image: hsm-proxy
+    image: localhost/hsm-proxy:0.1.0
+    pull_policy: never
     command: [hsm-proxy, run, --config, /etc/hsm/proxy.toml]
     user: "990:990"
     read_only: true

@@ -1,280 +1,200 @@
-//! Runs the containers of `docker/compose.yaml` without a container engine. It uses namespaces with
-//! the users, directories, mounts and networks from that file and from the image's build file. If
-//! the file has a key that is not known here, the test fails.
+//! Containers without a container engine: a process in namespaces that sees nothing but an image,
+//! read-only, and its mounts. It has no capabilities, and can gain none.
+
+mod compose;
+mod image;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::os::unix::fs::PermissionsExt;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, ExitStatus, Stdio};
 
-use serde::Deserialize;
+use rustix::process::{Pid, Signal, kill_process};
 
-use crate::namespaces::{self, Namespaces};
-use crate::{Finished, binary, run};
+use crate::namespaces::Namespaces;
+use crate::{Finished, Program, run, wait};
+pub use compose::Project;
+pub use image::unpack;
 
-const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docker");
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct File {
-    services: BTreeMap<String, Service>,
-    secrets: BTreeMap<String, Secret>,
-    volumes: BTreeMap<String, Option<()>>,
+/// Makes `root/` of the image in `$1`. Mount points go to a layer above it.
+const ROOT: &str = r#"
+umask 022
+mkdir -p layer root
+mount -t tmpfs tmpfs layer
+mkdir layer/upper layer/work
+mount -t overlay -o "lowerdir=$1,upperdir=layer/upper,workdir=layer/work" overlay root
+bind() {
+    if [ -d "$1" ]; then mkdir -p "root$2"; else install -D /dev/null "root$2"; fi
+    mount --bind -o "$3" "$1" "root$2"
 }
+for device in null zero random urandom tty; do bind /dev/$device /dev/$device rw; done
+mkdir root/proc
+mount -t proc proc root/proc
+"#;
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Secret {
-    file: PathBuf,
-}
+/// Notes the shell's process ids: the test's first, then that in each namespace below.
+const NOTE_PIDS: &str = r#"
+while read -r field pids; do [ "$field" != NSpid: ] || echo $pids >pids; done </proc/self/status
+"#;
 
-/// A service. Settings that only a container engine can apply are read and ignored.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields, default, rename_all = "snake_case")]
-#[derive(Default)]
-struct Service {
-    #[serde(rename = "build")]
-    _build: BTreeMap<String, String>,
-    image: String,
-    command: Vec<String>,
-    user: Option<String>,
-    network_mode: Option<String>,
-    read_only: bool,
-    cap_drop: Vec<String>,
-    security_opt: Vec<String>,
-    ulimits: BTreeMap<String, i64>,
-    #[serde(rename = "stop_grace_period")]
-    _stop_grace_period: Option<String>,
-    #[serde(rename = "restart")]
-    _restart: Option<String>,
-    ports: Vec<String>,
-    #[serde(rename = "depends_on")]
-    _depends_on: Vec<String>,
-    volumes: Vec<String>,
-    tmpfs: Vec<PathBuf>,
-    environment: BTreeMap<String, String>,
-    secrets: Vec<String>,
-}
-
-/// The project of the file: its image, its volumes and a network, in a temporary directory.
-#[derive(Debug)]
-pub struct Project {
-    file: File,
-    folder: tempfile::TempDir,
-    network: Namespaces,
-}
-
-/// A running container.
+/// A container. It ends when it is dropped, or with the namespaces that it was started in.
 #[derive(Debug)]
 pub struct Container {
-    namespaces: Namespaces,
-    /// The program that runs commands as `docker exec` does.
-    restrictions: Vec<String>,
-}
-
-impl Project {
-    /// Prepares the project in a copy of the shipped files. `None` if this machine allows no
-    /// namespaces.
-    ///
-    /// # Panics
-    ///
-    /// If the files contradict each other.
-    pub fn prepare() -> Option<Self> {
-        if !namespaces::may_be_made() {
-            return None;
-        }
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        // The users of the containers must be able to pass through it.
-        let passable = std::fs::Permissions::from_mode(0o711);
-        std::fs::set_permissions(folder.path(), passable).expect("an own directory");
-        run(Command::new("cp").args(["-a", SHIPPED]).arg(folder.path().join("docker"))).success();
-        let text =
-            std::fs::read_to_string(folder.path().join("docker/compose.yaml")).expect("a copy");
-        let file = serde_saphyr::from_str(&text).expect("a compose file whose keys are known here");
-        // The network that the services share. Its first process keeps it alive.
-        let script = "ip link set lo up && exec sleep 600";
-        let network = Namespaces::start(&["--net"], &["sh", "-c", script]);
-        let project = Self { file, folder, network };
-        project.build_image();
-        Some(project)
-    }
-
-    /// The directory for relative paths in the file: the copy of the repository's root.
-    pub fn root(&self) -> &Path {
-        self.folder.path()
-    }
-
-    /// Builds the image in `image/`: runs the `RUN` lines of the last stage for the `/etc`, `/run`
-    /// and `/var/lib` of a system.
-    fn build_image(&self) {
-        let image = self.root().join("image");
-        let docker_file =
-            std::fs::read_to_string(self.root().join("docker/Dockerfile")).expect("a copy");
-        let stage = docker_file.rsplit("\nFROM ").next().expect("a stage").replace("\\\n", " ");
-        let mut script = format!(
-            "set -eu\nmkdir {image}\ncp -a /etc {image}/etc\nmkdir {image}/run {image}/lib\n\
-             mount --make-rprivate /\nmount --bind {image}/etc /etc\n\
-             mount --bind {image}/run /run\n\
-             mount --bind {image}/lib /var/lib\nmkdir -p /run/secrets /etc/hsm/certs\n",
-            image = image.display()
-        );
-        let commands: Vec<_> = stage.lines().filter_map(|line| line.strip_prefix("RUN ")).collect();
-        assert!(!commands.is_empty(), "no RUN in {stage}");
-        script.push_str(&commands.join("\n"));
-        // Services find each other by name. Here they share one network, so all names are local.
-        let names: Vec<_> = self.file.services.keys().map(String::as_str).collect();
-        _ = writeln!(script, "\necho 127.0.0.1 {} >> /etc/hosts", names.join(" "));
-        run(Command::new("unshare").args(["--mount", "sh", "-c", &script])).success();
-        for volume in self.file.volumes.keys() {
-            // A new volume gets the content that the image has at its path.
-            let place = self.path_of(volume);
-            let in_image = image
-                .join(place.strip_prefix("/var/").or(place.strip_prefix("/")).expect("a path"));
-            run(Command::new("cp").arg("-a").arg(in_image).arg(self.root().join(volume))).success();
-        }
-    }
-
-    /// The directory of a named volume.
-    fn path_of(&self, volume: &str) -> PathBuf {
-        let mounts = self.file.services.values().flat_map(|service| &service.volumes);
-        let place =
-            mounts.filter_map(|mount| mount.split_once(':')).find(|(name, _)| *name == volume);
-        PathBuf::from(place.unwrap_or_else(|| panic!("nobody mounts {volume}")).1)
-    }
-
-    /// Starts a service of the file.
-    ///
-    /// # Panics
-    ///
-    /// If the file has a setting that is not known here.
-    pub fn start(&self, name: &str) -> Container {
-        let service = &self.file.services[name];
-        assert_eq!(service.image, "hsm-proxy", "only the project's own image is there");
-        let (uid, gid) =
-            service.user.as_deref().and_then(|user| user.split_once(':')).expect("uid:gid");
-        let mut script = self.mounts(service);
-        for (limit, value) in &service.ulimits {
-            let option = match limit.as_str() {
-                "memlock" => "-l",
-                "core" => "-c",
-                other => panic!("ulimit {other}"),
-            };
-            let value = if *value < 0 { "unlimited".to_owned() } else { value.to_string() };
-            // The user that runs this test may not be allowed to raise it.
-            _ = writeln!(script, "ulimit {option} {value} || true");
-        }
-        _ = writeln!(
-            script,
-            "cd /; exec env -i PATH=/usr/local/bin:/usr/bin:/bin {} {}",
-            restricted(service, &format!("{uid}:{gid}")).join(" "),
-            service.command.join(" "),
-        );
-        let flags: &[&str] = match service.network_mode.as_deref() {
-            Some("none") => &["--uts", "--ipc", "--net"],
-            None => &["--uts", "--ipc"],
-            Some(other) => panic!("network_mode {other}"),
-        };
-        Container {
-            namespaces: Namespaces::start_within(&self.network, flags, &["sh", "-euc", &script]),
-            restrictions: restricted(service, &format!("{uid}:{gid}")),
-        }
-    }
-
-    fn mounts(&self, service: &Service) -> String {
-        let docker = self.root().join("docker");
-        let mut script = "mount --make-rprivate /\n".to_owned();
-        let mut bind = |from: &Path, to: &Path, options: &str| {
-            let (from, to) = (from.display(), to.display());
-            _ = writeln!(
-                script,
-                "[ -e {to} ] || if [ -d {from} ]; then mkdir -p {to}; else touch {to}; fi"
-            );
-            _ = writeln!(script, "mount --bind {from} {to}");
-            if !options.is_empty() {
-                _ = writeln!(script, "mount -o remount,bind,{options} {to}");
-            }
-        };
-        let image = self.root().join("image");
-        bind(binary("hsm").parent().expect("a file"), Path::new("/usr/local/bin"), "ro");
-        for (own, place) in [("etc", "/etc"), ("run", "/run"), ("lib", "/var/lib")] {
-            bind(&image.join(own), Path::new(place), "");
-        }
-        for mount in &service.volumes {
-            let mut parts = mount.split(':');
-            let (from, to) = (parts.next().expect("a name"), parts.next().expect("a place"));
-            let from = match self.file.volumes.contains_key(from) {
-                true => self.root().join(from),
-                false => docker.join(from),
-            };
-            bind(&from, Path::new(to), parts.next().unwrap_or_default());
-        }
-        for secret in &service.secrets {
-            bind(
-                &docker.join(&self.file.secrets[secret].file),
-                &Path::new("/run/secrets").join(secret),
-                "ro",
-            );
-        }
-        if service.read_only {
-            script.push_str(
-                "for own in / /etc /run /var/lib; do mount -o remount,bind,ro $own; done\n",
-            );
-        }
-        for place in &service.tmpfs {
-            _ = writeln!(script, "mount -t tmpfs -o mode=1777 tmpfs {}", place.display());
-        }
-        script
-    }
-}
-
-/// The program that runs a service's command with its environment and its user, and without the
-/// privileges that the file removes.
-fn restricted(service: &Service, user: &str) -> Vec<String> {
-    let (uid, gid) = user.split_once(':').expect("uid:gid");
-    let mut words: Vec<_> = ["env", "HOME=/"].map(str::to_owned).into();
-    words.extend(service.environment.iter().map(|(name, value)| format!("{name}={value}")));
-    words.extend(["setpriv", "--reuid", uid, "--regid", gid, "--clear-groups"].map(str::to_owned));
-    assert_eq!(service.cap_drop, ["ALL"], "what else would be left is not known here");
-    words.extend(
-        ["--inh-caps=-all", "--ambient-caps=-all", "--bounding-set=-all"].map(str::to_owned),
-    );
-    assert_eq!(service.security_opt, ["no-new-privileges:true"]);
-    words.push("--no-new-privs".to_owned());
-    words
-}
-
-impl Project {
-    /// The published port of a service.
-    ///
-    /// # Panics
-    ///
-    /// If the service publishes no port.
-    pub fn port(&self, service: &str) -> &str {
-        let published = self.file.services[service].ports.first().expect("a port");
-        published.rsplit_once(':').map_or(published, |(_, own)| own)
-    }
-
-    /// Runs a line of shell commands in the shared network, in the project's root.
-    pub fn run(&self, line: &str) -> Finished {
-        run(&mut self.network.command(self.root(), &["sh", "-c", line]))
-    }
+    program: Program,
+    pid: i32,
+    /// The first process of the namespaces that it was started in.
+    outer: i32,
+    folder: PathBuf,
 }
 
 impl Container {
-    /// Runs a line of shell commands as `docker exec` does, at a terminal and optionally as another
-    /// user of the container's group. Types `password` at each question.
-    pub fn exec(&self, user: Option<&str>, line: &str, password: &str) -> Finished {
-        let mut restrictions = self.restrictions.clone();
-        if let Some(user) = user {
-            let own = restrictions.iter().position(|word| word == "--reuid").expect("a user");
-            user.clone_into(&mut restrictions[own + 1]);
+    /// Starts it in the network of `outer`. `folder` gets its `log`, and the script `enter`, which
+    /// runs a command in it when called in `outer`: as the user in `$AS`, or else as its own.
+    ///
+    /// # Panics
+    ///
+    /// If a mount fails.
+    pub fn start(outer: &Namespaces, specification: &Specification, folder: &Path) -> Self {
+        fs::create_dir_all(folder).expect("an own directory");
+        let _was_not_there = fs::remove_file(folder.join("pids"));
+        let log = File::options().create(true).append(true).open(folder.join("log"));
+        let log = log.expect("an own directory");
+        let mut command = Command::new("nsenter");
+        command.args(["--net", "--uts", "--pid", "--target", &outer.first().to_string()]);
+        command.args(["unshare", "--mount", "--ipc"]);
+        if specification.has_own_processes {
+            command.args(["--pid", "--fork"]);
         }
-        self.namespaces.type_line_by(&restrictions, Path::new("/"), line, password)
+        if !specification.has_network {
+            command.arg("--net");
+        }
+        command.args(["sh", "-euc", &specification.script(folder), "sh"]).arg(&specification.image);
+        command.args(&specification.command).current_dir(folder).env_remove("AS");
+        command.stdin(Stdio::null()).stderr(log.try_clone().expect("a file")).stdout(log);
+        let mut program = Program::start(&mut command);
+        let read = |name| fs::read_to_string(folder.join(name)).unwrap_or_default();
+        let pids = wait::until("the container starts", wait::PATIENCE, || {
+            let ended = program.child().try_wait().expect("own child");
+            let pids = Some(read("pids")).filter(|pids| pids.ends_with('\n'));
+            assert!(pids.is_some() || ended.is_none(), "{}", read("log"));
+            pids
+        });
+        let pids: Vec<i32> = pids.split_whitespace().flat_map(str::parse).collect();
+        let enter = format!("exec nsenter -a -t {} {}\n", pids[1], specification.confine(folder));
+        fs::write(folder.join("enter"), enter).expect("an own directory");
+        Self { program, pid: pids[0], outer: outer.first(), folder: folder.to_owned() }
     }
 
-    /// Runs a line of shell commands in the container as root, which no process in it can be.
-    pub fn run_as_root(&self, line: &str) -> Finished {
-        run(&mut self.namespaces.command(Path::new("/"), &["sh", "-c", line]))
+    /// Runs a command in it, to its end.
+    pub fn exec(&self, command: &[String]) -> Finished {
+        let mut enter = Command::new("nsenter");
+        enter.args(["--all", "--target", &self.outer.to_string(), "env", "AS=", "sh"]);
+        run(enter.arg(self.folder.join("enter")).args(command))
+    }
+
+    /// Kills one of its processes, by the id that it has inside.
+    ///
+    /// # Panics
+    ///
+    /// If there is no such process.
+    pub fn kill(&self, pid: &str) {
+        let mut enter = Command::new("nsenter");
+        enter.args(["--pid", "--target", &self.pid.to_string(), "sh", "-c", "kill -9 $0", pid]);
+        run(&mut enter).success();
+    }
+
+    /// Sends its first process a signal, if that runs.
+    pub fn signal(&mut self, signal: Signal) {
+        if let (None, Some(pid)) = (self.ended(), Pid::from_raw(self.pid)) {
+            let _has_just_ended = kill_process(pid, signal);
+        }
+    }
+
+    /// How its first process has ended, if it has.
+    pub fn ended(&mut self) -> Option<ExitStatus> {
+        self.program.child().try_wait().expect("own child")
+    }
+}
+
+impl Drop for Container {
+    fn drop(&mut self) {
+        self.signal(Signal::KILL);
+        let _reaped = self.program.child().wait();
+        if std::thread::panicking() {
+            let log = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
+            let last: Vec<_> = log.lines().skip(log.lines().count().saturating_sub(12)).collect();
+            eprintln!("--- {}\n{}", self.folder.display(), last.join("\n"));
+        }
+    }
+}
+
+/// What a container is made of.
+#[derive(Debug)]
+pub struct Specification {
+    /// The root of an [unpacked](unpack) image.
+    pub image: PathBuf,
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// Variables besides `PATH` and `HOME`.
+    pub environment: BTreeMap<String, String>,
+    /// `uid:gid`.
+    pub user: String,
+    /// Files and folders from outside.
+    pub mounts: Vec<Mount>,
+    /// Limits by their names in `prlimit`; -1 is none.
+    pub limits: BTreeMap<String, i64>,
+    /// Whether its program is process 1, and sees no other container's.
+    pub has_own_processes: bool,
+    /// Whether it has any network.
+    pub has_network: bool,
+}
+
+impl Specification {
+    fn script(&self, folder: &Path) -> String {
+        let mut script = ROOT.to_owned();
+        for Mount { from, to, is_read_only } in &self.mounts {
+            let access = if *is_read_only { "ro" } else { "rw" };
+            _ = writeln!(script, "bind '{}' '{}' {access}", from.display(), to.display());
+        }
+        for (limit, value) in &self.limits {
+            let value = if *value < 0 { "unlimited".to_owned() } else { value.to_string() };
+            // The user that runs this test may not be allowed to raise it.
+            _ = writeln!(script, "prlimit --pid $$ --{limit}={value} || true");
+        }
+        let confine = self.confine(folder);
+        format!("{script}mount -o remount,bind,ro root{NOTE_PIDS}shift; exec {confine}")
+    }
+
+    /// The shell's words that run `"$@"` in the root, as the user. The three capabilities are for
+    /// chroot, and end with its change of the user.
+    fn confine(&self, folder: &Path) -> String {
+        let variables = self.environment.iter().map(|(name, value)| format!("'{name}={value}'"));
+        format!(
+            "setpriv --no-new-privs --inh-caps=-all \
+             --bounding-set=-all,+sys_chroot,+setuid,+setgid env -i PATH=/usr/bin HOME=/ {} \
+             /usr/sbin/chroot --userspec=${{AS:-{}}} --groups= '{}/root' \"$@\"",
+            variables.collect::<Vec<_>>().join(" "),
+            self.user,
+            folder.display(),
+        )
+    }
+}
+
+/// A file or folder that a container sees.
+#[derive(Debug)]
+pub struct Mount {
+    /// Where it is outside.
+    pub from: PathBuf,
+    /// Where it is inside.
+    pub to: PathBuf,
+    /// Whether the container can't change it.
+    pub is_read_only: bool,
+}
+
+impl Mount {
+    /// One that the container can't change.
+    pub fn read_only(from: PathBuf, to: &str) -> Self {
+        Self { from, to: to.into(), is_read_only: true }
     }
 }

@@ -3,10 +3,9 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
-use std::path::Path;
 use std::time::Duration;
 
-use hsm_e2e::containers::{Container, Project};
+use hsm_e2e::containers::Project;
 use hsm_e2e::{tool, wait};
 
 const COMPOSE: &str = include_str!("../../docker/compose.yaml");
@@ -20,7 +19,7 @@ fn commands() -> Vec<&'static str> {
 }
 
 /// Runs a command of the comment in the container of the engines.
-fn exec(engine: &Container, root: &Path, command: &str) {
+fn exec(project: &Project, command: &str) {
     let (command, file) = match command.split_once(" > ") {
         Some((command, file)) => (command, Some(file)),
         None => (command, None),
@@ -30,10 +29,10 @@ fn exec(engine: &Container, root: &Path, command: &str) {
         None => (None, command),
     };
     let line = command.strip_prefix("engine ").expect("a command for the engine");
-    let done = engine.exec(user, line, PASSWORD);
+    let done = project.exec("engine", user, line, PASSWORD);
     assert_eq!(done.code, Some(0), "{line}: {}", done.stdout);
     if let Some(file) = file {
-        std::fs::write(root.join(file), done.stdout).unwrap();
+        std::fs::write(project.root().join(file), done.stdout).unwrap();
     }
 }
 
@@ -47,9 +46,9 @@ fn its_commands_make_a_site_that_a_killed_engine_does_not_stop() {
     let mut executed = 0;
     for command in commands() {
         if let Some(command) = command.strip_prefix("dc exec ") {
-            exec(engine.as_ref().unwrap(), root, command);
+            exec(&project, command);
             executed += 1;
-        } else if command == "dc up --build --detach engine" {
+        } else if command == "dc up --detach engine" {
             engine = Some(project.start("engine"));
             wait::until("an engine listens", Duration::from_secs(60), || {
                 ["engine-0.sock", "engine-1.sock"]
@@ -57,7 +56,7 @@ fn its_commands_make_a_site_that_a_killed_engine_does_not_stop() {
                     .all(|name| root.join("sockets").join(name).exists())
                     .then_some(())
             });
-        } else if !command.starts_with("alias") && !command.starts_with("dc ") {
+        } else if !["alias ", "dc ", "docker load "].iter().any(|it| command.starts_with(it)) {
             project.run(command).success();
         }
     }
@@ -99,7 +98,7 @@ fn its_commands_make_a_site_that_a_killed_engine_does_not_stop() {
     );
     let served = std::thread::scope(|scope| {
         let clients = scope.spawn(|| project.run(&load).success());
-        engine.run_as_root("kill -9 $(cat /run/hsm-engine/engine-0.pid)").success();
+        engine.kill(std::fs::read_to_string(root.join("sockets/engine-0.pid")).unwrap().trim());
         clients.join().unwrap()
     });
     assert_eq!(served.trim(), "60", "handshakes of 60");

@@ -4,8 +4,11 @@
 mod bench;
 mod cargo;
 mod dev;
+mod dist;
 mod engine_directory;
 mod error;
+mod images;
+mod kms_stack;
 mod process;
 mod release;
 mod rooms;
@@ -36,6 +39,10 @@ enum Command {
     /// Builds the programs as they are shipped; hsm-proxy is optimized with a profile of its work
     /// under load.
     Release(release::Release),
+    /// Makes .deb and .rpm packages and a tarball; checks, signs or reproduces them.
+    Dist(dist::Dist),
+    /// Makes container images of those packages; checks them, the Helm chart and the template.
+    Images(images::Images),
     /// Measures work per CPU-second side by side with peers, and writes a report to
     /// loadtest/results.
     Bench(bench::Bench),
@@ -52,6 +59,8 @@ fn main() -> ExitCode {
         Command::Dev(dev) => dev.run(),
         Command::Test(test) => test.run(),
         Command::Release(release) => release.run(),
+        Command::Dist(dist) => dist.run(),
+        Command::Images(images) => images.run(),
         Command::Bench(bench) => bench.run(),
         Command::Rooms(rooms) => rooms.run(),
         Command::Scan(scan) => scan.run(),

@@ -1,0 +1,216 @@
+#!/bin/sh
+# Sets up one machine of three-zones.yaml, or brings it up to date. hsm-update runs it as root in
+# the unpacked bundle, with the variables of the resource Settings. It can be repeated.
+set -eu
+# Secrets pass through the scratch folder, so it is in memory.
+export TMPDIR=/dev/shm
+. deploy/chart/scripts/steps.sh
+
+number=$(cat /etc/hsm-machine)
+one=$NETWORK.1.10 two=$NETWORK.2.10 three=$NETWORK.3.10 own=$NETWORK.$number.10
+others=$(printf '%s\n' "$one" "$two" "$three" | grep -Fvx "$own")
+# Machine 1 keeps new certificates here until the engines have the CA's key.
+made=/root/hsm-certificates
+export SECRETS="$scratch/users" TLS_NAME=engines.hsm.internal
+
+install_packages() {
+    # Debian's own service would start an etcd without TLS.
+    systemctl --quiet mask etcd
+    architecture=$(dpkg --print-architecture)
+    export DEBIAN_FRONTEND=noninteractive
+    # At the first boot, Debian's own updates may hold apt's locks.
+    repeat apt-get -qq update
+    apt-get -qq -o DPkg::Lock::Timeout=600 -o DPkg::Options::=--force-confold install \
+        --no-install-recommends --allow-downgrades etcd-server etcd-client \
+        ./target/dist/hsm-engine_*_"$architecture".deb \
+        ./target/dist/hsm-proxy_*_"$architecture".deb \
+        ./target/dist/hsm-tools_*_"$architecture".deb
+}
+
+install_units() {
+    units=/etc/systemd/system
+    cp deploy/aws/hsm-etcd.service $units
+    # The instance's role reads the unseal secret, so no service may ask for its credentials.
+    for service in hsm-proxy hsm-store-link hsm-etcd; do
+        printf '[Service]\nIPAddressDeny=link-local\n' | write $units/$service.service.d/aws.conf
+    done
+    write $units/hsm-engine.service.d/aws.conf <<END
+[Service]
+PrivateNetwork=no
+RestrictAddressFamilies=AF_INET AF_INET6
+IPAddressAllow=$NETWORK.0.0/16
+END
+    systemctl daemon-reload
+}
+
+# Replaces a file at once, since the proxy reads changed files by itself.
+write() {
+    mkdir -p "$(dirname "$1")"
+    cat >"$1.new"
+    mv "$1.new" "$1"
+}
+
+# secret ARN FILE
+secret() (
+    umask 077
+    aws secretsmanager get-secret-value --secret-id "$1" --query SecretString --output text >"$2"
+)
+
+fetch_certificates() {
+    umask 077
+    if ! answer=$(secret "$CERTIFICATES_ARN" "$scratch/packed" 2>&1); then
+        contains "$answer" ResourceNotFoundException || wait_for "Secrets Manager: $answer"
+        [ "$number" = 1 ] || wait_for "the certificates that machine 1 makes"
+        if [ ! -d $made ]; then
+            rm -rf $made.new
+            sh deploy/certificates.sh $made.new "IP:$one,IP:$two,IP:$three"
+            mv $made.new $made
+        fi
+        tar -C $made --exclude ca.key -cz tls etcd | base64 >"$scratch/packed"
+        # With a fixed token, Secrets Manager refuses to replace certificates that it has.
+        aws secretsmanager put-secret-value --secret-id "$CERTIFICATES_ARN" \
+            --client-request-token the-first-certificates-of-this-stack \
+            --secret-string "file://$scratch/packed" >/dev/null
+    fi
+    base64 -d "$scratch/packed" | tar -C "$scratch" -xz
+}
+
+install_secrets() {
+    mkdir -m 700 "$SECRETS"
+    secret "$UNSEAL_ARN" "$scratch/unseal"
+    secret "$WEB_ARN" "$SECRETS/web"
+    if [ "$number" = 1 ]; then secret "$CA_ARN" "$SECRETS/ca"; fi
+    if [ -d $made ]; then
+        secret "$ADMIN_ARN" "$SECRETS/admin"
+        cp $made/tls/ca.* "$SECRETS"
+    fi
+    install -CDm 600 "$scratch/unseal" /etc/hsm-engine/unseal
+    install -CDm 600 -o hsm-proxy "$SECRETS/web" /etc/hsm-proxy/password
+    install -CDm 600 -o hsm-proxy -t /etc/hsm-proxy "$scratch"/tls/*
+    install -CDm 600 -o etcd -t /etc/hsm-etcd "$scratch"/etcd/ca.crt "$scratch"/etcd/member.*
+    install -CDm 600 -o hsm-store-link -t /etc/hsm-store-link \
+        "$scratch"/etcd/ca.crt "$scratch"/etcd/link.*
+}
+
+other_members() (
+    cd /etc/hsm-store-link
+    endpoints=$(echo "$others" | sed 's|.*|https://&:2379|' | paste -sd,)
+    etcdctl --cacert ca.crt --cert link.crt --key link.key --endpoints "$endpoints" member "$@"
+)
+
+# A member that has lost its data must not vote under its old identity: it is removed and added.
+configure_etcd() {
+    state=new
+    if members=$(other_members list 2>/dev/null); then
+        member=$(echo "$members" | grep -F "//$own:2380" || true)
+        if contains "$member" "//$own:2379"; then
+            other_members remove "${member%%,*}"
+            member=
+        fi
+        [ -n "$member" ] || other_members add "m$number" --peer-urls "https://$own:2380" >/dev/null
+        # Only a founding member has a name before its first start.
+        contains "$member" " m$number," || state=existing
+    fi
+    write /etc/hsm-etcd/member.env <<END
+URL=https://$own
+ETCD_NAME=m$number
+ETCD_INITIAL_CLUSTER=m1=https://$one:2380,m2=https://$two:2380,m3=https://$three:2380
+ETCD_INITIAL_CLUSTER_STATE=$state
+END
+}
+
+start_engines() {
+    write /etc/hsm-store-link/link.toml <<END
+[etcd]
+endpoints = [$(for machine in $own $others; do printf '"https://%s:2379", ' "$machine"; done)]
+ca = "/etc/hsm-store-link/ca.crt"
+certificate = "/etc/hsm-store-link/link.crt"
+key = "/etc/hsm-store-link/link.key"
+END
+    cat - deploy/aws/more-engine.toml >/etc/hsm-engine/next.toml <<END
+# Written by hsm-update. Make changes in deploy/aws/more-engine.toml of the bundle.
+zone = "$(echo "$ZONES" | cut -d' ' -f"$number")"
+socket-access = "group"
+allow-uids = [$(id -u hsm-proxy)]
+listen-tcp = ["0.0.0.0:2223", "0.0.0.0:2224"]
+
+[cluster]
+advertise = ["tcp://$own:2223", "tcp://$own:2224"]
+link-uid = $(id -u hsm-store-link)
+END
+    hsm-engine check --config /etc/hsm-engine/next.toml
+    cmp -s /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml && verb=start ||
+        verb=reload-or-restart
+    mv /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml
+    systemctl "$verb" hsm-engine
+    systemctl --quiet enable --now hsm-etcd hsm-engine hsm-store-link
+}
+
+join_cluster() {
+    [ "$number" = 1 ] && first=true || first=false
+    # A copy, so that root reads no folder that another user can change.
+    cp -a "$SECRETS" "$scratch/founder"
+    chown -R hsm-engine "$scratch/founder"
+    chmod 711 "$scratch"
+    runuser -u hsm-engine -- env CONFIG=/etc/hsm-engine/engine.toml STATE=/var/lib/hsm-engine \
+        SECRETS="$scratch/founder" FIRST="$first" SHARED=true BEGIN=secret \
+        sh deploy/chart/scripts/cluster.sh
+    rm -rf $made
+}
+
+start_proxy() {
+    agreed=false
+    # Each certificate has a file of its own, so that a wrong one replaces none that is served.
+    case $CERTIFICATE in
+    acme) cert=acme agreed=true ;;
+    chain)
+        cert=/etc/hsm-proxy/chain-$BUNDLE.pem
+        write "$cert" <deploy/aws/chain.pem
+        ;;
+    *)
+        object=$CERTIFICATE-$(echo "$HOST" | sha256sum | cut -c-8)
+        cert=/etc/hsm-proxy/$object.pem
+        if [ "$number" = 1 ]; then sh deploy/chart/scripts/sites.sh issue www "$object" "$HOST"; fi
+        sh deploy/chart/scripts/sites.sh fetch "$object" "$cert"
+        ;;
+    esac
+    cat - deploy/aws/more-proxy.toml >/etc/hsm-proxy/next.toml <<END
+# Written by hsm-update. Make changes in deploy/aws/more-proxy.toml of the bundle.
+[proxy]
+listen = ["0.0.0.0:443"]
+redirect-listen = ["0.0.0.0:80"]
+admin-listen = "0.0.0.0:9443"
+
+[hsm]
+user = "web"
+password-file = "/etc/hsm-proxy/password"
+tls-name = "$TLS_NAME"
+tls-ca = "/etc/hsm-proxy/ca.crt"
+tls-certificate = "/etc/hsm-proxy/client.crt"
+tls-key = "/etc/hsm-proxy/client.key"
+
+[acme]
+directory = "$ACME_DIRECTORY"
+terms-agreed = $agreed
+challenge = "http-01"
+
+[[site]]
+host = "$HOST"
+cert = "$cert"
+to = "$UPSTREAM"
+END
+    hsm-proxy check --as hsm-proxy --config /etc/hsm-proxy/next.toml
+    mv /etc/hsm-proxy/next.toml /etc/hsm-proxy/hsm-proxy.toml
+    systemctl --quiet enable hsm-proxy
+    systemctl reload-or-restart hsm-proxy
+}
+
+install_packages
+install_units
+repeat fetch_certificates
+install_secrets
+[ -d /var/lib/hsm-etcd/member/wal ] || repeat configure_etcd
+start_engines
+join_cluster
+start_proxy
+echo "machine $number is up to date"

@@ -1,0 +1,96 @@
+#!/bin/sh
+# Makes the engines of this machine part of the cluster, and founds it if there is none. Runs as
+# their user. It goes on where it was interrupted, and changes nothing once it has succeeded.
+#
+#   CONFIG, STATE  engine.toml, and its state-dir
+#   SECRETS        a folder with ca.crt, ca.key, and the passwords admin, ca, web, perhaps kmsuser
+#   TLS_NAME       the name in the cluster's certificate
+#   FIRST          true on the one machine that may found the cluster
+#   SHARED         true if there is a shared store
+#   BEGIN          secret, custodians or restore; people make the cluster in the last two
+set -eu
+# shellcheck source-path=SCRIPTDIR
+. "$(dirname "$0")/steps.sh"
+
+# Only while this file exists does the script log in: afterwards people change the passwords.
+unfinished=$STATE/founding
+
+an_engine_is() {
+    info=$(hsm --output json cluster info 2>/dev/null) || wait_for "the engines to start"
+    contains "$info" "\"state\":\"$1\""
+}
+
+store() {
+    hsm-engine store "$@" --config "$CONFIG"
+}
+
+store_is() {
+    status=$(store status --json) || exit 75
+    contains "$status" "\"standing\":\"$1\""
+}
+
+join_or_initialize() {
+    if [ "$SHARED" = true ]; then
+        if store_is shared; then return; fi
+        if [ "$FIRST" != true ] || store_is joining; then
+            store join
+            return
+        fi
+    fi
+    an_engine_is uninitialized || return 0
+    if [ "$SHARED" = true ]; then
+        # The first machine may have lost its disk. It founds a cluster only if the shared store
+        # says that there is none.
+        if answer=$(store join 2>&1); then
+            echo "$answer"
+            return
+        fi
+        contains "$answer" "does not exist yet" || wait_for "the shared store: $answer"
+    fi
+    case $BEGIN in
+    secret) hsm cluster init ;;
+    custodians) wait_for "somebody to run: hsm cluster init --custodians M/N" ;;
+    restore) wait_for "somebody to run: hsm backup restore" ;;
+    esac
+}
+
+await_unsealed() {
+    if an_engine_is sealed; then wait_for "the custodians to run: hsm cluster unseal"; fi
+    if an_engine_is uninitialized; then wait_for "all engines to open the store"; fi
+}
+
+found() {
+    if an_engine_is initialized; then
+        touch "$unfinished"
+        sync "$STATE"
+        hsm cluster activate --admin admin --new-password-file "$SECRETS/admin"
+    fi
+    [ -e "$unfinished" ] || return 0
+    for name in ca web kmsuser; do
+        if [ -e "$SECRETS/$name" ] && lacks admin user name $name; then
+            hsm_as admin user create $name --role crypto-user --new-password-file "$SECRETS/$name"
+        fi
+    done
+    # The certificate is last: it lets clients in, and they expect their users.
+    if lacks ca key label trust-anchor; then
+        hsm_as ca key import --label trust-anchor --file - <"$SECRETS/ca.key"
+    fi
+    hsm_as admin cluster csr --dns "$TLS_NAME" >"$scratch/csr"
+    hsm_as ca cert issue --csr "$scratch/csr" --days 3650 \
+        --issuer "$SECRETS/ca.crt" --issuer-key trust-anchor >"$scratch/crt"
+    hsm_as admin cluster set-certificate \
+        --signed-certificate "$scratch/crt" --trust-anchor "$SECRETS/ca.crt"
+    rm "$unfinished"
+}
+
+publish() {
+    store_is shared || store publish
+}
+
+repeat join_or_initialize
+repeat await_unsealed
+if [ "$FIRST" = true ]; then
+    repeat found
+    if [ "$SHARED" = true ]; then repeat publish; fi
+fi
+echo "this machine is part of the cluster"

@@ -1,0 +1,52 @@
+# shellcheck shell=sh
+# What cluster.sh and sites.sh have in common. $SECRETS is a folder with a password for each user.
+
+# Runs a function until it succeeds, since engines, etcd and their clients start in any order.
+repeat() {
+    said_before='' pause=1
+    while :; do
+        # Not as a condition: the shell would ignore set -e in the function.
+        set +e
+        said=$(set -e && exec 2>&1; "$@")
+        code=$?
+        set -e
+        [ -z "$said" ] || [ "$said" = "$said_before" ] || echo "$said"
+        said_before=$said
+        case $code in
+        0) return ;;
+        # Wrong arguments, data or passwords don't get better, and six wrong passwords lock a user.
+        2 | 65 | 66 | 77) exit $code ;;
+        esac
+        sleep $pause
+        pause=$((pause < 5 ? pause + 1 : 5))
+    done
+}
+
+# Ends this attempt of `repeat`.
+wait_for() {
+    echo "waiting for $*"
+    exit 75
+}
+
+hsm_as() {
+    user=$1
+    shift
+    hsm --user "$user" --password-file "$SECRETS/$user" "$@"
+}
+
+contains() {
+    case $1 in *"$2"*) ;; *) return 1 ;; esac
+}
+
+# lacks USER user|key|object FIELD VALUE. An engine that does not answer ends the attempt.
+lacks() {
+    list=$(hsm_as "$1" --output json "$2" list) || {
+        code=$?
+        echo "$list"
+        exit $code
+    }
+    ! contains "$list" "\"$3\":\"$4\""
+}
+
+scratch=$(mktemp -d)
+trap 'rm -r "$scratch"' EXIT

@@ -1,0 +1,71 @@
+{{/* What clients of the engines have in common. */}}
+
+{{/* The engines of three pods at most: clients learn the others from these. */}}
+{{- define "hsm.engines" -}}
+{{- $all := list }}
+{{- $pods := min 3 (include "hsm.enginePods" .) }}
+{{- range include "hsm.podNames" (list . "engine" $pods) | splitList " " }}
+{{- $all = concat $all (list (printf "tcp://%s:2223" .) (printf "tcp://%s:2224" .)) }}
+{{- end }}
+{{- join "," $all }}
+{{- end }}
+
+{{- define "hsm.tlsName" }}engines.hsm.internal{{ end }}
+
+{{/* The table [hsm]: root, user */}}
+{{- define "hsm.login" -}}
+engines: {{ include "hsm.engines" (first .) | splitList "," | toJson }}
+user: {{ last . }}
+password-file: /secrets/{{ last . }}
+tls-name: {{ include "hsm.tlsName" . }}
+tls-ca: /secrets/ca.crt
+tls-certificate: /secrets/client.crt
+tls-key: /secrets/client.key
+{{- end }}
+
+{{/* The same for `hsm`, after hsm.copySecrets. */}}
+{{- define "hsm.environment" -}}
+- {name: SECRETS, value: /tmp}
+- {name: HSM_ENGINES, value: {{ include "hsm.engines" . | quote }}}
+- {name: HSM_TLS_NAME, value: {{ include "hsm.tlsName" . }}}
+- {name: HSM_TLS_CA, value: /tmp/ca.crt}
+- {name: HSM_TLS_CERTIFICATE, value: /tmp/client.crt}
+- {name: HSM_TLS_KEY, value: /tmp/client.key}
+{{- end }}
+
+{{/* A volume with the client certificate and some passwords: root, user, ... */}}
+{{- define "hsm.credentials" -}}
+projected:
+  defaultMode: 0440
+  sources:
+    - secret:
+        name: {{ (first .).Release.Name }}-tls
+        items:
+          {{- range list "ca.crt" "client.crt" "client.key" }}
+          - {key: {{ . }}, path: {{ . }}}
+          {{- end }}
+    - secret:
+        name: {{ (first .).Release.Name }}-passwords
+        items:
+          {{- range rest . }}
+          - {key: {{ . }}, path: {{ . }}}
+          {{- end }}
+{{- end }}
+
+{{/*
+The label of a site's certificate in the engines: root, name, site. It changes with the hosts, so
+a new pod waits for the new certificate.
+*/}}
+{{- define "hsm.object" -}}
+{{ index . 1 }}-{{ (first .).Values.privateCa.serial }}-
+{{- join "," (last .).hosts | sha256sum | trunc 8 }}
+{{- end }}
+
+{{- define "hsm.kmsSites" -}}
+{{- $service := printf "%s-kms.%s.svc" .Release.Name .Release.Namespace }}
+hsm-kms:
+  hosts: {{ .Values.kms.hosts | default (list $service (include "hsm.domain" (list . "kms")))
+    | toJson }}
+  chain: {{ toJson .Values.kms.chain }}
+  to: http://127.0.0.1:4599
+{{- end }}

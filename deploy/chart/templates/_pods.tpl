@@ -1,0 +1,103 @@
+{{/* What all pods have in common. Templates with several arguments take a list, the root first. */}}
+
+{{/* root, component */}}
+{{- define "hsm.selector" -}}
+app.kubernetes.io/name: hsm-proxy
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* root, component */}}
+{{- define "hsm.metadata" -}}
+name: {{ (first .).Release.Name }}-{{ last . }}
+namespace: {{ (first .).Release.Namespace | quote }}
+labels: {{- include "hsm.selector" . | nindent 2 }}
+{{- end }}
+
+{{/* The name of a Service in the DNS: root, component */}}
+{{- define "hsm.domain" -}}
+{{- $root := first . -}}
+{{ $root.Release.Name }}-{{ last . }}.{{ $root.Release.Namespace }}.svc.
+{{- $root.Values.clusterDomain }}
+{{- end }}
+
+{{/* Those of a StatefulSet's pods, with blanks between them: root, component, number of pods */}}
+{{- define "hsm.podNames" -}}
+{{- $names := list }}
+{{- $set := printf "%s-%s" (first .).Release.Name (index . 1) }}
+{{- range $pod := until (int (last .)) }}
+{{- $names = append $names (printf "%s-%d.%s" $set $pod (include "hsm.domain" (initial $))) }}
+{{- end }}
+{{- join " " $names }}
+{{- end }}
+
+{{- define "hsm.enginePods" -}}
+{{ eq .Values.engine.store "etcd" | ternary .Values.engine.replicas 1 }}
+{{- end }}
+
+{{/* root, component, its values, gid */}}
+{{- define "hsm.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+imagePullSecrets: {{ toJson (first .).Values.image.pullSecrets }}
+nodeSelector: {{ toJson (index . 2).nodeSelector }}
+tolerations: {{ toJson (index . 2).tolerations }}
+securityContext:
+  runAsNonRoot: true
+  runAsGroup: {{ last . }}
+  fsGroup: {{ last . }}
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+topologySpreadConstraints:
+  {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
+  - topologyKey: {{ . }}
+    maxSkew: 1
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels: {{- include "hsm.selector" (slice $ 0 2) | nindent 8 }}
+  {{- end }}
+{{- end }}
+
+{{/* uid */}}
+{{- define "hsm.confined" -}}
+securityContext:
+  runAsUser: {{ . }}
+  readOnlyRootFilesystem: true
+  allowPrivilegeEscalation: false
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* root, image, uid */}}
+{{- define "hsm.container" -}}
+{{- $image := (first .).Values.image -}}
+image: {{ $image.registry }}/{{ index . 1 }}:{{ $image.tag | default (first .).Chart.AppVersion }}
+imagePullPolicy: {{ $image.pullPolicy }}
+{{ include "hsm.confined" (last .) }}
+{{- end }}
+
+{{/* root, component */}}
+{{- define "hsm.disruptionBudget" -}}
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {{- include "hsm.metadata" . | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "hsm.selector" . | nindent 6 }}
+{{- end }}
+
+{{/* the values of storage */}}
+{{- define "hsm.claim" -}}
+- metadata: {name: data}
+  spec:
+    accessModes: [ReadWriteOnce]
+    {{- with .className }}
+    storageClassName: {{ quote . }}
+    {{- end }}
+    resources: {requests: {storage: {{ .size }}}}
+{{- end }}
+
+{{/* Kubernetes opens Secrets to the pod's group, and the programs refuse such files. */}}
+{{- define "hsm.copySecrets" -}}
+umask 077; for file in /secrets/*; do cat "$file" >"/tmp/${file##*/}"; done
+{{- end }}

@@ -1,0 +1,111 @@
+{{/*
+The parts of a pod with a proxy. Each takes a map: root, component, values (of the component),
+sites, settings.
+*/}}
+
+{{- define "hsm.proxy.files" -}}
+{{- $sites := list }}
+{{- $config := deepCopy .settings }}
+{{- range $name, $site := .sites }}
+{{- $cert := printf "/secrets/%s.pem" $name }}
+{{- if $site.acme }}
+{{- $cert = "acme" }}
+{{- $acme := dict "challenge" "http-01" "state-dir" "/var/lib/hsm-proxy/acme" }}
+{{- $config = mergeOverwrite $config (dict "acme" $acme) }}
+{{- else if $site.chain }}
+{{- $cert = printf "/etc/hsm/%s.pem" $name }}
+{{ $name }}.pem: {{ toJson $site.chain }}
+{{- end }}
+{{- $own := dict "host" $site.hosts "cert" $cert "to" $site.to }}
+{{- $sites = append $sites (merge $own ($site.settings | default dict)) }}
+{{- end }}
+{{- $ports := dict "listen" (list "0.0.0.0:8443") "admin-listen" "0.0.0.0:9443" }}
+{{- if eq .component "proxy" }}
+{{- $ports = set $ports "redirect-listen" (list "0.0.0.0:8080") }}
+{{- end }}
+{{- $login := include "hsm.login" (list .root "web") | fromYaml }}
+{{- $config = mergeOverwrite $config (dict "proxy" $ports "hsm" $login "site" $sites) }}
+proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
+{{- end }}
+
+{{- define "hsm.proxy.prepare" -}}
+- name: prepare
+  {{- include "hsm.container" (list .root "hsm-tools" 990) | nindent 2 }}
+  command:
+    - sh
+    - -euc
+    - |
+      {{ include "hsm.copySecrets" . }}
+      {{- range $name, $site := .sites }}
+      {{- if not (or $site.acme $site.chain) }}
+      {{- $object := include "hsm.object" (list $.root $name $site) }}
+      sh /scripts/sites.sh fetch {{ $object }} /tmp/{{ $name }}.pem
+      {{- end }}
+      {{- end }}
+  env: {{- include "hsm.environment" .root | nindent 4 }}
+  resources: {{ toJson .values.resources }}
+  volumeMounts:
+    - {name: scripts, mountPath: /scripts, readOnly: true}
+    - {name: secrets, mountPath: /secrets, readOnly: true}
+    - {name: prepared, mountPath: /tmp}
+{{- end }}
+
+{{- define "hsm.proxy.container" -}}
+{{- $acme := 0 }}
+{{- range .sites }}{{ if .acme }}{{ $acme = add1 $acme }}{{ end }}{{ end -}}
+- name: proxy
+  {{- include "hsm.container" (list .root "hsm-proxy" 990) | nindent 2 }}
+  command: [hsm-proxy, run, --config, /etc/hsm/proxy.toml]
+  ports:
+    - {name: https, containerPort: 8443}
+    - {name: admin, containerPort: 9443}
+    {{- if eq .component "proxy" }}
+    - {name: http, containerPort: 8080}
+    {{- end }}
+  livenessProbe:
+    httpGet: {path: /healthz, port: admin}
+    timeoutSeconds: 5
+    failureThreshold: 6
+  readinessProbe:
+    {{- /* /readyz needs a certificate, and the authority needs a ready pod for the first one. */}}
+    httpGet: {path: {{ eq (int $acme) (len .sites) | ternary "/healthz" "/readyz" }}, port: admin}
+    periodSeconds: 2
+    timeoutSeconds: 2
+  # Clients keep coming until every node has learned that the pod ends.
+  lifecycle: {preStop: {sleep: {seconds: 5}}}
+  resources: {{ toJson .values.resources }}
+  volumeMounts:
+    - {name: config, mountPath: /etc/hsm, readOnly: true}
+    - {name: prepared, mountPath: /secrets, readOnly: true}
+    {{- if $acme }}
+    - {name: acme, mountPath: /var/lib/hsm-proxy}
+    {{- end }}
+{{- end }}
+
+{{- define "hsm.proxy.volumes" -}}
+- {name: config, configMap: {name: {{ .root.Release.Name }}-{{ .component }}}}
+- {name: scripts, configMap: {name: {{ .root.Release.Name }}-scripts}}
+- {name: prepared, emptyDir: {medium: Memory}}
+- name: secrets
+  {{- include "hsm.credentials" (list .root "web") | nindent 2 }}
+{{- end }}
+
+{{- define "hsm.proxy.service" -}}
+{{- $it := list .root .component -}}
+apiVersion: v1
+kind: Service
+metadata: {{- include "hsm.metadata" $it | nindent 2 }}
+  annotations: {{ toJson .values.service.annotations }}
+spec:
+  type: {{ .values.service.type }}
+  {{- if eq .values.service.type "LoadBalancer" }}
+  # Keeps the clients' addresses, for limits and logs.
+  externalTrafficPolicy: Local
+  {{- end }}
+  selector: {{- include "hsm.selector" $it | nindent 4 }}
+  ports:
+    - {name: https, port: 443, targetPort: https}
+    {{- if eq .component "proxy" }}
+    - {name: http, port: 80, targetPort: http}
+    {{- end }}
+{{- end }}

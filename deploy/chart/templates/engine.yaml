@@ -1,0 +1,198 @@
+{{- define "hsm.engineSettings" -}}
+# Below the volumes' own folders, which are open to the pod's group.
+state-dir: /var/lib/hsm-engine/state
+socket-dir: /run/hsm-engine/sockets
+listen-tcp: ["0.0.0.0:2223", "0.0.0.0:2224"]
+unseal: {{ .Values.engine.unseal }}
+{{- if eq .Values.engine.store "etcd" }}
+{{- $domain := include "hsm.domain" (list . "engine") }}
+cluster:
+  link-uid: 992
+  advertise: ["tcp://@POD@.{{ $domain }}:2223", "tcp://@POD@.{{ $domain }}:2224"]
+{{- end }}
+{{- end }}
+
+{{- $it := list . "engine" }}
+{{- $engine := .Values.engine }}
+{{- $shared := eq $engine.store "etcd" }}
+{{- $own := include "hsm.engineSettings" . | fromYaml }}
+{{- $config := include "hsm.toml" (mergeOverwrite (deepCopy $engine.settings) $own) | trim }}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "hsm.metadata" $it | nindent 2 }}
+data:
+  engine.toml: | {{- nindent 4 $config }}
+  {{- if $shared }}
+  link.toml: |
+    socket-dir = "/run/hsm-engine/sockets"
+    [etcd]
+    endpoints = [
+      {{- range include "hsm.podNames" (list . "etcd" 3) | splitList " " }}
+      "https://{{ . }}:2379",
+      {{- end }}
+    ]
+    ca = "/tmp/ca.crt"
+    certificate = "/tmp/link.crt"
+    key = "/tmp/link.key"
+  {{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata: {{- include "hsm.metadata" $it | nindent 2 }}
+spec:
+  clusterIP: None
+  # Clients choose among the engines themselves, and sooner than a probe could.
+  publishNotReadyAddresses: true
+  selector: {{- include "hsm.selector" $it | nindent 4 }}
+  ports:
+    - {name: engine-0, port: 2223}
+    - {name: engine-1, port: 2224}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {{- include "hsm.metadata" $it | nindent 2 }}
+spec:
+  serviceName: {{ .Release.Name }}-engine
+  replicas: {{ include "hsm.enginePods" . }}
+  # A pod in a lost zone must not keep the others from starting.
+  podManagementPolicy: Parallel
+  minReadySeconds: {{ $engine.minReadySeconds }}
+  selector:
+    matchLabels: {{- include "hsm.selector" $it | nindent 6 }}
+  volumeClaimTemplates: {{- include "hsm.claim" $engine.storage | nindent 4 }}
+  template:
+    metadata:
+      labels: {{- include "hsm.selector" $it | nindent 8 }}
+      annotations:
+        checksum/config: {{ sha256sum $config | quote }}
+        kubectl.kubernetes.io/default-container: admin
+    spec:
+      {{- include "hsm.pod" (list . "engine" $engine 991) | nindent 6 }}
+      # `hsm-engine store` looks for the engines' processes.
+      shareProcessNamespace: true
+      initContainers:
+        - name: prepare
+          {{- include "hsm.container" (list . "hsm-engine" 991) | nindent 10 }}
+          command:
+            - sh
+            - -euc
+            - |
+              sed "s/@POD@/$POD/g" /etc/hsm/engine.toml >/run/hsm-engine/engine.toml
+              # Some storage drivers open all files to the pod's group at each mount.
+              mkdir -p /var/lib/hsm-engine/state
+              chmod -R go= /var/lib/hsm-engine/state
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          resources: {requests: {cpu: 10m, memory: 32Mi}}
+          volumeMounts:
+            - {name: config, mountPath: /etc/hsm, readOnly: true}
+            - {name: data, mountPath: /var/lib/hsm-engine}
+            - {name: run, mountPath: /run/hsm-engine}
+      containers:
+        - name: engine
+          {{- include "hsm.container" (list . "hsm-engine" 991) | nindent 10 }}
+          command: [hsm-engine, run, --config, /run/hsm-engine/engine.toml]
+          env:
+            - {name: HSM_ENGINES, value: /run/hsm-engine/sockets}
+            {{- if eq $engine.unseal "secret" }}
+            - {name: CREDENTIALS_DIRECTORY, value: /secrets}
+            {{- end }}
+          ports:
+            - {name: engine-0, containerPort: 2223}
+            - {name: engine-1, containerPort: 2224}
+          # Any answer will do: a restart helps neither a sealed engine nor one that is cut off.
+          livenessProbe:
+            exec: {command: [hsm, cluster, info]}
+            periodSeconds: 30
+            timeoutSeconds: 20
+            failureThreshold: 10
+          resources: {{ toJson $engine.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/hsm-engine}
+            - {name: run, mountPath: /run/hsm-engine}
+            {{- if eq $engine.unseal "secret" }}
+            - {name: unseal, mountPath: /secrets, readOnly: true}
+            {{- end }}
+        {{- if $shared }}
+        - name: link
+          {{- include "hsm.container" (list . "hsm-engine" 992) | nindent 10 }}
+          command:
+            - sh
+            - -euc
+            - |
+              {{ include "hsm.copySecrets" . }}
+              exec hsm-store-link run --config /etc/hsm/link.toml
+          resources: {requests: {cpu: 50m, memory: 32Mi}}
+          volumeMounts:
+            - {name: config, mountPath: /etc/hsm, readOnly: true}
+            - {name: run, mountPath: /run/hsm-engine, readOnly: true}
+            - {name: link-secrets, mountPath: /secrets, readOnly: true}
+            - {name: link-tmp, mountPath: /tmp}
+        {{- end }}
+        # Founds or joins the cluster, and stays for `kubectl exec`.
+        - name: admin
+          {{- include "hsm.container" (list . "hsm-engine" 991) | nindent 10 }}
+          command:
+            - sh
+            - -euc
+            - |
+              {{ include "hsm.copySecrets" . }}
+              case $POD in *-0) export FIRST=true ;; *) export FIRST=false ;; esac
+              sh /scripts/cluster.sh
+              touch /tmp/joined
+              exec sleep 36500d
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: HSM_ENGINES, value: /run/hsm-engine/sockets}
+            - {name: XDG_RUNTIME_DIR, value: /tmp}
+            - {name: CONFIG, value: /run/hsm-engine/engine.toml}
+            - {name: STATE, value: /var/lib/hsm-engine/state}
+            - {name: SECRETS, value: /tmp}
+            - {name: TLS_NAME, value: {{ include "hsm.tlsName" . }}}
+            - {name: SHARED, value: {{ quote $shared }}}
+            - {name: BEGIN, value: {{ ternary "restore" $engine.unseal $engine.restore }}}
+          # A sealed pod is not ready, so an upgrade waits for the custodians at each pod.
+          readinessProbe:
+            exec:
+              command:
+                - sh
+                - -euc
+                - |
+                  test -e /tmp/joined
+                  hsm --output json cluster info | grep -q '"state":"active".*"state":"active"'
+            periodSeconds: 5
+            timeoutSeconds: 10
+          resources: {requests: {cpu: 10m, memory: 32Mi}}
+          volumeMounts:
+            - {name: scripts, mountPath: /scripts, readOnly: true}
+            - {name: data, mountPath: /var/lib/hsm-engine}
+            - {name: run, mountPath: /run/hsm-engine}
+            - {name: admin-secrets, mountPath: /secrets, readOnly: true}
+            - {name: admin-tmp, mountPath: /tmp}
+      volumes:
+        - {name: config, configMap: {name: {{ .Release.Name }}-engine}}
+        - {name: scripts, configMap: {name: {{ .Release.Name }}-scripts}}
+        - {name: run, emptyDir: {medium: Memory}}
+        - {name: admin-tmp, emptyDir: {medium: Memory}}
+        - name: admin-secrets
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: {{ .Release.Name }}-passwords}
+              - secret: {name: {{ .Release.Name }}-tls}
+        {{- if eq $engine.unseal "secret" }}
+        - {name: unseal, secret: {secretName: {{ .Release.Name }}-unseal, defaultMode: 0440}}
+        {{- end }}
+        {{- if $shared }}
+        - {name: link-tmp, emptyDir: {medium: Memory}}
+        - name: link-secrets
+          secret:
+            secretName: {{ .Release.Name }}-etcd
+            defaultMode: 0440
+            items:
+              {{- range list "ca.crt" "link.crt" "link.key" }}
+              - {key: {{ . }}, path: {{ . }}}
+              {{- end }}
+        {{- end }}
+---
+{{ include "hsm.disruptionBudget" $it }}

@@ -1,0 +1,53 @@
+{{/*
+A Secret that keeps the content that it has: root, name, content of a new one. It is immutable, so
+that applying the output of `helm template` again fails instead of replacing the unseal secret.
+*/}}
+{{- define "hsm.secret" }}
+{{- $release := (first .).Release }}
+{{- $name := printf "%s-%s" $release.Name (index . 1) }}
+{{- $before := lookup "v1" "Secret" $release.Namespace $name }}
+---
+apiVersion: v1
+kind: Secret
+metadata: {{- include "hsm.metadata" (initial .) | nindent 2 }}
+  # The volumes outlive the release, too.
+  annotations: {helm.sh/resource-policy: keep}
+immutable: true
+data:
+  {{- if $before }}
+  {{- toYaml $before.data | nindent 2 }}
+  {{- else }}
+  {{- range $key, $text := last . }}
+  {{ $key }}: {{ b64enc $text | quote }}
+  {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- if .Values.secrets.create }}
+{{- if eq .Values.engine.unseal "secret" }}
+{{- include "hsm.secret" (list . "unseal" (dict "unseal" (randBytes 32))) }}
+{{- end }}
+
+{{- $passwords := dict }}
+{{- range list "admin" "ca" "web" "kmsuser" }}
+{{- $passwords = set $passwords . (randAlphaNum 32) }}
+{{- end }}
+{{- include "hsm.secret" (list . "passwords" $passwords) }}
+
+{{- $ca := genCAWithKey "hsm-engines" 7300 (genPrivateKey "ecdsa") }}
+{{- $client := genSignedCertWithKey "hsm-client" nil nil 3650 $ca (genPrivateKey "ecdsa") }}
+{{- include "hsm.secret" (list . "tls" (dict
+  "ca.crt" $ca.Cert "ca.key" $ca.Key "client.crt" $client.Cert "client.key" $client.Key)) }}
+
+{{- if eq .Values.engine.store "etcd" }}
+{{- $names := list }}
+{{- range include "hsm.podNames" (list . "etcd" 3) | splitList " " }}
+{{- $names = append $names . }}
+{{- end }}
+{{- $ca := genCAWithKey "hsm-store" 7300 (genPrivateKey "ecdsa") }}
+{{- $member := genSignedCertWithKey "etcd" nil $names 3650 $ca (genPrivateKey "ecdsa") }}
+{{- $link := genSignedCertWithKey "hsm" nil nil 3650 $ca (genPrivateKey "ecdsa") }}
+{{- include "hsm.secret" (list . "etcd" (dict "ca.crt" $ca.Cert
+  "member.crt" $member.Cert "member.key" $member.Key "link.crt" $link.Cert "link.key" $link.Key)) }}
+{{- end }}
+{{- end }}

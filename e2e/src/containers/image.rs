@@ -1,0 +1,62 @@
+//! The file systems of images.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::{binary, run};
+
+/// Fills a folder with programs of this machine, their libraries, and what `docker/image` says.
+const STAND_IN: &str = r#"
+cd "$1"; shipped=$2; shift 2
+umask 022
+mkdir -p etc usr/bin
+cp "$shipped/passwd" "$shipped/group" etc
+grep -v '^#' "$shipped/directories" | while read -r path mode uid gid; do
+    install -d -m "$mode" -o "$uid" -g "$gid" "$path"
+done
+for program; do
+    install "$program" usr/bin
+    for library in $(ldd "$program" | grep -o '/[^ ]*'); do install -D "$library" ".$library"; done
+done"#;
+
+/// The root of an image, which is unpacked below `folder` when it is first asked for.
+///
+/// `cargo xtask images --check` names its images in `HSM_E2E_IMAGES`. Without that, the workspace's
+/// programs stand in, because making packages takes too long for every run of the tests. This
+/// machine's etcd always stands in for the image of etcd.
+///
+/// # Panics
+///
+/// If `cargo xtask images` makes no image of this name.
+pub fn unpack(reference: &str, folder: &Path) -> PathBuf {
+    let (repository, tag) = reference.rsplit_once(':').expect("an image with a tag");
+    let name = repository.rsplit('/').next().unwrap_or(repository);
+    let bundle = folder.join(format!("image-{name}"));
+    let root = bundle.join("rootfs");
+    if root.exists() {
+        return root;
+    }
+    if name == "etcd" {
+        stand_in(&root, &[crate::tool::find("etcd").expect("etcd")]);
+        return root;
+    }
+    assert_eq!(tag, env!("CARGO_PKG_VERSION"), "{reference} is not of this version");
+    match std::env::var_os("HSM_E2E_IMAGES") {
+        Some(layouts) => {
+            let mut umoci = Command::new("sh");
+            umoci.current_dir(layouts).args(["-c", r#"umoci unpack --image "$0" "$1""#]);
+            run(umoci.arg(format!("{name}:{tag}")).arg(&bundle)).success();
+        }
+        None if name == "hsm-engine" => stand_in(&root, &[binary(name), binary("hsm")]),
+        None => stand_in(&root, &[binary(name)]),
+    }
+    root
+}
+
+fn stand_in(root: &Path, programs: &[PathBuf]) {
+    fs::create_dir_all(root).expect("an own directory");
+    let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/../docker/image");
+    run(Command::new("sh").args(["-euc", STAND_IN, "sh"]).arg(root).arg(shipped).args(programs))
+        .success();
+}

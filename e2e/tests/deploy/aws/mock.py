@@ -1,0 +1,165 @@
+"""Stands in for AWS: evaluates three-zones.yaml, and answers the calls of its machines.
+
+Runs in the test's folder. `plan` prints what the test needs to boot the machines; `serve` answers
+the AWS CLI as far as the template's role allows.
+"""
+
+import fnmatch
+import json
+import re
+import secrets
+import sys
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from urllib.parse import parse_qs
+
+import yaml
+
+
+def long_form(loader, name, node):
+    """Reads `!Sub text` as {"Fn::Sub": "text"}."""
+    is_list = isinstance(node, yaml.SequenceNode)
+    value = loader.construct_sequence(node, deep=True) if is_list else node.value
+    return {name if name == "Ref" else "Fn::" + name: value}
+
+
+yaml.SafeLoader.add_multi_constructor("!", long_form)
+TEMPLATE = yaml.safe_load(Path("deploy/aws/three-zones.yaml").read_text())
+RESOURCES = TEMPLATE["Resources"]
+PSEUDO = {"Region": "eu-west-1", "Partition": "aws", "AccountId": "1", "StackId": "stack"}
+
+
+def reference(name):
+    """A resource's id is its name here."""
+    if name.startswith("AWS::"):
+        return PSEUDO[name[5:]]
+    if name in RESOURCES:
+        return name
+    if "." in name:
+        return property_of(*name.split("."))
+    given = dict(line.split("=", 1) for line in Path("parameters").read_text().splitlines())
+    assert given.keys() <= TEMPLATE["Parameters"].keys(), given
+    parameter = TEMPLATE["Parameters"][name]
+    value = given[name] if name in given else parameter["Default"]
+    assert re.fullmatch(parameter.get("AllowedPattern", ".*"), value), name
+    return value
+
+
+def evaluate(node):
+    match node:
+        case {"Ref": name}:
+            return reference(name)
+        case {"Fn::Sub": text}:
+            return re.sub(r"\$\{(.*?)\}", lambda found: reference(found[1]), text)
+        case {"Fn::Base64": text}:
+            return evaluate(text)
+        case {"Fn::Select": [index, {"Fn::GetAZs": _}]}:
+            return PSEUDO["Region"] + "abc"[index]
+        case dict():
+            return {key: evaluate(value) for key, value in node.items()}
+        case list():
+            return [evaluate(item) for item in node]
+    return node
+
+
+def property_of(resource, name):
+    return evaluate(RESOURCES[resource]["Properties"][name])
+
+
+def of_type(kind):
+    return [name for name, resource in RESOURCES.items() if resource["Type"] == kind]
+
+
+def plan():
+    for name in TEMPLATE["Parameters"]:
+        reference(name)
+    machines = [property_of(name, "PrivateIpAddress") for name in of_type("AWS::EC2::Instance")]
+    members = {"MachineGroup": machines, "BalancerGroup": ["10.77.0.1"], "SshGroup": []}
+    rules = property_of("MachineGroup", "SecurityGroupIngress")
+    rules += [
+        evaluate(RESOURCES[name]["Properties"])
+        for name in of_type("AWS::EC2::SecurityGroupIngress")
+        if property_of(name, "GroupId") == "MachineGroup"
+    ]
+    return {
+        "addresses": machines,
+        "user-data": property_of("Launch", "LaunchTemplateData")["UserData"],
+        "firewall": "".join(
+            f"ip saddr {address} tcp dport {port} accept\n"
+            for rule in rules
+            for address in members[rule["SourceSecurityGroupId"]]
+            for port in range(rule["FromPort"], rule["ToPort"] + 1)
+        ),
+        "health": [
+            property_of(name, "HealthCheckPort") + property_of(name, "HealthCheckPath")
+            for name in of_type("AWS::ElasticLoadBalancingV2::TargetGroup")
+        ],
+    }
+
+
+class Refusal(Exception):
+    """Has the name of AWS's error."""
+
+
+def permit(action, resource):
+    for statement in property_of("Role", "Policies")[0]["PolicyDocument"]["Statement"]:
+        patterns = statement["Resource"]
+        patterns = patterns if isinstance(patterns, list) else [patterns]
+        if statement["Action"] == action and any(fnmatch.fnmatch(resource, it) for it in patterns):
+            return
+    raise Refusal("AccessDeniedException")
+
+
+class Aws(BaseHTTPRequestHandler):
+    stored = {
+        name: secrets.token_hex(property_of(name, "GenerateSecretString")["PasswordLength"] // 2)
+        for name in of_type("AWS::SecretsManager::Secret")
+        if "GenerateSecretString" in RESOURCES[name]["Properties"]
+    }
+
+    def do_GET(self):
+        permit("s3:GetObject", "arn:aws:s3:::" + self.path[1:])
+        self.reply(200, Path("s3" + self.path).read_bytes())
+
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        try:
+            if target := self.headers["X-Amz-Target"]:
+                answer = json.dumps(self.call(target.split(".")[1], json.loads(body)))
+            else:
+                answer = self.signal({key: values[0] for key, values in parse_qs(body).items()})
+            self.reply(200, answer.encode())
+        except Refusal as refusal:
+            self.reply(400, json.dumps({"__type": str(refusal)}).encode())
+
+    def call(self, action, request):
+        if action == "GetParameter":
+            permit("ssm:GetParameter", "arn:aws:ssm:eu-west-1:1:parameter/" + request["Name"])
+            return {"Parameter": {"Value": property_of(request["Name"], "Value")}}
+        name = request["SecretId"]
+        permit("secretsmanager:" + action, name)
+        if action == "PutSecretValue":
+            if self.stored.setdefault(name, request["SecretString"]) != request["SecretString"]:
+                raise Refusal("ResourceExistsException")
+            return {}
+        if name not in self.stored:
+            raise Refusal("ResourceNotFoundException")
+        return {"SecretString": self.stored[name]}
+
+    def signal(self, request):
+        permit("cloudformation:" + request["Action"], request["StackName"])
+        signal = f"{request['LogicalResourceId']} {request['Status']}"
+        Path(request["UniqueId"] + ".signal").write_text(signal)
+        return "<SignalResourceResponse/>"
+
+    def reply(self, status, body):
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+if sys.argv[1] == "plan":
+    print(json.dumps(plan()))
+else:
+    HTTPServer(("10.77.0.1", 4566), Aws).serve_forever()

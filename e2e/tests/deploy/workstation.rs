@@ -1,0 +1,121 @@
+//! The operator's host. It is also the web server behind the site, its visitor, and an authority.
+
+use std::fs;
+use std::ops::Deref;
+use std::path::Path;
+use std::process::Command;
+
+use hsm_e2e::page::{self, Step};
+use hsm_e2e::{Finished, run, wait};
+use hsm_hosts::{Host, Network};
+
+pub(crate) const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/deploy");
+
+pub(crate) struct Workstation {
+    host: Host,
+}
+
+impl Workstation {
+    /// Boots it as host 1. Its file `hosts` stands in for the DNS.
+    pub(crate) fn boot(network: &Network, folder: &Path) -> Self {
+        let this = Self { host: Host::boot(network, 1, folder) };
+        fs::write(this.path("hosts"), "127.0.0.1 localhost\n").unwrap();
+        this.sh("set_up_workstation");
+        this.serve("web", "busybox httpd -f -p 80 -h pages");
+        this
+    }
+
+    /// Runs lines of a shell that knows the functions of `workstation.sh`.
+    pub(crate) fn attempt(&self, lines: &str) -> Finished {
+        let mut shell = Command::new("timeout");
+        // Not among the host's processes: from there `kubectl exec` could enter no pod.
+        shell.args(["900", "nsenter", "--net", "--target", &self.namespaces().first().to_string()]);
+        run(shell.arg("env").args(self.shell(lines)))
+    }
+
+    /// The same, and they must succeed.
+    #[track_caller]
+    pub(crate) fn sh(&self, lines: &str) -> String {
+        let done = self.attempt(lines);
+        assert_eq!(done.code, Some(0), "{lines}\n{}\n{}", done.stdout, done.stderr);
+        done.stdout.trim().to_owned()
+    }
+
+    /// Repeats them until they succeed.
+    #[track_caller]
+    pub(crate) fn until(&self, lines: &str) {
+        wait::until(lines, 4 * wait::PATIENCE, || {
+            std::thread::sleep(std::time::Duration::from_millis(500));
+            (self.attempt(lines).code == Some(0)).then_some(())
+        });
+    }
+
+    /// Runs them in the background.
+    pub(crate) fn serve(&self, name: &str, lines: &str) {
+        self.start(name, Path::new("env"), &self.shell(lines));
+    }
+
+    /// Runs the commands below a heading of docs/deploy.md.
+    #[track_caller]
+    pub(crate) fn follow(&self, heading: &str) -> String {
+        println!("docs/deploy.md: {heading}");
+        self.sh(&commands(heading))
+    }
+
+    /// Does something while new clients keep coming, all of which must get the page.
+    #[track_caller]
+    pub(crate) fn under_visits(&self, what: &str, action: impl FnOnce()) {
+        self.sh("rm -f enough visits.log");
+        self.serve("visits", "until [ -e enough ]; do visit || true; sleep 0.2; done");
+        let await_more = || {
+            let before = self.log("visits").lines().count();
+            wait::patiently("visits", || self.log("visits").lines().count() > before + 10);
+        };
+        await_more();
+        action();
+        await_more();
+        self.sh("touch enough");
+        wait::patiently("the last visit", || !self.runs("visits"));
+        let log = self.log("visits");
+        let (served, failed): (Vec<_>, Vec<_>) = log.lines().partition(|line| *line == "a page");
+        println!("{what}: {} visits served, {} failed", served.len(), failed.len());
+        assert!(failed.is_empty(), "{failed:?}");
+    }
+
+    /// The arguments of `env`. No variable of the caller, such as one that names a real cluster or
+    /// account, gets through.
+    fn shell(&self, lines: &str) -> Vec<String> {
+        let given = |name| std::env::var(name).expect("run this by `cargo xtask images --check`");
+        vec![
+            "-i".to_owned(),
+            format!("PATH={}", given("HSM_E2E_PATH")),
+            format!("PACKAGES={}", given("HSM_E2E_PACKAGES")),
+            format!("DEBIAN={}/check/debian", given("HSM_E2E_IMAGES")),
+            format!("HOME={}", self.path("").display()),
+            format!("TESTS={TESTS}"),
+            "unshare".to_owned(),
+            "--mount".to_owned(),
+            "sh".to_owned(),
+            "-euc".to_owned(),
+            format!("cd; . \"$TESTS/workstation.sh\"\n{lines}"),
+        ]
+    }
+}
+
+impl Deref for Workstation {
+    type Target = Host;
+
+    fn deref(&self) -> &Host {
+        &self.host
+    }
+}
+
+/// The commands below a heading of docs/deploy.md.
+pub(crate) fn commands(heading: &str) -> String {
+    let page = fs::read_to_string(format!("{TESTS}/../../../docs/deploy.md")).unwrap();
+    let lines = page::steps(&[&page], heading).into_iter().filter_map(|step| match step {
+        Step::Command(line) => Some(line + "\n"),
+        Step::File { .. } => None,
+    });
+    lines.collect()
+}

@@ -1,0 +1,81 @@
+//! `cargo xtask images --check`: the linters of `deploy/`, and the tests that are too slow for CI.
+
+use std::io;
+use std::path::Path;
+use std::process::Command;
+
+use crate::cargo::Workspace;
+use crate::error::Error;
+use crate::process::{find, run};
+use crate::tools;
+
+const KUBERNETES: [&str; 4] = ["helm", "kubectl", "kube-apiserver", "kube-controller-manager"];
+
+const FROM_DEBIAN: [(&str, &str); 5] = [
+    ("shellcheck", "shellcheck"),
+    ("mmdebstrap", "mmdebstrap"),
+    ("apt-ftparchive", "apt-utils"),
+    ("busybox", "busybox"),
+    ("pebble", "pebble"),
+];
+
+/// Lines for a shell in the repository's root.
+const LINTERS: [&str; 5] = [
+    "helm version --short && helm lint --strict deploy/chart",
+    "helm lint --strict deploy/chart --values deploy/site.yaml --set kms.enabled=true",
+    "cfn-lint --version && cfn-lint deploy/aws/three-zones.yaml",
+    "shellcheck --version | grep version: && shellcheck -x $(find deploy -name '*.sh')",
+    "kube-apiserver --version && etcd --version | grep etcd",
+];
+
+pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Result<(), Error> {
+    let folder = images.join("check");
+    provide(workspace, &folder)?;
+    let own = ["python/bin", "kubernetes/bin"].map(|programs| folder.join(programs));
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let path = std::env::join_paths(own.into_iter().chain(std::env::split_paths(&path)))
+        .map_err(io::Error::other)?;
+    for line in LINTERS {
+        println!("$ {line}");
+        let mut shell = Command::new("sh");
+        shell.current_dir(workspace.root()).env("PATH", &path).args(["-c", line]);
+        run(shell, line)?;
+    }
+    let mut tests = workspace.cargo(&["test", "--workspace", "--test=compose", "--test=deploy"]);
+    tests.args(["--", "--include-ignored", "--test-threads=1", "--nocapture"]);
+    tests.env("HSM_E2E_IMAGES", images).env("HSM_E2E_PACKAGES", packages);
+    // Not as PATH: with another one, cargo may build dependencies again.
+    tests.env("HSM_E2E_PATH", path).env("HSM_TEST_REQUIRE_TOOLS", "1");
+    run(tests, "running the deployments")
+}
+
+/// Installs what is missing: Debian's packages in the system, all else in `folder`.
+fn provide(workspace: &Workspace, folder: &Path) -> Result<(), Error> {
+    tools::for_hosts()?;
+    FROM_DEBIAN.into_iter().try_for_each(|(name, package)| tools::program(name, package))?;
+    std::fs::create_dir_all(folder).map_err(Error::file(folder))?;
+    let install = |line: &str| {
+        println!("xtask: in {}: {line}", folder.display());
+        let mut shell = Command::new("sh");
+        shell.current_dir(folder).env("SOURCE", workspace.root()).args(["-c", line]);
+        run(shell, line)
+    };
+    let is_there = |name| find(name).is_some() || folder.join("kubernetes/bin").join(name).exists();
+    if !KUBERNETES.into_iter().all(is_there) {
+        if find("micromamba").is_none() {
+            let programs = KUBERNETES.join(", ");
+            return Err(Error::Images(format!("install {programs}, or micromamba to fetch them")));
+        }
+        install(
+            "micromamba create -qy -p \"$PWD/kubernetes\" -c conda-forge kubernetes-helm=4.2.0 \
+             kubernetes-server=1.34.3 kubernetes-client=1.34.3",
+        )?;
+    }
+    if !folder.join("python/bin/cfn-lint").exists() {
+        install("python3 -m venv python && python/bin/pip install -q cfn-lint==1.64.0")?;
+    }
+    if !folder.join("debian").exists() {
+        install("sh \"$SOURCE/e2e/tests/deploy/debian.sh\" \"$PWD/debian\"")?;
+    }
+    Ok(())
+}
