@@ -9,14 +9,16 @@ use std::time::{Duration, Instant};
 use mio::net::UnixStream;
 use mio::{Events, Interest, Poll, Token};
 use sd_notify::NotifyState;
-use signal_hook::consts::{SIGCHLD, SIGHUP, SIGSYS};
+use signal_hook::consts::{SIGCHLD, SIGHUP, SIGSYS, SIGUSR2};
 
 mod backoff;
 mod process;
+mod program;
 mod reload;
 
 use backoff::Backoff;
 use process::ReplicaProcess;
+use program::Program;
 use reload::{RollingRestart, Step};
 
 use crate::check;
@@ -28,9 +30,11 @@ use crate::shutdown::{self, Shutdown};
 const SHUTDOWN: Token = Token(usize::MAX);
 const CHILD_ENDED: Token = Token(usize::MAX - 1);
 const HANGUP: Token = Token(usize::MAX - 2);
+const UPGRADE: Token = Token(usize::MAX - 3);
 
 /// Runs the replicas that `config` asks for until a signal or, with `exit_with_stdin`, the end of
-/// standard input. SIGHUP has them read the configuration again, one after the other.
+/// standard input. SIGHUP has them read the configuration again, one after the other. SIGUSR2
+/// does the same with the program that is in this one's file by then.
 ///
 /// # Errors
 ///
@@ -58,8 +62,8 @@ pub(crate) fn run(
         shutdown::signal_pipe(&[SIGHUP]).map(|(hangups, _kept_by_the_handler)| Some(hangups))
     };
     let hangups = hangups.map_err(StartError::system("can't catch signals"))?;
-    let _pid_file = PidFile::write(config.socket_dir.join("supervisor.pid"))?;
     let supervisor = Supervisor::new(config, config_path, shutdown, hangups);
+    let _pid_file = PidFile::write(config.socket_dir.join("supervisor.pid"))?;
     supervisor.map_err(StartError::system("can't watch replicas"))?.run()
 }
 
@@ -71,6 +75,13 @@ struct Supervisor<'a> {
     child_ended: UnixStream,
     /// Requests to read the configuration again.
     hangups: Option<UnixStream>,
+    /// Requests to change to the program that is `installed`.
+    upgrades: UnixStream,
+    /// The file that this process was started from.
+    installed: PathBuf,
+    program: Program,
+    /// During an upgrade: the program to go back to if the new one does not start.
+    previous_program: Option<Program>,
     replicas: Vec<Replica>,
     rolling_restart: RollingRestart,
     /// Whether any replica has ever served. From then on the configuration is known to work, and
@@ -121,6 +132,8 @@ impl<'a> Supervisor<'a> {
         if let Some(hangups) = &mut hangups {
             poll.registry().register(hangups, HANGUP, Interest::READABLE)?;
         }
+        let (mut upgrades, _kept_by_the_handler) = shutdown::signal_pipe(&[SIGUSR2])?;
+        poll.registry().register(&mut upgrades, UPGRADE, Interest::READABLE)?;
         let now = Instant::now();
         let replicas = (0..config.replicas)
             .map(|index| Replica {
@@ -138,6 +151,10 @@ impl<'a> Supervisor<'a> {
             shutdown,
             child_ended,
             hangups,
+            upgrades,
+            installed: std::env::current_exe()?,
+            program: Program::Own,
+            previous_program: None,
             replicas,
             rolling_restart: RollingRestart::default(),
             ever_ready: false,
@@ -166,6 +183,10 @@ impl<'a> Supervisor<'a> {
             if events.iter().any(|event| event.token() == HANGUP) {
                 self.hangups.as_mut().map(shutdown::drain);
                 self.reload();
+            }
+            if events.iter().any(|event| event.token() == UPGRADE) {
+                shutdown::drain(&mut self.upgrades);
+                self.upgrade();
             }
             self.note_ready();
             self.reap();
@@ -209,6 +230,7 @@ impl<'a> Supervisor<'a> {
                 continue;
             }
             let started = ReplicaProcess::start(
+                &self.program,
                 &self.config_path,
                 replica.index,
                 others_serve,
@@ -255,6 +277,9 @@ impl<'a> Supervisor<'a> {
                 tracing::info!(replica = replica.index, pid, after_ms, "engine ready");
             }
         }
+        if self.rolling_restart.is_over() && self.previous_program.take().is_some() {
+            tracing::info!("all engines run the new program");
+        }
     }
 
     /// Logs the replicas that have died, and schedules their restart.
@@ -280,6 +305,14 @@ impl<'a> Supervisor<'a> {
                 replica.state = State::Waiting(Instant::now());
                 continue;
             }
+            if let Some(previous) = self.previous_program.take_if(|_| served.is_none()) {
+                tracing::error!(
+                    replica = index,
+                    "the new program did not start; back to the old one"
+                );
+                self.program = previous;
+                self.rolling_restart.cancel();
+            }
             replica.cannot_start = served.is_none()
                 && matches!(
                     status.code().map(u8::try_from),
@@ -300,7 +333,7 @@ impl<'a> Supervisor<'a> {
     /// Restarts all replicas with the new configuration, one after the other, if they would start
     /// with it.
     fn reload(&mut self) {
-        match reload::check(self.config, &self.config_path) {
+        match reload::check(&self.program, self.config, &self.config_path) {
             Ok(()) => {
                 tracing::info!(
                     "the configuration is read again: the engines are started anew, one after the \
@@ -314,6 +347,22 @@ impl<'a> Supervisor<'a> {
                      {obstacle}"
                 );
             }
+        }
+    }
+
+    /// The same as [`Self::reload`], with the program that is installed now.
+    fn upgrade(&mut self) {
+        let checked = Program::open(&self.installed)
+            .map_err(|error| format!("{}: {error}", self.installed.display()))
+            .and_then(|new| reload::check(&new, self.config, &self.config_path).map(|()| new));
+        match checked {
+            Ok(new) => {
+                tracing::info!("the engines change to the new program, one after the other");
+                let previous = std::mem::replace(&mut self.program, new);
+                self.previous_program.get_or_insert(previous);
+                self.rolling_restart.begin(self.config.replicas);
+            }
+            Err(obstacle) => tracing::error!("the engines go on with the old program: {obstacle}"),
         }
     }
 

@@ -3,11 +3,13 @@
 use std::io::{self, Read};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStdin, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use mio::unix::pipe::Receiver;
 use mio::{Interest, Registry, Token};
+
+use super::program::Program;
 
 /// A running replica.
 ///
@@ -24,18 +26,19 @@ pub(super) struct ReplicaProcess {
 }
 
 impl ReplicaProcess {
-    /// Starts this same executable, even if its file was replaced since, as replica `index`.
+    /// Starts `program` as replica `index`.
     ///
     /// The replica gets a process group of its own, so that Ctrl-C at a terminal reaches the
     /// supervisor only. If `others_serve`, it starts at a lower priority than theirs.
     pub(super) fn start(
+        program: &Program,
         config: &Path,
         index: u16,
         others_serve: bool,
         registry: &Registry,
     ) -> io::Result<Self> {
-        let mut child = Command::new("/proc/self/exe")
-            .arg0("hsm-engine")
+        let mut child = program
+            .command()
             .args(["replica", "--index", &index.to_string(), "--config"])
             .arg(config)
             .args(others_serve.then_some("--give-way"))

@@ -4,14 +4,14 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
+use super::program::Program;
 use crate::config::{Config, Unseal};
 
-/// Checks whether the replicas of `config` can be restarted with what its file says now. The error
-/// is the reason why not.
-pub(super) fn check(config: &Config, path: &Path) -> Result<(), String> {
+/// Checks whether the replicas of `config` can be restarted as `program`, with what its file says
+/// now. The error is the reason why not.
+pub(super) fn check(program: &Program, config: &Config, path: &Path) -> Result<(), String> {
     let new = Config::load(path).map_err(|error| error.to_string())?;
     let takes_a_restart = [
         ("state-dir", new.state_dir != config.state_dir),
@@ -28,10 +28,13 @@ pub(super) fn check(config: &Config, path: &Path) -> Result<(), String> {
         );
     }
     // A process of its own runs the check, so that the supervisor never reads a secret.
-    let check = Command::new("/proc/self/exe").arg("check").arg("--config").arg(path).output();
+    let check = program.command().arg("check").arg("--config").arg(path).output();
     let check = check.map_err(|error| format!("it can't be checked: {error}"))?;
     if check.status.success() {
         return Ok(());
+    }
+    if check.stderr.is_empty() {
+        return Err(format!("its check failed ({})", check.status));
     }
     let said = String::from_utf8_lossy(&check.stderr);
     Err(said.trim().trim_start_matches("hsm-engine: ").to_owned())
@@ -68,6 +71,15 @@ impl RollingRestart {
     /// Restarts all `replicas`, even those that were just restarted.
     pub(super) fn begin(&mut self, replicas: u16) {
         self.waiting = (0..replicas).collect();
+    }
+
+    /// Leaves the replicas whose turn has not come as they are.
+    pub(super) fn cancel(&mut self) {
+        self.waiting.clear();
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.waiting.is_empty() && self.current.is_none()
     }
 
     /// The action that is due at `now`. The next replica is ended only while `all_serve`.

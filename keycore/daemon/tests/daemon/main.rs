@@ -9,6 +9,7 @@ mod disk_full;
 mod fixture;
 mod hostile_peers;
 mod log_page;
+mod new_program;
 mod peer;
 mod remote;
 mod same_user;

@@ -1,0 +1,33 @@
+//! The executable that replicas are started from.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+/// An executable that stays the same when its file is replaced. So a replica that dies while a new
+/// version is being installed comes back in a version that was checked.
+#[derive(Debug)]
+pub(super) enum Program {
+    /// The one that the supervisor runs.
+    Own,
+    Opened(File),
+}
+
+impl Program {
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
+        File::open(path).map(Self::Opened)
+    }
+
+    pub(super) fn command(&self) -> Command {
+        let mut command = match self {
+            Self::Own => Command::new("/proc/self/exe"),
+            // The child has this descriptor until the kernel has loaded the program.
+            Self::Opened(file) => Command::new(format!("/proc/self/fd/{}", file.as_raw_fd())),
+        };
+        command.arg0("hsm-engine");
+        command
+    }
+}

@@ -1,0 +1,64 @@
+//! SIGUSR2 has the supervisor start its replicas from the file that has replaced its own.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::fixture::{Daemon, send_signal};
+
+const ENGINE: &str = env!("CARGO_BIN_EXE_hsm-engine");
+
+/// Puts a new file in place of the old one, as package managers do.
+fn install(program: &str, file: &Path) {
+    assert!(Command::new("install").arg(program).arg(file).status().unwrap().success());
+}
+
+fn start_from_a_copy() -> (TempDir, PathBuf, Daemon) {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("hsm-engine");
+    install(ENGINE, &file);
+    let in_its_place = ["sh", "-c", r#"shift; exec "$0" "$@""#, file.to_str().unwrap()];
+    let daemon = Daemon::start_under(&in_its_place, "");
+    (directory, file, daemon)
+}
+
+#[test]
+fn replicas_change_to_the_new_program_and_keep_it() {
+    let (_directory, file, daemon) = start_from_a_copy();
+    let before = [0, 1].map(|index| (index, daemon.replica_pid(index)));
+    install(ENGINE, &file);
+    send_signal(daemon.pid(), Signal::USR2);
+    let [first, _] = before.map(|(index, pid)| daemon.await_replica(index, pid));
+    daemon.await_log("all engines run the new program");
+    // Only root may look into an engine's process.
+    if rustix::process::geteuid().is_root() {
+        assert_eq!(fs::read_link(format!("/proc/{first}/exe")).unwrap(), file);
+    }
+
+    fs::remove_file(&file).unwrap();
+    send_signal(first, Signal::KILL);
+    daemon.await_replica(0, Some(first));
+}
+
+#[test]
+fn engines_go_on_if_the_new_program_is_of_no_use() {
+    let (_directory, file, daemon) = start_from_a_copy();
+    let before = [0, 1].map(|index| daemon.replica_pid(index));
+    fs::remove_file(&file).unwrap();
+    send_signal(daemon.pid(), Signal::USR2);
+    daemon.await_log("No such file");
+    install("/bin/false", &file);
+    send_signal(daemon.pid(), Signal::USR2);
+    daemon.await_log("its check failed (exit status: 1)");
+    assert_eq!([0, 1].map(|index| daemon.replica_pid(index)), before);
+
+    // This one passes the check, and never serves.
+    install("/bin/true", &file);
+    send_signal(daemon.pid(), Signal::USR2);
+    daemon.await_log("the new program did not start");
+    daemon.await_replica(0, before[0]);
+    assert_eq!(daemon.replica_pid(1), before[1]);
+}
