@@ -75,6 +75,10 @@ fn the_commands_of_the_page_work_in_its_order() {
     follow(&machine, "### Sockets held by systemd", &[]);
     assert_served(&machine);
     follow(&machine, "## The engines", &[]);
+    wait::until("the engines are replaced", Duration::from_secs(60), || {
+        machine.log().contains("all engines run the new program").then_some(())
+    });
+    follow(&machine, "### By a restart", &[]);
     machine.await_engines();
     assert_served(&machine);
 
