@@ -204,6 +204,24 @@ fn a_site_whose_key_is_rotated_away_is_seen_everywhere() {
 }
 
 #[test]
+fn a_site_whose_key_is_disabled_is_seen_everywhere_and_comes_back() {
+    let Some(openssl) = tool::find("openssl") else { return };
+    let (stack, directory, upstream) =
+        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let certificate = stack.state_dir().join("localhost.pem");
+    let proxy = Watched::start(&stack, directory.path(), &upstream.url(), &certificate);
+    proxy.is_green();
+    run(stack.hsm_as("web").args(["key", "disable", "localhost", "--wait"])).success();
+    wait::until("a refused client", TIMEOUT, || {
+        (!proxy.serves(&openssl, &certificate)).then_some(())
+    });
+    proxy.is_red("no-key", "the key is disabled");
+    run(stack.hsm_as("web").args(["key", "enable", "localhost"])).success();
+    proxy.is_green();
+    assert!(proxy.serves(&openssl, &certificate));
+}
+
+#[test]
 fn the_hook_for_certbot_in_the_manual_works() {
     let Some(openssl) = tool::find("openssl") else { return };
     let (stack, directory, upstream) =

@@ -13,8 +13,8 @@ use keycore_client::{
     TlsFiles, TlsName, listed_engines, with_directories,
 };
 use keycore_wire::{
-    Effect, FindKey, KeyId, KeyInfo, KeySelector, Logout, Operation, QuorumPropose, RefusalCode,
-    Secret, UserName, encode_request,
+    Effect, FindKey, KEPT_FOR_EVER, KeyId, KeyInfo, KeySelector, Logout, Operation, QuorumPropose,
+    RefusalCode, Secret, UserName, encode_request,
 };
 use zeroize::Zeroizing;
 
@@ -180,7 +180,7 @@ impl LoggedIn {
 
 fn before_rotation(old: KeyId, found: Option<&KeyInfo>) -> String {
     match found {
-        Some(KeyInfo { retired_until: Some(end), .. }) => format!(
+        Some(KeyInfo { retired_until: Some(end), .. }) if *end != KEPT_FOR_EVER => format!(
             "this key replaced id:{old}: name that one for data and signatures that are older. It \
              is deleted on {}",
             timestamp(*end)

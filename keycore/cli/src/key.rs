@@ -21,6 +21,7 @@ use crate::wait::Wait;
 mod manage;
 mod names;
 mod new;
+mod versions;
 mod view;
 mod wrap;
 
@@ -29,8 +30,9 @@ use names::{Names, add_to, describe, set_names};
 pub(crate) use names::{given_id, given_label, names_of};
 pub(crate) use new::NewKey;
 use new::{Form, Pair, SecretKey};
-use view::listing;
+use versions::{States, VersionsCommand, rotate_and_keep, with_state};
 pub(crate) use view::{details, view};
+use view::{details_in, listing, view_in};
 use wrap::{Wrapped, Wrapping, unwrap, wrap};
 
 #[derive(Subcommand)]
@@ -123,10 +125,15 @@ pub(crate) enum KeyCommand {
         /// is deleted for good
         #[arg(long, value_name = "TIME", default_value = "30d")]
         grace: Grace,
+        /// Keep the old key, and all before it, until the whole key is deleted
+        #[arg(long, conflicts_with = "grace")]
+        keep: bool,
         /// Don't ask for confirmation if --grace 0s deletes the old key at once
         #[arg(long)]
         yes: bool,
     },
+    #[command(flatten)]
+    OfAllVersions(VersionsCommand),
     /// Delete all keys and objects of a user for good; admins only
     Zeroize {
         /// Name of the user
@@ -169,11 +176,11 @@ impl KeyCommand {
             Self::Unwrap(wrapped) => connection.as_user(|engine| unwrap(engine, wrapped)),
             Self::List => connection.as_user(list),
             Self::Info { key } => connection.as_user(|engine| {
-                let key = engine.find(key)?;
+                let (key, state) = with_state(engine, engine.find(key)?)?;
                 let names = names_of(engine, key.id)?;
-                let mut data = view(&key);
+                let mut data = view_in(&key, state);
                 add_to(&mut data, &names);
-                Ok(Answer::new(details(&key) + &describe(&names), data))
+                Ok(Answer::new(details_in(&key, state) + &describe(&names), data))
             }),
             Self::Public { key, out } => {
                 out.check()?;
@@ -196,7 +203,11 @@ impl KeyCommand {
                 wait.as_user(connection, |engine| unshare(engine, key, with))
             }
             Self::Shares { key } => connection.as_user(|engine| shares(engine, key)),
-            Self::Rotate { key, grace, yes } => {
+            Self::OfAllVersions(command) => command.run(connection),
+            Self::Rotate { key, keep: true, .. } => {
+                connection.as_user(|engine| rotate_and_keep(engine, key))
+            }
+            Self::Rotate { key, grace, yes, keep: false } => {
                 if grace.is_none() {
                     connection.confirm(
                         *yes,
@@ -283,16 +294,18 @@ fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
     let own = pages(|after| engine.call(&ListKeys { after, limit: MAX_PAGE }))?;
     let shared = pages(|after| engine.call(&ListSharedKeys { after, limit: MAX_PAGE }))?;
     let session = engine.call(&ListSessionKeys)?.keys;
-    let views = |keys: &[KeyInfo]| keys.iter().map(view).collect::<Vec<_>>();
+    let states = States::ask(engine, own.iter().chain(&shared))?;
+    let views =
+        |keys: &[KeyInfo]| keys.iter().map(|key| view_in(key, states.of(key))).collect::<Vec<_>>();
     let data = json!({ "keys": views(&own), "shared": views(&shared), "session": views(&session) });
-    let mut text = listing(&own);
+    let mut text = listing(&own, &states);
     if !shared.is_empty() {
         text.push_str("\n\nShared with you:\n");
-        text.push_str(&listing(&shared));
+        text.push_str(&listing(&shared, &states));
     }
     if !session.is_empty() {
         text.push_str("\n\nOf this session:\n");
-        text.push_str(&listing(&session));
+        text.push_str(&listing(&session, &states));
     }
     Ok(Answer::new(text, data))
 }

@@ -100,9 +100,10 @@ fn code_of(refusal: &Refusal) -> CK_RV {
         RefusalCode::TooManySessions => CKR_SESSION_COUNT,
         RefusalCode::PermissionDenied | RefusalCode::QuorumRequired => CKR_ACTION_PROHIBITED,
         RefusalCode::NotFound => CKR_KEY_HANDLE_INVALID,
-        RefusalCode::KeyNotSuitable | RefusalCode::NotATlsHandshake => {
-            CKR_KEY_FUNCTION_NOT_PERMITTED
-        }
+        RefusalCode::KeyNotSuitable
+        | RefusalCode::NotATlsHandshake
+        | RefusalCode::KeyDisabled
+        | RefusalCode::KeyPendingDeletion => CKR_KEY_FUNCTION_NOT_PERMITTED,
         RefusalCode::InvalidKey | RefusalCode::InvalidAttributes | RefusalCode::AlreadyExists => {
             CKR_TEMPLATE_INCONSISTENT
         }

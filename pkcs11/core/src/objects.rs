@@ -34,6 +34,7 @@ use keycore_wire::{
 
 use crate::fault::{Fault, Result};
 use crate::module::{Library, Module};
+use crate::objects::list::Which;
 use crate::objects::unique_id::{Half, UniqueId};
 use crate::template::Template;
 
@@ -180,6 +181,31 @@ impl Module {
         handle: CK_OBJECT_HANDLE,
     ) -> Result<Object> {
         self.with(|library| Ok(library.find(session, handle)?.object))
+    }
+
+    /// Returns what a handle stands for, to be used as a key.
+    pub(crate) fn object_to_use(
+        &self,
+        session: CK_SESSION_HANDLE,
+        handle: CK_OBJECT_HANDLE,
+    ) -> Result<Object> {
+        Ok(self.find_to_use(session, handle)?.object)
+    }
+
+    /// Reads a key without usages again: it may have been disabled when it was found, and programs
+    /// keep their handles.
+    fn find_to_use(&self, session: CK_SESSION_HANDLE, handle: CK_OBJECT_HANDLE) -> Result<Found> {
+        let find = || self.with(|library| library.find(session, handle));
+        let found = find()?;
+        if let Object::PrivateKey(key) | Object::PublicKey(key) | Object::SecretKey(key) =
+            &found.object
+            && !key.info.attributes.has_any(Attributes::USAGES)
+            && let Ok(id) = key.id.clone().try_into()
+            && self.look_up::<Key>(found.slot, &Which::WithId(id)).is_ok()
+        {
+            return find();
+        }
+        Ok(found)
     }
 
     /// `C_GetAttributeValue`: an answer for each of `kinds`, in their order.

@@ -493,7 +493,7 @@ impl Module {
 
     /// Returns the key of an operation.
     fn key(&self, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Result<Object> {
-        self.object(session, key).map_err(|fault| match fault.code {
+        self.object_to_use(session, key).map_err(|fault| match fault.code {
             CKR_OBJECT_HANDLE_INVALID => Fault { code: CKR_KEY_HANDLE_INVALID, ..fault },
             _ => fault,
         })

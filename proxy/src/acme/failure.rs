@@ -21,7 +21,8 @@ pub(super) enum Failure {
     #[error(transparent)]
     Encoding(#[from] hsm_certs::Error),
     #[error(
-        "the key labelled {0} is not of the type that it should be: delete it, or name another"
+        "the key labelled {0} is not of the type that it should be: delete it, or name another; \
+         if it is only disabled, enable it"
     )]
     WrongKey(String),
     // This machine.

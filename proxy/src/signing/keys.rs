@@ -104,7 +104,7 @@ pub enum KeyFate {
         /// When it is deleted, if it was rotated.
         retired_until: Option<OffsetDateTime>,
     },
-    /// The key is not there any more, or this user may not use it any more.
+    /// The key is not there any more, is not enabled, or this user may not use it any more.
     Gone,
 }
 

@@ -62,8 +62,8 @@ impl ProofError {
     /// Returns why a handshake of this end was not signed.
     pub(crate) fn of(end: End, error: &keycore_client::Error) -> Self {
         use RefusalCode::{
-            KeyExhausted, KeyNotSuitable, MechanismNotOffered, NotATlsHandshake, NotFound,
-            PermissionDenied, QuorumRequired,
+            KeyDisabled, KeyExhausted, KeyNotSuitable, KeyPendingDeletion, MechanismNotOffered,
+            NotATlsHandshake, NotFound, PermissionDenied, QuorumRequired,
         };
         let keycore_client::Error::Refused(refusal) = error else {
             let advice = advice(error).map_or_else(String::new, |advice| format!(": {advice}"));
@@ -73,9 +73,8 @@ impl ProofError {
             NotFound => Self::NoKey,
             // The message is a handshake and the scheme is the key's, so it can only be the usage.
             KeyNotSuitable | NotATlsHandshake => Self::WrongUsage(end.usage()),
-            KeyExhausted | MechanismNotOffered | PermissionDenied | QuorumRequired => {
-                Self::Refused(refusal.to_string().into())
-            }
+            KeyDisabled | KeyPendingDeletion | KeyExhausted | MechanismNotOffered
+            | PermissionDenied | QuorumRequired => Self::Refused(refusal.to_string().into()),
             _ => Self::NobodyAsked(error.to_string().into()),
         }
     }

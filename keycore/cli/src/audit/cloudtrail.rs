@@ -5,7 +5,8 @@
 //! CloudTrail has no field for.
 
 use data_encoding::HEXLOWER;
-use keycore_audit::{Command, Outcome, Peer, Record};
+use keycore_audit::{Command, Outcome, Peer, Record, RecordedContext};
+use keycore_wire::{Operation, RecordEvent};
 use serde_json::{Value, json};
 
 use super::record::{command, moment, outcome, peer_view, subject_view};
@@ -13,8 +14,11 @@ use super::record::{command, moment, outcome, peer_view, subject_view};
 /// Version of the event format.
 const EVENT_VERSION: &str = "1.11";
 
-/// The source of all events.
+/// The source of all events that have no context.
 const EVENT_SOURCE: &str = "hsm-engine";
+
+/// Most levels of a client's parameters. Parsers refuse a whole file for one value with many more.
+const MAX_DEPTH: usize = 16;
 
 pub(super) fn event(record: &Record<'_>) -> Value {
     let entry = &record.entry;
@@ -50,17 +54,69 @@ pub(super) fn event(record: &Record<'_>) -> Value {
             "peer": entry.peer.map(peer_view),
         },
     });
+    let (context, detail) = entry.context_and_detail();
     match entry.outcome {
         Outcome::Refused(code) => {
             event["errorCode"] = code.name().into();
-            event["errorMessage"] = entry.detail.into();
+            event["errorMessage"] = detail.into();
         }
-        Outcome::Done if !entry.detail.is_empty() => {
-            event["responseElements"] = json!({ "detail": entry.detail });
+        Outcome::Done if !detail.is_empty() => {
+            event["responseElements"] = json!({ "detail": detail });
         }
         Outcome::Begun | Outcome::Done => {}
     }
+    if let Some(context) = context {
+        add_context(&mut event, record, &context);
+    }
     event
+}
+
+/// Names the event as the client does. What the engine knows moves to `additionalEventData`, and
+/// the source is never the engine's, whatever the client calls itself.
+fn add_context(event: &mut Value, record: &Record<'_>, context: &RecordedContext<'_>) {
+    let RecordedContext { said, error, whole_sha256 } = *context;
+    let entry = &record.entry;
+    event["additionalEventData"]["operation"] = entry.operation.into();
+    event["additionalEventData"]["subject"] = event["requestParameters"].take();
+    event["eventSource"] = match said.service {
+        "" => "hsm-client".into(),
+        service => format!("{service}.hsm-client").into(),
+    };
+    if entry.opcode == RecordEvent::OPCODE {
+        event["eventType"] = "HsmClientEvent".into();
+    }
+    if !said.action.is_empty() {
+        event["eventName"] = said.action.into();
+    }
+    if !said.principal.is_empty() {
+        event["userIdentity"]["arn"] = said.principal.into();
+    }
+    if !said.request_id.is_empty() {
+        event["requestID"] = said.request_id.into();
+    }
+    if entry.outcome == Outcome::Done && !error.is_empty() {
+        event["errorCode"] = error.into();
+    }
+    // Readers of CloudTrail expect an object or null. Parameters that were cut are neither.
+    match serde_json::from_str(said.parameters) {
+        Ok(parameters @ Value::Object(_)) if !is_too_deep(&parameters, MAX_DEPTH) => {
+            event["requestParameters"] = parameters
+        }
+        _ if said.parameters.is_empty() => {}
+        _ => event["additionalEventData"]["parametersText"] = said.parameters.into(),
+    }
+    if let Some(hash) = whole_sha256 {
+        event["additionalEventData"]["contextSha256"] = hash.into();
+    }
+}
+
+fn is_too_deep(value: &Value, levels: usize) -> bool {
+    let inner = |value| levels == 0 || is_too_deep(value, levels - 1);
+    match value {
+        Value::Array(values) => values.iter().any(inner),
+        Value::Object(fields) => fields.values().any(inner),
+        _ => false,
+    }
 }
 
 fn identity(record: &Record<'_>) -> Value {

@@ -19,7 +19,8 @@ pub(crate) struct FilterArguments {
     /// Only records before this time
     #[arg(long, value_name = "TIME")]
     until: Option<Moment>,
-    /// Only this operation, such as TlsSign or KeyDelete; may be given several times
+    /// Only this operation, such as TlsSign or DeleteKey, or this action of a gateway; may be given
+    /// several times
     #[arg(long = "operation", value_name = "NAME")]
     operations: Vec<String>,
     /// Only the log of this engine; may be given several times
@@ -50,12 +51,18 @@ impl<'a> Filter<'a> {
     pub(super) fn passes(&self, record: &Record<'_>) -> bool {
         let FilterArguments { since, until, operations, replicas, refused } = self.arguments;
         let entry = &record.entry;
+        let context = entry.context_and_detail().0;
+        let is_called = |name: &String| {
+            name.eq_ignore_ascii_case(entry.operation)
+                || context.is_some_and(|context| name.eq_ignore_ascii_case(context.said.action))
+        };
+        let is_refused = matches!(entry.outcome, Outcome::Refused(_))
+            || context.is_some_and(|context| !context.error.is_empty());
         since.is_none_or(|since| entry.time_micros >= since.micros)
             && until.is_none_or(|until| entry.time_micros < until.micros)
-            && (operations.is_empty()
-                || operations.iter().any(|name| name.eq_ignore_ascii_case(entry.operation)))
+            && (operations.is_empty() || operations.iter().any(is_called))
             && (replicas.is_empty() || replicas.contains(&record.replica))
-            && (!refused || matches!(entry.outcome, Outcome::Refused(_)))
+            && (!refused || is_refused)
             && self.user.is_none_or(|user| entry.user.is_some_and(|by| by.name == user.as_str()))
     }
 }

@@ -1,7 +1,7 @@
 //! Shows one record, for people and for programs.
 
 use data_encoding::HEXLOWER;
-use keycore_audit::{Command, Outcome, Peer, Record, Subject};
+use keycore_audit::{Command, Entry, Outcome, Peer, Record, RecordedContext, Subject};
 use keycore_wire::UnixMillis;
 use serde_json::{Value, json};
 
@@ -29,9 +29,10 @@ pub(super) fn line(record: &Record<'_>) -> Line {
         printable(entry.operation),
         subject(&entry.subject),
         outcome.to_owned(),
-        printable(entry.detail),
+        printable(&describe_detail(entry)),
     ];
-    let view = json!({
+    let (context, detail) = entry.context_and_detail();
+    let mut view = json!({
         "time": moment(entry.time_micros),
         "time_micros": entry.time_micros,
         "replica": record.replica,
@@ -47,10 +48,31 @@ pub(super) fn line(record: &Record<'_>) -> Line {
         "operation": entry.operation,
         "subject": subject_view(&entry.subject),
         "outcome": outcome,
-        "detail": entry.detail,
+        "detail": detail,
         "head": HEXLOWER.encode(&record.head.0),
     });
+    if let Some(RecordedContext { said, error, whole_sha256 }) = context {
+        view["context"] = json!({
+            "service": said.service,
+            "action": said.action,
+            "principal": said.principal,
+            "request_id": said.request_id,
+            "parameters": said.parameters,
+            "error": error,
+            "whole_sha256": whole_sha256,
+        });
+    }
     Line { row, view }
+}
+
+/// The engine's own words, and then for whom the client acted.
+pub(super) fn describe_detail(entry: &Entry<'_>) -> String {
+    let (context, detail) = entry.context_and_detail();
+    let Some(RecordedContext { said, error, .. }) = context else { return detail.to_owned() };
+    let mut parts = vec![said.service, said.action, said.principal, error];
+    parts.retain(|part| !part.is_empty());
+    let between = if detail.is_empty() { "" } else { "; " };
+    format!("{detail}{between}the client says: {}", parts.join(" "))
 }
 
 pub(super) fn outcome(outcome: Outcome) -> &'static str {

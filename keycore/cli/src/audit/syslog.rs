@@ -4,10 +4,10 @@ use std::fmt::Write;
 use std::str::FromStr;
 
 use data_encoding::HEXLOWER;
-use keycore_audit::{Outcome, Peer, Record, Subject};
+use keycore_audit::{Outcome, Peer, Record, RecordedContext, Subject};
 use keycore_wire::UnixMillis;
 
-use super::record::{command, outcome, subject};
+use super::record::{command, describe_detail, outcome, subject};
 use crate::key_argument::SchemeArgument;
 use crate::output::printable;
 use crate::output::timestamp;
@@ -58,7 +58,8 @@ impl Syslog<'_> {
         let user = entry.user.as_ref().map_or("-", |user| user.name);
         let (user, operation) = (printable(user), printable(entry.operation));
         let mut text = format!("{user}: {operation}");
-        for part in [&subject(&entry.subject), outcome(entry.outcome), &printable(entry.detail)] {
+        let detail = printable(&describe_detail(entry));
+        for part in [&subject(&entry.subject), outcome(entry.outcome), &detail] {
             if !part.is_empty() {
                 text.push_str(", ");
                 text.push_str(part);
@@ -128,7 +129,17 @@ fn structured(record: &Record<'_>, line: &mut String) {
         }
     }
     parameter("outcome", outcome(entry.outcome));
-    parameter("detail", entry.detail);
+    let (context, detail) = entry.context_and_detail();
+    parameter("detail", detail);
+    if let Some(RecordedContext { said, error, whole_sha256 }) = context {
+        parameter("service", said.service);
+        parameter("action", said.action);
+        parameter("principal", said.principal);
+        parameter("requestId", said.request_id);
+        parameter("error", error);
+        parameter("contextSha256", whole_sha256.unwrap_or_default());
+        parameter("parameters", said.parameters);
+    }
     line.push(']');
 }
 

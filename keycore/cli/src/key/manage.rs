@@ -89,10 +89,10 @@ pub(super) fn shares(engine: &LoggedIn, key: &KeyArgument) -> Result<Answer, Fai
     Ok(Answer::new(text, json!({ "id": key.to_string(), "with": names })))
 }
 
-/// How long the old key is kept after a rotation.
+/// How long a key is kept after a rotation, or after its deletion was scheduled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Grace {
-    seconds: u32,
+    pub(super) seconds: u32,
 }
 
 impl Grace {

@@ -1,9 +1,15 @@
 //! Shows keys.
 
+use core::array::from_fn;
+
 use data_encoding::HEXLOWER;
-use keycore_wire::{Attribute, AttributeTemplate, Attributes, KeyClass, KeyInfo};
+use keycore_wire::{
+    Attribute, AttributeTemplate, Attributes, KEPT_FOR_EVER, KeyClass, KeyInfo, KeyState,
+    UnixMillis,
+};
 use serde_json::{Value, json};
 
+use super::versions::States;
 use crate::output::{fields, table, timestamp};
 
 /// Whether the key was made in an engine or imported.
@@ -13,6 +19,47 @@ fn origin(key: &KeyInfo) -> &'static str {
 
 /// One key, with one property on each line.
 pub(crate) fn details(key: &KeyInfo) -> String {
+    fields(&properties(key))
+}
+
+/// The same, with its state.
+pub(super) fn details_in(key: &KeyInfo, state: KeyState) -> String {
+    let mut rows = properties(key);
+    rows.push(("state", describe_state(state)));
+    fields(&rows)
+}
+
+pub(super) fn describe_state(state: KeyState) -> String {
+    match state {
+        KeyState::PendingDeletion { at } => format!("pending deletion on {}", timestamp(at)),
+        other => state_name(other).to_owned(),
+    }
+}
+
+fn state_name(state: KeyState) -> &'static str {
+    match state {
+        KeyState::Enabled => "enabled",
+        KeyState::Disabled => "disabled",
+        KeyState::PendingDeletion { .. } => "pending-deletion",
+    }
+}
+
+fn is_kept(key: &KeyInfo) -> bool {
+    key.retired_until == Some(KEPT_FOR_EVER)
+}
+
+fn end_of_grace(key: &KeyInfo) -> Option<UnixMillis> {
+    key.retired_until.filter(|_| !is_kept(key))
+}
+
+fn deleted_at(key: &KeyInfo, state: KeyState) -> Option<UnixMillis> {
+    match state {
+        KeyState::PendingDeletion { at } => Some(end_of_grace(key).map_or(at, |end| end.min(at))),
+        _ => end_of_grace(key),
+    }
+}
+
+fn properties(key: &KeyInfo) -> Vec<(&'static str, String)> {
     let mut rows = vec![
         ("label", key.label.to_string()),
         ("id", key.id.to_string()),
@@ -27,11 +74,12 @@ pub(crate) fn details(key: &KeyInfo) -> String {
     rows.extend(key.unwrap_template.map(|template| ("unwrap template", describe(template))));
     rows.extend(key.predecessor.map(|id| ("replaces", id.to_string())));
     rows.extend(
-        key.retired_until
+        end_of_grace(key)
             .map(|end| ("retired", format!("until {}; then it is deleted", timestamp(end)))),
     );
+    rows.extend(is_kept(key).then(|| ("retired", "kept as an old version".to_owned())));
     rows.push(("created", timestamp(key.created_at)));
-    fields(&rows)
+    rows
 }
 
 /// One key, for programs.
@@ -54,10 +102,19 @@ pub(crate) fn view(key: &KeyInfo) -> Value {
         "wrap_template": key.wrap_template.map(template),
         "unwrap_template": key.unwrap_template.map(template),
         "predecessor": key.predecessor.map(|id| id.to_string()),
-        "retired_until": key.retired_until.map(timestamp),
+        "retired_until": end_of_grace(key).map(timestamp),
+        "kept_version": is_kept(key),
         "owner": key.owner.to_string(),
         "created_at": timestamp(key.created_at),
     })
+}
+
+/// The same, with its state.
+pub(super) fn view_in(key: &KeyInfo, state: KeyState) -> Value {
+    let mut data = view(key);
+    data["state"] = state_name(state).into();
+    data["deleted_at"] = deleted_at(key, state).map(timestamp).into();
+    data
 }
 
 fn names(attributes: Attributes) -> Vec<&'static str> {
@@ -73,27 +130,26 @@ fn describe(template: AttributeTemplate) -> String {
     signed('+', template.on).chain(signed('-', template.off)).collect::<Vec<_>>().join(" ")
 }
 
-/// Many keys, one on each line. Keys that a rotation has retired are shown with the date on which
-/// they are deleted.
-pub(super) fn listing(keys: &[KeyInfo]) -> String {
-    let rows: Vec<_> = keys.iter().map(row).collect();
-    let head = ["LABEL", "ALGORITHM", "USAGE", "ORIGIN", "CREATED", "ID"];
-    if keys.iter().all(|key| key.retired_until.is_none()) {
-        return table(head, &rows);
+/// Many keys, one on each line. The date of deletion and the state have columns only if they tell
+/// something.
+pub(super) fn listing(keys: &[KeyInfo], states: &States) -> String {
+    const HEAD: [&str; 8] =
+        ["LABEL", "ALGORITHM", "USAGE", "ORIGIN", "CREATED", "ID", "DELETED AT", "STATE"];
+    fn columns<const N: usize>(rows: &[[String; 8]]) -> String {
+        let rows: Vec<_> = rows.iter().map(|row| from_fn(|at| row[at].clone())).collect();
+        table::<N>(from_fn(|at| HEAD[at]), &rows)
     }
-    let rows: Vec<_> = keys
-        .iter()
-        .zip(rows)
-        .map(|(key, [label, algorithm, usage, origin, created, id])| {
-            let end = key.retired_until.map(timestamp).unwrap_or_default();
-            [label, algorithm, usage, origin, created, id, end]
-        })
-        .collect();
-    let [label, algorithm, usage, origin, created, id] = head;
-    table([label, algorithm, usage, origin, created, id, "DELETED AT"], &rows)
+    let rows: Vec<_> = keys.iter().map(|key| row(key, states.of(key))).collect();
+    if keys.iter().any(|key| is_kept(key) || states.of(key) != KeyState::Enabled) {
+        columns::<8>(&rows)
+    } else if keys.iter().any(|key| key.retired_until.is_some()) {
+        columns::<7>(&rows)
+    } else {
+        columns::<6>(&rows)
+    }
 }
 
-fn row(key: &KeyInfo) -> [String; 6] {
+fn row(key: &KeyInfo, state: KeyState) -> [String; 8] {
     [
         key.label.to_string(),
         key.algorithm.to_string(),
@@ -101,5 +157,7 @@ fn row(key: &KeyInfo) -> [String; 6] {
         origin(key).to_owned(),
         timestamp(key.created_at),
         key.id.to_string(),
+        deleted_at(key, state).map(timestamp).unwrap_or_default(),
+        format!("{}{}", state_name(state), if is_kept(key) { ", old version" } else { "" }),
     ]
 }

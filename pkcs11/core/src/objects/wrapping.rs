@@ -132,7 +132,7 @@ impl Module {
         handle: CK_OBJECT_HANDLE,
         code: CK_RV,
     ) -> Result<Found> {
-        self.with(|library| library.find(session, handle)).map_err(|fault| match fault.code {
+        self.find_to_use(session, handle).map_err(|fault| match fault.code {
             CKR_OBJECT_HANDLE_INVALID => Fault { code, ..fault },
             _ => fault,
         })

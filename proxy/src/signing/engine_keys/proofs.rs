@@ -5,7 +5,8 @@ use std::collections::HashMap;
 
 use keycore_client::Error;
 use keycore_wire::{
-    FindKey, KeyInfo, KeySelector, ListKeys, MAX_PAGE, RefusalCode, SpkiSha256, TlsSign, UnixMillis,
+    Attributes, FindKey, KeyInfo, KeySelector, ListKeys, MAX_PAGE, RefusalCode, SpkiSha256,
+    TlsSign, UnixMillis,
 };
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use time::OffsetDateTime;
@@ -75,6 +76,10 @@ fn find(engines: &Engines, key: SpkiSha256) -> Result<KeyFate, Error> {
 }
 
 fn fate(key: &KeyInfo) -> KeyFate {
+    // A key that is not enabled is listed without usages. The next proof tells why it can't sign.
+    if !key.attributes.has_any(Attributes::USAGES) {
+        return KeyFate::Gone;
+    }
     let moment = |UnixMillis(millis)| {
         OffsetDateTime::from_unix_timestamp_nanos(i128::from(millis) * 1_000_000).ok()
     };

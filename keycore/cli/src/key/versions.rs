@@ -1,0 +1,190 @@
+//! The state of a key, and its versions.
+
+use std::collections::HashMap;
+
+use clap::Subcommand;
+use keycore_client::Error;
+use keycore_wire::{
+    Attributes, KeyId, KeyInfo, KeySelector, KeyState, KeyVersions, ListKeyVersions, RefusalCode,
+    RotateAndKeep, SetKeyState, StateChange,
+};
+use serde_json::{Value, json};
+
+use super::idempotency_key;
+use super::manage::{Grace, id_of};
+use super::view::{describe_state, details_in, view_in};
+use crate::connection::{Connection, LoggedIn};
+use crate::failure::Failure;
+use crate::key_argument::KeyArgument;
+use crate::output::{Answer, table, timestamp};
+use crate::wait::Wait;
+
+#[derive(Subcommand)]
+pub(crate) enum VersionsCommand {
+    /// Show the state of a key, and its versions
+    Versions {
+        /// Label, id or hash of the public key
+        key: KeyArgument,
+    },
+    /// Refuse every use of a key and of its older versions, until it is enabled
+    Disable {
+        /// Label, id or hash of the public key
+        key: KeyArgument,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Let a disabled key be used again
+    Enable {
+        /// Label, id or hash of the public key
+        key: KeyArgument,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Refuse every use of a key now, and delete all its versions later
+    ScheduleDeletion {
+        /// Label, id or hash of the public key
+        key: KeyArgument,
+        /// How long the deletion can be cancelled: 90s, 15m, 12h, 30d
+        #[arg(long, value_name = "TIME", default_value = "30d")]
+        after: Grace,
+        /// Don't ask for confirmation if --after 0s deletes the key at once
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Keep a key whose deletion is scheduled; it stays disabled
+    CancelDeletion {
+        /// Label, id or hash of the public key
+        key: KeyArgument,
+    },
+}
+
+impl VersionsCommand {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+        match self {
+            Self::Versions { key } => connection.as_user(|engine| list(engine, key)),
+            Self::Disable { key, wait } => {
+                wait.as_user(connection, |engine| set(engine, key, StateChange::Disable))
+            }
+            Self::Enable { key, wait } => {
+                wait.as_user(connection, |engine| set(engine, key, StateChange::Enable))
+            }
+            Self::ScheduleDeletion { key, after, yes, wait } => {
+                if after.is_none() {
+                    connection.confirm(
+                        *yes,
+                        "All versions of the key are deleted for good within seconds, and what \
+                         they encrypted or wrapped is lost. Type yes: ",
+                    )?;
+                }
+                let change = StateChange::ScheduleDeletion { after_secs: after.seconds };
+                wait.as_user(connection, |engine| set(engine, key, change))
+            }
+            Self::CancelDeletion { key } => {
+                connection.as_user(|engine| set(engine, key, StateChange::CancelDeletion))
+            }
+        }
+    }
+}
+
+/// The states of listed keys.
+pub(super) struct States(HashMap<KeyId, KeyState>);
+
+impl States {
+    /// Asks only about keys that are listed without usages: all others are enabled.
+    pub(super) fn ask<'a>(
+        engine: &LoggedIn,
+        keys: impl IntoIterator<Item = &'a KeyInfo>,
+    ) -> Result<Self, Failure> {
+        let mut states = HashMap::new();
+        for key in keys {
+            if !key.attributes.has_any(Attributes::USAGES)
+                && !states.contains_key(&key.id)
+                && let Some(found) = versions_of(engine, key.id)?
+            {
+                states.extend(found.versions.iter().map(|version| (version.id, found.state)));
+            }
+        }
+        Ok(Self(states))
+    }
+
+    pub(super) fn of(&self, key: &KeyInfo) -> KeyState {
+        self.0.get(&key.id).copied().unwrap_or_default()
+    }
+}
+
+/// Returns a key with its state. A newest version has the attributes that it has when enabled.
+pub(super) fn with_state(engine: &LoggedIn, key: KeyInfo) -> Result<(KeyInfo, KeyState), Failure> {
+    Ok(match versions_of(engine, key.id)? {
+        Some(found) if found.current.id == key.id => (found.current, found.state),
+        Some(found) => (key, found.state),
+        None => (key, KeyState::Enabled),
+    })
+}
+
+pub(super) fn rotate_and_keep(engine: &LoggedIn, key: &KeyArgument) -> Result<Answer, Failure> {
+    let key = id_of(engine, key)?;
+    let made = engine.call(&RotateAndKeep { idempotency_key: idempotency_key()?, key })?;
+    let state = KeyState::Enabled;
+    Ok(Answer::new(details_in(&made, state), view_in(&made, state)).note(format!(
+        "The old version is id:{key}; it signs, encrypts and wraps no more.\n\
+         It does all else until the whole key is deleted (hsm key schedule-deletion)."
+    )))
+}
+
+/// Returns `None` if the key has no state: the engine is of a release without states, the key was
+/// deleted just now, or it has too many versions to be disabled.
+fn versions_of(engine: &LoggedIn, key: KeyId) -> Result<Option<KeyVersions>, Failure> {
+    use RefusalCode::{LimitReached, NotFound, UnknownOperation};
+    match engine.call(&ListKeyVersions { key: KeySelector::Id(key) }) {
+        Err(Failure::Engine(Error::Refused(refusal)))
+            if matches!(refusal.code, UnknownOperation | NotFound | LimitReached) =>
+        {
+            Ok(None)
+        }
+        found => found.map(Some),
+    }
+}
+
+fn set(engine: &LoggedIn, key: &KeyArgument, change: StateChange) -> Result<Answer, Failure> {
+    let key = engine.call(&SetKeyState { key: id_of(engine, key)?, change })?;
+    let answer = Answer::new(summary(&key), view(&key));
+    let name = KeyArgument::of_label(&key.current.label);
+    Ok(match (change, key.state) {
+        (_, KeyState::PendingDeletion { .. }) => answer.note(format!(
+            "What it encrypted or wrapped is lost with it. To keep it, or to set another date:\n\
+             hsm key cancel-deletion {name}"
+        )),
+        (StateChange::CancelDeletion, KeyState::Disabled) => {
+            answer.note(format!("To use it again: hsm key enable {name}"))
+        }
+        _ => answer,
+    })
+}
+
+fn list(engine: &LoggedIn, key: &KeyArgument) -> Result<Answer, Failure> {
+    let key = engine.call(&ListKeyVersions { key: KeySelector::Id(id_of(engine, key)?) })?;
+    let rows: Vec<_> = (1u32..)
+        .zip(&key.versions)
+        .map(|(number, one)| [number.to_string(), timestamp(one.created_at), one.id.to_string()])
+        .collect();
+    let text = format!("{}\n\n{}", summary(&key), table(["VERSION", "CREATED", "ID"], &rows));
+    Ok(Answer::new(text, view(&key)))
+}
+
+fn summary(key: &KeyVersions) -> String {
+    format!("key {} ({}) is {}", key.current.label, key.current.id, describe_state(key.state))
+}
+
+fn view(key: &KeyVersions) -> Value {
+    let mut data = view_in(&key.current, key.state);
+    data["versions"] = (1u32..)
+        .zip(&key.versions)
+        .map(|(number, one)| {
+            let created_at = timestamp(one.created_at);
+            json!({ "version": number, "id": one.id.to_string(), "created_at": created_at })
+        })
+        .collect();
+    data
+}
