@@ -5,7 +5,7 @@ use core::time::Duration;
 
 use keycore_wire::{
     Attribute, Attributes, GivenNames, IdempotencyKey, KEPT_FOR_EVER, KeyId, KeyInfo, KeySelector,
-    KeyTemplate, KeyVersion, RefusalCode, RotateAndKeep, RotateKey, UserId,
+    KeyTemplate, KeyVersion, RefusalCode, RotateAndKeep, RotateKey, UnixMillis, UserId,
 };
 
 use crate::approval::Proposal;
@@ -171,6 +171,7 @@ fn list_versions(
     for mut version in older.into_iter().filter(|one| keep || one.standing.list != Some(id)) {
         version.standing.list = Some(id);
         if keep {
+            check_not_due(version.info(), new.created_at)?;
             version.standing.kept = true;
             version.key.content.info.retired_until = Some(KEPT_FOR_EVER);
             if let Some(retirement) = records.load::<Retirement>(version.key.id)? {
@@ -182,6 +183,17 @@ fn list_versions(
     let list = VersionList { versions: lineage.versions };
     records.put(key_record(id), expect, &list, Vec::new(), None)?;
     Ok(Some(id))
+}
+
+/// Refuses to keep a version whose grace period is over. Its owner takes it for deleted, and
+/// another engine may be deleting it.
+fn check_not_due(version: &KeyInfo, now: UnixMillis) -> Result<(), Denial> {
+    let KeyInfo { id, attributes, retired_until, .. } = version;
+    if attributes.has(Attribute::Destroyable) && retired_until.is_some_and(|end| end <= now) {
+        let detail = format!("the grace period of version id:{id} is over: delete it first");
+        return Err(Denial::new(RefusalCode::AttributeFixed, detail));
+    }
+    Ok(())
 }
 
 /// Returns the key that was made with the request's idempotency key, with all its attributes.

@@ -15,11 +15,13 @@ use keycore_wire::{
     BackupInfo, BackupList, BackupRestore, BackupVerify, ClusterInfo, ClusterState, ClusterStatus,
     InitializeCluster, KeyAlgorithm, KeyPurpose, KeySelector, KeysWanted, ObjectsWanted, PublicKey,
     QuorumApprove, QuorumService, QuorumSetValue, Refusal, RefusalCode, Resume, Role,
-    RotateClusterKey, Secret, SessionToken, SetGivenNames, Sign, SignatureScheme, UnsealCluster,
-    UnsealMethod, UserChangePassword, UserList, ZeroizeCluster,
+    RotateClusterKey, Secret, SessionToken, SetGivenNames, Sign, SignatureScheme, StateChange,
+    UnsealCluster, UnsealMethod, UserChangePassword, UserList, ZeroizeCluster,
 };
 
 use crate::harness::{Client, PASSWORD, Replica, World, name};
+use crate::key_states::{set, tidy};
+use crate::key_versions::{DATA, aes, decrypt, encrypt, keep, versions};
 use crate::quorum::{OwnKey, propose, register};
 use crate::{named_keys, objects};
 
@@ -721,4 +723,27 @@ fn pieces_of_a_backup_that_nobody_began_do_not_fill_the_log() {
     }
     let told = replica.audit.map(&replica.engine, |entry| entry.operation == "BackupChunk");
     assert!(told.iter().filter(|chunk| **chunk).count() <= 32, "{}", told.len());
+}
+
+#[test]
+fn a_restored_key_has_its_versions_and_an_overdue_deletion_can_be_cancelled() {
+    let (_world, old, shelf) = active();
+    let mut web = old.client_of("web");
+    let first = aes(&mut web, "k");
+    let sealed = web.call(&encrypt(first)).unwrap();
+    let key = (0..10).fold(first, |key, _| web.call(&keep(key)).unwrap().id);
+    let before = web.call(&set(key, StateChange::ScheduleDeletion { after_secs: 60 })).unwrap();
+    let (_, file) = backup(&old, &shelf);
+
+    let (world, new) = fresh();
+    world.pass(Duration::from_hours(24));
+    restore(&mut new.client(), &file, 1).unwrap();
+    world.pass(Duration::from_mins(59));
+    tidy(&new);
+    let mut web = new.client_of("web");
+    assert_eq!(versions(&mut web, first), before);
+    assert_eq!(web.refused(&decrypt(first, &sealed)), RefusalCode::KeyPendingDeletion);
+    web.call(&set(key, StateChange::CancelDeletion)).unwrap();
+    web.call(&set(key, StateChange::Enable)).unwrap();
+    assert_eq!(web.call(&decrypt(first, &sealed)).unwrap().bytes.expose(), DATA);
 }

@@ -2,16 +2,21 @@
 //! enough approvers.
 
 use keycore_wire::{
-    Attribute, AttributeChange, Attributes, CipherMechanism, Decrypt, DeleteKey, DeriveKey,
-    DeriveMechanism, Encrypt, GenerateKey, GivenNames, Hash, IdempotencyKey, KeyAlgorithm, KeyForm,
-    KeyId, KeyInfo, KeyPurpose, KeyTemplate, ListShares, Logout, Operation, QuorumApprove,
-    QuorumDelete, QuorumList, QuorumService, QuorumSetPolicy, QuorumSetValue, QuorumToken, Refusal,
+    Attribute, AttributeChange, Attributes, AuditContext, CipherMechanism, Decrypt,
+    DecryptInContext, DeleteKey, DeriveKey, DeriveMechanism, Encrypt, EncryptInContext,
+    GenerateKey, GivenNames, Hash, IdempotencyKey, KeyAlgorithm, KeyForm, KeyId, KeyInfo,
+    KeyPurpose, KeyTemplate, ListShares, Logout, Operation, QuorumApprove, QuorumDelete,
+    QuorumList, QuorumService, QuorumSetPolicy, QuorumSetValue, QuorumToken, ReEncrypt, Refusal,
     RefusalCode, Role, RotateKey, SetAttribute, SetGivenNames, ShareKey, Sign, SignData,
-    SignMechanism, SignatureScheme, Signer, TlsSign, TlsSignTimed, UnshareKey, UnwrapKey,
-    UserDelete, UserRemoveKey, VerifyData, WrapKey, WrapMechanism, encode_request,
+    SignInContext, SignMechanism, SignatureScheme, Signer, StateChange, TlsSign, TlsSignTimed,
+    UnshareKey, UnwrapKey, UserDelete, UserRemoveKey, VerifyData, VerifyInContext, WrapKey,
+    WrapMechanism, encode_request,
 };
 
 use crate::harness::{Client, Replica, World, generate, handshake, name, random_key};
+use crate::in_context::data_key;
+use crate::key_states::set;
+use crate::key_versions::{GCM, aes, decrypt, encrypt, keep};
 use crate::quorum::{OwnKey, propose, register};
 
 const RULES: &str = include_str!("../../../../docs/quorum.md");
@@ -77,7 +82,7 @@ fn sign(key: KeyId, data: &[u8]) -> SignData<'_> {
     SignData { key, mechanism, prehashed: false, data }
 }
 
-fn body<T: Operation>(operation: &T) -> Vec<u8> {
+pub(crate) fn body<T: Operation>(operation: &T) -> Vec<u8> {
     let mut body = Vec::new();
     encode_request(operation, &mut body).unwrap();
     body
@@ -209,6 +214,29 @@ impl Keys {
                 signature: &[0; 32],
             }),
             "ListShares" => body(&ListShares { key: self.secret.id }),
+            other => self.request_of_a_gateway(other),
+        }
+    }
+
+    fn request_of_a_gateway(&self, row: &str) -> Vec<u8> {
+        let (context, key) = (AuditContext::default(), self.cipher.id);
+        let from = Decrypt { key, mechanism: GCM, iv: &[0; 12], data: &[0; 32] };
+        match row {
+            "RotateAndKeep" => body(&keep(self.base.id)),
+            "SetKeyState" => body(&set(self.tls.id, StateChange::Disable)),
+            "SignInContext" => body(&SignInContext { context, request: sign(self.secret.id, b"") }),
+            "EncryptInContext" => body(&EncryptInContext { context, request: encrypt(key) }),
+            "DecryptInContext" => body(&DecryptInContext { context, request: from }),
+            "GenerateDataKey" => body(&data_key(key, 32, true)),
+            "ReEncrypt, of both keys" => {
+                body(&ReEncrypt { context, from, to: key, mechanism: GCM })
+            }
+            "VerifyInContext" => {
+                let SignData { key, mechanism, prehashed, data } = sign(self.secret.id, b"");
+                let (signer, signature) = (Signer::Key(key), &[0; 32]);
+                let request = VerifyData { signer, mechanism, prehashed, data, signature };
+                body(&VerifyInContext { context, request })
+            }
             other => panic!("{other} is no operation of keys"),
         }
     }
@@ -245,7 +273,7 @@ fn what_needs_a_keys_approvals_is_what_the_table_says() {
             );
         }
     }
-    assert_eq!(documented.len(), 18);
+    assert_eq!(documented.len(), 26);
 }
 
 #[test]
@@ -604,4 +632,42 @@ fn nobody_is_asked_to_approve_what_can_t_be_done_with_a_key() {
         .unwrap_or_else(|refusal| panic!("{row}: {refusal}"));
     }
     assert_eq!(web.call(&keycore_wire::ListKeys { after: None, limit: 99 }).unwrap().keys.len(), 8);
+}
+
+#[test]
+fn encrypting_again_needs_the_approvals_of_either_key() {
+    let partners = Partners::new();
+    let mut web = partners.replica.client_of("web");
+    let free = aes(&mut web, "free");
+    let [one, two] = ["one", "two"].map(|label| {
+        web.call(&shared(KeyAlgorithm::Aes256, Attributes::ENCRYPT, label, 0, 2)).unwrap().id
+    });
+    let mut sealed = web.call(&encrypt(free)).unwrap();
+    for (from, to) in [(free, one), (one, one), (one, two), (two, free)] {
+        let (context, from) = (AuditContext::default(), decrypt(from, &sealed));
+        let again = ReEncrypt { context, from, to, mechanism: GCM };
+        assert_eq!(web.refused(&again), REQUIRED);
+        partners.agree(&mut web, &again);
+        let elsewhere = if to == one { two } else { one };
+        assert_eq!(web.refused(&ReEncrypt { to: elsewhere, ..again.clone() }), REQUIRED);
+        let moved = web.call(&again).unwrap();
+        assert_eq!(web.refused(&again), REQUIRED);
+        sealed = moved;
+    }
+    web.call(&decrypt(free, &sealed)).unwrap();
+}
+
+#[test]
+fn the_approval_to_disable_a_key_deletes_none() {
+    let partners = Partners::new();
+    let mut web = partners.replica.client_of("web");
+    let old = web.call(&shared(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k", 2, 0)).unwrap().id;
+    partners.agree(&mut web, &keep(old));
+    let key = web.call(&keep(old)).unwrap().id;
+    partners.agree(&mut web, &set(key, StateChange::Disable));
+    assert_eq!(web.refused(&set(key, StateChange::ScheduleDeletion { after_secs: 0 })), REQUIRED);
+    for _ in 0..2 {
+        web.call(&set(key, StateChange::Disable)).unwrap();
+    }
+    assert_eq!(web.refused(&set(key, StateChange::Enable)), REQUIRED);
 }

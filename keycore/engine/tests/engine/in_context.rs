@@ -1,0 +1,145 @@
+//! Operations with a context for their audit records.
+
+use keycore_audit::{Command, MAX_RECORDED_CONTEXT, Outcome};
+use keycore_wire::{
+    Attributes, AuditContext, CipherMechanism, Decrypt, DecryptInContext, EncryptInContext,
+    GenerateDataKey, KeyAlgorithm, KeyId, MAX_AUDIT_CONTEXT, MAX_DATA_KEY, Operation, ReEncrypt,
+    RecordEvent, RefusalCode, SignData, SignInContext, SignMechanism, Signer, StateChange,
+    VerifyData, VerifyInContext,
+};
+
+use crate::harness::{Client, World};
+use crate::key_states::set;
+use crate::key_versions::{DATA, aes, decrypt, encrypt, keep};
+
+/// Its texts look like the lengths and separators that a record has between them.
+const CONTEXT: AuditContext<'_> = AuditContext {
+    service: "kms",
+    action: "0: 4:root ",
+    principal: "arn:aws:iam::1:user/zoë",
+    request_id: "",
+    parameters: "{\"a\":\n\"b\"}",
+};
+
+pub(crate) fn data_key(key: KeyId, length: u16, with_plaintext: bool) -> GenerateDataKey<'static> {
+    GenerateDataKey { context: CONTEXT, key, aad: b"header", length, with_plaintext }
+}
+
+/// Sends a request, and checks that the last record is its own and has the context.
+#[track_caller]
+fn recorded<T: Operation>(client: &mut Client, request: &T) -> Result<T::Reply, RefusalCode> {
+    let answer = client.call(request).map_err(|refusal| refusal.code);
+    let outcome = answer.as_ref().map_or_else(|code| Outcome::Refused(*code), |_| Outcome::Done);
+    let fits = client.replica.audit.map(&client.replica.engine, |entry| {
+        (entry.operation, entry.command, entry.outcome) == (T::NAME, Command::Data, outcome)
+            && entry.context_and_detail().0.is_some_and(|context| context.said == CONTEXT)
+    });
+    assert_eq!(fits.last(), Some(&true), "{}", T::NAME);
+    if answer.is_ok() {
+        assert!(client.call_where(request).1, "{} needs a worker for a cached key", T::NAME);
+    }
+    answer
+}
+
+#[test]
+fn uses_and_refusals_are_recorded_with_their_context() {
+    let (_world, replica) = World::active();
+    let (web, context) = (&mut replica.client_of("web"), CONTEXT);
+    let (key, other) = (aes(web, "k"), aes(web, "other"));
+    let sealed = recorded(web, &EncryptInContext { context, request: encrypt(key) }).unwrap();
+    let open = |key| DecryptInContext { context, request: decrypt(key, &sealed) };
+    assert_eq!(recorded(web, &open(key)).unwrap().bytes.expose(), DATA);
+    assert_eq!(recorded(web, &open(other)).unwrap_err(), RefusalCode::DecryptionFailed);
+    web.call(&set(key, StateChange::Disable)).unwrap();
+    assert_eq!(recorded(web, &open(key)).unwrap_err(), RefusalCode::KeyDisabled);
+
+    let key = web.generate(KeyAlgorithm::Aes256, Attributes::SIGN, "code").id;
+    let (mechanism, prehashed) = (SignMechanism::AesCmac, false);
+    let request = SignData { key, mechanism, prehashed, data: DATA };
+    let signature = &recorded(web, &SignInContext { context, request }).unwrap().bytes;
+    web.call(&keep(key)).unwrap();
+    for (data, refusal) in [(DATA, None), (b"other", Some(RefusalCode::WrongSignature))] {
+        let request =
+            VerifyData { signer: Signer::Key(key), mechanism, prehashed, data, signature };
+        assert_eq!(recorded(web, &VerifyInContext { context, request }).err(), refusal);
+    }
+    let event = RecordEvent { context, error: "" };
+    recorded(web, &event).unwrap();
+    assert_eq!(replica.client().refused(&event), RefusalCode::NotLoggedIn);
+    let all = replica.audit.map(&replica.engine, |entry| entry.context_and_detail().0.is_some());
+    assert_eq!(all.last(), Some(&false), "a stranger names a principal");
+}
+
+#[test]
+fn a_data_key_is_new_and_its_ciphertext_opens() {
+    let (_world, replica) = World::active();
+    let web = &mut replica.client_of("web");
+    let key = aes(web, "k");
+    let mut seen = std::collections::HashSet::new();
+    for (length, with) in [(1, true), (32, true), (32, false), (MAX_DATA_KEY, true)] {
+        let made = recorded(web, &data_key(key, length, with)).unwrap();
+        let opened = web.call(&decrypt(key, &made.ciphertext)).unwrap().bytes.expose().to_vec();
+        assert_eq!(opened.len(), usize::from(length));
+        assert_eq!(made.plaintext.map(|plain| plain.expose() == opened), with.then_some(true));
+        assert!(seen.insert(opened));
+    }
+    for length in [0, MAX_DATA_KEY + 1] {
+        assert_eq!(web.refused(&data_key(key, length, true)), RefusalCode::Malformed);
+    }
+    let wrapping = web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "w").id;
+    assert_eq!(web.refused(&data_key(wrapping, 32, true)), RefusalCode::KeyNotSuitable);
+}
+
+#[test]
+fn encrypting_again_needs_both_keys() {
+    let (_world, replica) = World::active();
+    let web = &mut replica.client_of("web");
+    let (old, off) = (aes(web, "k"), aes(web, "off"));
+    let sealed = web.call(&encrypt(old)).unwrap();
+    let new = web.call(&keep(old)).unwrap().id;
+    let mechanism = CipherMechanism::AesGcm { aad: b"another" };
+    let again =
+        |from, to| ReEncrypt { context: CONTEXT, from: decrypt(from, &sealed), to, mechanism };
+    let moved = recorded(web, &again(old, new)).unwrap();
+    let opened = web.call(&Decrypt { mechanism, ..decrypt(new, &moved) }).unwrap();
+    assert_eq!(opened.bytes.expose(), DATA);
+    web.call(&set(off, StateChange::Disable)).unwrap();
+    let wrapping = web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "w").id;
+    for (from, to, code) in [
+        (new, new, RefusalCode::DecryptionFailed),
+        (old, old, RefusalCode::KeyNotSuitable),
+        (wrapping, new, RefusalCode::KeyNotSuitable),
+        (old, off, RefusalCode::KeyDisabled),
+        (off, new, RefusalCode::KeyDisabled),
+    ] {
+        assert_eq!(recorded(web, &again(from, to)), Err(code));
+    }
+}
+
+#[test]
+fn a_long_context_is_cut_and_has_the_hash_of_the_whole() {
+    let (_world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let long = "é".repeat(MAX_AUDIT_CONTEXT);
+    let event = |size: usize| {
+        let context = AuditContext {
+            principal: "me",
+            parameters: &long[..size - 2],
+            ..AuditContext::default()
+        };
+        RecordEvent { context, error: "" }
+    };
+    for size in [MAX_RECORDED_CONTEXT, MAX_RECORDED_CONTEXT + 2, MAX_AUDIT_CONTEXT] {
+        web.call(&event(size)).unwrap();
+        let whole = format!("0: 0: 2:me 0: 0: {}:{} ", size - 2, &long[..size - 2]);
+        let hash = data_encoding::HEXLOWER.encode(&<sha2::Sha256 as sha2::Digest>::digest(whole));
+        let fits = replica.audit.map(&replica.engine, |entry| {
+            entry.context_and_detail().0.is_some_and(|found| {
+                found.said == event(MAX_RECORDED_CONTEXT).context
+                    && found.whole_sha256 == (size > MAX_RECORDED_CONTEXT).then_some(&*hash)
+            })
+        });
+        assert_eq!(fits.last(), Some(&true), "{size}");
+    }
+    assert_eq!(web.refused(&event(MAX_AUDIT_CONTEXT + 2)), RefusalCode::Malformed);
+}

@@ -1,0 +1,229 @@
+//! Keys that are disabled, enabled again, and deleted at a date.
+
+use core::time::Duration;
+
+use keycore_store::Kind;
+use keycore_wire::RefusalCode::{AttributeFixed, KeyDisabled, KeyPendingDeletion};
+use keycore_wire::StateChange::{CancelDeletion, Disable, Enable, ScheduleDeletion};
+use keycore_wire::{
+    Attribute, AttributeChange, Attributes, DeleteKey, DeriveKey, DeriveMechanism, FindKey, Hash,
+    KeyAlgorithm, KeyId, KeySelector, KeyState, KeyTemplate, RefusalCode, Role, SetAttribute,
+    SetKeyState, ShareKey, Sign, SignatureScheme, StateChange, TlsSign, WrapKey, WrapMechanism,
+};
+
+use crate::harness::{Replica, World, generate, handshake, name, random_key};
+use crate::hooked::{Hook, Hooked};
+use crate::key_quorum::body;
+use crate::key_versions::{
+    aes, decrypt, encrypt, ids, keep, records_of_keys, versions, with_grace,
+};
+
+const DAY: Duration = Duration::from_hours(24);
+const TOMORROW: StateChange = ScheduleDeletion { after_secs: 86_400 };
+
+pub(crate) fn set(key: KeyId, change: StateChange) -> SetKeyState {
+    SetKeyState { key, change }
+}
+
+pub(crate) fn tidy(replica: &Replica) {
+    replica.engine.tidy(replica.now()).unwrap();
+}
+
+fn turn(key: KeyId, attribute: Attribute, on: bool) -> SetAttribute {
+    SetAttribute { key, change: AttributeChange::Set(attribute, on) }
+}
+
+#[test]
+fn each_change_leads_to_its_state_also_when_it_is_sent_twice() {
+    let (world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let made = web.generate(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k");
+    let pending = KeyState::PendingDeletion { at: world.now().wall.plus(DAY) };
+    for (change, expected) in [
+        (CancelDeletion, Ok(KeyState::Enabled)),
+        (Disable, Ok(KeyState::Disabled)),
+        (TOMORROW, Ok(pending)),
+        (ScheduleDeletion { after_secs: 0 }, Ok(pending)),
+        (Enable, Err(KeyPendingDeletion)),
+        (Disable, Err(KeyPendingDeletion)),
+        (CancelDeletion, Ok(KeyState::Disabled)),
+        (Enable, Ok(KeyState::Enabled)),
+    ] {
+        for _ in 0..2 {
+            let answer = web.call(&set(made.id, change)).map_err(|refusal| refusal.code);
+            assert_eq!(answer.map(|key| key.state), expected, "{change}");
+        }
+        let found = versions(&mut web, made.id);
+        assert_eq!((&found.current, found.state), (&made, expected.unwrap_or(pending)));
+    }
+    assert_eq!(web.call(&FindKey { key: KeySelector::Id(made.id) }).unwrap(), made);
+}
+
+#[test]
+fn a_state_holds_for_every_use_on_another_replica() {
+    let (world, replica) = World::active();
+    replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
+    let (mut web, other) = (replica.client_of("web"), world.replica(1));
+    let old = aes(&mut web, "data");
+    let sealed = web.call(&encrypt(old)).unwrap();
+    web.call(&ShareKey { key: old, with: name("app") }).unwrap();
+    let data = web.call(&keep(old)).unwrap().id;
+    let site = web.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls");
+    let renewed = web.call(&with_grace(site.id, 60)).unwrap().id;
+    let extractable = Attributes::SIGN.set(Attribute::Extractable, true);
+    let pair = web.generate(KeyAlgorithm::P256, extractable, "pair").id;
+    let wrapping = web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "wrapping").id;
+    let base = web.generate(KeyAlgorithm::Aes256, Attributes::DERIVE, "base").id;
+    let (scheme, message) = (SignatureScheme::EcdsaP256Sha256, &handshake());
+    let tls = TlsSign { key: site.spki_sha256.unwrap(), scheme, site: "", message };
+    let wrap = WrapKey { wrapping, key: pair, mechanism: WrapMechanism::AesKwp };
+    let derive = DeriveKey {
+        idempotency_key: random_key(),
+        key: base,
+        mechanism: DeriveMechanism::Hkdf { hash: Hash::Sha256, salt: b"", info: b"" },
+        algorithm: KeyAlgorithm::Aes256,
+        template: KeyTemplate::new("derived".parse().unwrap(), Attributes::ENCRYPT),
+    };
+    for (key, user, request) in [
+        (data, "web", body(&encrypt(data))),
+        (data, "app", body(&decrypt(old, &sealed))),
+        (renewed, "web", body(&tls)),
+        (pair, "web", body(&Sign { key: pair, scheme, message })),
+        (pair, "web", body(&wrap)),
+        (wrapping, "web", body(&wrap)),
+        (base, "web", body(&derive)),
+    ] {
+        let mut user = other.client_of(user);
+        assert_eq!(user.send(&request).body[0], 0, "{:#x}", request[0]);
+        for (change, code) in
+            [(Disable, KeyDisabled), (TOMORROW, KeyPendingDeletion), (CancelDeletion, KeyDisabled)]
+        {
+            web.call(&set(key, change)).unwrap();
+            other.follow();
+            assert_eq!(user.send(&request).body[..2], [1, code.code()], "{:#x}", request[0]);
+            assert_eq!([web.refused(&keep(key)), web.refused(&with_grace(key, 0))], [code; 2]);
+            // Engines that know no states go by these attributes.
+            let stored = web.call(&FindKey { key: KeySelector::Id(key) }).unwrap().attributes;
+            assert!(!stored.has_any(Attributes::USAGES.with(extractable)));
+        }
+        // The other replica has not followed, and uses the key all the same.
+        web.call(&set(key, Enable)).unwrap();
+        assert_eq!(user.send(&request).body[0], 0, "{:#x}", request[0]);
+    }
+    assert_eq!(other.client_of("app").refused(&set(data, Disable)), RefusalCode::PermissionDenied);
+    assert_eq!(web.refused(&encrypt(old)), RefusalCode::KeyNotSuitable);
+    let mut of_session = generate(KeyAlgorithm::Aes128, Attributes::ENCRYPT, "session");
+    of_session.template.attributes = of_session.template.attributes.set(Attribute::Token, false);
+    for key in [old, site.id, web.call(&of_session).unwrap().id] {
+        assert_eq!(web.refused(&set(key, Disable)), AttributeFixed);
+    }
+}
+
+#[test]
+fn a_state_reaches_past_a_version_that_is_deleted() {
+    let (world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let first = aes(&mut web, "k");
+    let sealed = web.call(&encrypt(first)).unwrap();
+    let second = web.call(&with_grace(first, 60)).unwrap().id;
+    let third = web.call(&with_grace(second, 0)).unwrap().id;
+    assert_eq!(web.refused(&keep(third)), AttributeFixed, "a version that is due is kept");
+    tidy(&replica);
+    assert_eq!(ids(&mut web, third), [first, third]);
+    web.call(&set(third, Disable)).unwrap();
+    assert_eq!(web.refused(&decrypt(first, &sealed)), KeyDisabled);
+    assert_eq!(web.refused(&DeleteKey { key: third }), AttributeFixed);
+    world.pass(Duration::from_mins(1));
+    tidy(&replica);
+    web.call(&DeleteKey { key: third }).unwrap();
+    assert_eq!(records_of_keys(&world), 0);
+}
+
+#[test]
+fn a_state_reaches_versions_that_an_earlier_release_made() {
+    let (world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let first = aes(&mut web, "k");
+    let sealed = web.call(&encrypt(first)).unwrap();
+    let second = web.call(&with_grace(first, 60)).unwrap().id;
+    // That release wrote neither standings nor lists.
+    let mut store = world.store();
+    for kind in [Kind(22), Kind(23)] {
+        for record in store.scan(kind, None, None, 9).unwrap() {
+            let delete =
+                keycore_store::Change::Delete { kind, id: record.id, expect: record.version };
+            let base = store.revision().unwrap();
+            store.commit(base, &[delete]).unwrap();
+        }
+    }
+    web.call(&set(second, Disable)).unwrap();
+    assert_eq!(web.refused(&decrypt(first, &sealed)), KeyDisabled);
+    web.call(&set(second, Enable)).unwrap();
+    let third = web.call(&keep(second)).unwrap().id;
+    assert_eq!(ids(&mut web, first), [first, second, third]);
+}
+
+#[test]
+fn what_a_disabled_key_gives_up_does_not_come_back() {
+    let (_world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let key = aes(&mut web, "k");
+    let sealed = web.call(&encrypt(key)).unwrap();
+    web.call(&set(key, Disable)).unwrap();
+    web.call(&turn(key, Attribute::Encrypt, false)).unwrap();
+    web.call(&turn(key, Attribute::Decrypt, true)).unwrap();
+    assert_eq!(web.refused(&decrypt(key, &sealed)), KeyDisabled);
+    web.call(&set(key, Enable)).unwrap();
+    web.call(&decrypt(key, &sealed)).unwrap();
+    assert_eq!(web.refused(&encrypt(key)), RefusalCode::KeyNotSuitable);
+}
+
+#[test]
+fn all_versions_are_deleted_at_the_date_and_not_by_a_clock_that_jumps() {
+    let (world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let old = aes(&mut web, "k");
+    let key = web.call(&keep(old)).unwrap().id;
+    web.call(&turn(old, Attribute::Destroyable, false)).unwrap();
+    assert_eq!(web.refused(&set(key, TOMORROW)), AttributeFixed);
+    web.call(&turn(old, Attribute::Destroyable, true)).unwrap();
+    web.call(&set(key, TOMORROW)).unwrap();
+    assert_eq!(web.refused(&turn(old, Attribute::Destroyable, false)), KeyPendingDeletion);
+    let before = records_of_keys(&world);
+    for ahead in [2 * DAY, Duration::ZERO] {
+        world.set_ahead(ahead);
+        tidy(&replica);
+        tidy(&world.replica(1));
+    }
+    world.pass(Duration::from_secs(86_399));
+    tidy(&replica);
+    assert_eq!(records_of_keys(&world), before);
+    world.pass(Duration::from_secs(1));
+    tidy(&replica);
+    assert_eq!(records_of_keys(&world), 0);
+    let deletions = replica.audit.map(&replica.engine, |entry| entry.operation == "DeleteKey");
+    assert_eq!(deletions.into_iter().filter(|is_one| *is_one).count(), 2);
+}
+
+#[test]
+fn a_sibling_changes_the_state_at_the_worst_moment() {
+    let (world, first) = World::active();
+    let hook = Hook::default();
+    let store = Box::new(Hooked { store: world.store(), hook: hook.clone() });
+    let second = world.open(store, 1, 7).unwrap();
+    let mut web = second.client_of("web");
+    let key = aes(&mut web, "k");
+    let before_reading = |kind, change| {
+        assert!(hook.is_over());
+        let mut sibling = first.client_of("web");
+        hook.once(Kind(kind), move || drop(sibling.call(&set(key, change)).unwrap()));
+    };
+    before_reading(5, Disable);
+    assert_eq!(web.refused(&encrypt(key)), KeyDisabled);
+    web.call(&set(key, ScheduleDeletion { after_secs: 0 })).unwrap();
+    before_reading(4, CancelDeletion);
+    tidy(&second);
+    before_reading(22, Enable);
+    assert!(versions(&mut web, key).current.attributes.has_all(Attributes::ENCRYPT));
+    web.call(&encrypt(key)).unwrap();
+}

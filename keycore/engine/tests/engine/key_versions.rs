@@ -1,0 +1,154 @@
+//! Rotations that keep the old versions.
+
+use core::time::Duration;
+
+use keycore_store::Kind;
+use keycore_wire::{
+    Attribute, AttributeChange, Attributes, CipherMechanism, Ciphertext, Decrypt, DeleteKey,
+    Encrypt, FindKey, KeyAlgorithm, KeyId, KeySelector, KeyVersions, ListKeyVersions,
+    MAX_KEY_VERSIONS, RefusalCode, Role, RotateAndKeep, RotateKey, SetAttribute, ShareKey,
+    StateChange, UnshareKey, ZeroizeKeys,
+};
+
+use crate::harness::{Client, World, name, random_key};
+use crate::hooked::{Hook, Hooked, Then};
+use crate::key_states::{set, tidy};
+
+pub(crate) const GCM: CipherMechanism<'_> = CipherMechanism::AesGcm { aad: b"header" };
+pub(crate) const DATA: &[u8] = b"what is encrypted";
+
+pub(crate) fn aes(client: &mut Client, label: &str) -> KeyId {
+    client.generate(KeyAlgorithm::Aes256, Attributes::ENCRYPT, label).id
+}
+
+pub(crate) fn encrypt(key: KeyId) -> Encrypt<'static> {
+    Encrypt { key, mechanism: GCM, iv: &[], data: DATA }
+}
+
+pub(crate) fn decrypt(key: KeyId, sealed: &Ciphertext) -> Decrypt<'_> {
+    Decrypt { key, mechanism: GCM, iv: &sealed.iv, data: &sealed.bytes }
+}
+
+pub(crate) fn keep(key: KeyId) -> RotateAndKeep {
+    RotateAndKeep { idempotency_key: random_key(), key }
+}
+
+pub(crate) fn with_grace(key: KeyId, grace_secs: u32) -> RotateKey {
+    RotateKey { idempotency_key: random_key(), key, grace_secs }
+}
+
+pub(crate) fn versions(client: &mut Client, key: KeyId) -> KeyVersions {
+    client.call(&ListKeyVersions { key: KeySelector::Id(key) }).unwrap()
+}
+
+pub(crate) fn ids(client: &mut Client, key: KeyId) -> Vec<KeyId> {
+    versions(client, key).versions.iter().map(|version| version.id).collect()
+}
+
+/// Counts the records of all kinds that belong to keys.
+pub(crate) fn records_of_keys(world: &World) -> u64 {
+    let mut store = world.store();
+    [4, 5, 16, 18, 22, 23, 28].into_iter().map(|kind| store.count(Kind(kind), None).unwrap()).sum()
+}
+
+#[test]
+fn old_ciphertexts_open_after_ten_rotations_and_two_centuries() {
+    let (world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let (mut all, mut sealed) = (vec![aes(&mut web, "k")], Vec::new());
+    for at in 0..10 {
+        sealed.push(web.call(&encrypt(all[at])).unwrap());
+        let rotate = keep(all[at]);
+        let made = web.call(&rotate).unwrap();
+        assert_eq!(web.call(&rotate).unwrap(), made, "sent twice");
+        assert_eq!(versions(&mut web, all[0]).current, made);
+        all.push(made.id);
+    }
+    world.pass(Duration::from_hours(200 * 366 * 24));
+    tidy(&replica);
+    let mut web = world.replica(1).client_of("web");
+    for (&key, sealed) in all.iter().zip(&sealed) {
+        assert_eq!(ids(&mut web, key), all);
+        assert_eq!(web.call(&decrypt(key, sealed)).unwrap().bytes.expose(), DATA);
+        assert_eq!(web.refused(&encrypt(key)), RefusalCode::KeyNotSuitable);
+        assert_eq!(web.refused(&keep(key)), RefusalCode::AttributeFixed);
+    }
+    let by_label = ListKeyVersions { key: KeySelector::Label("k".parse().unwrap()) };
+    assert_eq!(web.call(&by_label).unwrap().current.id, all[10]);
+}
+
+#[test]
+fn no_version_is_deleted_alone() {
+    let (world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let first = aes(&mut web, "k");
+    let second = web.call(&with_grace(first, 60)).unwrap().id;
+    let third = web.call(&keep(second)).unwrap().id;
+    for key in [first, second, third] {
+        for on in [false, true] {
+            let change = AttributeChange::Set(Attribute::Destroyable, on);
+            web.call(&SetAttribute { key, change }).unwrap();
+        }
+        assert_eq!(web.refused(&DeleteKey { key }), RefusalCode::AttributeFixed);
+        assert_eq!(web.refused(&with_grace(key, 0)), RefusalCode::AttributeFixed);
+        // Engines that know no kept versions go by these attributes.
+        let stored = web.call(&FindKey { key: KeySelector::Id(key) }).unwrap().attributes;
+        assert!(!stored.has(Attribute::Destroyable));
+        assert_eq!(stored.has(Attribute::Modifiable), key == third);
+    }
+    assert_eq!(world.store().count(Kind(18), None).unwrap(), 0, "a grace period goes on");
+    replica.client_of("root").call(&ZeroizeKeys { user: name("web") }).unwrap();
+    assert_eq!(records_of_keys(&world), 0);
+}
+
+#[test]
+fn a_share_begins_and_ends_for_all_kept_versions() {
+    let (_world, replica) = World::active();
+    replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
+    let (mut web, mut app) = (replica.client_of("web"), replica.client_of("app"));
+    let old = aes(&mut web, "k");
+    let sealed = web.call(&encrypt(old)).unwrap();
+    let key = web.call(&keep(old)).unwrap().id;
+    web.call(&ShareKey { key, with: name("app") }).unwrap();
+    app.call(&decrypt(old, &sealed)).unwrap();
+    assert_eq!(ids(&mut app, old), [old, key]);
+    assert_eq!(versions(&mut app, old).current.check_value, [0; 3]);
+    assert_eq!(app.refused(&keep(key)), RefusalCode::PermissionDenied);
+    web.call(&UnshareKey { key, with: name("app") }).unwrap();
+    assert_eq!(app.refused(&decrypt(old, &sealed)), RefusalCode::NotFound);
+    assert_eq!(app.refused(&ListKeyVersions { key: KeySelector::Id(old) }), RefusalCode::NotFound);
+    web.call(&ShareKey { key: old, with: name("app") }).unwrap();
+    assert_eq!(ids(&mut app, old), [old]);
+}
+
+#[test]
+fn the_most_versions_change_their_state_in_one_commit_and_are_all_deleted() {
+    let (world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let first = aes(&mut web, "k");
+    let sealed = web.call(&encrypt(first)).unwrap();
+    let newest = (1..MAX_KEY_VERSIONS).fold(first, |key, _| web.call(&keep(key)).unwrap().id);
+    assert_eq!(web.refused(&keep(newest)), RefusalCode::LimitReached);
+    let before = world.store().revision().unwrap();
+    let due = web.call(&set(newest, StateChange::ScheduleDeletion { after_secs: 0 })).unwrap();
+    assert_eq!(due.versions.len(), MAX_KEY_VERSIONS);
+    assert_eq!(world.store().revision().unwrap(), before.next());
+    assert_eq!(web.refused(&decrypt(first, &sealed)), RefusalCode::KeyPendingDeletion);
+
+    // An engine's disk is full after the first part of the deletion. Another engine finishes it.
+    let hook = Hook::default();
+    let store = Box::new(Hooked { store: world.store(), hook: hook.clone() });
+    let failing = world.open(store, 1, 7).unwrap();
+    world.pass(Duration::from_hours(1));
+    let (disk, mut store) = (hook.clone(), world.store());
+    hook.set(move |_| {
+        let has_begun = store.count(Kind(4), None)? < MAX_KEY_VERSIONS as u64;
+        disk.set_full(has_begun);
+        Ok(if has_begun { Then::Over } else { Then::Again })
+    });
+    failing.engine.tidy(failing.now()).unwrap_err();
+    let cancel = set(newest, StateChange::CancelDeletion);
+    assert_eq!(replica.client_of("web").refused(&cancel), RefusalCode::KeyPendingDeletion);
+    tidy(&world.replica(2));
+    assert_eq!(records_of_keys(&world), 0);
+}
