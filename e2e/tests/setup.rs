@@ -193,6 +193,31 @@ fn answers_at_a_terminal_bring_in_the_files_of_a_server_that_still_has_the_port(
 
     let again = machine.run("rm /etc/both.pem; hsm setup --output json").json();
     assert_eq!(again["data"]["made"], json!([]));
+
+    // The other two sources, for further sites.
+    let acme = [
+        ("Certificate", "acme"),
+        ("directory", "https://localhost:14000/dir"),
+        ("Mail address", "ops@example.org"),
+        ("terms of service", "yes"),
+        ("Name of the admin", "alice"),
+    ];
+    let own_ca = [
+        ("Certificate", "own-ca"),
+        ("Name of the admin", "alice"),
+        ("Password of alice", password),
+        ("New password of ca", "battery staple"),
+        ("Once more", "battery staple"),
+    ];
+    let site = [("Names of the site", "a.example, b.example"), ("Your web server", "")];
+    for (source, expected) in [
+        (acme, "contact = [\"mailto:ops@example.org\"]"),
+        (own_ca, "made    /etc/hsm-proxy/a.example.pem"),
+    ] {
+        let dialogue = [&site[..], &source].concat();
+        let done = machine.converse("rm /etc/hsm-proxy/setup.toml; hsm setup", &dialogue);
+        assert!(done.code == Some(73) && done.stdout.contains(expected), "{done:?}");
+    }
 }
 
 #[test]

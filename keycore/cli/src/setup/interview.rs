@@ -9,7 +9,8 @@ use keycore_wire::UserName;
 use toml::{Table, Value};
 
 use super::answers::{DEFAULT_ADMIN, is_wildcard};
-use super::ports;
+use super::service::PROXY_CONFIGURATION;
+use super::{files, ports};
 use crate::failure::Failure;
 use crate::key::confirm;
 
@@ -37,7 +38,8 @@ pub(super) fn ask() -> Result<String, Failure> {
     })?;
     set("host", hosts.iter().map(DnsName::as_str).collect::<Vec<_>>().into());
     set("to", question("Your web server", "http://127.0.0.1:3000", web_server)?);
-    if ports::everywhere(ports::HTTPS).iter().any(ports::is_taken) {
+    let has_ports = files::exists(PROXY_CONFIGURATION.as_ref());
+    if !has_ports && ports::everywhere(ports::HTTPS).iter().any(ports::is_taken) {
         let port = question("Port 443 is in use. Another port", "8443", str::parse::<NonZeroU16>)?;
         set("listen", ports::to_toml(&ports::everywhere(port.get())));
     }

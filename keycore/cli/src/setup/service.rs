@@ -16,6 +16,8 @@ use super::program::{command, has_systemd, query, run};
 use super::report::Report;
 use crate::failure::Failure;
 
+pub(super) const PROXY_CONFIGURATION: &str = "/etc/hsm-proxy/hsm-proxy.toml";
+
 /// The first and the longest pause between two looks at a service that is starting.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
@@ -40,7 +42,7 @@ impl<'a> Service<'a> {
     }
 
     pub(super) fn proxy(program: PathBuf, account: &'a Account) -> Self {
-        let configuration = Path::new("/etc/hsm-proxy/hsm-proxy.toml");
+        let configuration = Path::new(PROXY_CONFIGURATION);
         let unit = include_str!("../../../../docs/systemd/hsm-proxy.service");
         Self { program, account, configuration, unit, needs_low_ports: true }
     }
