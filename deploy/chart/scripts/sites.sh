@@ -9,7 +9,7 @@ set -eu
 . "$(dirname "$0")/steps.sh"
 
 make_authority() {
-    lacks web object label site-ca || return 0
+    lacks web object given_label site-ca || return 0
     if lacks ca key label site-ca; then
         hsm_as ca key generate-asymmetric-pair ec --curve p384 --label site-ca
     fi
@@ -20,7 +20,7 @@ make_authority() {
 issue() {
     key=$1 object=$2
     shift 2
-    lacks web object label "$object" || return 0
+    lacks web object given_label "$object" || return 0
     make_authority
     if lacks web key label "$key"; then
         hsm_as web key generate-asymmetric-pair ec --curve p256 --label "$key" --usage tls-server
