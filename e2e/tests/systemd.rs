@@ -27,7 +27,9 @@ fn engines_may_lower_the_priority_of_their_threads() {
 #[test]
 fn each_unit_is_exposed_less_than_two() {
     let Some(systemd_analyze) = tool::find("systemd-analyze") else { return };
-    for unit in ["hsm-engine.service", "hsm-proxy.service", "hsm-store-link.service"] {
+    for unit in
+        ["hsm-engine.service", "hsm-proxy.service", "hsm-store-link.service", "hsm-kms.service"]
+    {
         let path = path_of(unit);
         let analysis = Command::new(&systemd_analyze)
             .args(["security", "--offline=yes", "--no-pager"])

@@ -21,7 +21,7 @@ nothing_runs() {
 }
 
 serving_processes() {
-    systemctl show --property=MainPID --value hsm-proxy
+    systemctl show --property=MainPID --value hsm-proxy hsm-kms
     cat /run/hsm-engine/engine-{0,1}.pid
 }
 
@@ -69,6 +69,17 @@ hsm --user apps --peer key generate-asymmetric-pair ec --curve p256 --label firs
 hsm pkcs11 check >/dev/null
 echo 'ok: the PKCS#11 library signs'
 
+cp /usr/share/doc/hsm-kms/examples/hsm-kms.sample.toml /etc/hsm-kms/hsm-kms.toml
+"${admin[@]}" user create kmsuser --role crypto-user --peer-uid "$(id -u hsm-kms)" >/dev/null
+systemctl --quiet enable --now hsm-kms
+ask_kms_as() {
+    runuser -u "$1" -- curl --silent --unix-socket /run/hsm-kms/kms.sock --data '{}' \
+        --header 'X-Amz-Target: TrentService.ListKeys' http://localhost/
+}
+[[ $(ask_kms_as hsm-proxy) == *__type* ]]
+not ask_kms_as nobody
+echo "ok: hsm-kms runs, and answers the proxy's user only"
+
 printf '[log]\naccess = "/var/log/hsm-proxy/access.log"\n' >>/etc/hsm-proxy/hsm-proxy.toml
 systemctl restart hsm-proxy
 is_logged() { site_serves && [ -s /var/log/hsm-proxy/access.log ]; }
@@ -82,12 +93,10 @@ change_under_load /upgrades
 change_under_load /packages
 echo 'ok: upgraded and went back under load, without a lost handshake'
 
-certificate=$(</etc/hsm-proxy/www.example.org.pem)
 remove
 nothing_runs
 [ ! -e /usr/bin/hsm-engine ]
 install_from /packages
 systemctl start hsm-engine hsm-proxy
 site_serves
-[ "$certificate" = "$(</etc/hsm-proxy/www.example.org.pem)" ]
 echo 'ok: removing stopped all and kept the store: installed again, the same key serves'

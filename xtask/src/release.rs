@@ -17,7 +17,7 @@ use crate::cargo::{LIBRARY, Workspace, llvm_tool};
 use crate::error::Error;
 use crate::process::run;
 
-/// Builds the programs as they are shipped: hsm-proxy, hsm-engine, hsm-store-link, hsm and
+/// Builds the programs as they are shipped: hsm-proxy, hsm-engine, hsm-store-link, hsm-kms, hsm and
 /// hsm-loadtest; and the PKCS#11 library, libhsm_pkcs11.so.
 #[derive(Args)]
 pub(crate) struct Release {
@@ -27,8 +27,8 @@ pub(crate) struct Release {
 }
 
 /// The packages that are shipped.
-pub(crate) const PACKAGES: [&str; 6] =
-    ["hsm-proxy", "hsm-engine", "hsm-store-link", "hsm-cli", "hsm-loadtest", LIBRARY];
+pub(crate) const PACKAGES: [&str; 7] =
+    ["hsm-proxy", "hsm-engine", "hsm-store-link", "hsm-cli", "hsm-loadtest", "hsm-kms", LIBRARY];
 
 /// Packages that are optimized with the profile of hsm-proxy: itself, and its code with another
 /// `main`.

@@ -66,6 +66,17 @@ pub(super) const ALL: &[Package] = &[
         samples: &["packaging/libhsm-pkcs11/pkcs11.toml"],
         recommends: &["hsm-tools"],
     },
+    Package {
+        name: "hsm-kms",
+        summary: "Key management service on HSM engines",
+        description: "It serves the APIs of AWS KMS, of its external key stores and of Vault\n\
+                      Transit, with keys that stay in the engines.",
+        crates: &["hsm-kms"],
+        units: &["hsm-kms.service"],
+        configuration: &["hsm-kms"],
+        samples: &["kms/hsm-kms.sample.toml"],
+        recommends: &["hsm-tools"],
+    },
 ];
 
 impl Package {

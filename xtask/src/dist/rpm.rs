@@ -75,10 +75,6 @@ fn spec(edition: &Edition, package: &Package, root: &Path) -> Result<String, Err
         let kind = if file.starts_with("etc") { "%config(noreplace) " } else { "" };
         lines.push(format!("{kind}/{}", file.display()));
     }
-    if root.join("etc/logrotate.d").is_dir() {
-        // The script makes it, once its owner exists.
-        lines.push(format!("%ghost %dir %attr(0750,{name},{name}) /var/log/{name}"));
-    }
     let day = edition.date("+%a %b %d %Y")?;
     lines.push(format!("%changelog\n* {day} {maintainer} - {version}-1"));
     lines.push(format!("- Built from commit {commit}.\n"));
