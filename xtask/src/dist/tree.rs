@@ -51,6 +51,8 @@ impl<'a> Contents<'a> {
                 self.library(binary, format, &prefix)?;
             } else {
                 self.program(binary, format, &prefix)?;
+                // Servers are in section 8. That also keeps hsm-kms apart from `hsm kms`.
+                self.manual(binary, if package.units.is_empty() { "1" } else { "8" }, &prefix)?;
             }
         }
         if !package.units.is_empty() {
@@ -83,11 +85,6 @@ impl<'a> Contents<'a> {
 
     fn program(&self, name: &str, format: Format, prefix: &Path) -> Result<(), Error> {
         files::copy(&self.programs.join(name), &prefix.join("bin").join(name), 0o755)?;
-        let pages = prefix.join("share/man/man1");
-        let mut man = Command::new(self.native.join(name));
-        man.arg("man").arg(&pages);
-        output_of(man)?;
-        files::compress(&pages)?;
         let zsh = match format {
             Format::Deb => "vendor-completions",
             Format::Rpm | Format::Tar => "site-functions",
@@ -102,6 +99,23 @@ impl<'a> Contents<'a> {
             files::write(&prefix.join("share").join(file), output_of(completions)?, 0o644)?;
         }
         Ok(())
+    }
+
+    fn manual(&self, program: &str, section: &str, prefix: &Path) -> Result<(), Error> {
+        let written = self.edition.scratch()?;
+        let mut man = Command::new(self.native.join(program));
+        man.arg("man").arg(written.path());
+        output_of(man)?;
+        let pages = prefix.join(format!("share/man/man{section}"));
+        for page in files::below(written.path())? {
+            // Programs write for section 1, in the title and in the references to subcommands.
+            let title = format!(".TH {}", page.with_extension("").display());
+            let text = files::read(&written.path().join(&page))?
+                .replace(&format!("{title} 1"), &format!("{title} {section}"))
+                .replace("(1)\n", &format!("({section})\n"));
+            files::write(&pages.join(page.with_extension(section)), text, 0o644)?;
+        }
+        files::compress(&pages)
     }
 
     /// `installed` is where `prefix` is on the user's machine.
