@@ -67,13 +67,15 @@ impl<'a> Node<'a> {
         for manifest in deleted.iter().filter(|pod| pod["status"]["phase"] != "Succeeded") {
             self.report("pods", manifest, &json!({ "phase": "Failed" }));
         }
+        // Pods are bound to no node here, so Kubernetes does not wait for their end.
+        let is_one_ending = self.pods.values().any(|pod| !wanted.iter().any(|it| pod.is(it)));
         for manifest in wanted {
             let name = text(&manifest["metadata"]["name"]);
             if let Some(pod) = self.pods.get_mut(name) {
                 if let Some(status) = pod.is(manifest).then(|| pod.advance()).flatten() {
                     self.report("pods", manifest, &status);
                 }
-            } else if let Some(volumes) = volume::all(self.operator, manifest) {
+            } else if !is_one_ending && let Some(volumes) = volume::all(self.operator, manifest) {
                 self.last_host += 1;
                 let pod = Pod::new(manifest, volumes, self.operator, self.network, self.last_host);
                 self.pods.insert(name.to_owned(), pod);
@@ -106,6 +108,12 @@ impl<'a> Node<'a> {
              -H 'Content-Type: application/merge-patch+json'",
             text(&object["metadata"]["name"])
         ));
+    }
+}
+
+impl Drop for Node<'_> {
+    fn drop(&mut self) {
+        self.operator.give_up();
     }
 }
 

@@ -4,6 +4,7 @@ use std::fs;
 use std::ops::Deref;
 use std::path::Path;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use hsm_e2e::page::{self, Step};
 use hsm_e2e::{Finished, run, wait};
@@ -13,12 +14,13 @@ pub(crate) const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/deplo
 
 pub(crate) struct Workstation {
     host: Host,
+    has_given_up: AtomicBool,
 }
 
 impl Workstation {
     /// Boots it as host 1. Its file `hosts` stands in for the DNS.
     pub(crate) fn boot(network: &Network, folder: &Path) -> Self {
-        let this = Self { host: Host::boot(network, 1, folder) };
+        let this = Self { host: Host::boot(network, 1, folder), has_given_up: false.into() };
         fs::write(this.path("hosts"), "127.0.0.1 localhost\n").unwrap();
         this.sh("set_up_workstation");
         this.serve("web", "busybox httpd -f -p 80 -h pages");
@@ -45,12 +47,18 @@ impl Workstation {
     #[track_caller]
     pub(crate) fn until(&self, lines: &str) {
         wait::until(lines, 4 * wait::PATIENCE, || {
-            std::thread::sleep(std::time::Duration::from_millis(500));
+            assert!(!self.has_given_up.load(Ordering::Relaxed), "gave up: {lines}");
+            std::thread::sleep(std::time::Duration::from_secs(1));
             (self.attempt(lines).code == Some(0)).then_some(())
         });
     }
 
-    /// Runs them in the background.
+    /// Ends the waiting of other threads, when what they wait for can't happen any more.
+    pub(crate) fn give_up(&self) {
+        self.has_given_up.store(true, Ordering::Relaxed);
+    }
+
+    /// Runs lines in the background.
     pub(crate) fn serve(&self, name: &str, lines: &str) {
         self.start(name, Path::new("env"), &self.shell(lines));
     }

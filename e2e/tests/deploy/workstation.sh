@@ -42,6 +42,15 @@ trust_acme() {
     curl --silent --fail --cacert other/etcd/ca.crt https://127.0.0.1:15000/roots/0 >ca.pem
 }
 
+# kms ACTION REQUEST, signed with the access key that `hsm` has printed.
+kms() {
+    eval "$(grep ^export access-key)"
+    key=$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY
+    curl --silent --show-error --fail-with-body --cacert ca.pem --user "$key" \
+        --aws-sigv4 aws:amz:us-east-1:kms --header "X-Amz-Target: TrentService.$1" \
+        --header 'Content-Type: application/x-amz-json-1.1' --data "$2" https://hsm-kms.default.svc/
+}
+
 serve_kubernetes() {
     echo 'for-this-test,admin,1,system:masters' >tokens
     kubectl config set-cluster test --server https://127.0.0.1:6443 \

@@ -16,6 +16,7 @@ mount --bind -o ro proc/sys proc/sys
 mount -t sysfs -o ro sysfs sys
 mount -t tmpfs -o mode=755 tmpfs dev
 for device in null zero full random urandom tty; do cp -a /dev/$device dev; done
+ln -s pts/ptmx dev/ptmx
 mkdir -p old var/lib/cloud/data etc/systemd/system/service.d
 echo "$id" | tee etc/hostname >var/lib/cloud/data/instance-id
 printf '[Service]\nStandardOutput=append:/var/log/services\n' >etc/systemd/system/service.d/log.conf

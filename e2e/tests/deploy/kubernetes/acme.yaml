@@ -9,4 +9,4 @@ proxy:
       ca: /etc/hsm/authority
       retry: 3s
     route:
-      - {site: www.example.org, path: /old/, to: "redirect:https://www.example.org/"}
+      - {site: www.example.org, path: /old/, to: "redirect:https://old.example.org/"}
