@@ -51,7 +51,7 @@ pub enum ClientAuthError {
 
 impl ClientCertificates {
     /// Reads the trust anchors, and the revocation lists if there are any. With lists, each issuer
-    /// below the anchors must have one.
+    /// below the anchors must have one. If there are `names`, a certificate needs one of them.
     ///
     /// # Errors
     ///
@@ -60,6 +60,7 @@ impl ClientCertificates {
         auth: ClientAuth,
         anchors: &Path,
         lists: &[PathBuf],
+        names: &[String],
     ) -> Result<Self, ClientAuthError> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let mut digest = Context::new(&SHA256);
@@ -90,6 +91,7 @@ impl ClientCertificates {
                 revoked.push(CertificateRevocationListDer::from(list.to_vec()));
             }
         }
+        names.iter().for_each(|name| feed(&mut digest, name.as_bytes()));
         let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
         if !revoked.is_empty() {
             // If there are lists, a certificate is refused if its issuer has no list, or only an
@@ -102,7 +104,7 @@ impl ClientCertificates {
         let verifier =
             verifier.build().map_err(|error| ClientAuthError::Verifier(error.to_string()))?;
         own.retain(|anchor| number_of(anchor).is_none_or(|number| !numbers.contains(&number)));
-        let verifier = Arc::new(Verifier::new(verifier, PinnedCertificates::new(&own)));
+        let verifier = Arc::new(Verifier::new(verifier, PinnedCertificates::new(&own), names));
         let mut bytes = [0; 32];
         bytes.copy_from_slice(digest.finish().as_ref());
         Ok(Self { verifier, digest: bytes })

@@ -43,6 +43,10 @@ pub struct SiteSettings {
     #[serde(default, deserialize_with = "files::one_or_more")]
     #[schemars(with = "host::OneOrMore")]
     pub client_crl: Vec<PathBuf>,
+    /// Common names or DNS names, of which a client's certificate needs one; any if absent.
+    #[serde(default, deserialize_with = "client_names")]
+    #[schemars(length(min = 1))]
+    pub client_names: Vec<String>,
     /// Requests of all clients together, like "500/s"; no limit if absent.
     pub max_requests: Option<Rate>,
     /// A request's body, in bytes; `limits.body-bytes` if absent.
@@ -122,4 +126,17 @@ pub(super) fn hsts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
 
 fn yes() -> bool {
     true
+}
+
+/// An empty list reads as "nobody" and would let everybody in, so it is refused.
+fn client_names<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<String>, D::Error> {
+    let names = Vec::<String>::deserialize(source)?;
+    let reason = if names.is_empty() {
+        "name at least one client, or leave the key out to accept all names"
+    } else if names.iter().any(|name| name.is_empty() || name.contains('*')) {
+        "write each name in full: it can't be empty, and there are no wildcards"
+    } else {
+        return Ok(names);
+    };
+    Err(serde::de::Error::custom(reason))
 }

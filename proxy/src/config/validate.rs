@@ -25,6 +25,9 @@ fn client_certificates(config: &Config) -> Result<(), Fault> {
             (None, None) if !site.client_crl.is_empty() => {
                 "client-crl needs client-auth and client-ca"
             }
+            (None, None) if !site.client_names.is_empty() => {
+                "client-names needs client-auth and client-ca"
+            }
             _ => continue,
         };
         return Err(Fault::of_table("site", at, reason));

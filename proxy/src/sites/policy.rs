@@ -30,7 +30,7 @@ impl TlsPolicy {
         };
         let client_certificates = match (site.client_auth, &site.client_ca) {
             (Some(auth), Some(anchors)) => {
-                Some(ClientCertificates::load(auth, anchors, &site.client_crl)?)
+                Some(ClientCertificates::load(auth, anchors, &site.client_crl, &site.client_names)?)
             }
             _ => None,
         };

@@ -127,6 +127,14 @@ fn a_ticket_is_good_only_where_the_same_clients_are_let_in() {
         changed.sites[0].client_crl = vec![ca.revoke(&[1])];
         proxy.reload(&changed).unwrap();
         assert_eq!(resumed(&client), None, "{version:?}");
+        // So does taking its name from the list.
+        let mut changed = before.clone();
+        changed.sites[0].client_names = vec!["bob".to_owned(), "alice".to_owned()];
+        proxy.reload(&changed).unwrap();
+        assert_eq!([resumed(&client), resumed(&client)], [Some(false), Some(true)], "{version:?}");
+        changed.sites[0].client_names.pop();
+        proxy.reload(&changed).unwrap();
+        assert_eq!(resumed(&client), None, "{version:?}");
         proxy.reload(&before).unwrap();
     }
 }

@@ -23,7 +23,7 @@ fn accepted(
     fs::write(&anchors, ca).unwrap();
     let lists: Vec<_> =
         crl.map(|crl| fs::write(&list, crl).map(|()| list).unwrap()).into_iter().collect();
-    let clients = ClientCertificates::load(ClientAuth::Require, &anchors, &lists);
+    let clients = ClientCertificates::load(ClientAuth::Require, &anchors, &lists, &[]);
     let verifier = clients.map_err(|error| error.to_string())?.verifier();
     let accepts = |shown: &&CertificateDer<'_>| {
         verifier.verify_client_cert(shown, &[], UnixTime::now()).is_ok()

@@ -5,9 +5,12 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
-    DigitallySignedStruct, DistinguishedName, Error, ExtendedKeyPurpose, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, ExtendedKeyPurpose,
+    SignatureScheme,
 };
+use x509_parser::extensions::GeneralName;
 
+use crate::certs::chain::parse;
 use crate::certs::pinned::{self, PinnedCertificates};
 
 /// Verifies clients' certificates by trust anchors. Also accepts a certificate that is an anchor
@@ -16,13 +19,38 @@ use crate::certs::pinned::{self, PinnedCertificates};
 pub(super) struct Verifier {
     webpki: Arc<dyn ClientCertVerifier>,
     pinned: PinnedCertificates,
+    /// Any name is accepted if there are none.
+    names: Vec<String>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
-    pub(super) fn new(webpki: Arc<dyn ClientCertVerifier>, pinned: PinnedCertificates) -> Self {
+    pub(super) fn new(
+        webpki: Arc<dyn ClientCertVerifier>,
+        pinned: PinnedCertificates,
+        names: &[String],
+    ) -> Self {
         let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms;
-        Self { webpki, pinned, algorithms }
+        Self { webpki, pinned, names: names.to_vec(), algorithms }
+    }
+
+    /// Names are compared as text, so a wildcard in a certificate stands for no other name.
+    fn verify_name(&self, certificate: &CertificateDer<'_>) -> Result<(), CertificateError> {
+        if self.names.is_empty() {
+            return Ok(());
+        }
+        let parsed = parse(certificate).map_err(|_| CertificateError::BadEncoding)?;
+        let others =
+            parsed.subject_alternative_name().map_err(|_| CertificateError::BadEncoding)?;
+        let others = others.map_or(&[][..], |others| &others.value.general_names);
+        let has = |name: &String| {
+            parsed.subject().iter_common_name().any(|it| it.as_str().is_ok_and(|it| it == name))
+                || others.iter().any(|other| match other {
+                    GeneralName::DNSName(other) => other.eq_ignore_ascii_case(name),
+                    _ => false,
+                })
+        };
+        if self.names.iter().any(has) { Ok(()) } else { Err(CertificateError::NotValidForName) }
     }
 }
 
@@ -45,11 +73,12 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.webpki.verify_client_cert(end_entity, intermediates, now).or_else(|refusal| {
+        if let Err(refusal) = self.webpki.verify_client_cert(end_entity, intermediates, now) {
             self.pinned.accept(end_entity, now, refusal)?;
             pinned::verify_purpose(end_entity, ExtendedKeyPurpose::ClientAuth)?;
-            Ok(ClientCertVerified::assertion())
-        })
+        }
+        self.verify_name(end_entity)?;
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
