@@ -20,18 +20,22 @@ impl Inbox {
         Self { bytes: vec![0; INITIAL], start: 0, end: 0 }
     }
 
-    /// Free space after the unread bytes; grows up to `limit`, the longest frame.
+    /// Free space after the unread bytes; grows up to `limit`, the longest frame. Wipes the
+    /// replies that it drops, because they may have plaintext.
     pub(super) fn space(&mut self, limit: usize) -> &mut [u8] {
         if self.start == self.end {
+            self.bytes[..self.end].fill(0);
             self.start = 0;
             self.end = 0;
         } else if self.end == self.bytes.len() {
             self.bytes.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
+            self.bytes[self.end..].fill(0);
             if self.end == self.bytes.len() {
-                let longer = (self.bytes.len() * 2).min(limit.max(INITIAL));
-                self.bytes.resize(longer, 0);
+                let mut longer = vec![0; (self.end * 2).min(limit).max(self.end)];
+                longer[..self.end].copy_from_slice(&self.bytes);
+                core::mem::replace(&mut self.bytes, longer).zeroize();
             }
         }
         &mut self.bytes[self.end..]
