@@ -1,18 +1,17 @@
-//! One operation for an authenticated caller: its attempts, and what the audit log has of it.
+//! One operation for an authenticated caller: its attempts, and its outcome.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, digest};
-use data_encoding::HEXLOWER;
-use keycore_wire::{AuditContext, MAX_AUDIT_CONTEXT, RecordEvent};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
+use tokio::time::Instant;
 
 use crate::authentication::Caller;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::error::{Error, Kind, Result};
 
+mod audit;
 mod rights;
 mod uses;
 
@@ -22,20 +21,21 @@ pub(crate) use rights::NO_CONTEXT;
 /// replica that has not yet followed a change.
 const PAUSES_MS: [u64; 7] = [0, 10, 20, 40, 80, 200, 1000];
 
-/// Leaves room for the other fields of the audit context.
-const MAX_PARAMETERS: usize = MAX_AUDIT_CONTEXT - 2048;
-
 pub(crate) struct Call<'a> {
     pub(crate) cluster: Cluster<'a>,
     pub(crate) caller: Caller,
     principal_arn: String,
     action: &'a str,
     request_id: &'a str,
+    /// Names errors for the audit log.
+    name_of: fn(Kind) -> &'static str,
     parameters: RefCell<Map<String, Value>>,
     /// Whether cached facts about keys will do.
     may_be_cached: Cell<bool>,
     /// Whether an engine has recorded a use of a key for this attempt.
     is_recorded: Cell<bool>,
+    /// What was wrong with an input of this attempt, which has a reply all the same.
+    failed_input: Cell<Option<Kind>>,
 }
 
 /// What an operation does, which decides how it is run.
@@ -53,6 +53,7 @@ impl<'a> Call<'a> {
         caller: Caller,
         action: &'a str,
         request_id: &'a str,
+        name_of: fn(Kind) -> &'static str,
     ) -> Self {
         let parameters = [("accessKeyId".to_owned(), caller.access_key().id.as_str().into())];
         Self {
@@ -61,41 +62,59 @@ impl<'a> Call<'a> {
             caller,
             action: &action[..action.floor_char_boundary(64)],
             request_id: &request_id[..request_id.floor_char_boundary(256)],
+            name_of,
             parameters: RefCell::new(parameters.into_iter().collect()),
             may_be_cached: Cell::new(false),
             is_recorded: Cell::new(false),
+            failed_input: Cell::new(None),
         }
     }
 
-    /// Runs the operation, and sees that it is on record. `name_of` names errors as the API does.
+    /// Runs the operation, and sees that it is on record.
     pub(crate) async fn run<T>(
         &self,
         effect: Effect,
-        name_of: fn(Kind) -> &'static str,
         operation: impl AsyncFn() -> Result<T>,
     ) -> Result<T> {
         self.may_be_cached.set(effect == Effect::Use);
         if effect == Effect::Manage {
             self.cluster.refresh().await?;
         }
-        let mut pauses = PAUSES_MS.into_iter().filter(|_| effect == Effect::Use);
+        // A refusal is a better answer than a timeout, so an attempt must have time left.
+        let mut pauses = PAUSES_MS.into_iter().map(Duration::from_millis).filter(|&pause| {
+            effect == Effect::Use && Instant::now() + 2 * pause < self.cluster.deadline
+        });
         let outcome = loop {
             self.is_recorded.set(false);
-            match (operation().await, pauses.next()) {
-                (Err(error), Some(pause)) if self.is_worth_repeating(&error) => {
-                    self.bypass_cache();
-                    tokio::time::sleep(Duration::from_millis(pause)).await;
-                }
-                (outcome, _) => break outcome,
-            }
+            self.failed_input.set(None);
+            let outcome = operation().await;
+            let is_worth_it = outcome.as_ref().is_err_and(|error| self.is_worth_repeating(error));
+            let Some(pause) = is_worth_it.then(|| pauses.next()).flatten() else { break outcome };
+            self.bypass_cache();
+            tokio::time::sleep(pause).await;
         };
-        match &outcome {
-            Err(error) if error.kind.is_of_cluster() && effect == Effect::Use => {}
-            _ if self.is_recorded.get() => {}
-            Ok(_) => self.record("").await,
-            Err(error) => self.record(name_of(error.kind)).await,
+        match (&outcome, self.failed_input.get()) {
+            (Err(error), _) if error.is_outage() && effect == Effect::Use => {}
+            (&Err(Error { kind, .. }), _) | (_, Some(kind)) => {
+                self.record((self.name_of)(kind)).await;
+            }
+            (Ok(_), None) if self.is_recorded.get() => {}
+            (Ok(_), None) => self.record("").await,
         }
         outcome
+    }
+
+    /// Passes on the result of a step before [`Call::run`], and sees that a refusal is on record.
+    pub(crate) async fn check<T>(&self, result: Result<T>) -> Result<T> {
+        if let Err(error) = &result {
+            self.record((self.name_of)(error.kind)).await;
+        }
+        result
+    }
+
+    /// Has the call recorded as refused, although it has a reply.
+    pub(crate) fn fail_input(&self, kind: Kind) {
+        self.failed_input.set(Some(kind));
     }
 
     /// Whether fresh facts about the keys could change the outcome. A version that the gateway does
@@ -116,44 +135,5 @@ impl<'a> Call<'a> {
 
     pub(crate) fn config(&self) -> &'a Config {
         &self.cluster.gateway.config
-    }
-
-    /// Adds a parameter to the audit record. It must be no secret.
-    pub(crate) fn note(&self, name: &str, value: impl Into<Value>) {
-        self.parameters.borrow_mut().insert(name.to_owned(), value.into());
-    }
-
-    /// A change can't be taken back if this fails, and the engines have their own record of it.
-    async fn record(&self, error: &str) {
-        let parameters = self.parameters();
-        let event = RecordEvent { context: self.context(&parameters), error };
-        if let Err(failure) = self.cluster.ask(&event).await {
-            tracing::error!(
-                action = self.action,
-                principal = self.principal_arn,
-                request = self.request_id,
-                problem = failure.for_operators(),
-                "a request is missing in the audit log",
-            );
-        }
-    }
-
-    fn parameters(&self) -> String {
-        let text = serde_json::to_string(&*self.parameters.borrow()).unwrap_or_default();
-        if text.len() <= MAX_PARAMETERS {
-            return text;
-        }
-        let hash = HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref());
-        json!({ "beginning": text[..text.floor_char_boundary(256)], "sha256": hash }).to_string()
-    }
-
-    fn context<'c>(&'c self, parameters: &'c str) -> AuditContext<'c> {
-        AuditContext {
-            service: self.caller.access_key().credential.api(),
-            action: self.action,
-            principal: &self.principal_arn,
-            request_id: self.request_id,
-            parameters,
-        }
     }
 }

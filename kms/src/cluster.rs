@@ -6,9 +6,10 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use keycore_client::Pool;
+use keycore_client::{Error as ClientError, Pool};
 use keycore_wire::{AuditContext, Hash, KeyId, Operation, SignData, SignInContext, SignMechanism};
-use tokio::time::Instant;
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{Instant, timeout_at};
 
 use crate::config::Config;
 use crate::error::Result;
@@ -25,6 +26,9 @@ pub(crate) use key::{Key, Material};
 /// The first key of SigV4's derivation; none if the secret is gone or disabled.
 type DayKey = Option<Rc<[u8]>>;
 
+/// A day key and when it was asked for. It is locked meanwhile, so that one request asks for all.
+type Derivation = Rc<Mutex<Option<(DayKey, Instant)>>>;
+
 /// What all requests share.
 pub(crate) struct Gateway {
     pub(crate) config: Config,
@@ -32,7 +36,7 @@ pub(crate) struct Gateway {
     records: records::Cache,
     versions: versions::Cache,
     /// At most two days for each access key, because no other days pass the check of the time.
-    day_keys: RefCell<HashMap<(KeyId, String), DayKey>>,
+    day_keys: RefCell<HashMap<(KeyId, String), Derivation>>,
 }
 
 impl Gateway {
@@ -66,7 +70,7 @@ impl Gateway {
 pub(crate) struct Cluster<'a> {
     pub(crate) gateway: &'a Gateway,
     began: Instant,
-    deadline: Instant,
+    pub(crate) deadline: Instant,
 }
 
 impl Cluster<'_> {
@@ -77,8 +81,13 @@ impl Cluster<'_> {
     /// An engine derives it, so that the secret of an access key never is in this process.
     pub(crate) async fn day_key(self, secret: KeyId, day: &str) -> Result<DayKey> {
         let name = (secret, day.to_owned());
-        if let Some(known) = self.gateway.day_keys.borrow().get(&name) {
-            return Ok(known.clone());
+        let derivation = Rc::clone(self.gateway.day_keys.borrow_mut().entry(name).or_default());
+        let mut known = self.turn(&derivation).await?;
+        // A secret that is missing may be on its way from another machine, or be enabled again.
+        if let Some((key, asked)) = &*known
+            && (key.is_some() || asked.elapsed() < records::MAX_AGE)
+        {
+            return Ok(key.clone());
         }
         let mechanism = SignMechanism::Hmac(Hash::Sha256);
         let request = SignData { key: secret, mechanism, prehashed: false, data: day.as_bytes() };
@@ -87,8 +96,14 @@ impl Cluster<'_> {
             Err(error) if error.is_disagreement() => None,
             Err(error) => return Err(error),
         };
-        self.gateway.day_keys.borrow_mut().insert(name, key.clone());
+        *known = Some((key.clone(), Instant::now()));
         Ok(key)
+    }
+
+    async fn turn<T>(self, lock: &Mutex<T>) -> Result<MutexGuard<'_, T>> {
+        Ok(timeout_at(self.deadline, lock.lock())
+            .await
+            .map_err(|_| ClientError::DeadlineExceeded)?)
     }
 }
 

@@ -29,6 +29,19 @@ impl Error {
         matches!(self.refusal(), Some(KeyDisabled | KeyPendingDeletion | KeyNotSuitable | NotFound))
     }
 
+    /// Whether the engines could not serve the request.
+    pub(crate) fn is_outage(&self) -> bool {
+        self.kind.is_of_cluster() && self.cause.is_some()
+    }
+
+    /// For a usage that no rotation takes away: if a version lacks it, no further attempt helps.
+    pub(crate) fn final_if_unsuitable(self) -> Self {
+        match self.refusal() {
+            Some(RefusalCode::KeyNotSuitable) => Self { cause: None, ..self },
+            _ => self,
+        }
+    }
+
     /// Whether a change met another one or lost its engine, and may be made anew.
     pub(crate) fn is_interrupted_change(&self) -> bool {
         self.refusal() == Some(RefusalCode::ChangedMeanwhile)

@@ -95,17 +95,6 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Parses a body. An empty one has no fields.
-pub(crate) fn parse(body: &[u8]) -> Result<Map<String, Value>> {
-    let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
-    match serde_json::from_slice(if body.is_empty() { b"null" } else { body }) {
-        Ok(Value::Object(fields)) => Ok(fields),
-        Ok(Value::Null) => Ok(Map::new()),
-        Ok(_) => Err(Kind::NotJson.because("The body must be a JSON object.")),
-        Err(error) => Err(Kind::NotJson.because(format!("The body is no JSON in UTF-8: {error}."))),
-    }
-}
-
 pub(crate) fn missing(name: &str) -> Error {
     Kind::Invalid.because(format!("{name} is missing."))
 }

@@ -8,11 +8,12 @@ use hyper::body::Incoming;
 use serde_json::{Value, json};
 
 use crate::authentication::Caller;
+use crate::body;
 use crate::call::{Call, Effect};
 use crate::cluster::Gateway;
 use crate::error::{Error, Kind, Result};
-use crate::fields::{self, Fields, not_offered};
-use crate::message::{MAX_SIGNED_BODY, Request, Response, json_bytes, read_body, respond};
+use crate::fields::{Fields, not_offered};
+use crate::message::{Request, Response, json_bytes, respond};
 
 mod algorithms;
 mod aliases;
@@ -64,19 +65,23 @@ macro_rules! operations {
         async fn perform(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Value> {
             let (effect, parameters): (_, &[&str]) = match name {
                 $(stringify!($name) => (Effect::$effect, &[$(stringify!($parameter)),*]),)*
-                _ => return Err(unknown(name)),
+                _ => return call.check(Err(unknown(name))).await,
             };
             let operation = async || {
                 fields.only(parameters)?;
                 if !fields.list("GrantTokens")?.is_empty() {
                     return Err(Kind::InvalidGrantToken.because("Grants are not offered."));
                 }
+                if fields.flag("DryRun")? {
+                    // No engine will be asked to use the key, and tell that its state has changed.
+                    call.bypass_cache();
+                }
                 match name {
                     $(stringify!($name) => Box::pin($function(call, fields)).await,)*
                     _ => Err(unknown(name)),
                 }
             };
-            call.run(effect, exception, operation).await
+            call.run(effect, operation).await
         }
     };
 }
@@ -147,16 +152,17 @@ pub(crate) async fn answer(
         let why = "This is hsm-kms. Send POST / with X-Amz-Target: TrentService.OPERATION.";
         return Err(Kind::UnknownOperation.because(why));
     };
-    let body = read_body(body, MAX_SIGNED_BODY).await?;
+    let body = body::read(body, body::MAX_SIGNED).await?;
     let cluster = gateway.within(DEADLINE);
     let caller = Caller::by_signature(cluster, request, &body, None).await?;
-    let (body, id) = (fields::parse(&body)?, request.id.to_string());
-    let call = Call::new(cluster, caller, name, &id);
-    for (name, value) in body.iter().filter(|(name, _)| RECORDED.contains(&name.as_str())) {
+    let id = request.id.to_string();
+    let call = Call::new(cluster, caller, name, &id, exception);
+    let body = call.check(body::parse(&body)).await?;
+    for (name, value) in body.fields.iter().filter(|(name, _)| RECORDED.contains(&name.as_str())) {
         // CloudTrail spells them with a small first letter.
         call.note(&(name[..1].to_ascii_lowercase() + &name[1..]), value.clone());
     }
-    let mut reply = perform(&call, name, Fields(&body)).await?;
+    let mut reply = perform(&call, name, Fields(&body.fields)).await?;
     drop_nulls(&mut reply);
     Ok(response(StatusCode::OK, id, &reply))
 }

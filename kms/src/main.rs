@@ -2,6 +2,7 @@
 //! engines. `docs/kms.md` is its manual.
 
 mod authentication;
+mod body;
 mod call;
 mod clock;
 mod cluster;

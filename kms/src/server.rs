@@ -169,7 +169,7 @@ impl Shared {
                 }
                 _ => ("xks", xks::answer(gateway, request, body).await, xks::refusal),
             };
-        self.observer.observe(api, request, outcome.as_ref().err(), began.elapsed());
+        self.observer.observe(api, request, &outcome, began.elapsed());
         outcome.unwrap_or_else(|error| refusal(request, &error))
     }
 

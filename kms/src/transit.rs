@@ -7,11 +7,12 @@ use hyper::body::Incoming;
 use serde_json::{Value, json};
 
 use crate::authentication::Caller;
+use crate::body;
 use crate::call::{Call, Effect};
 use crate::cluster::Gateway;
 use crate::error::{Error, Kind, Result};
 use crate::fields::{self, Fields};
-use crate::message::{Request, Response, json_bytes, read_body, respond};
+use crate::message::{Request, Response, json_bytes, respond};
 
 mod batch;
 mod cipher;
@@ -33,17 +34,20 @@ pub(crate) async fn answer(
 ) -> Result<Response> {
     let cluster = gateway.within(DEADLINE);
     let caller = Caller::by_token(cluster, request).await?;
-    let mut body = fields::parse(&read_body(body, MAX_BODY).await?)?;
-    let Route { operation, name, last } = Route::of(request)?;
-    // hvac repeats the name, and Vault takes the one in the path.
-    body.remove("name");
-    body.extend(last.map(|(field, value)| (field.to_owned(), value.into())));
-    let (action, id) = (format!("{operation:?}"), request.id.to_string());
-    let call = &Call::new(cluster, caller, &action, &id);
+    let body = body::read(body, MAX_BODY).await.and_then(|body| body::parse(&body));
+    let (route, id) = (Route::of(request), request.id.to_string());
+    let action =
+        route.as_ref().map_or_else(|_| "Unknown".into(), |it| format!("{:?}", it.operation));
+    let call = &Call::new(cluster, caller, &action, &id, crate::kms::exception);
+    let route = route.inspect_err(|_| call.note("path", request.head.uri.path()));
+    let Route { operation, name, last } = call.check(route).await?;
     call.note("name", name);
-    let perform = async || operation.perform(call, name, Fields(&body)).await;
-    let Reply { status, data } =
-        call.run(operation.effect(), crate::kms::exception, perform).await?;
+    let mut body = call.check(body).await?;
+    // hvac repeats the name, and Vault takes the one in the path.
+    body.fields.remove("name");
+    body.fields.extend(last.map(|(field, value)| (field.to_owned(), value.into())));
+    let perform = async || operation.perform(call, name, Fields(&body.fields)).await;
+    let Reply { status, data } = call.run(operation.effect(), perform).await?;
     let envelope = json!({
         "request_id": id,
         "lease_id": "",

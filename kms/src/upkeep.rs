@@ -31,6 +31,7 @@ pub(crate) async fn run(gateway: Rc<Gateway>) {
             last_problem = problem;
             tokio::time::sleep(AFTER_FAILURE).await;
         }
+        tracing::debug!("upkeep is done");
         tokio::time::sleep(INTERVAL).await;
     }
 }

@@ -9,16 +9,19 @@ use keycore_wire::{Attributes, KeyAlgorithm, KeyState};
 use serde_json::{Value, json};
 
 use crate::authentication::Caller;
+use crate::body;
 use crate::call::{Call, Effect};
 use crate::cluster::{Gateway, Material};
 use crate::error::{Error, Kind, Result};
-use crate::fields::{self, Fields, missing, must_be};
-use crate::message::{MAX_SIGNED_BODY, Request, Response, json_bytes, read_body, respond};
+use crate::fields::{Fields, missing, must_be};
+use crate::message::{Request, Response, json_bytes, respond};
 
 mod cipher;
 
 /// What all paths have behind their prefix.
 pub(crate) const ROOT: &str = "/kms/xks/v1/";
+
+const METADATA: &str = "requestMetadata";
 
 pub(crate) async fn answer(
     gateway: &Gateway,
@@ -31,16 +34,17 @@ pub(crate) async fn answer(
     if request.head.method != Method::POST {
         return Err(Kind::WrongMethod.because("Requests are sent by POST."));
     }
-    let body = read_body(body, MAX_SIGNED_BODY).await?;
+    let body = body::read(body, body::MAX_SIGNED).await?;
     let cluster = gateway.within(gateway.config.xks_deadline);
     let caller = Caller::by_signature(cluster, request, &body, Some(prefix)).await?;
-    let body = fields::parse(&body)?;
-    let fields = Fields(&body);
-    let metadata = fields.value("requestMetadata").ok_or_else(|| missing("requestMetadata"))?;
-    let metadata = Fields::of("requestMetadata", metadata)?;
-    metadata.text("kmsOperation")?;
-    let call = &Call::new(cluster, caller, name, metadata.text("kmsRequestId")?);
-    call.note("requestMetadata", metadata.0.clone());
+    let body = body::parse(&body);
+    let id = body.as_ref().ok().and_then(|it| it.fields.get(METADATA)?["kmsRequestId"].as_str());
+    let id = id.map_or_else(|| request.id.to_string(), str::to_owned);
+    let call = &Call::new(cluster, caller, name, &id, |kind| exception(kind).1);
+    let body = call.check(body).await?;
+    let fields = Fields(&body.fields);
+    let metadata = call.check(metadata(fields)).await?;
+    call.note(METADATA, metadata.0.clone());
     let effect = match target {
         Some((Action::DescribeKey, _)) => Effect::Manage,
         _ => Effect::Use,
@@ -54,7 +58,7 @@ pub(crate) async fn answer(
             _ => Ok(describe(&key)),
         }
     };
-    let reply = call.run(effect, |kind| exception(kind).1, operation).await?;
+    let reply = call.run(effect, operation).await?;
     Ok(respond(StatusCode::OK, "application/json", json_bytes(&reply)))
 }
 
@@ -111,6 +115,13 @@ impl<'a> Route<'a> {
         };
         (!rest.contains('%')).then_some(Self { prefix, name, target })
     }
+}
+
+fn metadata(fields: Fields<'_>) -> Result<Fields<'_>> {
+    let metadata = Fields::of(METADATA, fields.value(METADATA).ok_or_else(|| missing(METADATA))?)?;
+    metadata.text("kmsOperation")?;
+    metadata.text("kmsRequestId")?;
+    Ok(metadata)
 }
 
 /// The id of an external key is its label. The labels of KMS keys and of secrets have a slash, so

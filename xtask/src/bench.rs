@@ -15,6 +15,7 @@ mod figures;
 mod html;
 mod idle;
 mod instructions;
+mod kms;
 mod library;
 mod machine;
 mod machines;
@@ -59,7 +60,7 @@ pub(crate) struct Bench {
     /// Seconds of each measurement.
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=600))]
     seconds: u16,
-    /// Handshakes or signatures under way at a time; 64 by default.
+    /// Handshakes, signatures or requests of `kms` under way at a time; 64 by default.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     concurrency: Option<u16>,
     /// Keys of the largest store that `scale` fills and sites of `sites` (1,000,000 by default),
@@ -69,6 +70,10 @@ pub(crate) struct Bench {
     /// Connections that `idle` keeps.
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     connections: usize,
+    /// XKS requests a second of `kms`. Debug builds manage a few hundred.
+    #[arg(long, value_name = "N", default_value_t = 1800,
+          value_parser = clap::value_parser!(u16).range(4..=3600))]
+    rate: u16,
     /// Save the counts of `instructions`, for comparison with later runs.
     #[arg(long)]
     accept: bool,
@@ -117,7 +122,10 @@ enum Work {
     /// Three hosts with etcd in network namespaces: commits, revocation, handshakes, and a machine
     /// that joins 100,000 keys. Needs root.
     Machines,
-    /// Everything, one after the other, but instructions and machines.
+    /// Encryptions and decryptions by hsm-kms, beside OpenBao's Transit; and XKS at 1,800 requests
+    /// a second while one engine is frozen and another killed.
+    Kms,
+    /// Everything, one after the other, but instructions, machines and kms.
     All,
 }
 
@@ -142,6 +150,7 @@ impl Work {
             | Self::Abuse
             | Self::Idle
             | Self::Machines
+            | Self::Kms
             | Self::Instructions => Vec::new(),
         }
     }
@@ -158,6 +167,7 @@ impl Work {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-bench-clients"]
             }
             Self::Instructions => &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"],
+            Self::Kms => &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-kms", "hsm-bench-clients"],
             Self::Machines => &[
                 "hsm-proxy",
                 "hsm-engine",
@@ -243,6 +253,7 @@ impl Bench {
             Work::Idle => idle(),
             Work::Instructions => instructions::run(self, &programs, root, &cores),
             Work::Machines => machines::run(self, self.keys.unwrap_or(100_000), &programs, root),
+            Work::Kms => kms::run(self, &programs, &workspace, &cores),
             Work::All => {
                 self.compare(root, &programs, &cores)?;
                 engine()?;

@@ -1,15 +1,18 @@
 //! `cargo xtask dev`: builds the programs and runs `hsm-proxy dev`, or several machines.
 
+mod kms;
 mod machines;
 
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
 
 use crate::cargo::{LIBRARY, Workspace};
 use crate::error::Error;
+use crate::kms_stack::KmsStack;
 use crate::tools;
 
 /// The options of `hsm-proxy dev`, which defines their defaults.
@@ -28,10 +31,16 @@ pub(crate) struct Dev {
     /// How many engines.
     #[arg(long, value_name = "N")]
     replicas: Option<u16>,
+    /// Start hsm-kms too, with the key alias/dev, and print what its clients need.
+    #[arg(long)]
+    kms: bool,
+    /// The loopback address and port of hsm-kms.
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:4599", requires = "kms")]
+    kms_listen: SocketAddr,
     /// Start so many machines in network namespaces instead, each with etcd, hsm-store-link, two
     /// engines and a proxy. Needs root.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..=7),
-          conflicts_with_all = ["to", "listen", "state_dir", "replicas"])]
+          conflicts_with_all = ["to", "listen", "state_dir", "replicas", "kms"])]
     machines: Option<u8>,
     /// Run the programs of this directory, such as target/debug, instead of building them.
     #[arg(long, value_name = "DIR")]
@@ -46,28 +55,33 @@ const OF_MACHINES: [&str; 5] =
     ["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest", "hsm-store-link"];
 
 impl Dev {
-    /// Without `--machines` this process becomes the proxy, so that signals reach it.
+    /// Without `--machines` or `--kms` this process becomes the proxy, so that signals reach it.
     pub(crate) fn run(&self) -> Result<(), Error> {
         if let Some(machines) = self.machines {
             tools::for_hosts()?;
             return machines::run(&self.programs(&OF_MACHINES)?, machines);
         }
+        if self.kms {
+            let programs = self.programs(&[&PACKAGES[..], &["hsm-kms"]].concat())?;
+            let state = self.state_dir.as_deref().unwrap_or(Path::new(".hsm-dev"));
+            let stack = KmsStack::start(&programs, state, &self.options(), self.kms_listen)?;
+            return kms::serve(stack, &programs);
+        }
         let program = self.programs(&PACKAGES)?.join("hsm-proxy");
         let mut command = Command::new(&program);
-        command.arg("dev");
-        if let Some(to) = &self.to {
-            command.arg("--to").arg(to);
-        }
-        if let Some(listen) = &self.listen {
-            command.arg("--listen").arg(listen);
-        }
+        command.arg("dev").args(self.options());
         if let Some(directory) = &self.state_dir {
             command.arg("--state-dir").arg(directory);
         }
-        if let Some(replicas) = self.replicas {
-            command.arg("--replicas").arg(replicas.to_string());
-        }
         Err(Error::Start { program: program.display().to_string(), source: command.exec() })
+    }
+
+    /// The options for `hsm-proxy dev`, except the state directory.
+    fn options(&self) -> Vec<String> {
+        let to = self.to.as_ref().map(|url| format!("--to={url}"));
+        let listen = self.listen.as_ref().map(|address| format!("--listen={address}"));
+        let replicas = self.replicas.map(|count| format!("--replicas={count}"));
+        [to, listen, replicas].into_iter().flatten().collect()
     }
 
     /// The directory of the programs. Builds them, unless one is given.

@@ -26,7 +26,7 @@ pub(crate) enum Error {
     NoProfile(PathBuf),
     #[error("{name} did not serve on {address} within {limit:?}; its messages: {log}")]
     NotReady { name: String, address: String, limit: Duration, log: String },
-    #[error("{name} ended before the measurement did ({status}); its messages: {log}")]
+    #[error("{name} ended too early ({status}); its messages: {log}")]
     Ended { name: String, status: ExitStatus, log: String },
     #[error("{name} did not end well when it was asked to ({status}); its messages: {log}")]
     BadEnd { name: String, status: ExitStatus, log: String },

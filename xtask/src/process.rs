@@ -1,7 +1,7 @@
 //! Runs other programs, to their end or while a measurement needs them.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, PipeReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -69,6 +69,14 @@ impl Server {
         Self::start_with(command, Stdio::piped(), log)
     }
 
+    /// Starts a program without a log: returns its standard output, and shows its errors.
+    pub(crate) fn start_piped(mut command: Command) -> Result<(Self, PipeReader), Error> {
+        let (reader, writer) = std::io::pipe()?;
+        command.stdin(Stdio::null()).stdout(writer);
+        let child = command.spawn().map_err(|source| start_error(&command, source))?;
+        Ok((Self { child, log: PathBuf::from("/dev/null") }, reader))
+    }
+
     fn start_with(mut command: Command, input: Stdio, log: &Path) -> Result<Self, Error> {
         let file = File::create(log).map_err(Error::file(log))?;
         let errors = file.try_clone().map_err(Error::file(log))?;
@@ -84,6 +92,11 @@ impl Server {
     /// Its exit status, if it has ended.
     pub(crate) fn ended(&mut self) -> Result<Option<ExitStatus>, Error> {
         Ok(self.child.try_wait()?)
+    }
+
+    /// Waits until it ends by itself.
+    pub(crate) fn wait(&mut self) -> Result<ExitStatus, Error> {
+        Ok(self.child.wait()?)
     }
 
     /// Waits until `accepts` returns true. `name` and `address` are for the error if the program

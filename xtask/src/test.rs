@@ -23,12 +23,13 @@ impl Test {
         let workspace = Workspace::find()?;
         let mut missing = tools::provide();
         missing.extend(tools::pypi::provide(workspace.target()));
+        missing.extend(tools::pypi::kms::provide(workspace.target()));
         let required = std::env::var_os("CI").is_some_and(|ci| ci == "true" || ci == "1");
         report_missing(&missing, required);
 
-        // The end-to-end tests start the real programs, and load the PKCS#11 library. These use the
-        // profile of the tests, so that nothing is built twice.
-        let build = workspace.cargo(&["build", "--workspace", "--bins", "--lib"]);
+        // The end-to-end tests start the real programs, and load the PKCS#11 library. These are built
+        // together with the tests, with their profile and features, so that nothing is built twice.
+        let build = workspace.cargo(&["build", "--workspace", "--bins", "--lib", "--tests"]);
         run(build, "the build of the programs")?;
         let mut failed = Vec::new();
         for (what, mut command) in

@@ -19,7 +19,7 @@ pub(crate) struct Tool {
 }
 
 /// All programs that tests need.
-pub(crate) const TOOLS: [Tool; 41] = [
+pub(crate) const TOOLS: [Tool; 44] = [
     Tool {
         program: "curl",
         package: "curl",
@@ -110,6 +110,13 @@ pub(crate) const TOOLS: [Tool; 41] = [
         tests: "the same, with clocks that are wrong",
     },
     Tool { program: "pg_createcluster", package: "postgresql", tests: "the same, on PostgreSQL" },
+    Tool { program: "/usr/bin/aws", package: "awscli", tests: "hsm-kms before the AWS CLI" },
+    Tool { program: "/usr/bin/ruby", package: "ruby", tests: "objects in S3 that Ruby decrypts" },
+    Tool {
+        program: "/var/lib/dpkg/info/ruby-aws-sdk-s3.list",
+        package: "ruby-aws-sdk-s3",
+        tests: "the same",
+    },
 ];
 
 /// Python modules that tests import. The modules of one test are in one list, because it needs a

@@ -158,6 +158,10 @@ impl Failure {
         }
     }
 
+    pub(crate) fn is_refusal(&self, code: RefusalCode) -> bool {
+        self.refusal().is_some_and(|refusal| refusal.code == code)
+    }
+
     /// Whether the engine is gone, so that another request would only wait for the timeout.
     pub(crate) fn is_lost_connection(&self) -> bool {
         let (Self::Engine(error) | Self::Advised { error, .. }) = self else { return false };

@@ -11,6 +11,8 @@ mod key;
 mod principal;
 mod records;
 
+pub(crate) use key::check_may_lose_version;
+
 #[derive(Subcommand)]
 pub(crate) enum KmsCommand {
     /// Make, list and take back the credentials of clients

@@ -143,7 +143,8 @@ codes! {
     InvalidAttributes = 74, Content, false;
     /// The key's attributes don't let it be changed, or not in this way.
     AttributeFixed = 75, Content, false;
-    /// Somebody else has changed the object since it was read: read it again.
+    /// Somebody else has changed the object, or the state of the key, since it was read: read it
+    /// again.
     ChangedMeanwhile = 76, Content, false;
     /// The key is disabled. Its owner can enable it.
     KeyDisabled = 77, Content, false;

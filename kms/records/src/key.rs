@@ -65,6 +65,10 @@ impl Record for KeyRecord {
     fn name(&self) -> String {
         self.id.to_string()
     }
+
+    fn is_guarded_like(&self, other: &Self) -> bool {
+        self.policy == other.policy
+    }
 }
 
 /// The schedule of automatic rotation.
@@ -130,5 +134,9 @@ impl Record for Alias {
 
     fn group(&self) -> String {
         self.key.to_string()
+    }
+
+    fn is_guarded_like(&self, other: &Self) -> bool {
+        self.key == other.key
     }
 }

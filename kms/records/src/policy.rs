@@ -22,6 +22,9 @@ use json::{each, elements, texts};
 /// Pairs that a ciphertext is bound to, sorted by their keys.
 pub type EncryptionContext<'a> = BTreeMap<&'a str, &'a str>;
 
+/// Most [`Condition::cost`] of a policy, so that no request holds up the others for long.
+const MAX_COST: usize = 512;
+
 /// A key policy. It is displayed as it was written.
 #[derive(Debug, Clone)]
 pub struct Policy {
@@ -32,8 +35,25 @@ pub struct Policy {
 impl Policy {
     /// Decides a request.
     pub fn decide(&self, question: &Question<'_>) -> Verdict {
+        if self.conditions().any(|condition| condition.is_ambiguous(question)) {
+            return Verdict::Denied;
+        }
         let verdicts = self.statements.iter().map(|statement| statement.decide(question));
         verdicts.max().unwrap_or(Verdict::NotAllowed)
+    }
+
+    /// Checks that each statement is about the key with this ARN.
+    ///
+    /// # Errors
+    ///
+    /// [`MalformedPolicy`] if one would never apply, as in a policy copied from another key.
+    pub fn check_resources(&self, key: &str) -> Result<(), MalformedPolicy> {
+        match (1..).zip(&self.statements).find(|(_, statement)| !statement.is_about(key)) {
+            Some((at, _)) => {
+                Err(malformed(format!("statement {at}: no Resource is this key; write \"*\"")))
+            }
+            None => Ok(()),
+        }
     }
 
     /// The accounts that it names, each with the principal if it names one.
@@ -56,6 +76,16 @@ impl Policy {
         });
         format!(r#"{{"Version":"2012-10-17","Id":"key-default-1","Statement":[{statement}]}}"#)
     }
+
+    fn conditions(&self) -> impl Iterator<Item = &Condition> {
+        self.statements.iter().flat_map(|statement| &statement.conditions)
+    }
+}
+
+impl PartialEq for Policy {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
+    }
 }
 
 impl FromStr for Policy {
@@ -71,7 +101,14 @@ impl FromStr for Policy {
             Statement::parse(statement).map_err(|why| malformed(format!("statement {at}: {why}")))
         };
         let statements = (1..).zip(each("Statement", statements)?).map(parse);
-        Ok(Self { text: text.into(), statements: statements.collect::<Result<_, _>>()? })
+        let policy = Self { text: text.into(), statements: statements.collect::<Result<_, _>>()? };
+        if policy.conditions().map(Condition::cost).sum::<usize>() > MAX_COST {
+            return Err(malformed(format!(
+                "patterns for the encryption context have at most {MAX_COST} bytes together, each \
+                 counted from its first *"
+            )));
+        }
+        Ok(policy)
     }
 }
 
@@ -162,10 +199,14 @@ impl Statement {
         })
     }
 
+    fn is_about(&self, key: &str) -> bool {
+        self.resources.iter().any(|pattern| pattern.matches(key))
+    }
+
     fn decide(&self, question: &Question<'_>) -> Verdict {
         let is_listed = self.actions.iter().any(|pattern| pattern.matches(question.action));
         let applies = is_listed != self.excepts_actions
-            && self.resources.iter().any(|pattern| pattern.matches(question.key))
+            && self.is_about(question.key)
             && self.conditions.iter().all(|condition| condition.holds(question));
         match self.principals.iter().filter_map(|who| who.allowing(question)).max() {
             Some(_) if applies && self.denies => Verdict::Denied,

@@ -23,6 +23,11 @@ pub trait Record: Serialize + DeserializeOwned + Clone + 'static {
         String::new()
     }
 
+    /// Whether the permission to change it also holds for another state of it.
+    fn is_guarded_like(&self, _other: &Self) -> bool {
+        true
+    }
+
     /// Selects the record with this name.
     fn named(name: &str) -> ObjectsWanted {
         ObjectsWanted::WithLabel(label::<Self>(name))
@@ -55,17 +60,13 @@ pub struct Stored<R> {
 
 impl<R: Record> Stored<R> {
     /// Reads the records of this kind among some objects.
-    ///
-    /// # Errors
-    ///
-    /// [`UnreadableRecord`] if one has the label of this kind, but not its content.
-    pub fn among(objects: &[ObjectInfo]) -> Result<Vec<Self>, UnreadableRecord> {
+    pub fn among(objects: &[ObjectInfo]) -> impl Iterator<Item = Result<Self, UnreadableRecord>> {
         let of_kind = objects.iter().filter(|it| it.content.label.as_str().starts_with(R::KIND));
         let read = |object: &ObjectInfo| match serde_json::from_slice(&object.content.value) {
             Ok(record) => Ok(Self { object: object.id, version: object.version, record }),
             Err(source) => Err(UnreadableRecord { label: object.content.label.clone(), source }),
         };
-        of_kind.map(read).collect()
+        of_kind.map(read)
     }
 
     /// The request that stores the changed record, unless another change came first.

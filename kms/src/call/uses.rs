@@ -1,13 +1,13 @@
 //! Uses of keys. The engine records each with the caller and the parameters of the call.
 
 use keycore_wire::{
-    CipherMechanism, Ciphertext, DataKey, Decrypt, DecryptInContext, Encrypt, EncryptInContext,
-    GenerateDataKey, KeyId, Operation, ReEncrypt, Secret, SignData, SignInContext, Signer,
-    VerifyData, VerifyInContext,
+    Attribute, CipherMechanism, Ciphertext, DataKey, Decrypt, DecryptInContext, Encrypt,
+    EncryptInContext, FindKey, GenerateDataKey, KeyId, KeySelector, Operation, ReEncrypt, Secret,
+    SignData, SignInContext, Signer, VerifyData, VerifyInContext,
 };
 
 use super::Call;
-use crate::error::{Except, Kind, Result};
+use crate::error::{Error, Except, Kind, Result};
 
 impl Call<'_> {
     pub(crate) async fn encrypt(
@@ -23,7 +23,8 @@ impl Call<'_> {
     pub(crate) async fn decrypt(&self, request: Decrypt<'_>) -> Result<Secret> {
         let parameters = self.parameters();
         let context = self.context(&parameters);
-        Ok(self.use_key(&DecryptInContext { context, request }).await?.bytes)
+        let opened = self.use_key(&DecryptInContext { context, request }).await;
+        Ok(opened.map_err(Error::final_if_unsuitable)?.bytes)
     }
 
     /// The plaintext stays in the engine.
@@ -34,7 +35,19 @@ impl Call<'_> {
         mechanism: CipherMechanism<'_>,
     ) -> Result<Ciphertext> {
         let parameters = self.parameters();
-        self.use_key(&ReEncrypt { context: self.context(&parameters), from, to, mechanism }).await
+        let (context, source) = (self.context(&parameters), KeySelector::Id(from.key));
+        match self.use_key(&ReEncrypt { context, from, to, mechanism }).await {
+            // Either key can be the unsuitable one.
+            Err(error) if error.kind == Kind::WrongUsage => {
+                let usages = self.cluster.ask(&FindKey { key: source }).await?.attributes;
+                Err(if usages.has(Attribute::Decrypt) {
+                    error
+                } else {
+                    error.final_if_unsuitable()
+                })
+            }
+            other => other,
+        }
     }
 
     pub(crate) async fn data_key(
@@ -63,7 +76,7 @@ impl Call<'_> {
         let parameters = self.parameters();
         let context = self.context(&parameters);
         let verified = self.use_key(&VerifyInContext { context, request }).await;
-        Ok(verified.except(Kind::WrongSignature)?.is_some())
+        Ok(verified.map_err(Error::final_if_unsuitable).except(Kind::WrongSignature)?.is_some())
     }
 
     async fn use_key<T: Operation>(&self, operation: &T) -> Result<T::Reply> {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use hsm_kms_records::{KeyRecord, KeySpec, KeyUsage, Stored, Uuid};
 use keycore_wire::{Attribute, KeyId, KeyState, KeyVersions};
 
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 
 /// A key of the KMS and Transit APIs.
 pub(crate) struct Key {
@@ -38,17 +38,27 @@ impl Key {
         self.material.ready(attribute)
     }
 
-    /// In the KMS API, only ciphertexts of symmetric keys name their version. What its other keys
-    /// have made would be lost to its clients by a rotation.
+    /// The versions that may decrypt and verify, the newest first.
+    pub(crate) fn readable_versions(&self) -> impl Iterator<Item = KeyId> {
+        let retired = self.record().transit.min_decryption_version.saturating_sub(1) as usize;
+        self.material.key.versions.iter().skip(retired).rev().map(|version| version.id)
+    }
+
+    /// As at AWS, the KMS API rotates symmetric keys only: its clients keep a key's public half.
     pub(crate) fn check_rotatable(&self) -> Result<()> {
-        let why = if !self.material.key.current.attributes.has(Attribute::Local) {
-            "it was imported"
+        let current = &self.material.key.current;
+        let (kind, why) = if !current.attributes.has(Attribute::Local) {
+            (Kind::NotOffered, "it was imported")
         } else if !self.spec.is_symmetric() && !self.record().transit.is_origin {
-            "it is not symmetric, and was not made by the Transit API"
+            (Kind::NotOffered, "it is not symmetric, and was not made by the Transit API")
+        } else if !current.attributes.has(Attribute::Modifiable) {
+            (Kind::WrongState, "it is not modifiable")
+        } else if current.quorum_management > 1 {
+            (Kind::WrongState, "that takes the approval of a quorum")
         } else {
             return Ok(());
         };
-        Err(Kind::NotOffered.because(format!("{} can't be rotated: {why}.", self.arn())))
+        Err(kind.because(format!("{} can't be rotated: {why}.", self.arn())))
     }
 }
 
@@ -91,9 +101,12 @@ impl Material {
     pub(crate) fn check_version(&self, version: KeyId) -> Result<KeyId> {
         match self.key.versions.iter().any(|known| known.id == version) {
             true => Ok(version),
-            false => Err(Kind::WrongCiphertext
-                .because(format!("The ciphertext was not made by {}.", self.name))),
+            false => Err(self.foreign_ciphertext()),
         }
+    }
+
+    pub(crate) fn foreign_ciphertext(&self) -> Error {
+        Kind::WrongCiphertext.because(format!("The ciphertext was not made by {}.", self.name))
     }
 
     /// The number of the newest version; the first has 1.

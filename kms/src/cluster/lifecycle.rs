@@ -80,8 +80,8 @@ impl Cluster<'_> {
     }
 
     pub(crate) async fn set_state(self, key: &Key, change: StateChange) -> Result<KeyState> {
-        let current = &key.material.key.current;
-        let changed = self.ask(&SetKeyState { key: current.id, change }).await;
+        let (current, seen) = (&key.material.key.current, key.material.key.revision);
+        let changed = self.ask(&SetKeyState { key: current.id, change, seen }).await;
         self.gateway.versions.remove(&current.label);
         Ok(changed?.state)
     }

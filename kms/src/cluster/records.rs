@@ -10,21 +10,20 @@ use std::num::NonZeroUsize;
 use std::rc::Rc;
 use std::time::Duration;
 
-use hsm_kms_records::{Record, Stored};
-use keycore_client::Error as ClientError;
+use hsm_kms_records::{Record, Stored, UnreadableRecord};
 use keycore_wire::{
     DeleteObject, ListObjects, MAX_OBJECT, MAX_PAGE, ObjectContent, ObjectId, ObjectPage,
     ObjectsWanted,
 };
 use lru::LruCache;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use super::Cluster;
 use crate::error::{Except, Kind, Result};
 
 /// How long a change by another program can go unnoticed.
-const MAX_AGE: Duration = Duration::from_secs(1);
+pub(super) const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// Requests with unknown access keys make the gateway look for changes this often at most.
 const STRANGERS_INTERVAL: Duration = Duration::from_millis(50);
@@ -42,6 +41,7 @@ pub(super) struct Cache {
     /// Counts the clearings, so that an answer from before one is not kept after it.
     clearings: Cell<u64>,
     looking: Mutex<()>,
+    reading: Mutex<()>,
 }
 
 impl Cache {
@@ -51,6 +51,7 @@ impl Cache {
             look: Cell::default(),
             clearings: Cell::default(),
             looking: Mutex::default(),
+            reading: Mutex::default(),
         }
     }
 
@@ -94,7 +95,7 @@ impl Cluster<'_> {
         let mut found = Vec::new();
         loop {
             let page = self.list(which.clone(), after, MAX_PAGE).await?;
-            found.extend(Stored::among(&page.objects)?);
+            found.extend(readable(&page));
             if found.len() > limit {
                 found.truncate(limit);
                 let next = found.last().map(|last| last.object);
@@ -139,7 +140,12 @@ impl Cluster<'_> {
             }
             let gone = || Kind::NotFound.because(format!("{} was deleted.", stored.record.name()));
             let (mut found, _) = self.page(ObjectsWanted::One(stored.object), None, 1).await?;
-            changed = found.pop().ok_or_else(gone)?;
+            let wanted = core::mem::replace(&mut changed, found.pop().ok_or_else(gone)?);
+            // The caller's permission was checked with the record as it was.
+            if ![stored, &wanted].iter().any(|it| it.record.is_guarded_like(&changed.record)) {
+                let why = format!("{} was changed meanwhile; try again.", stored.record.name());
+                return Err(Kind::Throttled.because(why));
+            }
         }
     }
 
@@ -169,9 +175,16 @@ impl Cluster<'_> {
 
     async fn search<R: Record>(self, search: Search) -> Result<Rc<Records<R>>> {
         let (cache, name) = (&self.gateway.records, (R::KIND, search));
+        let known = || cache.found.borrow_mut().get(&name).cloned()?.downcast().ok();
+        self.look(MAX_AGE).await?;
+        if let Some(known) = known() {
+            return Ok(known);
+        }
+        // After a change, all requests miss the access keys at once. One reads them for all.
+        let is_for_all = matches!(&name.1, Search::Group(group) if group.is_empty());
+        let _turn = if is_for_all { Some(self.turn(&cache.reading).await?) } else { None };
         let look = self.look(MAX_AGE).await?;
-        let known = cache.found.borrow_mut().get(&name).cloned();
-        if let Some(Ok(known)) = known.map(Rc::downcast) {
+        if let Some(known) = known() {
             return Ok(known);
         }
         let (which, is_group) = match &name.1 {
@@ -186,8 +199,13 @@ impl Cluster<'_> {
             // object that has come and gone since.
             fits_look &= page.revision >= look.revision
                 && page.objects.iter().all(|object| object.version <= look.revision);
-            let records = Stored::<R>::among(&page.objects)?.into_iter();
-            found.extend(records.map(|stored| (stored.record.name(), Rc::new(stored))));
+            let records = match is_group {
+                true => readable(&page),
+                false => {
+                    Stored::<R>::among(&page.objects).collect::<core::result::Result<_, _>>()?
+                }
+            };
+            found.extend(records.into_iter().map(|it| (it.record.name(), Rc::new(it))));
             after = page.objects.last().map(|last| last.id);
             if !page.more {
                 break;
@@ -208,8 +226,7 @@ impl Cluster<'_> {
         if let Some(look) = recent() {
             return Ok(look);
         }
-        let turn = timeout_at(self.deadline, cache.looking.lock()).await;
-        let _turn = turn.map_err(|_| ClientError::DeadlineExceeded)?;
+        let _turn = self.turn(&cache.looking).await?;
         if let Some(look) = recent() {
             return Ok(look);
         }
@@ -241,6 +258,12 @@ impl Cluster<'_> {
     ) -> Result<ObjectPage> {
         self.ask(&ListObjects { which, after, limit }).await
     }
+}
+
+/// A record that is left out allows nothing, and so the others go on to work.
+fn readable<R: Record>(page: &ObjectPage) -> Vec<Stored<R>> {
+    let warn = |problem: UnreadableRecord| tracing::warn!(%problem, "a record is left out");
+    Stored::among(&page.objects).filter_map(|read| read.map_err(warn).ok()).collect()
 }
 
 pub(super) fn check_size(content: &ObjectContent) -> Result<()> {

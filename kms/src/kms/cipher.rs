@@ -10,7 +10,7 @@ use super::blob::{Header, material_id};
 use super::parameters::{self, end_dry_run};
 use crate::call::Call;
 use crate::cluster::Key;
-use crate::error::{Kind, Result};
+use crate::error::{Except, Kind, Result};
 use crate::fields::{Fields, missing};
 
 pub(super) async fn encrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
@@ -29,7 +29,7 @@ pub(super) async fn decrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Value
     let blob = fields.bytes("CiphertextBlob", 1..=6144)?;
     let from = Cipher::for_decryption(call, Action::Decrypt, fields, &blob).await?;
     end_dry_run(fields)?;
-    let plaintext = call.decrypt(from.opening(&blob)).await?;
+    let plaintext = from.open(&blob, async |opening| call.decrypt(opening).await).await?;
     Ok(json!({
         "Plaintext": BASE64.encode(plaintext.expose()),
         "KeyId": from.key.arn(),
@@ -43,7 +43,9 @@ pub(super) async fn re_encrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Va
     let from = Cipher::for_decryption(call, Action::ReEncryptFrom, fields, &blob).await?;
     let to = Cipher::for_encryption(call, Action::ReEncryptTo, fields).await?;
     end_dry_run(fields)?;
-    let sealed = call.re_encrypt(from.opening(&blob), to.version, to.mechanism()).await?;
+    let seal =
+        async |opening: Decrypt<'_>| call.re_encrypt(opening, to.version, to.mechanism()).await;
+    let sealed = from.open(&blob, seal).await?;
     Ok(json!({
         "CiphertextBlob": to.blob(&sealed),
         "SourceKeyId": from.key.arn(),
@@ -141,12 +143,24 @@ impl<'a> Cipher<'a> {
         self.oaep.is_none().then(|| material_id(self.version))
     }
 
-    fn opening<'b>(&'b self, blob: &'b [u8]) -> Decrypt<'b> {
-        let (iv, data) = match Header::split(blob) {
-            Some((_, nonce, rest)) if self.oaep.is_none() => (nonce, rest),
-            _ => (&[][..], blob),
-        };
-        Decrypt { key: self.version, mechanism: self.mechanism(), iv, data }
+    /// Makes an `attempt` with the version that the blob names. A ciphertext of RSA names none, so
+    /// each version is tried, the newest first: `hsm key rotate --keep` rotates such keys, too.
+    async fn open<T>(
+        &self,
+        blob: &[u8],
+        attempt: impl AsyncFn(Decrypt<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let mechanism = self.mechanism();
+        if let (None, Some((_, iv, data))) = (self.oaep, Header::split(blob)) {
+            return attempt(Decrypt { key: self.version, mechanism, iv, data }).await;
+        }
+        for key in self.key.readable_versions() {
+            let opened = attempt(Decrypt { key, mechanism, iv: &[], data: blob }).await;
+            if let Some(opened) = opened.except(Kind::WrongCiphertext)? {
+                return Ok(opened);
+            }
+        }
+        Err(self.key.material.foreign_ciphertext())
     }
 }
 

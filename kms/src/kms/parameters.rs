@@ -95,7 +95,7 @@ pub(super) struct Page<Marker> {
 
 impl<Marker: FromStr + ToString + Ord> Page<Marker> {
     pub(super) fn of(fields: Fields<'_>) -> Result<Self> {
-        let wrong = |_| Kind::InvalidMarker.because("Marker must be the last page's NextMarker.");
+        let wrong = |_| wrong_marker();
         Ok(Self {
             limit: fields.number("Limit", 1..=1000)?.unwrap_or(100) as usize,
             after: fields.optional_text("Marker")?.map(str::parse).transpose().map_err(wrong)?,
@@ -113,4 +113,8 @@ impl<Marker: FromStr + ToString + Ord> Page<Marker> {
         let next = next.map(|marker| marker.to_string());
         json!({ name: entries, "Truncated": next.is_some(), "NextMarker": next })
     }
+}
+
+pub(super) fn wrong_marker() -> Error {
+    Kind::InvalidMarker.because("Marker must be the last page's NextMarker.")
 }

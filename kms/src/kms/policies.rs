@@ -1,6 +1,7 @@
 //! Reading and writing key policies.
 
 use hsm_kms_records::{Action, KeyRecord, Policy, Principal};
+use keycore_wire::MAX_OBJECT;
 use serde_json::{Value, json};
 
 use super::parameters::{Page, managed_key};
@@ -42,8 +43,13 @@ pub(super) async fn accept(
     fields: Fields<'_>,
 ) -> Result<Option<Policy>> {
     let malformed = |why: String| Kind::MalformedPolicy.because(why);
-    let policy = fields.text("Policy")?.parse::<Policy>();
-    let policy = policy.map_err(|why| malformed(why.to_string()))?;
+    let text = fields.text("Policy")?;
+    if text.len() > MAX_OBJECT {
+        return Err(Kind::LimitReached.because(format!("A policy has at most {MAX_OBJECT} bytes.")));
+    }
+    let policy = text.parse::<Policy>().map_err(|why| malformed(why.to_string()))?;
+    let arn = call.config().arn(format_args!("key/{}", key.id));
+    policy.check_resources(&arn).map_err(|why| malformed(why.to_string()))?;
     let own = &call.config().account;
     for (account, user) in policy.principals() {
         if account != own {

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::{algorithms, parameters};
 use crate::call::{Call, NO_CONTEXT};
+use crate::cluster::Key;
 use crate::error::{Kind, Result};
 use crate::fields::{Fields, must_be};
 
@@ -51,7 +52,7 @@ const MAC: Proof = Proof {
 impl Proof {
     async fn make(&self, call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Value> {
         let message = fields.bytes("Message", 1..=4096)?;
-        let (request, mut reply) = self.prepare(call, action, fields, &message).await?;
+        let (_, request, mut reply) = self.prepare(call, action, fields, &message).await?;
         reply[self.field] = BASE64.encode(&call.sign(request).await?).into();
         Ok(reply)
     }
@@ -59,22 +60,30 @@ impl Proof {
     async fn check(&self, call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Value> {
         let message = fields.bytes("Message", 1..=4096)?;
         let proof = fields.bytes(self.field, 1..=6144)?;
-        let (request, mut reply) = self.prepare(call, action, fields, &message).await?;
-        if !call.verify(request, &proof).await? {
-            return Err(self.mismatch.because(format!("{} does not match Message.", self.field)));
+        let (key, request, mut reply) = self.prepare(call, action, fields, &message).await?;
+        // The Transit API and `hsm` rotate such keys, and a proof of this API names no version.
+        for version in key.readable_versions() {
+            if call.verify(SignData { key: version, ..request }, &proof).await? {
+                reply[format!("{}Valid", self.field)] = true.into();
+                return Ok(reply);
+            }
         }
-        reply[format!("{}Valid", self.field)] = true.into();
-        Ok(reply)
+        if call.may_be_cached() {
+            // A newer version may have been made elsewhere.
+            call.bypass_cache();
+            return Box::pin(self.check(call, action, fields)).await;
+        }
+        Err(self.mismatch.because(format!("{} does not match Message.", self.field)))
     }
 
-    /// What is signed, and what each reply says.
+    /// The key, what is signed, and what each reply says.
     async fn prepare<'a>(
         &self,
         call: &Call<'_>,
         action: Action,
         fields: Fields<'_>,
         data: &'a [u8],
-    ) -> Result<(SignData<'a>, Value)> {
+    ) -> Result<(Key, SignData<'a>, Value)> {
         let prehashed = fields.choice("MessageType", &[("RAW", false), ("DIGEST", true)])?;
         let algorithm = fields.text(self.algorithm_field)?;
         let key = parameters::key(call, action, fields.text("KeyId")?, NO_CONTEXT).await?;
@@ -95,6 +104,6 @@ impl Proof {
         }
         parameters::end_dry_run(fields)?;
         let reply = json!({ "KeyId": key.arn(), self.algorithm_field: algorithm });
-        Ok((SignData { key: version, mechanism, prehashed, data }, reply))
+        Ok((key, SignData { key: version, mechanism, prehashed, data }, reply))
     }
 }

@@ -5,18 +5,20 @@ use hsm_kms_records::{Action, KeyRecord};
 use serde_json::{Value, json};
 
 use super::keys::edit;
-use super::parameters::{Page, managed_key};
+use super::parameters::{Page, managed_key, wrong_marker};
 use crate::call::Call;
 use crate::error::{Kind, Result};
-use crate::fields::{Fields, must_be};
+use crate::fields::{Fields, missing, must_be};
 
 const MAX_TAGS: usize = 50;
 
 pub(super) async fn add(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    fields.value("Tags").ok_or_else(|| missing("Tags"))?;
     edit(call, Action::TagResource, fields, |record| merge(record, fields)).await
 }
 
 pub(super) async fn remove(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
+    fields.value("TagKeys").ok_or_else(|| missing("TagKeys"))?;
     edit(call, Action::UntagResource, fields, |record| {
         for name in fields.list("TagKeys")? {
             record.tags.remove(name.as_str().ok_or_else(|| must_be("TagKeys", "strings"))?);
@@ -32,13 +34,18 @@ pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     let entries = key.record().tags.iter().map(|(name, value)| {
         (HEXLOWER.encode(name.as_bytes()), json!({ "TagKey": name, "TagValue": value }))
     });
-    Ok(Page::of(fields)?.cut("Tags", entries))
+    let page = Page::<String>::of(fields)?;
+    if page.after.as_ref().is_some_and(|marker| HEXLOWER.decode(marker.as_bytes()).is_err()) {
+        return Err(wrong_marker());
+    }
+    Ok(page.cut("Tags", entries))
 }
 
 /// Adds the tags of a request to a record.
 pub(super) fn merge(record: &mut KeyRecord, fields: Fields<'_>) -> Result<()> {
     for tag in fields.list("Tags")? {
         let tag = Fields::of("A tag", tag)?;
+        tag.only(&["TagKey", "TagValue"])?;
         let (name, value) = (tag.text("TagKey")?, tag.text("TagValue")?);
         let is_reserved = name.to_ascii_lowercase().starts_with("aws:");
         if is_reserved || !(1..=128).contains(&name.chars().count()) || value.chars().count() > 256

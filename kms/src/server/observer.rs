@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use keycore_client::Pool;
 
-use crate::error::{Error, Kind};
-use crate::message::Request;
+use crate::error::{Error, Kind, Result};
+use crate::message::{Request, Response};
 
 /// Upper bounds of the histogram, in seconds.
 const BUCKETS: [f64; 7] = [0.001, 0.005, 0.025, 0.1, 0.25, 1.0, f64::INFINITY];
@@ -31,15 +31,16 @@ impl Observer {
         &self,
         api: &'static str,
         request: &Request,
-        error: Option<&Error>,
+        answer: &Result<Response>,
         took: Duration,
     ) {
+        let error = answer.as_ref().err();
         let (outcome, deserves_warning) = match error.map(|error| error.kind) {
-            None => ("ok", false),
+            None if answer.as_ref().is_ok_and(|it| it.status().is_success()) => ("ok", false),
             Some(Kind::AccessDenied) => ("denied", true),
             Some(kind) if kind.is_of_authentication() => ("unauthenticated", true),
             Some(kind) if kind.is_of_cluster() => ("failed", true),
-            Some(_) => ("refused", false),
+            _ => ("refused", false),
         };
         let mut all = self.0.borrow_mut();
         let counts = all.entry((api, outcome)).or_default();

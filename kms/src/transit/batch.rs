@@ -44,6 +44,7 @@ impl<'a> Batch<'a> {
         }
         let checked = inputs.iter().map(|input| {
             let input = Fields::of("Each of batch_input", input)?;
+            input.optional_text("reference")?;
             parameters::only(input, &[of_each, &["reference"]]).map(|()| input)
         });
         Ok(Self { request, inputs: Some(checked.collect::<Result<_>>()?) })
@@ -70,6 +71,7 @@ impl<'a> Batch<'a> {
                 }
                 Err(error) => {
                     failures += 1;
+                    call.fail_input(error.kind);
                     call.note("failedInputs", failures);
                     json!({ "error": error.message })
                 }

@@ -39,24 +39,43 @@ pub(super) fn permit_creation(call: &Call<'_>, name: &str) -> Result<AliasName> 
 /// Makes the key, unless there is one of this name.
 pub(super) async fn provide(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<()> {
     let (alias, spec, cluster) = (permit_creation(call, name)?, spec(fields)?, call.cluster);
-    if let Some(known) = cluster.record::<Alias>(alias.as_str()).await? {
-        return match cluster.key(known.record.key, false).await? {
-            Some(key) if key.spec == spec || fields.value("type").is_none() => Ok(()),
-            _ => Err(Kind::AlreadyExists
-                .because(format!("{alias} names a key of another type, or a deleted one."))),
-        };
+    let period = period(fields)?;
+    if period > Some(0) {
+        call.permit(Action::EnableKeyRotation)?;
+    }
+    let is_as_asked = |key: &Key| {
+        (key.spec == spec || fields.value("type").is_none())
+            && period
+                .is_none_or(|secs| secs == key.record().rotation.map_or(0, |it| it.period_secs))
+    };
+    let exists = async || {
+        let Some(known) = cluster.record::<Alias>(alias.as_str()).await? else { return Ok(false) };
+        match cluster.key(known.record.key, false).await? {
+            Some(key) if is_as_asked(&key) => Ok(true),
+            _ => Err(Kind::AlreadyExists.because(format!(
+                "{alias} names a deleted key, or one of another type or {PERIOD}."
+            ))),
+        }
+    };
+    if exists().await? {
+        return Ok(());
     }
     let mut draft = Cluster::draft()?;
     draft.creator = Some(call.caller.principal().name.clone());
     draft.transit.is_origin = true;
-    draft.rotate_every(period(fields)?.unwrap_or(0), clock::now());
+    draft.rotate_every(period.unwrap_or(0), clock::now());
     let key = cluster.create_key(draft, spec, spec.usages()[0]).await?;
-    let named = cluster.create(&Alias::new(alias, key.id(), clock::now())).await;
+    let named = cluster.create(&Alias::new(alias.clone(), key.id(), clock::now())).await;
+    match &named {
+        Ok(()) => call.note("createdKeyArn", key.arn()),
+        // The alias may have been made all the same.
+        Err(error) if error.is_outage() => {}
+        Err(_) => cluster.discard(&key).await?,
+    }
     if named.except(Kind::AlreadyExists)?.is_none() {
         // Another request has made a key of this name meanwhile.
-        return cluster.discard(&key).await;
+        exists().await?;
     }
-    call.note("createdKeyArn", key.arn());
     Ok(())
 }
 
@@ -65,6 +84,7 @@ pub(super) async fn read(call: &Call<'_>, name: &str) -> Result<Reply> {
     let (KeyRecord { transit, rotation, .. }, material) = (key.record(), &key.material.key);
     if material.current.spki_sha256.is_some() {
         call.permit_with(Action::GetPublicKey, key.record(), NO_CONTEXT).await?;
+        key.material.check_enabled()?;
     }
     let oldest = transit.min_decryption_version.max(1);
     let mut versions = Map::new();
@@ -116,6 +136,10 @@ pub(super) async fn configure(call: &Call<'_>, name: &str, fields: Fields<'_>) -
     let key = parameters::key(call, action, name).await?;
     if RULES.iter().any(|rule| fields.value(rule).is_some()) {
         call.permit_with(Action::PutKeyPolicy, key.record(), NO_CONTEXT).await?;
+    }
+    match period {
+        Some(_) => key.material.check_enabled()?,
+        None => key.material.check_not_pending()?,
     }
     if action == Action::EnableKeyRotation {
         key.check_rotatable()?;
@@ -170,7 +194,10 @@ pub(super) async fn delete(call: &Call<'_>, name: &str) -> Result<Reply> {
 
 /// The key as it is now, if the caller may read that.
 async fn after_change(call: &Call<'_>, name: &str) -> Result<Reply> {
-    Ok(read(call, name).await.except(Kind::AccessDenied)?.unwrap_or(NO_CONTENT))
+    match read(call, name).await {
+        Err(error) if matches!(error.kind, Kind::AccessDenied | Kind::Disabled) => Ok(NO_CONTENT),
+        other => other,
+    }
 }
 
 fn spec(fields: Fields<'_>) -> Result<KeySpec> {

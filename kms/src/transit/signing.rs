@@ -13,19 +13,15 @@ use super::batch::{Batch, Reply};
 use super::parameters::{self, Versioned, asked_version, check_is_latest};
 use crate::call::Call;
 use crate::cluster::Key;
-use crate::error::Result;
+use crate::error::{Kind, Result};
 use crate::fields::{Fields, must_be, not_offered};
 
-/// The parameters that [`Scheme`] reads, and the version.
-const OF_SCHEME: &[&str] = &[
-    "algorithm",
-    "hash_algorithm",
-    "key_version",
-    "marshaling_algorithm",
-    "prehashed",
-    "salt_length",
-    "signature_algorithm",
-];
+/// The parameters that choose the hash.
+const OF_HASH: &[&str] = &["algorithm", "hash_algorithm"];
+
+/// The further parameters of a signature's [`Scheme`].
+const OF_SIGNATURE: &[&str] =
+    &["marshaling_algorithm", "prehashed", "salt_length", "signature_algorithm"];
 
 static HASHES: [(&str, (Hash, &Algorithm)); 4] = [
     ("sha2-256", (Hash::Sha256, &digest::SHA256)),
@@ -38,7 +34,7 @@ static MARSHALINGS: [(&str, (EcdsaEncoding, &Encoding)); 2] =
     [("asn1", (EcdsaEncoding::Der, &BASE64)), ("jws", (EcdsaEncoding::Fixed, &BASE64URL_NOPAD))];
 
 pub(super) async fn sign(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    let batch = Batch::of(fields, &["input"], OF_SCHEME)?;
+    let batch = Batch::of(fields, &["input"], &[OF_HASH, OF_SIGNATURE, &["key_version"]].concat())?;
     let key = parameters::key(call, Action::Sign, name).await?;
     let version = key.ready(KeyUsage::Sign, Attribute::Sign)?;
     let (number, scheme) = (asked_version(&key, fields)?, Scheme::of_signature(&key, fields)?);
@@ -66,16 +62,24 @@ pub(super) async fn hmac(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Res
 }
 
 pub(super) async fn verify(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    let batch = Batch::of(fields, &["input", "signature", "hmac"], OF_SCHEME)?;
+    let of_each = ["input", "signature", "hmac"];
+    let batch = Batch::of(fields, &of_each, &[OF_HASH, OF_SIGNATURE].concat())?;
     let has = |input: Fields<'_>, field| input.value(field).is_some_and(|value| value != "");
     let is_hmac = has(batch.first(), "hmac");
     let (scheme, key, field, other) = if is_hmac {
+        Batch::of(fields, &of_each, OF_HASH)?;
         let key = key_for_hmac(call, Action::VerifyMac, name).await?;
         (Scheme::of_hmac(fields)?, key, "hmac", "signature")
     } else {
         let key = parameters::key(call, Action::Verify, name).await?;
         key.ready(KeyUsage::Sign, Attribute::Verify)?;
         (Scheme::of_signature(&key, fields)?, key, "signature", "hmac")
+    };
+    let verdict = |is_valid: bool| {
+        if !is_valid {
+            call.fail_input(if is_hmac { Kind::WrongMac } else { Kind::WrongSignature });
+        }
+        json!({ "valid": is_valid })
     };
     let one = async |input: Fields<'_>| {
         if has(input, other) {
@@ -85,13 +89,11 @@ pub(super) async fn verify(call: &Call<'_>, name: &str, fields: Fields<'_>) -> R
         if is_hmac && key.usage != KeyUsage::Mac {
             match call.cluster.versions(&key.id().hmac_label(proof.number), true).await? {
                 Some(secret) => proof.version = secret.current.id,
-                None => return Ok(json!({ "valid": false })),
+                None => return Ok(verdict(false)),
             }
         }
         let data = scheme.data(input)?;
-        Ok(
-            json!({ "valid": call.verify(scheme.request(proof.version, &data), &proof.bytes).await? }),
-        )
+        Ok(verdict(call.verify(scheme.request(proof.version, &data), &proof.bytes).await?))
     };
     batch.answer(call, one).await
 }

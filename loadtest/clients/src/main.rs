@@ -1,9 +1,11 @@
-//! Attackers, idle connections and a bystander: clients of `cargo xtask bench`. Never shipped.
+//! Attackers, idle connections, a bystander, and load for hsm-kms: clients of `cargo xtask bench`.
+//! Never shipped.
 
 mod bystander;
 mod flood;
 mod frames;
 mod idle;
+mod kms;
 mod tls;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -59,6 +61,8 @@ enum Command {
         #[arg(long, default_value_t = 200)]
         per_second: u32,
     },
+    /// Encrypts and decrypts by the KMS, Transit or XKS API, and checks the replies.
+    Kms(kms::Load),
 }
 
 #[derive(Debug, Args)]
@@ -93,5 +97,6 @@ fn run(command: &Command) -> Result<(), Error> {
             let target = target(server, false)?.from(Ipv4Addr::new(127, 0, 0, 2));
             bystander::run(&target, Duration::from_secs(*seconds), *per_second)
         }
+        Command::Kms(load) => load.run(),
     }
 }

@@ -119,6 +119,7 @@ pub(super) fn rotate(
     grace: Grace,
 ) -> Result<Answer, Failure> {
     let key = id_of(engine, key)?;
+    crate::kms::check_may_lose_version(engine, key)?;
     let (idempotency_key, grace_secs) = (idempotency_key()?, grace.seconds);
     let made = engine.call(&RotateKey { idempotency_key, key, grace_secs })?;
     // The rotation took place when the new key was created, by the engine's clock.

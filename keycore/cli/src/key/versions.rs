@@ -148,7 +148,9 @@ fn versions_of(engine: &LoggedIn, key: KeyId) -> Result<Option<KeyVersions>, Fai
 }
 
 fn set(engine: &LoggedIn, key: &KeyArgument, change: StateChange) -> Result<Answer, Failure> {
-    let key = engine.call(&SetKeyState { key: id_of(engine, key)?, change })?;
+    let key = id_of(engine, key)?;
+    let seen = engine.call(&ListKeyVersions { key: KeySelector::Id(key) })?.revision;
+    let key = engine.call(&SetKeyState { key, change, seen })?;
     let answer = Answer::new(summary(&key), view(&key));
     let name = KeyArgument::of_label(&key.current.label);
     Ok(match (change, key.state) {

@@ -1,8 +1,13 @@
 //! `hsm kms key`: what the KMS API can't do for its keys.
 
 use clap::Subcommand;
-use hsm_kms_records::{Alias, AliasName, KeyRecord, KeySpec, Uuid};
-use keycore_wire::{AttributeChange, KeyLabel, KeySelector, ListKeyVersions, SetAttribute};
+use hsm_kms_records::{
+    AccessKey, Alias, AliasName, Credential, KeyRecord, KeySpec, Principal, Record, Stored, Uuid,
+};
+use keycore_wire::{
+    AttributeChange, FindKey, KEPT_FOR_EVER, KeyAlgorithm, KeyId, KeyLabel, KeySelector,
+    ListKeyVersions, RefusalCode, SetAttribute,
+};
 use serde_json::json;
 
 use super::records::{self, declined};
@@ -43,6 +48,43 @@ impl KmsKeyCommand {
     }
 }
 
+/// Refuses a rotation with a grace period for a key whose clients rely on all its versions.
+pub(crate) fn check_may_lose_version(engine: &LoggedIn, key: KeyId) -> Result<(), Failure> {
+    let key = engine.call(&FindKey { key: KeySelector::Id(key) })?;
+    let label = key.label.as_str();
+    let problem = if let Some(id) = label.strip_prefix("kms/")
+        && records::find::<KeyRecord>(engine, id)?.is_some()
+    {
+        "this is a KMS key, and its ciphertexts would be lost after the grace period"
+    } else if key.algorithm == KeyAlgorithm::Aes256 && is_offered_by_xks(engine, label)? {
+        "AWS KMS may use this key by XKS, and its data would be lost after the grace period"
+    } else {
+        return Ok(());
+    };
+    Err(declined(problem, "rotate it with --keep"))
+}
+
+/// Whether an access key for XKS has the right to the key with this label.
+fn is_offered_by_xks(engine: &LoggedIn, label: &str) -> Result<bool, Failure> {
+    if label.contains('/') {
+        return Ok(false);
+    }
+    let access_keys = match records::list::<AccessKey>(engine, &AccessKey::in_group("")) {
+        // Engines of a release without objects serve no gateway.
+        Err(failure) if failure.is_refusal(RefusalCode::UnknownOperation) => return Ok(false),
+        found => found?,
+    };
+    for Stored { record: access_key, .. } in access_keys {
+        if matches!(access_key.credential, Credential::Xks { .. })
+            && records::find::<Principal>(engine, access_key.principal.as_str())?
+                .is_some_and(|principal| principal.record.has_key(&format!("xks/{label}")))
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 fn adopt(
     engine: &LoggedIn,
     label: &KeyLabel,
@@ -63,6 +105,16 @@ fn adopt(
             "KMS has no such keys",
             "take AES-256 that encrypts, a key pair that signs, RSA that encrypts, or a secret of \
              28, 32, 48 or 64 bytes that signs, without a quorum for its use",
+        ));
+    }
+    // Transit's ciphertexts name versions by numbers, which would shift when an old one goes.
+    if let [.., older, _] = key.versions[..]
+        && engine.call(&FindKey { key: KeySelector::Id(older.id) })?.retired_until
+            != Some(KEPT_FOR_EVER)
+    {
+        return Err(declined(
+            "an older version of this key will be deleted when its grace period ends",
+            "keep all versions by hsm key rotate --keep, and adopt the key then",
         ));
     }
     let known =

@@ -2,7 +2,8 @@
 
 use clap::{Args, Subcommand};
 use hsm_kms_records::{
-    AccessKey, ActionPattern, KeyPattern, Pattern, Principal, PrincipalName, Record,
+    AccessKey, ActionPattern, KeyPattern, KeyRecord, Pattern, Policy, Principal, PrincipalName,
+    Record, Stored,
 };
 use keycore_wire::DeleteObject;
 use serde_json::json;
@@ -22,7 +23,7 @@ pub(crate) enum PrincipalCommand {
         #[command(flatten)]
         rights: Rights,
     },
-    /// Delete a principal that has no access keys
+    /// Delete a principal that has no access keys, and that no key policy names
     Delete { name: PrincipalName },
 }
 
@@ -118,6 +119,16 @@ fn delete(engine: &LoggedIn, name: &PrincipalName) -> Result<Answer, Failure> {
     if access_keys.iter().any(|stored| stored.record.principal == *name) {
         let advice = "see hsm kms access-key list, and delete them first";
         return Err(declined("the principal has access keys", advice));
+    }
+    for Stored { record: key, .. } in records::list::<KeyRecord>(engine, &KeyRecord::in_group(""))?
+    {
+        if key.policy.iter().flat_map(Policy::principals).any(|(_, user)| user == Some(name)) {
+            return Err(Failure::Usage(format!(
+                "the policy of the key {} names {name}, and would hold for the next principal of \
+                 this name: change the policy first",
+                key.id
+            )));
+        }
     }
     engine.call(&DeleteObject { object: found.object })?;
     Ok(Answer::new(format!("deleted the principal {name}"), found.record))

@@ -14,7 +14,7 @@ pub(super) fn list<R: Record>(
     engine: &LoggedIn,
     which: &ObjectsWanted,
 ) -> Result<Vec<Stored<R>>, Failure> {
-    let found = Stored::<R>::among(&object::all(engine, which)?);
+    let found = Stored::<R>::among(&object::all(engine, which)?).collect::<Result<Vec<_>, _>>();
     let mut found = found.map_err(|error| Failure::Usage(error.to_string()))?;
     found.sort_by_cached_key(|stored| stored.record.name());
     Ok(found)

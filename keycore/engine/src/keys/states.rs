@@ -36,7 +36,14 @@ pub(crate) fn set(
         check_has_state(&newest, &lineage)?;
         let current = newest.info().clone();
         let state = next(newest.standing.state, request.change, asked.now.wall)?;
+        let mut revision = newest.revision();
         if state != newest.standing.state {
+            if revision > request.seen {
+                let detail =
+                    "the state of the key was changed meanwhile: look at it, and ask again";
+                return Err(Denial::new(RefusalCode::ChangedMeanwhile, detail));
+            }
+            revision = records.revision().0 + 1;
             let mut all = lineage.older(records)?;
             all.push(newest);
             schedule(records, request.key, &all, state)?;
@@ -51,7 +58,7 @@ pub(crate) fn set(
                 version.write(records)?;
             }
         }
-        Ok(KeyVersions { current, state, versions: lineage.versions })
+        Ok(KeyVersions { current, state, revision, versions: lineage.versions })
     })
 }
 

@@ -56,6 +56,11 @@ impl Version {
         &self.key.content.info
     }
 
+    /// The revision of the store at which the standing was last written; 0 if it never was.
+    pub(crate) fn revision(&self) -> u64 {
+        self.stored.map_or(0, |revision| revision.0)
+    }
+
     /// Adds changes: writes the key and its standing. Returns the key with all its attributes.
     pub(crate) fn write(mut self, records: &mut Transaction<'_>) -> Result<KeyInfo, Denial> {
         let whole = self.info().clone();
@@ -148,9 +153,9 @@ pub(crate) fn list(
             None => None,
         };
         let newest = newest.ok_or_else(|| Denial::no_key("deleted while it was looked up"))?;
-        let info = newest.key.content.info;
+        let (revision, info) = (newest.revision(), newest.key.content.info);
         let current = if is_owner { info } else { for_sharee(info) };
-        Ok(KeyVersions { current, state: newest.standing.state, versions })
+        Ok(KeyVersions { current, state: newest.standing.state, revision, versions })
     })
 }
 

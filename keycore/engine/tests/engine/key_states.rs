@@ -22,7 +22,7 @@ const DAY: Duration = Duration::from_hours(24);
 const TOMORROW: StateChange = ScheduleDeletion { after_secs: 86_400 };
 
 pub(crate) fn set(key: KeyId, change: StateChange) -> SetKeyState {
-    SetKeyState { key, change }
+    SetKeyState { key, change, seen: u64::MAX }
 }
 
 pub(crate) fn tidy(replica: &Replica) {
@@ -57,6 +57,22 @@ fn each_change_leads_to_its_state_also_when_it_is_sent_twice() {
         assert_eq!((&found.current, found.state), (&made, expected.unwrap_or(pending)));
     }
     assert_eq!(web.call(&FindKey { key: KeySelector::Id(made.id) }).unwrap(), made);
+}
+
+#[test]
+fn a_request_that_comes_late_undoes_no_later_change() {
+    let (_world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let key = aes(&mut web, "k");
+    let late = SetKeyState { key, change: TOMORROW, seen: versions(&mut web, key).revision };
+    let mut seen = web.call(&late).unwrap().revision;
+    assert_eq!(web.call(&late).unwrap().revision, seen, "a repetition changes nothing");
+    for change in [CancelDeletion, Enable] {
+        seen = web.call(&SetKeyState { key, change, seen }).unwrap().revision;
+        assert_eq!(versions(&mut web, key).revision, seen);
+    }
+    assert_eq!(web.refused(&late), RefusalCode::ChangedMeanwhile);
+    assert_eq!(versions(&mut web, key).state, KeyState::Enabled);
 }
 
 #[test]

@@ -63,13 +63,17 @@ impl fmt::Display for StateChange {
 
 /// Changes the state of a key of the user, and of all its older versions, in one commit.
 ///
-/// Refused with `AttributeFixed` for an older version, and for a session key.
+/// Refused with `AttributeFixed` for an older version, and for a session key. Refused with
+/// `ChangedMeanwhile` if it would replace a state that the client has not seen.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct SetKeyState {
     /// The newest version.
     pub key: KeyId,
     /// The change.
     pub change: StateChange,
+    /// The [`revision`](KeyVersions::revision) that the client has read. A request that waited in a
+    /// frozen engine must not undo what was decided after it was repeated at another one.
+    pub seen: u64,
 }
 
 impl Described for SetKeyState {
@@ -136,6 +140,8 @@ pub struct KeyVersions {
     pub current: KeyInfo,
     /// The state of all versions.
     pub state: KeyState,
+    /// Grows with each change of the state.
+    pub revision: u64,
     /// The versions that exist: the oldest first, `current` last.
     #[serde(deserialize_with = "crate::list::at_most::<MAX_KEY_VERSIONS, _, _>")]
     pub versions: Vec<KeyVersion>,

@@ -62,6 +62,21 @@ impl Condition {
         Ok(Self { key, test, is_negated, needs_all, if_absent })
     }
 
+    /// Most steps that it takes for each byte of an encryption context.
+    pub(super) fn cost(&self) -> usize {
+        let (Key::Context(_) | Key::ContextKeys, Test::Like(patterns)) = (&self.key, &self.test)
+        else {
+            return 0;
+        };
+        patterns.iter().map(|it| it.to_string().trim_start_matches(|c| c != '*').len()).sum()
+    }
+
+    /// Whether the context has its key in several spellings. The condition could hold for one of
+    /// them, while the reader of the data believes another.
+    pub(super) fn is_ambiguous(&self, question: &Question<'_>) -> bool {
+        matches!(self.key, Key::Context(_)) && self.key.values(question).len() > 1
+    }
+
     pub(super) fn holds(&self, question: &Question<'_>) -> bool {
         let values = self.key.values(question);
         let mut results = values.iter().map(|value| self.test.passes(value) != self.is_negated);

@@ -1,0 +1,76 @@
+//! OpenBao's server under a seal of the gateway, and its command line as a client of Transit.
+
+use hsm_e2e::{address, wait};
+use serde_json::Value;
+
+use super::terminal::{SECRET, Terminal};
+
+#[test]
+fn the_command_line_rotates_and_rewraps() {
+    let Some(terminal) = Terminal::open() else { return };
+    assert_eq!(terminal.follow("The command bao"), SECRET);
+    assert!(terminal.read("new.txt").starts_with("vault:v2:"));
+    let keys = terminal.run("bao list -format=json transit/keys").json();
+    assert_eq!(keys, serde_json::json!(["dev", "orders"]));
+}
+
+#[test]
+fn it_unseals_itself_by_kms_unless_the_key_is_disabled() {
+    unseals_itself("awskms");
+}
+
+#[test]
+fn it_unseals_itself_by_transit_unless_the_key_is_disabled() {
+    unseals_itself("transit");
+}
+
+fn unseals_itself(kind: &str) {
+    let Some(terminal) = Terminal::open() else { return };
+    let [address] = address::free();
+    let seal = terminal.recipe("OpenBao's seal", &format!("hcl\nseal \"{kind}\""));
+    let config = format!(
+        "{seal}disable_clustering = true\nstorage \"file\" {{ path = \"data\" }}\n\
+         listener \"tcp\" {{\naddress = \"{address}\"\ntls_disable = true\n}}\n"
+    );
+    terminal.write("bao.hcl", &config);
+    // Dropping a server kills it by SIGKILL.
+    let start = || terminal.serve("bao server -config=bao.hcl", "bao.log");
+    let bao = |words: &str| {
+        let client = format!("env -u VAULT_TOKEN VAULT_ADDR=http://{address} BAO_FORMAT=json bao");
+        terminal.run(&format!("{client} {words}"))
+    };
+    let status = || serde_json::from_str::<Value>(&bao("status").stdout).unwrap_or_default();
+    let start_until = |field: &str| {
+        let mut server = start();
+        wait::patiently(&format!("OpenBao runs and is not {field}"), || {
+            assert_eq!(server.child().try_wait().unwrap(), None, "{}", terminal.read("bao.log"));
+            status()[field] == false
+        });
+        server
+    };
+    let has_the_secret_after_a_start = || {
+        let _server = start_until("sealed");
+        assert_eq!(bao("read cubbyhole/kept").json()["data"]["value"], SECRET);
+    };
+
+    let server = start_until("initialized");
+    let made = bao("operator init -recovery-shares=1 -recovery-threshold=1").json();
+    terminal.write(".vault-token", made["root_token"].as_str().unwrap());
+    wait::patiently("OpenBao is unsealed", || status()["sealed"] == false);
+    bao("write cubbyhole/kept value=@secret.txt").success();
+    drop(server);
+    terminal.change_key("rotate_key_on_demand");
+    has_the_secret_after_a_start();
+
+    terminal.change_key("disable_key");
+    let mut server = start();
+    wait::patiently("OpenBao is refused", || terminal.read("bao.log").contains("is disabled."));
+    wait::patiently("OpenBao stays sealed, or gives up", || {
+        server.child().try_wait().unwrap().is_some() || status()["sealed"] == true
+    });
+    assert_ne!(bao("read cubbyhole/kept").code, Some(0));
+    drop(server);
+
+    terminal.change_key("enable_key");
+    has_the_secret_after_a_start();
+}

@@ -1,0 +1,99 @@
+//! The terminal of a reader of `docs/kms.md`, who has pasted the line of `cargo xtask dev --kms`.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use hsm_e2e::page::{self, Step};
+use hsm_e2e::{Finished, Program, binaries, run, tool};
+use tempfile::TempDir;
+
+use super::dev::Dev;
+
+const PAGE: &str = include_str!("../../../../docs/kms.md");
+
+/// What the file `secret.txt` has.
+pub(super) const SECRET: &str = "nobody else may read this";
+
+pub(super) struct Terminal {
+    pub(super) dev: Dev,
+    clients: PathBuf,
+    home: TempDir,
+}
+
+impl Terminal {
+    /// `None` if the clients are not installed.
+    pub(super) fn open() -> Option<Self> {
+        let clients = binaries().with_file_name("pypi-kms").join("bin");
+        tool::find(clients.join("python").to_str().unwrap())?;
+        let home = tempfile::tempdir().unwrap();
+        let terminal = Self { dev: Dev::start(home.path()), clients, home };
+        terminal.write("secret.txt", SECRET);
+        Some(terminal)
+    }
+
+    /// Types the commands below a heading. Returns what the last one has printed.
+    pub(super) fn follow(&self, heading: &str) -> String {
+        let mut printed = String::new();
+        for step in page::steps(&[PAGE], &format!("### {heading}")) {
+            let Step::Command(line) = step else { panic!("{step:?}") };
+            printed = self.run(&line).success();
+        }
+        printed
+    }
+
+    /// The first block below a heading whose fence goes on with `start`, with this test's ports.
+    pub(super) fn recipe(&self, heading: &str, start: &str) -> String {
+        let (_, below) = PAGE.split_once(&format!("\n### {heading}\n")).unwrap();
+        let mut blocks = below.split("\n##").next().unwrap().split("```");
+        let (_, code) = blocks.find(|it| it.starts_with(start)).unwrap().split_once('\n').unwrap();
+        code.replace("http://127.0.0.1:4599", &self.dev.exported["VAULT_ADDR"])
+            .replace("127.0.0.1:8443", &self.dev.proxy.to_string())
+    }
+
+    /// Calls a method of boto3 for the key `alias/dev`.
+    pub(super) fn change_key(&self, method: &str) {
+        self.python(&format!(
+            "import boto3\nkms = boto3.client('kms')\n\
+             kms.{method}(KeyId=kms.describe_key(KeyId='alias/dev')['KeyMetadata']['KeyId'])"
+        ));
+    }
+
+    #[track_caller]
+    pub(super) fn python(&self, script: &str) -> String {
+        self.write("script.py", script);
+        self.run("python script.py").success()
+    }
+
+    pub(super) fn run(&self, line: &str) -> Finished {
+        run(&mut self.shell(line))
+    }
+
+    /// Starts a server with its output in the file `log`.
+    pub(super) fn serve(&self, line: &str, log: &str) -> Program {
+        let log = File::create(self.home.path().join(log)).unwrap();
+        let mut shell = self.shell(&format!("exec {line} 2>&1"));
+        Program::start(shell.stdin(Stdio::null()).stdout(log))
+    }
+
+    pub(super) fn write(&self, name: &str, text: &str) {
+        fs::write(self.home.path().join(name), text).unwrap();
+    }
+
+    pub(super) fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.home.path().join(name)).unwrap()
+    }
+
+    /// Has none of the user's own credentials or proxies, and no reason to call another machine.
+    fn shell(&self, line: &str) -> Command {
+        let mut shell = Command::new("/bin/bash");
+        shell.args(["-o", "pipefail", "-c", line]).current_dir(&self.home);
+        shell.env_clear().envs(&self.dev.exported).env("HOME", self.home.path());
+        shell.env("PATH", format!("{}:/usr/bin:/bin", self.clients.display()));
+        shell.env("AWS_ENDPOINT_URL", &self.dev.exported["AWS_ENDPOINT_URL_KMS"]);
+        shell.env("AWS_EC2_METADATA_DISABLED", "true").env("SOPS_DISABLE_VERSION_CHECK", "1");
+        // A failure must not hide behind a second try.
+        shell.env("AWS_RETRY_MODE", "standard").env("AWS_MAX_ATTEMPTS", "1");
+        shell
+    }
+}

@@ -1,0 +1,50 @@
+//! XKS behind `hsm-proxy` with mutual TLS, as AWS KMS reaches it.
+
+use hsm_e2e::{OpensslAuthority, run, tool};
+
+use crate::fixture::Cluster;
+
+const KMS: &str = "cks.kms.eu-west-1.amazonaws.com";
+
+#[test]
+fn curl_signs_through_the_proxy_and_only_the_name_of_kms_gets_in() {
+    let Some([curl, openssl]) = tool::find_all(["curl", "openssl"]) else { return };
+    let cluster = Cluster::start();
+    let (gateway, key) = (cluster.gateway("kms"), cluster.access_key("aws", "xks"));
+    let directory = cluster.site.path("");
+    let authority = OpensslAuthority::create(&openssl, &directory);
+    let ca = cluster.site.path("ca.crt");
+    let settings = format!("client-auth = 'require'\nclient-ca = {ca:?}\nclient-names = ['{KMS}']");
+    let proxy = cluster.proxy(&gateway, &settings);
+    let health = |client: &str, options: &str| {
+        let body = r#"{"requestMetadata":{"kmsRequestId":"1","kmsOperation":"KmsHealthCheck"}}"#;
+        let line = format!(
+            "--silent --show-error --include --cert {client}.crt --key {client}.key {options} \
+             --aws-sigv4 aws:amz:eu-west-1:kms-xks-proxy --user {}:{} --data {body} \
+             --header Content-Type:application/json https://localhost:{}/kms/xks/v1/health",
+            key.id,
+            key.secret,
+            proxy.address.port()
+        );
+        run(cluster.command(&curl).args(line.split(' ')).arg("--cacert").arg(&proxy.ca))
+    };
+    for (common_name, dns_name, gets_in) in [
+        (KMS, "other.example", true),
+        ("by-dns", &KMS.to_uppercase(), true),
+        ("stranger", &format!("{KMS}.example"), false),
+        ("wildcard", &KMS.replace("cks", "*"), false),
+    ] {
+        authority.issue(common_name, &format!("DNS:{dns_name}"), "clientAuth");
+        let new = health(common_name, "--http2 --tlsv1.3 --tls13-ciphers TLS_AES_256_GCM_SHA384");
+        let old = "--http1.1 --tls-max 1.2 --ciphers ECDHE-ECDSA-AES256-GCM-SHA384";
+        let old = health(common_name, old);
+        if gets_in {
+            for (said, start) in [(new.success(), "HTTP/2 200"), (old.success(), "HTTP/1.1 200")] {
+                assert!(said.starts_with(start) && said.contains("ekmFleetDetails"), "{said}");
+            }
+        } else {
+            // 35 is a failed handshake. In TLS 1.3, the client learns of that only afterwards.
+            assert_eq!((old.code, &*new.stdout), (Some(35), ""), "{old:?} {new:?}");
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! `hsm-kms` with real engines, as clients of its three APIs see it.
+
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+mod clients;
+mod fixture;
+mod front;
+mod tables;

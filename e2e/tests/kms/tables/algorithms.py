@@ -1,0 +1,155 @@
+"""Each key spec and algorithm of the KMS API, checked by the package `cryptography`."""
+
+import hashlib
+import hmac
+import os
+import uuid
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, padding
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.serialization import load_der_private_key, load_der_public_key
+
+from apis import ARN, MODEL, Kms, Table, Transit, b64, flipped, raw
+from programs import Gateway, hsm, imported_key
+
+gateway = Gateway()
+kms = Kms(gateway)
+
+RSA = {"RSA_2048": 2048, "RSA_3072": 3072, "RSA_4096": 4096}
+PAIRS = RSA | {
+    "ECC_NIST_P256": "secp256r1",
+    "ECC_NIST_P384": "secp384r1",
+    "ECC_NIST_P521": "secp521r1",
+    "ECC_SECG_P256K1": "secp256k1",
+    "ECC_NIST_EDWARDS25519": "Ed25519PublicKey",
+}
+SIGNERS = PAIRS | {f"ML_DSA_{level}": f"MLDSA{level}PublicKey" for level in (44, 65, 87)}
+MACS = {f"HMAC_{bits}": bits for bits in (224, 256, 384, 512)}
+
+
+def sort(public):
+    if hasattr(public, "curve"):
+        return public.curve.name
+    return getattr(public, "key_size", type(public).__name__)
+
+
+def hash_of(algorithm):
+    return getattr(hashes, "SHA" + algorithm.rsplit("_", 1)[1])()
+
+
+def scheme(algorithm):
+    """The further arguments of `verify`."""
+    function = hash_of(algorithm)
+    return {
+        "RSASSA_PKCS1_V1_5": [padding.PKCS1v15(), function],
+        "RSASSA_PSS": [padding.PSS(padding.MGF1(function), function.digest_size), function],
+        "ECDSA": [ec.ECDSA(function)],
+    }.get(algorithm.split("_SHA")[0], [])
+
+
+def adopted(secret, form):
+    return hsm(f"kms key adopt {imported_key(secret, form)}")["key_id"]
+
+
+class Algorithms(Table):
+    def test_signatures(self):
+        for spec, expected in SIGNERS.items():
+            reply = kms.GetPublicKey(KeyId=kms.create(KeySpec=spec, KeyUsage="SIGN_VERIFY"))
+            public = load_der_public_key(reply["PublicKey"])
+            self.assertEqual((reply["KeySpec"], sort(public)), (spec, expected))
+            self.assertEqual(len(reply["SigningAlgorithms"]), 6 if spec in RSA else 1)
+            self.row("InvalidKeyUsage", kms.seal, reply["KeyId"])
+            self.row("UnsupportedOperation", kms.RotateKeyOnDemand, KeyId=reply["KeyId"])
+            for algorithm in reply["SigningAlgorithms"]:
+                self.check_signatures(reply["KeyId"], algorithm, public)
+
+    def check_signatures(self, key, algorithm, public):
+        message = os.urandom(4096)
+        whole = {"KeyId": key, "SigningAlgorithm": algorithm, "Message": message}
+        digest = hashlib.new(hash_of(algorithm).name, message).digest()
+        hashed = whole | {"MessageType": "DIGEST", "Message": digest}
+        self.row("Validation", kms.Sign, MessageType="DIGEST", **whole)
+        for request in [whole, hashed] if scheme(algorithm) else [whole]:
+            signature = kms.Sign(**request)["Signature"]
+            public.verify(signature, message, *scheme(algorithm))
+            self.assertTrue(kms.Verify(Signature=signature, **request)["SignatureValid"])
+            for wrong in [flipped(signature, 100), b"short"]:
+                self.row("KMSInvalidSignature", kms.Verify, Signature=wrong, **request)
+
+    def test_encryption_with_rsa(self):
+        symmetric = kms.create()
+        for spec, bits in RSA.items():
+            key = kms.create(KeySpec=spec, KeyUsage="ENCRYPT_DECRYPT")
+            public = load_der_public_key(kms.GetPublicKey(KeyId=key)["PublicKey"])
+            self.row("InvalidKeyUsage", kms.GenerateDataKey, KeyId=key, KeySpec="AES_256")
+            for algorithm in ["RSAES_OAEP_SHA_1", "RSAES_OAEP_SHA_256"]:
+                how, function = {"KeyId": key, "EncryptionAlgorithm": algorithm}, hash_of(algorithm)
+                text = os.urandom(bits // 8 - 2 * function.digest_size - 2)
+                theirs = public.encrypt(text, padding.OAEP(padding.MGF1(function), function, None))
+                for blob in [theirs, kms.Encrypt(Plaintext=text, **how)["CiphertextBlob"]]:
+                    self.assertEqual(kms.Decrypt(CiphertextBlob=blob, **how)["Plaintext"], text)
+                for blob in [flipped(theirs, 100), theirs[1:]]:
+                    self.row("InvalidCiphertext", kms.Decrypt, CiphertextBlob=blob, **how)
+                for more in [{"Plaintext": text + b"x"}, {"EncryptionContext": {"a": "b"}}]:
+                    self.row("Validation", kms.Encrypt, **how | {"Plaintext": text} | more)
+                source = {f"Source{name}": value for name, value in how.items()}
+                moved = kms.ReEncrypt(CiphertextBlob=theirs, DestinationKeyId=symmetric, **source)
+                self.assertEqual(kms.open(moved["CiphertextBlob"]), text)
+            self.assertEqual(Transit(gateway).open(kms.name(key), f"vault:v1:{b64(theirs)}"), text)
+
+    def test_macs(self):
+        for spec, bits in MACS.items():
+            secret, how = os.urandom(bits // 8), {"MacAlgorithm": f"HMAC_SHA_{bits}"}
+            known = how | {"KeyId": adopted(secret, "generic-secret"), "Message": b"m"}
+            other = hmac.digest(secret, b"m", f"sha{bits}")
+            self.assertEqual(kms.GenerateMac(**known)["Mac"], other)
+            made = known | {"KeyId": kms.create(KeySpec=spec, KeyUsage="GENERATE_VERIFY_MAC")}
+            mac = kms.GenerateMac(**made)["Mac"]
+            self.assertTrue(kms.VerifyMac(Mac=mac, **made)["MacValid"])
+            for wrong in [other, mac[:16]]:
+                self.row("KMSInvalidMac", kms.VerifyMac, Mac=wrong, **made)
+
+    def test_other_specs_are_refused(self):
+        key, offered = kms.create(), {*SIGNERS, *MACS, "SYMMETRIC_DEFAULT"}
+        for spec in set(MODEL.shape_for("KeySpec").enum) - offered:
+            self.row("UnsupportedOperation", kms.create, KeySpec=spec, KeyUsage="SIGN_VERIFY")
+        for spec in set(MODEL.shape_for("DataKeyPairSpec").enum) - set(PAIRS):
+            self.row("UnsupportedOperation", kms.GenerateDataKeyPair, KeyId=key, KeyPairSpec=spec)
+
+    def test_data_keys(self):
+        key = kms.create()
+        under = {"KeyId": f"alias/{kms.name(key)}", "EncryptionContext": {"a": "b"}}
+        sizes = {length: {"NumberOfBytes": length} for length in (1, 1024)}
+        sizes |= {length: {"KeySpec": f"AES_{8 * length}"} for length in (16, 32)}
+        for length, size in sizes.items():
+            made = kms.GenerateDataKey(**under, **size)
+            self.assertEqual((len(made["Plaintext"]), made["KeyId"]), (length, f"{ARN}key/{key}"))
+            self.assertEqual(kms.open(made["CiphertextBlob"], a="b"), made["Plaintext"])
+            made = kms.GenerateDataKeyWithoutPlaintext(**under, **size)
+            self.assertEqual(len(kms.open(made["CiphertextBlob"], a="b")), length)
+            self.assertEqual(len(kms.GenerateRandom(NumberOfBytes=length)["Plaintext"]), length)
+        for spec, expected in PAIRS.items():
+            made = kms.GenerateDataKeyPair(KeyPairSpec=spec, **under)
+            private, public = made["PrivateKeyPlaintext"], load_der_public_key(made["PublicKey"])
+            self.assertEqual(kms.open(made["PrivateKeyCiphertextBlob"], a="b"), private)
+            self.assertEqual(load_der_private_key(private, None).public_key(), public)
+            self.assertEqual(sort(public), expected)
+
+    def test_ciphertexts_have_the_documented_formats(self):
+        secret = os.urandom(32)
+        key = adopted(secret, "aes")
+        blob = kms.ReEncrypt(
+            CiphertextBlob=kms.seal(kms.create(), old="1"),
+            SourceEncryptionContext={"old": "1"},
+            DestinationKeyId=key,
+            DestinationEncryptionContext={"z": "", "a": "bc"},
+        )["CiphertextBlob"]
+        self.assertEqual(blob[:17], b"\1" + uuid.UUID(key).bytes)
+        aad = b"\xff\xffkms\0" + blob[:33] + b"\0\0\0\1a\0\0\0\2bc\0\0\0\1z\0\0\0\0"
+        self.assertEqual(AESGCM(secret).decrypt(blob[33:45], blob[45:], aad), b"text")
+        text = Transit(gateway).seal(kms.name(key), associated_data=b64(b"ad"))
+        blob, aad = raw(text.removeprefix("vault:v1:")), b"\xff\xfftransit\0ad"
+        self.assertEqual(AESGCM(secret).decrypt(blob[:12], blob[12:], aad), b"text")
+        self.assertEqual(kms.describe(key)["Origin"], "EXTERNAL")
+        self.row("UnsupportedOperation", kms.RotateKeyOnDemand, KeyId=key)

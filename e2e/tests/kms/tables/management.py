@@ -1,0 +1,174 @@
+"""Aliases, tags, pages, rotation and deletion, by one gateway and by two at once."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+from apis import ARN, Kms, Table, Transit, outcome
+from programs import Gateway, hsm, run, unique, until
+
+gateways = [Gateway(), Gateway()]
+kms, second = both = [Kms(gateway) for gateway in gateways]
+
+
+def tags(names, value=""):
+    return [{"TagKey": name, "TagValue": value} for name in names]
+
+
+def at_once(count, action, clients=both):
+    """Calls `action` with a client of either gateway and a number."""
+    with ThreadPoolExecutor(8) as threads:
+        return list(threads.map(lambda number: action(clients[number % 2], number), range(count)))
+
+
+class Management(Table):
+    def test_the_calls_of_terraforms_aws_kms_key(self):
+        policy = json.loads(kms.GetKeyPolicy(KeyId=kms.create())["Policy"])
+        first, then = json.dumps(policy, indent=2), json.dumps(policy | {"Id": "then"})
+        key = kms.create(
+            BypassPolicyLockoutSafetyCheck=False,
+            CustomerMasterKeySpec="SYMMETRIC_DEFAULT",
+            KeyUsage="ENCRYPT_DECRYPT",
+            MultiRegion=False,
+            Description="für 鍵",
+            Policy=first,
+            Tags=tags("ab"),
+        )
+
+        def read():
+            """By the other gateway, as behind a load balancer."""
+            rotation = second.GetKeyRotationStatus(KeyId=key)
+            return [
+                second.describe(key)["Description"],
+                second.GetKeyPolicy(KeyId=key, PolicyName="default")["Policy"],
+                rotation["KeyRotationEnabled"] and rotation["RotationPeriodInDays"],
+                second.ListResourceTags(KeyId=key)["Tags"],
+            ]
+
+        kms.EnableKeyRotation(KeyId=key, RotationPeriodInDays=91)
+        self.assertEqual(read(), ["für 鍵", first, 91, tags("ab")])
+        kms.UpdateKeyDescription(KeyId=key, Description="")
+        kms.PutKeyPolicy(KeyId=key, PolicyName="default", Policy=then)
+        kms.DisableKeyRotation(KeyId=key)
+        kms.UntagResource(KeyId=key, TagKeys=["a", "none"])
+        kms.TagResource(KeyId=key, Tags=tags("bc", "007"))
+        self.assertEqual(read(), ["", then, False, tags("bc", "007")])
+        kms.DisableKey(KeyId=key)
+        date = kms.ScheduleKeyDeletion(KeyId=key, PendingWindowInDays=7)["DeletionDate"]
+        now = second.describe(key)
+        self.assertEqual((now["KeyState"], now["DeletionDate"]), ("PendingDeletion", date))
+        self.assertEqual((date - now["CreationDate"]) // timedelta(hours=1), 7 * 24)
+
+    def test_aliases(self):
+        key, other = kms.create(), kms.create()
+        mac = kms.create(KeySpec="HMAC_256", KeyUsage="GENERATE_VERIFY_MAC")
+        for name in ["alias/a/B_c-1", "alias/" + "n" * 250]:
+            for expected, operation, target, then in [
+                ("NotFound", "UpdateAlias", key, None),
+                ("ok", "CreateAlias", key, key),
+                ("AlreadyExists", "CreateAlias", key, key),
+                ("AlreadyExists", "CreateAlias", other, key),
+                ("Validation", "UpdateAlias", mac, key),
+                ("Validation", "UpdateAlias", name, key),
+                ("ok", "UpdateAlias", other, other),
+                ("ok", "DeleteAlias", None, None),
+                ("NotFound", "DeleteAlias", None, None),
+                ("ok", "CreateAlias", mac, mac),
+            ]:
+                target = {"TargetKeyId": target} if target else {}
+                self.row(expected, kms, operation, AliasName=name, **target)
+                if then:
+                    self.assertEqual(second.describe(ARN + name)["KeyId"], then)
+                else:
+                    self.row("NotFound", second.describe, name)
+        for name in ["plain", "alias/", "alias/aws/s3", "alias/a b", "alias/" + "n" * 251]:
+            self.row("InvalidAliasName", kms.CreateAlias, AliasName=name, TargetKeyId=key)
+
+    def test_pages(self):
+        key = kms.create(Tags=tags("abcä鍵😀"))
+        for _ in range(6):
+            kms.name(key)
+            kms.name(kms.create())
+            kms.RotateKeyOnDemand(KeyId=key)
+        for operation, field, parameters in [
+            ("list_keys", "Keys", {}),
+            ("list_aliases", "Aliases", {}),
+            ("list_aliases", "Aliases", {"KeyId": key}),
+            ("list_resource_tags", "Tags", {"KeyId": key}),
+            ("list_key_rotations", "Rotations", {"KeyId": key}),
+        ]:
+            whole = getattr(kms.client, operation)(Limit=1000, **parameters)[field]
+            self.assertTrue(len(whole) == 6 if parameters else len(whole) > 6, whole)
+            for size in [1, 4, 6]:
+                pages = kms.client.get_paginator(operation).paginate(Limit=size, **parameters)
+                expected = [whole[at : at + size] for at in range(0, len(whole), size)]
+                self.assertEqual([page[field] for page in pages], expected)
+
+    def test_a_deleted_key_leaves_nothing(self):
+        key, kept = kms.create(), kms.create()
+        name, blob = kms.name(key), kms.seal(key)
+        Transit(gateways[0]).generate_hmac(name, "")
+        kms.RotateKeyOnDemand(KeyId=key)
+        hsm(f"key set-attribute kms/{kept} --label mislaid")
+        hsm(f"key schedule-deletion kms/{key} --after 0s --yes --wait")
+        until(lambda: outcome(kms.describe, key) == "NotFound")
+        self.row("AccessDenied", kms.open, blob)
+        self.assertNotIn(key, str(kms.ListKeys()))
+        self.assertIn(name, run("hsm object list").stdout)
+        later = Gateway(clock="+2h")
+        later.says("upkeep is done")
+        later.kill()
+        self.assertNotRegex(str([hsm("object list"), hsm("key list")]), f"{key}|{name}")
+        hsm(f"key set-attribute mislaid --label kms/{kept}")
+        self.row("ok", kms.seal, kept)
+
+
+class TwoGateways(Table):
+    def test_no_tag_is_lost(self):
+        key = kms.create()
+        at_once(50, lambda it, number: it.TagResource(KeyId=key, Tags=tags([str(number)])))
+        self.assertCountEqual(kms.ListResourceTags(KeyId=key)["Tags"], tags(map(str, range(50))))
+        self.row("LimitExceeded", kms.TagResource, KeyId=key, Tags=tags("a"))
+
+    def test_one_gets_an_alias_and_all_agree_where_it_moves(self):
+        keys, name = [kms.create() for _ in range(8)], f"alias/{unique()}"
+        for operation, lost in [("CreateAlias", "AlreadyExists"), ("UpdateAlias", "Throttling")]:
+            asked = [{"AliasName": name, "TargetKeyId": key} for key in keys]
+            said = at_once(8, lambda it, number: outcome(it, operation, **asked[number]))
+            self.assertLessEqual(set(said), {"ok", lost})
+            self.assertTrue(operation == "UpdateAlias" or said.count("ok") == 1, said)
+            (winner,) = {it.describe(name)["KeyId"] for it in both}
+            self.assertEqual(said[keys.index(winner)], "ok")
+
+    def test_first_encryptions_of_transit_make_one_key(self):
+        transits, name = [Transit(gateway) for gateway in gateways], unique()
+        before = len(kms.ListKeys()["Keys"])
+        for ciphertext in at_once(8, lambda it, _: it.seal(name), transits):
+            self.assertEqual(transits[0].open(name, ciphertext), b"text")
+        self.assertEqual(len(kms.ListKeys()["Keys"]), before + 1)
+
+    def test_rotations_disturb_no_use(self):
+        key = kms.create()
+
+        def use(it, number):
+            if number % 5 < 2:
+                it.RotateKeyOnDemand(KeyId=key)
+            return both[1 - number % 2].open(it.seal(key))
+
+        self.assertEqual(set(at_once(60, use)), {b"text"})
+
+    def test_a_scheduled_rotation_is_made_once(self):
+        due, disabled, early = keys = [kms.create() for _ in range(3)]
+        for key in keys:
+            kms.EnableKeyRotation(KeyId=key, RotationPeriodInDays=365 if key == early else 90)
+        blob = kms.seal(due)
+        kms.DisableKey(KeyId=disabled)
+        for clock, count in [("+91d", 1), ("+92d", 1), ("+182d", 2)]:
+            for later in at_once(2, lambda *_: Gateway(clock=clock)):
+                later.says("upkeep is done")
+                later.kill()
+                self.assertNotIn("could not be rotated", later.log())
+            made = [kms.ListKeyRotations(KeyId=key)["Rotations"] for key in keys]
+            types = [[it["RotationType"] for it in rotations] for rotations in made]
+            self.assertEqual(types, [["AUTOMATIC"] * count, [], []])
+        self.assertEqual(kms.open(blob), b"text")

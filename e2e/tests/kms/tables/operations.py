@@ -1,0 +1,113 @@
+"""Each operation on a key: in each state of the key, and with and without its action."""
+
+from apis import MODEL, Kms, Table
+from programs import Gateway, hsm, unique
+
+gateway = Gateway()
+kms = Kms(gateway)
+
+# What an enabled key answers, a disabled one, and one that is pending deletion.
+USE = ["ok", "Disabled", "KMSInvalidState"]
+CHANGE = ["ok", "ok", "KMSInvalidState"]
+ALWAYS = ["ok", "ok", "ok"]
+
+
+def requests():
+    """New keys, and valid requests for them that leave their states as they are."""
+    key, other = kms.create(), kms.create()
+    pair = kms.create(KeySpec="ECC_NIST_P256", KeyUsage="SIGN_VERIFY")
+    secret = kms.create(KeySpec="HMAC_256", KeyUsage="GENERATE_VERIFY_MAC")
+    it, blob = {"KeyId": key}, {"CiphertextBlob": kms.seal(key)}
+    sign = {"KeyId": pair, "Message": b"m", "SigningAlgorithm": "ECDSA_SHA_256"}
+    mac = {"KeyId": secret, "Message": b"m", "MacAlgorithm": "HMAC_SHA_256"}
+    return [key, pair, secret], [
+        (USE, "Encrypt", it | {"Plaintext": b"p"}),
+        (USE, "Decrypt", blob),
+        (USE, "ReEncryptFrom", blob | {"DestinationKeyId": other}),
+        (USE, "ReEncryptTo", {"CiphertextBlob": kms.seal(other), "DestinationKeyId": key}),
+        (USE, "GenerateDataKey", it | {"KeySpec": "AES_256"}),
+        (USE, "GenerateDataKeyWithoutPlaintext", it | {"KeySpec": "AES_256"}),
+        (USE, "GenerateDataKeyPair", it | {"KeyPairSpec": "ECC_NIST_P256"}),
+        (USE, "GenerateDataKeyPairWithoutPlaintext", it | {"KeyPairSpec": "ECC_NIST_P256"}),
+        (USE, "Sign", sign),
+        (USE, "Verify", sign | {"Signature": kms.Sign(**sign)["Signature"]}),
+        (USE, "GetPublicKey", {"KeyId": pair}),
+        (USE, "GenerateMac", mac),
+        (USE, "VerifyMac", mac | {"Mac": kms.GenerateMac(**mac)["Mac"]}),
+        (USE, "EnableKeyRotation", it),
+        (USE, "DisableKeyRotation", it),
+        (USE, "RotateKeyOnDemand", it),
+        (CHANGE, "UpdateKeyDescription", it | {"Description": "d"}),
+        (CHANGE, "TagResource", it | {"Tags": [{"TagKey": "a", "TagValue": "b"}]}),
+        (CHANGE, "UntagResource", it | {"TagKeys": ["a"]}),
+        (CHANGE, "CreateAlias", {"AliasName": f"alias/{unique()}", "TargetKeyId": key}),
+        (CHANGE, "UpdateAlias", {"AliasName": f"alias/{kms.name(other)}", "TargetKeyId": key}),
+        (ALWAYS, "DeleteAlias", {"AliasName": f"alias/{kms.name(key)}"}),
+        (ALWAYS, "PutKeyPolicy", it | {"Policy": kms.GetKeyPolicy(**it)["Policy"]}),
+        (ALWAYS, "GetKeyPolicy", it),
+        (ALWAYS, "ListKeyPolicies", it),
+        (ALWAYS, "DescribeKey", it),
+        (ALWAYS, "GetKeyRotationStatus", it),
+        (ALWAYS, "ListKeyRotations", it),
+        (ALWAYS, "ListResourceTags", it),
+    ]
+
+
+def operation(action):
+    return "ReEncrypt" if action.startswith("ReEncrypt") else action
+
+
+STATES = dict(Enabled="EnableKey", Disabled="DisableKey", PendingDeletion="ScheduleKeyDeletion")
+
+
+class Operations(Table):
+    def test_in_each_state(self):
+        for column, change in enumerate(STATES.values()):
+            keys, rows = requests()
+            for key in keys:
+                kms(change, KeyId=key)
+            for answers, action, parameters in rows:
+                name, expected = operation(action), answers[column]
+                self.row(expected, kms, name, **parameters)
+                if "DryRun" in MODEL.operation_model(name).input_shape.members:
+                    dry = "DryRunOperation" if expected == "ok" else expected
+                    self.row(dry, kms, name, DryRun=True, **parameters)
+
+    def test_changes_of_the_state(self):
+        for change, results in [
+            ("EnableKey", ["Enabled", "Enabled", None]),
+            ("DisableKey", ["Disabled", "Disabled", None]),
+            ("ScheduleKeyDeletion", ["PendingDeletion", "PendingDeletion", None]),
+            ("CancelKeyDeletion", [None, None, "Disabled"]),
+        ]:
+            for before, after in zip(STATES, results):
+                key = kms.create()
+                kms(STATES[before], KeyId=key)
+                self.row("ok" if after else "KMSInvalidState", kms, change, KeyId=key)
+                now, state = kms.describe(key), after or before
+                self.assertEqual(
+                    (now["KeyState"], now["Enabled"], "DeletionDate" in now),
+                    (state, state == "Enabled", state == "PendingDeletion"),
+                )
+
+    def test_a_state_that_the_gateway_was_not_told_of(self):
+        for dry in [False, True]:
+            key = kms.create()
+            blob = kms.seal(key)
+            hsm(f"key disable --wait kms/{key}")
+            self.row("Disabled", kms.Decrypt, CiphertextBlob=blob, DryRun=dry)
+            hsm(f"key enable --wait kms/{key}")
+            self.row("ok", kms.open, blob)
+
+    def test_each_needs_its_action_and_its_key(self):
+        (key, *_), rows = requests()
+        rows = {action: parameters for _, action, parameters in rows}
+        rows |= {action: {"KeyId": key} for action in [*STATES.values(), "CancelKeyDeletion"]}
+        stranger = Kms(gateway, keys="own,alias/other*")
+        for action, parameters in rows.items():
+            self.row("AccessDenied", stranger, operation(action), **parameters)
+        rows |= {"CreateKey": {}, "ListKeys": {}, "ListAliases": {}}
+        rows |= {"GenerateRandom": {"NumberOfBytes": 1}}
+        for action, parameters in rows.items():
+            without = Kms(gateway, actions=",".join(set(rows) - {action}))
+            self.row("AccessDenied", without, operation(action), **parameters)

@@ -1,0 +1,94 @@
+"""The gateway as its operator sees it: configuration, `check`, metrics, signals."""
+
+import contextlib
+import json
+import socket
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from apis import Kms, Table, Transit, Xks, connect, outcome, send
+from programs import ENGINES, PATIENCE, Gateway, run, until
+
+
+class Process(Table):
+    def ends(self, command, content, code, words):
+        with self.subTest(content=content):
+            Path("own.toml").write_bytes(content.encode() if isinstance(content, str) else content)
+            done = run(f"hsm-kms {command} --config own.toml")
+            self.assertEqual(done.returncode, code, done)
+            self.assertIn(words, done.stdout + done.stderr)
+
+    def test_check_reads_files_as_editors_save_them(self):
+        for encoding in ["utf-8", "utf-16-le", "utf-16-be"]:
+            content = f"\ufeff# Schlüssel\n{ENGINES}".replace("\n", "\r\n").encode(encoding)
+            self.ends("check", content, 0, "ok: the engines encrypt and decrypt for kmsuser")
+
+    def test_check_names_what_is_wrong(self):
+        for content, code, words in [
+            ("\nacount = '1'\n" + ENGINES, 64, "own.toml: line 2: unknown key `acount`; did you"),
+            (ENGINES.replace("'kmsuser'", "'absent'"), 64, "absent"),
+            (ENGINES.replace("'run'", "'nowhere'"), 69, "nowhere"),
+            (ENGINES + "user = 'nobody'", 69, "login"),
+        ]:
+            self.ends("check", content, code, words)
+        self.assertEqual(run("hsm-kms check --config absent").returncode, 64)
+
+    def test_a_socket_is_taken_over_only_from_a_dead_gateway(self):
+        first = Gateway(listen=["unix:kms.sock"])
+        self.assertEqual(Path("kms.sock").stat().st_mode & 0o777, 0o660)
+        for taken in ["kms.sock", "alice"]:
+            self.ends("run", f"listen = ['unix:{taken}']\n{ENGINES}", 71, taken)
+        first.kill()
+        Gateway(listen=["unix:kms.sock"])
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect("kms.sock")
+            client.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            self.assertIn(b"This is hsm-kms", client.recv(4096, socket.MSG_WAITALL))
+
+    def test_region_account_and_log_format(self):
+        gateway = Gateway(region="eu-lab-1", account="012345678901", log_format="json")
+        made = Kms(gateway).CreateKey()
+        self.assertIn("arn:aws:kms:eu-lab-1:012345678901:key/", made["KeyMetadata"]["Arn"])
+        line = json.loads(gateway.says(".*TrentService.CreateKey.*")[0])
+        self.assertEqual(line["id"], made["ResponseMetadata"]["RequestId"])
+
+    def test_metrics(self):
+        gateway = Gateway(metrics_listen="127.0.0.1:0")
+        url, kms = gateway.says(r"metrics on (\S+)")[1], Kms(gateway, keys="own")
+        kms.seal(kms.create())
+        outcome(kms.DeleteAlias, AliasName="alias/other")
+        outcome(Xks(gateway, kms.key), "health")
+        outcome(Transit(gateway), "encrypt/metrics", batch_input=[{}])
+        until(lambda: "\nhsm_kms_usable_engines 2\n" in send(f"{url}/metrics")[1])
+        lines = send(f"{url}/metrics")[1].splitlines()
+        self.assertCountEqual(
+            [it.removeprefix("hsm_kms_request_seconds_count") for it in lines if "_count" in it],
+            [
+                '{api="kms",outcome="ok"} 2',
+                '{api="kms",outcome="denied"} 1',
+                '{api="xks",outcome="unauthenticated"} 1',
+                '{api="transit",outcome="refused"} 1',
+            ],
+        )
+        places = [f"{url}/healthz", f"{url}/", f"{gateway.url}/metrics"]
+        self.assertEqual([send(place)[0] for place in places], [200, 404, 404])
+
+    def test_sigterm_lets_a_request_finish(self):
+        gateway = Gateway()
+        transit, body = Transit(gateway), b'{"plaintext": ""}'
+        fields = {"X-Vault-Token": transit.key["secret"], "Expect": "100-continue"}
+        path, address = f"/v1/transit/encrypt/{transit.create()}", urlsplit(gateway.url)
+
+        def is_closed():
+            with socket.socket() as probe:
+                return probe.connect_ex((address.hostname, address.port))
+
+        with contextlib.closing(connect(gateway.url)) as client:
+            client.request("POST", path, None, fields | {"Content-Length": len(body)})
+            self.assertIn(b"100 Continue", client.sock.recv(100))
+            gateway.process.terminate()
+            until(is_closed)
+            client.send(body)
+            self.assertEqual(client.getresponse().status, 200)
+        self.assertEqual(gateway.process.wait(PATIENCE), 0)
+        self.assertIn("is_drained=true", gateway.log())

@@ -1,0 +1,131 @@
+"""The programs under test. Each table runs in the directory of a cluster of its own."""
+
+import atexit
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import time
+import uuid
+from pathlib import Path
+
+BINARIES = Path(os.environ["HSM_E2E_BIN_DIR"])
+
+# Time limit for something that takes a moment on an idle machine.
+PATIENCE = 90
+
+ENGINES = "[hsm]\nengines = ['run']\npassword-file = 'kmsuser'\n"
+
+
+def until(probe):
+    """Calls `probe` until it returns something."""
+    end = time.monotonic() + PATIENCE
+    while not (found := probe()):
+        assert time.monotonic() < end, "waited in vain"
+        time.sleep(0.05)
+    return found
+
+
+def unique():
+    return "n" + uuid.uuid4().hex[:12]
+
+
+def run(line):
+    program, *arguments = line.split()
+    command, environment = [BINARIES / program, *arguments], os.environ | {"HSM_ENGINES": "run"}
+    return subprocess.run(command, input="", capture_output=True, text=True, env=environment)
+
+
+def hsm(line):
+    """Runs a command as kmsuser, and returns its result."""
+    done = run(f"hsm --output json {line}")
+    assert done.returncode == 0, done
+    return json.loads(done.stdout)["data"]
+
+
+def access_key(api="kms", actions="*", keys="*", more="", name=None):
+    rights = f"--actions {actions} --keys {keys} {more}"
+    return hsm(f"kms access-key create --for {api} --name {name or unique()} {rights}")
+
+
+def external_key(more=""):
+    label = unique()
+    hsm(f"key generate-symmetric aes --label {label} --usage encrypt {more}")
+    return label
+
+
+def imported_key(secret, form="aes"):
+    file = Path(unique())
+    file.touch(0o600)
+    file.write_bytes(secret)
+    usage = "encrypt" if form == "aes" else "sign"
+    hsm(f"key import --form {form} --usage {usage} --label {file} --file {file}")
+    file.unlink()
+    return file.name
+
+
+def await_replicas():
+    """Returns when all replicas have all changes; for commands that have no `--wait`."""
+    hsm(f"key delete --yes --wait {external_key()}")
+
+
+def engine(replica):
+    """The process id of a replica, once it runs."""
+
+    def running():
+        with contextlib.suppress(OSError, ValueError):
+            pid = int(Path(f"run/engine-{replica}.pid").read_text())
+            os.kill(pid, 0)
+            return pid
+
+    return until(running)
+
+
+@contextlib.contextmanager
+def frozen(*replicas):
+    pids = [engine(replica) for replica in replicas]
+    try:
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        yield
+    finally:
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+
+
+class Gateway:
+    """A running hsm-kms. `clock` is an offset for faketime, like +2h."""
+
+    def __init__(self, engines=ENGINES, clock=None, **settings):
+        settings = {"listen": ["127.0.0.1:0"], "xks_deadline": "1m", "log": "debug"} | settings
+        lines = [f"{key.replace('_', '-')} = {value!r}\n" for key, value in settings.items()]
+        self.file = Path(f"{unique()}.toml")
+        self.file.write_text("".join(lines) + engines)
+        environment = {}
+        if clock:
+            # faketime itself would pass no signals on.
+            ask = ["faketime", "-m", "-f", clock, "printenv", "LD_PRELOAD"]
+            environment["LD_PRELOAD"] = subprocess.check_output(ask, text=True).strip()
+            environment |= {"FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+        with self.file.with_suffix(".log").open("w") as log:
+            command = [BINARIES / "hsm-kms", "run", "--config", self.file]
+            self.process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
+        atexit.register(self.kill)
+        self.url = self.says(r'listening on ([^\s"]+)[\s"]')[1]
+
+    def log(self):
+        return self.file.with_suffix(".log").read_text()
+
+    def says(self, pattern):
+        """Waits for a line of its log."""
+        until(lambda: re.search(pattern, self.log()) or self.process.poll() is not None)
+        found = re.search(pattern, self.log())
+        assert found, self.log()
+        return found
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()

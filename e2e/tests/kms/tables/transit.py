@@ -1,0 +1,266 @@
+"""The Transit API of docs/kms-api.md, by hvac."""
+
+import base64
+import hashlib
+import hmac
+import json
+import os
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, utils
+from cryptography.hazmat.primitives.serialization import load_pem_public_key
+
+from apis import Kms, Table, Transit, b64, flipped, raw, send
+from programs import Gateway, await_replicas, hsm, imported_key, unique, until
+
+gateway = Gateway()
+transit, kms = Transit(gateway), Kms(gateway)
+BAD, TEXT, TOKEN = "InvalidRequest", b64(b"text"), {"X-Vault-Token": transit.key["secret"]}
+configure = transit.update_key_configuration
+
+
+def batch(path, inputs, **more):
+    body = json.dumps({"batch_input": inputs} | more)
+    status, text = send(f"{gateway.url}/v1/transit/{path}", "PUT", body, TOKEN)
+    return status, json.loads(text)["data"]["batch_results"]
+
+
+def key_id(name):
+    return kms.describe(f"alias/{name}")["KeyId"]
+
+
+def is_valid(name, text=TEXT, **proof):
+    return transit.verify_signed_data(name, text, **proof)["valid"]
+
+
+class Encryption(Table):
+    def test_sizes_and_wrong_ciphertexts(self):
+        name, other = unique(), transit.create()
+        for text, aad in [(b"", b""), (os.urandom(65536), os.urandom(8192))]:
+            sealed = transit.seal(name, text, associated_data=b64(aad))
+            self.assertEqual(transit.open(name, sealed, associated_data=b64(aad)), text)
+            self.row(BAD, transit.open, name, sealed, associated_data=TEXT)
+            self.row(BAD, transit.open, other, sealed, associated_data=b64(aad))
+        self.row(BAD, transit.seal, name, bytes(65537))
+        self.row(BAD, transit.seal, name, associated_data=b64(bytes(8193)))
+        blob = raw(transit.seal(name)[9:])
+        for version, it in [(0, blob), (2, blob), (1, flipped(blob)), (1, blob[:20]), (1, b"")]:
+            self.row(BAD, transit.open, name, f"vault:v{version}:{b64(it)}")
+
+    def test_versions(self):
+        name = transit.create()
+        old = transit.seal(name)
+        self.assertEqual(transit.rotate_key(name)["latest_version"], 2)
+        new = transit.rewrap_data(name, old)["ciphertext"]
+        self.assertEqual((new[:9], transit.open(name, new)), ("vault:v2:", b"text"))
+        for expected, version in [(BAD, 1), ("ok", 2), (BAD, 3)]:
+            self.row(expected, transit.seal, name, key_version=version)
+        for expected, oldest, listed in [(BAD, 2, ["2"]), ("ok", 1, ["1", "2"])]:
+            self.assertEqual(list(configure(name, min_decryption_version=oldest)["keys"]), listed)
+            self.row(expected, transit.open, name, old)
+            self.row(expected, transit.rewrap_data, name, old)
+        self.row(BAD, configure, name, min_decryption_version=3)
+
+    def test_data_keys(self):
+        name = transit.create()
+        for bits in [128, 256, 512]:
+            made = transit.generate_data_key(name, "plaintext", bits=bits)
+            self.assertEqual(transit.open(name, made["ciphertext"]), raw(made["plaintext"]))
+            made = transit.generate_data_key(name, "wrapped", bits=bits)
+            self.assertNotIn("plaintext", made)
+            self.assertEqual(len(transit.open(name, made["ciphertext"])), bits // 8)
+
+    def test_batches(self):
+        name = transit.create()
+        inputs = [{"plaintext": b64(bytes([n])), "reference": str(n)} for n in range(20)]
+        sealed = transit.encrypt_data(name, batch_input=inputs)["batch_results"]
+        sealed = [{field: it[field] for field in ["ciphertext", "reference"]} for it in sealed]
+        self.assertEqual(transit.decrypt_data(name, batch_input=sealed)["batch_results"], inputs)
+        mixed, partly = [{"ciphertext": "x"}, sealed[1]], {"partial_failure_response_code": 207}
+        status, (wrong, right) = batch(f"decrypt/{name}", mixed)
+        self.assertEqual((status, "error" in wrong, right), (400, True, inputs[1]))
+        self.assertEqual(batch(f"decrypt/{name}", mixed, **partly)[0], 207)
+        status, results = batch(f"decrypt/{name}", [{"ciphertext": "x" * 380}] * 10_000, **partly)
+        self.assertEqual((status, len(results)), (400, 10_000))
+        for wrong in [[], inputs[:1] * 10_001, [1], [{"plaintext": "", "reference": [1]}]]:
+            self.row(BAD, transit, f"encrypt/{name}", batch_input=wrong)
+        with self.assertRaisesRegex(Exception, "too many JSON values"):
+            transit(f"encrypt/{name}", batch_input=[{"a": 0}] * 200_000)
+
+    def test_a_version_that_decrypts_no_more_spoils_no_batch(self):
+        name = transit.create()
+        old, first = transit.seal(name), hsm(f"key info kms/{key_id(name)}")["id"]
+        transit.rotate_key(name)
+        hsm(f"key set-attribute id:{first} --off decrypt")
+        await_replicas()
+        for path in ["decrypt", "rewrap"]:
+            inputs = [{"ciphertext": old}, {"ciphertext": transit.seal(name)}]
+            _, results = batch(f"{path}/{name}", inputs)
+            self.assertEqual(["error" in it for it in results], [True, False])
+
+
+class Signatures(Table):
+    def test_each_type_and_hash(self):
+        for kind in "ecdsa-p256 ecdsa-p384 ecdsa-p521 rsa-2048 rsa-3072 rsa-4096".split():
+            name = transit.create(kind)
+            read = transit.read_key(name)
+            public = load_pem_public_key(read["keys"]["1"]["public_key"].encode())
+            self.assertEqual(read["type"], kind)
+            self.assertIn(str(public.key_size), kind)
+            self.row(BAD, transit.seal, name)
+            for bits in [256, 384, 512] if "rsa" in kind else [224, 256, 384, 512]:
+                with self.subTest(kind=kind, bits=bits):
+                    self.check(name, public, bits)
+
+    def check(self, name, public, bits):
+        function = getattr(hashes, f"SHA{bits}")()
+        schemes = {
+            None: [padding.PSS(padding.MGF1(function), bits // 8), function],
+            "pkcs1v15": [padding.PKCS1v15(), function],
+        }
+        if isinstance(public, ec.EllipticCurvePublicKey):
+            schemes = {None: [ec.ECDSA(function)]}
+        digest = b64(hashlib.new(function.name, b"text").digest())
+        for algorithm, scheme in schemes.items():
+            how = {"hash_algorithm": f"sha2-{bits}", "signature_algorithm": algorithm}
+            for text in [TEXT, digest]:
+                made = transit.sign_data(name, text, prehashed=text == digest, **how)["signature"]
+                public.verify(raw(made[9:]), b"text", *scheme)
+            self.assertTrue(is_valid(name, signature=made, **how))
+            self.assertFalse(is_valid(name, digest, signature=made, **how))
+
+    def test_ed25519_and_jws(self):
+        name = transit.create("ed25519")
+        point = raw(transit.read_key(name)["keys"]["1"]["public_key"])
+        (made,) = transit.sign_data(name, batch_input=[{"input": TEXT}])["batch_results"]
+        public = ed25519.Ed25519PublicKey.from_public_bytes(point)
+        public.verify(raw(made["signature"][9:]), b"text")
+        name = transit.create("ecdsa-p256")
+        public = load_pem_public_key(transit.read_key(name)["keys"]["1"]["public_key"].encode())
+        made = transit.sign_data(name, TEXT, marshaling_algorithm="jws")["signature"]
+        r, s = divmod(int.from_bytes(base64.urlsafe_b64decode(made[9:] + "=="), "big"), 1 << 256)
+        public.verify(utils.encode_dss_signature(r, s), b"text", ec.ECDSA(hashes.SHA256()))
+        self.assertTrue(is_valid(name, signature=made, marshaling_algorithm="jws"))
+
+    def test_proofs_of_both_apis_outlast_a_rotation(self):
+        name = transit.create("ecdsa-p256")
+        how = {"KeyId": f"alias/{name}", "Message": b"m", "SigningAlgorithm": "ECDSA_SHA_256"}
+        of_kms, made = kms.Sign(**how)["Signature"], transit.sign_data(name, TEXT)["signature"]
+        transit.rotate_key(name)
+        self.assertTrue(is_valid(name, signature=made))
+        self.row("ok", kms.Verify, Signature=of_kms, **how)
+        configure(name, min_decryption_version=2)
+        self.row("KMSInvalidSignature", kms.Verify, Signature=of_kms, **how)
+
+    def test_hmacs(self):
+        secret = os.urandom(32)
+        hsm(f"kms key adopt {imported_key(secret, 'generic-secret')} --alias alias/known")
+        for bits in [224, 256, 384, 512]:
+            made = transit.generate_hmac("known", TEXT, algorithm=f"sha2-{bits}")["hmac"]
+            self.assertEqual(made, "vault:v1:" + b64(hmac.digest(secret, b"text", f"sha{bits}")))
+        transit("keys/mac", type="hmac", key_size=64)
+        for name in ["mac", transit.create(), transit.create("ed25519")]:
+            old = transit.generate_hmac(name, TEXT)["hmac"]
+            transit.rotate_key(name)
+            new = transit.generate_hmac(name, TEXT)["hmac"]
+            valid = [is_valid(name, hmac=it) for it in [old, new, new[:9] + old[9:]]]
+            self.assertEqual(valid, [True, True, False])
+        for unread in [{"prehashed": True}, {"key_version": 1}]:
+            self.row(BAD, transit, f"verify/{name}", input=TEXT, hmac=new, **unread)
+
+
+class Keys(Table):
+    def test_creation_and_deletion(self):
+        name = transit.create(auto_rotate_period="24h")
+        key, sealed = key_id(name), transit.seal(name)
+        self.assertEqual(transit.create_key(name)["auto_rotate_period"], 86400)
+        self.row("ok", transit.create_key, name, auto_rotate_period="24h")
+        self.row(BAD, transit.create_key, name, auto_rotate_period="48h")
+        self.row(BAD, transit.create_key, name, key_type="ed25519")
+        self.assertIn(name, transit.list_keys()["keys"])
+        self.row(BAD, transit.delete_key, name)
+        configure(name, deletion_allowed=True)
+        transit.delete_key(name)
+        self.row("InvalidPath", transit.read_key, name)
+        transit.create_key(name)
+        self.row(BAD, transit.open, name, sealed)
+        kms.CancelKeyDeletion(KeyId=key)
+        kms.EnableKey(KeyId=key)
+        self.assertEqual(transit.open(kms.name(key), sealed), b"text")
+
+    def test_states(self):
+        for change, of_rules in [("DisableKey", "ok"), ("ScheduleKeyDeletion", BAD)]:
+            name, pair = transit.create(), transit.create("ed25519")
+            sealed = transit.seal(name)
+            transit.generate_hmac(name, TEXT)
+            for it in [name, pair]:
+                kms(change, KeyId=key_id(it))
+            self.row(BAD, transit.seal, name)
+            self.row(BAD, transit.open, name, sealed)
+            self.row(BAD, transit.generate_hmac, name, TEXT)
+            self.row(BAD, transit.rotate_key, name)
+            self.row(BAD, configure, name, auto_rotate_period="24h")
+            self.row(BAD, transit.sign_data, pair, TEXT)
+            self.row(BAD, transit.read_key, pair)
+            self.row("ok", transit.read_key, name)
+            self.row(of_rules, configure, pair, deletion_allowed=True)
+
+    def test_what_is_not_offered(self):
+        name = transit.create()
+        for flag in ["derived", "exportable", "allow_plaintext_backup", "convergent_encryption"]:
+            self.assertRaisesRegex(Exception, f"{flag} is not", transit, "keys/k", **{flag: True})
+        self.row(BAD, transit.create, "chacha20-poly1305")
+        self.row(BAD, transit.seal, name, context=TEXT)
+        self.row(BAD, transit.seal, name, nonce=TEXT)
+        self.row("InvalidPath", transit.export_key, name, "encryption-key")
+        self.row("InvalidPath", transit.backup_key, name)
+        self.row("InvalidPath", transit.trim_key, name, 1)
+        self.row("InvalidPath", transit, f"keys/{name}/import")
+        for field in ["X-Vault-Namespace", "X-Vault-Wrap-TTL"]:
+            url = f"{gateway.url}/v1/transit/keys/{name}"
+            self.assertEqual(send(url, headers=TOKEN | {field: "1"})[0], 400)
+
+
+class Access(Table):
+    def test_tokens(self):
+        own = Transit(gateway)
+        self.assertTrue(own.client.is_authenticated())
+        for token in ["", "x", own.key["secret"][:-1], f"{kms.key['id']}.{kms.key['secret']}"]:
+            self.row("Forbidden", Transit(gateway, {"secret": token}).create)
+        hsm(f"kms access-key delete --yes {own.key['id']}")
+        until(lambda: not own.client.is_authenticated())
+
+    def test_each_path_needs_its_actions(self):
+        name, pair = transit.create(), transit.create("ed25519")
+        sealed, mac = transit.seal(name), transit.generate_hmac(name, TEXT)["hmac"]
+        signature, config = transit.sign_data(pair, TEXT)["signature"], f"keys/{name}/config"
+        rotating = {"auto_rotate_period": "24h"}
+        rows = {
+            "Encrypt": lambda it: it.seal(name),
+            "Decrypt": lambda it: it.open(name, sealed),
+            "ReEncryptFrom,ReEncryptTo": lambda it: it.rewrap_data(name, sealed),
+            "GenerateDataKey": lambda it: it.generate_data_key(name, "plaintext"),
+            "GenerateDataKeyWithoutPlaintext": lambda it: it.generate_data_key(name, "wrapped"),
+            "Sign": lambda it: it.sign_data(pair, TEXT),
+            "Verify": lambda it: it.verify_signed_data(pair, TEXT, signature),
+            "GenerateMac": lambda it: it.generate_hmac(name, TEXT),
+            "VerifyMac": lambda it: it.verify_signed_data(name, TEXT, hmac=mac),
+            "CreateKey,CreateAlias": lambda it: it.create(),
+            "CreateKey,CreateAlias,EnableKeyRotation": lambda it: it.create(**rotating),
+            "DescribeKey,GetPublicKey": lambda it: it.read_key(pair),
+            "ListAliases": lambda it: it.list_keys(),
+            "RotateKeyOnDemand": lambda it: it.rotate_key(name),
+            "EnableKeyRotation": lambda it: it(config, auto_rotate_period="24h"),
+            "DisableKeyRotation": lambda it: it(config, auto_rotate_period=0),
+            "PutKeyPolicy": lambda it: it(config, deletion_allowed=True),
+            "ScheduleKeyDeletion,DeleteAlias": lambda it: it.delete_key(name),
+        }
+        every, stranger = set(",".join(rows).split(",")), Transit(gateway, keys="own,alias/other")
+        without = {it: Transit(gateway, actions=",".join(every - {it})) for it in every}
+        for actions, call in rows.items():
+            with self.subTest(actions=actions):
+                self.row("ok" if actions == "ListAliases" else "Forbidden", call, stranger)
+                for action in actions.split(","):
+                    self.row("Forbidden", call, without[action])
+                self.row("ok", call, Transit(gateway, actions=actions))
+        self.row(BAD, without["CreateKey"].seal, unique())

@@ -1,0 +1,129 @@
+//! Encrypts and decrypts by the APIs of hsm-kms, with a thread for each connection.
+//!
+//! It says `ready` when the connections are warm, begins at a line of its input, and prints a
+//! report. At the next line it has its last ciphertexts decrypted, and says `verified`.
+
+mod http;
+mod session;
+mod sigv4;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Barrier, OnceLock};
+use std::time::{Duration, Instant};
+
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+
+use crate::Error;
+use session::{Api, Session};
+
+#[derive(Debug, Args)]
+pub(crate) struct Load {
+    #[arg(long)]
+    connect: SocketAddr,
+    /// Speak TLS, and trust the certificate in this PEM file.
+    #[arg(long)]
+    ca: Option<PathBuf>,
+    #[arg(long)]
+    api: Api,
+    /// JSON file with `id` and `secret`; for Transit, the secret is the token.
+    #[arg(long)]
+    access_key: PathBuf,
+    /// The name of the key; for KMS, its alias without `alias/`.
+    #[arg(long)]
+    key: String,
+    /// One operation, instead of both in turn.
+    #[arg(long)]
+    only: Option<Operation>,
+    #[arg(long)]
+    connections: usize,
+    #[arg(long)]
+    seconds: u64,
+    /// Plan requests at this rate, and count latencies from the planned times. Without it, each
+    /// connection sends as fast as it is answered.
+    #[arg(long)]
+    per_second: Option<NonZeroU32>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Operation {
+    Encrypt,
+    Decrypt,
+}
+
+/// The latency of a request, and why it failed.
+type Outcome = (Duration, Option<String>);
+
+impl Load {
+    pub(crate) fn run(&self) -> Result<(), Error> {
+        let sessions = (0..self.connections).map(|_| Session::open(self));
+        let mut sessions = sessions.collect::<Result<Vec<_>, _>>()?;
+        say_and_wait("ready")?;
+        let (begun, planned) = (OnceLock::new(), AtomicU32::new(0));
+        let together = Barrier::new(sessions.len());
+        let work = &|session| {
+            // Starting and ending threads takes time that no request should wait for.
+            together.wait();
+            let begun = *begun.get_or_init(|| Instant::now() + Duration::from_millis(50));
+            let outcomes = self.work(session, begun, &planned);
+            together.wait();
+            outcomes
+        };
+        let outcomes = std::thread::scope(|scope| {
+            let threads: Vec<_> =
+                sessions.iter_mut().map(|session| scope.spawn(move || work(session))).collect();
+            threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
+        });
+        say_and_wait(&report(outcomes).to_string())?;
+        sessions.iter_mut().try_for_each(Session::decrypt_all)?;
+        println!("verified");
+        Ok(())
+    }
+
+    fn work(&self, session: &mut Session<'_>, begun: Instant, planned: &AtomicU32) -> Vec<Outcome> {
+        let mut outcomes = Vec::new();
+        loop {
+            let number = planned.fetch_add(1, Ordering::Relaxed);
+            let due = match self.per_second {
+                Some(rate) => begun + Duration::from_secs(number.into()) / rate.get(),
+                None => begun.max(Instant::now()),
+            };
+            if due >= begun + Duration::from_secs(self.seconds) {
+                return outcomes;
+            }
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            let done = match (self.only, number % 2) {
+                (Some(Operation::Encrypt), _) | (None, 0) => session.encrypt(),
+                _ => session.decrypt(),
+            };
+            outcomes.push((due.elapsed(), done.err().map(|error| error.to_string())));
+        }
+    }
+}
+
+fn say_and_wait(line: &str) -> Result<(), Error> {
+    println!("{line}");
+    std::io::stdin().read_line(&mut String::new())?;
+    Ok(())
+}
+
+/// The latencies include those of failed requests.
+fn report(mut outcomes: Vec<Outcome>) -> Value {
+    outcomes.sort_unstable();
+    let mut reasons = BTreeMap::<_, u64>::new();
+    for reason in outcomes.iter().filter_map(|(_, reason)| reason.as_ref()) {
+        *reasons.entry(reason).or_default() += 1;
+    }
+    let at = |per_mille: usize| {
+        let rank = (outcomes.len() * per_mille).div_ceil(1000);
+        outcomes.get(rank.saturating_sub(1)).map(|(latency, _)| latency.as_secs_f64() * 1000.0)
+    };
+    json!({
+        "requests": outcomes.len(), "failed": reasons.values().sum::<u64>(), "reasons": reasons,
+        "p50-ms": at(500), "p999-ms": at(999), "most-ms": at(1000),
+    })
+}

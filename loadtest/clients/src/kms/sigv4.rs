@@ -1,0 +1,51 @@
+//! Signs requests by AWS Signature Version 4.
+
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::hmac::{self, HMAC_SHA256};
+use data_encoding::HEXLOWER;
+use time::OffsetDateTime;
+use time::macros::format_description;
+
+use super::http::HOST;
+use crate::Error;
+
+pub(super) struct AccessKey {
+    pub(super) id: String,
+    pub(super) secret: String,
+}
+
+impl AccessKey {
+    /// The header fields of a POST. With a `target` it is one of KMS, and else of XKS.
+    pub(super) fn sign(
+        &self,
+        path: &str,
+        target: Option<&str>,
+        body: &str,
+    ) -> Result<String, Error> {
+        let format = format_description!("[year][month][day]T[hour][minute][second]Z");
+        let time = OffsetDateTime::now_utc().format(format)?;
+        let mut fields = format!("x-amz-date:{time}\n");
+        let (service, kind, names) = match target {
+            Some(target) => {
+                fields.push_str(&format!("x-amz-target:TrentService.{target}\n"));
+                ("kms", "x-amz-json-1.1", "host;x-amz-date;x-amz-target")
+            }
+            None => ("kms-xks-proxy", "json", "host;x-amz-date"),
+        };
+        let hash = |text: &str| HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref());
+        let request = format!("POST\n{path}\n\nhost:{HOST}\n{fields}\n{names}\n{}", hash(body));
+        let scope = format!("{}/us-east-1/{service}/aws4_request", &time[..8]);
+        let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hash(&request));
+        let first = format!("AWS4{}", self.secret).into_bytes();
+        let signature = scope.split('/').chain([&*text]).fold(first, |key, part| {
+            hmac::sign(&hmac::Key::new(HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec()
+        });
+        Ok(format!(
+            "{}content-type: application/{kind}\r\nauthorization: AWS4-HMAC-SHA256 \
+             Credential={}/{scope}, SignedHeaders={names}, Signature={}\r\n",
+            fields.replace('\n', "\r\n"),
+            self.id,
+            HEXLOWER.encode(&signature)
+        ))
+    }
+}

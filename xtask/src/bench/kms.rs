@@ -1,0 +1,92 @@
+//! `cargo xtask bench kms`: the work of hsm-kms per CPU-second beside OpenBao's, and the latency
+//! of XKS while engines fail.
+//!
+//! All servers are on one core and the client on another. Stores and logs are in the system's
+//! temporary directory.
+
+mod openbao;
+mod outage;
+mod throughput;
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use super::cores::{Cores, check_accounting, version_of};
+use super::figures::{now, write_json};
+use super::{Bench, machine};
+use crate::cargo::Workspace;
+use crate::error::Error;
+use crate::kms_stack::{KmsStack, SOCKET};
+use crate::process::HelperProgram;
+use crate::tools::pypi;
+
+pub(super) fn run(
+    bench: &Bench,
+    programs: &Path,
+    workspace: &Workspace,
+    cores: &Cores,
+) -> Result<(), Error> {
+    check_accounting()?;
+    let bao = pypi::kms::programs(workspace.target())?.join("bao");
+    let scratch = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
+    let setting = Setting { bench, programs, cores, scratch: scratch.path() };
+    let (when, version) = (now(), version_of(&bao, "version"));
+    println!("beside {version}");
+    let results = json!({
+        "when": when,
+        "machine": machine::describe(workspace.root()),
+        "openbao": version,
+        "seconds": bench.seconds,
+        "concurrency": bench.handshakes_at_a_time(),
+        "xks-rate": bench.rate,
+        "throughput": throughput::measure(&setting, &bao)?,
+        "outage": outage::measure(&setting)?,
+    });
+    let name = format!("kms-{}", when.replace([':', '-'], ""));
+    write_json(&bench.reports(workspace.root()), &name, &results)
+}
+
+struct Setting<'a> {
+    bench: &'a Bench,
+    programs: &'a Path,
+    cores: &'a Cores,
+    scratch: &'a Path,
+}
+
+impl Setting<'_> {
+    /// Starts engines, a gateway, and a proxy in front of it. Returns also the proxy's address.
+    fn start(&self, name: &str, engines: u16) -> Result<(KmsStack, SocketAddr), Error> {
+        let (state, proxy) = (self.scratch.join(name), super::free_address()?);
+        let options = [
+            format!("--replicas={engines}"),
+            format!("--listen={proxy}"),
+            format!("--to=unix:{}", state.join(SOCKET).display()),
+        ];
+        let any_port = SocketAddr::new(proxy.ip(), 0);
+        let start = || KmsStack::start(self.programs, &state, &options, any_port);
+        Ok((self.cores.on_server(start)?, proxy))
+    }
+
+    fn client(&self, api: &str, address: SocketAddr, access_key: &Path) -> Command {
+        let mut client = Command::new(self.programs.join("hsm-bench-clients"));
+        client.args(["kms", "--api", api, "--key", "dev", "--access-key"]).arg(access_key);
+        client.arg(format!("--connect={address}"));
+        client.arg(format!("--seconds={}", self.bench.seconds));
+        client
+    }
+
+    /// Starts a client and waits until its connections are warm. It begins when it is told a line.
+    fn connected(&self, client: Command) -> Result<HelperProgram, Error> {
+        let mut client = self.cores.on_client(|| HelperProgram::start(client))?;
+        client.line()?;
+        Ok(client)
+    }
+}
+
+fn report<T: DeserializeOwned>(client: &mut HelperProgram) -> Result<T, Error> {
+    serde_json::from_value(client.report()?).map_err(|error| Error::LoadReport(error.to_string()))
+}

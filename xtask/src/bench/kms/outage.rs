@@ -1,0 +1,105 @@
+//! XKS at a fixed rate, while two of three engines fail.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::thread::sleep;
+use std::time::Duration;
+
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
+use serde::{Deserialize, Serialize};
+
+use super::{Setting, report};
+use crate::bench::cores::cpu_time;
+use crate::engine_directory::EngineDirectory;
+use crate::error::Error;
+
+const ENGINES: u16 = 3;
+
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) struct Round {
+    #[serde(skip_deserializing)]
+    with_faults: bool,
+    requests: u64,
+    failed: u64,
+    reasons: BTreeMap<String, u64>,
+    p50_ms: f64,
+    p999_ms: f64,
+    most_ms: f64,
+}
+
+/// The first round has no faults, and shows what the machine adds by itself.
+pub(super) fn measure(setting: &Setting<'_>) -> Result<Vec<Round>, Error> {
+    let rounds = (0..=setting.bench.rounds).map(|number| round(setting, number));
+    let rounds = rounds.collect::<Result<Vec<_>, _>>()?;
+    let rate = setting.bench.rate;
+    println!(
+        "\nXKS through hsm-proxy, {rate} requests a second, {ENGINES} engines\n\n\
+         | engines | requests | errors | median | p99.9 (goal 100 ms) | longest (goal 250 ms) |\n\
+         |---|---|---|---|---|---|"
+    );
+    for Round { with_faults, requests, failed, p50_ms, p999_ms, most_ms, .. } in &rounds {
+        let engines = if *with_faults { "one frozen, one killed" } else { "all well" };
+        let times = format!("{p50_ms:.1} ms | {p999_ms:.1} ms | {most_ms:.1} ms");
+        println!("| {engines} | {requests} | {failed} | {times} |");
+    }
+    for (reason, count) in rounds.iter().flat_map(|round| &round.reasons) {
+        println!("{count} times: {reason}");
+    }
+    Ok(rounds)
+}
+
+/// Each round has a new cluster, so that it begins with all engines in use.
+fn round(setting: &Setting<'_>, number: u16) -> Result<Round, Error> {
+    let (mut stack, proxy) = setting.start(&format!("outage-{number}"), ENGINES)?;
+    stack.cluster.as_kmsuser("key generate-symmetric aes --usage encrypt --label dev")?;
+    let mut client = setting.client("xks", proxy, &stack.cluster.access_key("xks")?);
+    // With fewer connections, a request could lack one while all others are still within 250 ms.
+    let (rate, connections) = (setting.bench.rate, setting.bench.rate / 4);
+    client.args([format!("--per-second={rate}"), format!("--connections={connections}")]);
+    client.arg("--ca").arg(stack.cluster.path("ca.pem"));
+    let mut client = setting.connected(client)?;
+    let directory = EngineDirectory::at(&stack.cluster.path(""));
+    let mut engines = (0..ENGINES).map(|it| directory.replica(it)).collect::<Result<_, _>>()?;
+
+    client.tell("begin")?;
+    let mut frozen = None;
+    if number > 0 {
+        let third = Duration::from_secs(setting.bench.seconds.into()) / 3;
+        frozen = Some(Frozen::new(take_busiest(&mut engines, third)?)?);
+        // Soon, before the supervisor replaces the frozen one: only one engine is left then.
+        let second = take_busiest(&mut engines, Duration::from_millis(200))?;
+        kill_process(second, Signal::KILL).map_err(io::Error::from)?;
+    }
+    let round = Round { with_faults: frozen.is_some(), ..report(&mut client)? };
+    stack.check()?;
+    Ok(round)
+}
+
+/// Takes out the engine that works most during this time. The loss of an idle one shows nothing.
+fn take_busiest(engines: &mut Vec<Pid>, time: Duration) -> Result<Pid, Error> {
+    let used = || engines.iter().copied().map(cpu_time).collect::<Result<Vec<_>, _>>();
+    let before = used()?;
+    sleep(time);
+    let after = used()?;
+    let busiest = (0..engines.len()).max_by_key(|it| after[*it].saturating_sub(before[*it]));
+    Ok(engines.remove(busiest.unwrap_or_default()))
+}
+
+/// A process that is stopped until this is dropped.
+struct Frozen(OwnedFd);
+
+impl Frozen {
+    fn new(process: Pid) -> io::Result<Self> {
+        let process = pidfd_open(process, PidfdFlags::empty())?;
+        pidfd_send_signal(&process, Signal::STOP)?;
+        Ok(Self(process))
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        let _replaced_meanwhile = pidfd_send_signal(&self.0, Signal::CONT);
+    }
+}

@@ -1,0 +1,120 @@
+//! Encryptions and decryptions per CPU-second, of the gateway with two engines and of OpenBao.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::process::Pid;
+use serde::{Deserialize, Serialize};
+
+use super::openbao::OpenBao;
+use super::{Setting, report};
+use crate::bench::cores::cpu_time;
+use crate::bench::figures::median;
+use crate::error::Error;
+
+/// The engines write the audit records of uses after their replies. That work counts, too.
+const AFTERMATH: Duration = Duration::from_millis(200);
+
+#[derive(Serialize)]
+pub(super) struct Figures {
+    server: &'static str,
+    operation: &'static str,
+    /// One for each round.
+    per_cpu_second: Vec<f64>,
+}
+
+impl Figures {
+    /// Divided in each round, because the machine was the same then.
+    fn ratio_to(&self, other: &Self) -> f64 {
+        median(self.per_cpu_second.iter().zip(&other.per_cpu_second).map(|(a, b)| a / b).collect())
+    }
+}
+
+pub(super) fn measure(setting: &Setting<'_>, bao: &Path) -> Result<Vec<Figures>, Error> {
+    let (mut stack, _) = setting.start("throughput", 2)?;
+    let [token, access_key] = ["transit", "kms"].map(|api| stack.cluster.access_key(api));
+    let (token, access_key) = (token?, access_key?);
+    let plain = OpenBao::start(setting, bao, false)?;
+    let audited = OpenBao::start(setting, bao, true)?;
+    let peers = {
+        // The proxy is idle, but the engines are its descendants.
+        let (address, roots) = (stack.address, [stack.gateway.pid(), stack.proxy.pid()]);
+        let ours =
+            |name, api, access_key| Peer { name, api, address, access_key, roots: roots.into() };
+        [
+            ours("hsm-kms, Transit, audited", "transit", &*token),
+            ours("hsm-kms, KMS, audited", "kms", &*access_key),
+            Peer::openbao("OpenBao, no audit device", &plain),
+            Peer::openbao("OpenBao, file audit device", &audited),
+        ]
+    };
+    let mut results = ["encrypt", "decrypt"].map(|operation| {
+        peers.each_ref().map(|it| Figures { server: it.name, operation, per_cpu_second: vec![] })
+    });
+    for round in 1..=setting.bench.rounds {
+        for (figures, peer) in results.iter_mut().flat_map(|of_all| of_all.iter_mut().zip(&peers)) {
+            let Figures { server, operation, per_cpu_second } = figures;
+            let figure = peer.per_cpu_second(setting, operation)?;
+            println!("round {round}  {operation}  {server:<28} {figure:>8.0} per CPU-second");
+            per_cpu_second.push(figure);
+        }
+    }
+    stack.check()?;
+    println!(
+        "\n32 bytes a request, plain HTTP/1.1, medians of the rounds\n\n\
+         | operation | server | per CPU-second | to OpenBao (goal 2) | to OpenBao with audit |\n\
+         |---|---|---|---|---|"
+    );
+    for of_all @ [.., plain, audited] in &results {
+        for figures @ Figures { server, operation, per_cpu_second } in of_all {
+            let figure = median(per_cpu_second.clone());
+            let [plain, audited] = [plain, audited].map(|other| figures.ratio_to(other));
+            println!("| {operation} | {server} | {figure:.0} | {plain:.2} | {audited:.2} |");
+        }
+    }
+    Ok(results.into_iter().flatten().collect())
+}
+
+struct Peer<'a> {
+    name: &'static str,
+    api: &'static str,
+    address: SocketAddr,
+    access_key: &'a Path,
+    /// These processes and their descendants are the server.
+    roots: Vec<Pid>,
+}
+
+impl<'a> Peer<'a> {
+    fn openbao(name: &'static str, OpenBao { server, address, access_key }: &'a OpenBao) -> Self {
+        Self { name, api: "transit", address: *address, access_key, roots: vec![server.pid()] }
+    }
+
+    fn per_cpu_second(&self, setting: &Setting<'_>, operation: &str) -> Result<f64, Error> {
+        let mut client = setting.client(self.api, self.address, self.access_key);
+        client.arg(format!("--connections={}", setting.bench.handshakes_at_a_time()));
+        client.args(["--only", operation]);
+        let mut client = setting.connected(client)?;
+        let used = || self.roots.iter().copied().map(cpu_time).sum::<Result<Duration, _>>();
+        let before = used()?;
+        client.tell("begin")?;
+        let Report { requests, failed, reasons } = report(&mut client)?;
+        if failed > 0.0 {
+            let (name, reasons) = (self.name.to_owned(), format!("{reasons:?}"));
+            return Err(Error::FailedRound { name, failed, reasons });
+        }
+        std::thread::sleep(AFTERMATH);
+        let used = used()?.saturating_sub(before);
+        client.tell("verify")?;
+        client.line()?;
+        Ok(requests / used.as_secs_f64())
+    }
+}
+
+#[derive(Deserialize)]
+struct Report {
+    requests: f64,
+    failed: f64,
+    reasons: BTreeMap<String, u64>,
+}

@@ -1,0 +1,180 @@
+//! `hsm-proxy dev` with `hsm-kms` beside it, for `dev --kms` and `bench kms`.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::SocketAddr;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::error::Error;
+use crate::process::Server;
+use crate::tools;
+
+pub(crate) const REGION: &str = "us-east-1";
+
+/// The gateway's Unix socket, below the state directory.
+pub(crate) const SOCKET: &str = "run/kms.sock";
+
+/// The key of `alias/dev`. Its id is fixed, so that an interrupted first start finds it again.
+const KEY: &str = "kms/00000000-0000-4000-8000-000000000001";
+
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The running programs. Dropping this ends the gateway first, while it still has engines.
+pub(crate) struct KmsStack {
+    pub(crate) gateway: Server,
+    /// The engines are its descendants.
+    pub(crate) proxy: Server,
+    pub(crate) cluster: Cluster,
+    /// Where the gateway serves plain HTTP.
+    pub(crate) address: SocketAddr,
+    /// What the proxy has printed before `ready_line`.
+    pub(crate) greeting: String,
+    pub(crate) ready_line: String,
+}
+
+impl KmsStack {
+    /// Starts all, and makes `kmsuser` and `alias/dev` the first time. `options` are further ones
+    /// of `hsm-proxy dev`.
+    pub(crate) fn start(
+        programs: &Path,
+        state: &Path,
+        options: &[impl AsRef<OsStr>],
+        listen: SocketAddr,
+    ) -> Result<Self, Error> {
+        let mut gateway = tied(&programs.join("hsm-kms"))?;
+        let mut proxy = tied(&programs.join("hsm-proxy"))?;
+        proxy.args(["dev", "--state-dir"]).arg(state).args(options);
+        let (proxy, greeting, ready_line) = start_proxy(proxy)?;
+
+        let state = state.canonicalize().map_err(Error::file(state))?;
+        let cluster = Cluster { hsm: programs.join("hsm"), state };
+        let (config, log) = (cluster.path("kms.toml"), cluster.path("kms.log"));
+        // Only once: what the user does to the key and its alias later stays.
+        if !config.exists() {
+            cluster.provision()?;
+        }
+        let text = format!(
+            "# Written by cargo xtask at every start.\n\
+             listen = {}\nregion = \"{REGION}\"\n[hsm]\nengines = {}\n",
+            json!([listen, format!("unix:{}", cluster.path(SOCKET).display())]),
+            json!([cluster.path("run").to_string_lossy()]),
+        );
+        fs::write(&config, text).map_err(Error::file(&config))?;
+        gateway.args(["run", "--config"]).arg(&config);
+        let mut gateway = Server::start(gateway, &log)?;
+        let address = || listening(&fs::read_to_string(&log).ok()?);
+        gateway.await_ready("hsm-kms", &listen, START_TIMEOUT, || address().is_some())?;
+        let address = address().unwrap_or(listen);
+        Ok(Self { gateway, proxy, cluster, address, greeting, ready_line })
+    }
+
+    /// Fails if a program has ended.
+    pub(crate) fn check(&mut self) -> Result<(), Error> {
+        for (name, server) in [("hsm-kms", &mut self.gateway), ("hsm-proxy", &mut self.proxy)] {
+            if let Some(status) = server.ended()? {
+                eprintln!("{}", server.log());
+                return Err(Error::Failed { what: name.to_owned(), status });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The cluster in a state directory of `hsm-proxy dev`.
+pub(crate) struct Cluster {
+    hsm: PathBuf,
+    state: PathBuf,
+}
+
+impl Cluster {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.state.join(name)
+    }
+
+    /// A JSON file with `id` and `secret` of an access key that may do everything by this API.
+    /// Makes it the first time.
+    pub(crate) fn access_key(&self, api: &str) -> Result<PathBuf, Error> {
+        let path = self.path(&format!("secrets/{api}-access-key.json"));
+        if !path.exists() {
+            let create = "kms access-key create --name dev --actions * --keys * --for";
+            let access_key = self.as_kmsuser(&format!("{create} {api}"))?;
+            let mut file = tempfile::NamedTempFile::new_in(self.path("secrets"))?;
+            writeln!(file, "{access_key:#}").map_err(Error::file(&path))?;
+            file.persist(&path).map_err(|failed| Error::file(&path)(failed.error))?;
+        }
+        Ok(path)
+    }
+
+    /// Runs `hsm` with these words, and returns the data of its answer.
+    pub(crate) fn as_kmsuser(&self, words: &str) -> Result<Value, Error> {
+        self.answer(Command::new(&self.hsm).args(["--user", "kmsuser", "--peer"]), words)
+    }
+
+    fn as_admin(&self, words: &str) -> Result<Value, Error> {
+        let mut hsm = Command::new(&self.hsm);
+        hsm.args(["--user", "admin", "--password-file"]).arg(self.path("secrets/admin-password"));
+        self.answer(&mut hsm, words)
+    }
+
+    fn provision(&self) -> Result<(), Error> {
+        let has = |list: Value, name: &str| list.to_string().contains(&format!("\"{name}\""));
+        if !has(self.as_admin("user list")?, "kmsuser") {
+            let uid = rustix::process::geteuid().as_raw();
+            self.as_admin(&format!("user create kmsuser --role crypto-user --peer-uid {uid}"))?;
+        }
+        if !has(self.as_kmsuser("key list")?, KEY) {
+            self.as_kmsuser(&format!("key generate-symmetric aes --usage encrypt --label {KEY}"))?;
+        }
+        self.as_kmsuser(&format!("kms key adopt {KEY} --alias alias/dev")).map(drop)
+    }
+
+    fn answer(&self, hsm: &mut Command, words: &str) -> Result<Value, Error> {
+        hsm.args(["--output", "json", "--engine"]).arg(self.path("run")).args(words.split(' '));
+        let output = hsm.output().map_err(Error::file(&self.hsm))?;
+        if !output.status.success() {
+            eprint!("{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
+            return Err(Error::Failed { what: format!("hsm {words}"), status: output.status });
+        }
+        let answer: Value = serde_json::from_slice(&output.stdout).map_err(std::io::Error::from)?;
+        Ok(answer["data"].clone())
+    }
+}
+
+/// A program that ends with this process, however that ends. Ctrl-C does not reach it, so this
+/// process decides the order.
+fn tied(program: &Path) -> Result<Command, Error> {
+    program.metadata().map_err(Error::file(program))?;
+    tools::program("setpriv", "util-linux")?;
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "TERM", "--"]).arg(program).process_group(0);
+    Ok(command)
+}
+
+/// Returns also its greeting, and the line that says that it is ready.
+fn start_proxy(command: Command) -> Result<(Server, String, String), Error> {
+    let (mut proxy, output) = Server::start_piped(command)?;
+    let (mut output, mut greeting) = (BufReader::new(output), String::new());
+    loop {
+        let mut line = String::new();
+        if output.read_line(&mut line)? == 0 {
+            return Err(Error::Failed { what: "hsm-proxy dev".to_owned(), status: proxy.wait()? });
+        }
+        if line.starts_with("ready") {
+            let rest = output.lines().map_while(Result::ok);
+            std::thread::spawn(move || rest.for_each(|line| println!("{line}")));
+            return Ok((proxy, greeting, line));
+        }
+        greeting.push_str(&line);
+    }
+}
+
+/// The TCP address in the gateway's log.
+fn listening(log: &str) -> Option<SocketAddr> {
+    log.split_once("listening on http://")?.1.split_once('\n')?.0.parse().ok()
+}
