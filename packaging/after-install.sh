@@ -46,7 +46,8 @@ is_outdated() {
 hand_over() {
     systemctl kill --signal=USR2 --kill-who=main "$1.service" || return 1
     for _ in $(seq 200); do
-        is_outdated "$1" || return 0
+        # The second look is for a last engine that fails to start, and comes back as the old one.
+        is_outdated "$1" || { sleep 1 && is_outdated "$1"; } || return 0
         sleep 0.2
     done
     return 1

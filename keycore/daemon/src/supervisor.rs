@@ -311,7 +311,7 @@ impl<'a> Supervisor<'a> {
                     "the new program did not start; back to the old one"
                 );
                 self.program = previous;
-                self.rolling_restart.cancel();
+                self.rolling_restart.turn_back(self.config.replicas, index);
             }
             replica.cannot_start = served.is_none()
                 && matches!(

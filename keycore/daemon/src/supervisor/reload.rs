@@ -73,9 +73,11 @@ impl RollingRestart {
         self.waiting = (0..replicas).collect();
     }
 
-    /// Leaves the replicas whose turn has not come as they are.
-    pub(super) fn cancel(&mut self) {
-        self.waiting.clear();
+    /// Restarts once more those of the `replicas` that have had their turn, and leaves the others
+    /// as they are. The one that has `failed` is started anyway.
+    pub(super) fn turn_back(&mut self, replicas: u16, failed: u16) {
+        let had_turn = |index: &u16| *index != failed && !self.waiting.contains(index);
+        self.waiting = (0..replicas).filter(had_turn).collect();
     }
 
     pub(super) fn is_over(&self) -> bool {
@@ -145,5 +147,24 @@ mod tests {
         assert_eq!(rolling_restart.next(now + RollingRestart::GRACE, true), Some(Step::Kill(1)));
         rolling_restart.ready(1);
         assert_eq!(rolling_restart.next(now, true), None);
+    }
+
+    #[test]
+    fn after_a_failure_only_those_that_were_changed_are_restarted() {
+        let (mut rolling_restart, now) = (RollingRestart::default(), Instant::now());
+        let restart = |rolling_restart: &mut RollingRestart, index| {
+            assert_eq!(rolling_restart.next(now, true), Some(Step::End(index)));
+            assert!(rolling_restart.ended(index));
+        };
+        rolling_restart.begin(3);
+        restart(&mut rolling_restart, 0);
+        rolling_restart.ready(0);
+        restart(&mut rolling_restart, 1);
+        rolling_restart.turn_back(3, 1);
+        assert_eq!(rolling_restart.next(now, true), None, "until the failed one serves again");
+        rolling_restart.ready(1);
+        restart(&mut rolling_restart, 0);
+        rolling_restart.ready(0);
+        assert!(rolling_restart.is_over());
     }
 }
