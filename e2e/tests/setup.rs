@@ -113,6 +113,10 @@ fn the_page_leads_to_a_site_and_later_runs_keep_what_the_operator_wrote() {
     assert_eq!(again["made"], json!([]));
     assert!(again["warnings"].to_string().contains("`to` in"), "{again}");
 
+    machine.run("systemctl disable hsm-proxy").success();
+    assert_eq!(set_up(&machine)["made"], json!(["hsm-proxy start at boot"]));
+    machine.run("systemctl is-enabled hsm-proxy").success();
+
     // A renewal.
     machine.run("mv /media/hsm-ca.password /root; rm /etc/hsm-proxy/www.*").success();
     assert_eq!(set_up(&machine)["made"], json!(["/etc/hsm-proxy/www.example.org.pem"]));
@@ -128,6 +132,30 @@ fn the_page_leads_to_a_site_and_later_runs_keep_what_the_operator_wrote() {
 
     machine.run("systemctl stop hsm-engine; rm /etc/hsm-engine/unseal").success();
     assert_stops(&machine.run(SETUP), 66, "a new secret would not open it");
+    machine.run("test ! -e /etc/hsm-engine/unseal").success();
+    machine.run("! systemctl start hsm-engine").success();
+    let is_said = || machine.log().contains("/etc/hsm-engine/unseal, is missing or empty");
+    wait::patiently("the engine names the missing file", is_said);
+}
+
+#[test]
+fn under_systemd_the_unseal_secret_may_be_elsewhere() {
+    let Some(machine) = machine() else { return };
+    write(&machine, ANSWERS, &answers_of_the_page());
+    let own = "unseal-file = '/etc/hsm-engine/elsewhere'\n";
+    machine.run("mkdir /etc/hsm-engine").success();
+    write(&machine, ENGINE, own);
+    let lines = assert_stops(&machine.run(SETUP), 73, "left alone");
+    write(&machine, ENGINE, &(lines.clone() + own));
+    set_up(&machine);
+    assert_served(&machine, OWN_CA, "www.example.org:443");
+
+    write(&machine, ENGINE, &lines);
+    let unit = "/etc/systemd/system/hsm-engine.service";
+    let change =
+        format!("sed -i s,unseal:/etc/hsm-engine/unseal,unseal:/etc/hsm-engine/elsewhere, {unit}");
+    machine.run(&format!("systemctl stop hsm-engine; {change}; systemctl daemon-reload")).success();
+    assert!(set_up(&machine)["kept"].to_string().contains("the unseal secret that the unit"));
     machine.run("test ! -e /etc/hsm-engine/unseal").success();
 }
 

@@ -3,8 +3,8 @@
 use clap::Subcommand;
 use keycore_client::Identity;
 use keycore_wire::{
-    KeyPurpose, MAX_PAGE, Role, UserChangePassword, UserCreate, UserDelete, UserInfo, UserList,
-    UserLogout, UserName, UserRemoveKey, UserSetPeerUid,
+    KeyPurpose, MAX_PAGE, Operation, Role, UserChangePassword, UserCreate, UserDelete, UserInfo,
+    UserList, UserLogout, UserName, UserRemoveKey, UserSetPeerUid,
 };
 use serde_json::{Value, json};
 
@@ -173,17 +173,24 @@ fn create(
     Ok(Answer::new(format!("made user {name} ({role})"), view(&user)))
 }
 
-fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
+/// All users, of which `ask` fetches a page.
+pub(crate) fn all(
+    ask: impl Fn(&UserList) -> Result<<UserList as Operation>::Reply, Failure>,
+) -> Result<Vec<UserInfo>, Failure> {
     let mut users: Vec<UserInfo> = Vec::new();
     loop {
         let after = users.last().map(|user| user.id);
-        let page = engine.call(&UserList { after, limit: MAX_PAGE })?;
+        let page = ask(&UserList { after, limit: MAX_PAGE })?;
         let more = page.more && !page.users.is_empty();
         users.extend(page.users);
         if !more {
-            break;
+            return Ok(users);
         }
     }
+}
+
+fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
+    let mut users = all(|page| engine.call(page))?;
     users.sort_by(|a, b| a.name.cmp(&b.name));
     let rows: Vec<_> = users
         .iter()

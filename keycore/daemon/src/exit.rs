@@ -81,6 +81,11 @@ pub(crate) enum StartError {
          file `unseal`"
     )]
     NoUnsealFile,
+    #[error(
+        "systemd has no unseal secret: the file that LoadCredential= of the unit names, usually \
+         /etc/hsm-engine/unseal, is missing or empty"
+    )]
+    EmptyUnsealCredential,
     #[error("the unseal secret in {path} has {length} bytes; it must have {min} to \
              {max}", path = path.display())]
     UnsealLength { path: PathBuf, length: usize, min: usize, max: usize },

@@ -16,7 +16,7 @@ use rustls::pki_types::PrivateKeyDer;
 use time::OffsetDateTime;
 
 use super::answers::{Answers, Source};
-use super::cluster::{Cluster, Person, Session, is_refusal};
+use super::cluster::{Cluster, Person, Session};
 use super::report::Report;
 use super::{files, handshake};
 use crate::failure::Failure;
@@ -165,7 +165,7 @@ fn read_chain(path: &Path) -> Result<Certificate, Failure> {
 
 fn find(session: &Session, key: KeySelector) -> Result<Option<KeyInfo>, Failure> {
     match session.borrow_mut().call(&FindKey { key }).map_err(Failure::from) {
-        Err(failure) if is_refusal(&failure, RefusalCode::NotFound) => Ok(None),
+        Err(failure) if failure.is_refusal(RefusalCode::NotFound) => Ok(None),
         found => found.map(Some),
     }
 }

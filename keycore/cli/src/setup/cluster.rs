@@ -8,8 +8,8 @@ use std::time::Duration;
 use keycore_client::blocking::Client;
 use keycore_client::{Error, Identity};
 use keycore_wire::{
-    ActivateCluster, ClusterState, Logout, MAX_PAGE, RefusalCode, Role, Secret, UserCreate,
-    UserInfo, UserList, UserName,
+    ActivateCluster, ClusterState, Logout, RefusalCode, Role, Secret, UserCreate, UserInfo,
+    UserName,
 };
 
 use super::account::Account;
@@ -126,7 +126,7 @@ impl Cluster<'_> {
     fn proxy_finds(&self, names: &[&UserName]) -> Result<bool, Failure> {
         match self.as_proxy(list) {
             Ok(users) => Ok(names.iter().all(|name| users.iter().any(|user| user.name == **name))),
-            Err(failure) if is_refusal(&failure, RefusalCode::BadCredentials) => Ok(false),
+            Err(failure) if failure.is_refusal(RefusalCode::BadCredentials) => Ok(false),
             Err(failure) => Err(failure),
         }
     }
@@ -210,19 +210,6 @@ impl<'a> Person<'a> {
     }
 }
 
-pub(super) fn is_refusal(failure: &Failure, code: RefusalCode) -> bool {
-    failure.refusal().is_some_and(|refusal| refusal.code == code)
-}
-
 fn list(session: &Session) -> Result<Vec<UserInfo>, Failure> {
-    let mut users: Vec<UserInfo> = Vec::new();
-    loop {
-        let after = users.last().map(|user| user.id);
-        let page = session.borrow_mut().call(&UserList { after, limit: MAX_PAGE })?;
-        let more = page.more && !page.users.is_empty();
-        users.extend(page.users);
-        if !more {
-            return Ok(users);
-        }
-    }
+    crate::user::all(|page| Ok(session.borrow_mut().call(page)?))
 }

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use super::account::Account;
 use super::files;
-use super::program::{command, has_systemd, run};
+use super::program::{command, has_credentials, query, run};
 use super::report::Report;
 use super::service::Service;
 use crate::failure::Failure;
@@ -69,6 +69,18 @@ pub(super) fn connect(directory: &Path, timeout: Duration) -> Result<Client, Fai
     Ok(Client::connect(&endpoints, timeout)?)
 }
 
+/// Whether the text of a unit with its drop-ins takes the secret from elsewhere than [`UNSEAL`]. A
+/// new secret there would open nothing, but the operator would be told to keep a copy of it.
+fn has_other_secret(unit: &str) -> bool {
+    let settings = unit.lines().filter_map(|line| line.split_once('='));
+    let mut sources =
+        settings.map(|(key, value)| (key.trim(), value.trim())).filter(|&(key, value)| {
+            matches!(key, "LoadCredential" | "LoadCredentialEncrypted" | "SetCredentialEncrypted")
+                && value.split(':').next() == Some("unseal")
+        });
+    sources.next_back().is_some_and(|last| last != ("LoadCredential", &format!("unseal:{UNSEAL}")))
+}
+
 /// The settings that the steps depend on. `hsm-engine check` judges the whole file.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
@@ -97,7 +109,7 @@ impl Settings {
         if self.socket_access != "group" {
             lines += "socket-access = \"group\"\n";
         }
-        if self.unseal_file.is_none() && !self.has_custodians() && !has_systemd() {
+        if self.unseal_file.is_none() && !self.has_custodians() && !has_credentials() {
             lines += &format!("unseal-file = \"{UNSEAL}\"\n");
         }
         lines
@@ -105,6 +117,13 @@ impl Settings {
 
     fn ensure_secret(&self, state: &Path, owner: &Account, report: &Report) -> Result<(), Failure> {
         if self.has_custodians() {
+            return Ok(());
+        }
+        if self.unseal_file.is_none()
+            && query("systemctl", &["cat", "hsm-engine.service"])
+                .is_some_and(|unit| has_other_secret(&unit))
+        {
+            report.kept("the unseal secret that the unit hsm-engine.service names");
             return Ok(());
         }
         let path = self.unseal_file.as_deref().unwrap_or(Path::new(UNSEAL));
@@ -150,6 +169,26 @@ impl Settings {
                 report.kept("the cluster key");
                 Ok(())
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_source_of_the_secret_in_a_unit_counts() {
+        let shipped = include_str!("../../../../docs/systemd/hsm-engine.service");
+        for (drop_in, expected) in [
+            ("", false),
+            ("# LoadCredentialEncrypted=unseal:/etc/unseal.cred", false),
+            ("LoadCredential=other:/etc/other", false),
+            ("LoadCredential=\nLoadCredentialEncrypted = unseal:/etc/unseal.cred", true),
+            ("LoadCredential=unseal:/media/key/unseal", true),
+            ("LoadCredential=unseal", true),
+        ] {
+            assert_eq!(has_other_secret(&format!("{shipped}\n{drop_in}")), expected, "{drop_in}");
         }
     }
 }

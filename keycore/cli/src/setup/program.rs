@@ -18,6 +18,15 @@ pub(super) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
+/// Whether systemd can hand secrets to services, which it does from version 247 on.
+pub(super) fn has_credentials() -> bool {
+    let is_old = |said: String| {
+        let version = said.split_whitespace().nth(1).and_then(|word| word.parse::<u32>().ok());
+        version.is_some_and(|version| version < 247)
+    };
+    has_systemd() && !query("systemctl", &["--version"]).is_some_and(is_old)
+}
+
 /// Finds the program of a service, beside this one or in `$PATH`.
 pub(super) fn find(name: &str) -> Result<PathBuf, Failure> {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(name));

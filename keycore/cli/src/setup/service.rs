@@ -56,9 +56,12 @@ impl<'a> Service<'a> {
         probe: impl Fn() -> Result<T, E>,
     ) -> Result<T, Failure> {
         let name = self.account.name;
-        let is_running = is_running || is_active(name);
+        let is_active = is_active(name);
+        let is_running = is_running || is_active;
         let mut process = None;
-        if !is_running && has_systemd() {
+        if is_active {
+            self.enable_unit(report)?;
+        } else if !is_running && has_systemd() {
             self.start_unit(report)?;
         }
         let deadline = Instant::now() + timeout;
@@ -87,6 +90,16 @@ impl<'a> Service<'a> {
             report.made(format_args!("{name} run; its log: {}", self.log_place()));
         }
         Ok(found)
+    }
+
+    /// A service that was started by hand has to come back after a reboot, too.
+    fn enable_unit(&self, report: &Report) -> Result<(), Failure> {
+        let name = self.account.name;
+        if query("systemctl", &["is-enabled", name]).is_none() {
+            run(command("systemctl").args(["enable", name]), "mend that, and run hsm setup again")?;
+            report.made(format_args!("{name} start at boot"));
+        }
+        Ok(())
     }
 
     fn start_unit(&self, report: &Report) -> Result<(), Failure> {

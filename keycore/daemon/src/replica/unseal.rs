@@ -61,6 +61,9 @@ fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
     while length > 0 && matches!(buffer.expose()[length - 1], b'\n' | b'\r') {
         length -= 1;
     }
+    if length == 0 && config.unseal_file.is_none() {
+        return Err(StartError::EmptyUnsealCredential);
+    }
     let out_of_bounds = StartError::UnsealLength { path, length, min: UnsealSecret::MIN, max: MAX };
     if length > MAX {
         return Err(out_of_bounds);
