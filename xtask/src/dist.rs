@@ -92,6 +92,12 @@ impl Dist {
     }
 
     fn make(&self, edition: &Edition, out: &Path) -> Result<(), Error> {
+        if edition.has_changes()? {
+            println!(
+                "xtask: the packages will name {}, but have uncommitted changes",
+                edition.commit
+            );
+        }
         // A failure leaves the packages of the last run as they are.
         let made = edition.scratch()?;
         if let Some(programs) = &self.programs {

@@ -137,16 +137,6 @@ pub(super) fn provide_standard_library(architecture: Architecture) -> Result<(),
 
 /// Installs a list of requirements into an environment of Python. Returns its programs' directory.
 pub(super) fn from_pypi(requirements: &Path, environment: &Path) -> Result<PathBuf, Error> {
-    let programs = environment.join("bin");
-    if !programs.join("pip").is_file() {
-        tools::program("python3", "python3-venv")?;
-        let mut python = Command::new("python3");
-        python.args(["-m", "venv"]).arg(environment);
-        run(python, "python3 -m venv")?;
-    }
-    let mut pip = Command::new(programs.join("pip"));
-    pip.args(["install", "--quiet", "--disable-pip-version-check", "--only-binary=:all:"]);
-    pip.arg("--requirement").arg(requirements);
-    run(pip, "pip install")?;
-    Ok(programs)
+    let requirements = format!("--requirement={}", requirements.display());
+    tools::pypi::provide_in(environment, &["--only-binary=:all:", &requirements])
 }

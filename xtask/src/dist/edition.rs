@@ -42,6 +42,13 @@ impl Edition {
         })
     }
 
+    /// Whether the sources differ from the commit.
+    pub(super) fn has_changes(&self) -> Result<bool, Error> {
+        let mut git = Command::new("git");
+        git.current_dir(&self.sources).args(["status", "--porcelain", "--untracked-files=no"]);
+        Ok(!output_of(git)?.is_empty())
+    }
+
     /// The same commit in another directory, without changes that are not committed.
     pub(super) fn clone_to(&self, directory: &Path) -> Result<Self, Error> {
         let sources = directory.join("clone");

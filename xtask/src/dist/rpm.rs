@@ -50,10 +50,11 @@ pub(super) fn make(contents: &Contents, package: &Package, out: &Path) -> Result
 
 fn spec(edition: &Edition, package: &Package, root: &Path) -> Result<String, Error> {
     let Package { name, summary, description, .. } = package;
-    let Edition { version, commit, .. } = edition;
+    // The release is the time of the commit, because dnf replaces no package by an equal one.
+    let Edition { version, commit, epoch: release, .. } = edition;
     let maintainer = escape(&edition.maintainer);
     let mut lines = vec![
-        format!("Name: {name}\nVersion: {version}\nRelease: 1\nSummary: {summary}"),
+        format!("Name: {name}\nVersion: {version}\nRelease: {release}\nSummary: {summary}"),
         format!("License: {}\nPackager: {maintainer}", env!("CARGO_PKG_LICENSE")),
         "Group: Productivity/Security".to_owned(),
     ];
@@ -76,7 +77,7 @@ fn spec(edition: &Edition, package: &Package, root: &Path) -> Result<String, Err
         lines.push(format!("{kind}/{}", file.display()));
     }
     let day = edition.date("+%a %b %d %Y")?;
-    lines.push(format!("%changelog\n* {day} {maintainer} - {version}-1"));
+    lines.push(format!("%changelog\n* {day} {maintainer} - {version}-{release}"));
     lines.push(format!("- Built from commit {commit}.\n"));
     Ok(lines.join("\n"))
 }

@@ -72,7 +72,7 @@ fn provide(workspace: &Workspace, folder: &Path) -> Result<(), Error> {
         )?;
     }
     if !folder.join("python/bin/cfn-lint").exists() {
-        install("python3 -m venv python && python/bin/pip install -q cfn-lint==1.64.0")?;
+        tools::pypi::provide_in(&folder.join("python"), &["cfn-lint==1.64.0"])?;
     }
     if !folder.join("debian").exists() {
         install("sh \"$SOURCE/e2e/tests/deploy/debian.sh\" \"$PWD/debian\"")?;

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::front::Front;
 use super::{Finding, Severity, Target};
 use crate::error::Error;
-use crate::process::{find, run};
+use crate::tools::pypi;
 
 /// The package from PyPI.
 const VERSION: &str = "sslyze==6.3.1";
@@ -27,7 +27,7 @@ impl Sslyze {
         let program = environment.join("bin/sslyze");
         if !program.is_file() {
             println!("xtask: installing {VERSION} into {}", environment.display());
-            if let Err(error) = install(directory, &environment) {
+            if let Err(error) = pypi::provide_in(&environment, &[VERSION]) {
                 println!("xtask: sslyze is skipped, it can't be installed: {error}");
                 return Ok(None);
             }
@@ -61,17 +61,6 @@ impl Sslyze {
         findings.extend(guidelines(&text)?);
         Ok(findings)
     }
-}
-
-fn install(directory: &Path, environment: &Path) -> Result<(), Error> {
-    let python = find("python3").ok_or(Error::MissingTool("python3"))?;
-    std::fs::create_dir_all(directory).map_err(Error::file(directory))?;
-    let mut command = Command::new(python);
-    command.args(["-m", "venv"]).arg(environment);
-    run(command, "python3 -m venv")?;
-    let mut command = Command::new(environment.join("bin/pip"));
-    command.args(["install", "--quiet", "--disable-pip-version-check", VERSION]);
-    run(command, "pip install")
 }
 
 /// What is bad in the results: the scan command, a member of its result, the bad value, and the
