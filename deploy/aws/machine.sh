@@ -11,6 +11,7 @@ one=$NETWORK.1.10 two=$NETWORK.2.10 three=$NETWORK.3.10 own=$NETWORK.$number.10
 others=$(printf '%s\n' "$one" "$two" "$three" | grep -Fvx "$own")
 # Machine 1 keeps new certificates here until the engines have the CA's key.
 made=/root/hsm-certificates
+engine_verb=start
 export SECRETS="$scratch/users" TLS_NAME=engines.hsm.internal
 
 install_packages() {
@@ -84,7 +85,9 @@ install_secrets() {
         secret "$ADMIN_ARN" "$SECRETS/admin"
         cp $made/tls/ca.* "$SECRETS"
     fi
-    install -CDm 600 "$scratch/unseal" /etc/hsm-engine/unseal
+    # systemd reads it at a start only. The one before is kept, since it may have no other copy.
+    cmp -s "$scratch/unseal" /etc/hsm-engine/unseal || engine_verb=restart
+    install -CDm 600 --backup=numbered "$scratch/unseal" /etc/hsm-engine/unseal
     install -CDm 600 -o hsm-proxy "$SECRETS/web" /etc/hsm-proxy/password
     install -CDm 600 -o hsm-proxy -t /etc/hsm-proxy "$scratch"/tls/*
     install -CDm 600 -o etcd -t /etc/hsm-etcd "$scratch"/etcd/ca.crt "$scratch"/etcd/member.*
@@ -139,10 +142,10 @@ advertise = ["tcp://$own:2223", "tcp://$own:2224"]
 link-uid = $(id -u hsm-store-link)
 END
     hsm-engine check --config /etc/hsm-engine/next.toml
-    cmp -s /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml && verb=start ||
-        verb=reload-or-restart
+    # A reload does not say if it is refused. Meanwhile the proxy uses other machines' engines.
+    cmp -s /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml || engine_verb=restart
     mv /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml
-    systemctl "$verb" hsm-engine
+    systemctl "$engine_verb" hsm-engine
     systemctl --quiet enable --now hsm-etcd hsm-engine hsm-store-link
 }
 

@@ -1,0 +1,18 @@
+# One image with all programs; compose.yaml runs two containers of it, because the wall between the proxy and the
+# engines is worth more when it is also one between containers.
+# Built without a profile of hsm-proxy (docs/performance.md): making one runs engines, which a container's build may not permit.
+FROM docker.io/library/rust:1.95-bookworm AS build
+WORKDIR /source
+COPY . .
+RUN --mount=type=cache,target=/usr/local/cargo/registry \
+    --mount=type=cache,target=/source/target \
+    cargo build --release --locked -p hsm-proxy -p hsm-engine -p hsm-store-link -p hsm-cli -p hsm-loadtest \
+ && install -D -t /programs target/release/hsm-proxy target/release/hsm-engine target/release/hsm-store-link target/release/hsm target/release/hsm-loadtest
+
+FROM docker.io/library/debian:bookworm-slim
+# 990 serves, 991 holds the keys.
+RUN groupadd --gid 990 hsm-proxy && useradd --uid 990 --gid 990 --no-create-home hsm-proxy \
+ && groupadd --gid 991 hsm-engine && useradd --uid 991 --gid 991 --no-create-home hsm-engine
+# New volumes take owner and mode from here.
+RUN install -d -m 0700 -o 991 -g 991 /var/lib/hsm-engine && install -d -m 0750 -o 991 -g 990 /run/hsm-engine
+COPY --from=build /programs/ /usr/local/bin/
