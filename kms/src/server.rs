@@ -141,6 +141,8 @@ impl Shared {
         });
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(lifetime).max_buf_size(MAX_HEAD);
+        // libmongocrypt finds `Content-Length` only in these letters.
+        http.title_case_headers(true);
         let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
         let mut is_stopping = self.is_stopping.subscribe();
         // However a connection ends, there is nobody to tell.

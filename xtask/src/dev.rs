@@ -81,7 +81,9 @@ impl Dev {
         let to = self.to.as_ref().map(|url| format!("--to={url}"));
         let listen = self.listen.as_ref().map(|address| format!("--listen={address}"));
         let replicas = self.replicas.map(|count| format!("--replicas={count}"));
-        [to, listen, replicas].into_iter().flatten().collect()
+        // The server may be the gateway, some of whose clients need `Content-Length` in these letters.
+        let case = (self.kms && to.is_some()).then(|| "--keep-header-case".to_owned());
+        [to, listen, replicas, case].into_iter().flatten().collect()
     }
 
     /// The directory of the programs. Builds them, unless one is given.

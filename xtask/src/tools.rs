@@ -19,7 +19,7 @@ pub(crate) struct Tool {
 }
 
 /// All programs that tests need.
-pub(crate) const TOOLS: [Tool; 44] = [
+pub(crate) const TOOLS: [Tool; 45] = [
     Tool {
         program: "curl",
         package: "curl",
@@ -37,6 +37,7 @@ pub(crate) const TOOLS: [Tool; 44] = [
         tests: "TLS before another foreign client",
     },
     Tool { program: "nginx", package: "nginx", tests: "a real upstream" },
+    Tool { program: "python3", package: "python3", tests: "the web server behind hsm setup" },
     Tool { program: "nft", package: "nftables", tests: "a site that moves over from nginx" },
     Tool { program: "ip", package: "iproute2", tests: "the same, in a network of its own" },
     Tool { program: "ss", package: "iproute2", tests: "the same" },
@@ -269,9 +270,9 @@ mod tests {
     use super::*;
 
     /// Programs that every system has, or that this workspace builds.
-    const ASSUMED: [&str; 12] = [
+    const ASSUMED: [&str; 13] = [
         "sh", "cp", "tar", "id", "sleep", "true", "false", "timeout", "unshare", "nsenter",
-        "cargo", "cc",
+        "cargo", "cc", "install",
     ];
 
     #[test]

@@ -67,5 +67,5 @@ hsm-kms:
   hosts: {{ .Values.kms.hosts | default (list $service (include "hsm.domain" (list . "kms")))
     | toJson }}
   chain: {{ toJson .Values.kms.chain }}
-  to: http://127.0.0.1:4599
+  to: kms
 {{- end }}

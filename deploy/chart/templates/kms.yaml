@@ -1,7 +1,9 @@
 {{- if .Values.kms.enabled }}
 {{- $it := list . "kms" }}
+{{- $gateway := dict "name" "kms" "servers" (list "http://127.0.0.1:4599") "keep-header-case" true }}
 {{- $proxy := dict "root" . "component" "kms" "values" .Values.kms
-  "sites" (include "hsm.kmsSites" . | fromYaml) "settings" (dict "proxy" (dict "workers" 2)) }}
+  "sites" (include "hsm.kmsSites" . | fromYaml)
+  "settings" (dict "proxy" (dict "workers" 2) "upstream" (list $gateway)) }}
 {{- $files := include "hsm.proxy.files" $proxy | trim }}
 {{- $login := include "hsm.login" (list . "kmsuser") | fromYaml }}
 {{- $own := dict "listen" (list "127.0.0.1:4599") "metrics-listen" "0.0.0.0:9599" "hsm" $login }}

@@ -94,6 +94,9 @@ struct Dev {
     /// How many engines to run.
     #[arg(long, value_name = "NUMBER", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=16))]
     replicas: u16,
+    /// Keep the upper and lower case of header names, for a server or a client that depends on it.
+    #[arg(long, requires = "to")]
+    keep_header_case: bool,
 }
 
 fn address(text: &str) -> Result<SocketAddr, InvalidAddress> {
@@ -135,8 +138,8 @@ pub fn main() -> ExitCode {
             let _ = write!(std::io::stdout(), "{}", Config::json_schema());
             ExitCode::SUCCESS
         }
-        Command::Dev(Dev { to, listen, state_dir, replicas }) => {
-            match dev::run(&DevOptions { to, listen, state_dir, replicas }) {
+        Command::Dev(Dev { to, listen, state_dir, replicas, keep_header_case }) => {
+            match dev::run(&DevOptions { to, listen, state_dir, replicas, keep_header_case }) {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(error) => failed(&error, 1),
             }

@@ -20,7 +20,7 @@ use keycore_client::EngineAddress;
 
 use crate::config::{
     Config, Destination, HostPattern, HsmSettings, Limits, ProxySettings, SiteSettings, Timeouts,
-    TlsSettings, UpstreamUrl,
+    TlsSettings, UpstreamName, UpstreamSettings, UpstreamUrl,
 };
 use crate::process::proxy::Proxy;
 use crate::signing::engine_keys::EngineKeys;
@@ -48,6 +48,8 @@ pub(crate) struct DevOptions {
     pub(crate) state_dir: PathBuf,
     /// How many engines.
     pub(crate) replicas: u16,
+    /// The setting of this name for the upstream.
+    pub(crate) keep_header_case: bool,
 }
 
 /// Starts everything, serves until SIGTERM or SIGINT, and stops everything.
@@ -96,7 +98,14 @@ fn configuration(
     state: &StateDir,
     engines: &Engines,
 ) -> Result<Config, DevError> {
+    let mut upstreams = Vec::new();
     let to = match &options.to {
+        Some(to) if options.keep_header_case => {
+            let name: UpstreamName = "dev".parse().map_err(DevError::proxy)?;
+            let plain = UpstreamSettings::new(name.clone(), vec![to.clone()]);
+            upstreams.push(UpstreamSettings { keep_header_case: true, ..plain });
+            Destination::Upstream(name)
+        }
         Some(to) => Destination::Server(to.clone()),
         // Requests go to the built-in page, and there is no upstream of this name.
         None => Destination::Upstream("built-in".parse().map_err(DevError::proxy)?),
@@ -121,6 +130,7 @@ fn configuration(
             ..HsmSettings::default()
         },
         sites: vec![SiteSettings::new(vec![host.clone()], vec![state.certificate()], to)],
+        upstreams,
         // The certificate is also for the machine's own addresses. Clients that connect by address
         // ask for no name.
         tls: TlsSettings { default_site: Some(host), ..TlsSettings::default() },
