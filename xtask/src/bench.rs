@@ -81,6 +81,9 @@ pub(crate) struct Bench {
     /// does.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
+    /// Compare with this HAProxy, too: the fastest peer is version 3, built with AWS-LC.
+    #[arg(long, value_name = "PROGRAM")]
+    haproxy: Option<PathBuf>,
     /// Where the report goes [default: loadtest/results]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
@@ -272,7 +275,7 @@ impl Bench {
     fn compare(&self, root: &Path, programs: &Path, cores: &Cores) -> Result<(), Error> {
         let stage = Stage::set(programs, cores)?;
         let setting = stage.setting();
-        let mut peers = Peer::start_all(&setting)?;
+        let mut peers = Peer::start_all(&setting, self.haproxy.as_deref())?;
         let client = Client::new(programs, setting.scratch, self.handshakes_at_a_time(), cores)?;
         let mut results = Results {
             when: figures::now(),

@@ -148,16 +148,54 @@ pub(crate) fn check_accounting() -> Result<(), Error> {
 
 /// The first line that a program prints about its version, for the report.
 pub(crate) fn version_of(program: &Path, argument: &str) -> String {
-    let Ok(output) = Command::new(program).arg(argument).output() else {
-        return "unknown".to_owned();
-    };
+    said_by(program, argument).lines().next().unwrap_or("unknown").trim().to_owned()
+}
+
+/// The version of nginx or HAProxy, and that of the TLS library that it runs with.
+pub(crate) fn version_with_library(program: &Path, argument: &str) -> String {
+    summarize_build(&said_by(program, argument))
+}
+
+fn summarize_build(said: &str) -> String {
+    let version = said.lines().next().unwrap_or("unknown");
+    // HAProxy's first line ends with its web site.
+    let version = version.split(" - http").next().unwrap_or(version).trim();
+    let behind = |words: &str| said.split_once(words)?.1.lines().next();
+    let library = behind("(running with ")
+        .and_then(|rest| rest.strip_suffix(')'))
+        .or_else(|| behind("built with "))
+        .or_else(|| {
+            let mut lines = said.lines().filter_map(|line| line.strip_prefix("Running on "));
+            lines.find_map(|line| Some(line.split_once(" version : ")?.1))
+        });
+    format!("{version}, with {}", library.unwrap_or("an unknown TLS library").trim())
+}
+
+fn said_by(program: &Path, argument: &str) -> String {
+    let Ok(output) = Command::new(program).arg(argument).output() else { return String::new() };
     let text = if output.stdout.is_empty() { output.stderr } else { output.stdout };
-    String::from_utf8_lossy(&text).lines().next().unwrap_or("unknown").trim().to_owned()
+    String::from_utf8_lossy(&text).into_owned()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_library_is_the_one_that_runs() {
+        for (said, expected) in [
+            ("nginx version: 1\nbuilt with A 2 (running with A 3)\n", "nginx version: 1, with A 3"),
+            ("nginx version: 1\nbuilt by gcc\nbuilt with A 2\n", "nginx version: 1, with A 2"),
+            (
+                "HAProxy version 3 - https://haproxy.org/\nRunning on: Linux\n\
+                 Built with OpenSSL version : A 2\nRunning on OpenSSL version : A 3\n",
+                "HAProxy version 3, with A 3",
+            ),
+            ("", "unknown, with an unknown TLS library"),
+        ] {
+            assert_eq!(summarize_build(said), expected);
+        }
+    }
 
     #[test]
     fn children_count_with_their_parent() {

@@ -57,6 +57,8 @@ pub(crate) enum Kind {
     /// The same with our own library, and engines.
     Library,
     Haproxy,
+    /// The program of `--haproxy`. Its goals are those for a build with AWS-LC.
+    GivenHaproxy,
 }
 
 /// What all servers of a benchmark share: a directory, certificates, and the web server behind
@@ -113,8 +115,11 @@ pub(crate) struct Setting<'a> {
 }
 
 impl Peer {
-    /// Starts all servers that are installed. nginx must be.
-    pub(crate) fn start_all(setting: &Setting<'_>) -> Result<Vec<Self>, Error> {
+    /// Starts all servers that are installed, and a further HAProxy. nginx must be installed.
+    pub(crate) fn start_all(
+        setting: &Setting<'_>,
+        given_haproxy: Option<&Path>,
+    ) -> Result<Vec<Self>, Error> {
         super::cores::check_accounting()?;
         let nginx = find("nginx").ok_or(Error::MissingTool("nginx"))?;
         let mut peers = vec![
@@ -130,8 +135,14 @@ impl Peer {
             ),
         }
         match find("haproxy") {
-            Some(haproxy) => peers.push(haproxy::start(&haproxy, setting)?),
+            Some(haproxy) => peers.push(haproxy::start(&haproxy, Kind::Haproxy, setting)?),
             None => println!("not measured: HAProxy (Debian: apt install haproxy)"),
+        }
+        if let Some(program) = given_haproxy {
+            peers.push(haproxy::start(program, Kind::GivenHaproxy, setting)?);
+        }
+        for peer in &peers {
+            println!("{:<28} {}", peer.name(), peer.version);
         }
         Ok(peers)
     }
@@ -257,6 +268,7 @@ impl Kind {
             Self::Softhsm => "nginx, key in SoftHSM",
             Self::Library => "nginx, key in hsm-engine",
             Self::Haproxy => "HAProxy, key in a file",
+            Self::GivenHaproxy => "HAProxy of --haproxy",
         }
     }
 }

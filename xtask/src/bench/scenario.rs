@@ -79,7 +79,7 @@ impl Scenario {
     /// SoftHSM is only compared by its signatures.
     pub(crate) fn includes(&self, kind: Kind) -> bool {
         match kind {
-            Kind::Ours | Kind::Nginx | Kind::Haproxy => true,
+            Kind::Ours | Kind::Nginx | Kind::Haproxy | Kind::GivenHaproxy => true,
             Kind::InProcess => self.site == Site::P256,
             Kind::Softhsm => {
                 self.site == Site::P256

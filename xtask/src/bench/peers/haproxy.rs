@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::Command;
 
 use super::{Kind, Peer, Program, Setting, free_address, home, write};
-use crate::bench::cores::version_of;
+use crate::bench::cores::version_with_library;
 use crate::error::Error;
 
-pub(super) fn start(program: &Path, setting: &Setting<'_>) -> Result<Peer, Error> {
-    let home = home(setting, "haproxy")?;
+pub(super) fn start(program: &Path, kind: Kind, setting: &Setting<'_>) -> Result<Peer, Error> {
+    let home = home(setting, if kind == Kind::Haproxy { "haproxy" } else { "given-haproxy" })?;
     let (address, config) = (free_address()?, home.join("haproxy.cfg"));
     let text = format!(
         "global\n  nbthread 1\n  maxconn 4096\n  log stdout format raw local0 info\n  \
@@ -28,8 +28,8 @@ pub(super) fn start(program: &Path, setting: &Setting<'_>) -> Result<Peer, Error
     write(&config, &text)?;
     let mut command = Command::new(program);
     command.arg("-db").arg("-f").arg(&config);
-    let version = version_of(program, "-v");
+    let version = version_with_library(program, "-vv");
     let haproxy = Program::start("haproxy", command, setting, &home.join("log"))?;
     let ca = setting.certificates.ca.clone();
-    Peer { kind: Kind::Haproxy, version, programs: vec![haproxy], address, ca }.ready()
+    Peer { kind, version, programs: vec![haproxy], address, ca }.ready()
 }

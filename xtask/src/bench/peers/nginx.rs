@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::token::{PIN, Token};
 use super::{Kind, Peer, Program, Setting, free_address, home, write};
-use crate::bench::cores::version_of;
+use crate::bench::cores::version_with_library;
 use crate::bench::scenario::Site;
 use crate::error::Error;
 
@@ -69,7 +69,7 @@ pub(super) fn start(program: &Path, setting: &Setting<'_>, keys: Keys) -> Result
     if let Keys::Token(_, token) = &keys {
         token.equip(&mut command);
     }
-    let version = version_of(program, "-v");
+    let version = version_with_library(program, "-V");
     let nginx = Program::start("nginx", command, setting, &home.join("log"))?;
     let ca = setting.certificates.ca.clone();
     let engines = match keys {
