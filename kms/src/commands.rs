@@ -11,7 +11,7 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::task::{LocalSet, spawn_local};
 
 use crate::cluster::{EnginesError, Gateway};
-use crate::config::{Config, ConfigError, LogFormat};
+use crate::config::{Address, Config, ConfigError, LogFormat};
 use crate::error::Error;
 use crate::server::{self, ListenError};
 use crate::upkeep;
@@ -68,8 +68,11 @@ pub(crate) enum Failure {
     #[error(transparent)]
     Listen(#[from] ListenError),
     #[error(
-        "{}\n         check `engines` and `user` in [hsm], and `hsm cluster info`",
-        .0.for_operators()
+        "{}\n         check `engines` and `user` in [hsm], and `hsm cluster info`. Without a \
+         password, run this as the gateway's user (sudo -u hsm-kms): the uid, which is {} now, \
+         must be the crypto user's --peer-uid",
+        .0.for_operators(),
+        rustix::process::geteuid().as_raw()
     )]
     Check(#[from] Error),
     #[error("can't write into {}: {source}", .directory.display())]
@@ -129,6 +132,15 @@ async fn check(gateway: Rc<Gateway>) -> Result<(), Failure> {
     match access_keys {
         0 => println!("no access keys yet: make one with `hsm kms access-key create`"),
         count => println!("access keys: {count}"),
+    }
+    for address in gateway.config.listen.iter().chain(&gateway.config.metrics_listen) {
+        if let Address::Unix(socket) = address
+            && let Some(directory) = socket.parent()
+            && !directory.join(".").is_dir()
+        {
+            let directory = directory.display();
+            println!("{directory} is not there: make it, unless the unit does (RuntimeDirectory=)");
+        }
     }
     Ok(())
 }

@@ -23,6 +23,11 @@ impl Error {
         }
     }
 
+    /// The same error with other words for the client.
+    pub(crate) fn saying(self, message: &str) -> Self {
+        Self { message: message.to_owned(), ..self }
+    }
+
     /// Whether an engine's view of a key differs from the gateway's.
     pub(crate) fn is_disagreement(&self) -> bool {
         use RefusalCode::{KeyDisabled, KeyNotSuitable, KeyPendingDeletion, NotFound};

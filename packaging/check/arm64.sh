@@ -16,5 +16,6 @@ bin/hsm-proxy dev >greeting &
 await grep -q '^ready on' greeting
 curl --silent --show-error --fail --noproxy '*' --cacert .hsm-dev/ca.pem https://localhost:8443/ |
     grep 'signed by'
-bin/hsm-loadtest handshakes --connect 127.0.0.1:8443 --ca .hsm-dev/ca.pem --count 200 --concurrency 2
+bin/hsm-loadtest handshakes --connect 127.0.0.1:8443 --ca .hsm-dev/ca.pem \
+    --count 200 --concurrency 2
 echo 'ok: the programs for arm64 serve'

@@ -81,7 +81,7 @@ impl Dev {
         let to = self.to.as_ref().map(|url| format!("--to={url}"));
         let listen = self.listen.as_ref().map(|address| format!("--listen={address}"));
         let replicas = self.replicas.map(|count| format!("--replicas={count}"));
-        // The server may be the gateway, some of whose clients need `Content-Length` in these letters.
+        // The server may be the gateway, and some of its clients need `Content-Length` spelled so.
         let case = (self.kms && to.is_some()).then(|| "--keep-header-case".to_owned());
         [to, listen, replicas, case].into_iter().flatten().collect()
     }

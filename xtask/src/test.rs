@@ -27,8 +27,8 @@ impl Test {
         let required = std::env::var_os("CI").is_some_and(|ci| ci == "true" || ci == "1");
         report_missing(&missing, required);
 
-        // The end-to-end tests start the real programs, and load the PKCS#11 library. These are built
-        // together with the tests, with their profile and features, so that nothing is built twice.
+        // The end-to-end tests start the real programs, and load the PKCS#11 library. These are
+        // built with the tests' profile and features, so that nothing is built twice.
         let build = workspace.cargo(&["build", "--workspace", "--bins", "--lib", "--tests"]);
         run(build, "the build of the programs")?;
         let mut failed = Vec::new();

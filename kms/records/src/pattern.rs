@@ -100,8 +100,12 @@ impl FromStr for KeyPattern {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let text = text.trim();
+        let fits_id = |letter| matches!(letter, '0'..='9' | 'a'..='f' | '-' | '*' | '?');
         match (text, text.split_once('/')) {
             ("own", _) => Ok(Self::Own),
+            (_, Some(("key", id))) if !id.chars().all(fits_id) => Err(Invalid(format!(
+                "{text:?} fits no key's id, which is a UUID in lower case; a name is alias/NAME"
+            ))),
             ("*", _) | (_, Some(("key" | "alias" | "xks", _))) => text.parse().map(Self::Named),
             _ => Err(Invalid(format!(
                 "{text:?} names no keys; write *, own, alias/NAME, key/ID or xks/LABEL"

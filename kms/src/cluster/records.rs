@@ -35,7 +35,7 @@ pub(crate) type Records<R> = BTreeMap<String, Rc<Stored<R>>>;
 
 pub(super) struct Cache {
     /// The values are [`Records`] of the kind.
-    found: RefCell<LruCache<(&'static str, Search), Rc<dyn Any>>>,
+    found: RefCell<LruCache<SearchOfKind, Rc<dyn Any>>>,
     /// None after a change of the gateway's own.
     look: Cell<Option<Look>>,
     /// Counts the clearings, so that an answer from before one is not kept after it.
@@ -61,6 +61,9 @@ impl Cache {
         self.clearings.update(|count| count + 1);
     }
 }
+
+/// A [`Record::KIND`], and what was searched among its records.
+type SearchOfKind = (&'static str, Search);
 
 #[derive(PartialEq, Eq, Hash)]
 enum Search {

@@ -152,7 +152,14 @@ impl<'a> Cipher<'a> {
     ) -> Result<T> {
         let mechanism = self.mechanism();
         if let (None, Some((_, iv, data))) = (self.oaep, Header::split(blob)) {
-            return attempt(Decrypt { key: self.version, mechanism, iv, data }).await;
+            let opened = attempt(Decrypt { key: self.version, mechanism, iv, data }).await;
+            return opened.map_err(|error| match error.kind {
+                Kind::WrongCiphertext => error.saying(
+                    "The encryption context is not that of the encryption, or the ciphertext was \
+                     changed.",
+                ),
+                _ => error,
+            });
         }
         for key in self.key.readable_versions() {
             let opened = attempt(Decrypt { key, mechanism, iv: &[], data: blob }).await;

@@ -28,7 +28,8 @@ class Process(Table):
             ("\nacount = '1'\n" + ENGINES, 64, "own.toml: line 2: unknown key `acount`; did you"),
             (ENGINES.replace("'kmsuser'", "'absent'"), 64, "absent"),
             (ENGINES.replace("'run'", "'nowhere'"), 69, "nowhere"),
-            (ENGINES + "user = 'nobody'", 69, "login"),
+            (ENGINES + "user = 'nobody'", 69, "--peer-uid"),
+            ("listen = ['unix:absent/kms.sock']\n" + ENGINES, 0, "absent is not there"),
         ]:
             self.ends("check", content, code, words)
         self.assertEqual(run("hsm-kms check --config absent").returncode, 64)

@@ -173,6 +173,8 @@ class Commands(Table):
             ("access-key create --name new --prefix /p", "--for xks"),
             ("principal set new --actions Decrpyt --keys *", "did you mean kms:Decrypt?"),
             ("principal set new --actions * --keys orders", "alias/NAME"),
+            ("principal set new --actions * --keys key/billing", "alias/NAME"),
+            ("access-key create --name new --for xks --actions * --keys alias/a*", "xks/LABEL"),
             (f"access-key delete {'A' * 20} --yes", "no such access key"),
             (f"key reset-policy {uuid.uuid4()}", "no such KMS key"),
             (f"key adopt sigv4/{admin.key['id']}", "for itself"),
@@ -188,6 +190,8 @@ class Commands(Table):
         hsm(f"key rotate {label} --keep")
         key = hsm(f"kms key adopt {label} --alias alias/adopted")["key_id"]
         self.assertEqual(hsm(f"kms key adopt kms/{key} --alias alias/adopted")["key_id"], key)
+        listed = {it["label"]: it["aliases"] for it in hsm("kms key list")["keys"]}
+        self.assertEqual(listed[f"kms/{key}"], ["alias/adopted"])
         self.assertRegex(Transit(gateway).seal("adopted"), "^vault:v3:")
         self.refused(f"kms key adopt {external_key()} --alias alias/adopted", "another key")
         self.refused(f"key rotate kms/{admin.create()} --grace 1d", "--keep")
@@ -197,6 +201,7 @@ class Commands(Table):
         Xks(gateway, keys=f"xks/{label}")
         self.refused(f"key rotate {label}", "--keep")
         hsm(f"key rotate {label} --keep")
+        self.refused(f"kms key adopt {label}", "--force")
 
     def test_ciphertexts_of_rsa_outlive_a_rotation(self):
         key = admin.create(KeySpec="RSA_2048", KeyUsage="ENCRYPT_DECRYPT")
@@ -212,7 +217,7 @@ class Commands(Table):
         self.row("InvalidCiphertext", admin.Decrypt, CiphertextBlob=bytes(256), **rsa)
 
     def test_no_rotation_is_scheduled_that_the_engines_would_refuse(self):
-        key = hsm(f"kms key adopt {external_key()}")["key_id"]
+        key = hsm(f"kms key adopt --force {external_key()}")["key_id"]
         hsm(f"key set-attribute kms/{key} --off modifiable")
         await_replicas()
         self.row("KMSInvalidState", admin.EnableKeyRotation, KeyId=key)

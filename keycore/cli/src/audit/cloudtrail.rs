@@ -100,7 +100,7 @@ fn add_context(event: &mut Value, record: &Record<'_>, context: &RecordedContext
     // Readers of CloudTrail expect an object or null. Parameters that were cut are neither.
     match serde_json::from_str(said.parameters) {
         Ok(parameters @ Value::Object(_)) if !is_too_deep(&parameters, MAX_DEPTH) => {
-            event["requestParameters"] = parameters
+            event["requestParameters"] = parameters;
         }
         _ if said.parameters.is_empty() => {}
         _ => event["additionalEventData"]["parametersText"] = said.parameters.into(),

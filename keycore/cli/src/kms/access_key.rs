@@ -87,6 +87,11 @@ impl NewAccessKey {
         if self.prefix.is_some() && self.api != Api::Xks {
             return Err(Failure::Usage("--prefix needs --for xks".to_owned()));
         }
+        if self.api == Api::Xks && self.rights.names_no_external_key() {
+            return Err(Failure::Usage(
+                "--for xks needs --keys like 'xks/LABEL', or '*'".to_owned(),
+            ));
+        }
         let file = self.out.as_deref().map(|path| Reserved::new(path, 512)).transpose()?;
         let (access_key, secret) = connection.as_user(|engine| self.create(engine))?;
         let text = Zeroizing::new(for_client(&access_key, &secret));

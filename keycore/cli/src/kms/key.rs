@@ -1,22 +1,26 @@
 //! `hsm kms key`: what the KMS API can't do for its keys.
 
+use std::collections::BTreeMap;
+
 use clap::Subcommand;
 use hsm_kms_records::{
     AccessKey, Alias, AliasName, Credential, KeyRecord, KeySpec, Principal, Record, Stored, Uuid,
 };
 use keycore_wire::{
-    AttributeChange, FindKey, KEPT_FOR_EVER, KeyAlgorithm, KeyId, KeyLabel, KeySelector,
-    ListKeyVersions, RefusalCode, SetAttribute,
+    AttributeChange, FindKey, KEPT_FOR_EVER, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector,
+    ListKeyVersions, ObjectsWanted, RefusalCode, SetAttribute,
 };
 use serde_json::json;
 
 use super::records::{self, declined};
 use crate::connection::LoggedIn;
 use crate::failure::Failure;
-use crate::output::Answer;
+use crate::output::{Answer, table, timestamp};
 
 #[derive(Subcommand)]
 pub(crate) enum KmsKeyCommand {
+    /// List the KMS keys with their labels and aliases
+    List,
     /// Make a key that you generated, imported or unwrapped a KMS key; its label becomes kms/ID
     Adopt {
         /// The label that it has now; one like kms/ID chooses the id
@@ -24,6 +28,9 @@ pub(crate) enum KmsKeyCommand {
         /// Give it this alias, such as alias/orders
         #[arg(long)]
         alias: Option<AliasName>,
+        /// Also if AWS KMS may be using it as an external key, which it then no longer finds
+        #[arg(long)]
+        force: bool,
     },
     /// Give a KMS key the default policy, if its own has locked everybody out
     ResetPolicy {
@@ -35,10 +42,11 @@ pub(crate) enum KmsKeyCommand {
 impl KmsKeyCommand {
     pub(super) fn run(&self, engine: &LoggedIn) -> Result<Answer, Failure> {
         match self {
-            Self::Adopt { label, alias } => adopt(engine, label, alias.as_ref()),
+            Self::List => list(engine),
+            Self::Adopt { label, alias, force } => adopt(engine, label, alias.as_ref(), *force),
             Self::ResetPolicy { id } => {
                 let mut found = records::find::<KeyRecord>(engine, &id.to_string())?
-                    .ok_or_else(|| declined("there is no such KMS key", "see hsm key list"))?;
+                    .ok_or_else(|| declined("there is no such KMS key", "see hsm kms key list"))?;
                 let old = found.record.policy.take();
                 engine.call(&found.replacement())?;
                 let done = format!("the KMS key {id} has the default policy");
@@ -48,15 +56,36 @@ impl KmsKeyCommand {
     }
 }
 
+fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
+    let mut aliases = BTreeMap::<_, Vec<_>>::new();
+    for Stored { record: alias, .. } in records::list::<Alias>(engine, &ObjectsWanted::All)? {
+        aliases.entry(alias.key.to_string()).or_default().push(alias.name.to_string());
+    }
+    let (mut rows, mut views) = (Vec::new(), Vec::new());
+    for Stored { record: key, .. } in records::list::<KeyRecord>(engine, &KeyRecord::in_group(""))?
+    {
+        let (label, created_at) = (key.id.label().to_string(), timestamp(key.created_at));
+        let aliases = aliases.remove(&key.id.to_string()).unwrap_or_default();
+        views.push(json!({
+            "key_id": key.id,
+            "label": label,
+            "created_at": created_at,
+            "aliases": aliases,
+            "description": key.description,
+        }));
+        rows.push([label, created_at, aliases.join(",")]);
+    }
+    Ok(Answer::new(table(["LABEL", "CREATED", "ALIASES"], &rows), json!({ "keys": views })))
+}
+
 /// Refuses a rotation with a grace period for a key whose clients rely on all its versions.
 pub(crate) fn check_may_lose_version(engine: &LoggedIn, key: KeyId) -> Result<(), Failure> {
     let key = engine.call(&FindKey { key: KeySelector::Id(key) })?;
-    let label = key.label.as_str();
-    let problem = if let Some(id) = label.strip_prefix("kms/")
+    let problem = if let Some(id) = key.label.as_str().strip_prefix("kms/")
         && records::find::<KeyRecord>(engine, id)?.is_some()
     {
         "this is a KMS key, and its ciphertexts would be lost after the grace period"
-    } else if key.algorithm == KeyAlgorithm::Aes256 && is_offered_by_xks(engine, label)? {
+    } else if is_offered_by_xks(engine, &key)? {
         "AWS KMS may use this key by XKS, and its data would be lost after the grace period"
     } else {
         return Ok(());
@@ -64,9 +93,10 @@ pub(crate) fn check_may_lose_version(engine: &LoggedIn, key: KeyId) -> Result<()
     Err(declined(problem, "rotate it with --keep"))
 }
 
-/// Whether an access key for XKS has the right to the key with this label.
-fn is_offered_by_xks(engine: &LoggedIn, label: &str) -> Result<bool, Failure> {
-    if label.contains('/') {
+/// Whether an access key for XKS has the right to this key.
+fn is_offered_by_xks(engine: &LoggedIn, key: &KeyInfo) -> Result<bool, Failure> {
+    let label = key.label.as_str();
+    if key.algorithm != KeyAlgorithm::Aes256 || label.contains('/') {
         return Ok(false);
     }
     let access_keys = match records::list::<AccessKey>(engine, &AccessKey::in_group("")) {
@@ -89,6 +119,7 @@ fn adopt(
     engine: &LoggedIn,
     label: &KeyLabel,
     alias: Option<&AliasName>,
+    force: bool,
 ) -> Result<Answer, Failure> {
     let key = engine.call(&ListKeyVersions { key: KeySelector::Label(label.clone()) })?;
     let first = key.versions.first().map_or(key.current.id, |version| version.id);
@@ -121,6 +152,12 @@ fn adopt(
         alias.map(|name| records::find::<Alias>(engine, name.as_str())).transpose()?.flatten();
     if known.as_ref().is_some_and(|alias| alias.record.key != id) {
         return Err(declined("another key has this alias", "choose another one"));
+    }
+    if !force && is_offered_by_xks(engine, &key.current)? {
+        return Err(declined(
+            "AWS KMS may use this key by XKS, and would not find it under its new label",
+            "if it does not use it, add --force",
+        ));
     }
     if *label != id.label() {
         let change = AttributeChange::Label(id.label());

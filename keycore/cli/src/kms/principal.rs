@@ -61,6 +61,12 @@ impl PrincipalCommand {
 }
 
 impl Rights {
+    /// Whether keys are named, and none of them can be a key of XKS.
+    pub(super) fn names_no_external_key(&self) -> bool {
+        let is_external = |keys: String| keys == "*" || keys.starts_with("xks/");
+        !self.keys.is_empty() && !self.keys.iter().map(ToString::to_string).any(is_external)
+    }
+
     /// Makes the principal if there is none. One that exists is changed only if `may_replace`.
     pub(super) fn give(
         &self,
