@@ -56,9 +56,10 @@ echo "ok: on Debian $(</etc/debian_version), installing started nothing;" \
 start_clock
 setpriv --reuid nobody --regid nogroup --clear-groups env --chdir=/tmp hsm-proxy dev >/root/dev &
 dev=$!
-await grep -q '^ready on' /root/dev
+await grep -qs '^ready on' /root/dev
 echo "ok: hsm-proxy dev is ready after $(elapsed)"
-curl --silent --show-error --fail --cacert /tmp/.hsm-dev/ca.pem https://localhost:8443/ >/dev/null
+# The root has no /etc/hosts.
+curl --silent --show-error --fail --cacert /tmp/.hsm-dev/ca.pem https://127.0.0.1:8443/ >/dev/null
 kill $dev
 wait $dev
 
