@@ -188,7 +188,7 @@ fn is_out_of_service(failure: &Failure) -> bool {
 }
 
 fn is_not_found(failure: &Failure) -> bool {
-    failure.refusal().is_some_and(|refusal| refusal.code == RefusalCode::NotFound)
+    failure.is_refusal(RefusalCode::NotFound)
 }
 
 fn logged_in(

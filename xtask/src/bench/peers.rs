@@ -57,7 +57,7 @@ pub(crate) enum Kind {
     /// The same with our own library, and engines.
     Library,
     Haproxy,
-    /// The program of `--haproxy`. Its goals are those for a build with AWS-LC.
+    /// The program of `--haproxy`. No scenario has a goal for it.
     GivenHaproxy,
 }
 

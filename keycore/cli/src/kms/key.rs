@@ -12,7 +12,7 @@ use keycore_wire::{
 };
 use serde_json::json;
 
-use super::records::{self, declined};
+use super::records::{self, declined, unless};
 use crate::connection::LoggedIn;
 use crate::failure::Failure;
 use crate::output::{Answer, table, timestamp};
@@ -99,11 +99,9 @@ fn is_offered_by_xks(engine: &LoggedIn, key: &KeyInfo) -> Result<bool, Failure> 
     if key.algorithm != KeyAlgorithm::Aes256 || label.contains('/') {
         return Ok(false);
     }
-    let access_keys = match records::list::<AccessKey>(engine, &AccessKey::in_group("")) {
-        // Engines of a release without objects serve no gateway.
-        Err(failure) if failure.is_refusal(RefusalCode::UnknownOperation) => return Ok(false),
-        found => found?,
-    };
+    let listed = records::list::<AccessKey>(engine, &AccessKey::in_group(""));
+    // Engines of a release without objects serve no gateway.
+    let access_keys = unless(RefusalCode::UnknownOperation, listed)?.unwrap_or_default();
     for Stored { record: access_key, .. } in access_keys {
         if matches!(access_key.credential, Credential::Xks { .. })
             && records::find::<Principal>(engine, access_key.principal.as_str())?

@@ -38,7 +38,7 @@ pub(super) fn unless<T>(
     result: Result<T, Failure>,
 ) -> Result<Option<T>, Failure> {
     match result {
-        Err(failure) if failure.refusal().is_some_and(|refusal| refusal.code == code) => Ok(None),
+        Err(failure) if failure.is_refusal(code) => Ok(None),
         other => other.map(Some),
     }
 }
