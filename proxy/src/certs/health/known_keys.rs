@@ -11,7 +11,11 @@ use crate::signing::{End, ProofError};
 /// What is known about the certificates' keys. Stays over reloads: a renewed certificate with the
 /// same key needs no new proof.
 #[derive(Default)]
-pub(crate) struct KnownKeys(Mutex<HashMap<SpkiSha256, KeyState>>);
+pub(crate) struct KnownKeys {
+    states: Mutex<HashMap<SpkiSha256, KeyState>>,
+    /// Those that no certificate had at the last call of [`Self::retain`].
+    unused: Mutex<HashSet<SpkiSha256>>,
+}
 
 /// Whether a key signs handshakes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -77,12 +81,16 @@ impl KnownKeys {
         }
     }
 
-    /// Forgets all keys but these.
+    /// Forgets the other keys if they were unused at the last call, too. A reload may just have
+    /// asked for a key that is not in use yet.
     pub(crate) fn retain(&self, used: &HashSet<SpkiSha256>) {
-        self.lock().retain(|key, _| used.contains(key));
+        let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut states = self.lock();
+        states.retain(|key, _| used.contains(key) || !unused.contains(key));
+        *unused = states.keys().filter(|key| !used.contains(key)).copied().collect();
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<SpkiSha256, KeyState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
