@@ -88,6 +88,13 @@ impl Workspace {
         Ok(())
     }
 
+    /// Builds these packages into the same directory, with less optimization, in a third of the
+    /// time. The PKCS#11 library is built together with the others.
+    pub(crate) fn build_quickly(&self, packages: &[&str]) -> Result<(), Error> {
+        let settings = "xtask/quick-build.toml";
+        build(self.cargo(&["build", "--release", "--locked", "--config", settings]), packages)
+    }
+
     /// Builds these packages for release with one more compiler flag, in a directory of their own.
     /// Returns the directory of the programs. Build scripts and macros don't get the flag.
     pub(crate) fn build_release_with(

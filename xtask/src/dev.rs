@@ -93,7 +93,7 @@ impl Dev {
             return engine.metadata().map(|_| directory.clone()).map_err(Error::file(&engine));
         }
         let workspace = Workspace::find()?;
-        workspace.build_release(packages)?;
+        workspace.build_quickly(packages)?;
         Ok(workspace.release())
     }
 }
