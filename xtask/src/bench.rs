@@ -99,7 +99,7 @@ enum Work {
     Requests,
     /// Bodies of 100 MB.
     Transfer,
-    /// The slowest handshakes: at 70 % of the highest rate, and while engines are frozen, killed or
+    /// The slowest handshakes: beside nginx at one rate, and while engines are frozen, killed or
     /// flooded.
     Tail,
     /// Signatures through an engine's socket, beside raw ones of aws-lc-rs.

@@ -135,13 +135,11 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// The same client settings for all servers: one version and one group. In TLS 1.2 the group is
-    /// P-256, because OpenSSL requires that the client knows the curve of the certificate.
+    /// The same client settings for all servers: one version and one group.
     fn loadtest(&self, scenario: &Scenario, peer: &Peer, seconds: u16) -> Result<Command, Error> {
-        let Driver::Handshakes { tls, resume } = scenario.driver else {
+        let Driver::Handshakes { tls, group, resume } = scenario.driver else {
             return Err(Error::LoadReport(format!("{} has no handshakes", scenario.name)));
         };
-        let group = if tls == "1.2" { "secp256r1" } else { "x25519" };
         let mut command = Command::new(&self.loadtest);
         command
             .args(["handshakes", "--key-exchange", group, "--json", "-", "--tls", tls])

@@ -28,7 +28,7 @@ struct Goal {
 }
 
 const GOALS: [Goal; 2] =
-    [Goal { algorithm: "p256", share: 0.9 }, Goal { algorithm: "rsa2048", share: 0.98 }];
+    [Goal { algorithm: "p256", share: 0.92 }, Goal { algorithm: "rsa2048", share: 0.98 }];
 
 /// Microseconds that an engine may add to one signature.
 const MAX_ADDED_MICROS: f64 = 25.0;

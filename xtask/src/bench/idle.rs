@@ -18,6 +18,9 @@ use super::peers::{Peer, Setting, Stage};
 use super::visitors::Visitors;
 use crate::error::Error;
 
+/// The most memory for a connection, as a multiple of nginx's.
+const GOAL: f64 = 1.2;
+
 /// Connections before the measurement.
 const WARM_UP: usize = 200;
 
@@ -71,6 +74,11 @@ pub(super) fn run(
          |---|---|---|---|---|"
     );
     servers.iter().for_each(|figure| println!("{}", figure.row(connections)));
+    for [ours, nginx] in servers.as_chunks().0 {
+        let ratio = ours.each(connections) as f64 / nginx.each(connections).max(1) as f64;
+        let verdict = if ratio <= GOAL { "is met" } else { "is NOT met" };
+        println!("{}: {ratio:.2} of nginx: the goal of at most {GOAL} {verdict}", ours.protocol);
+    }
     let results = Results { when: now(), machine: machine::describe(root), connections, servers };
     let directory = bench.out.clone().unwrap_or_else(|| root.join("loadtest/results"));
     let name = format!("idle-{}", results.when.replace([':', '-'], ""));
@@ -104,9 +112,14 @@ fn measured(
 }
 
 impl Figure {
+    /// Bytes for each connection.
+    fn each(&self, connections: usize) -> u64 {
+        self.after_kib.saturating_sub(self.before_kib) * 1024 / connections as u64
+    }
+
     fn row(&self, connections: usize) -> String {
         let Self { server, protocol, before_kib, after_kib } = self;
-        let each = after_kib.saturating_sub(*before_kib) * 1024 / connections as u64;
+        let each = self.each(connections);
         format!("| {server} | {protocol} | {before_kib} KiB | {after_kib} KiB | {each} B |")
     }
 }

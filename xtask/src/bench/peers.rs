@@ -57,7 +57,7 @@ pub(crate) enum Kind {
     /// The same with our own library, and engines.
     Library,
     Haproxy,
-    /// The program of `--haproxy`. No scenario has a goal for it.
+    /// The program of `--haproxy`. Its goals are meant for version 3 with AWS-LC.
     GivenHaproxy,
 }
 

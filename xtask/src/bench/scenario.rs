@@ -28,7 +28,7 @@ pub(crate) enum Unit {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Driver {
     /// `hsm-loadtest handshakes`, which verifies every handshake.
-    Handshakes { tls: &'static str, resume: bool },
+    Handshakes { tls: &'static str, group: &'static str, resume: bool },
     /// wrk: HTTP/1.1 on kept-alive connections.
     Wrk { path: &'static str, connections: u16 },
     /// h2load: HTTP/2 with this many streams at a time on each connection.
@@ -72,6 +72,9 @@ impl Unit {
 
 impl Scenario {
     pub(crate) fn goal(&self, other: Kind) -> Option<f64> {
+        if (self.site, other) == (Site::Rsa2048, Kind::GivenHaproxy) && has_ifma() {
+            return Some(RSA_WITH_IFMA);
+        }
         self.goals.iter().find(|(kind, _)| *kind == other).map(|(_, goal)| *goal)
     }
 
@@ -90,16 +93,24 @@ impl Scenario {
     }
 }
 
+/// The goal for RSA on processors that can make eight signatures at a time.
+const RSA_WITH_IFMA: f64 = 1.5;
+
+fn has_ifma() -> bool {
+    std::fs::read_to_string("/proc/cpuinfo").is_ok_and(|text| text.contains("avx512ifma"))
+}
+
 pub(crate) static HANDSHAKES: [Scenario; 3] = [
     Scenario {
         name: "handshakes",
         title: "Full TLS 1.3 handshakes, ECDSA P-256, X25519",
         unit: Unit::Handshakes,
-        driver: Driver::Handshakes { tls: "1.3", resume: false },
+        driver: Driver::Handshakes { tls: "1.3", group: "x25519", resume: false },
         site: Site::P256,
         goals: &[
+            (Kind::GivenHaproxy, 1.5),
             (Kind::InProcess, 1.0),
-            (Kind::Nginx, 2.3),
+            (Kind::Nginx, 2.9),
             (Kind::Softhsm, 2.8),
             (Kind::Haproxy, 2.0),
         ],
@@ -108,15 +119,16 @@ pub(crate) static HANDSHAKES: [Scenario; 3] = [
         name: "handshakes-rsa",
         title: "Full TLS 1.3 handshakes, RSA-2048, X25519",
         unit: Unit::Handshakes,
-        driver: Driver::Handshakes { tls: "1.3", resume: false },
+        driver: Driver::Handshakes { tls: "1.3", group: "x25519", resume: false },
         site: Site::Rsa2048,
-        goals: &[(Kind::Nginx, 1.9)],
+        goals: &[(Kind::GivenHaproxy, 1.0)],
     },
     Scenario {
         name: "handshakes-tls12",
         title: "Full TLS 1.2 handshakes, ECDSA and ECDHE P-256",
         unit: Unit::Handshakes,
-        driver: Driver::Handshakes { tls: "1.2", resume: false },
+        // OpenSSL requires that the client knows the curve of the certificate.
+        driver: Driver::Handshakes { tls: "1.2", group: "secp256r1", resume: false },
         site: Site::P256,
         goals: &[(Kind::Nginx, 2.0)],
     },
@@ -127,7 +139,7 @@ pub(crate) static WITH_A_TOKEN: Scenario = Scenario {
     name: "handshakes-token",
     title: "Full TLS 1.3 handshakes of nginx, ECDSA P-256 in a PKCS#11 token, X25519",
     unit: Unit::Handshakes,
-    driver: Driver::Handshakes { tls: "1.3", resume: false },
+    driver: Driver::Handshakes { tls: "1.3", group: "x25519", resume: false },
     site: Site::P256,
     goals: &[(Kind::Softhsm, 1.5)],
 };
@@ -136,10 +148,13 @@ pub(crate) static RESUMED: [Scenario; 1] = [Scenario {
     name: "resumed",
     title: "Resumed TLS 1.3 handshakes, X25519",
     unit: Unit::Handshakes,
-    driver: Driver::Handshakes { tls: "1.3", resume: true },
+    driver: Driver::Handshakes { tls: "1.3", group: "x25519", resume: true },
     site: Site::P256,
-    goals: &[(Kind::Nginx, 1.5)],
+    goals: &[(Kind::GivenHaproxy, 1.6), (Kind::Nginx, 1.5)],
 }];
+
+const AHEAD_OF_ALL: &[(Kind, f64)] =
+    &[(Kind::GivenHaproxy, 1.2), (Kind::Nginx, 1.2), (Kind::Haproxy, 1.2)];
 
 pub(crate) static REQUESTS: [Scenario; 2] = [
     Scenario {
@@ -148,7 +163,7 @@ pub(crate) static REQUESTS: [Scenario; 2] = [
         unit: Unit::Requests,
         driver: Driver::Wrk { path: "/small", connections: 32 },
         site: Site::P256,
-        goals: &[(Kind::Nginx, 1.15), (Kind::Haproxy, 1.15)],
+        goals: AHEAD_OF_ALL,
     },
     Scenario {
         name: "requests-http2",
@@ -156,7 +171,7 @@ pub(crate) static REQUESTS: [Scenario; 2] = [
         unit: Unit::Requests,
         driver: Driver::H2load { path: "/small", connections: 8, streams: 32 },
         site: Site::P256,
-        goals: &[(Kind::Nginx, 1.2)],
+        goals: AHEAD_OF_ALL,
     },
 ];
 

@@ -1,4 +1,4 @@
-//! Measures the slowest handshakes: at 70 % of a server's highest rate, compared with nginx, and
+//! Measures the slowest handshakes: beside nginx at the same rate, and at 70 % of the highest rate
 //! while engines are frozen, killed or overloaded.
 
 use std::process::{Command, Stdio};
@@ -14,8 +14,11 @@ use super::scenario::{HANDSHAKES, Scenario};
 use crate::error::Error;
 use crate::process::Server;
 
-/// Fraction of the highest rate.
+/// Fraction of the proxy's highest rate at which engines are disturbed.
 const SHARE: f64 = 0.7;
+
+/// Fraction of nginx's highest rate at which both are compared.
+const SHARE_OF_NGINX: f64 = 0.6;
 
 /// Seconds of each load. An engine is disturbed from the third second on, for five seconds.
 const SECONDS: u16 = 10;
@@ -38,6 +41,7 @@ struct Round {
     ours_per_second: f64,
     nginx_per_second: f64,
     ours_p99_ms: f64,
+    ours_at_nginx_rate_p99_ms: f64,
     nginx_p99_ms: f64,
     ours_p999_ms: f64,
     frozen_p999_ms: f64,
@@ -86,10 +90,11 @@ impl Tail {
                 Ok::<_, Error>(client.measure(scenario, of(peers, kind)?, seconds)?.per_second)
             };
             let (ours, nginx) = (saturation(peers, Kind::Ours)?, saturation(peers, Kind::Nginx)?);
-            let nginx_work = {
-                let peer = of(peers, Kind::Nginx)?;
-                client.start_at_rate(scenario, peer, nginx * SHARE, SECONDS)?.finish(peer)?
+            let mut at_one_rate = |kind| {
+                let peer = of(peers, kind)?;
+                client.start_at_rate(scenario, peer, nginx * SHARE_OF_NGINX, SECONDS)?.finish(peer)
             };
+            let (nginx_work, our_work) = (at_one_rate(Kind::Nginx)?, at_one_rate(Kind::Ours)?);
             let mut under = |trouble: &dyn Fn() -> Result<(), Error>| {
                 loaded(client, scenario, of(peers, Kind::Ours)?, ours * SHARE, trouble)
             };
@@ -108,6 +113,7 @@ impl Tail {
                 ours_per_second: ours,
                 nginx_per_second: nginx,
                 ours_p99_ms: at(&calm, |latency| latency.p99_ms),
+                ours_at_nginx_rate_p99_ms: at(&our_work, |latency| latency.p99_ms),
                 nginx_p99_ms: at(&nginx_work, |latency| latency.p99_ms),
                 ours_p999_ms: at(&calm, |latency| latency.p999_ms),
                 frozen_p999_ms: at(&frozen, |latency| latency.p999_ms),
@@ -117,7 +123,7 @@ impl Tail {
             println!(
                 "round {number}  p99 {:.2} ms (nginx {:.2}), p99.9 {:.2} ms; frozen {:.2}, killed \
                  {:.2}; flooded p99 {:.2}",
-                found.ours_p99_ms,
+                found.ours_at_nginx_rate_p99_ms,
                 found.nginx_p99_ms,
                 found.ours_p999_ms,
                 found.frozen_p999_ms,
@@ -144,8 +150,8 @@ impl Tail {
             }
         };
         vec![
-            ratio("p99 at 70 % of the highest rate, of nginx's at its own", 1.0, |round| {
-                round.ours_p99_ms / round.nginx_p99_ms
+            ratio("p99 at 60 % of nginx's highest rate, of nginx's", 1.0, |round| {
+                round.ours_at_nginx_rate_p99_ms / round.nginx_p99_ms
             }),
             ratio(
                 "p99.9 with one of two engines frozen for 5 s, of the undisturbed",
