@@ -2,8 +2,7 @@
 //! upstream of its site.
 //!
 //! Each worker thread has its own [`Forwarder`], which uses `Rc`, no locks, and tasks by
-//! `spawn_local`. Bodies are streamed both ways and never collected. The constants below limit how
-//! much memory a connection needs.
+//! `spawn_local`. Bodies are streamed both ways and never collected.
 
 mod activity;
 mod client_stream;
@@ -12,6 +11,7 @@ mod exchange;
 mod flood;
 mod frames;
 mod hpack;
+mod http2;
 mod http2_watch;
 mod inspect;
 mod metered;
@@ -24,7 +24,7 @@ mod refusal;
 pub(crate) mod relay;
 mod response_body;
 mod rest;
-mod streams;
+mod stream;
 mod target;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -33,17 +33,18 @@ mod tunnel;
 use std::cell::RefCell;
 use std::fmt::Display;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
-use http::{HeaderMap, StatusCode};
-use hyper::server::conn::{http1, http2};
+use http::{HeaderMap, Request, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use tracing::debug;
 
 use crate::config::{Limits, Timeouts};
+use crate::http::body::ClientBody;
 use crate::http::compression::CompressorSlots;
 use crate::http::headers::Forwarding;
 use crate::metrics::RefusedRequest;
@@ -57,40 +58,25 @@ use activity::Activity;
 use client_stream::ClientStream;
 use drive::{Commands, ConnectionTimeouts, Ended, drive};
 use flood::FloodGuard;
+use http2::Http2;
 use http2_watch::Http2Watch;
 use inspect::Inspector;
 use metered::{Metered, RefusalReporter, Watch};
 use recorder::Recorder;
 use refusal::Refusal;
 use rest::Http1;
-use streams::StreamExecutor;
 use tunnel::Tunnel;
 
 /// The most that HTTP/1 reads or writes at once. Together with the limit for header fields, this
 /// limits the memory of a connection.
 const HTTP1_BUFFER: usize = 128 * 1024;
 
-/// How many bytes of a request's body an HTTP/2 client may send before the upstream has taken them.
-const STREAM_WINDOW: u32 = 1 << 20;
-
-/// The same limit for all requests of one connection together.
-const CONNECTION_WINDOW: u32 = 2 << 20;
-
-/// How many bytes may wait in each stream for an HTTP/2 client that reads slowly.
-const SEND_BUFFER: usize = 128 * 1024;
-
-/// How many streams a client may open and reset before the proxy has looked at them
-/// (CVE-2023-44487, "rapid reset").
-const PENDING_RESETS: usize = 32;
-
-/// How many streams may be reset because of the client's own errors (CVE-2025-8671, "made you
-/// reset").
-const ERROR_RESETS: usize = 128;
-
 /// Forwards the requests of one worker's connections. It owns the worker's upstream connections.
 pub(crate) struct Forwarder {
     http1: http1::Builder,
-    http2: http2::Builder<StreamExecutor>,
+    http2: h2::server::Builder,
+    /// How long a stream waits for the client's flow control window.
+    stream_stall: Duration,
     upstreams: Upstreams,
     compressors: CompressorSlots,
     timeouts: Timeouts,
@@ -178,26 +164,13 @@ impl Forwarder {
             .max_header_size(limits.header_bytes)
             .max_buf_size(longest_line);
 
-        // This is longer than every timer of a request, so that those can report a more exact
-        // reason.
-        let stall = timeouts.stall.max(timeouts.upstream_response) + drive::GRACE;
-        let mut http2 = http2::Builder::new(StreamExecutor::new(stall));
-        http2
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(limits.http2_streams)
-            .max_header_list_size(u32::try_from(limits.header_bytes).unwrap_or(u32::MAX))
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_send_buf_size(SEND_BUFFER)
-            .max_pending_accept_reset_streams(PENDING_RESETS)
-            .max_local_error_reset_streams(ERROR_RESETS)
-            .keep_alive_interval(timeouts.idle / 2)
-            .keep_alive_timeout(timeouts.idle / 2);
-
         let upstreams = Upstreams::new(limits, timeouts);
         Self {
             http1,
-            http2,
+            http2: http2::builder(limits),
+            // This is longer than every timer of a request, so that those can report a more exact
+            // reason.
+            stream_stall: timeouts.stall.max(timeouts.upstream_response) + drive::GRACE,
             upstreams,
             compressors: CompressorSlots::default(),
             timeouts: timeouts.clone(),
@@ -220,52 +193,55 @@ impl Forwarder {
     where
         IO: ClientStream + Send + 'static,
     {
-        let NewConnection { role, connection, sites, recorder, shutdown } = new;
-        let protocol = connection.protocol;
+        let (protocol, shutdown) = (new.connection.protocol, new.shutdown.clone());
         let retired = shutdown.clone();
-        let activity = Arc::new(Activity::new());
-        let client = Rc::new(Client {
+        let client = self.client(new);
+        let (io, activity) = (client.metered(io), &client.activity);
+        let limits = ConnectionTimeouts::new(&self.timeouts, protocol);
+        let ended = if protocol == Protocol::Http1 {
+            let service = service_fn({
+                let client = Rc::clone(&client);
+                move |request: Request<Incoming>| {
+                    exchange::exchange(Rc::clone(&client), request.map(ClientBody::of_http1))
+                }
+            });
+            let refused = |refusal: &Refusal| client.refused(refusal);
+            let http =
+                Box::pin(Http1::new(&self.http1, io, service, activity).on_refusal(&refused));
+            let commands = Commands { close: Http1::close, rest: Http1::rest };
+            drive(http, commands, activity, &limits, shutdown).await
+        } else {
+            let http = Box::pin(Http2::new(Rc::clone(&client), io));
+            let commands = Commands { close: Http2::close, rest: Http2::rest };
+            drive(http, commands, activity, &limits, shutdown).await
+        };
+        self.ended(&client, ended);
+        let tunnel = client.tunnel.take();
+        if let Some(tunnel) = tunnel {
+            let Timeouts { idle, drain, .. } = self.timeouts;
+            // The future is boxed because few connections need it.
+            Box::pin(tunnel.run(relay::RelayTimeouts { idle, drain, retired })).await;
+        }
+    }
+
+    fn client(self: &Rc<Self>, new: NewConnection) -> Rc<Client> {
+        let NewConnection { role, connection, sites, recorder, .. } = new;
+        Rc::new(Client {
             forwarder: Rc::clone(self),
             forwarding: Forwarding::of(&connection),
-            activity: Arc::clone(&activity),
+            activity: Arc::new(Activity::new()),
             role,
             behind: sites.load_balancers.include(connection.remote.ip()).then(RefCell::default),
             connection,
             sites,
             recorder,
             tunnel: Rc::default(),
-        });
-        let limits = ConnectionTimeouts::new(&self.timeouts, protocol);
-        let watch = match protocol {
-            Protocol::Http1 => Watch::Http1(Inspector::new(self.longest_line)),
-            Protocol::Http2 => {
-                let refused = Arc::clone(&client.recorder.refused_requests);
-                let reporter = RefusalReporter { client: client.connection.remote.ip(), refused };
-                let guard = FloodGuard::new(self.limits.http2_resets);
-                Watch::Http2(Box::new(Http2Watch::new(guard)), reporter)
-            }
-        };
-        let io = Metered::new(io, Arc::clone(&activity), watch);
-        let service = service_fn({
-            let client = Rc::clone(&client);
-            move |request| exchange::exchange(Rc::clone(&client), request)
-        });
+        })
+    }
 
-        let ended = match protocol {
-            Protocol::Http1 => {
-                let refused = |refusal: &Refusal| client.refused(refusal);
-                let http =
-                    Box::pin(Http1::new(&self.http1, io, service, &activity).on_refusal(&refused));
-                let commands = Commands { close: Http1::close, rest: Http1::rest };
-                drive(http, commands, &activity, &limits, shutdown).await
-            }
-            Protocol::Http2 => {
-                let http = Box::pin(self.http2.serve_connection(TokioIo::new(io), service));
-                let commands =
-                    Commands { close: http2::Connection::graceful_shutdown, rest: stay_awake };
-                drive(http, commands, &activity, &limits, shutdown).await
-            }
-        };
+    /// Records how a connection has ended, and closes the upstream connections that were its own.
+    fn ended(&self, client: &Client, ended: Result<(), Ended>) {
+        let activity = &client.activity;
         if let Some(abuse) = activity.abuse() {
             client.recorder.abused(client.connection.remote, abuse);
             self.clients.abused(client.connection.remote.ip(), abuse, &self.limits);
@@ -280,16 +256,23 @@ impl Forwarder {
         if let Some(last) = client.behind.as_ref().and_then(RefCell::take) {
             self.upstreams.forget(&last.connection);
         }
-        let tunnel = client.tunnel.take();
-        if let Some(tunnel) = tunnel {
-            let Timeouts { idle, drain, .. } = self.timeouts;
-            // The future is boxed because few connections need it.
-            Box::pin(tunnel.run(relay::RelayTimeouts { idle, drain, retired })).await;
-        }
     }
 }
 
 impl Client {
+    /// Returns the connection with what counts and inspects its bytes.
+    fn metered<IO>(&self, io: IO) -> Metered<IO> {
+        let watch = if self.connection.protocol == Protocol::Http1 {
+            Watch::Http1(Inspector::new(self.forwarder.longest_line))
+        } else {
+            let refused = Arc::clone(&self.recorder.refused_requests);
+            let reporter = RefusalReporter { client: self.connection.remote.ip(), refused };
+            let guard = FloodGuard::new(self.forwarder.limits.http2_resets);
+            Watch::Http2(Box::new(Http2Watch::new(guard)), reporter)
+        };
+        Metered::new(io, Arc::clone(&self.activity), watch)
+    }
+
     /// Records a request that hyper refused.
     fn refused(&self, refusal: &Refusal) {
         let Refusal { status, reason, request } = refusal;
@@ -304,6 +287,3 @@ impl Client {
         self.recorder.refused_requests.refused(client, RefusedRequest::of(status), reason);
     }
 }
-
-/// hyper can't give an HTTP/2 connection back, so it keeps its memory while the client is silent.
-fn stay_awake<C>(_connection: Pin<&mut C>) {}

@@ -6,3 +6,4 @@ pub(crate) mod client_identity;
 pub(crate) mod clients;
 pub(crate) mod connection;
 pub(crate) mod proxy_protocol;
+pub(crate) mod socket;

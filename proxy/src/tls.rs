@@ -1,6 +1,7 @@
 //! How the proxy speaks TLS with clients.
 
 pub(crate) mod handshake;
+mod sha256;
 mod tickets;
 
 use std::collections::HashMap;
@@ -41,8 +42,8 @@ struct Configs {
 /// The cheapest first, on processors with instructions for AES and SHA-256. The key schedule of a
 /// TLS 1.3 handshake is some thirty HMACs. With SHA-384, for which there are no instructions, they
 /// cost a third of the proxy's work for a handshake.
-const SUITES: [SupportedCipherSuite; 9] = [
-    cipher_suite::TLS13_AES_128_GCM_SHA256,
+static SUITES: [SupportedCipherSuite; 9] = [
+    sha256::TLS13_AES_128_GCM_SHA256,
     cipher_suite::TLS13_AES_256_GCM_SHA384,
     cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
     cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,

@@ -43,6 +43,7 @@ use crate::peers::connection::ClientConnection;
 
 pub(crate) use checks::check_health;
 pub(crate) use connect::connect_to;
+pub(crate) use executor::Executor;
 pub(crate) use greeting::Greeting;
 pub use group::ServerGroup;
 pub(crate) use groups::ServerGroups;
@@ -53,7 +54,6 @@ pub(crate) use stream::Stream;
 
 use balance::{Affinity, Chooser};
 use budget::Budget;
-use executor::Executor;
 use group::Server;
 use pool::Pool;
 use send::Unanswered;

@@ -1,8 +1,7 @@
 //! The state of a client's connection, on which its timeouts are based.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::task::Waker;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::Uri;
@@ -53,17 +52,8 @@ pub(super) struct Activity {
     resembles_library: AtomicBool,
     /// The reason for which the inspector refused an HTTP/1 request.
     violation: OnceLock<&'static str>,
-    http2: OnceLock<Box<Http2>>,
-}
-
-/// State that only some HTTP/2 connections need.
-#[derive(Default)]
-struct Http2 {
-    raw_paths: RawPaths,
-    /// Whether an upstream wants a body whose client may be waiting for `100 Continue`.
-    wants_bodies: AtomicBool,
-    /// Wakes the task that writes to the client.
-    writer: Mutex<Option<Waker>>,
+    /// Only few HTTP/2 connections have any.
+    raw_paths: OnceLock<Box<RawPaths>>,
 }
 
 /// What a connection waits for.
@@ -101,7 +91,7 @@ impl Activity {
             closes: AtomicBool::new(false),
             resembles_library: AtomicBool::new(false),
             violation: OnceLock::new(),
-            http2: OnceLock::new(),
+            raw_paths: OnceLock::new(),
         }
     }
 
@@ -220,57 +210,30 @@ impl Activity {
 
     /// Paths of this connection that were replaced for the HTTP/2 library.
     pub(super) fn raw_paths(&self) -> &RawPaths {
-        &self.http2().raw_paths
+        self.raw_paths.get_or_init(Box::default)
     }
 
     /// Returns the URI of an HTTP/2 request as its client sent it, if it was replaced for the
     /// library.
     pub(super) fn uri_as_sent(&self, uri: &Uri) -> Option<Uri> {
-        self.http2.get()?.raw_paths.as_sent(uri)
+        self.raw_paths.get()?.as_sent(uri)
     }
 
-    /// Sets the waker of the task that writes to the client, for
-    /// [`want_bodies`](Self::want_bodies).
-    pub(super) fn set_writer(&self, waker: &Waker) {
-        let mut writer = self.http2().writer.lock().unwrap_or_else(PoisonError::into_inner);
-        if !writer.as_ref().is_some_and(|known| known.will_wake(waker)) {
-            *writer = Some(waker.clone());
-        }
-    }
-
-    /// Makes an HTTP/2 client send the bodies that it holds back: it will get `100 Continue`.
-    pub(super) fn want_bodies(&self) {
-        let http2 = self.http2();
-        http2.wants_bodies.store(true, Relaxed);
-        let writer = http2.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(writer) = writer {
-            writer.wake();
-        }
-    }
-
-    /// Whether `100 Continue` should be sent now.
-    pub(super) fn wants_bodies(&self) -> bool {
-        self.http2.get().is_some_and(|http2| http2.wants_bodies.load(Relaxed))
-    }
-
-    /// `100 Continue` was sent.
-    pub(super) fn asked_for_bodies(&self) {
-        self.http2().wants_bodies.store(false, Relaxed);
-    }
-
-    fn http2(&self) -> &Http2 {
-        self.http2.get_or_init(Box::default)
+    /// Whether the kernel has all that was written, and no request is being answered.
+    pub(super) fn is_flushed(&self) -> bool {
+        self.in_flight.load(Relaxed) == 0
+            && !self.unflushed.load(Relaxed)
+            && !self.closes.load(Relaxed)
     }
 
     /// Whether the HTTP/1 connection could be served as if it were new. This requires that all
     /// requests were answered, that the kernel has all responses, and that no byte of another
     /// request has arrived.
     pub(super) fn is_between_requests(&self) -> bool {
-        self.in_flight.load(Relaxed) == 0
+        self.is_flushed()
             && self.heads.load(Relaxed) == self.begun.load(Relaxed)
-            && ![&self.within_request, &self.unflushed, &self.closes, &self.switched]
-                .into_iter()
-                .any(|obstacle| obstacle.load(Relaxed))
+            && !self.within_request.load(Relaxed)
+            && !self.switched.load(Relaxed)
     }
 
     /// Milliseconds from the start of the connection to the last byte that moved.

@@ -7,6 +7,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
+use crate::peers::socket::Socket;
 use crate::tls::handshake::Gate;
 
 /// A client's connection. It can distinguish a client that has only finished sending from one that
@@ -15,9 +16,16 @@ pub(crate) trait ClientStream: AsyncRead + AsyncWrite + Unpin {
     /// To be called after the end of the stream was read. Ready if the client has disconnected,
     /// pending if it may still wait for a response.
     fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+
+    /// To be called when nothing but the shutdown will follow.
+    fn is_ending(&mut self) {}
 }
 
-impl<IO: AsyncRead + AsyncWrite + Unpin> ClientStream for Box<TlsStream<Gate<IO>>> {
+impl ClientStream for Box<TlsStream<Gate<Socket>>> {
+    fn is_ending(&mut self) {
+        self.get_mut().0.get_mut().is_ending();
+    }
+
     /// The client has ended TLS by `close_notify`. The TCP connection below stays open until the
     /// client disconnects.
     fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {

@@ -30,9 +30,6 @@ pub(super) struct ConnectionTimeouts {
     /// Whether bytes between two requests belong to the next one's head. In HTTP/2 they may be
     /// pings.
     bytes_are_head: bool,
-    /// How long a connection stays without a request before it gives up the memory that requests
-    /// need.
-    rest: Duration,
 }
 
 /// Functions that control a connection, besides polling it.
@@ -57,6 +54,10 @@ pub(super) enum Ended {
     #[error(transparent)]
     Http(#[from] hyper::Error),
     #[error(transparent)]
+    Http2(#[from] h2::Error),
+    #[error("the HTTP/2 library could not go on with the connection after its rest")]
+    NotResumed,
+    #[error(transparent)]
     Connection(#[from] io::Error),
 }
 
@@ -74,10 +75,6 @@ impl ConnectionTimeouts {
             stall: timeouts.stall.max(timeouts.upstream_response) + GRACE,
             drain: timeouts.drain,
             bytes_are_head: protocol == Protocol::Http1,
-            rest: match protocol {
-                Protocol::Http1 => REST,
-                Protocol::Http2 => Duration::MAX,
-            },
         }
     }
 
@@ -121,7 +118,7 @@ where
     Ended: From<E>,
 {
     let Commands { close, rest } = commands;
-    let mut timer = pin!(sleep_until(Instant::now() + limits.check_interval().min(limits.rest)));
+    let mut timer = pin!(sleep_until(Instant::now() + limits.check_interval().min(REST)));
     let mut draining = pin!(async {
         shutdown.requested().await;
         // Without this wait, a client that has just connected would find the connection closed
@@ -143,13 +140,18 @@ where
                 let waiting = activity.waiting();
                 match limits.check(waiting, now) {
                     Verdict::Wait(until) => {
-                        let next_check = match waiting {
-                            Waiting::NextRequest(since) if now - since >= limits.rest => {
+                        let unused_since = match waiting {
+                            Waiting::NextRequest(since) => Some(since),
+                            Waiting::Head(since) if !limits.bytes_are_head => Some(since),
+                            _ => None,
+                        };
+                        let next_check = match unused_since {
+                            Some(since) if now - since >= REST => {
                                 rest(connection.as_mut());
                                 limits.check_interval()
                             }
-                            Waiting::NextRequest(since) => limits.check_interval().min(limits.rest - (now - since)),
-                            _ => limits.check_interval().min(limits.rest),
+                            Some(since) => limits.check_interval().min(REST - (now - since)),
+                            None => limits.check_interval().min(REST),
                         };
                         let next = until.min(now + next_check);
                         timer.as_mut().reset(cut_off.map_or(next, |at| next.min(at)));

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_LENGTH, HOST, HeaderValue, MAX_FORWARDS, SET_COOKIE, UPGRADE};
 use http::request::Parts;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use hyper::upgrade::OnUpgrade;
 use tracing::debug;
 
@@ -19,7 +19,6 @@ use super::recorder::RequestRecord;
 use super::redirect::redirect;
 use super::refusal::is_librarys_status;
 use super::response_body::{ResponseBody, Source};
-use super::streams::unless_reset;
 use super::target::{Target, origin_form};
 use super::tunnel::Tunnel;
 use super::{Client, Forwarder, Role};
@@ -38,19 +37,11 @@ use crate::upstream::{Answer, Outgoing, ServerGroup};
 /// Answers one request.
 pub(super) async fn exchange(
     client: Rc<Client>,
-    mut request: Request<Incoming>,
+    mut request: Request<ClientBody>,
 ) -> Result<Response<ResponseBody>, Infallible> {
-    let client = client.of_request(request.headers());
     let has_body = !request.body().is_end_stream();
-    let in_flight = InFlight::begin(&client.activity, has_body);
-    if let Some(uri) = client.activity.uri_as_sent(request.uri()) {
-        *request.uri_mut() = uri;
-    }
-    let mut record = client.recorder.begin(&client.connection, &request);
+    let (client, in_flight, mut record) = begin(client, &mut request, has_body);
     let version = request.version();
-    if version == Version::HTTP_2 {
-        unless_reset().await;
-    }
     let mut stall = client.forwarder.timeouts.stall;
     let answered = match client.role {
         Role::Forward => forward(&client, request, &mut record, &mut stall).await,
@@ -75,16 +66,35 @@ pub(super) async fn exchange(
     Ok(Response::from_parts(head, body))
 }
 
+/// Records a request that its client has cancelled before anything was done for it.
+pub(super) fn cancelled<B>(client: Rc<Client>, mut request: Request<B>) {
+    begin(client, &mut request, false);
+}
+
+/// Finds the client of a request, and begins to count and record it.
+fn begin<B>(
+    client: Rc<Client>,
+    request: &mut Request<B>,
+    has_body: bool,
+) -> (Rc<Client>, InFlight, RequestRecord) {
+    let client = client.of_request(request.headers());
+    let in_flight = InFlight::begin(&client.activity, has_body);
+    if let Some(uri) = client.activity.uri_as_sent(request.uri()) {
+        *request.uri_mut() = uri;
+    }
+    let record = client.recorder.begin(&client.connection, request);
+    (client, in_flight, record)
+}
+
 /// Handles a request in this order: refuses it if it is ambiguous, finds its site, and gets the
 /// upstream's response. `stall` is set to the site's own timeout, if it has one.
 async fn forward(
     client: &Client,
-    request: Request<Incoming>,
+    request: Request<ClientBody>,
     record: &mut RequestRecord,
     stall: &mut Duration,
 ) -> Result<Response<Source>, Failure> {
     let (mut parts, body) = request.into_parts();
-    let body = ClientBody::new(body, parts.version);
     headers::check_framing(&parts.headers)?;
     let ends_here = parts.method == Method::OPTIONS && !may_be_forwarded(&mut parts.headers);
     let target = Target::of(&parts)?;
@@ -288,12 +298,7 @@ async fn to_upstream(
             gate: None,
         }
     } else {
-        let gate = expects_continue.then(|| {
-            let activity = Arc::clone(&client.activity);
-            let is_http2 = client.connection.protocol == Protocol::Http2;
-            // Over HTTP/1, hyper sends `100 Continue` itself.
-            if is_http2 { Gate::calling(move || activity.want_bodies()) } else { Gate::default() }
-        });
+        let gate = expects_continue.then(Gate::default);
         let stall = site.http.stall.unwrap_or(client.forwarder.timeouts.stall);
         let (body, progress) = RequestBody::streaming(body, stall, site.body_bytes, gate.clone());
         Outgoing { request: Request::from_parts(parts, body), progress: Some(progress), gate }

@@ -134,11 +134,6 @@ impl FloodGuard {
         self.reads.begun()
     }
 
-    /// Whether the last sent frame is complete, so that another frame can follow.
-    pub(super) fn is_between_frames_sent(&self) -> bool {
-        self.writes.is_between()
-    }
-
     /// Inspects the next bytes from the client, `millis` after the connection's start. `see` is
     /// called for each frame, with its position (0 if it began before these bytes), its head, and
     /// the part of its payload that is in these bytes.

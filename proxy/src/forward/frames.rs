@@ -1,5 +1,7 @@
 //! Finds the frames in the bytes of an HTTP/2 connection.
 
+use std::convert::Infallible;
+
 /// The types of frames that the proxy distinguishes (RFC 9113, section 6).
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
@@ -12,7 +14,13 @@ pub(super) const WINDOW_UPDATE: u8 = 8;
 pub(super) const CONTINUATION: u8 = 9;
 
 /// The flag of `DATA` and `HEADERS` that ends the stream.
-const END_STREAM: u8 = 1;
+pub(super) const END_STREAM: u8 = 1;
+
+/// The flag of `HEADERS` and `CONTINUATION` that ends the header block.
+pub(super) const END_HEADERS: u8 = 4;
+
+/// The flag of `SETTINGS` and `PING` that acknowledges the other side's.
+pub(super) const ACK: u8 = 1;
 
 /// Flags of `HEADERS`: there is padding or a priority before the header fields.
 const PADDED: u8 = 8;
@@ -21,8 +29,8 @@ const PRIORITY: u8 = 0x20;
 /// The length of a frame's head, which comes before its payload.
 pub(super) const HEAD: usize = 9;
 
-/// The length of what a client sends before its first frame (RFC 9113, section 3.4).
-const PREFACE: u32 = 24;
+/// What a client sends before its first frame (RFC 9113, section 3.4).
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Finds the frames in one direction of an HTTP/2 connection, without copying the bytes. A frame
 /// costs the same whatever the length of its payload. Only a head that is split over two reads is
@@ -52,7 +60,7 @@ impl Frames {
 
     /// The frames from the client, from its first byte.
     pub(super) fn of_client() -> Self {
-        Self { skip: PREFACE, ..Self::of_server() }
+        Self { skip: PREFACE.len() as u32, ..Self::of_server() }
     }
 
     /// Whether the last frame is complete.
@@ -95,6 +103,27 @@ impl Frames {
         }
         Ok(())
     }
+
+    /// Like [`Self::follow`], but `see` is called for each part of a payload, with whether it is
+    /// the last. The preface counts as the payload of an empty `DATA` frame.
+    pub(super) fn follow_payloads(&mut self, bytes: &[u8], mut see: impl FnMut(Head, &[u8], bool)) {
+        let rest = &bytes[..bytes.len().min(self.skip as usize)];
+        if !rest.is_empty() {
+            see(Head::of(&self.head), rest, rest.len() == self.skip as usize);
+        }
+        let Ok(()) = self.follow(bytes, |_, head, part| {
+            see(head, part, part.len() == head.length as usize);
+            Ok::<_, Infallible>(())
+        });
+    }
+}
+
+/// Appends a frame. Its payload must be shorter than 16 MiB.
+pub(super) fn write_frame(kind: u8, flags: u8, stream: u32, payload: &[u8], to: &mut Vec<u8>) {
+    to.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
+    to.extend([kind, flags]);
+    to.extend(stream.to_be_bytes());
+    to.extend_from_slice(payload);
 }
 
 impl Head {
@@ -109,6 +138,26 @@ impl Head {
         usize::from(self.flags & PADDED != 0) + if self.flags & PRIORITY != 0 { 5 } else { 0 }
     }
 
+    /// The header fields in the whole payload of `HEADERS` or `CONTINUATION`. `None` if it is too
+    /// short for its padding.
+    pub(super) fn fields_in<'a>(&self, payload: &'a [u8]) -> Option<&'a [u8]> {
+        if self.kind == CONTINUATION {
+            return Some(payload);
+        }
+        let padding = if self.flags & PADDED != 0 { *payload.first()? } else { 0 };
+        payload.get(self.fields_begin()..payload.len().checked_sub(padding.into())?)
+    }
+
+    /// Whether `HEADERS` or `CONTINUATION` is the last frame of its header block.
+    pub(super) fn ends_fields(&self) -> bool {
+        self.flags & END_HEADERS != 0
+    }
+
+    /// Whether `SETTINGS` acknowledges the other side's.
+    pub(super) fn is_acknowledgement(&self) -> bool {
+        self.flags & ACK != 0
+    }
+
     /// Whether the frame is the last of its stream.
     pub(super) fn ends_stream(&self) -> bool {
         matches!(self.kind, DATA | HEADERS) && self.flags & END_STREAM != 0
@@ -117,8 +166,6 @@ impl Head {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
     use super::*;
 
     fn frame(kind: u8, stream: u8, payload: &[u8]) -> Vec<u8> {

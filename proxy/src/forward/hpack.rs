@@ -1,5 +1,9 @@
-//! The part of HPACK (RFC 7541) that finds a request's path in a header block. It keeps no dynamic
-//! table.
+//! The part of HPACK (RFC 7541) that finds a request's path in a header block, without the
+//! dynamic table.
+
+mod table;
+
+pub(super) use table::{TABLE_SIZE, Table};
 
 /// A request's path that is written out in a header block.
 #[derive(Debug, PartialEq, Eq)]

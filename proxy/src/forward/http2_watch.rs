@@ -3,7 +3,6 @@
 //!
 //! * It ends connections that flood ([`FloodGuard`]).
 //! * It replaces paths that the library would refuse ([`RawPaths`]).
-//! * It sends `100 Continue`, which the library can't send.
 //! * It reports malformed requests. The library resets their streams without telling the proxy.
 
 use super::flood::{Flood, FloodGuard};
@@ -14,19 +13,12 @@ use super::raw_paths::RawPaths;
 /// The largest frame that the library reads (`SETTINGS_MAX_FRAME_SIZE`), including its head.
 const LARGEST_FRAME: usize = 9 + 16_384;
 
-/// How many streams may wait for `100 Continue` at once.
-const MOST_AWAITED: usize = 256;
-
 /// Error codes of `RST_STREAM` and `GOAWAY` (RFC 9113, section 7).
 const PROTOCOL_ERROR: [u8; 4] = [0, 0, 0, 1];
 
 /// The error code with which the library ends a connection if the header fields are too long to be
 /// read completely.
 const COMPRESSION_ERROR: [u8; 4] = [0, 0, 0, 9];
-
-/// The field `:status: 100`. Its name refers to the static table, and the client does not add it to
-/// its dynamic table (RFC 7541, section 6.2.2).
-const CONTINUE: [u8; 5] = [0x08, 3, b'1', b'0', b'0'];
 
 /// Watches both directions of a client's HTTP/2 connection.
 pub(super) struct Http2Watch {
@@ -36,8 +28,6 @@ pub(super) struct Http2Watch {
     held: Vec<u8>,
     /// The head of the frame in `held`, if it is complete.
     held_head: Option<Head>,
-    /// Streams whose requests have a body, but neither data nor a response yet.
-    awaited: Vec<u32>,
     /// The streams that were answered last, in a ring buffer. If one of them is reset, its request
     /// was not refused.
     answered: [u32; 16],
@@ -64,14 +54,7 @@ pub(super) enum Refused {
 
 impl Http2Watch {
     pub(super) fn new(guard: FloodGuard) -> Self {
-        Self {
-            guard,
-            held: Vec::new(),
-            held_head: None,
-            awaited: Vec::new(),
-            answered: [0; 16],
-            next_answered: 0,
-        }
+        Self { guard, held: Vec::new(), held_head: None, answered: [0; 16], next_answered: 0 }
     }
 
     pub(super) fn guard(&self) -> &FloodGuard {
@@ -92,36 +75,24 @@ impl Http2Watch {
         // new bytes together.
         let mut requests: Vec<(usize, Head)> =
             held_head.map(|head| (0, head)).into_iter().collect();
-        let awaited = &mut self.awaited;
-        let followed =
-            self.guard.received_seeing(read, millis, |at, head, payload| match head.kind {
-                frames::HEADERS => {
-                    if !head.ends_stream()
-                        && awaited.len() < MOST_AWAITED
-                        && !awaited.contains(&head.stream)
-                    {
-                        awaited.push(head.stream);
-                    }
-                    let block = &payload[head.fields_begin().min(payload.len())..];
-                    let is_cut = payload.len() < head.length as usize;
-                    // The library refuses the frame because of its length. It is not held back,
-                    // because it could grow to 16 MiB.
-                    let is_too_large = frames::HEAD + head.length as usize > LARGEST_FRAME;
-                    match hpack::find_path(block) {
-                        Found::Plain => {}
-                        _ if is_too_large => {}
-                        Found::Cut if !is_cut => {}
-                        Found::Cut | Found::Suspicious(_) => {
-                            let begins = if at == 0 && head_is_split { 0 } else { before + at };
-                            requests.push((begins, head));
-                        }
+        let followed = self.guard.received_seeing(read, millis, |at, head, payload| {
+            if head.kind == frames::HEADERS {
+                let block = &payload[head.fields_begin().min(payload.len())..];
+                let is_cut = payload.len() < head.length as usize;
+                // The library refuses the frame because of its length. It is not held back,
+                // because it could grow to 16 MiB.
+                let is_too_large = frames::HEAD + head.length as usize > LARGEST_FRAME;
+                match hpack::find_path(block) {
+                    Found::Plain => {}
+                    _ if is_too_large => {}
+                    Found::Cut if !is_cut => {}
+                    Found::Cut | Found::Suspicious(_) => {
+                        let begins = if at == 0 && head_is_split { 0 } else { before + at };
+                        requests.push((begins, head));
                     }
                 }
-                frames::DATA | frames::RST_STREAM if !awaited.is_empty() => {
-                    awaited.retain(|&stream| stream != head.stream);
-                }
-                _ => {}
-            });
+            }
+        });
         if let Err(flood) = followed {
             return Received::Flood(flood);
         }
@@ -185,10 +156,9 @@ impl Http2Watch {
     /// Inspects the next bytes to the client. `refused` is called for each request that the library
     /// refuses by them.
     pub(super) fn sent(&mut self, bytes: &[u8], mut refused: impl FnMut(Refused)) {
-        let Self { guard, awaited, answered, next_answered, .. } = self;
+        let Self { guard, answered, next_answered, .. } = self;
         guard.sent_seeing(bytes, |head, payload| match head.kind {
             frames::HEADERS => {
-                awaited.retain(|&stream| stream != head.stream);
                 answered[*next_answered] = head.stream;
                 *next_answered = (*next_answered + 1) % answered.len();
                 // If a request's head is too long, the library responds with a status only. All
@@ -197,11 +167,8 @@ impl Http2Watch {
                     refused(Refused::TooLong);
                 }
             }
-            frames::RST_STREAM => {
-                awaited.retain(|&stream| stream != head.stream);
-                if payload == PROTOCOL_ERROR && !answered.contains(&head.stream) {
-                    refused(Refused::Malformed);
-                }
+            frames::RST_STREAM if payload == PROTOCOL_ERROR && !answered.contains(&head.stream) => {
+                refused(Refused::Malformed);
             }
             frames::GOAWAY => match payload.get(4..8) {
                 Some(code) if code == PROTOCOL_ERROR => refused(Refused::Malformed),
@@ -210,28 +177,6 @@ impl Http2Watch {
             },
             _ => {}
         });
-    }
-
-    /// Whether a client may be waiting for permission to send a body.
-    pub(super) fn awaits_bodies(&self) -> bool {
-        !self.awaited.is_empty()
-    }
-
-    /// Returns frames that ask for the bodies of which nothing has arrived. `None` if the last sent
-    /// frame is incomplete.
-    ///
-    /// Some of these clients may not have asked for `100 Continue`; they ignore it (RFC 9110,
-    /// section 15.2).
-    pub(super) fn ask_for_bodies(&mut self) -> Option<Vec<u8>> {
-        const END_HEADERS: u8 = 4;
-        if !self.guard.is_between_frames_sent() {
-            return None;
-        }
-        let frame = |stream: u32| {
-            let head = [0, 0, CONTINUE.len() as u8, frames::HEADERS, END_HEADERS];
-            head.into_iter().chain(stream.to_be_bytes()).chain(CONTINUE)
-        };
-        Some(self.awaited.drain(..).flat_map(frame).collect())
     }
 }
 

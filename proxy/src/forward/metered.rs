@@ -47,7 +47,7 @@ pub(super) struct Metered<IO> {
     /// A response that the HTTP/1 library made by itself, or one that looks like it. It is kept
     /// until it is clear which.
     withheld: Vec<u8>,
-    /// HTTP/2 frames that are sent before what the library writes next.
+    /// A withheld response that is sent after all, before what the library writes next.
     interjected: Vec<u8>,
     /// Whether an HTTP/1 client has finished sending but still waits for a response.
     half_closed: bool,
@@ -288,7 +288,7 @@ impl RefusalReporter {
 }
 
 impl<IO: AsyncWrite + Unpin> Metered<IO> {
-    /// Writes the frames that must be sent before anything else.
+    /// Writes the bytes that must be sent before anything else.
     fn poll_interjected(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.interjected.is_empty() {
             match ready!(Pin::new(&mut self.io).poll_write(cx, &self.interjected))? {
@@ -333,25 +333,20 @@ impl<IO: ClientStream> AsyncRead for Metered<IO> {
                 }
                 return read;
             }
-            match (&read, &self.watch) {
-                (Poll::Ready(Ok(())), Watch::Http1(_))
-                    if buffer.remaining() > 0 && self.activity.owes_answer() =>
-                {
-                    // The client has either finished sending or disconnected.
-                    self.half_closed = true;
-                    ready!(self.io.poll_gone(cx));
-                }
-                (Poll::Pending, Watch::Http2(watch, _)) if watch.awaits_bodies() => {
-                    self.activity.set_writer(cx.waker());
-                }
-                _ => {}
+            if let (Poll::Ready(Ok(())), Watch::Http1(_)) = (&read, &self.watch)
+                && buffer.remaining() > 0
+                && self.activity.owes_answer()
+            {
+                // The client has either finished sending or disconnected.
+                self.half_closed = true;
+                ready!(self.io.poll_gone(cx));
             }
             return read;
         }
     }
 }
 
-impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Metered<IO> {
+impl<IO: ClientStream> AsyncWrite for Metered<IO> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -389,14 +384,6 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Metered<IO> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.activity.wants_bodies()
-            && let Self { watch: Watch::Http2(watch, _), interjected, activity, .. } = &mut *self
-            && let Some(frames) = watch.ask_for_bodies()
-        {
-            // The library flushes only after complete frames, so other frames can follow here.
-            activity.asked_for_bodies();
-            interjected.extend(frames);
-        }
         ready!(self.poll_interjected(cx))?;
         let flushed = Pin::new(&mut self.io).poll_flush(cx);
         if matches!(flushed, Poll::Ready(Ok(()))) {
@@ -435,6 +422,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Metered<IO> {
         let (timer, left) = match closing {
             Closing::Lingering(timer, left) => (timer, left),
             Closing::No | Closing::Sending(..) => {
+                io.is_ending();
                 ready!(Pin::new(&mut *io).poll_shutdown(cx))?;
                 if !may_still_send {
                     return Poll::Ready(Ok(()));

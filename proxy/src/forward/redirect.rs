@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue, LOCATION};
 use http::{Method, Request, Response, StatusCode, Uri};
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 
 use super::recorder::RequestRecord;
 use super::response_body::Source;
 use super::target::{Target, origin_form};
 use super::{Client, Forwarder};
 use crate::challenges::HTTP_01_PATH;
+use crate::http::body::ClientBody;
 use crate::http::headers;
 use crate::http::respond::Failure;
 
@@ -17,7 +18,7 @@ use crate::http::respond::Failure;
 pub(super) fn redirect(
     client: &Client,
     port: u16,
-    request: Request<Incoming>,
+    request: Request<ClientBody>,
     record: &mut RequestRecord,
 ) -> Result<Response<Source>, Failure> {
     let (parts, body) = request.into_parts();

@@ -193,7 +193,7 @@ where
 
 /// Reads the first bytes into a buffer on the stack, so that a waiting connection has no buffer of
 /// its own. Returns no bytes at the end of the stream.
-fn poll_first_bytes<IO: ClientStream>(
+pub(super) fn poll_first_bytes<IO: ClientStream>(
     io: &mut Metered<IO>,
     cx: &mut Context<'_>,
 ) -> Poll<std::io::Result<Bytes>> {

@@ -45,7 +45,7 @@ use crate::config::{Config, Limits, Timeouts};
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::shutdown::{Shutdown, ShutdownHandle};
 use crate::sites::{Handler, Site, Sites, Upstream};
-use crate::upstream::ServerGroup;
+use crate::upstream::{Executor, ServerGroup};
 
 /// The time limit for each test.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -54,7 +54,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 const PIPE: usize = 64 * 1024;
 
 /// Runs a test on one thread with a `LocalSet`, like a worker.
-fn on_worker(test: impl Future<Output = ()>) {
+pub(super) fn on_worker(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = LocalSet::new();
     runtime.block_on(local.run_until(async {
@@ -82,8 +82,8 @@ pub(crate) fn connection_from(remote: &str, protocol: Protocol) -> ClientConnect
 
 /// A proxy with the site `example.org`, and the site `page.example.org`, which the proxy answers
 /// itself.
-struct Proxy {
-    forwarder: Rc<Forwarder>,
+pub(super) struct Proxy {
+    pub(super) forwarder: Rc<Forwarder>,
     sites: Arc<Sites>,
     /// The recorder of all its connections.
     recorder: Rc<Recorder>,
@@ -92,7 +92,7 @@ struct Proxy {
 }
 
 impl Proxy {
-    fn to(upstream: SocketAddr) -> Self {
+    pub(super) fn to(upstream: SocketAddr) -> Self {
         Self::with(upstream, &Timeouts::default())
     }
 
@@ -149,6 +149,16 @@ impl Proxy {
         (client, self.serve(server, Role::Forward, connection))
     }
 
+    pub(super) fn new_connection(&self, protocol: Protocol) -> NewConnection {
+        NewConnection {
+            role: Role::Forward,
+            connection: Rc::new(connection_from("192.0.2.7:4711", protocol)),
+            sites: Arc::clone(&self.sites),
+            recorder: Rc::clone(&self.recorder),
+            shutdown: self.shutdown.clone(),
+        }
+    }
+
     /// Serves the proxy's end of a connection.
     fn serve(
         &self,
@@ -157,13 +167,8 @@ impl Proxy {
         connection: ClientConnection,
     ) -> JoinHandle<()> {
         let forwarder = Rc::clone(&self.forwarder);
-        let new = NewConnection {
-            role,
-            connection: Rc::new(connection),
-            sites: Arc::clone(&self.sites),
-            recorder: Rc::clone(&self.recorder),
-            shutdown: self.shutdown.clone(),
-        };
+        let connection = Rc::new(connection);
+        let new = NewConnection { role, connection, ..self.new_connection(Protocol::Http1) };
         spawn_local(async move { forwarder.serve(server, new).await })
     }
 
@@ -190,7 +195,7 @@ impl Proxy {
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         let (client, _) = self.connect(Protocol::Http2);
-        let executor = super::StreamExecutor::new(DEADLINE);
+        let executor = Executor;
         let (sender, connection) =
             http2::Builder::new(executor).handshake(TokioIo::new(client)).await.unwrap();
         spawn_local(connection);
@@ -236,7 +241,7 @@ async fn answering(response: impl Into<String>) -> (SocketAddr, Seen) {
 }
 
 /// An upstream that handles each connection with `handle`.
-async fn serving<F, Fut>(handle: F) -> SocketAddr
+pub(super) async fn serving<F, Fut>(handle: F) -> SocketAddr
 where
     F: Fn(TcpStream) -> Fut + 'static,
     Fut: Future<Output = ()> + 'static,
@@ -280,7 +285,7 @@ async fn asking_for_bodies() -> SocketAddr {
 
 /// Reads a request with its body, by `Content-Length` or up to the last chunk. `None` at the end of
 /// the connection.
-async fn read_request(stream: &mut TcpStream) -> Option<String> {
+pub(super) async fn read_request(stream: &mut TcpStream) -> Option<String> {
     let mut bytes = Vec::new();
     loop {
         let text = String::from_utf8_lossy(&bytes);

@@ -27,6 +27,8 @@ pub(crate) enum BodyError {
     Broken { breach: Breach, is_grpc: bool, source: Option<hyper::Error> },
     #[error("the response can't be compressed: {0}")]
     Compression(std::io::Error),
+    #[error("the client's stream broke off: {0}")]
+    Stream(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
     Http(#[from] hyper::Error),
 }

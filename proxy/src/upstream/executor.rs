@@ -6,7 +6,7 @@ use tokio::task::spawn_local;
 
 /// Runs the background tasks of HTTP/2 connections on this thread.
 #[derive(Clone)]
-pub(super) struct Executor;
+pub(crate) struct Executor;
 
 impl<F: Future + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, task: F) {

@@ -22,6 +22,7 @@ use crate::observe::traces::{HandshakeFacts, HandshakeFailure};
 use crate::peers::clients::Connected;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::peers::proxy_protocol::{self, Ends};
+use crate::peers::socket::Socket;
 use crate::signing::SignatureTime;
 use crate::tls::handshake::{Accepted, Gate, HandshakeError};
 use crate::worker::listener;
@@ -60,14 +61,14 @@ enum Admission {
 /// What happens to a connection after its ClientHello.
 enum AfterHello {
     /// The proxy made the handshake.
-    Accepted(Accepted<TcpStream>),
+    Accepted(Accepted<Socket>),
     /// The connection is passed on, and the server behind the proxy makes the handshake.
     ToPass(ToPass),
 }
 
 /// A connection after its handshake, or after its ClientHello if it is passed on.
 enum AfterHandshake {
-    Client(Box<TlsStream<Gate<TcpStream>>>, Rc<ClientConnection>),
+    Client(Box<TlsStream<Gate<Socket>>>, Rc<ClientConnection>),
     ToPass(Box<ToPass>),
 }
 
@@ -232,11 +233,12 @@ impl Worker {
         generation: &Generation,
         known: &mut Known,
     ) -> Result<AfterHello, HandshakeError> {
-        let hello = self.handshaker.hello(stream).await?;
+        let hello = self.handshaker.hello(Socket::new(stream)).await?;
         let sni = hello.sni.clone();
         *known = Known { sni: sni.clone(), signature: Rc::clone(&hello.signature) };
         if let Some(to) = sni.as_deref().and_then(|name| generation.sites.passed_on(name)) {
             let (client, first_bytes) = hello.give_up()?;
+            let client = client.into_inner();
             return Ok(AfterHello::ToPass(ToPass { client, first_bytes, sni, to: Arc::clone(to) }));
         }
         self.handshaker

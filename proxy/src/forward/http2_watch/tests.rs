@@ -1,4 +1,4 @@
-//! Replaced paths, requests for bodies and reported refusals, frame by frame.
+//! Replaced paths and reported refusals, frame by frame.
 
 use super::*;
 
@@ -89,32 +89,6 @@ fn nothing_is_held_of_a_frame_that_the_library_refuses() {
         assert_eq!(watch.received(&[b'"'; 16_384], 0, || &paths), Received::AsTheyAre);
     }
     assert!(watch.held.is_empty());
-}
-
-#[test]
-fn bodies_are_asked_for_once_and_only_where_none_came() {
-    let (mut watch, paths) = (watch(), RawPaths::default());
-    let headers = |flags, stream| frame(frames::HEADERS, flags, stream, &fields(b"/"));
-    let received = [
-        PREFACE.to_vec(),
-        headers(END_HEADERS | END_STREAM, 1),
-        headers(END_HEADERS, 3),
-        headers(END_HEADERS, 5),
-        headers(END_HEADERS, 7),
-        frame(frames::DATA, 0, 5, b"x"),
-    ];
-    assert_eq!(watch.received(&received.concat(), 0, || &paths), Received::AsTheyAre);
-    // The response for stream 7, whose last byte is sent later.
-    let answers =
-        [frame(frames::HEADERS, END_HEADERS, 7, &[0x88]), frame(frames::DATA, 0, 7, b"hi")]
-            .concat();
-    watch.sent(&answers[..answers.len() - 1], |_| panic!("nothing is refused"));
-    assert!(watch.awaits_bodies());
-    assert_eq!(watch.ask_for_bodies(), None, "not inside a frame");
-    watch.sent(&answers[answers.len() - 1..], |_| panic!("nothing is refused"));
-    let expected = frame(frames::HEADERS, END_HEADERS, 3, b"\x08\x03100");
-    assert_eq!(watch.ask_for_bodies(), Some(expected));
-    assert!(!watch.awaits_bodies());
 }
 
 #[test]

@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 use crate::config::Config;
-use crate::forward::StreamExecutor;
+use crate::upstream::Executor;
 
 /// Answers each HTTP/2 request with its own body, and with trailers like those of gRPC.
 pub(super) async fn serve_http2(io: impl AsyncRead + AsyncWrite + Unpin + 'static) {
@@ -39,8 +39,7 @@ pub(super) async fn serve_http2(io: impl AsyncRead + AsyncWrite + Unpin + 'stati
         response.headers_mut().insert("x-te", te);
         Ok::<_, Infallible>(response)
     });
-    let served = server::Builder::new(StreamExecutor::new(DEADLINE))
-        .serve_connection(TokioIo::new(io), service);
+    let served = server::Builder::new(Executor).serve_connection(TokioIo::new(io), service);
     let _ = served.await;
 }
 

@@ -11,7 +11,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 use crate::config::Config;
-use crate::forward::StreamExecutor;
+use crate::upstream::Executor;
 
 /// The beginnings of the three messages of NTLM, in Base64.
 const FIRST: &str = "NTLM TlRMTVNTUAAB";
@@ -240,7 +240,7 @@ fn a_server_of_http2_is_asked_over_http1_where_it_wants_that() {
                     let reason = h2::Error::from(h2::Reason::HTTP_1_1_REQUIRED);
                     Err::<http::Response<Full<Bytes>>, _>(reason)
                 });
-                let executor = StreamExecutor::new(DEADLINE);
+                let executor = Executor;
                 let _ = server::Builder::new(executor)
                     .serve_connection(TokioIo::new(tls), service)
                     .await;

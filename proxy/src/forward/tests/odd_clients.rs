@@ -336,7 +336,8 @@ fn a_client_that_expects_100_gets_it_over_http2() {
         let mut head = fields(POST, b"/", false);
         head.extend(b"\x0f\x14\x0c100-continue");
         client.send(HEADERS, END_HEADERS, 1, &head).await;
-        assert_eq!(client.next().await, (HEADERS, END_HEADERS, b"\x08\x03100".to_vec()));
+        // `:status: 100`, compressed.
+        assert_eq!(client.next().await, (HEADERS, END_HEADERS, b"\x48\x82\x08\x01".to_vec()));
         client.send(DATA, END_STREAM, 1, b"hello").await;
         let (kind, _, answer) = client.next().await;
         assert_eq!((kind, answer[0]), (HEADERS, 0x88));

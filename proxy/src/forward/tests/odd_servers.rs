@@ -13,8 +13,8 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 use crate::config::Config;
-use crate::forward::StreamExecutor;
 use crate::http::body::RequestBody;
+use crate::upstream::Executor;
 use crate::upstream::Outgoing;
 
 fn group(server: &str, keys: &str) -> Arc<ServerGroup> {
@@ -208,7 +208,7 @@ async fn silent_grpc() -> String {
             let body = Silent(Some(Bytes::from_static(b"\0\0\0\0\x01x")));
             http::Response::builder().header("content-type", "application/grpc+proto").body(body)
         });
-        let executor = StreamExecutor::new(DEADLINE);
+        let executor = Executor;
         let _ =
             server::Builder::new(executor).serve_connection(TokioIo::new(stream), service).await;
     })

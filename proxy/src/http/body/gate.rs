@@ -15,8 +15,6 @@ pub(crate) struct Gate(Arc<Mutex<Inner>>);
 struct Inner {
     state: State,
     waker: Option<Waker>,
-    /// Sends `100 Continue` to the client, if nothing else does.
-    on_open: Option<Box<dyn FnOnce() + Send>>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -33,11 +31,6 @@ enum State {
 }
 
 impl Gate {
-    /// A gate that calls `on_open` when it opens.
-    pub(crate) fn calling(on_open: impl FnOnce() + Send + 'static) -> Self {
-        Self(Arc::new(Mutex::new(Inner { on_open: Some(Box::new(on_open)), ..Inner::default() })))
-    }
-
     /// The upstream asked for the body, or did not say anything within the time limit.
     pub(crate) fn open(&self) {
         self.advance(State::Open);
@@ -75,12 +68,7 @@ impl Gate {
     pub(super) fn poll_open(&self, cx: &mut Context<'_>) -> Poll<bool> {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match inner.state {
-            State::Open => {
-                if let Some(on_open) = inner.on_open.take() {
-                    on_open();
-                }
-                Poll::Ready(true)
-            }
+            State::Open => Poll::Ready(true),
             State::Refused => Poll::Ready(false),
             State::Waiting | State::Answered => {
                 inner.waker = Some(cx.waker().clone());

@@ -136,7 +136,7 @@ impl Body for RequestBody {
                     }
                     Err(error) => {
                         progress.failed.set(Some(Fault::Broken));
-                        Err(error.into())
+                        Err(error)
                     }
                 }))
             }

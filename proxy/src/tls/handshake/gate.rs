@@ -103,6 +103,10 @@ impl<IO> Gate<IO> {
         self.io
     }
 
+    pub(crate) fn get_mut(&mut self) -> &mut IO {
+        &mut self.io
+    }
+
     fn is_shut(&self) -> bool {
         self.shut.load(Relaxed)
     }

@@ -1,10 +1,9 @@
 use std::sync::Arc;
 
-use aws_lc_rs::hmac;
 use rustls::crypto::aws_lc_rs::default_provider;
-use zeroize::Zeroizing;
 
 use super::TicketSecret;
+use crate::tls::sha256::{Code, HmacKey};
 
 /// The keys of old and new tickets.
 #[derive(Clone, Default)]
@@ -28,7 +27,7 @@ pub(super) struct TicketKey {
     origin: Origin,
     pub(super) name: [u8; Self::NAME],
     /// HMAC-SHA256; wiped when dropped.
-    secret: hmac::Key,
+    secret: HmacKey,
 }
 
 impl TicketKey {
@@ -36,21 +35,15 @@ impl TicketKey {
     pub(super) const NAME: usize = 16;
 
     fn new(period: u64, origin: Origin, secret: &TicketSecret) -> Self {
-        let secret = hmac::Key::new(hmac::HMAC_SHA256, &secret[..]);
+        let secret = HmacKey::new(&secret[..]);
         let mut name = [0; Self::NAME];
-        name.copy_from_slice(&hmac::sign(&secret, b"name").as_ref()[..Self::NAME]);
+        name.copy_from_slice(&secret.sign([&b"name"[..]]).as_bytes()[..Self::NAME]);
         Self { period, origin, name, secret }
     }
 
     /// The AES-256 key of one ticket.
-    pub(super) fn derive(&self, context: &[u8; 32], salt: &[u8]) -> Zeroizing<[u8; 32]> {
-        let mut hmac = hmac::Context::with_key(&self.secret);
-        hmac.update(b"ticket");
-        hmac.update(context);
-        hmac.update(salt);
-        let mut key = Zeroizing::new([0; 32]);
-        key.copy_from_slice(hmac.sign().as_ref());
-        key
+    pub(super) fn derive(&self, context: &[u8; 32], salt: &[u8]) -> Code {
+        self.secret.sign([b"ticket", &context[..], salt])
     }
 }
 

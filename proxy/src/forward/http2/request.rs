@@ -1,0 +1,190 @@
+//! One request of an HTTP/2 connection, from its head to the end of its response.
+
+use std::error::Error;
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream, SendStream};
+use http::{Method, Request};
+use hyper::body::{Body, Frame, SizeHint};
+use tracing::debug;
+
+use crate::forward::response_body::ResponseBody;
+use crate::forward::stream::{Continue, announced_length, split};
+use crate::forward::{Client, exchange};
+use crate::http::body::{BodyError, ClientBody, StallTimer};
+
+/// Answers a request in a task of its own.
+pub(super) fn spawn(client: Rc<Client>, request: Request<RecvStream>, reply: SendResponse<Bytes>) {
+    // Boxed at once, because the future is large, and a new task is copied several times.
+    tokio::task::spawn_local(Box::pin(async move {
+        if let Err(reason) = serve(client, request, reply).await {
+            debug!(%reason, "stream ended early");
+        }
+    }));
+}
+
+async fn serve(
+    client: Rc<Client>,
+    request: Request<RecvStream>,
+    mut reply: SendResponse<Bytes>,
+) -> Result<(), h2::Error> {
+    // A request and its reset often arrive together, and a connection that is being ended still
+    // passes on the requests that it has read. No upstream is asked for those.
+    if let Poll::Ready(reset) = poll_fn(|cx| Poll::Ready(reply.poll_reset(cx))).await {
+        exchange::cancelled(client, request);
+        return Err(reset?.into());
+    }
+    let stall = StallTimer::new(client.forwarder.stream_stall);
+    let is_head = request.method() == Method::HEAD;
+    let (head, data) = request.into_parts();
+    let (body, mut proceed) = if data.is_end_stream() {
+        (ClientBody::default(), Continue::default())
+    } else {
+        Continue::before(Received { data, left: announced_length(&head.headers) }, &head.headers)
+    };
+    let response = {
+        let mut answer = pin!(exchange::exchange(client, Request::from_parts(head, body)));
+        let mut is_first = true;
+        poll_fn(|cx| {
+            if let Poll::Ready(Ok(response)) = answer.as_mut().poll(cx) {
+                return Poll::Ready(Ok(response));
+            }
+            if let Poll::Ready(interim) = proceed.poll_due(cx) {
+                reply.send_informational(interim)?;
+            }
+            if std::mem::take(&mut is_first) {
+                // The check above has asked to be woken by a reset.
+                return Poll::Pending;
+            }
+            Poll::Ready(Err(h2::Error::from(ready!(reply.poll_reset(cx))?)))
+        })
+        .await?
+    };
+    let (head, body) = split(response, is_head);
+    let to = reply
+        .send_response(head, body.is_none())
+        .inspect_err(|_| reply.send_reset(Reason::INTERNAL_ERROR))?;
+    let Some(body) = body else { return Ok(()) };
+    let mut sending = Sending { body, to, next: None, stall };
+    poll_fn(|cx| sending.poll(cx)).await
+}
+
+/// A response's body on its way to the client.
+struct Sending {
+    body: ResponseBody,
+    to: SendStream<Bytes>,
+    /// A part that waits for the client's flow control window.
+    next: Option<Bytes>,
+    /// Without it, a client could open streams and never open their windows. Each would hold a
+    /// response and an upstream connection, while pings keep the client's connection alive.
+    stall: StallTimer,
+}
+
+impl Sending {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        loop {
+            if let Some(data) = self.next.take_if(|data| data.is_empty() || self.to.capacity() > 0)
+            {
+                let is_last = self.body.is_end_stream();
+                self.stall.moved();
+                self.to.send_data(data, is_last)?;
+                if is_last {
+                    return Poll::Ready(Ok(()));
+                }
+            }
+            let moved = match self.next {
+                Some(_) => self.poll_window(cx)?.map(|()| false),
+                None => self.poll_body(cx)?,
+            };
+            match moved {
+                Poll::Ready(true) => return Poll::Ready(Ok(())),
+                Poll::Ready(false) => {}
+                Poll::Pending => return Poll::Ready(Err(ready!(self.to.poll_reset(cx))?.into())),
+            }
+        }
+    }
+
+    fn poll_window(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        match self.to.poll_capacity(cx) {
+            Poll::Ready(Some(capacity)) => Poll::Ready(capacity.map(drop)),
+            Poll::Ready(None) => Poll::Ready(Err(Reason::CANCEL.into())),
+            Poll::Pending => {
+                ready!(self.stall.poll_stalled(cx));
+                Poll::Ready(Err(self.reset(Reason::CANCEL)))
+            }
+        }
+    }
+
+    /// Takes the next part of the body. Ready with whether the response is complete.
+    fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, h2::Error>> {
+        Poll::Ready(match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            None => self.to.send_data(Bytes::new(), true).map(|()| true),
+            Some(Err(error)) => Err(self.reset(reason_of(&error))),
+            Some(Ok(frame)) => match frame.into_data().map_err(Frame::into_trailers) {
+                Ok(data) => {
+                    // Only data that is at hand claims a part of the connection's window. A claim
+                    // for data that never comes could keep all other streams waiting.
+                    self.to.reserve_capacity(1);
+                    self.next = Some(data);
+                    Ok(false)
+                }
+                Err(Ok(trailers)) => self.to.send_trailers(trailers).map(|()| true),
+                Err(Err(_unknown)) => Ok(false),
+            },
+        })
+    }
+
+    fn reset(&mut self, reason: Reason) -> h2::Error {
+        self.to.send_reset(reason);
+        reason.into()
+    }
+}
+
+/// The reason for which an HTTP/2 upstream has reset its stream, so that the client learns it.
+fn reason_of(error: &BodyError) -> Reason {
+    std::iter::successors(error.source(), |cause| (*cause).source())
+        .find_map(|cause| cause.downcast_ref::<h2::Error>()?.reason())
+        .unwrap_or(Reason::INTERNAL_ERROR)
+}
+
+/// A request's body. The library checks that it has the announced length.
+struct Received {
+    data: RecvStream,
+    left: Option<u64>,
+}
+
+impl Body for Received {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let frame = match ready!(self.data.poll_data(cx)) {
+            Some(data) => Some(data.map(|data| {
+                // This fails only if more is released than was received.
+                let _ = self.data.flow_control().release_capacity(data.len());
+                self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
+                Frame::data(data)
+            })),
+            None => {
+                ready!(self.data.poll_trailers(cx)).map(|all| all.map(Frame::trailers)).transpose()
+            }
+        };
+        Poll::Ready(frame.map(|frame| frame.map_err(|error| BodyError::Stream(error.into()))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.data.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.left.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}

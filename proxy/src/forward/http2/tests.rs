@@ -1,0 +1,236 @@
+//! Connections that rest between requests, with a client that must notice nothing of it.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+
+use h2::client::SendRequest;
+use http::{Request, Response};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::task::{spawn_local, yield_now};
+
+use super::*;
+use crate::forward::frames::{self, ACK, END_HEADERS, END_STREAM, write_frame};
+use crate::forward::tests::{Proxy, on_worker, read_request, serving};
+use crate::peers::connection::Protocol;
+
+/// A connection of the proxy that a test can make rest.
+struct Served(Rc<RefCell<Http2<DuplexStream>>>, Rc<RefCell<Option<std::task::Waker>>>);
+
+impl Served {
+    /// Its upstream answers with the request that it got.
+    async fn new() -> (Self, DuplexStream) {
+        let upstream = serving(|mut stream| async move {
+            while let Some(request) = read_request(&mut stream).await {
+                let (length, path) = (request.len(), request.split(' ').nth(1).unwrap());
+                let head = format!("HTTP/1.1 200 OK\r\nx-path: {path}\r\ncontent-length: {length}");
+                stream.write_all(format!("{head}\r\n\r\n{request}").as_bytes()).await.unwrap();
+            }
+        })
+        .await;
+        let proxy = Proxy::to(upstream);
+        let (theirs, ours) = tokio::io::duplex(1 << 16);
+        let client = proxy.forwarder.client(proxy.new_connection(Protocol::Http2));
+        let io = client.metered(ours);
+        let served = Self(Rc::new(RefCell::new(Http2::new(client, io))), Rc::default());
+        let (connection, waker) = (Rc::clone(&served.0), Rc::clone(&served.1));
+        spawn_local(poll_fn(move |cx| {
+            waker.replace(Some(cx.waker().clone()));
+            Pin::new(&mut *connection.borrow_mut()).poll(cx)
+        }));
+        (served, theirs)
+    }
+
+    /// Whether it rests when all tasks have had their turns.
+    async fn rest(&self) -> bool {
+        for _ in 0..20 {
+            yield_now().await;
+        }
+        let mut connection = self.0.borrow_mut();
+        let waker = self.1.borrow().clone().unwrap();
+        assert!(Pin::new(&mut *connection).poll(&mut Context::from_waker(&waker)).is_pending());
+        Pin::new(&mut *connection).rest();
+        waker.wake();
+        matches!(connection.state, State::Resting)
+    }
+}
+
+async fn exchange(
+    sender: &mut SendRequest<Bytes>,
+    request: Request<()>,
+    body: Bytes,
+) -> Response<String> {
+    poll_fn(|cx| sender.poll_ready(cx)).await.unwrap();
+    let (response, mut sending) = sender.send_request(request, body.is_empty()).unwrap();
+    if !body.is_empty() {
+        sending.send_data(body, true).unwrap();
+    }
+    let (head, mut body) = response.await.unwrap().into_parts();
+    let mut text = Vec::new();
+    while let Some(data) = body.data().await {
+        let data = data.unwrap();
+        body.flow_control().release_capacity(data.len()).unwrap();
+        text.extend(data);
+    }
+    Response::from_parts(head, String::from_utf8(text).unwrap())
+}
+
+/// The client's library checks windows and tables, and would end the connection.
+#[test]
+fn a_client_notices_nothing_of_any_number_of_rests() {
+    for (window, table) in [(65_535, 4096), (15 << 20, 65_536), (65_535, 0), (100_000, 100)] {
+        on_worker(async {
+            let (served, io) = Served::new().await;
+            let mut builder = h2::client::Builder::new();
+            builder.initial_connection_window_size(window).header_table_size(table);
+            let (mut sender, connection) = builder.handshake::<_, Bytes>(io).await.unwrap();
+            spawn_local(connection);
+            for round in 0..120_usize {
+                // Fields recur while they are in the table, and after they were dropped from it.
+                let fields = [
+                    ("x-same".to_owned(), "same".to_owned()),
+                    ("x-same-name".to_owned(), format!("{}", round % 7)),
+                    (format!("x-name-{}", round % 45), "v".repeat(1 + round % 45 * 3)),
+                    ("x-long".to_owned(), "<{".repeat(if round % 31 == 30 { 9000 } else { 9 })),
+                ];
+                let path = format!("/{}", round % 5);
+                let body = "b".repeat(if round % 10 == 3 { 3000 } else { 0 });
+                let mut request = Request::put(format!("https://example.org{path}"))
+                    .header("content-length", body.len());
+                for (name, value) in &fields {
+                    request = request.header(name, value);
+                }
+                let response = exchange(&mut sender, request.body(()).unwrap(), body.into()).await;
+                assert_eq!(response.headers()["x-path"], path);
+                for (name, value) in fields {
+                    assert!(response.body().contains(&format!("{name}: {value}\r\n")), "{round}");
+                }
+                if round % 4 != 1 {
+                    assert!(served.rest().await, "{window} {table} {round}");
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn the_window_for_requests_stays_whole() {
+    on_worker(async {
+        let (served, io) = Served::new().await;
+        let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
+        spawn_local(connection);
+        // Each body is too short for a window update, and together they are longer than the window.
+        for _ in 0..12 {
+            let request = Request::put("https://page.example.org/").body(()).unwrap();
+            let (response, mut sending) = sender.send_request(request, false).unwrap();
+            sending.reserve_capacity(400_000);
+            while sending.capacity() < 400_000 {
+                poll_fn(|cx| sending.poll_capacity(cx)).await.unwrap().unwrap();
+            }
+            sending.send_data(vec![0; 400_000].into(), true).unwrap();
+            drop((response.await.unwrap(), sending));
+            let mut has_rested = false;
+            for _ in 0..50 {
+                has_rested = has_rested || served.rest().await;
+            }
+            assert!(has_rested);
+        }
+    });
+}
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let mut frame = Vec::new();
+    write_frame(kind, flags, stream, payload, &mut frame);
+    frame
+}
+
+/// Returns the kinds of frames up to the first that `is_last`, and the payload of that one.
+async fn until(io: &mut DuplexStream, is_last: impl Fn(u8, u8) -> bool) -> (Vec<u8>, Vec<u8>) {
+    let mut kinds = Vec::new();
+    loop {
+        let mut head = [0; 9];
+        io.read_exact(&mut head).await.unwrap();
+        let mut payload = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
+        io.read_exact(&mut payload).await.unwrap();
+        kinds.push(head[3]);
+        if is_last(head[3], head[4]) {
+            return (kinds, payload);
+        }
+    }
+}
+
+#[test]
+fn nothing_unfinished_rests_and_late_frames_are_no_errors() {
+    const GET: &[u8] = b"\x82\x87\x84\x41\x0bexample.org";
+    const WHOLE: u8 = END_HEADERS | END_STREAM;
+    let ends = |kind, flags| kind == frames::DATA && flags & END_STREAM != 0;
+    on_worker(async {
+        let (served, mut io) = Served::new().await;
+        let opening = [frames::PREFACE, &frame(frames::SETTINGS, 0, 0, &[])].concat();
+        io.write_all(&[opening, frame(frames::HEADERS, WHOLE, 1, GET)].concat()).await.unwrap();
+        until(&mut io, ends).await;
+        assert!(!served.rest().await, "the proxy's settings are not acknowledged");
+        io.write_all(&frame(frames::SETTINGS, ACK, 0, &[])).await.unwrap();
+        assert!(served.rest().await);
+
+        // The host is the first entry of the table. The block is padded, and comes in two frames.
+        let request = [
+            frame(frames::HEADERS, END_STREAM | 8, 5, b"\x02\x82\x87\0\0"),
+            frame(frames::CONTINUATION, END_HEADERS, 5, b"\x84\xbe"),
+        ]
+        .concat();
+        let (last, others) = request.split_last().unwrap();
+        for byte in others {
+            io.write_u8(*byte).await.unwrap();
+            assert!(!served.rest().await);
+        }
+        io.write_u8(*last).await.unwrap();
+        let (kinds, body) = until(&mut io, ends).await;
+        assert_eq!(kinds, [frames::HEADERS, frames::DATA]);
+        assert!(String::from_utf8(body).unwrap().contains("host: example.org"));
+        assert!(served.rest().await);
+
+        let late = [
+            frame(frames::WINDOW_UPDATE, 0, 1, &[0, 0, 0, 9]),
+            frame(frames::RST_STREAM, 0, 5, &[0, 0, 0, 8]),
+            frame(frames::PING, 0, 0, b"12345678"),
+        ];
+        io.write_all(&late.concat()).await.unwrap();
+        let answer = until(&mut io, |kind, _| kind == frames::PING).await;
+        assert_eq!(answer, (vec![frames::PING], b"12345678".to_vec()));
+        assert!(served.rest().await);
+
+        // A stream's number can't be used again.
+        io.write_all(&frame(frames::HEADERS, WHOLE, 3, GET)).await.unwrap();
+        let (_, farewell) = until(&mut io, |kind, _| kind == frames::GOAWAY).await;
+        assert_eq!(farewell[..8], [0, 0, 0, 5, 0, 0, 0, 1]);
+    });
+}
+
+#[test]
+fn a_resting_connection_is_closed_in_order() {
+    on_worker(async {
+        let (served, io) = Served::new().await;
+        let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
+        let connection = spawn_local(connection);
+        let request = Request::get("https://example.org/").body(()).unwrap();
+        exchange(&mut sender, request, Bytes::new()).await;
+        assert!(served.rest().await);
+        Pin::new(&mut *served.0.borrow_mut()).close();
+        served.1.borrow().as_ref().unwrap().wake_by_ref();
+        connection.await.unwrap().unwrap();
+    });
+}
+
+#[test]
+fn the_proxys_own_answer_to_head_has_a_length_and_no_body() {
+    on_worker(async {
+        let (_served, io) = Served::new().await;
+        let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
+        spawn_local(connection);
+        let request = Request::head("https://unknown.example/").body(()).unwrap();
+        let response = exchange(&mut sender, request, Bytes::new()).await;
+        assert_eq!((response.status().as_u16(), &**response.body()), (421, ""));
+        assert_ne!(response.headers()["content-length"], "0");
+        assert!(response.headers().contains_key("date"));
+    });
+}

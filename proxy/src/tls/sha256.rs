@@ -1,0 +1,178 @@
+//! The hashes and the key schedule of the usual cipher suite of TLS 1.3.
+//!
+//! A handshake has some thirty HMACs of one block. AWS-LC sets up, copies and wipes a context of
+//! more than a kilobyte for each, which takes longer than the hashing. The states of `hmac` and
+//! `sha2` are a tenth of that, and are wiped, too.
+
+use hmac::digest::CtOutput;
+use hmac::{Hmac, KeyInit, Mac};
+use rustls::crypto::CipherSuiteCommon;
+use rustls::crypto::aws_lc_rs::cipher_suite;
+use rustls::crypto::hash::{self, HashAlgorithm, Output};
+use rustls::crypto::hmac::Tag;
+use rustls::crypto::tls13::{Hkdf, HkdfExpander, OkmBlock, OutputLengthError};
+use rustls::{SupportedCipherSuite, Tls13CipherSuite};
+use sha2::{Digest, Sha256};
+
+const LENGTH: usize = 32;
+
+/// rustls's suite of this name, with the SHA-256 of this file.
+pub(super) static TLS13_AES_128_GCM_SHA256: SupportedCipherSuite = {
+    let SupportedCipherSuite::Tls13(theirs) = cipher_suite::TLS13_AES_128_GCM_SHA256 else {
+        panic!("it is a suite of TLS 1.3");
+    };
+    SupportedCipherSuite::Tls13(&Tls13CipherSuite {
+        common: CipherSuiteCommon {
+            suite: theirs.common.suite,
+            hash_provider: &Provider,
+            confidentiality_limit: theirs.common.confidentiality_limit,
+        },
+        hkdf_provider: &Provider,
+        aead_alg: theirs.aead_alg,
+        quic: theirs.quic,
+    })
+};
+
+/// The result of HMAC-SHA256. It is wiped when it is dropped.
+pub(super) type Code = CtOutput<Hmac<Sha256>>;
+
+/// HMAC-SHA256 with a key.
+#[derive(Clone)]
+pub(super) struct HmacKey(Hmac<Sha256>);
+
+impl HmacKey {
+    pub(super) fn new(key: &[u8]) -> Self {
+        Self(Hmac::new_from_slice(key).expect("HMAC takes keys of any length"))
+    }
+
+    /// The HMAC of these parts, one after the other.
+    pub(super) fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> Code {
+        let mut hmac = self.0.clone();
+        parts.into_iter().for_each(|part| hmac.update(part));
+        hmac.finalize()
+    }
+}
+
+struct Provider;
+
+/// RFC 5869.
+impl Hkdf for Provider {
+    fn extract_from_zero_ikm(&self, salt: Option<&[u8]>) -> Box<dyn HkdfExpander> {
+        self.extract_from_secret(salt, &[0; LENGTH])
+    }
+
+    fn extract_from_secret(&self, salt: Option<&[u8]>, secret: &[u8]) -> Box<dyn HkdfExpander> {
+        let extracted = HmacKey::new(salt.unwrap_or(&[0; LENGTH])).sign([secret]);
+        Box::new(HmacKey::new(extracted.as_bytes()))
+    }
+
+    fn expander_for_okm(&self, okm: &OkmBlock) -> Box<dyn HkdfExpander> {
+        Box::new(HmacKey::new(okm.as_ref()))
+    }
+
+    fn hmac_sign(&self, key: &OkmBlock, message: &[u8]) -> Tag {
+        Tag::new(HmacKey::new(key.as_ref()).sign([message]).as_bytes())
+    }
+}
+
+impl HkdfExpander for HmacKey {
+    fn expand_slice(&self, info: &[&[u8]], output: &mut [u8]) -> Result<(), OutputLengthError> {
+        let blocks = u8::try_from(output.len().div_ceil(LENGTH)).map_err(|_| OutputLengthError)?;
+        let mut before: &[u8] = &[];
+        for (number, block) in (1..=blocks).zip(output.chunks_mut(LENGTH)) {
+            let number = [number];
+            let code =
+                self.sign([before].into_iter().chain(info.iter().copied()).chain([&number[..]]));
+            block.copy_from_slice(&code.as_bytes()[..block.len()]);
+            before = block;
+        }
+        Ok(())
+    }
+
+    fn expand_block(&self, info: &[&[u8]]) -> OkmBlock {
+        OkmBlock::new(self.sign(info.iter().copied().chain([&[1][..]])).as_bytes())
+    }
+
+    fn hash_len(&self) -> usize {
+        LENGTH
+    }
+}
+
+impl hash::Hash for Provider {
+    fn start(&self) -> Box<dyn hash::Context> {
+        Box::new(Transcript(Sha256::new()))
+    }
+
+    fn hash(&self, data: &[u8]) -> Output {
+        Output::new(&Sha256::digest(data))
+    }
+
+    fn output_len(&self) -> usize {
+        LENGTH
+    }
+
+    fn algorithm(&self) -> HashAlgorithm {
+        HashAlgorithm::SHA256
+    }
+}
+
+struct Transcript(Sha256);
+
+impl hash::Context for Transcript {
+    fn fork_finish(&self) -> Output {
+        Output::new(&self.0.clone().finalize())
+    }
+
+    fn fork(&self) -> Box<dyn hash::Context> {
+        Box::new(Self(self.0.clone()))
+    }
+
+    fn finish(self: Box<Self>) -> Output {
+        // Not moved out, so that the state is wiped where it is.
+        self.fork_finish()
+    }
+
+    fn update(&mut self, data: &[u8]) {
+        self.0.update(data);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_is_as_aws_lc_computes_it() {
+        let suites = [TLS13_AES_128_GCM_SHA256, cipher_suite::TLS13_AES_128_GCM_SHA256];
+        for length in (0..200).chain([255 * LENGTH, 255 * LENGTH + 1]) {
+            let bytes: Vec<u8> = (0..length).map(|at| (at * 7 + length) as u8).collect();
+            let short = &bytes[..length.min(64)];
+            let [ours, theirs] = suites.map(|suite| {
+                let suite = suite.tls13().unwrap();
+                let (hkdf, hash) = (suite.hkdf_provider, suite.common.hash_provider);
+                let okm = OkmBlock::new(short);
+                let mut all = Vec::new();
+                for expander in [
+                    hkdf.extract_from_zero_ikm(None),
+                    hkdf.extract_from_zero_ikm(Some(short)),
+                    hkdf.extract_from_secret(Some(short), &bytes),
+                    hkdf.expander_for_okm(&okm),
+                ] {
+                    let mut output = vec![0; length.max(1)];
+                    let fits = expander.expand_slice(&[b"a", short], &mut output).is_ok();
+                    all.push(if fits { output } else { Vec::new() });
+                    all.push(expander.expand_block(&[short, b"b"]).as_ref().to_vec());
+                }
+                all.push(hkdf.hmac_sign(&okm, &bytes).as_ref().to_vec());
+                let mut transcript = hash.start();
+                transcript.update(&bytes);
+                let mut fork = transcript.fork();
+                fork.update(short);
+                let hashes = [hash.hash(&bytes), transcript.fork_finish(), fork.finish()];
+                all.extend(hashes.map(|hash| hash.as_ref().to_vec()));
+                all
+            });
+            assert_eq!(ours, theirs, "{length}");
+        }
+    }
+}
