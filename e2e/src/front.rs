@@ -10,6 +10,8 @@ use crate::address;
 use crate::stack::Stack;
 use crate::{Program, binary, run};
 
+const CERTIFICATE: &str = "localhost.pem";
+
 /// `hsm-proxy run` with the cluster of a `dev`, and its messages to the service manager.
 #[derive(Debug)]
 pub struct Front {
@@ -40,18 +42,43 @@ impl Front {
     ///
     /// If it isn't ready in time.
     pub fn start_by(
-        mut command: Command,
+        command: Command,
         address: SocketAddr,
         stack: &Stack,
         directory: &Path,
         to: &str,
     ) -> Self {
-        let certificate = directory.join("localhost.pem");
-        std::fs::copy(stack.state_dir().join("localhost.pem"), &certificate)
-            .expect("a certificate");
+        let text = configuration(stack, &directory.join(CERTIFICATE), address, to);
+        Self::run(command, address, stack, directory, &text)
+    }
+
+    /// Starts it with what `change` makes of the usual configuration, which has this address.
+    ///
+    /// # Panics
+    ///
+    /// If it isn't ready in time.
+    pub fn start_with(
+        stack: &Stack,
+        directory: &Path,
+        to: &str,
+        change: impl FnOnce(String, SocketAddr) -> String,
+    ) -> Self {
+        let [address] = address::free();
+        let text = change(configuration(stack, &directory.join(CERTIFICATE), address, to), address);
+        Self::run(Command::new(binary("hsm-proxy")), address, stack, directory, &text)
+    }
+
+    fn run(
+        mut command: Command,
+        address: SocketAddr,
+        stack: &Stack,
+        directory: &Path,
+        configuration: &str,
+    ) -> Self {
+        let certificate = directory.join(CERTIFICATE);
+        std::fs::copy(stack.state_dir().join(CERTIFICATE), &certificate).expect("a certificate");
         let file = directory.join("proxy.toml");
-        std::fs::write(&file, configuration(stack, &certificate, address, to))
-            .expect("a directory");
+        std::fs::write(&file, configuration).expect("a directory");
         let notified = UnixDatagram::bind(directory.join("notify")).expect("a socket");
         notified.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket");
         command
@@ -93,6 +120,18 @@ impl Front {
         let microseconds = began.strip_prefix("RELOADING=1\nMONOTONIC_USEC=");
         assert!(microseconds.is_some_and(|number| number.parse::<u64>().is_ok()), "{began}");
         self.next_message()
+    }
+
+    /// Waits until another process has taken over, and returns its id.
+    ///
+    /// # Panics
+    ///
+    /// If there is any other message.
+    #[track_caller]
+    pub fn successor(&self) -> i32 {
+        let message = self.next_message();
+        let pid = message.strip_prefix("MAINPID=").and_then(|rest| rest.strip_suffix("\nREADY=1"));
+        pid.and_then(|pid| pid.parse().ok()).unwrap_or_else(|| panic!("{message}"))
     }
 
     /// The response to a request by curl.

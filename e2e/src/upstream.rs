@@ -5,8 +5,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// Answers `GET /` with its page, if it has one, `GET /bytes/N` with N bytes, `POST` with the
-/// number of bytes in the body, and anything else with the headers of the request as they arrived.
+/// Answers `GET /` with its page, if it has one, `GET /bytes/N` with N bytes, `/echo` with the
+/// request's body, any other `POST` with the number of bytes in its body, and anything else with
+/// the headers of the request as they arrived.
 #[derive(Debug)]
 pub struct Upstream {
     address: SocketAddr,
@@ -79,8 +80,13 @@ fn serve(stream: &TcpStream, requests: &AtomicUsize, page: &str) -> std::io::Res
             }
         }
         requests.fetch_add(1, Ordering::Relaxed);
-        let taken = take_body(&head, &mut reader)?;
         let target = head.split(' ').nth(1).unwrap_or_default();
+        if let Some(length) = length(&head).filter(|_| target == "/echo") {
+            write!(writer, "HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n")?;
+            std::io::copy(&mut reader.by_ref().take(length), &mut writer)?;
+            continue;
+        }
+        let taken = take_body(&head, &mut reader)?;
         if let Some(length) =
             target.strip_prefix("/bytes/").and_then(|digits| digits.parse::<u64>().ok())
         {
@@ -101,17 +107,22 @@ fn serve(stream: &TcpStream, requests: &AtomicUsize, page: &str) -> std::io::Res
     }
 }
 
+fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+    head.lines().find_map(|line| {
+        let (key, value) = line.split_once(':')?;
+        key.eq_ignore_ascii_case(name).then(|| value.trim())
+    })
+}
+
+fn length(head: &str) -> Option<u64> {
+    header(head, "content-length")?.parse().ok()
+}
+
 fn take_body(head: &str, reader: &mut impl BufRead) -> std::io::Result<u64> {
-    let header = |name: &str| {
-        head.lines().find_map(|line| {
-            let (key, value) = line.split_once(':')?;
-            key.eq_ignore_ascii_case(name).then(|| value.trim().to_owned())
-        })
-    };
-    if let Some(length) = header("content-length").and_then(|value| value.parse::<u64>().ok()) {
+    if let Some(length) = length(head) {
         return std::io::copy(&mut reader.take(length), &mut std::io::sink());
     }
-    if header("transfer-encoding").is_none() {
+    if header(head, "transfer-encoding").is_none() {
         return Ok(0);
     }
     let mut total = 0;

@@ -11,13 +11,6 @@ use hsm_e2e::front::{configuration, replace};
 use hsm_e2e::{Front, Load, Orphan, Stack, Upstream, binary, self_signed, tool, wait};
 use rustix::process::Signal;
 
-/// The process that has taken over, according to the message to the service manager.
-fn successor(front: &Front) -> i32 {
-    let message = front.next_message();
-    let pid = message.strip_prefix("MAINPID=").and_then(|rest| rest.strip_suffix("\nREADY=1"));
-    pid.and_then(|pid| pid.parse().ok()).unwrap_or_else(|| panic!("{message}"))
-}
-
 #[test]
 fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
     let (stack, directory, upstream) =
@@ -27,7 +20,7 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
     load.go_on();
 
     front.program().signal(Signal::USR2);
-    let second = Orphan(successor(&front));
+    let second = Orphan(front.successor());
     assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0), "the first one has drained");
     load.go_on();
 
@@ -43,7 +36,7 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
     replace(&front.file, good);
     assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
     second.signal(Signal::USR2);
-    let third = Orphan(successor(&front));
+    let third = Orphan(front.successor());
     second.gone();
     load.go_on();
     load.end();
@@ -66,7 +59,7 @@ fn a_certificate_that_is_better_than_its_file_is_handed_on() {
     assert!(message.contains("but for a certificate"), "{message}");
 
     front.program().signal(Signal::USR2);
-    let second = Orphan(successor(&front));
+    let second = Orphan(front.successor());
     assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0));
     // These clients trust only the former certificate.
     let load = Load::start(front.address, &stack.ca());

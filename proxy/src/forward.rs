@@ -13,6 +13,7 @@ mod frames;
 mod hpack;
 mod http2;
 mod http2_watch;
+mod http3;
 mod inspect;
 mod metered;
 mod own_address;
@@ -37,7 +38,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, Request, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -94,6 +95,8 @@ struct Client {
     activity: Arc<Activity>,
     role: Role,
     forwarding: Forwarding,
+    /// What responses tell about HTTP/3.
+    alt_svc: Option<HeaderValue>,
     /// Set by the request that switched protocols.
     tunnel: Rc<RefCell<Option<Tunnel>>>,
     /// For a load balancer's connection: the client whose request came last. It often has the next
@@ -123,6 +126,7 @@ impl Client {
             recorder: Rc::clone(&self.recorder),
             activity: Arc::clone(&self.activity),
             role: self.role,
+            alt_svc: self.alt_svc.clone(),
             tunnel: Rc::clone(&self.tunnel),
             behind: None,
         });
@@ -229,6 +233,7 @@ impl Forwarder {
         Rc::new(Client {
             forwarder: Rc::clone(self),
             forwarding: Forwarding::of(&connection),
+            alt_svc: sites.alt_svc.value(connection.local.port()),
             activity: Arc::new(Activity::new()),
             role,
             behind: sites.load_balancers.include(connection.remote.ip()).then(RefCell::default),
@@ -243,7 +248,7 @@ impl Forwarder {
     fn ended(&self, client: &Client, ended: Result<(), Ended>) {
         let activity = &client.activity;
         if let Some(abuse) = activity.abuse() {
-            client.recorder.abused(client.connection.remote, abuse);
+            client.recorder.abused(&client.connection, abuse);
             self.clients.abused(client.connection.remote.ip(), abuse, &self.limits);
         }
         if let (Err(Ended::SlowHead), true) = (&ended, activity.has_begun_head()) {

@@ -1,5 +1,6 @@
 //! HTTP messages: their heads, bodies and compression, and what the proxy answers itself.
 
+pub(crate) mod alt_svc;
 pub(crate) mod authority;
 pub(crate) mod body;
 pub(crate) mod compression;

@@ -22,6 +22,7 @@ mod observe;
 mod outgoing;
 mod peers;
 mod process;
+mod quic;
 mod shutdown;
 mod signing;
 mod sites;

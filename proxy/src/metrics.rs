@@ -15,6 +15,7 @@ mod log_lines;
 mod lookups;
 mod page;
 mod passthroughs;
+mod quic;
 mod refusals;
 mod reloads;
 mod requests;
@@ -35,6 +36,7 @@ pub(crate) use log_lines::{LogLine, LogLines};
 pub(crate) use lookups::{Lookup, Lookups};
 pub(crate) use page::{Page, quoted};
 pub(crate) use passthroughs::Passed;
+pub(crate) use quic::QuicEvent;
 pub(crate) use refusals::{RefusedConnection, RefusedRequest};
 pub(crate) use reloads::Counted as CountedGeneration;
 pub(crate) use requests::SiteRequests;
@@ -87,6 +89,7 @@ areas! {
     refusals: refusals::Refusals,
     passthroughs: passthroughs::PassedConnections,
     abuses: abuses::Abuses,
+    quic: quic::Quic,
 }
 
 impl Metrics {

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use crate::certs::choice::Certificates;
 use crate::challenges::Challenges;
 use crate::config::{Destination, HostPattern};
+use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
 use crate::http::policy::HttpPolicy;
 use crate::http::respond;
@@ -40,6 +41,8 @@ pub struct Sites {
     passthroughs: Passthroughs,
     /// The load balancers that may tell the address of a request's client.
     pub(crate) load_balancers: LoadBalancers,
+    /// What all sites tell their clients about HTTP/3.
+    pub(crate) alt_svc: AltSvc,
 }
 
 /// A site: its host names, its certificates, and where its requests go.

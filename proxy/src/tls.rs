@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
+use quinn_proto::crypto::rustls::QuicServerConfig;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::{self, cipher_suite};
 use rustls::server::{
@@ -28,7 +29,17 @@ use crate::sites::{Site, Sites};
 /// TLS 1.2 is never on without 1.3: see "What is not configurable" in `docs/configuration.md`.
 pub(crate) struct Tls {
     pub(crate) sites: Arc<Sites>,
-    by_policy: HashMap<TlsPolicy, Configs>,
+    /// For TCP, and for QUIC.
+    by_policy: HashMap<TlsPolicy, [Configs; 2]>,
+    /// Protects the first packets of QUIC, before a site is known.
+    quic_initial: Arc<QuicServerConfig>,
+}
+
+/// What carries a client's TLS.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Carrier {
+    Tcp,
+    Quic,
 }
 
 /// The configurations for sites with the same policy.
@@ -65,20 +76,26 @@ impl Tls {
             if !by_policy.contains_key(&site.policy) {
                 let configs =
                     Configs::new(&site.policy, Arc::clone(sites), tickets.ticketer(&site.policy))?;
-                by_policy.insert(site.policy.clone(), configs);
+                let of_quic = configs.for_quic();
+                by_policy.insert(site.policy.clone(), [configs, of_quic]);
             }
         }
-        Ok(Self { sites: Arc::clone(sites), by_policy })
+        let policy = TlsPolicy::default();
+        let any = Configs::new(&policy, Arc::default(), tickets.ticketer(&policy))?.by_our_order;
+        let quic_initial = QuicServerConfig::try_from(any)
+            .map_err(|error| rustls::Error::General(error.to_string()))?;
+        Ok(Self { sites: Arc::clone(sites), by_policy, quic_initial: Arc::new(quic_initial) })
     }
 
     /// The configuration for a client of this site; `None` if the site is not one of
     /// [`Tls::sites`].
-    pub(crate) fn for_client(
+    fn for_client(
         &self,
         hello: &ClientHello<'_>,
         site: &Site,
+        carrier: Carrier,
     ) -> Option<Arc<ServerConfig>> {
-        self.by_policy.get(&site.policy).map(|configs| configs.for_client(hello))
+        self.by_policy.get(&site.policy).map(|configs| configs[carrier as usize].for_client(hello))
     }
 }
 
@@ -113,6 +130,15 @@ impl Configs {
         let by_their_order = Arc::new(config.clone());
         config.ignore_client_order = true;
         Ok(Self { by_our_order: Arc::new(config), by_their_order })
+    }
+
+    fn for_quic(&self) -> Self {
+        let of = |config: &ServerConfig| {
+            let mut config = config.clone();
+            config.alpn_protocols = vec![b"h3".to_vec()];
+            Arc::new(config)
+        };
+        Self { by_our_order: of(&self.by_our_order), by_their_order: of(&self.by_their_order) }
     }
 
     /// Returns the configuration for a client. A client that puts ChaCha20-Poly1305 first has no

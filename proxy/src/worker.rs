@@ -2,6 +2,7 @@
 //! connections and upstreams.
 
 mod client;
+mod datagrams;
 pub(crate) mod listener;
 mod passed;
 
@@ -34,6 +35,7 @@ use crate::metrics::Metrics;
 use crate::observe::access_log::Lines;
 use crate::observe::traces::{Exporters, Tracer};
 use crate::peers::connection::ClientConnection;
+use crate::quic::{self, Port};
 use crate::shutdown::{Shutdown, ShutdownHandle};
 use crate::signing::SigningBudget;
 use crate::signing::keys::KeySource;
@@ -44,6 +46,7 @@ use crate::tls::handshake::{FailureLog, Handshaker};
 use crate::upstream::{Addresses, check_health};
 
 use client::ListenerInfo;
+use datagrams::QuicLoad;
 
 /// How many stacks a worker keeps for the next burst of handshakes: 32 MiB of address space, of
 /// which about a third is in memory.
@@ -87,6 +90,10 @@ pub(crate) enum WorkerCommand {
     Listen(StdListener, Entrance),
     /// Accept the connections that are already waiting at this address, and close its sockets.
     Close(SocketAddr, CloseSignal),
+    /// Serve QUIC on this socket of the port's bank, too.
+    ListenUdp(Arc<Port>, usize),
+    /// End the connections of QUIC at this address in order, and then close its sockets.
+    CloseUdp(SocketAddr),
     /// Send copies of all listening sockets.
     Share(mpsc::UnboundedSender<StdListener>),
 }
@@ -191,6 +198,7 @@ struct Worker {
     shared: Arc<Shared>,
     handshaker: Handshaker,
     current: RefCell<Current>,
+    quic: QuicLoad,
     shutdown: Shutdown,
 }
 
@@ -206,6 +214,7 @@ struct Serving {
     generation: Arc<Generation>,
     forwarder: Rc<Forwarder>,
     recorder: Rc<Recorder>,
+    quic: Arc<quinn_proto::TransportConfig>,
     /// Requests the connections of this generation to finish.
     retire: ShutdownHandle,
     retired: Shutdown,
@@ -234,7 +243,16 @@ impl Serving {
         let tracer = generation.traces.as_ref().map(|traces| Tracer::new(Arc::clone(traces)));
         let recorder = Rc::new(Recorder::new(Arc::clone(metrics), lines, tracer));
         let (retire, retired) = Shutdown::new();
-        Self { generation, forwarder, recorder, retire, retired, addresses: RefCell::default() }
+        let quic = quic::transport_settings(&generation.limits, &generation.timeouts);
+        Self {
+            generation,
+            forwarder,
+            recorder,
+            quic,
+            retire,
+            retired,
+            addresses: RefCell::default(),
+        }
     }
 
     /// Returns what is needed to serve a new connection with this generation's settings.
@@ -260,7 +278,7 @@ impl Worker {
         let generation = Arc::clone(&generations.borrow_and_update());
         let serving = Rc::new(Serving::new(generation, &shared.metrics, None));
         let current = RefCell::new(Current { generations, serving, earlier: VecDeque::new() });
-        Rc::new(Self { shared, handshaker, current, shutdown })
+        Rc::new(Self { shared, handshaker, current, quic: QuicLoad::default(), shutdown })
     }
 
     /// Returns the generation that serves a new connection.
@@ -315,6 +333,7 @@ impl Worker {
         };
         let following = tokio::task::spawn_local(Rc::clone(&self).follow_reloads());
         let mut listening = HashMap::<SocketAddr, Vec<Listening>>::new();
+        let mut by_udp = Vec::<(SocketAddr, ShutdownHandle)>::new();
         let mut accepting = JoinSet::new();
         let mut shutdown = self.shutdown.clone();
         loop {
@@ -348,6 +367,18 @@ impl Worker {
                         task.abort();
                     }
                 }
+                WorkerCommand::ListenUdp(port, slot) => {
+                    let listener =
+                        quic::Listener::new(port, slot, Arc::clone(&self.shared.metrics))?;
+                    let (handle, stop) = Shutdown::new();
+                    by_udp.push((listener.address(), handle));
+                    let serving = Rc::clone(&self).serve_datagrams(listener, stop, alive.clone());
+                    tokio::task::spawn_local(serving);
+                }
+                WorkerCommand::CloseUdp(address) => {
+                    let closed = by_udp.extract_if(.., |(at, _)| *at == address);
+                    closed.for_each(|(_, handle)| handle.request());
+                }
                 WorkerCommand::Share(to) => {
                     let copies = listening.values().flatten().map(|listening| &listening.copy);
                     for copy in copies.chain(admin.as_ref().map(|(copy, _)| copy)) {
@@ -359,6 +390,7 @@ impl Worker {
         }
         drop(alive);
         self.retire_all();
+        by_udp.iter().for_each(|(_, handle)| handle.request());
         listening.into_values().flatten().for_each(Listening::stop);
         while let Some(ended) = accepting.join_next().await {
             ended.map_err(io::Error::other)?;

@@ -19,7 +19,7 @@ pub(crate) struct Tool {
 }
 
 /// All programs that tests need.
-pub(crate) const TOOLS: [Tool; 45] = [
+pub(crate) const TOOLS: [Tool; 46] = [
     Tool {
         program: "curl",
         package: "curl",
@@ -47,6 +47,7 @@ pub(crate) const TOOLS: [Tool; 45] = [
         tests: "the comparison in docs/http-behaviour.md",
     },
     Tool { program: "h2load", package: "nghttp2-client", tests: "HTTP/2 load by a foreign client" },
+    Tool { program: "gtlsclient", package: "ngtcp2-client", tests: "HTTP/3 by a foreign client" },
     Tool { program: "wrk", package: "wrk", tests: "HTTP/1.1 load by a foreign client" },
     Tool { program: "chromium", package: "chromium", tests: "the status page in a browser" },
     Tool { program: "systemd-analyze", package: "systemd", tests: "how exposed the units are" },

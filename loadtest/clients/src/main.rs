@@ -1,5 +1,5 @@
-//! Attackers, idle connections, a bystander, and load for hsm-kms: clients of `cargo xtask bench`.
-//! Never shipped.
+//! Attackers, idle connections, a bystander, load by HTTP/3 and for hsm-kms: clients of
+//! `cargo xtask bench`. Never shipped.
 
 mod bystander;
 mod flood;
@@ -14,6 +14,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use hsm_bench_clients::http3;
 
 use flood::Kind;
 use tls::Target;
@@ -61,6 +62,21 @@ enum Command {
         #[arg(long, default_value_t = 200)]
         per_second: u32,
     },
+    /// Makes requests of HTTP/3 without a pause, and reports their number.
+    Http3 {
+        #[command(flatten)]
+        server: Server,
+        #[arg(long)]
+        seconds: u64,
+        #[arg(long)]
+        connections: usize,
+        /// Requests at a time on each connection.
+        #[arg(long, default_value_t = 1)]
+        streams: usize,
+        /// How many times these are repeated on one connection.
+        #[arg(long, default_value_t = u64::MAX)]
+        rounds: u64,
+    },
     /// Encrypts and decrypts by the KMS, Transit or XKS API, and checks the replies.
     Kms(kms::Load),
 }
@@ -97,6 +113,24 @@ fn run(command: &Command) -> Result<(), Error> {
             let target = target(server, false)?.from(Ipv4Addr::new(127, 0, 0, 2));
             bystander::run(&target, Duration::from_secs(*seconds), *per_second)
         }
+        &Command::Http3 { ref server, seconds, connections, streams, rounds } => {
+            let plan = http3::Plan { connections, streams, rounds };
+            load_by_http3(server, plan, Duration::from_secs(seconds)).map_err(|error| error as Error)
+        }
         Command::Kms(load) => load.run(),
     }
+}
+
+fn load_by_http3(server: &Server, plan: http3::Plan, time: Duration) -> Result<(), http3::Error> {
+    let load = http3::Load::start(server.connect, &http3::trusting(&server.ca)?, plan)?;
+    std::thread::sleep(time);
+    let tally = load.end();
+    let report = serde_json::json!({
+        "connections": tally.connections,
+        "requests": tally.requests,
+        "failed": tally.failed,
+        "failure": tally.failure,
+    });
+    println!("{report}");
+    Ok(())
 }

@@ -149,7 +149,7 @@ pub fn main() -> ExitCode {
 
 /// Libraries that write a log line for much of what clients and servers send, without a limit. The
 /// proxy reports what is important of it in its own lines, whose number is limited.
-const TALKATIVE: [&str; 4] = ["rustls", "tokio_rustls", "h2", "hyper"];
+const TALKATIVE: [&str; 5] = ["rustls", "tokio_rustls", "h2", "hyper", "quinn_proto"];
 
 /// Logs to stderr. `RUST_LOG` chooses what.
 fn start_logging(default: &str) {
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn what_libraries_say_of_clients_is_left_out_unless_it_is_asked_for() {
-        let bounded = "rustls=error,tokio_rustls=error,h2=error,hyper=error";
+        let bounded = "rustls=error,tokio_rustls=error,h2=error,hyper=error,quinn_proto=error";
         for wanted in ["info", "warn", "hsm_proxy=debug,info"] {
             assert_eq!(log_filter(wanted), format!("{wanted},{bounded}"));
         }
@@ -268,7 +268,7 @@ mod tests {
         }
         assert_eq!(
             log_filter("info,h2=debug"),
-            "info,h2=debug,rustls=error,tokio_rustls=error,hyper=error"
+            "info,h2=debug,rustls=error,tokio_rustls=error,hyper=error,quinn_proto=error"
         );
         assert!(EnvFilter::try_new(log_filter("info")).is_ok());
     }

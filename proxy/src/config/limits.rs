@@ -30,6 +30,9 @@ pub struct Limits {
     // by default.
     #[serde(deserialize_with = "whole_number::<1, 30_000, _, _>")]
     pub handshakes: usize,
+    /// Handshakes of QUIC in progress from which on new clients must first prove their addresses.
+    #[serde(deserialize_with = "whole_number::<0, 30_000, _, _>")]
+    pub quic_retry_above: usize,
     /// Full handshakes of the process from their key exchange to their signature; resumed ones
     /// don't count.
     #[serde(deserialize_with = "whole_number::<1, 30_000, _, _>")]
@@ -55,11 +58,11 @@ pub struct Limits {
     /// Header fields of a request.
     #[serde(deserialize_with = "whole_number::<10, 10_000, _, _>")]
     pub headers: usize,
-    /// Concurrent streams of an HTTP/2 connection.
+    /// Concurrent streams of a connection of HTTP/2 or HTTP/3.
     #[serde(deserialize_with = "whole_number::<1, 100_000, _, _>")]
     pub http2_streams: u32,
-    /// Streams that a client of HTTP/2 may reset in a second, on one connection and before they
-    /// were answered; twice as many at once.
+    /// Streams that a client of HTTP/2 or HTTP/3 may reset in a second, on one connection and before
+    /// they were answered; twice as many at once.
     #[serde(deserialize_with = "whole_number::<1, 1_000_000, _, _>")]
     pub http2_resets: u32,
     /// Connections that each worker keeps to each upstream without a request.
@@ -85,6 +88,7 @@ impl Default for Limits {
             requests_per_ip: None,
             exempt: Vec::new(),
             handshakes: 4_000,
+            quic_retry_above: 256,
             signatures: 256,
             signatures_per_site: 128,
             signature_queue: 1_000,

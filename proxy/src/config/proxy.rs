@@ -16,6 +16,12 @@ pub struct ProxySettings {
     /// Addresses to accept TLS connections on. Port 0 takes any free one, for tests.
     #[schemars(with = "Vec<String>")]
     pub listen: Vec<SocketAddr>,
+    /// Whether to serve HTTP/3, too: by UDP, on the addresses of `listen`.
+    pub http3: bool,
+    /// The UDP port that clients are told, if they reach the proxy at another than they do by TCP.
+    #[serde(deserialize_with = "optional_port")]
+    #[schemars(range(min = 1))]
+    pub http3_port: Option<u16>,
     /// Addresses to accept plain HTTP on, only to send clients to HTTPS.
     #[schemars(with = "Vec<String>")]
     pub redirect_listen: Vec<SocketAddr>,
@@ -44,6 +50,10 @@ pub struct ProxySettings {
     /// Names that the admin listener shows itself under, besides IP addresses and `localhost`.
     #[schemars(with = "Vec<String>")]
     pub admin_hosts: Vec<HostPattern>,
+}
+
+fn optional_port<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u16>, D::Error> {
+    whole_number::<1, 65_535, _, _>(deserializer).map(Some)
 }
 
 impl ProxySettings {
@@ -98,6 +108,8 @@ impl Default for ProxySettings {
     fn default() -> Self {
         Self {
             listen: vec![SocketAddr::from(([127, 0, 0, 1], 8443))],
+            http3: false,
+            http3_port: None,
             redirect_listen: Vec::new(),
             redirect_port: 443,
             accept_proxy_protocol_from: Vec::new(),

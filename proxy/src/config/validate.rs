@@ -44,6 +44,9 @@ fn listeners(config: &Config) -> Result<(), Fault> {
             "proxy.listen is empty: name at least one address, like \"[::]:443\"".to_owned(),
         );
     }
+    if proxy.http3_port.is_some() && !proxy.http3 {
+        return of_proxy("http3-port", "proxy.http3-port needs http3 = true".to_owned());
+    }
     let mut taken = HashSet::new();
     for (key, addresses) in [
         ("listen", &proxy.listen[..]),

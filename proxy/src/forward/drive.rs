@@ -40,6 +40,15 @@ pub(super) struct Commands<Close, Rest> {
     pub(super) rest: Rest,
 }
 
+impl Commands<(), ()> {
+    /// For a connection that has nothing to give up, and is told by `close` when to end.
+    pub(super) fn closing_by<C>(
+        close: impl Fn(),
+    ) -> Commands<impl Fn(Pin<&mut C>), impl Fn(Pin<&mut C>)> {
+        Commands { close: move |_: Pin<&mut C>| close(), rest: |_: Pin<&mut C>| {} }
+    }
+}
+
 /// Why a connection ended before the client closed it.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Ended {
@@ -55,6 +64,8 @@ pub(super) enum Ended {
     Http(#[from] hyper::Error),
     #[error(transparent)]
     Http2(#[from] h2::Error),
+    #[error(transparent)]
+    Http3(#[from] super::http3::Error),
     #[error("the HTTP/2 library could not go on with the connection after its rest")]
     NotResumed,
     #[error(transparent)]

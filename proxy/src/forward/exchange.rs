@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ALLOW, CONTENT_LENGTH, HOST, HeaderValue, MAX_FORWARDS, SET_COOKIE, UPGRADE};
+use http::header::{
+    ALLOW, ALT_SVC, CONTENT_LENGTH, HOST, HeaderValue, MAX_FORWARDS, SET_COOKIE, UPGRADE,
+};
 use http::request::Parts;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use hyper::body::Body;
@@ -137,6 +139,10 @@ async fn forward(
             site.http.failure(&failure, version).map(Source::own)
         }
     };
+    if let Some(alt_svc) = &client.alt_svc {
+        // Before the site's own rules, which may remove it.
+        response.headers_mut().insert(ALT_SVC, alt_svc.clone());
+    }
     site.http.change_response(response.headers_mut());
     Ok(response)
 }

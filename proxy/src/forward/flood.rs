@@ -83,6 +83,10 @@ impl Budget {
         Self { allowance, left: u64::from(allowance.burst) * FRAME }
     }
 
+    fn of_resets(per_second: u32) -> Self {
+        Self::new(Allowance { per_second, burst: per_second.saturating_mul(RESETS_BURST) })
+    }
+
     fn grow(&mut self, millis: u64) {
         let most = u64::from(self.allowance.burst) * FRAME;
         if self.left < most {
@@ -108,11 +112,10 @@ impl Budget {
 impl FloodGuard {
     /// A guard for a new connection, on which the client may cancel `resets` streams per second.
     pub(super) fn new(resets: u32) -> Self {
-        let resets = Allowance { per_second: resets, burst: resets.saturating_mul(RESETS_BURST) };
         Self {
             reads: Frames::of_client(),
             writes: Frames::of_server(),
-            resets: Budget::new(resets),
+            resets: Budget::of_resets(resets),
             pings: Budget::new(PINGS),
             settings: Budget::new(SETTINGS),
             window_updates: Budget::new(WINDOW_UPDATES),
@@ -230,6 +233,34 @@ impl FloodGuard {
         frame.extend(ENHANCE_YOUR_CALM.to_be_bytes());
         frame.extend(debug_data);
         Some(frame)
+    }
+}
+
+/// The same allowances for a connection of HTTP/3, whose other frames are QUIC's.
+pub(super) struct StreamGuard {
+    /// Requests that were cancelled or malformed.
+    resets: Budget,
+    /// Frames and streams without an effect.
+    idle_frames: Budget,
+    grown: u64,
+}
+
+impl StreamGuard {
+    pub(super) fn new(resets: u32) -> Self {
+        Self { resets: Budget::of_resets(resets), idle_frames: Budget::new(IDLE_FRAMES), grown: 0 }
+    }
+
+    /// A request gets its response.
+    pub(super) fn answered(&mut self) {
+        self.idle_frames.earn(2);
+    }
+
+    /// Whether the client may do this once more, `millis` after the connection's start.
+    pub(super) fn allows(&mut self, abuse: Abuse, millis: u64) -> bool {
+        let passed = millis.saturating_sub(std::mem::replace(&mut self.grown, millis));
+        self.resets.grow(passed);
+        self.idle_frames.grow(passed);
+        if abuse == Abuse::IdleFrames { self.idle_frames.spend() } else { self.resets.spend() }
     }
 }
 

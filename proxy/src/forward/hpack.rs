@@ -1,7 +1,9 @@
 //! The part of HPACK (RFC 7541) that finds a request's path in a header block, without the
-//! dynamic table.
+//! dynamic table. QPACK has the same integers and strings.
 
 mod table;
+
+use std::borrow::Cow;
 
 pub(super) use table::{TABLE_SIZE, Table};
 
@@ -77,19 +79,21 @@ pub(super) fn has_one_field(block: &[u8]) -> bool {
 
 /// Writes a string without compression (section 5.2).
 pub(super) fn write_string(text: &[u8], to: &mut Vec<u8>) {
-    const MOST: usize = 127;
-    if text.len() < MOST {
-        to.push(text.len() as u8);
-    } else {
-        to.push(MOST as u8);
-        let mut rest = text.len() - MOST;
+    write_integer(0, 7, text.len(), to);
+    to.extend_from_slice(text);
+}
+
+/// Writes an integer into the last `prefix` bits of the byte `first`, and on (section 5.1).
+pub(super) fn write_integer(first: u8, prefix: u32, value: usize, to: &mut Vec<u8>) {
+    let most = (1 << prefix) - 1;
+    to.push(first | value.min(most) as u8);
+    if let Some(mut rest) = value.checked_sub(most) {
         while rest >= 128 {
             to.push(rest as u8 | 0x80);
             rest >>= 7;
         }
         to.push(rest as u8);
     }
-    to.extend_from_slice(text);
 }
 
 enum Field<'a> {
@@ -106,12 +110,29 @@ enum Field<'a> {
     Ordinary,
 }
 
-struct Reader<'a> {
+/// Reads integers and strings. Each method returns `None` if the bytes end too soon.
+pub(super) struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
 }
 
 impl<'a> Reader<'a> {
+    pub(super) fn new(bytes: &'a [u8]) -> Self {
+        Self { bytes, at: 0 }
+    }
+
+    pub(super) fn peek(&self) -> Option<u8> {
+        self.bytes.get(self.at).copied()
+    }
+
+    /// Reads and decodes a string whose length has the last `prefix` bits of its first byte.
+    pub(super) fn text(&mut self, prefix: u32) -> Option<Cow<'a, [u8]>> {
+        match self.string_with(prefix)? {
+            (true, code) => huffman::decode(code).map(Cow::Owned),
+            (false, text) => Some(Cow::Borrowed(text)),
+        }
+    }
+
     /// Reads the next field. `None` if the block ends before the field does.
     fn field(&mut self) -> Option<Field<'a>> {
         let first = *self.bytes.get(self.at)?;
@@ -152,15 +173,19 @@ impl<'a> Reader<'a> {
     }
 
     fn string(&mut self) -> Option<(bool, &'a [u8])> {
-        let is_huffman = self.bytes.get(self.at)? & 0x80 != 0;
-        let length = self.integer(7)?;
+        self.string_with(7)
+    }
+
+    fn string_with(&mut self, prefix: u32) -> Option<(bool, &'a [u8])> {
+        let is_huffman = self.peek()? >> prefix & 1 != 0;
+        let length = self.integer(prefix)?;
         let value = self.bytes.get(self.at..self.at.checked_add(length)?)?;
         self.at += length;
         Some((is_huffman, value))
     }
 
     /// Reads an integer (section 5.1). Valid ones need at most three bytes after the first.
-    fn integer(&mut self, prefix: u32) -> Option<usize> {
+    pub(super) fn integer(&mut self, prefix: u32) -> Option<usize> {
         let most = (1_usize << prefix) - 1;
         let mut value = usize::from(*self.bytes.get(self.at)?) & most;
         self.at += 1;

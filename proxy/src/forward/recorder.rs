@@ -1,6 +1,5 @@
 //! Counts each request, and writes it to the access log and to traces.
 
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,7 +15,7 @@ use crate::observe::refused_requests::RefusedRequests;
 use crate::observe::traces::{HandshakeFacts, Traced, Tracer};
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::abuse::Abuse;
-use crate::peers::connection::ClientConnection;
+use crate::peers::connection::{ClientConnection, Protocol};
 use crate::sites::Site;
 use crate::throttle::Throttle;
 use crate::trace_ids::SpanRef;
@@ -87,11 +86,12 @@ impl Recorder {
 
     /// Counts and logs a connection that was ended because of the client's abuse. At most one line
     /// per second is logged, with the number of suppressed ones.
-    pub(crate) fn abused(&self, client: SocketAddr, abuse: Abuse) {
+    pub(crate) fn abused(&self, connection: &ClientConnection, abuse: Abuse) {
         self.metrics.abuses.count(abuse);
         if let Some(held_back) = self.abuse_throttle.pass() {
-            let client = client.ip().to_canonical();
-            tracing::warn!(%client, kind = %abuse, held_back, "HTTP/2 connection ended for abuse");
+            let client = connection.remote.ip().to_canonical();
+            let version = if connection.protocol == Protocol::Http3 { 3 } else { 2 };
+            tracing::warn!(%client, kind = %abuse, held_back, "HTTP/{version} connection ended for abuse");
         }
     }
 

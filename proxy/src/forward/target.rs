@@ -74,7 +74,7 @@ fn check_path(request: &Parts) -> Result<(), Failure> {
         Some("http" | "https") => {}
         Some(_) => return Err(Failure::BadRequest("the scheme is neither http nor https")),
         // This is the form for CONNECT, but with another method.
-        None if uri.authority().is_some() && request.version != Version::HTTP_2 => {
+        None if uri.authority().is_some() && request.version < Version::HTTP_2 => {
             return Err(Failure::BadRequest("the request target is no path"));
         }
         None => {}

@@ -14,6 +14,7 @@ use crate::certs::health::{CurrentHealth, KnownKeys, LoggedProblems};
 use crate::certs::ocsp::Staple;
 use crate::challenges::Challenges;
 use crate::config::{Config, LogSettings, RouteSettings, SiteSettings};
+use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
 use crate::http::policy::HttpPolicy;
 use crate::metrics::{CountedGeneration, Metrics};
@@ -145,6 +146,7 @@ impl SharedResources {
         }
         sites.set_passthroughs(Passthroughs::new(&config.passthroughs));
         sites.load_balancers = LoadBalancers::of(&config.proxy);
+        sites.alt_svc = AltSvc::of(&config.proxy);
         Ok((Arc::new(sites), staples))
     }
 

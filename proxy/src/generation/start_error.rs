@@ -72,6 +72,15 @@ pub enum StartError {
         /// The cause.
         source: io::Error,
     },
+    /// An address can't be listened on by UDP, for HTTP/3.
+    #[error("proxy.http3: can't listen on {address} by UDP: {source}{}",
+            way_to_listen(.source).replace("ss -ltnp", "ss -lunp"))]
+    ListenUdp {
+        /// The address.
+        address: SocketAddr,
+        /// The cause.
+        source: io::Error,
+    },
     /// The access log can't be opened.
     #[error("[log] access: can't open {}: {source}", .path.display())]
     AccessLog {

@@ -229,13 +229,15 @@ pub(crate) fn prepare_response(
 
 /// Removes the fields that only HTTP/1 may have (RFC 9113, section 8.2.2).
 pub(crate) fn remove_connection_fields(headers: &mut HeaderMap) {
-    let is_of_http1 = |name: &HeaderName| {
-        [CONNECTION, TE, TRANSFER_ENCODING, UPGRADE].contains(name)
-            || matches!(name.as_str(), "keep-alive" | "proxy-connection")
-    };
     if headers.keys().any(is_of_http1) {
         remove_where(headers, is_of_http1);
     }
+}
+
+/// Whether only HTTP/1 may have this field; `TE` has one exception.
+pub(crate) fn is_of_http1(name: &HeaderName) -> bool {
+    [CONNECTION, TE, TRANSFER_ENCODING, UPGRADE].contains(name)
+        || matches!(name.as_str(), "keep-alive" | "proxy-connection")
 }
 
 /// Whether the only transfer coding is `identity`, which means none (RFC 2616, section 3.6).

@@ -118,10 +118,7 @@ impl Tracer {
                 attributes.maybe("tls.cipher", Some(handshake.cipher_suite));
                 attributes.maybe("tls.curve", Some(handshake.group));
                 attributes.flag("tls.resumed", handshake.resumed);
-                attributes.text(
-                    "tls.next_protocol",
-                    if protocol == Protocol::Http2 { "h2" } else { "http/1.1" },
-                );
+                attributes.text("tls.next_protocol", protocol.name());
             }
             Err(failure) => {
                 attributes.text("error.type", failure.category);
@@ -423,6 +420,7 @@ fn version_of(version: Version) -> Option<&'static str> {
         Version::HTTP_10 => Some("1.0"),
         Version::HTTP_11 => Some("1.1"),
         Version::HTTP_2 => Some("2"),
+        Version::HTTP_3 => Some("3"),
         _ => None,
     }
 }

@@ -30,12 +30,8 @@ pub struct ClientConnection {
 impl ClientConnection {
     /// Returns the PROXY header that tells an upstream server which client the connection is for.
     pub(crate) fn header(&self) -> io::Result<Vec<u8>> {
-        let alpn: &[u8] = match self.protocol {
-            Protocol::Http1 => b"http/1.1",
-            Protocol::Http2 => b"h2",
-        };
         let ends = Ends { client: self.remote, server: self.local };
-        proxy_protocol::header_of(ends, self.sni.as_deref(), Some(alpn))
+        proxy_protocol::header_of(ends, self.sni.as_deref(), Some(self.protocol.name().as_bytes()))
     }
 
     /// A connection without TLS. The facts about its handshake are empty.
@@ -61,6 +57,19 @@ pub enum Protocol {
     Http1,
     /// HTTP/2 (RFC 9113).
     Http2,
+    /// HTTP/3 (RFC 9114).
+    Http3,
+}
+
+impl Protocol {
+    /// Its name in ALPN.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Http1 => "http/1.1",
+            Self::Http2 => "h2",
+            Self::Http3 => "h3",
+        }
+    }
 }
 
 /// How a TLS handshake went. The names are those of the IANA registries.

@@ -139,7 +139,7 @@ impl ProxyBuilder {
             0 => thread::available_parallelism().map_or(1, usize::from),
             count => count,
         };
-        let Sockets { listening, listeners, admin } =
+        let Sockets { listening, listeners, admin, ports } =
             Sockets::open(&config.proxy, count, &mut inherited)?;
         let admin_address = admin.as_ref().and_then(|listener| listener.local_addr().ok());
         if admin_address.is_some() {
@@ -168,8 +168,15 @@ impl ProxyBuilder {
             log_throttles: LogThrottles::new(),
         });
         let addresses = listening.iter().map(|listening| listening.actual).collect();
-        let parts =
-            Parts { resources, generation, connections, fibers, workers: commands, listening };
+        let parts = Parts {
+            resources,
+            generation,
+            connections,
+            fibers,
+            workers: commands,
+            listening,
+            ports,
+        };
         Ok(Proxy {
             shared,
             workers,

@@ -10,8 +10,9 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 use crate::capacity::Capacity;
-use crate::config::{Config, Entrance};
+use crate::config::{Config, Entrance, ProxySettings};
 use crate::generation::{Generation, SharedResources, StartError};
+use crate::quic::Port;
 use crate::worker::{CloseSignal, WorkerCommand, listener};
 
 pub(crate) use follow::{Watched, follow};
@@ -41,6 +42,8 @@ struct State {
     /// The configuration in service.
     current: Config,
     listening: Vec<Listening>,
+    /// The sockets of HTTP/3.
+    ports: Vec<Arc<Port>>,
 }
 
 /// An address that the workers listen on.
@@ -61,12 +64,13 @@ pub(crate) struct Parts {
     pub(crate) fibers: Capacity,
     pub(crate) workers: Vec<mpsc::UnboundedSender<WorkerCommand>>,
     pub(crate) listening: Vec<Listening>,
+    pub(crate) ports: Vec<Arc<Port>>,
 }
 
 impl Reloader {
     pub(crate) fn new(first: Config, parts: Parts) -> Self {
-        let Parts { resources, generation, connections, fibers, workers, listening } = parts;
-        let state = Mutex::new(State { current: first.clone(), first, listening });
+        let Parts { resources, generation, connections, fibers, workers, listening, ports } = parts;
+        let state = Mutex::new(State { current: first.clone(), first, listening, ports });
         Self {
             inner: Arc::new(Inner { resources, generation, connections, fibers, workers, state }),
         }
@@ -121,6 +125,22 @@ impl Reloader {
         for (worker, listener, entrance) in listeners {
             self.inner.command(worker, WorkerCommand::Listen(listener, entrance));
         }
+        self.ports().iter().for_each(|port| self.inner.serve(port));
+        self.steer();
+    }
+
+    /// Has the kernel bring new clients of HTTP/3 to this process.
+    pub(crate) fn steer(&self) {
+        for port in self.ports() {
+            if let Err(error) = port.steer() {
+                tracing::error!(address = %port.address(), %error, "no new clients by HTTP/3");
+            }
+        }
+    }
+
+    /// Returns the sockets of HTTP/3.
+    pub(crate) fn ports(&self) -> Vec<Arc<Port>> {
+        self.inner.state().ports.clone()
     }
 
     /// Returns copies of all sockets that the workers listen on, including the admin listener's.
@@ -191,6 +211,15 @@ impl Inner {
             listening.push(Listening { configured, actual, entrance });
             opened.extend(listeners.into_iter().map(|listener| (listener, entrance)));
         }
+        let mut ports = Vec::new();
+        for address in udp_addresses(&config.proxy, &listening) {
+            ports.push(match state.ports.iter().find(|port| port.address() == address) {
+                Some(port) => Arc::clone(port),
+                None => Port::bind(address, self.workers.len())
+                    .map_err(|source| StartError::ListenUdp { address, source })?
+                    .into(),
+            });
+        }
         // From here on nothing can fail.
         self.connections.resize(generation.limits.connections);
         self.fibers.resize(generation.limits.handshakes);
@@ -199,6 +228,7 @@ impl Inner {
         for (at, (listener, entrance)) in opened.into_iter().enumerate() {
             self.command(at % self.workers.len(), WorkerCommand::Listen(listener, entrance));
         }
+        self.replace_ports(&mut state.ports, ports);
         let (all_closed, closing) = std::sync::mpsc::channel();
         for address in &closed {
             self.close(address.actual, &all_closed);
@@ -211,6 +241,26 @@ impl Inner {
         let restart = needs_restart(&state.first, &config);
         state.current = config;
         Ok(restart)
+    }
+
+    fn replace_ports(&self, ports: &mut Vec<Arc<Port>>, next: Vec<Arc<Port>>) {
+        let is_in = |all: &[Arc<Port>], port| all.iter().any(|other| Arc::ptr_eq(other, port));
+        next.iter().filter(|port| !is_in(ports, port)).for_each(|port| self.serve(port));
+        for gone in ports.iter().filter(|port| !is_in(&next, port)) {
+            for worker in 0..self.workers.len() {
+                self.command(worker, WorkerCommand::CloseUdp(gone.address()));
+            }
+        }
+        *ports = next;
+    }
+
+    fn serve(&self, port: &Arc<Port>) {
+        for slot in 0..port.slots() {
+            self.command(
+                slot % self.workers.len(),
+                WorkerCommand::ListenUdp(Arc::clone(port), slot),
+            );
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -228,6 +278,12 @@ impl Inner {
         // A worker that has ended gets no commands: the proxy drains.
         let _ = self.workers[worker].send(command);
     }
+}
+
+/// The addresses at which HTTP/3 is served.
+pub(crate) fn udp_addresses(settings: &ProxySettings, listening: &[Listening]) -> Vec<SocketAddr> {
+    let with_tls = listening.iter().filter(|known| known.entrance == Entrance::Tls);
+    with_tls.filter(|_| settings.http3).map(|known| known.actual).collect()
 }
 
 /// The keys that were changed and that need a restart.

@@ -13,7 +13,7 @@ mod predecessor;
 mod successor;
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use listenfd::ListenFd;
 
@@ -22,6 +22,7 @@ pub(crate) use predecessor::Predecessor;
 pub(crate) use successor::Program;
 
 use crate::certs::kept::KeptChain;
+use crate::quic::Port;
 use crate::worker::listener;
 
 /// The variable that tells a process that its standard input is the socket of the previous process.
@@ -35,9 +36,14 @@ const WITH_CERTIFICATES: &str = "2";
 const LISTENER: u8 = b'L';
 const END: u8 = b'E';
 
-/// Sent by the old process, last. With this byte comes a file with the certificates that it serves
+/// Sent by the old process, next. With this byte comes a file with the certificates that it serves
 /// in place of what is in their files.
 const CERTIFICATES: u8 = b'C';
+
+/// If this variable has the id of a process's parent, the sockets of HTTP/3 follow the
+/// certificates, and then [`END`]. Each comes with the number of the old process's bank as its
+/// byte. An older program between two newer ones passes the variable on, with an id that is wrong.
+const WITH_UDP: &str = "HSM_PROXY_UPGRADE_UDP";
 
 /// Sent by the new process: it accepts connections from now on.
 const READY: u8 = b'R';
@@ -46,6 +52,8 @@ const READY: u8 = b'R';
 #[derive(Default)]
 pub(crate) struct Inherited {
     listeners: Vec<TcpListener>,
+    /// The sockets of HTTP/3 in the kernel's order, each with the bank of the previous process.
+    udp: Vec<(u8, UdpSocket)>,
     /// Certificates that are to be served in place of what is in their files.
     pub(crate) kept: Vec<KeptChain>,
     /// The previous process, which is told when this one is ready.
@@ -64,7 +72,10 @@ impl Inherited {
             let (predecessor, listeners) = Predecessor::greet()?;
             let kept =
                 if version == WITH_CERTIFICATES { predecessor.certificates()? } else { Vec::new() };
-            return Ok(Self { listeners, kept, predecessor: Some(predecessor) });
+            let parent = std::os::unix::process::parent_id().to_string();
+            let has_udp = std::env::var(WITH_UDP).is_ok_and(|id| id == parent);
+            let udp = if has_udp { predecessor.udp_sockets()? } else { Vec::new() };
+            return Ok(Self { listeners, udp, kept, predecessor: Some(predecessor) });
         }
         let mut descriptors = ListenFd::from_env();
         let mut listeners = Vec::new();
@@ -94,8 +105,17 @@ impl Inherited {
         listener::share(here, workers)
     }
 
+    /// Takes the inherited sockets of HTTP/3 at this address, if there are any.
+    pub(crate) fn take_port(&mut self, address: SocketAddr) -> Option<io::Result<Port>> {
+        let is_here =
+            |(_, socket): &mut (u8, UdpSocket)| socket.local_addr().is_ok_and(|at| at == address);
+        let (banks, sockets): (Vec<_>, Vec<_>) = self.udp.extract_if(.., is_here).unzip();
+        Some(Port::inherit(address, sockets, *banks.first()?))
+    }
+
     /// Closes the sockets that are left, and logs a warning.
     pub(crate) fn close_rest(&mut self) {
+        self.udp.clear();
         for listener in self.listeners.drain(..) {
             if let Ok(address) = listener.local_addr() {
                 tracing::warn!(%address, "an inherited socket is closed: its address is not \

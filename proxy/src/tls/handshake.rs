@@ -7,6 +7,7 @@ mod failure_log;
 mod gate;
 mod misfits;
 mod offered_tickets;
+mod quic;
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -20,7 +21,7 @@ use std::time::Instant;
 
 use handshake_fiber::{Fiber, StackPool};
 use rustls::ServerConfig;
-use rustls::server::Acceptor;
+use rustls::server::{Acceptor, ClientHello};
 use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
@@ -28,13 +29,14 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 pub(crate) use failure::HandshakeError;
 pub(crate) use failure_log::FailureLog;
 pub(crate) use gate::Gate;
+pub(crate) use quic::{EstablishedQuic, QuicTls};
 
 use alert::{INTERNAL_ERROR, MISSING_EXTENSION, UNRECOGNIZED_NAME, refuse};
 use established::{Established, establish};
 use misfits::turn_away;
 use offered_tickets::{is_session_of, offered_tickets};
 
-use super::Tls;
+use super::{Carrier, Tls};
 use crate::capacity::Capacity;
 use crate::config::Limits;
 use crate::metrics::Metrics;
@@ -58,6 +60,14 @@ pub(crate) enum Accepted<IO> {
     Client(Box<Established<IO>>),
     /// An authority that has seen the answer to its challenge (RFC 8737). The connection has ended.
     Authority,
+}
+
+/// What is known about a handshake, even if it fails.
+#[derive(Default)]
+pub(crate) struct Known {
+    /// The name that the client has sent in SNI.
+    pub(crate) sni: Option<Arc<str>>,
+    pub(crate) signature: Rc<Cell<Option<SignatureTime>>>,
 }
 
 /// The ClientHello of a client that has got no answer yet.
@@ -123,8 +133,7 @@ impl Handshaker {
             }
         };
         start.io.hello_is_read();
-        let name = start.client_hello().server_name().map(str::to_ascii_lowercase);
-        let sni = name.as_deref().map(|name| Arc::from(name.trim_end_matches('.')));
+        let (name, sni) = names(&start.client_hello());
         Ok(Hello { start, unsigned, name, sni, signature: Rc::default() })
     }
 
@@ -140,7 +149,8 @@ impl Handshaker {
         IO: AsyncRead + AsyncWrite + Unpin + 'static,
     {
         let Hello { mut start, unsigned, name, sni, signature } = hello;
-        let offer = match Offer::to(&start, sni.as_deref(), tls).await {
+        let offer = Offer::to(&start.client_hello(), sni.as_deref(), tls, Carrier::Tcp).await;
+        let offer = match offer {
             Ok(offer) => offer,
             Err((alert, error)) => return Err(refuse(&mut start.io, &alert, error).await),
         };
@@ -226,14 +236,12 @@ struct Offer<'a> {
 impl<'a> Offer<'a> {
     /// Returns the offer to a client that asks for `sni`. If there is none, returns the alert for
     /// the client, and the reason.
-    async fn to<IO>(
-        start: &StartHandshake<Gate<IO>>,
+    async fn to(
+        hello: &ClientHello<'_>,
         sni: Option<&str>,
         tls: &'a Tls,
-    ) -> Result<Self, ([u8; 7], HandshakeError)>
-    where
-        IO: AsyncRead + AsyncWrite + Unpin,
-    {
+        carrier: Carrier,
+    ) -> Result<Self, ([u8; 7], HandshakeError)> {
         let Some(site) = tls.sites.for_sni(sni) else {
             return Err(match sni {
                 Some(_) => (UNRECOGNIZED_NAME, HandshakeError::UnknownName),
@@ -250,12 +258,12 @@ impl<'a> Offer<'a> {
             // no directory.
             _ => None,
         };
-        let hello = start.client_hello();
-        let challenge = site.challenges.as_ref().and_then(|answers| answers.over_tls(&hello));
+        let answers = site.challenges.as_ref().filter(|_| carrier == Carrier::Tcp);
+        let challenge = answers.and_then(|answers| answers.over_tls(hello));
         if challenge.is_none() && site.certificates.is_pending() {
             return Err((INTERNAL_ERROR, HandshakeError::NoCertificate));
         }
-        match challenge.or_else(|| tls.for_client(&hello, site)) {
+        match challenge.or_else(|| tls.for_client(hello, site, carrier)) {
             Some(config) => Ok(Self { site, certificate, config }),
             None => {
                 let error = rustls::Error::General("the site has no TLS".to_owned());
@@ -263,6 +271,13 @@ impl<'a> Offer<'a> {
             }
         }
     }
+}
+
+/// The name that a client asks for, in lower case; and the same without a dot at its end.
+fn names(hello: &ClientHello<'_>) -> (Option<String>, Option<Arc<str>>) {
+    let name = hello.server_name().map(str::to_ascii_lowercase);
+    let sni = name.as_deref().map(|name| Arc::from(name.trim_end_matches('.')));
+    (name, sni)
 }
 
 /// Whether the ClientHello in `first_bytes` offers a ticket that is good with the server of this
@@ -289,11 +304,14 @@ where
         let _ = poll_fn(|cx| Poll::Ready(gate.poll_let_go(cx))).await;
         return HandshakeError::of(error);
     }
-    let error = if progress.is_refused() {
+    refuse(&mut gate.into_inner(), &INTERNAL_ERROR, unsigned(error, progress, site)).await
+}
+
+/// Says why a handshake has got no signature.
+fn unsigned(error: io::Error, progress: &InProgress, site: &Site) -> HandshakeError {
+    if progress.is_refused() {
         site.requests.handshake_refused();
-        HandshakeError::SigningBudget
-    } else {
-        HandshakeError::NoSignature(error)
-    };
-    refuse(&mut gate.into_inner(), &INTERNAL_ERROR, error).await
+        return HandshakeError::SigningBudget;
+    }
+    HandshakeError::NoSignature(error)
 }

@@ -5,10 +5,12 @@
 //! no ticket needs it any more. So somebody who takes over a proxy later can't decrypt sessions
 //! that were recorded before.
 
+mod reset_key;
 mod ring;
 mod ticketer;
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,6 +21,7 @@ use crate::config::TicketKeySource;
 use crate::signing::keys::{KeySource, TicketSecret, TicketSecretError};
 use crate::sites::policy::TlsPolicy;
 use crate::throttle::Throttle;
+use reset_key::ResetKey;
 use ring::{Origin, Ring};
 use ticketer::Ticketer;
 
@@ -60,6 +63,12 @@ impl TicketKeys {
     /// Makes tickets for sites with this policy. They are good with no other policy.
     pub(crate) fn ticketer(self: &Arc<Self>, policy: &TlsPolicy) -> Arc<dyn ProducesTickets> {
         Arc::new(Ticketer::new(Arc::clone(self), policy.ticket_context()))
+    }
+
+    /// The key of QUIC's stateless resets at this address. It follows from the key of tickets, so a
+    /// process can tell the clients of one that has crashed.
+    pub(crate) fn reset_key(&self, address: SocketAddr) -> Arc<dyn quinn_proto::crypto::HmacKey> {
+        Arc::new(ResetKey::new(self.ring(), address))
     }
 
     /// Changes the keys with time, for ever. Runs on one worker and uses its connections to the

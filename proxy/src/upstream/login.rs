@@ -157,7 +157,7 @@ impl Logins {
         client: &Rc<ClientConnection>,
         credentials: Option<Credentials>,
     ) -> bool {
-        client.protocol == Protocol::Http2
+        client.protocol != Protocol::Http1
             && match credentials {
                 // If two logins ran at once, their answers could not be matched to their
                 // challenges. And an answer must use the connection of its challenge.

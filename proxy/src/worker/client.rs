@@ -1,7 +1,6 @@
 //! Serves a client's connection: identifies the client, checks its limits, makes the handshake, and
 //! passes the connection on to HTTP.
 
-use std::cell::Cell;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -23,8 +22,7 @@ use crate::peers::clients::Connected;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::peers::proxy_protocol::{self, Ends};
 use crate::peers::socket::Socket;
-use crate::signing::SignatureTime;
-use crate::tls::handshake::{Accepted, Gate, HandshakeError};
+use crate::tls::handshake::{Accepted, Gate, HandshakeError, Known};
 use crate::worker::listener;
 
 /// How many connections of a listening socket may wait for their PROXY header. They don't count for
@@ -104,7 +102,7 @@ impl Worker {
 
     /// Checks whether this client may have another connection. If not, the connection is closed
     /// without a response, which would cost the proxy more than the client.
-    fn admit(
+    pub(super) fn admit(
         &self,
         serving: &Serving,
         remote: SocketAddr,
@@ -197,22 +195,10 @@ impl Worker {
                 return Some(AfterHandshake::ToPass(Box::new(connection)));
             }
             Err(error) => {
-                serving.recorder.handshake(&known.facts(accepted, ends, Err(&error)));
-                self.handshake_failed(ends.client, known.sni.as_deref(), &error);
+                self.failed(serving, &known, accepted, ends, &error);
                 return None;
             }
         };
-        let outcome = Ok((&established.handshake, established.protocol));
-        let traced = serving.recorder.handshake(&known.facts(accepted, ends, outcome));
-        let resumed = established.handshake.resumed;
-        let metrics = &self.shared.metrics;
-        let (result, timing) = if resumed {
-            (HandshakeResult::Resumed, &metrics.timings.resumed)
-        } else {
-            (HandshakeResult::Full, &metrics.timings.full)
-        };
-        metrics.handshakes.count(result);
-        timing.observe(accepted.elapsed());
         let connection = ClientConnection {
             remote: ends.client,
             local: ends.server,
@@ -220,9 +206,45 @@ impl Worker {
             sni: established.sni,
             handshake: established.handshake,
             identity: established.identity,
-            traced: traced.map(Box::new),
+            traced: None,
         };
-        Some(AfterHandshake::Client(established.stream, Rc::new(connection)))
+        let connection = self.established(serving, &known, accepted, connection);
+        Some(AfterHandshake::Client(established.stream, connection))
+    }
+
+    /// Records a finished handshake in metrics and traces.
+    pub(super) fn established(
+        &self,
+        serving: &Serving,
+        known: &Known,
+        accepted: Instant,
+        connection: ClientConnection,
+    ) -> Rc<ClientConnection> {
+        let ends = Ends { client: connection.remote, server: connection.local };
+        let outcome = Ok((&connection.handshake, connection.protocol));
+        let traced = serving.recorder.handshake(&facts(known, accepted, ends, outcome));
+        let metrics = &self.shared.metrics;
+        let (result, timing) = if connection.handshake.resumed {
+            (HandshakeResult::Resumed, &metrics.timings.resumed)
+        } else {
+            (HandshakeResult::Full, &metrics.timings.full)
+        };
+        metrics.handshakes.count(result);
+        timing.observe(accepted.elapsed());
+        Rc::new(ClientConnection { traced: traced.map(Box::new), ..connection })
+    }
+
+    /// Records a failed handshake in metrics, logs and traces.
+    pub(super) fn failed(
+        &self,
+        serving: &Serving,
+        known: &Known,
+        accepted: Instant,
+        ends: Ends,
+        error: &HandshakeError,
+    ) {
+        serving.recorder.handshake(&facts(known, accepted, ends, Err(error)));
+        self.handshake_failed(ends.client, known.sni.as_deref(), error);
     }
 
     /// Makes the handshake, unless another server has to make it. Facts are stored in `known` as
@@ -265,44 +287,34 @@ impl Worker {
     }
 }
 
-/// What is known about a handshake, even if it fails.
-#[derive(Default)]
-struct Known {
-    /// The name that the client has sent in SNI.
-    sni: Option<Arc<str>>,
-    signature: Rc<Cell<Option<SignatureTime>>>,
-}
-
-impl Known {
-    fn facts<'a>(
-        &'a self,
-        accepted: Instant,
-        ends: Ends,
-        outcome: Result<(&'a Handshake, Protocol), &'a HandshakeError>,
-    ) -> HandshakeFacts<'a> {
-        let outcome = outcome.map_err(|error| HandshakeFailure {
-            category: error.category().label(),
-            reason: error,
-            is_unsigned: matches!(error, HandshakeError::NoSignature(_)),
-        });
-        HandshakeFacts {
-            began: accepted.into_std(),
-            client: ends.client.ip(),
-            sni: self.sni.as_deref(),
-            outcome,
-            signature: self.signature.get(),
-        }
+fn facts<'a>(
+    known: &'a Known,
+    accepted: Instant,
+    ends: Ends,
+    outcome: Result<(&'a Handshake, Protocol), &'a HandshakeError>,
+) -> HandshakeFacts<'a> {
+    let outcome = outcome.map_err(|error| HandshakeFailure {
+        category: error.category().label(),
+        reason: error,
+        is_unsigned: matches!(error, HandshakeError::NoSignature(_)),
+    });
+    HandshakeFacts {
+        began: accepted.into_std(),
+        client: ends.client.ip(),
+        sni: known.sni.as_deref(),
+        outcome,
+        signature: known.signature.get(),
     }
 }
 
 /// Counts a connection as open until it is dropped, which also happens after a panic.
-struct Counted<'a> {
+pub(super) struct Counted<'a> {
     metrics: &'a Metrics,
     _permit: OwnedSemaphorePermit,
 }
 
 impl<'a> Counted<'a> {
-    fn new(metrics: &'a Metrics, permit: OwnedSemaphorePermit) -> Self {
+    pub(super) fn new(metrics: &'a Metrics, permit: OwnedSemaphorePermit) -> Self {
         metrics.connections.accepted();
         Self { metrics, _permit: permit }
     }

@@ -13,6 +13,7 @@ mod client_limits;
 mod failures;
 mod http2;
 mod http2_attacks;
+mod http3;
 mod metrics;
 mod odd_clients;
 mod otlp;

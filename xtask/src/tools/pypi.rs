@@ -9,18 +9,19 @@ use super::{Tool, found_or_installed};
 use crate::error::Error;
 use crate::process::{find, run};
 
-const PACKAGES: [&str; 2] = ["pkcs11-check==0.2.3", "python-pkcs11==0.10.1"];
+const PACKAGES: [&str; 3] = ["aioquic==1.9.3", "pkcs11-check==0.2.3", "python-pkcs11==0.10.1"];
 
 const TOOL: Tool = Tool {
     program: "pkcs11-check",
     package: "python3",
-    tests: "a suite of tests for PKCS#11 libraries, and the library in Python",
+    tests: "a suite of tests for PKCS#11 libraries, the library in Python, HTTP/3 by aioquic",
 };
 
 /// Installs them if there is a Python that they run on. Returns what is missing.
 pub(crate) fn provide(target: &Path) -> Option<Tool> {
     let environment = target.join("pypi");
-    if environment.join("bin").join(TOOL.program).is_file() {
+    let (installed, wanted) = (environment.join("installed.txt"), PACKAGES.join("\n"));
+    if std::fs::read_to_string(&installed).is_ok_and(|listed| listed == wanted) {
         return None;
     }
     let Some(python) = python() else {
@@ -33,6 +34,8 @@ pub(crate) fn provide(target: &Path) -> Option<Tool> {
         environment.display()
     );
     install(&python, &environment, &PACKAGES)
+        // Without this file they are only installed again.
+        .map(|()| drop(std::fs::write(installed, wanted)))
         .inspect_err(|error| println!("xtask: {error}"))
         .err()
         .map(|_failed| TOOL)

@@ -15,6 +15,7 @@ use super::surroundings;
 use crate::config::Config;
 use crate::generation::{SharedResources, StartError};
 use crate::observe::access_log;
+use crate::quic::{Port, WANTED_BUFFER};
 use crate::signing::engine_keys::EngineKeys;
 use crate::worker::listener;
 
@@ -104,6 +105,13 @@ fn addresses(config: &Config, errors: &mut Vec<String>, warnings: &mut Vec<Strin
             Err(error) => errors.push(failed(error)),
         }
     }
+    if config.proxy.http3 {
+        let is_in_use = |address: &&SocketAddr| {
+            Port::probe(**address).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+        };
+        in_use.extend(config.proxy.listen.iter().filter(is_in_use).map(|at| format!("{at} (UDP)")));
+        warnings.extend(small_udp_buffer());
+    }
     if !in_use.is_empty() {
         warnings.push(format!(
             "in use now: {}. That is well if this proxy runs already; another program has to let \
@@ -111,6 +119,15 @@ fn addresses(config: &Config, errors: &mut Vec<String>, warnings: &mut Vec<Strin
             in_use.join(", ")
         ));
     }
+}
+
+fn small_udp_buffer() -> Option<String> {
+    let most = std::fs::read_to_string("/proc/sys/net/core/rmem_max").ok()?;
+    let most = most.trim().parse().ok().filter(|most: &usize| *most < WANTED_BUFFER)?;
+    Some(format!(
+        "proxy.http3: the kernel keeps only {most} bytes for a UDP socket, so packets are lost \
+         under load; run: sysctl net.core.rmem_max={WANTED_BUFFER}"
+    ))
 }
 
 /// Whether the kernel refuses to listen on both addresses.

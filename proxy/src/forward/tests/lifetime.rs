@@ -103,6 +103,7 @@ fn a_drain_lets_requests_finish_and_takes_no_more() {
             let (client, task) = proxy.connect(protocol);
             let idle = [proxy.connect(Protocol::Http1), proxy.connect(Protocol::Http2)];
             let response: std::pin::Pin<Box<dyn Future<Output = _>>> = match protocol {
+                Protocol::Http3 => unreachable!("not in the list"),
                 Protocol::Http1 => {
                     let (mut sender, connection) =
                         http1::handshake(TokioIo::new(client)).await.unwrap();

@@ -89,6 +89,7 @@ async fn request_long(
                 .await
                 .unwrap()
         }
+        Protocol::Http3 => unreachable!("HTTP/3 needs sockets, so tests/handshakes has its tests"),
     }
 }
 
@@ -242,6 +243,7 @@ fn a_client_that_goes_away_takes_its_upstream_request_along() {
             let proxy = Proxy::to(upstream);
             let (http1, http2);
             match protocol {
+                Protocol::Http3 => unreachable!("not in the list"),
                 Protocol::Http1 => {
                     let (mut client, _) = proxy.connect(protocol);
                     client.write_all(b"GET / HTTP/1.1\r\nHost: example.org\r\n\r\n").await.unwrap();

@@ -326,7 +326,13 @@ async fn hand_over(
         };
         let (starting, attempt) = (program.clone(), Arc::clone(&attempt));
         let kept = reloader.generation().kept_certificates();
-        match spawn_blocking(move || starting.take_over(&sockets, &kept, &attempt)).await {
+        let proxy = reloader.clone();
+        let take_over = move || {
+            let taken = starting.take_over(&sockets, &proxy.ports(), &kept, &attempt);
+            // The new process may have taken the clients of HTTP/3 before it failed.
+            taken.inspect_err(|_| proxy.steer())
+        };
+        match spawn_blocking(take_over).await {
             Ok(Ok(successor)) => return successor,
             Ok(Err(error)) => {
                 tracing::error!(%error, "no other process takes over: this one goes on");

@@ -1,9 +1,11 @@
 use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
 
 use super::StartError;
 use crate::config::{Entrance, ProxySettings};
-use crate::process::reload::Listening;
+use crate::process::reload::{Listening, udp_addresses};
 use crate::process::upgrade::Inherited;
+use crate::quic::Port;
 use crate::worker::listener;
 
 /// All sockets that a proxy listens on.
@@ -12,6 +14,7 @@ pub(super) struct Sockets {
     /// The sockets with the numbers of their workers: at least one for each worker and address.
     pub(super) listeners: Vec<(usize, TcpListener, Entrance)>,
     pub(super) admin: Option<TcpListener>,
+    pub(super) ports: Vec<Arc<Port>>,
 }
 
 impl Sockets {
@@ -45,7 +48,12 @@ impl Sockets {
             Some(address) => open(address, 1)?.pop(),
             None => None,
         };
+        let ports = udp_addresses(settings, &listening).into_iter().map(|address| {
+            let port = inherited.take_port(address).unwrap_or_else(|| Port::bind(address, workers));
+            port.map(Arc::new).map_err(|source| StartError::ListenUdp { address, source })
+        });
+        let ports = ports.collect::<Result<_, _>>()?;
         inherited.close_rest();
-        Ok(Self { listening, listeners, admin })
+        Ok(Self { listening, listeners, admin, ports })
     }
 }

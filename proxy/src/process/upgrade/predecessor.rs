@@ -1,6 +1,6 @@
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
 
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
@@ -30,6 +30,18 @@ impl Predecessor {
         match receive()? {
             (CERTIFICATES, Some(file)) => kept::read(file),
             _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+
+    /// Receives the previous process's sockets of HTTP/3, each with the bank that it serves.
+    pub(super) fn udp_sockets(&self) -> io::Result<Vec<(u8, UdpSocket)>> {
+        let mut sockets = Vec::new();
+        loop {
+            match receive()? {
+                (bank, Some(socket)) => sockets.push((bank, socket.into())),
+                (END, None) => return Ok(sockets),
+                _ => return Err(io::ErrorKind::InvalidData.into()),
+            }
         }
     }
 

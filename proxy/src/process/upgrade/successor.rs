@@ -6,14 +6,18 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 use crate::certs::kept::{self, KeptChain};
 use crate::process::notify::WATCHDOG_PID;
+use crate::quic::Port;
 
-use super::{Attempt, CERTIFICATES, END, ENVIRONMENT, LISTENER, READY, WITH_CERTIFICATES};
+use super::{
+    Attempt, CERTIFICATES, END, ENVIRONMENT, LISTENER, READY, WITH_CERTIFICATES, WITH_UDP,
+};
 
 /// How long the new process may take to become ready. It waits for engines for a shorter time.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,6 +61,7 @@ impl Program {
     pub(crate) fn take_over(
         &self,
         listeners: &[TcpListener],
+        ports: &[Arc<Port>],
         certificates: &[KeptChain],
         attempt: &Attempt,
     ) -> Result<u32, UpgradeError> {
@@ -65,13 +70,14 @@ impl Program {
         let mut child = Command::new(&self.path)
             .args(&self.arguments)
             .env(ENVIRONMENT, WITH_CERTIFICATES)
+            .env(WITH_UDP, std::process::id().to_string())
             // The watchdog is to watch the new process.
             .env_remove(WATCHDOG_PID)
             .stdin(OwnedFd::from(theirs))
             .spawn()
             .map_err(failed)?;
         let ready = if attempt.started(&child) {
-            send_all(&ours, listeners, certificates)
+            send_all(&ours, listeners, ports, certificates)
                 .map_err(UpgradeError::Sockets)
                 .and_then(|()| await_ready(&mut ours, &mut child, attempt))
         } else {
@@ -90,19 +96,20 @@ impl Program {
 fn send_all(
     socket: &UnixStream,
     listeners: &[TcpListener],
+    ports: &[Arc<Port>],
     certificates: &[KeptChain],
 ) -> io::Result<()> {
     socket.set_write_timeout(Some(HANDOVER_TIMEOUT))?;
     for listener in listeners {
         send(socket, LISTENER, listener.as_fd())?;
     }
-    sendmsg(
-        socket,
-        &[IoSlice::new(&[END])],
-        &mut SendAncillaryBuffer::default(),
-        SendFlags::NOSIGNAL,
-    )?;
-    send(socket, CERTIFICATES, kept::write(certificates)?.as_fd())
+    rustix::net::send(socket, &[END], SendFlags::NOSIGNAL)?;
+    send(socket, CERTIFICATES, kept::write(certificates)?.as_fd())?;
+    for (sockets, bank) in ports.iter().map(|port| port.handed_over()) {
+        sockets.iter().try_for_each(|udp| send(socket, bank, udp.as_fd()))?;
+    }
+    rustix::net::send(socket, &[END], SendFlags::NOSIGNAL)?;
+    Ok(())
 }
 
 /// Sends a byte, and a descriptor with it.

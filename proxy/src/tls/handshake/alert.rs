@@ -18,6 +18,10 @@ pub(super) const fn alert(description: u8) -> [u8; 7] {
     [21, 3, 3, 0, 2, FATAL, description]
 }
 
+pub(super) const fn description(alert: [u8; 7]) -> u8 {
+    alert[6]
+}
+
 /// Ends the connection with an alert. The result is `error`, unless the client is gone already.
 pub(super) async fn refuse<IO: AsyncWrite + Unpin>(
     io: &mut IO,

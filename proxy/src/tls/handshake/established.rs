@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use rustls::crypto::SupportedKxGroup;
-use rustls::pki_types::UnixTime;
-use rustls::{HandshakeKind, ServerConnection};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::{CommonState, HandshakeKind, ServerConnection};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::server::TlsStream;
 
@@ -55,8 +55,9 @@ where
         return Ok(Accepted::Authority);
     }
     let connection = stream.get_ref().1;
-    if let Some(clients) = clients {
-        still_good(clients, connection).map_err(HandshakeError::Tls)?;
+    let is_resumed = connection.handshake_kind() == Some(HandshakeKind::Resumed);
+    if let Some(clients) = clients.filter(|_| is_resumed) {
+        still_good(clients, connection.peer_certificates()).map_err(HandshakeError::Tls)?;
     }
     let identity = clients.map(|_| ClientIdentity::of(connection.peer_certificates()));
     let (protocol, handshake) = (protocol(connection), facts(connection, signed_by));
@@ -66,14 +67,11 @@ where
 /// Whether the client's certificate is still accepted. A resumed session takes it from its ticket,
 /// and rustls does not verify it again. Meanwhile it may have expired, and so may a revocation
 /// list.
-fn still_good(
+pub(super) fn still_good(
     clients: &ClientCertificates,
-    connection: &ServerConnection,
+    certificates: Option<&[CertificateDer<'_>]>,
 ) -> Result<(), rustls::Error> {
-    if connection.handshake_kind() != Some(HandshakeKind::Resumed) {
-        return Ok(());
-    }
-    let Some([own, intermediates @ ..]) = connection.peer_certificates() else { return Ok(()) };
+    let Some([own, intermediates @ ..]) = certificates else { return Ok(()) };
     clients.verifier().verify_client_cert(own, intermediates, UnixTime::now()).map(drop)
 }
 
@@ -84,7 +82,7 @@ fn protocol(connection: &ServerConnection) -> Protocol {
     }
 }
 
-fn facts(connection: &ServerConnection, signed_by: Option<Arc<str>>) -> Handshake {
+pub(super) fn facts(connection: &CommonState, signed_by: Option<Arc<str>>) -> Handshake {
     let suite = connection.negotiated_cipher_suite().map(|suite| suite.suite());
     let group = connection.negotiated_key_exchange_group().map(SupportedKxGroup::name);
     Handshake {

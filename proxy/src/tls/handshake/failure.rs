@@ -42,6 +42,9 @@ pub(crate) enum HandshakeError {
     /// Client and proxy have no version or cipher suite in common, or the client speaks no TLS.
     #[error("{0}")]
     Tls(rustls::Error),
+    /// The client has broken a rule of QUIC.
+    #[error("QUIC: {0}")]
+    Quic(quinn_proto::TransportErrorCode),
     /// The client speaks HTTP without TLS.
     #[error("it is plain HTTP, which this port does not speak")]
     PlainHttp,
@@ -92,6 +95,7 @@ impl HandshakeError {
             Self::NoSignature(_) => Category::NoSignature,
             Self::NoStack(_) => Category::NoStack,
             Self::Tls(error) => Category::of(error),
+            Self::Quic(_) => Category::BrokenTls,
             Self::PlainHttp => Category::NotTls,
             Self::OldVersion(_) => Category::Version,
         }
@@ -109,9 +113,10 @@ impl From<&HandshakeError> for HandshakeResult {
             HandshakeError::NoCertificate | HandshakeError::Lookup(_) => Self::NoCertificate,
             HandshakeError::SigningBudget => Self::SigningBudget,
             HandshakeError::NoSignature(_) => Self::NoSignature,
-            HandshakeError::Tls(_) | HandshakeError::PlainHttp | HandshakeError::OldVersion(_) => {
-                Self::NotTls
-            }
+            HandshakeError::Tls(_)
+            | HandshakeError::Quic(_)
+            | HandshakeError::PlainHttp
+            | HandshakeError::OldVersion(_) => Self::NotTls,
             HandshakeError::NoStack(_) => Self::NoStack,
         }
     }

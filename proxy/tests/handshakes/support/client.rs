@@ -4,6 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, OnceLock};
 
+use hsm_bench_clients::http3;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ClientSessionStore, Tls12ClientSessionValue, Tls13ClientSessionValue};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs};
@@ -130,8 +131,13 @@ impl Client {
         self
     }
 
-    fn tls(&self, name: &str) -> ClientConnection {
-        let config = self.config.get_or_init(|| {
+    /// The same client for HTTP/3. To be called inside a runtime.
+    pub(crate) fn over_quic(&self) -> http3::Client {
+        http3::Client::new(self.address, ClientConfig::clone(self.config())).unwrap()
+    }
+
+    fn config(&self) -> &Arc<ClientConfig> {
+        self.config.get_or_init(|| {
             let mut provider = CryptoProvider {
                 cipher_suites: self.suites.clone(),
                 ..aws_lc_rs::default_provider()
@@ -168,9 +174,12 @@ impl Client {
                 config.dangerous().set_certificate_verifier(Arc::new(Anybody(provider)));
             }
             Arc::new(config)
-        });
+        })
+    }
+
+    fn tls(&self, name: &str) -> ClientConnection {
         let name = ServerName::try_from(name.to_owned()).unwrap();
-        ClientConnection::new(Arc::clone(config), name).unwrap()
+        ClientConnection::new(Arc::clone(self.config()), name).unwrap()
     }
 
     /// Returns the same client for another address.

@@ -1,0 +1,157 @@
+//! A client of HTTP/3 on `quinn` and `h3`, which share no code of HTTP/3 with the proxy.
+
+mod load;
+pub mod raw;
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use http::{Request, Response};
+use quinn::crypto::rustls::QuicClientConfig;
+use rustls::{ClientConfig, RootCertStore};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+
+pub use load::{Load, Plan, Tally};
+
+/// Why a connection or a request has failed.
+pub type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// One request and its response.
+pub type Stream = h3::client::RequestStream<h3_quinn::BidiStream<Bytes>, Bytes>;
+
+/// TLS for a client that trusts the certificates in a PEM file, and never resumes a session.
+///
+/// # Errors
+///
+/// If the file has no certificates.
+pub fn trusting(ca: &Path) -> Result<ClientConfig, Error> {
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_file_iter(ca)? {
+        roots.add(certificate?)?;
+    }
+    let mut tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    tls.resumption = rustls::client::Resumption::disabled();
+    Ok(tls)
+}
+
+/// A UDP socket, and the server that it speaks to.
+#[derive(Debug, Clone)]
+pub struct Client {
+    endpoint: quinn::Endpoint,
+    server: SocketAddr,
+}
+
+impl Client {
+    /// Offers `h3` unless `tls` names protocols. To be called inside a runtime.
+    ///
+    /// # Errors
+    ///
+    /// If there is no socket, or `tls` lacks TLS 1.3.
+    pub fn new(server: SocketAddr, mut tls: ClientConfig) -> Result<Self, Error> {
+        if tls.alpn_protocols.is_empty() {
+            tls.alpn_protocols = vec![b"h3".to_vec()];
+        }
+        let mut endpoint = quinn::Endpoint::client(local(server))?;
+        let crypto = Arc::new(QuicClientConfig::try_from(tls)?);
+        endpoint.set_default_client_config(quinn::ClientConfig::new(crypto));
+        Ok(Self { endpoint, server })
+    }
+
+    /// Goes on from another port, as a telephone does that leaves a network.
+    ///
+    /// # Errors
+    ///
+    /// If there is no socket.
+    pub fn migrate(&self) -> Result<(), Error> {
+        Ok(self.endpoint.rebind(UdpSocket::bind(local(self.server))?)?)
+    }
+
+    /// Makes a handshake, and sends nothing more.
+    ///
+    /// # Errors
+    ///
+    /// If the handshake fails.
+    pub async fn handshake(&self, name: &str) -> Result<quinn::Connection, Error> {
+        Ok(self.endpoint.connect(self.server, name)?.await?)
+    }
+
+    /// Makes a connection for requests.
+    ///
+    /// # Errors
+    ///
+    /// If the handshake fails.
+    pub async fn connect(&self, name: &str) -> Result<Connection, Error> {
+        let quic = self.handshake(name).await?;
+        let (mut driver, sender) = h3::client::new(h3_quinn::Connection::new(quic.clone())).await?;
+        tokio::spawn(async move { driver.wait_idle().await });
+        Ok(Connection { quic, sender, name: name.to_owned() })
+    }
+}
+
+fn local(server: SocketAddr) -> SocketAddr {
+    let host: IpAddr =
+        if server.is_ipv6() { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() };
+    (host, 0).into()
+}
+
+/// A connection of HTTP/3. It is closed when its last clone is dropped.
+#[derive(Clone)]
+pub struct Connection {
+    /// The connection below it.
+    pub quic: quinn::Connection,
+    sender: h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>,
+    name: String,
+}
+
+impl std::fmt::Debug for Connection {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.quic.fmt(formatter)
+    }
+}
+
+impl Connection {
+    /// The beginning of a request for the connection's site.
+    pub fn request(&self, method: &str, path: &str) -> http::request::Builder {
+        Request::builder().method(method).uri(format!("https://{}{path}", self.name))
+    }
+
+    /// Sends the head of a request.
+    ///
+    /// # Errors
+    ///
+    /// If the connection takes no more requests.
+    pub async fn begin(&self, head: http::request::Builder) -> Result<Stream, Error> {
+        Ok(self.sender.clone().send_request(head.body(())?).await?)
+    }
+
+    /// Sends a request without a body, and reads all of the response.
+    ///
+    /// # Errors
+    ///
+    /// If there is no whole response.
+    pub async fn ask(&self, head: http::request::Builder) -> Result<Response<Vec<u8>>, Error> {
+        let mut stream = self.begin(head).await?;
+        stream.finish().await?;
+        let mut response = stream.recv_response().await?.map(|()| Vec::new());
+        while let Some(part) = stream.recv_data().await? {
+            response.body_mut().extend_from_slice(part.chunk());
+        }
+        Ok(response)
+    }
+
+    /// The body of the response to `GET path`.
+    ///
+    /// # Errors
+    ///
+    /// If there is no whole response with the status 200.
+    pub async fn get(&self, path: &str) -> Result<String, Error> {
+        let response = self.ask(self.request("GET", path)).await?;
+        if response.status() != 200 {
+            return Err(format!("status {}", response.status()).into());
+        }
+        Ok(String::from_utf8(response.into_body())?)
+    }
+}

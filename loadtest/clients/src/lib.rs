@@ -1,0 +1,3 @@
+//! The clients that benchmarks share with tests. Never shipped.
+
+pub mod http3;

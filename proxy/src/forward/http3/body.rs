@@ -1,0 +1,110 @@
+//! A request's body on a stream of HTTP/3.
+
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http::HeaderMap;
+use hyper::body::{Body, Frame, SizeHint};
+
+use super::error::Error;
+use super::frames::{self, Reader};
+use super::{Shared, head};
+use crate::http::body::BodyError;
+
+/// What follows the head of a request. It fails unless it has the announced length.
+pub(super) struct Received {
+    shared: Rc<Shared>,
+    frames: Reader,
+    left: Option<u64>,
+    state: State,
+    /// They are passed on when the stream has ended behind them.
+    trailers: Option<HeaderMap>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    BetweenFrames,
+    InData,
+    InTrailers,
+    Ended,
+}
+
+impl Received {
+    pub(super) fn new(shared: Rc<Shared>, frames: Reader, length: Option<u64>) -> Self {
+        Self { shared, frames, left: length, state: State::BetweenFrames, trailers: None }
+    }
+
+    /// Reads up to the next data, or to the end of the stream.
+    pub(super) fn poll_next(&mut self, cx: &Context<'_>) -> Poll<Result<(), Error>> {
+        loop {
+            self.state = match self.state {
+                State::InData if self.frames.left() > 0 => return Poll::Ready(Ok(())),
+                State::Ended => return Poll::Ready(Ok(())),
+                State::InTrailers => {
+                    let most = self.shared.header_bytes();
+                    let section = ready!(self.frames.poll_payload(cx, most))?;
+                    self.trailers = Some(head::trailers(&section, most)?);
+                    State::BetweenFrames
+                }
+                State::BetweenFrames | State::InData => {
+                    // What is left of an unknown frame is no data.
+                    self.state = State::BetweenFrames;
+                    let kind = ready!(self.frames.poll_frame(cx))?;
+                    self.begin(kind)?
+                }
+            };
+        }
+    }
+
+    fn begin(&mut self, kind: Option<u64>) -> Result<State, Error> {
+        const OTHER_LENGTH: Error = Error::Malformed("its body is not as long as it says");
+        match kind {
+            None if self.left.is_some_and(|left| left > 0) => Err(OTHER_LENGTH),
+            None => Ok(State::Ended),
+            Some(kind) if !frames::is_known(kind) => Ok(State::BetweenFrames),
+            Some(_) if self.trailers.is_some() => Err(frames::UNEXPECTED),
+            Some(frames::DATA) if self.left.is_some_and(|left| left < self.frames.left()) => {
+                Err(OTHER_LENGTH)
+            }
+            Some(frames::DATA) => Ok(State::InData),
+            Some(frames::HEADERS) => Ok(State::InTrailers),
+            Some(_) => Err(frames::UNEXPECTED),
+        }
+    }
+
+    fn poll_part(&mut self, cx: &Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, Error>> {
+        ready!(self.poll_next(cx))?;
+        if self.state == State::Ended {
+            return Poll::Ready(Ok(self.trailers.take().map(Frame::trailers)));
+        }
+        let data = ready!(self.frames.poll_part(cx))?;
+        self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
+        Poll::Ready(Ok(Some(Frame::data(data))))
+    }
+}
+
+impl Body for Received {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let part = ready!(self.poll_part(cx)).map_err(|error| {
+            self.shared.failed(&error);
+            BodyError::Stream(error.into())
+        });
+        Poll::Ready(part.transpose())
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.state == State::Ended && self.trailers.is_none()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.left.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}

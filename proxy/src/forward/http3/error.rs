@@ -1,0 +1,55 @@
+//! Why a stream or a connection of HTTP/3 ends early.
+
+use crate::quic::StreamError;
+
+/// The error codes that the proxy sends (RFC 9114, section 8.1; RFC 9204, section 6).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::forward) enum Code {
+    NoError = 0x100,
+    Protocol = 0x101,
+    Internal = 0x102,
+    StreamCreation = 0x103,
+    ClosedCriticalStream = 0x104,
+    FrameUnexpected = 0x105,
+    Frame = 0x106,
+    ExcessiveLoad = 0x107,
+    Settings = 0x109,
+    MissingSettings = 0x10a,
+    RequestRejected = 0x10b,
+    RequestCancelled = 0x10c,
+    RequestIncomplete = 0x10d,
+    Message = 0x10e,
+    Decompression = 0x200,
+}
+
+#[derive(Debug, Clone, thiserror::Error)]
+pub(in crate::forward) enum Error {
+    /// The whole connection is ended for it.
+    #[error("{1}")]
+    Connection(Code, &'static str),
+    #[error("the HTTP/3 request is malformed: {0}")]
+    Malformed(&'static str),
+    #[error("the header fields are longer than limits.header-bytes")]
+    TooLarge,
+    #[error("the client did not send a whole request head")]
+    Incomplete,
+    #[error("the client took nothing of the response in time")]
+    Stalled,
+    #[error("the response broke off")]
+    Broken,
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+}
+
+impl Error {
+    /// What the client is told.
+    pub(super) fn code(&self) -> Code {
+        match self {
+            Self::Connection(code, _) => *code,
+            Self::Malformed(_) | Self::TooLarge => Code::Message,
+            Self::Incomplete => Code::RequestIncomplete,
+            Self::Broken => Code::Internal,
+            Self::Stalled | Self::Stream(_) => Code::RequestCancelled,
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! One request of an HTTP/3 connection, until its client has all of the response.
+
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Poll, ready};
+
+use http::{HeaderMap, Method, Request, Response, StatusCode};
+use hyper::body::{Body, Frame};
+use tokio::time::timeout;
+use tracing::debug;
+
+use super::body::Received;
+use super::error::Error;
+use super::frames::{self, Reader, Writer};
+use super::{Shared, head, qpack};
+use crate::forward::activity::InFlight;
+use crate::forward::exchange;
+use crate::forward::response_body::ResponseBody;
+use crate::forward::stream::{Continue, announced_length, split};
+use crate::http::body::{ClientBody, StallTimer};
+use crate::metrics::RefusedRequest;
+use crate::peers::abuse::Abuse;
+use crate::quic::{RecvStream, SendStream, StreamError};
+
+/// How many times `timeouts.stall` a client may take for the megabytes of a response that QUIC
+/// holds when the last byte was written.
+const STALLS_AT_THE_END: u32 = 4;
+
+/// Serves a stream that the client has opened.
+pub(super) async fn serve(shared: Rc<Shared>, to: SendStream, from: RecvStream) {
+    // The connection is not idle before the client has the response.
+    let _in_flight = InFlight::begin(&shared.client.activity, false);
+    let stall = shared.client.forwarder.stream_stall;
+    let mut to = Writer { stream: to, stall: StallTimer::new(stall) };
+    let outcome = async {
+        match answer(&shared, &mut to, Reader::new(from)).await {
+            Ok((head, body)) => {
+                shared.guard.borrow_mut().answered();
+                respond(&mut to, head, body).await?;
+            }
+            Err(error) => refuse(&shared, &mut to, error).await?,
+        }
+        to.stream.finish();
+        let delivered = poll_fn(|cx| to.stream.poll_end(cx));
+        Ok(timeout(stall * STALLS_AT_THE_END, delivered).await.map_err(|_| Error::Stalled)??)
+    };
+    if let Err::<(), Error>(reason) = outcome.await {
+        debug!(%reason, "stream ended early");
+        to.stream.reset(reason.code() as u32);
+    }
+}
+
+/// Reads the request, and waits for the head of its response.
+async fn answer(
+    shared: &Rc<Shared>,
+    to: &mut Writer,
+    from: Reader,
+) -> Result<(Response<()>, Option<ResponseBody>), Error> {
+    let client = Rc::clone(&shared.client);
+    let read = timeout(client.forwarder.timeouts.header, read(shared, from)).await;
+    let (request, mut proceed) = read.map_err(|_| Error::Incomplete)??;
+    // A request and its end often arrive together. No upstream is asked for those.
+    if let Poll::Ready(Err(error)) = poll_fn(|cx| Poll::Ready(to.stream.poll_end(cx))).await {
+        exchange::cancelled(client, request);
+        return Err(error.into());
+    }
+    let is_head = request.method() == Method::HEAD;
+    let mut answer = pin!(exchange::exchange(client, request));
+    loop {
+        let interim = poll_fn(|cx| {
+            if let Poll::Ready(Ok(response)) = answer.as_mut().poll(cx) {
+                return Poll::Ready(Ok(Err(response)));
+            }
+            let _ = to.stream.poll_end(cx)?;
+            proceed.poll_due(cx).map(|interim| Ok::<_, StreamError>(Ok(interim)))
+        });
+        match interim.await? {
+            Ok(interim) => write_fields(to, Some(interim.status()), interim.headers()).await?,
+            Err(response) => return Ok(split(response, is_head)),
+        }
+    }
+}
+
+async fn read(
+    shared: &Rc<Shared>,
+    mut from: Reader,
+) -> Result<(Request<ClientBody>, Continue), Error> {
+    loop {
+        match poll_fn(|cx| from.poll_frame(cx)).await? {
+            Some(frames::HEADERS) => break,
+            Some(kind) if frames::is_known(kind) => return Err(frames::UNEXPECTED),
+            Some(_) => {}
+            None => return Err(Error::Incomplete),
+        }
+    }
+    let most = shared.header_bytes();
+    let request = head::request(&poll_fn(|cx| from.poll_payload(cx, most)).await?, most)?;
+    let length = announced_length(request.headers());
+    let mut body = Received::new(Rc::clone(shared), from, length);
+    // The end of a stream may come in a packet of its own, and a GET must not reach its upstream
+    // with an empty chunked body. Requests that mostly have bodies don't wait: those of gRPC may
+    // want a response first.
+    let may_have_body = match length {
+        Some(length) => length > 0,
+        None => matches!(
+            *request.method(),
+            Method::POST | Method::PUT | Method::PATCH | Method::CONNECT
+        ),
+    };
+    let waits = !may_have_body && !crate::http::headers::expects_continue(request.headers());
+    poll_fn(|cx| match body.poll_next(cx) {
+        Poll::Pending if !waits => Poll::Ready(Ok(())),
+        polled => polled,
+    })
+    .await?;
+    let (body, proceed) = if body.is_end_stream() {
+        Default::default()
+    } else {
+        Continue::before(body, request.headers())
+    };
+    Ok((request.map(|()| body), proceed))
+}
+
+/// Counts a stream that gets no upstream's response, and answers it if its head is too long.
+async fn refuse(shared: &Shared, to: &mut Writer, error: Error) -> Result<(), Error> {
+    shared.failed(&error);
+    let is_cancelled = matches!(error, Error::Stream(_));
+    shared.wasted(if is_cancelled { Abuse::Resets } else { Abuse::StreamErrors });
+    let refused = match error {
+        Error::Malformed(_) => RefusedRequest::Reset,
+        Error::TooLarge => RefusedRequest::HeadTooLarge,
+        _ => return Err(error),
+    };
+    let client = &shared.client;
+    client.recorder.refused_requests.without_head(client.connection.remote.ip(), refused, &error);
+    if refused == RefusedRequest::Reset {
+        return Err(error);
+    }
+    write_fields(to, Some(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE), &HeaderMap::new()).await
+}
+
+async fn respond(
+    to: &mut Writer,
+    head: Response<()>,
+    body: Option<ResponseBody>,
+) -> Result<(), Error> {
+    write_fields(to, Some(head.status()), head.headers()).await?;
+    // Its fields keep the buffer that they were read into.
+    drop(head);
+    let Some(mut body) = body else { return Ok(()) };
+    while !body.is_end_stream() {
+        let next = poll_fn(|cx| match Pin::new(&mut body).poll_frame(cx) {
+            Poll::Ready(frame) => Poll::Ready(frame.transpose().map_err(|_| Error::Broken)),
+            Poll::Pending => {
+                Poll::Ready(ready!(to.stream.poll_end(cx)).map(|()| None).map_err(Error::from))
+            }
+        });
+        match next.await?.map(|frame| frame.into_data().map_err(Frame::into_trailers)) {
+            Some(Ok(data)) if !data.is_empty() => to.frame(frames::DATA, data).await?,
+            Some(Err(Ok(trailers))) => return write_fields(to, None, &trailers).await,
+            Some(_) => {}
+            None => break,
+        }
+    }
+    Ok(())
+}
+
+async fn write_fields(
+    to: &mut Writer,
+    status: Option<StatusCode>,
+    fields: &HeaderMap,
+) -> Result<(), Error> {
+    to.frame(frames::HEADERS, qpack::encode(status, fields).into()).await
+}

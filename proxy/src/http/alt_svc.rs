@@ -1,0 +1,39 @@
+//! Tells clients that a site can be had by HTTP/3 (RFC 7838).
+
+use http::HeaderValue;
+
+use crate::config::ProxySettings;
+
+/// How long clients remember it, in seconds. It is short, so that they soon stop trying if HTTP/3
+/// is turned off. Each response says it again.
+const MAX_AGE: u32 = 300;
+
+/// The UDP port that clients are told.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) enum AltSvc {
+    #[default]
+    Off,
+    /// The one that they have connected to.
+    SamePort,
+    Port(u16),
+}
+
+impl AltSvc {
+    pub(crate) fn of(settings: &ProxySettings) -> Self {
+        match (settings.http3, settings.http3_port) {
+            (false, _) => Self::Off,
+            (true, None) => Self::SamePort,
+            (true, Some(port)) => Self::Port(port),
+        }
+    }
+
+    /// The value of `Alt-Svc` for a client that has connected to the port `local`.
+    pub(crate) fn value(self, local: u16) -> Option<HeaderValue> {
+        let port = match self {
+            Self::Off => return None,
+            Self::SamePort => local,
+            Self::Port(port) => port,
+        };
+        HeaderValue::try_from(format!("h3=\":{port}\"; ma={MAX_AGE}")).ok()
+    }
+}

@@ -1,0 +1,16 @@
+//! QUIC (RFC 9000) on `quinn-proto`: sockets, connections and streams. TLS and HTTP/3 are elsewhere.
+//!
+//! Each connection has a `quinn_proto::Endpoint` of its own. So the calls that may sign touch
+//! nothing that another connection needs, and can be suspended in a fiber.
+
+mod ids;
+mod listener;
+mod port;
+mod socket;
+mod streams;
+mod transport;
+
+pub(crate) use listener::{Attempt, Listener, Settings, transport_settings};
+pub(crate) use port::{Port, WANTED_BUFFER};
+pub(crate) use streams::{Connection, RecvStream, SendStream, StreamError};
+pub(crate) use transport::Transport;

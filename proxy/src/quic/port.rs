@@ -1,0 +1,169 @@
+//! The UDP sockets of one address.
+//!
+//! UDP has no accepted sockets that could stay with a process while another one takes over. So an
+//! address has [`BANKS`] banks of sockets, one socket for each worker in each. A process serves one
+//! bank, and its successor the next. The kernel numbers the sockets of an address in the order in
+//! which they were bound, and numbers them anew if one is closed, so all processes keep all open.
+
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+
+use nix::sys::socket::{setsockopt, sockopt};
+use quinn_udp::UdpSocketState;
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
+
+use super::ids;
+
+/// How many processes can have connections at a time: one that serves, and three that drain.
+const BANKS: u8 = 4;
+
+/// The kernel's buffer for each direction of a socket, as far as `net.core.rmem_max` and `wmem_max`
+/// allow.
+pub(crate) const WANTED_BUFFER: usize = 4 << 20;
+
+/// The sockets of an address, and the bank that this process serves.
+pub(crate) struct Port {
+    address: SocketAddr,
+    sockets: Vec<UdpSocket>,
+    bank: u8,
+    /// What the library knows of each socket of the bank.
+    states: Vec<UdpSocketState>,
+}
+
+impl Port {
+    /// Opens the sockets for this many workers. They take clients at once.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::probe`]; and those of `setsockopt(2)` if the kernel can't steer datagrams.
+    pub(crate) fn bind(address: SocketAddr, workers: usize) -> io::Result<Self> {
+        // With `SO_REUSEPORT` the kernel would let these sockets join those of another proxy.
+        Self::probe(address)?;
+        let bound = (0..workers * usize::from(BANKS)).map(|_| {
+            let socket = socket(address)?;
+            socket.set_reuse_port(true)?;
+            socket.bind(&address.into())?;
+            Ok(socket.into())
+        });
+        let port = Self::of(address, bound.collect::<io::Result<_>>()?, 0)?;
+        port.steer()?;
+        Ok(port)
+    }
+
+    /// Checks whether an address is free.
+    ///
+    /// # Errors
+    ///
+    /// Those of `bind(2)`.
+    pub(crate) fn probe(address: SocketAddr) -> io::Result<()> {
+        socket(address)?.bind(&address.into())
+    }
+
+    /// Takes the next bank of the sockets that the previous process has sent, in their order. It
+    /// gets clients after [`Self::steer`].
+    pub(crate) fn inherit(
+        address: SocketAddr,
+        sockets: Vec<UdpSocket>,
+        their_bank: u8,
+    ) -> io::Result<Self> {
+        if sockets.is_empty() || !sockets.len().is_multiple_of(BANKS.into()) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        Self::of(address, sockets, their_bank.wrapping_add(1) % BANKS)
+    }
+
+    fn of(address: SocketAddr, sockets: Vec<UdpSocket>, bank: u8) -> io::Result<Self> {
+        let mut port = Self { address, sockets, bank, states: Vec::new() };
+        for slot in 0..port.slots() {
+            let socket = &port.sockets[usize::from(port.number(slot))];
+            port.states.push(UdpSocketState::new(socket.into())?);
+            SockRef::from(socket).set_recv_buffer_size(WANTED_BUFFER)?;
+            SockRef::from(socket).set_send_buffer_size(WANTED_BUFFER)?;
+        }
+        Ok(port)
+    }
+
+    /// Has the kernel bring new clients to this process. Connections of others stay with them.
+    pub(crate) fn steer(&self) -> io::Result<()> {
+        let all = self.sockets.len() as u16;
+        let mut program = ids::steering(all, self.number(0), self.slots() as u16);
+        let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
+        Ok(setsockopt(&self.sockets[0], sockopt::AttachReusePortCbpf, &program)?)
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// How many sockets a bank has: as many as the process that opened them had workers.
+    pub(crate) fn slots(&self) -> usize {
+        self.sockets.len() / usize::from(BANKS)
+    }
+
+    /// All sockets and this process's bank, for the next process.
+    pub(crate) fn handed_over(&self) -> (&[UdpSocket], u8) {
+        (&self.sockets, self.bank)
+    }
+
+    /// The kernel's number of a socket of the bank.
+    pub(super) fn number(&self, slot: usize) -> u16 {
+        (usize::from(self.bank) * self.slots() + slot) as u16
+    }
+
+    pub(super) fn socket(&self, slot: usize) -> (&UdpSocket, &UdpSocketState) {
+        (&self.sockets[usize::from(self.number(slot))], &self.states[slot])
+    }
+}
+
+fn socket(address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+    if address.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use quinn_proto::ConnectionIdGenerator;
+
+    use super::*;
+
+    /// Sends a datagram for `id` from a new port, and returns the number of the socket that has it.
+    fn arrives_at(port: &Port, id: &[u8], is_long: bool) -> usize {
+        let head: &[u8] = if is_long { &[0xc0, 0, 0, 0, 1, id.len() as u8] } else { &[0x40] };
+        let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
+        sender.send_to(&[head, id, &[0; 20]].concat(), port.address).unwrap();
+        let wait = |socket| rustix::event::PollFd::new(socket, rustix::event::PollFlags::IN);
+        let mut waits: Vec<_> = port.sockets.iter().map(wait).collect();
+        let limit = rustix::event::Timespec { tv_sec: 20, tv_nsec: 0 };
+        assert_eq!(rustix::event::poll(&mut waits, Some(&limit)).unwrap(), 1);
+        let at = waits.iter().position(|wait| !wait.revents().is_empty()).unwrap();
+        port.sockets[at].recv(&mut [0; 64]).unwrap();
+        at
+    }
+
+    #[test]
+    fn connections_stay_with_their_socket_and_new_clients_go_to_the_newest_bank() {
+        let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let mut port = Port::bind(address, 3).unwrap();
+        assert_eq!(Port::bind(address, 3).err().unwrap().kind(), io::ErrorKind::AddrInUse);
+        for bank in [0, 1, 2, 3, 0] {
+            for socket in 0..12 {
+                let id = ids::Issuer::new(socket).generate_cid();
+                assert!(ids::is_of(&id, socket));
+                assert_eq!(arrives_at(&port, &id, false), usize::from(socket));
+                assert_eq!(arrives_at(&port, &id, true), usize::from(socket));
+            }
+            let mut chosen: Vec<_> =
+                (0..9).map(|byte| arrives_at(&port, &[0, 0, 0, byte, 1, 2, 3, 4], true)).collect();
+            chosen.sort_unstable();
+            chosen.dedup();
+            assert_eq!(chosen, [3 * bank, 3 * bank + 1, 3 * bank + 2]);
+            let (sockets, bank) = port.handed_over();
+            let copies = sockets.iter().map(|socket| socket.try_clone().unwrap()).collect();
+            port = Port::inherit(address, copies, bank).unwrap();
+            port.steer().unwrap();
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! An established connection and its streams, for the tasks of one worker.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quinn_proto::{ConnectionError, Dir, ReadError, StreamId, VarInt, WriteError};
+
+use super::transport::{Awaited, NO_ERROR, Transport};
+
+/// `H3_REQUEST_CANCELLED`, for a stream that is dropped before the client has all of it.
+const CANCELLED: u32 = 0x10c;
+
+/// Why a stream does not go on.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum StreamError {
+    #[error("the client has cancelled the stream")]
+    Cancelled,
+    #[error(transparent)]
+    Connection(#[from] ConnectionError),
+}
+
+/// An established connection. Clones are handles on the same one.
+#[derive(Clone)]
+pub(crate) struct Connection(Rc<RefCell<Box<Transport>>>);
+
+impl Connection {
+    pub(crate) fn new(transport: Box<Transport>) -> Self {
+        Self(Rc::new(RefCell::new(transport)))
+    }
+
+    /// Sends and receives packets. Ready when the connection has ended, and late packets are no
+    /// longer expected.
+    pub(crate) fn poll_packets(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut transport = self.0.borrow_mut();
+        if transport.poll_work(cx).is_ready() {
+            transport.turn();
+            if transport.poll_work(cx).is_ready() {
+                // Other tasks have their turn first.
+                transport.route.wake();
+                cx.waker().wake_by_ref();
+            }
+        }
+        if transport.connection.is_drained() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// The next stream that the client has opened for both directions.
+    pub(crate) fn poll_request(
+        &self,
+        cx: &Context<'_>,
+    ) -> Poll<Result<(SendStream, RecvStream), ConnectionError>> {
+        self.poll_accept(Dir::Bi, cx).map_ok(|id| (self.send_stream(id), self.recv_stream(id)))
+    }
+
+    /// The next stream on which only the client sends.
+    pub(crate) fn poll_one_way(
+        &self,
+        cx: &Context<'_>,
+    ) -> Poll<Result<RecvStream, ConnectionError>> {
+        self.poll_accept(Dir::Uni, cx).map_ok(|id| self.recv_stream(id))
+    }
+
+    /// Opens a stream on which only the proxy sends. `None` if the client allows none.
+    pub(crate) fn open_one_way(&self) -> Option<SendStream> {
+        let id = self.0.borrow_mut().connection.streams().open(Dir::Uni)?;
+        Some(self.send_stream(id))
+    }
+
+    /// Ends the connection with one of the application's error codes, unless it has ended.
+    pub(crate) fn close(&self, code: u32, reason: &'static str) {
+        self.0.borrow_mut().close(code, reason);
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.0.borrow().lost.is_none()
+    }
+
+    /// Has the client acknowledge something, which keeps the connection alive.
+    pub(crate) fn ping(&self) {
+        let mut transport = self.0.borrow_mut();
+        transport.connection.ping();
+        transport.route.wake();
+    }
+
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.0.borrow().connection.rtt()
+    }
+
+    fn poll_accept(&self, dir: Dir, cx: &Context<'_>) -> Poll<Result<StreamId, ConnectionError>> {
+        self.poll(Awaited::Stream(dir), cx, |transport| {
+            transport.connection.streams().accept(dir).map(Ok)
+        })
+    }
+
+    /// Returns what `attempt` finds, or waits for `awaited` if it finds nothing.
+    fn poll<T, E: From<ConnectionError>>(
+        &self,
+        awaited: Awaited,
+        cx: &Context<'_>,
+        attempt: impl FnOnce(&mut Transport) -> Option<Result<T, E>>,
+    ) -> Poll<Result<T, E>> {
+        let mut transport = self.0.borrow_mut();
+        if let Some(reason) = &transport.lost {
+            return Poll::Ready(Err(reason.clone().into()));
+        }
+        attempt(&mut transport).map_or_else(
+            || {
+                transport.waiting.insert(awaited, cx.waker().clone());
+                Poll::Pending
+            },
+            Poll::Ready,
+        )
+    }
+
+    fn send_stream(&self, id: StreamId) -> SendStream {
+        SendStream { connection: self.clone(), id, code: CANCELLED }
+    }
+
+    fn recv_stream(&self, id: StreamId) -> RecvStream {
+        RecvStream { connection: self.clone(), id, code: NO_ERROR }
+    }
+}
+
+/// What the client sends on a stream. Dropping it asks the client to stop.
+pub(crate) struct RecvStream {
+    connection: Connection,
+    id: StreamId,
+    code: u32,
+}
+
+impl RecvStream {
+    /// The next bytes; `None` at the end.
+    pub(crate) fn poll_read(
+        &mut self,
+        cx: &Context<'_>,
+    ) -> Poll<Result<Option<Bytes>, StreamError>> {
+        self.connection.poll(Awaited::Read(self.id), cx, |transport| {
+            let mut stream = transport.connection.recv_stream(self.id);
+            // The library forgets a stream whose end was read.
+            let Ok(mut chunks) = stream.read(true) else { return Some(Ok(None)) };
+            let read = chunks.next(usize::MAX);
+            if chunks.finalize().should_transmit() {
+                transport.route.wake();
+            }
+            match read {
+                Ok(chunk) => Some(Ok(chunk.map(|chunk| chunk.bytes))),
+                Err(ReadError::Reset(_)) => Some(Err(StreamError::Cancelled)),
+                Err(ReadError::Blocked) => None,
+            }
+        })
+    }
+
+    /// Asks the client to stop, with this error code.
+    pub(crate) fn stop(mut self, code: u32) {
+        self.code = code;
+    }
+}
+
+impl Drop for RecvStream {
+    fn drop(&mut self) {
+        let mut transport = self.connection.0.borrow_mut();
+        transport.waiting.remove(&Awaited::Read(self.id));
+        if transport.connection.recv_stream(self.id).stop(VarInt::from_u32(self.code)).is_ok() {
+            transport.route.wake();
+        }
+    }
+}
+
+/// What the proxy sends on a stream. Dropping it resets the stream, unless the client has all.
+pub(crate) struct SendStream {
+    connection: Connection,
+    id: StreamId,
+    code: u32,
+}
+
+impl SendStream {
+    pub(crate) fn id(&self) -> u64 {
+        self.id.into()
+    }
+
+    /// Takes at least a byte from the front of `parts`, as far as the windows allow.
+    pub(crate) fn poll_write(
+        &mut self,
+        cx: &Context<'_>,
+        parts: &mut [Bytes],
+    ) -> Poll<Result<(), StreamError>> {
+        self.connection.poll(Awaited::Write(self.id), cx, |transport| {
+            match transport.connection.send_stream(self.id).write_chunks(parts) {
+                Ok(_) => {
+                    transport.route.wake();
+                    Some(Ok(()))
+                }
+                Err(WriteError::Blocked) => None,
+                Err(_) => Some(Err(StreamError::Cancelled)),
+            }
+        })
+    }
+
+    /// Nothing more is written.
+    pub(crate) fn finish(&mut self) {
+        let mut transport = self.connection.0.borrow_mut();
+        // If the client has cancelled the stream, `poll_end` says so.
+        let _ = transport.connection.send_stream(self.id).finish();
+        transport.route.wake();
+    }
+
+    /// Ready when the client has acknowledged all of a finished stream, or wants no more of it.
+    pub(crate) fn poll_end(&mut self, cx: &Context<'_>) -> Poll<Result<(), StreamError>> {
+        self.connection.poll(Awaited::Write(self.id), cx, |transport| {
+            match transport.connection.send_stream(self.id).stopped() {
+                Ok(stopped) => stopped.map(|_| Err(StreamError::Cancelled)),
+                Err(_forgotten) => Some(Ok(())),
+            }
+        })
+    }
+
+    /// Resets the stream with this error code.
+    pub(crate) fn reset(mut self, code: u32) {
+        self.code = code;
+    }
+}
+
+impl Drop for SendStream {
+    fn drop(&mut self) {
+        let mut transport = self.connection.0.borrow_mut();
+        transport.waiting.remove(&Awaited::Write(self.id));
+        if transport.lost.is_none()
+            && transport.connection.send_stream(self.id).reset(VarInt::from_u32(self.code)).is_ok()
+        {
+            transport.route.wake();
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Serves the clients of a UDP socket: decides which get a connection of QUIC, makes their
+//! handshakes, and passes them on to HTTP/3.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::task::{spawn_local, yield_now};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::client::Counted;
+use super::{Serving, Worker};
+use crate::forward::{NewConnection, Role};
+use crate::peers::clients::Connected;
+use crate::peers::connection::{ClientConnection, Protocol};
+use crate::peers::proxy_protocol::Ends;
+use crate::quic::{self, Attempt, Listener, Settings};
+use crate::shutdown::Shutdown;
+use crate::tls::handshake::{EstablishedQuic, HandshakeError, Known, QuicTls};
+
+/// How long all clients have to prove their addresses after one was refused only after its
+/// handshake. Then a client above its limits is refused before anything is signed for it.
+const WARY: Duration = Duration::from_secs(10);
+
+/// How many reads empty the kernel's queue of a socket that takes no more clients.
+const LAST_READS: usize = 256;
+
+/// How often such a socket checks whether its last connection has ended.
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
+
+/// What a worker knows of its handshakes of QUIC.
+#[derive(Default)]
+pub(super) struct QuicLoad {
+    handshakes: Cell<usize>,
+    wary_until: Cell<Option<Instant>>,
+}
+
+/// Counts as a handshake in progress until it is dropped.
+struct Handshaking<'a>(&'a QuicLoad);
+
+impl Drop for Handshaking<'_> {
+    fn drop(&mut self) {
+        self.0.handshakes.update(|count| count - 1);
+    }
+}
+
+/// A client that gets a handshake.
+struct Admitted {
+    attempt: Attempt,
+    tls: QuicTls,
+    serving: Rc<Serving>,
+    permit: OwnedSemaphorePermit,
+    /// `None` until its address is proven: anybody could use up the limits of a forged one.
+    counted: Option<Option<Connected>>,
+}
+
+impl Worker {
+    /// Reads a socket until `stop` is requested and its last connection has ended.
+    pub(super) async fn serve_datagrams(
+        self: Rc<Self>,
+        mut listener: Listener,
+        stop: Shutdown,
+        alive: mpsc::Sender<Infallible>,
+    ) {
+        let (mut stopping, draining) = (stop.clone(), alive.downgrade());
+        let read = |listener: &mut Listener, is_open| {
+            let address = listener.address();
+            let settings = || {
+                let serving = self.serving();
+                let tls = QuicTls::new(&serving.generation.tls);
+                let settings = Settings {
+                    transport: Arc::clone(&serving.quic),
+                    crypto: tls.crypto(),
+                    reset_key: self.shared.tickets.reset_key(address),
+                };
+                (settings, (tls, serving))
+            };
+            listener.read(settings, |attempt, (tls, serving)| {
+                // A client that comes back from a Retry can't know that another process serves now.
+                let alive = draining.upgrade().filter(|_| is_open || attempt.is_proven());
+                let Some(alive) = alive else { return attempt.refuse() };
+                let Some(admitted) = self.admit_quic(attempt, tls, serving) else { return };
+                let (worker, stop) = (Rc::clone(&self), stop.clone());
+                spawn_local(async move {
+                    Box::pin(worker.quic_client(admitted, stop)).await;
+                    drop(alive);
+                });
+            })
+        };
+        loop {
+            tokio::select! {
+                biased;
+                () = stopping.requested() => break,
+                _ = listener.readable() => read(&mut listener, true),
+            };
+            // The connections take their datagrams before more are read.
+            yield_now().await;
+        }
+        for _ in (0..LAST_READS).take_while(|_| read(&mut listener, true)) {}
+        drop(alive);
+        while listener.has_connections() {
+            tokio::select! {
+                _ = listener.readable() => drop(read(&mut listener, false)),
+                () = sleep(LOOK_AGAIN) => {}
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Has the client prove its address, refuses it, or counts its handshake.
+    fn admit_quic(&self, attempt: Attempt, tls: QuicTls, serving: Rc<Serving>) -> Option<Admitted> {
+        let (load, limits) = (&self.quic, &serving.generation.limits);
+        let share = |of_process: usize| of_process.div_ceil(self.shared.views.workers().max(1));
+        let (busy, most) = (load.handshakes.get(), share(limits.handshakes));
+        let is_wary = load.wary_until.get().is_some_and(|until| Instant::now() < until);
+        // Forged clients get half of the handshakes at most.
+        let unproven = share(limits.quic_retry_above).min(most / 2);
+        if !attempt.is_proven() && (is_wary || busy >= unproven) {
+            attempt.retry();
+            return None;
+        }
+        let permit = self.shared.connections.try_acquire().ok().filter(|_| busy < most);
+        let counted = permit.as_ref().filter(|_| attempt.is_proven());
+        let counted = counted.map(|_| self.admit(&serving, attempt.remote())).transpose();
+        let (Some(permit), Ok(counted)) = (permit, counted) else {
+            attempt.refuse();
+            return None;
+        };
+        load.handshakes.set(busy + 1);
+        Some(Admitted { attempt, tls, serving, permit, counted })
+    }
+
+    /// Serves one client from its first packet to its last. `stop` tells that its socket is closed.
+    async fn quic_client(&self, admitted: Admitted, mut stop: Shutdown) {
+        let Admitted { attempt, tls, serving, permit, counted } = admitted;
+        let handshaking = Handshaking(&self.quic);
+        let _open = Counted::new(&self.shared.metrics, permit);
+        let begun = Box::pin(self.begin_quic(attempt, tls, &serving)).await;
+        drop(handshaking);
+        let Some((quic, connection)) = begun else { return };
+        let Ok(counted) = counted.map_or_else(|| self.admit(&serving, connection.remote), Ok)
+        else {
+            return self.quic.wary_until.set(Some(Instant::now() + WARY));
+        };
+        let (finish, shutdown) = Shutdown::new();
+        let new = NewConnection { shutdown, ..serving.connection(Role::Forward, connection) };
+        let mut retired = serving.retired.clone();
+        let retire = async {
+            tokio::select! {
+                () = retired.requested() => finish.request(),
+                () = stop.requested() => finish.request(),
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = serving.forwarder.serve_http3(quic.clone(), new) => {}
+            () = retire => {}
+        }
+        drop(counted);
+        poll_fn(|cx| quic.poll_packets(cx)).await;
+    }
+
+    /// Makes the handshake, and records it. Returns `None` if it has failed.
+    async fn begin_quic(
+        &self,
+        attempt: Attempt,
+        tls: QuicTls,
+        serving: &Serving,
+    ) -> Option<(quic::Connection, Rc<ClientConnection>)> {
+        let (generation, accepted) = (&*serving.generation, Instant::now());
+        let (ends, mut known) = (Ends::new(attempt.remote(), attempt.local()), Known::default());
+        let settings = (&*generation.tls, &generation.limits);
+        let handshake = self.handshaker.accept_quic(attempt, tls, settings, &mut known);
+        let handshake = timeout_at(accepted + generation.timeouts.handshake, handshake).await;
+        let EstablishedQuic { transport, handshake, identity } = handshake
+            .unwrap_or(Err(HandshakeError::TimedOut))
+            .inspect_err(|error| self.failed(serving, &known, accepted, ends, error))
+            .ok()?;
+        let connection = ClientConnection {
+            protocol: Protocol::Http3,
+            sni: known.sni.clone(),
+            handshake,
+            identity,
+            ..ClientConnection::plain(ends.client, ends.server)
+        };
+        Some((
+            quic::Connection::new(transport),
+            self.established(serving, &known, accepted, connection),
+        ))
+    }
+}

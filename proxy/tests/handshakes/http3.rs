@@ -1,0 +1,249 @@
+//! HTTP/3: what it shares with TCP, handshakes that wait, floods of handshakes, and the drain.
+
+mod bad_clients;
+
+use std::future::Future;
+use std::time::Duration;
+
+use hsm_bench_clients::http3;
+use hsm_proxy::{ClientAuth, Config};
+use rustls::pki_types::CertificateDer;
+use tokio::task::JoinHandle;
+
+use crate::access_log::lines;
+use crate::support::{self, Client, ClientCa, PATIENCE, Running, Signing, get};
+use crate::upstream::{Answer, Upstream};
+
+const A: &str = "a.example";
+const SLOW: &str = "slow.example";
+
+fn config(sites: &[&[&str]]) -> Config {
+    let mut config = support::config(sites);
+    config.proxy.http3 = true;
+    config
+}
+
+/// Runs clients on other threads, so that they go on while the test waits for the proxy.
+fn with_clients(test: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let timely = async { tokio::time::timeout(2 * PATIENCE, test).await };
+    runtime.unwrap().block_on(timely).expect("the test ends in time");
+}
+
+fn event(name: &str, count: usize) -> String {
+    format!("hsm_proxy_quic_events_total{{event=\"{name}\"}} {count}\n")
+}
+
+fn in_background(proxy: &Running, name: &'static str) -> JoinHandle<Result<String, http3::Error>> {
+    let client = Client::new(proxy).over_quic();
+    tokio::spawn(async move { client.connect(name).await?.get("/").await })
+}
+
+#[test]
+fn sites_certificates_tickets_and_the_log_are_those_of_tcp() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let mut config = config(&[&[A], &["*.b.example"]]);
+    config.log.access = Some(log.path().to_owned());
+    let proxy = Running::start(config, Signing::AtOnce);
+    with_clients(async {
+        let client = Client::new(&proxy).over_quic();
+        for (name, site) in [(A, A), ("x.b.example", "*.b.example")] {
+            for kind in ["full", "resumed"] {
+                let connection = client.connect(name).await.unwrap();
+                assert_eq!(connection.get("/page").await.unwrap(), format!("{kind} TLSv1.3"));
+                let chain = connection.quic.peer_identity().unwrap();
+                let chain: &Vec<CertificateDer<'_>> = chain.downcast_ref().unwrap();
+                assert_eq!(&chain[0], proxy.certificate(site));
+            }
+        }
+        assert_eq!(proxy.signatures(), 2);
+        let error = client.connect("c.example").await.unwrap_err().to_string();
+        assert!(error.contains("error 112"), "unrecognized_name: {error}");
+        let other = Client::new(&proxy).alpn(&["hq-interop"]).over_quic();
+        let error = other.connect(A).await.unwrap_err().to_string();
+        assert!(error.contains("error 120"), "no_application_protocol: {error}");
+        let connection = client.connect(A).await.unwrap();
+        let head = connection.ask(connection.request("HEAD", "/")).await.unwrap();
+        assert_eq!((head.status().as_u16(), head.body().len()), (200, 0));
+    });
+    let line = &lines(log.path(), 5)[0];
+    assert!(line.contains("HTTP/3") && line.contains(r#""target":"/page""#), "{line}");
+    proxy.wait_for_metric(&event("connection", 5));
+}
+
+#[test]
+fn clients_of_tcp_are_told_of_it_only_where_it_is_served() {
+    let told = |config: Config| {
+        let proxy = Running::start(config, Signing::AtOnce);
+        let response = get(&mut Client::new(&proxy).connect(A).unwrap(), A);
+        let value = response.lines().find_map(|line| line.strip_prefix("alt-svc: "));
+        value.map(|value| value.replace(&format!(":{}\"", proxy.address().port()), ":OWN\""))
+    };
+    assert_eq!(told(support::config(&[&[A]])), None);
+    let mut config = config(&[&[A]]);
+    assert_eq!(told(config.clone()).unwrap(), r#"h3=":OWN"; ma=300"#);
+    config.proxy.http3_port = Some(443);
+    assert_eq!(told(config).unwrap(), r#"h3=":443"; ma=300"#);
+}
+
+#[test]
+fn a_site_that_requires_a_certificate_does_so_over_quic() {
+    let (ca, mut config) = (ClientCa::new(), config(&[&[A], &["open.example"]]));
+    config.sites[0].client_auth = Some(ClientAuth::Require);
+    config.sites[0].client_ca = Some(ca.file());
+    let proxy = Running::start(config, Signing::AtOnce);
+    with_clients(async {
+        let alice = Client::new(&proxy).showing(&ca.issue("alice", 1)).over_quic();
+        let page = alice.connect(A).await.unwrap().get("/").await.unwrap();
+        assert!(page.contains("x-client-cert-subject: CN=alice"), "{page}");
+        assert!(in_background(&proxy, A).await.unwrap().is_err());
+        let open = Client::new(&proxy).over_quic().connect("open.example").await.unwrap();
+        let around = open.ask(http::Request::get("https://a.example/")).await.unwrap();
+        assert_eq!(around.status(), 421);
+    });
+}
+
+#[test]
+fn signatures_that_are_awaited_delay_no_other_handshake_or_request() {
+    let mut config = config(&[&[SLOW], &[A]]);
+    config.proxy.workers = 1;
+    let proxy = Running::start(config, Signing::WhenReleased { site: SLOW });
+    with_clients(async {
+        let slow: Vec<_> = (0..20).map(|_| in_background(&proxy, SLOW)).collect();
+        proxy.wait_for_signatures(20);
+        for _ in 0..20 {
+            in_background(&proxy, A).await.unwrap().unwrap();
+        }
+        assert!(!slow.iter().any(JoinHandle::is_finished));
+        proxy.release();
+        for client in slow {
+            client.await.unwrap().unwrap();
+        }
+    });
+    assert_eq!(proxy.signatures(), 40, "a client that repeats its packets costs no signature");
+}
+
+#[test]
+fn a_key_that_fails_ends_the_handshake_with_internal_error() {
+    let proxy = Running::start(config(&[&[A]]), Signing::Never);
+    with_clients(async {
+        let error = in_background(&proxy, A).await.unwrap().unwrap_err().to_string();
+        assert!(error.ends_with("error 80"), "without a text: {error}");
+    });
+    proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"no-signature\"} 1\n");
+    proxy.wait_for_metric("hsm_proxy_connections 0\n");
+}
+
+#[test]
+fn in_a_flood_clients_prove_their_addresses_and_then_are_refused() {
+    let mut config = config(&[&[SLOW]]);
+    (config.proxy.workers, config.limits.quic_retry_above, config.limits.handshakes) = (1, 2, 6);
+    let proxy = Running::start(config, Signing::WhenReleased { site: SLOW });
+    with_clients(async {
+        let mut waiting = Vec::new();
+        for count in 1..=6 {
+            waiting.push(in_background(&proxy, SLOW));
+            proxy.wait_for_signatures(count);
+            assert_eq!(proxy.metrics().contains(&event("retry", 0)), count <= 2);
+        }
+        let error = in_background(&proxy, SLOW).await.unwrap().unwrap_err().to_string();
+        assert!(error.contains("refused"), "{error}");
+        proxy.release();
+        for client in waiting {
+            client.await.unwrap().unwrap();
+        }
+    });
+    assert_eq!(proxy.signatures(), 6);
+}
+
+#[test]
+fn limits_for_a_client_count_both_transports() {
+    let mut config = config(&[&[A]]);
+    (config.proxy.workers, config.limits.connections_per_ip) = (1, 2);
+    let proxy = Running::start(config, Signing::AtOnce);
+    let _tcp = Client::new(&proxy).connect(A).unwrap();
+    with_clients(async {
+        let second = Client::new(&proxy).over_quic().connect(A).await.unwrap();
+        second.get("/").await.unwrap();
+        for _ in 0..5 {
+            assert!(in_background(&proxy, A).await.unwrap().is_err());
+        }
+        second.get("/").await.unwrap();
+    });
+    assert_eq!(proxy.signatures(), 3, "after the first refusal nothing is signed for it");
+}
+
+#[test]
+fn connections_go_on_from_other_ports() {
+    let mut config = config(&[&[A]]);
+    config.proxy.workers = 4;
+    let proxy = Running::start(config, Signing::AtOnce);
+    with_clients(async {
+        for _ in 0..8 {
+            let client = Client::new(&proxy).over_quic();
+            let connection = client.connect(A).await.unwrap();
+            for _ in 0..2 {
+                connection.get("/").await.unwrap();
+                connection.get("/").await.unwrap();
+                client.migrate().unwrap();
+            }
+            connection.get("/").await.unwrap();
+        }
+    });
+    proxy.wait_for_metric(&event("migration", 16));
+    assert_eq!(proxy.signatures(), 8);
+}
+
+#[test]
+fn a_response_that_breaks_off_is_not_taken_for_whole() {
+    let (upstream, mut config) = (Upstream::start(Answer::Part), config(&[&[A]]));
+    config.sites[0].to = upstream.url().parse().unwrap();
+    let proxy = Running::start(config, Signing::AtOnce);
+    with_clients(async {
+        let error = in_background(&proxy, A).await.unwrap().unwrap_err().to_string();
+        assert!(error.contains("H3_INTERNAL_ERROR"), "{error}");
+    });
+}
+
+#[test]
+fn a_client_that_reads_nothing_slows_its_upstream_down_and_is_given_up() {
+    let (upstream, mut config) = (Upstream::start(Answer::Forever), config(&[&[A]]));
+    config.sites[0].to = upstream.url().parse().unwrap();
+    config.timeouts.stall = Duration::from_millis(300);
+    let proxy = Running::start(config, Signing::AtOnce);
+    with_clients(async {
+        let connection = Client::new(&proxy).over_quic().connect(A).await.unwrap();
+        let mut stream = connection.begin(connection.request("GET", "/")).await.unwrap();
+        stream.finish().await.unwrap();
+        upstream.wait_for(|counts| counts.reset == 1);
+        assert!(upstream.sent() < 64 << 20, "{} bytes", upstream.sent());
+    });
+}
+
+#[test]
+fn idle_connections_and_those_of_a_proxy_that_stops_are_closed_in_order() {
+    for stops in [false, true] {
+        let mut config = config(&[&[A]]);
+        if !stops {
+            config.timeouts.idle = Duration::from_millis(300);
+        }
+        let mut proxy = Running::start(config, Signing::AtOnce);
+        with_clients(async {
+            let connection = Client::new(&proxy).over_quic().connect(A).await.unwrap();
+            connection.get("/").await.unwrap();
+            if stops {
+                proxy.stop();
+            }
+            assert_eq!(bad_clients::closed_with(&connection.quic).await, 0x100, "H3_NO_ERROR");
+        });
+    }
+}
+
+#[test]
+fn a_udp_port_that_is_taken_is_named() {
+    let mut config = config(&[&[A]]);
+    let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    config.proxy.listen = vec![taken.local_addr().unwrap()];
+    let error = Running::try_start(config, Signing::AtOnce).err().unwrap().to_string();
+    assert!(error.contains(&taken.local_addr().unwrap().to_string()), "{error}");
+}

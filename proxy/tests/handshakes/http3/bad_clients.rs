@@ -1,0 +1,160 @@
+//! Clients that break the rules of HTTP/3 get the error that RFC 9114 names, and nothing else.
+
+use std::net::UdpSocket;
+
+use hsm_bench_clients::http3::raw::{DATA, GET, HEADERS, POST, SETTINGS, announcing, frame, head};
+use quinn::{ConnectionError, ReadError, ReadToEndError};
+
+use super::{A, config, event, in_background, with_clients};
+use crate::support::{Client, PATIENCE, Running, Signing};
+use crate::upstream::{Answer, Upstream};
+
+pub(super) async fn closed_with(connection: &quinn::Connection) -> u64 {
+    match connection.closed().await {
+        ConnectionError::ApplicationClosed(close) => close.error_code.into_inner(),
+        other => panic!("{other}"),
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Outcome {
+    Response(Vec<u8>),
+    Reset(u64),
+    Closed(u64),
+}
+
+/// Sends these bytes as a request on a new connection.
+async fn outcome(proxy: &Running, bytes: &[u8]) -> Outcome {
+    let connection = Client::new(proxy).over_quic().handshake(A).await.unwrap();
+    let (mut to, mut from) = connection.open_bi().await.unwrap();
+    // The proxy may stop reading before the end.
+    let _ = to.write_all(bytes).await;
+    let _ = to.finish();
+    match from.read_to_end(1 << 20).await {
+        Ok(response) => Outcome::Response(response),
+        Err(ReadToEndError::Read(ReadError::Reset(code))) => Outcome::Reset(code.into_inner()),
+        Err(_) => Outcome::Closed(closed_with(&connection).await),
+    }
+}
+
+#[test]
+fn wrong_requests_end_their_stream_or_their_connection() {
+    let (upstream, mut config) = (Upstream::start(Answer::Never), config(&[&[A]]));
+    config.sites[0].to = upstream.url().parse().unwrap();
+    let proxy = Running::start(config, Signing::AtOnce);
+    let with = |name, value| head(GET, A, &[(name, value)]);
+    let malformed = Outcome::Reset(0x10e);
+    let cases = [
+        ("nothing", Vec::new(), &Outcome::Reset(0x10d)),
+        ("a body first", frame(DATA, b"x"), &Outcome::Closed(0x105)),
+        ("settings", frame(SETTINGS, b""), &Outcome::Closed(0x105)),
+        ("a frame of HTTP/2", frame(6, b""), &Outcome::Closed(0x105)),
+        ("a head that is cut off", announcing(HEADERS, 9), &Outcome::Closed(0x106)),
+        ("the dynamic table", frame(HEADERS, &[2, 0, 0x80]), &Outcome::Closed(0x200)),
+        ("no method", frame(HEADERS, &[0, 0, 0xd7, 0xc1]), &malformed),
+        ("capitals", with("X-Name", "1"), &malformed),
+        ("a line break", with("x-name", "1\r\nx-other: 2"), &malformed),
+        ("a field of HTTP/1", with("transfer-encoding", "chunked"), &malformed),
+        ("a late pseudo-field", head(GET, A, &[("a", "1"), (":path", "/b")]), &malformed),
+        ("an unknown pseudo-field", with(":other", "1"), &malformed),
+        ("too much body", [with("content-length", "0"), frame(DATA, b"x")].concat(), &malformed),
+    ];
+    with_clients(async {
+        for (what, bytes, expected) in cases {
+            assert_eq!(&outcome(&proxy, &bytes).await, expected, "{what}");
+        }
+        assert_eq!(upstream.connections(), 0);
+        let cut = [head(POST, A, &[]), announcing(DATA, 9), b"x".to_vec()].concat();
+        assert_eq!(outcome(&proxy, &cut).await, Outcome::Closed(0x106));
+        // `:status: 400` is line 67 of the static table.
+        let short = [head(POST, A, &[("content-length", "5")]), frame(DATA, b"x")].concat();
+        match outcome(&proxy, &short).await {
+            Outcome::Response(response) => assert!(has(&response, &[0, 0, 0xff, 4]), "{response:?}"),
+            other => assert_eq!(other, malformed),
+        }
+    });
+}
+
+fn has(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
+}
+
+#[test]
+fn unknown_and_empty_frames_are_skipped_and_a_huge_head_is_not_read() {
+    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+    with_clients(async {
+        let unknown = frame(0x21, b"skip");
+        let odd = [unknown.clone(), head(GET, A, &[]), frame(DATA, b""), unknown].concat();
+        for (bytes, part) in [(odd, &b"full TLSv1.3"[..]), (announcing(HEADERS, 1 << 40), b"431")] {
+            let Outcome::Response(response) = outcome(&proxy, &bytes).await else { panic!() };
+            assert!(has(&response, part), "{response:?}");
+        }
+    });
+}
+
+#[test]
+fn wrong_control_streams_end_the_connection() {
+    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+    let control = |rest: &[u8]| [&[0], &*frame(SETTINGS, b""), rest].concat();
+    let cases = [
+        ("no settings", vec![[&[0], &*frame(7, &[0])].concat()], 0x10a),
+        ("settings twice", vec![control(&frame(SETTINGS, b""))], 0x105),
+        ("a body", vec![control(&frame(DATA, b"x"))], 0x105),
+        ("a setting of HTTP/2", vec![[&[0], &*frame(SETTINGS, &[2, 0])].concat()], 0x109),
+        ("two of them", vec![control(b""), control(b"")], 0x103),
+        ("a push", vec![vec![1, 0]], 0x103),
+        ("frames without end", vec![control(&frame(0x21, b"").repeat(5000))], 0x107),
+    ];
+    with_clients(async {
+        for (what, streams, code) in cases {
+            let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
+            let mut open = Vec::new();
+            for bytes in streams {
+                let mut stream = connection.open_uni().await.unwrap();
+                let _ = stream.write_all(&bytes).await;
+                open.push(stream);
+            }
+            assert_eq!(closed_with(&connection).await, code, "{what}");
+        }
+    });
+}
+
+#[test]
+fn a_flood_of_resets_ends_the_connection() {
+    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+    with_clients(async {
+        let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
+        for _ in 0..100_000 {
+            let Ok((mut to, _from)) = connection.open_bi().await else { break };
+            let _ = to.reset(0x10c_u32.into());
+        }
+        assert_eq!(closed_with(&connection).await, 0x107, "H3_EXCESSIVE_LOAD");
+    });
+}
+
+#[test]
+fn stray_datagrams_get_no_longer_answers_and_hurt_nobody() {
+    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.connect(proxy.address()).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    let padded = |start: &[u8], length| {
+        let mut datagram = start.to_vec();
+        datagram.resize(length, 7);
+        datagram
+    };
+    for length in [0, 1, 5, 6, 30, 1200] {
+        for start in [&[0x40][..], &[0xc0, 0, 0, 0, 1, 8], &[0xe0, 0, 0, 0, 1, 255]] {
+            socket.send(&padded(start, length)).unwrap();
+        }
+    }
+    let mut answer = [0; 1500];
+    socket.send(&padded(&[0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8], 1200)).unwrap();
+    let length = socket.recv(&mut answer).unwrap();
+    assert_eq!((&answer[1..5], &answer[length - 4..length]), (&[0; 4][..], &[0, 0, 0, 1][..]));
+    // The id of a connection that the first socket once had.
+    socket.send(&padded(&[0x40, 0x68, 0x73, 0, 0], 100)).unwrap();
+    assert!(socket.recv(&mut answer).unwrap() < 100);
+    proxy.wait_for_metric(&event("stateless-reset", 1));
+    with_clients(async { drop(in_background(&proxy, A).await.unwrap().unwrap()) });
+}
