@@ -1,11 +1,11 @@
 //! A certificate authority with ACME: Debian's `pebble`, with the small DNS server that it uses.
 
 use std::fs::File;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::certificate::self_signed;
+use crate::certificate::self_signed_for;
 use crate::{Program, address, run, tool};
 
 /// The programs that it needs.
@@ -63,8 +63,25 @@ impl Authority {
     ///
     /// If it can't be prepared.
     pub fn prepare(tools: AuthorityTools, directory: &Path, options: AuthorityOptions) -> Self {
+        Self::prepare_at(Ipv4Addr::LOCALHOST, tools, directory, options)
+    }
+
+    /// The same at an address of the calling thread's network, which all names then have.
+    ///
+    /// # Panics
+    ///
+    /// If it can't be prepared.
+    pub fn prepare_at(
+        host: Ipv4Addr,
+        tools: AuthorityTools,
+        directory: &Path,
+        options: AuthorityOptions,
+    ) -> Self {
+        let at_host = |free: SocketAddr| SocketAddr::from((host, free.port()));
         let [address, management, dns, dns_management] = address::free();
-        let (key, certificate) = self_signed(&tools.openssl, directory, "acme");
+        let [address, dns, dns_management] = [address, dns, dns_management].map(at_host);
+        let names = format!("DNS:localhost,IP:{host}");
+        let (key, certificate) = self_signed_for(&names, &tools.openssl, directory, "acme");
         let configuration = serde_json::json!({ "pebble": {
             "listenAddress": address.to_string(),
             "managementListenAddress": management.to_string(),
@@ -92,6 +109,7 @@ impl Authority {
             "-dns01",
         ]);
         command.arg(dns.to_string()).arg("-management").arg(dns_management.to_string());
+        command.args(["-defaultIPv4", &host.to_string()]);
         let log = File::create(directory.join("dns.log")).expect("a directory");
         command.stderr(log.try_clone().expect("a file")).stdout(log);
         let dns_server = Program::start(&mut command);
@@ -133,6 +151,16 @@ impl Authority {
         address::await_port("the authority", self.address);
     }
 
+    /// Has it ask another name server from its next start on.
+    pub fn resolve_by(&mut self, server: SocketAddr) {
+        self.dns = server;
+    }
+
+    /// Its own name server, and the address of that one's HTTP API.
+    pub fn name_server(&self) -> (SocketAddr, SocketAddr) {
+        (self.dns, self.dns_management)
+    }
+
     /// Kills it.
     pub fn stop(&mut self) {
         self.pebble = None;
@@ -144,8 +172,10 @@ impl Authority {
         if !key.exists() {
             crate::write_private(&key, &format!("{MAC_KEY}\n"));
         }
+        let ip = self.address.ip();
+        let host = if ip.is_loopback() { "localhost".to_owned() } else { ip.to_string() };
         format!(
-            "[acme]\ndirectory = \"https://localhost:{}/dir\"\nterms-agreed = true\n\
+            "[acme]\ndirectory = \"https://{host}:{}/dir\"\nterms-agreed = true\n\
              contact = [\"mailto:ops@a.example\"]\n\
              ca = \"{ca}\"\nstate-dir = \"{directory}/acme\"\nretry = \"1s\"\neab-kid = \"kid-1\"\n\
              eab-key-file = \"{key}\"\n",

@@ -37,6 +37,16 @@ impl SelfMadeKey {
 ///
 /// If openssl fails.
 pub fn self_signed(openssl: &Path, directory: &Path, name: &str) -> (PathBuf, PathBuf) {
+    self_signed_for("DNS:localhost", openssl, directory, name)
+}
+
+/// The same with these names, as openssl writes them.
+pub(crate) fn self_signed_for(
+    names: &str,
+    openssl: &Path,
+    directory: &Path,
+    name: &str,
+) -> (PathBuf, PathBuf) {
     let [key, certificate] =
         ["key", "pem"].map(|ending| directory.join(format!("{name}.{ending}")));
     let mut command = Command::new(openssl);
@@ -47,7 +57,7 @@ pub fn self_signed(openssl: &Path, directory: &Path, name: &str) -> (PathBuf, Pa
         "-subj",
         "/CN=localhost",
         "-addext",
-        "subjectAltName=DNS:localhost",
+        &format!("subjectAltName={names}"),
     ]);
     command.args(["-addext", "basicConstraints=critical,CA:FALSE", "-keyout"]).arg(&key);
     run(command.arg("-out").arg(&certificate)).success();

@@ -1,17 +1,20 @@
-//! ACME (RFC 8555): orders and renews certificates, and puts them where a reload finds them. Their
-//! keys stay in the engines.
+//! ACME (RFC 8555): orders and renews certificates, and puts them where a reload finds them, or
+//! into the cluster. Their keys stay in the engines.
 //!
 //! Workers need only the answers to an authority's challenges from this module. Orders run on the
 //! main thread, which otherwise waits for signals. Calls to engines and to the file system block,
 //! so they run on threads of their own.
 
 mod account;
+mod cluster;
 mod directory;
+mod dns;
 mod doubts;
 mod failure;
 mod https;
 mod jws;
 mod order;
+mod place;
 mod renewal;
 mod site;
 mod state;
@@ -34,7 +37,7 @@ use https::Https;
 use site::Shared;
 
 use crate::challenges::Challenges;
-use crate::config::{AcmeSettings, Config};
+use crate::config::{AcmeSettings, Config, HostPattern};
 use crate::metrics::AcmeMetrics;
 use crate::signing::keys::KeySource;
 
@@ -53,6 +56,8 @@ const SPREAD: Duration = Duration::from_millis(100);
 pub(crate) struct AcmePlan {
     settings: AcmeSettings,
     sites: Vec<AcmeSite>,
+    /// The hosts of the sites with `cert = "cluster"`.
+    of_cluster: Vec<HostPattern>,
 }
 
 impl AcmePlan {
@@ -64,7 +69,11 @@ impl AcmePlan {
             .filter(|site| site.cert.is_acme())
             .filter_map(|site| AcmeSite::new(&site.host, &config.acme.certificate_file(site)))
             .collect();
-        (!sites.is_empty()).then(|| Self { settings: config.acme.clone(), sites })
+        let of_cluster = config.sites.iter().filter(|site| site.cert.is_looked_up());
+        let of_cluster = of_cluster.filter(|site| config.may_order(site));
+        let of_cluster: Vec<_> = of_cluster.flat_map(|site| site.host.clone()).collect();
+        let is_needed = !sites.is_empty() || !of_cluster.is_empty();
+        is_needed.then(|| Self { settings: config.acme.clone(), sites, of_cluster })
     }
 }
 
@@ -80,11 +89,13 @@ pub(crate) async fn follow<T>(
     let (mut tasks, mut introduction) = (JoinSet::new(), JoinSet::new());
     let mut running = HashMap::<Box<str>, (AcmeSite, AbortHandle)>::new();
     let mut shared: Option<Arc<Shared>> = None;
+    let mut of_cluster: Option<(Vec<HostPattern>, AbortHandle)> = None;
     loop {
         let plan = plan_of(&configurations.borrow_and_update());
         let settings = plan.as_ref().map(|plan| &plan.settings);
         if shared.as_ref().map(|shared| &shared.settings) != settings {
             running.drain().for_each(|(_, (_, task))| task.abort());
+            of_cluster.take().inspect(|(_, task)| task.abort());
             shared = settings.and_then(|settings| start(settings, &*keys, &challenges, &metrics));
             introduction.abort_all();
             if let Some(shared) = &shared {
@@ -99,7 +110,17 @@ pub(crate) async fn follow<T>(
             }
             stays
         });
-        metrics.keep(|site| running.contains_key(site));
+        let hosts = plan.as_ref().map(|plan| &plan.of_cluster[..]).unwrap_or_default();
+        of_cluster.take_if(|(before, _)| before != hosts).inspect(|(_, task)| task.abort());
+        if let (None, [_, ..], Some(shared)) = (&of_cluster, hosts, &shared)
+            && let Some(objects) = keys.objects()
+        {
+            let task = tasks.spawn(cluster::follow(Arc::clone(shared), objects, hosts.to_vec()));
+            of_cluster = Some((hosts.to_vec(), task));
+        }
+        metrics.keep(|site| {
+            running.contains_key(site) || (site == cluster::METRICS_NAME && of_cluster.is_some())
+        });
         if let Some(shared) = &shared {
             let new: Vec<_> =
                 sites.iter().filter(|site| !running.contains_key(&site.name)).collect();
@@ -146,6 +167,7 @@ fn start(
             return None;
         }
     };
+    let waits_for_dns = settings.changes_dns().then_some(settings.dns_timeout);
     Some(Arc::new(Shared {
         settings: settings.clone(),
         https,
@@ -156,7 +178,7 @@ fn start(
         room: Semaphore::new(ORDERS),
         questions: Semaphore::new(QUESTIONS),
         opening: Mutex::new(()),
-        patience: site::ATTEMPT_TIMEOUT,
+        patience: site::ATTEMPT_TIMEOUT + waits_for_dns.unwrap_or_default(),
     }))
 }
 

@@ -1,6 +1,9 @@
 //! Answers to ACME challenges, by which an authority sees whether a name belongs to this proxy.
 //! Shared by all workers and generations.
 
+pub(crate) mod certificate;
+mod pool;
+
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -9,6 +12,9 @@ use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
 use crate::signing::WatchedKey;
+use crate::signing::keys::KeySource;
+use pool::PoolAnswers;
+pub(crate) use pool::Published;
 
 /// The protocol of TLS-ALPN-01 (RFC 8737, section 6.2).
 pub(crate) const ACME_TLS: &[u8] = b"acme-tls/1";
@@ -27,6 +33,7 @@ pub(crate) struct Challenges {
     thumbprint: RwLock<Option<Arc<str>>>,
     /// By name: the TLS configuration for the handshake with an authority that asks for it.
     handshakes: RwLock<HashMap<Box<str>, Arc<ServerConfig>>>,
+    pool: Option<PoolAnswers>,
 }
 
 /// An answer by TLS-ALPN-01. Dropping it withdraws the answer.
@@ -36,6 +43,11 @@ pub(crate) struct Answer {
 }
 
 impl Challenges {
+    /// Answers that are shared with all proxies of the same crypto user.
+    pub(crate) fn of_pool(keys: &dyn KeySource) -> Self {
+        Self { pool: PoolAnswers::of(keys), ..Self::default() }
+    }
+
     /// Returns the key authorization of HTTP-01 for a path; `None` if the path is not that of a
     /// challenge, or if there is no account yet.
     ///
@@ -48,15 +60,26 @@ impl Challenges {
         Some(format!("{token}.{thumbprint}"))
     }
 
-    /// Returns the TLS configuration for a client that speaks only `acme-tls/1`; `None` if the
-    /// client speaks something else, or if its name has no challenge.
-    pub(crate) fn over_tls(&self, hello: &ClientHello<'_>) -> Option<Arc<ServerConfig>> {
-        let mut protocols = hello.alpn()?;
-        if protocols.next() != Some(ACME_TLS) || protocols.next().is_some() {
-            return None;
+    /// Returns the TLS configuration for an authority that asks for `name`; `None` if no proxy has
+    /// a challenge for it.
+    pub(crate) async fn over_tls(&self, name: &str) -> Option<Arc<ServerConfig>> {
+        let own = self.handshakes.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
+        match own {
+            Some(config) => Some(config),
+            None => config_with(self.pool.as_ref()?.find(name).await?).ok(),
         }
-        let name = hello.server_name()?.to_ascii_lowercase();
-        self.handshakes.read().unwrap_or_else(PoisonError::into_inner).get(&*name).cloned()
+    }
+
+    /// Lets the other proxies answer for `name`, too, until the result is dropped. Blocks.
+    pub(crate) fn publish(&self, name: &str, digest: [u8; 32]) -> Option<Published> {
+        self.pool.as_ref()?.publish(name, digest).unwrap_or_else(|error| {
+            tracing::warn!(name, %error, "only this proxy can answer a challenge");
+            None
+        })
+    }
+
+    pub(crate) fn has_account(&self) -> bool {
+        self.thumbprint.read().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 
     /// Answers for the account with this thumbprint from now on.
@@ -69,21 +92,30 @@ impl Challenges {
     pub(crate) fn answer(
         self: &Arc<Self>,
         name: &str,
-        mut certificate: CertifiedKey,
+        certificate: CertifiedKey,
     ) -> Result<Answer, rustls::Error> {
-        certificate.key = Arc::new(WatchedKey(certificate.key));
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let mut config = ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_cert_resolver(Arc::new(Only(Arc::new(certificate))));
-        config.alpn_protocols = vec![ACME_TLS.to_vec()];
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
-        let mut handshakes = self.handshakes.write().unwrap_or_else(PoisonError::into_inner);
-        handshakes.insert(name.into(), Arc::new(config));
+        let config = config_with(certificate)?;
+        self.handshakes.write().unwrap_or_else(PoisonError::into_inner).insert(name.into(), config);
         Ok(Answer { challenges: Arc::clone(self), name: name.into() })
     }
+}
+
+/// Whether the client speaks only `acme-tls/1`.
+pub(crate) fn is_of_an_authority(hello: &ClientHello<'_>) -> bool {
+    hello.alpn().is_some_and(|protocols| protocols.eq([ACME_TLS]))
+}
+
+fn config_with(mut certificate: CertifiedKey) -> Result<Arc<ServerConfig>, rustls::Error> {
+    certificate.key = Arc::new(WatchedKey(certificate.key));
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(Only(Arc::new(certificate))));
+    config.alpn_protocols = vec![ACME_TLS.to_vec()];
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Ok(Arc::new(config))
 }
 
 /// Whether this can be a challenge's token (RFC 8555, section 8.1).

@@ -37,7 +37,10 @@ use std::path::{Path, PathBuf};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-pub use acme::{AcmeKeyType, AcmeSettings, AcmeUrl, ChallengeKind, Contact, InvalidAcmeUrl};
+pub use acme::{
+    AcmeKeyType, AcmeSettings, AcmeUrl, ChallengeKind, Contact, InvalidAcmeUrl, InvalidNameServer,
+    NameServer, TsigAlgorithm,
+};
 pub use certificate::CertificateSource;
 pub use coding::Coding;
 pub use destination::{Destination, InvalidUpstreamName, UpstreamName};
@@ -190,8 +193,13 @@ impl Config {
             CertificateSource::Files(files) => files.clone(),
             CertificateSource::Acme => vec![self.acme.certificate_file(site)],
             // These are read when a client asks for them, so they are not part of a generation.
-            CertificateSource::Directory(_) => Vec::new(),
+            CertificateSource::Directory(_) | CertificateSource::Cluster => Vec::new(),
         }
+    }
+
+    /// Whether this proxy orders certificates for the site.
+    pub(crate) fn may_order(&self, site: &SiteSettings) -> bool {
+        site.cert.is_acme() || (site.cert == CertificateSource::Cluster && self.acme.terms_agreed)
     }
 
     /// Returns the destinations of all sites and routes.
@@ -206,6 +214,7 @@ impl Config {
         route::validate(self)?;
         upstream::validate(self)?;
         acme::validate(self)?;
+        limits::validate(self)?;
         passthrough::validate(self)
     }
 }

@@ -44,13 +44,14 @@ pub use config::{
     AcmeKeyType, AcmeSettings, AcmeUrl, AddedField, Balance, CertificateSource, ChallengeKind,
     ClientAuth, Coding, CollectorUrl, Config, ConfigError, Contact, CookieName, Destination,
     ForwardedHeader, HashBy, HealthCheck, HealthStatus, HostHeader, HostPattern, HsmSettings, Hsts,
-    InvalidAcmeUrl, InvalidCollectorUrl, InvalidField, InvalidHost, InvalidNetwork,
-    InvalidPassthroughTarget, InvalidRate, InvalidRoutePath, InvalidUpgradeProtocol,
-    InvalidUpstream, InvalidUpstreamName, Limits, LogFormat, LogSettings, MinTls, Network,
-    PassthroughSettings, PassthroughTarget, ProxyProtocol, ProxySettings, Rate, Redirect,
-    RemovedField, RoutePath, RouteSettings, Share, SiteDefaults, SiteSettings, TicketKeySource,
-    Timeouts, TlsName, TlsPreset, TlsSettings, TraceSettings, UpgradeProtocol, UpstreamName,
-    UpstreamPlace, UpstreamScheme, UpstreamSettings, UpstreamUrl,
+    InvalidAcmeUrl, InvalidCollectorUrl, InvalidField, InvalidHost, InvalidNameServer,
+    InvalidNetwork, InvalidPassthroughTarget, InvalidRate, InvalidRoutePath,
+    InvalidUpgradeProtocol, InvalidUpstream, InvalidUpstreamName, Limits, LogFormat, LogSettings,
+    MinTls, NameServer, Network, PassthroughSettings, PassthroughTarget, ProxyProtocol,
+    ProxySettings, Rate, Redirect, RemovedField, RoutePath, RouteSettings, Share, SiteDefaults,
+    SiteSettings, TicketKeySource, Timeouts, TlsName, TlsPreset, TlsSettings, TraceSettings,
+    TsigAlgorithm, UpgradeProtocol, UpstreamName, UpstreamPlace, UpstreamScheme, UpstreamSettings,
+    UpstreamUrl,
 };
 pub use generation::StartError;
 pub use observe::traces::TracesError;
@@ -65,7 +66,7 @@ pub use signing::keys::{
     Asked, KeyError, KeyFate, KeySource, SignerStatus, SigningCounts, TicketSecret,
     TicketSecretError,
 };
-pub use signing::{CertificateKeys, End, ProofError};
+pub use signing::{CertificateKeys, End, ProofError, SharedObjects};
 pub use sites::policy::TlsPolicy;
 pub use sites::routes::{Route, Routes};
 pub use sites::{Handler, Site, Sites, Upstream};

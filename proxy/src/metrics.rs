@@ -19,6 +19,7 @@ mod quic;
 mod refusals;
 mod reloads;
 mod requests;
+mod shared_limits;
 mod signing_queue;
 mod spans;
 mod spread;
@@ -40,6 +41,7 @@ pub(crate) use quic::QuicEvent;
 pub(crate) use refusals::{RefusedConnection, RefusedRequest};
 pub(crate) use reloads::Counted as CountedGeneration;
 pub(crate) use requests::SiteRequests;
+pub(crate) use shared_limits::SharedLimitMessage;
 pub(crate) use signing_queue::Waiting;
 pub(crate) use spans::{SpanResult, Spans};
 pub(crate) use spread::Spreads;
@@ -90,6 +92,7 @@ areas! {
     passthroughs: passthroughs::PassedConnections,
     abuses: abuses::Abuses,
     quic: quic::Quic,
+    shared_limits: shared_limits::SharedLimits,
 }
 
 impl Metrics {

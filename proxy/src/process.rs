@@ -5,6 +5,7 @@ pub(crate) mod certificate_watch;
 pub(crate) mod notify;
 pub(crate) mod proxy;
 pub(crate) mod reload;
+mod shared_limits;
 pub(crate) mod upgrade;
 
 use std::io;

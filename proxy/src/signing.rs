@@ -8,13 +8,17 @@ pub(crate) mod engine_keys;
 mod engine_time;
 pub(crate) mod in_progress;
 pub(crate) mod keys;
+mod objects;
 mod proof;
 pub(crate) mod upstream_handshake;
 mod watched_key;
 
 pub(crate) use budget::{BudgetLimits, SigningBudget};
 pub use certificate_keys::CertificateKeys;
+pub(crate) use certificate_keys::Signs;
 pub(crate) use engine_time::{EngineTime, SignatureTime};
+pub use objects::SharedObjects;
+pub(crate) use objects::{Change, Changes};
 #[cfg(test)]
 pub(crate) use proof::verify;
 pub(crate) use proof::verify_by_key;

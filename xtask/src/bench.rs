@@ -38,10 +38,10 @@ use crate::{release, tools};
 use client::Client;
 use cores::Cores;
 use figures::{Comparison, Results};
-use peers::{Peer, Stage};
+use peers::{Peer, Setting, Stage};
 
 pub(crate) use peers::free_address;
-use scenario::{HANDSHAKES, REQUESTS, RESUMED, Scenario, TRANSFER};
+use scenario::{HANDSHAKES, HTTP3, REQUESTS, RESUMED, Scenario, TRANSFER};
 use tail::Tail;
 
 /// The default. hsm-loadtest uses the same number, which is high enough that no server waits for a
@@ -67,6 +67,9 @@ pub(crate) struct Bench {
     /// and keys of those of `rotation`, `pkcs11` and `machines` (100,000)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(10..))]
     keys: Option<u64>,
+    /// Have the cluster hold the certificates of `sites`, and not a directory.
+    #[arg(long)]
+    cluster: bool,
     /// Connections that `idle` keeps.
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     connections: usize,
@@ -97,6 +100,9 @@ enum Work {
     Resumed,
     /// Small responses on kept-alive connections, HTTP/1.1 and HTTP/2.
     Requests,
+    /// New connections and small responses of HTTP/3, beside those of `--haproxy`, which must have
+    /// QUIC; and the same by TCP.
+    Http3,
     /// Bodies of 100 MB.
     Transfer,
     /// The slowest handshakes: beside nginx at one rate, and while engines are frozen, killed or
@@ -128,7 +134,7 @@ enum Work {
     /// Encryptions and decryptions by hsm-kms, beside OpenBao's Transit; and XKS at 1,800 requests
     /// a second while one engine is frozen and another killed.
     Kms,
-    /// Everything, one after the other, but instructions, machines and kms.
+    /// Everything, one after the other, but http3, instructions, machines and kms.
     All,
 }
 
@@ -142,6 +148,7 @@ impl Work {
             Self::Handshakes => HANDSHAKES.iter().collect(),
             Self::Resumed => RESUMED.iter().collect(),
             Self::Requests => REQUESTS.iter().collect(),
+            Self::Http3 => HTTP3.iter().chain([&HANDSHAKES[0], &REQUESTS[1]]).collect(),
             Self::Transfer => TRANSFER.iter().collect(),
             Self::All => all_scenarios().collect(),
             Self::Tail
@@ -210,10 +217,10 @@ pub(crate) fn exercise(programs: &Path) -> Result<(), Error> {
 
     let cores = Cores::choose()?;
     let stage = Stage::set(programs, &cores)?;
-    let setting = stage.setting();
+    let setting = Setting { http3: true, ..stage.setting() };
     let mut peer = Peer::ours(&setting)?;
     let client = Client::new(programs, setting.scratch, HANDSHAKES_AT_A_TIME, &cores)?;
-    for scenario in all_scenarios() {
+    for scenario in all_scenarios().chain(&HTTP3) {
         client.measure(scenario, &mut peer, SECONDS)?;
     }
     peer.end()
@@ -274,7 +281,7 @@ impl Bench {
     /// Compares the servers.
     fn compare(&self, root: &Path, programs: &Path, cores: &Cores) -> Result<(), Error> {
         let stage = Stage::set(programs, cores)?;
-        let setting = stage.setting();
+        let setting = Setting { http3: self.work == Work::Http3, ..stage.setting() };
         let mut peers = Peer::start_all(&setting, self.haproxy.as_deref())?;
         let client = Client::new(programs, setting.scratch, self.handshakes_at_a_time(), cores)?;
         let mut results = Results {

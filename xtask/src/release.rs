@@ -35,7 +35,7 @@ pub(crate) const PACKAGES: [&str; 7] =
 const BY_PROFILE: [&str; 2] = ["hsm-proxy", "hsm-bench-inprocess"];
 
 /// Packages that the load needs besides hsm-proxy.
-const FOR_LOAD: [&str; 3] = ["hsm-engine", "hsm-cli", "hsm-loadtest"];
+const FOR_LOAD: [&str; 4] = ["hsm-bench-clients", "hsm-engine", "hsm-cli", "hsm-loadtest"];
 
 impl Release {
     pub(crate) fn run(&self) -> Result<(), Error> {

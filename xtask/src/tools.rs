@@ -19,7 +19,7 @@ pub(crate) struct Tool {
 }
 
 /// All programs that tests need.
-pub(crate) const TOOLS: [Tool; 46] = [
+pub(crate) const TOOLS: [Tool; 47] = [
     Tool {
         program: "curl",
         package: "curl",
@@ -76,6 +76,7 @@ pub(crate) const TOOLS: [Tool; 46] = [
     },
     Tool { program: "apache2", package: "apache2", tests: "the same in Apache" },
     Tool { program: "knotd", package: "knot", tests: "the same in a name server" },
+    Tool { program: "kdig", package: "knot-dnsutils", tests: "records for ACME in it" },
     Tool { program: "kzonecheck", package: "knot-dnssecutils", tests: "what that has signed" },
     Tool { program: "sshd", package: "openssh-server", tests: "logins with keys of the engines" },
     Tool {

@@ -30,6 +30,11 @@ impl<'a> OpensslAuthority<'a> {
         Self { openssl, directory }
     }
 
+    /// The authority that was created in this directory.
+    pub fn at(openssl: &'a Path, directory: &'a Path) -> Self {
+        Self { openssl, directory }
+    }
+
     /// Makes a key and its certificate for these names, as in `DNS:localhost,IP:127.0.0.1`, in the
     /// files `NAME.key` and `NAME.crt`. `usage` is as for [`Self::sign`].
     ///

@@ -30,10 +30,11 @@ impl Site {
     fn start(more: &str) -> Self {
         let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
         let upstream = Upstream::with_page(PAGE);
-        let front = Front::start_with(&stack, directory.path(), &upstream.url(), |text, address| {
-            let both = format!("\"{address}\", \"[::1]:{}\"]\nhttp3 = true", address.port());
-            text.replace(&format!("\"{address}\"]"), &both) + more
-        });
+        let front =
+            Front::start_with(&stack, directory.path(), &upstream.url(), |text, address| {
+                let both = format!("\"{address}\", \"[::1]:{}\"]\nhttp3 = true", address.port());
+                text.replace(&format!("\"{address}\"]"), &both) + more
+            });
         Self { front, stack, directory, _upstream: upstream }
     }
 
@@ -72,7 +73,7 @@ fn end(load: Load) -> Tally {
 #[test]
 fn an_engine_that_is_frozen_or_killed_costs_no_handshake() {
     let site = Site::start("");
-    let load = site.load(Plan { connections: 16, streams: 1, rounds: 1 });
+    let load = site.load(Plan { path: "/", connections: 16, streams: 1, rounds: 1 });
     let handshakes = || go_on(&load, 200, |tally| tally.connections);
     handshakes();
     let frozen = Orphan(site.stack.signal_engine(0, Signal::STOP));
@@ -87,8 +88,8 @@ fn an_engine_that_is_frozen_or_killed_costs_no_handshake() {
 #[test]
 fn reloads_and_upgrades_end_connections_only_in_order() {
     let mut site = Site::start("");
-    let staying = site.load(Plan { connections: 8, streams: 4, rounds: u64::MAX });
-    let passing = site.load(Plan { connections: 4, streams: 1, rounds: 1 });
+    let staying = site.load(Plan { path: "/", connections: 8, streams: 4, rounds: u64::MAX });
+    let passing = site.load(Plan { path: "/", connections: 4, streams: 1, rounds: 1 });
     let served = || {
         go_on(&staying, 200, |tally| tally.requests);
         go_on(&passing, 20, |tally| tally.connections);

@@ -78,9 +78,9 @@ fn lost_repeated_and_reordered_datagrams_change_nothing() {
 /// Aborts requests before, inside and after their heads.
 async fn abort(connection: &quinn::Connection, count: usize) {
     let head = raw::head(raw::GET, "localhost", &[]);
-    for batch in 0..count / 100 {
+    for batch in 0..count / 1000 {
         let mut streams = Vec::new();
-        for at in 0..100 {
+        for at in 0..1000 {
             let (mut to, from) = connection.open_bi().await.unwrap();
             to.write_all(&head[..[0, 4, head.len()][(batch + at) % 3]]).await.unwrap();
             streams.push((to, from));
@@ -96,7 +96,7 @@ async fn abort(connection: &quinn::Connection, count: usize) {
 
 #[test]
 fn a_hundred_thousand_aborted_requests_leave_nothing_behind() {
-    let mut site = Site::start("[limits]\nhttp2-resets = 1000000\n");
+    let mut site = Site::start("[limits]\nhttp2-resets = 1000000\nhttp2-streams = 2000\n");
     in_time(async {
         let client = Client::new(site.front.address, site.tls()).unwrap();
         let connection = client.connect("localhost").await.unwrap();

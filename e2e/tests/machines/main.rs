@@ -11,3 +11,4 @@ mod outages;
 mod page;
 mod postgres;
 mod setup;
+mod sites;

@@ -19,6 +19,7 @@ use crate::pkcs11::Pkcs11Command;
 use crate::quorum::QuorumCommand;
 use crate::sessions::SessionCommand;
 use crate::setup::Setup;
+use crate::site::SiteCommand;
 use crate::user::UserCommand;
 
 /// Manages an HSM cluster: users, keys, certificates and the audit log.
@@ -66,6 +67,9 @@ pub(crate) enum Command {
     /// Keep certificates, public keys and data beside the keys
     #[command(subcommand)]
     Object(ObjectCommand),
+    /// Keep sites in the cluster, where every proxy finds them
+    #[command(subcommand)]
+    Site(SiteCommand),
     /// Use keys
     #[command(subcommand)]
     Crypto(CryptoCommand),

@@ -25,6 +25,7 @@ mod session;
 mod sessions;
 mod setup;
 mod shell;
+mod site;
 mod split;
 mod user;
 mod user_key;
@@ -58,6 +59,7 @@ fn run(connection: &Connection, output: Format, command: Command) -> Result<Answ
         Command::Quorum(command) => command.run(connection),
         Command::Key(command) => command.run(connection),
         Command::Object(command) => command.run(connection),
+        Command::Site(command) => command.run(connection),
         Command::Crypto(command) => command.run(connection),
         Command::Cert(command) => command.run(connection),
         Command::Pkcs11(command) => command.run(connection),

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use hsm_bench_clients::http3;
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 
 use flood::Kind;
 use tls::Target;
@@ -62,7 +63,7 @@ enum Command {
         #[arg(long, default_value_t = 200)]
         per_second: u32,
     },
-    /// Makes requests of HTTP/3 without a pause, and reports their number.
+    /// Makes requests for /small by HTTP/3 without a pause, and reports their number.
     Http3 {
         #[command(flatten)]
         server: Server,
@@ -114,14 +115,19 @@ fn run(command: &Command) -> Result<(), Error> {
             bystander::run(&target, Duration::from_secs(*seconds), *per_second)
         }
         &Command::Http3 { ref server, seconds, connections, streams, rounds } => {
-            let plan = http3::Plan { connections, streams, rounds };
-            load_by_http3(server, plan, Duration::from_secs(seconds)).map_err(|error| error as Error)
+            let plan = http3::Plan { path: "/small", connections, streams, rounds };
+            load_by_http3(server, plan, Duration::from_secs(seconds))
+                .map_err(|error| error as Error)
         }
         Command::Kms(load) => load.run(),
     }
 }
 
 fn load_by_http3(server: &Server, plan: http3::Plan, time: Duration) -> Result<(), http3::Error> {
+    // The group of the other benchmarks, which all servers have.
+    let kx_groups = vec![aws_lc_rs::kx_group::X25519];
+    let provider = CryptoProvider { kx_groups, ..aws_lc_rs::default_provider() };
+    provider.install_default().map_err(|_| "TLS has its algorithms already")?;
     let load = http3::Load::start(server.connect, &http3::trusting(&server.ca)?, plan)?;
     std::thread::sleep(time);
     let tally = load.end();

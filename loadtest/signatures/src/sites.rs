@@ -1,10 +1,12 @@
-//! Makes sites by the million: a key in the engine and a certificate file for each.
+//! Makes sites by the million: a key in the engine and a certificate for each.
 
+use std::cell::RefCell;
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use hsm_certs::{ObjectStore, StoredSite};
 use keycore_wire::{KeyAlgorithm, KeySelector, PublicKey};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, SubjectPublicKeyInfo,
@@ -16,9 +18,9 @@ use crate::{Engine, Outcome};
 /// What makes the certificates, and where they go.
 #[derive(Debug, Args)]
 pub(crate) struct Sites {
-    /// Directory for `site-N.example.pem`.
+    /// Directory for `site-N.example.pem`. Without one, the cluster holds the certificates.
     #[arg(long)]
-    directory: PathBuf,
+    directory: Option<PathBuf>,
     /// Directory of the CA: `sites-ca.pem` to trust, and its key. It is made if it isn't there.
     #[arg(long)]
     ca: PathBuf,
@@ -41,7 +43,8 @@ pub(crate) fn make(engine: &Engine, sites: &Sites) -> Outcome<()> {
             let (numbers, ca) = (end(part)..end(part + 1), &ca);
             // The error is converted to text, which can be sent between threads.
             scope.spawn(move || {
-                some(engine, &sites.directory, numbers, ca).map_err(|error| error.to_string())
+                some(engine, sites.directory.as_deref(), numbers, ca)
+                    .map_err(|error| error.to_string())
             })
         });
         // All threads must be started before waiting for the first one.
@@ -55,21 +58,26 @@ pub(crate) fn make(engine: &Engine, sites: &Sites) -> Outcome<()> {
 
 fn some(
     engine: &Engine,
-    directory: &Path,
+    directory: Option<&Path>,
     numbers: Range<u64>,
     ca: &Issuer<'_, KeyPair>,
 ) -> Outcome<()> {
     if numbers.is_empty() {
         return Ok(());
     }
-    let mut client = client(engine)?;
+    let mut client = RefCell::new(client(engine)?);
     for number in numbers {
-        let info = generate(&mut client, KeyAlgorithm::P256, &format!("site-{number:07}"))?;
-        let public = client.call(&PublicKey { key: KeySelector::Id(info.id) })?;
+        let info = generate(client.get_mut(), KeyAlgorithm::P256, &format!("site-{number:07}"))?;
+        let public = client.get_mut().call(&PublicKey { key: KeySelector::Id(info.id) })?;
         let key = SubjectPublicKeyInfo::from_der(&public.spki)?;
         let name = format!("site-{number}.example");
         let certificate = CertificateParams::new(vec![name.clone()])?.signed_by(&key, ca)?;
-        fs::write(directory.join(name + ".pem"), certificate.pem())?;
+        if let Some(directory) = directory {
+            fs::write(directory.join(name + ".pem"), certificate.pem())?;
+        } else {
+            let chain = vec![certificate.der().to_vec()];
+            client.add(&StoredSite { name: name.parse()?, chain, renewal: None }.content()?)?;
+        }
     }
     Ok(())
 }

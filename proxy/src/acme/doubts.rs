@@ -15,7 +15,7 @@ pub(crate) fn doubts(config: &Config) -> Vec<String> {
     let mut hosts = config
         .sites
         .iter()
-        .filter(|site| site.cert.is_acme())
+        .filter(|site| config.may_order(site))
         .flat_map(|site| &site.host)
         .peekable();
     if hosts.peek().is_none() {
@@ -25,7 +25,7 @@ pub(crate) fn doubts(config: &Config) -> Vec<String> {
     let mut doubts = Vec::new();
     // An authority with its own trust anchors is a private one, which may certify any name.
     if settings.ca.is_none()
-        && let Some(host) = hosts.find(|host| !is_public(host.as_str()))
+        && let Some(host) = hosts.find(|host| !host.is_any() && !is_public(host.as_str()))
     {
         doubts.push(format!(
             "acme: public authorities do not certify {host}: it is no name of the public DNS"
@@ -39,7 +39,14 @@ pub(crate) fn doubts(config: &Config) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if let Some(reason) = unwritable(&settings.state_dir) {
+    if let Some(path) = &settings.dns_program
+        && let Err(error) = access(path, Access::EXEC_OK)
+    {
+        doubts.push(format!("acme.dns-program: {} can't be run: {error}", path.display()));
+    }
+    if config.sites.iter().any(|site| site.cert.is_acme())
+        && let Some(reason) = unwritable(&settings.state_dir)
+    {
         doubts.push(format!("acme.state-dir: nothing can be ordered: {reason}"));
     }
     match probe(settings) {

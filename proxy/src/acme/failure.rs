@@ -25,6 +25,13 @@ pub(super) enum Failure {
          if it is only disabled, enable it"
     )]
     WrongKey(String),
+    #[error(transparent)]
+    TooLarge(#[from] hsm_certs::SiteTooLarge),
+    #[error("another proxy has taken the order over, or the site was changed")]
+    ClaimLost,
+    // The DNS.
+    #[error("dns-01: {}", plain(.0))]
+    Dns(String),
     // This machine.
     #[error("acme.ca: {0}")]
     Trust(#[from] TrustError),
@@ -112,6 +119,7 @@ impl Failure {
             | Self::Elsewhere { .. }
             | Self::Chain(_)
             | Self::Certificates(_)
+            | Self::TooLarge(_)
             | Self::OtherKey
             | Self::OtherName(_)
             | Self::NotOrdered(_) => true,

@@ -6,36 +6,36 @@ use std::time::Duration;
 use bytes::Bytes;
 use data_encoding::BASE64URL_NOPAD;
 use hsm_certs::{DnsName, RemoteKey, ServerNames, Subject, SubjectText};
-use keycore_wire::{
-    Attributes, KeyAlgorithm, KeyId, KeyLabel, KeyTemplate, PublicKeyReply, SignatureScheme,
-};
+use keycore_wire::{KeyId, PublicKeyReply};
+use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
-use rustls::sign::CertifiedKey;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use time::OffsetDateTime;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::account::{Account, located};
+use super::dns;
 use super::failure::{Failure, Problem};
 use super::https::Reply;
 use super::{on_blocking_thread, random_fraction};
-use crate::challenges::{Answer, Challenges, is_token};
-use crate::config::{AcmeUrl, ChallengeKind};
-use crate::signing::CertificateKeys;
+use crate::challenges::{Answer, Challenges, Published, certificate, is_token};
+use crate::config::{AcmeSettings, AcmeUrl, ChallengeKind};
+use crate::signing::{CertificateKeys, Signs};
 
 /// The first pause between two requests for the state of an order that the authority still
 /// processes. Each further pause is twice as long, up to [`LONGEST_LOOK`].
 const FIRST_LOOK: Duration = Duration::from_millis(500);
 const LONGEST_LOOK: Duration = Duration::from_secs(10);
 
+/// How long the proxies of other machines may take to see an answer by TLS-ALPN-01.
+const SPREADING: Duration = Duration::from_millis(250);
+
 /// Makes orders for these names, with an account and what it needs to answer challenges.
 pub(super) struct Orderer<'a> {
     pub(super) account: &'a Account,
     pub(super) keys: &'a Arc<dyn CertificateKeys>,
     pub(super) challenges: &'a Arc<Challenges>,
-    pub(super) challenge: ChallengeKind,
+    pub(super) settings: &'a AcmeSettings,
     pub(super) names: &'a ServerNames,
 }
 
@@ -66,7 +66,7 @@ struct Authorization {
     identifier: Identifier,
     status: AuthorizationStatus,
     challenges: Vec<Challenge>,
-    /// Whether it is for a wildcard, which the proxy never orders.
+    /// Whether it is for `*.` and the identifier.
     #[serde(default)]
     wildcard: bool,
 }
@@ -95,6 +95,16 @@ struct Challenge {
     url: Option<String>,
     token: Option<String>,
     error: Option<Problem>,
+}
+
+/// A challenge that is to be answered.
+struct Proof<'a> {
+    authorization: &'a AcmeUrl,
+    challenge: AcmeUrl,
+    kind: ChallengeKind,
+    /// Without `*.`.
+    name: String,
+    key_authorization: String,
 }
 
 impl Orderer<'_> {
@@ -140,9 +150,12 @@ impl Orderer<'_> {
             )));
         }
         if order.status == OrderStatus::Pending {
-            for authorization in &order.authorizations {
-                self.prove(authorization).await?;
+            let mut records = Vec::new();
+            let proven = self.prove_all(&order.authorizations, &mut records).await;
+            for record in records {
+                record.remove().await;
             }
+            proven?;
             order = self.until(url, |status| status != OrderStatus::Pending).await?;
         }
         if order.status == OrderStatus::Ready {
@@ -224,92 +237,121 @@ impl Orderer<'_> {
         }
     }
 
-    /// Proves that one name belongs to this proxy, unless that is proven already.
-    async fn prove(&self, url: &AcmeUrl) -> Result<(), Failure> {
+    /// Proves that the names belong to this proxy. Records in the DNS are all made first, so that
+    /// they spread side by side.
+    async fn prove_all(
+        &self,
+        authorizations: &[AcmeUrl],
+        records: &mut Vec<dns::Published>,
+    ) -> Result<(), Failure> {
+        let mut by_dns = Vec::new();
+        for url in authorizations {
+            let Some(proof) = self.proof_for(url).await? else { continue };
+            let (name, answer) = (&proof.name, &proof.key_authorization);
+            match proof.kind {
+                ChallengeKind::Http01 => self.validate(&proof).await?,
+                ChallengeKind::TlsAlpn01 => {
+                    let answer = self.answer_over_tls(name, answer.clone()).await?;
+                    if answer.published.is_some() {
+                        sleep(SPREADING).await;
+                    }
+                    self.validate(&proof).await?;
+                }
+                ChallengeKind::Dns01 => {
+                    records
+                        .push(dns::Published::add(self.settings, self.keys, name, answer).await?);
+                    by_dns.push(proof);
+                }
+            }
+        }
+        let deadline = Instant::now() + self.settings.dns_timeout;
+        for record in &*records {
+            record.everywhere(deadline).await?;
+        }
+        for proof in &by_dns {
+            self.validate(proof).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads what the authority wants to see of one name; `None` if that is proven already.
+    async fn proof_for<'a>(&self, url: &'a AcmeUrl) -> Result<Option<Proof<'a>>, Failure> {
         let authorization: Authorization = self.account.read(url).await?.json()?;
         let Identifier { kind, value: name } = authorization.identifier;
-        let ordered = |name: &str| self.names.as_slice().iter().any(|of| of.to_string() == name);
-        if kind != "dns" || !ordered(&name.to_ascii_lowercase()) {
-            return Err(Failure::NotOrdered(format!("{kind} {name}")));
-        }
-        if authorization.wildcard {
-            return Err(Failure::NotOrdered(format!("{kind} *.{name}")));
+        let whole = if authorization.wildcard { format!("*.{name}") } else { name.clone() };
+        let is_ordered =
+            self.names.as_slice().iter().any(|of| of.to_string().eq_ignore_ascii_case(&whole));
+        if kind != "dns" || !is_ordered {
+            return Err(Failure::NotOrdered(format!("{kind} {whole}")));
         }
         match authorization.status {
-            AuthorizationStatus::Valid => return Ok(()),
+            AuthorizationStatus::Valid => return Ok(None),
             AuthorizationStatus::Invalid => return Err(not_proven(name, authorization.challenges)),
             AuthorizationStatus::Pending => {}
         }
-        let kind = self.challenge.name();
-        let other = match self.challenge {
-            ChallengeKind::Http01 => ChallengeKind::TlsAlpn01.name(),
-            ChallengeKind::TlsAlpn01 => ChallengeKind::Http01.name(),
+        let kind =
+            if whole.starts_with('*') { ChallengeKind::Dns01 } else { self.settings.challenge };
+        let offered = |kind: ChallengeKind| {
+            authorization.challenges.iter().find(|challenge| challenge.kind == kind.name())
         };
-        let other = authorization
-            .challenges
-            .iter()
-            .any(|challenge| challenge.kind == other)
-            .then_some(other);
-        let offered = authorization.challenges.into_iter().find(|challenge| challenge.kind == kind);
-        let Some(challenge) = offered else {
-            return Err(Failure::NoSuchChallenge { name, kind, other });
+        let Some(challenge) = offered(kind) else {
+            let mut others = [ChallengeKind::TlsAlpn01, ChallengeKind::Http01].into_iter();
+            let other = others.find(|other| offered(*other).is_some()).map(ChallengeKind::name);
+            return Err(Failure::NoSuchChallenge { name, kind: kind.name(), other });
         };
-        let address = challenge.url.and_then(|url| url.parse::<AcmeUrl>().ok());
+        let address = challenge.url.as_ref().and_then(|url| url.parse::<AcmeUrl>().ok());
         let address = address.ok_or(Failure::Malformed("a challenge has no https:// address"))?;
-        let token = challenge.token.filter(|token| is_token(token));
+        let token = challenge.token.as_ref().filter(|token| is_token(token));
         let token =
             token.ok_or(Failure::Malformed("a challenge's token is not 22 to 128 of base64url"))?;
-        let answer = match self.challenge {
-            ChallengeKind::Http01 => None,
-            ChallengeKind::TlsAlpn01 => Some(self.answer_over_tls(&name, &token).await?),
-        };
-        self.account.send(&address, &json!({})).await?;
+        Ok(Some(Proof {
+            authorization: url,
+            challenge: address,
+            kind,
+            name: whole.trim_start_matches("*.").to_ascii_lowercase(),
+            key_authorization: format!("{token}.{}", self.account.key.thumbprint),
+        }))
+    }
+
+    /// Tells the authority that the answer is in place, and waits for its verdict.
+    async fn validate(&self, proof: &Proof<'_>) -> Result<(), Failure> {
+        self.account.send(&proof.challenge, &json!({})).await?;
         let mut pause = FIRST_LOOK;
         loop {
-            let reply = self.account.read(url).await?;
+            let reply = self.account.read(proof.authorization).await?;
             let authorization: Authorization = reply.json()?;
             match authorization.status {
-                AuthorizationStatus::Valid => break,
+                AuthorizationStatus::Valid => return Ok(()),
                 AuthorizationStatus::Invalid => {
-                    return Err(not_proven(name, authorization.challenges));
+                    return Err(not_proven(proof.name.clone(), authorization.challenges));
                 }
                 AuthorizationStatus::Pending => wait(&mut pause, &reply).await,
             }
         }
-        drop(answer);
-        Ok(())
     }
 
     /// Lets workers answer a challenge by TLS-ALPN-01. The key for it is in the engines and is
     /// deleted with this order, or at the latest with the session.
-    async fn answer_over_tls(&self, name: &str, token: &str) -> Result<ChallengeAnswer, Failure> {
+    async fn answer_over_tls(
+        &self,
+        name: &str,
+        authorization: String,
+    ) -> Result<ChallengeAnswer, Failure> {
         let name: DnsName = name.parse().map_err(hsm_certs::Error::from)?;
-        let authorization = format!("{token}.{}", self.account.key.thumbprint);
         let (keys, challenges) = (Arc::clone(self.keys), Arc::clone(self.challenges));
         on_blocking_thread(move || {
-            let usage = Attributes::SIGN;
-            let label = challenge_label().ok_or(Failure::Interrupted)?;
-            let mut template = KeyTemplate::new(label, usage);
-            template.attributes = template.attributes.set(keycore_wire::Attribute::Token, false);
-            let key = keys.make(KeyAlgorithm::P256, template)?;
+            let key = certificate::make_key(&*keys).ok_or(Failure::Interrupted)??;
             let ends = KeyEnds { keys: Arc::clone(&keys), key: key.info.id };
             let digest =
                 aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, authorization.as_bytes());
             let mut hash = [0; 32];
             hash.copy_from_slice(digest.as_ref());
-            let signs = Signs(&*keys);
-            let certificate = hsm_certs::tls_alpn_challenge(
-                &RemoteKey::new(key.clone(), &signs)?,
-                &name,
-                hash,
-                OffsetDateTime::now_utc(),
-            )?;
-            let chain = vec![CertificateDer::from(certificate.der().to_vec())];
-            let certified = CertifiedKey::new(chain, keys.challenge_key(&key));
+            let certified = certificate::make(&*keys, &key, &name, hash)?;
             let answer = challenges
                 .answer(name.as_str(), certified)
                 .map_err(|error| Failure::Trust(crate::outgoing::trust::TrustError::Tls(error)))?;
-            Ok(ChallengeAnswer { _answer: answer, _key: ends })
+            let published = challenges.publish(name.as_str(), hash);
+            Ok(ChallengeAnswer { _answer: answer, published, _key: ends })
         })
         .await
     }
@@ -332,20 +374,6 @@ impl Orderer<'_> {
     }
 }
 
-/// Signs for `hsm_certs`, which encodes certificates and requests.
-struct Signs<'a>(&'a dyn CertificateKeys);
-
-impl hsm_certs::RemoteSigner for Signs<'_> {
-    fn sign(
-        &self,
-        key: KeyId,
-        scheme: SignatureScheme,
-        message: &[u8],
-    ) -> Result<Vec<u8>, keycore_client::Error> {
-        self.0.sign(key, scheme, message)
-    }
-}
-
 fn not_proven(name: String, challenges: Vec<Challenge>) -> Failure {
     let mut errors = challenges.into_iter().filter_map(|challenge| challenge.error);
     Failure::NotProven { name, problem: errors.next().unwrap_or_default() }
@@ -354,6 +382,7 @@ fn not_proven(name: String, challenges: Vec<Challenge>) -> Failure {
 /// The answer to a challenge. The fields are dropped in this order: first the answer, then its key.
 struct ChallengeAnswer {
     _answer: Answer,
+    published: Option<Published>,
     _key: KeyEnds,
 }
 
@@ -377,12 +406,6 @@ impl Drop for KeyEnds {
             Err(_) => delete(),
         }
     }
-}
-
-fn challenge_label() -> Option<KeyLabel> {
-    let mut random = [0; 8];
-    aws_lc_rs::rand::fill(&mut random).ok()?;
-    format!("hsm-proxy-acme-challenge-{}", data_encoding::HEXLOWER.encode(&random)).parse().ok()
 }
 
 /// Waits for `pause`, or longer if the authority asks for it. Then doubles `pause` for the next

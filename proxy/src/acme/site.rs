@@ -12,10 +12,12 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use super::account::{Account, AccountKey};
+use super::cluster::{self, Claim};
 use super::directory::KnownDirectory;
 use super::failure::Failure;
 use super::https::Https;
 use super::order::Orderer;
+use super::place::{Place, chain_of};
 use super::renewal::{self, Advice, Window};
 use super::state::{Progress, SiteFiles};
 use super::{on_blocking_thread, random_fraction};
@@ -57,19 +59,28 @@ pub(crate) struct AcmeSite {
     pub(super) name: Box<str>,
     hosts: Vec<HostPattern>,
     names: ServerNames,
-    files: SiteFiles,
+    place: Place,
 }
 
 impl AcmeSite {
     /// `None` if its hosts can't be in a certificate. The configuration refuses such hosts.
     pub(crate) fn new(hosts: &[HostPattern], certificate: &Path) -> Option<Self> {
+        Self::at(hosts, Place::Files(SiteFiles { certificate: certificate.to_owned() }))
+    }
+
+    /// A site of the cluster that this proxy has claimed.
+    pub(super) fn of_cluster(name: &str, claim: Arc<Claim>) -> Option<Self> {
+        Self::at(&[name.parse().ok()?], Place::Cluster(claim))
+    }
+
+    fn at(hosts: &[HostPattern], place: Place) -> Option<Self> {
         let names =
             hosts.iter().map(|host| host.as_str().parse()).collect::<Result<Vec<_>, _>>().ok()?;
         Some(Self {
             name: hosts.first()?.as_str().into(),
             hosts: hosts.to_vec(),
             names: ServerNames::new(names).ok()?,
-            files: SiteFiles { certificate: certificate.to_owned() },
+            place,
         })
     }
 
@@ -91,12 +102,10 @@ impl AcmeSite {
         format!("hsm-proxy-acme-{short}-{kind}").parse().map_err(|_| Failure::WrongKey(label))
     }
 
-    /// Returns the certificate in the site's file, if it covers all hosts of the site.
+    /// Returns the certificate that the site has, if it covers all hosts of the site.
     pub(super) async fn certificate(&self) -> Option<Chain> {
         let this = self.clone();
-        let load = move || {
-            Ok(Chain::load(&this.files.certificate).ok().filter(|chain| this.is_for(chain)))
-        };
+        let load = move || Ok(this.place.certificate().filter(|chain| this.is_for(chain)));
         on_blocking_thread(load).await.ok().flatten()
     }
 
@@ -182,9 +191,9 @@ impl Shared {
     }
 
     pub(super) async fn progress(&self, site: &AcmeSite) -> Progress {
-        let (files, purpose) = (site.files.clone(), site.purpose(&self.settings));
+        let (place, purpose) = (site.place.clone(), site.purpose(&self.settings));
         let fresh = Progress { of: purpose.clone(), ..Progress::default() };
-        on_blocking_thread(move || Ok(files.read(&purpose))).await.unwrap_or(fresh)
+        on_blocking_thread(move || Ok(place.read(&purpose))).await.unwrap_or(fresh)
     }
 
     /// Orders a certificate, unless another proxy does so or has done so.
@@ -194,46 +203,59 @@ impl Shared {
         progress: &mut Progress,
         schedule: &mut Schedule,
     ) {
-        let files = site.files.clone();
-        let lock = match on_blocking_thread(move || files.lock()).await {
-            Ok(Some(lock)) => Ok(lock),
-            Ok(None) => {
-                tracing::debug!(site = &*site.name, "another process orders the certificate");
-                sleep(RECHECK_INTERVAL).await;
-                return;
-            }
-            Err(failure) => Err(failure),
-        };
-        let started = SystemTime::now();
-        let outcome = match lock {
-            Ok(_lock) => {
+        let Place::Files(files) = site.place.clone() else { return };
+        let outcome = match on_blocking_thread(move || files.lock()).await {
+            Ok(Some(_lock)) => {
                 // Another proxy may have renewed it before the lock was free.
                 if self.until_due(site, schedule).await.is_some_and(|wait| !wait.is_zero()) {
                     return;
                 }
-                let ordered = timeout(self.patience, self.order(site, progress)).await;
-                let outcome = ordered.unwrap_or(Err(Failure::TooSlow(self.patience)));
-                self.note(site, progress, &outcome).await;
-                outcome
+                self.order_in_time(site, progress).await
             }
-            Err(failure) => {
-                // The files can't be written. `follow` remembers the failure.
-                let outcome = Err(failure);
-                self.note(site, progress, &outcome).await;
-                outcome
+            Ok(None) => {
+                tracing::debug!(site = &*site.name, "another process orders the certificate");
+                return sleep(RECHECK_INTERVAL).await;
             }
+            // The files can't be written. `follow` remembers the failure.
+            Err(failure) => self.conclude(site, progress, SystemTime::now(), Err(failure)).await,
         };
-        self.metrics.attempted(&site.name, started, outcome.is_ok());
-        match outcome {
-            Ok(chain) => {
-                schedule.fraction = random_fraction();
-                schedule.window = None;
-                tracing::info!(
-                    site = &*site.name,
-                    not_after = %chain.not_after(),
-                    "a new certificate is there"
-                );
-            }
+        if outcome.is_ok() {
+            (schedule.fraction, schedule.window) = (random_fraction(), None);
+        }
+    }
+
+    /// Makes one attempt, for a site that no other proxy takes care of now.
+    pub(super) async fn order_in_time(
+        &self,
+        site: &AcmeSite,
+        progress: &mut Progress,
+    ) -> Result<(), Failure> {
+        let started = SystemTime::now();
+        let ordered = timeout(self.patience, self.order(site, progress)).await;
+        let outcome = ordered.unwrap_or(Err(Failure::TooSlow(self.patience)));
+        self.conclude(site, progress, started, outcome).await
+    }
+
+    /// Stores, counts and logs the outcome of an attempt.
+    async fn conclude(
+        &self,
+        site: &AcmeSite,
+        progress: &mut Progress,
+        started: SystemTime,
+        outcome: Result<Chain, Failure>,
+    ) -> Result<(), Failure> {
+        self.note(site, progress, &outcome).await;
+        let counted_as = match site.place {
+            Place::Files(_) => &site.name,
+            Place::Cluster(_) => cluster::METRICS_NAME,
+        };
+        self.metrics.attempted(counted_as, started, outcome.is_ok());
+        match &outcome {
+            Ok(chain) => tracing::info!(
+                site = &*site.name,
+                not_after = %chain.not_after(),
+                "a new certificate is there"
+            ),
             Err(error) => {
                 let retry_in = progress.pause(SystemTime::now()).as_secs();
                 let failures = progress.failures;
@@ -241,6 +263,7 @@ impl Shared {
                     certificate");
             }
         }
+        outcome.map(drop)
     }
 
     /// Remembers the outcome of an attempt.
@@ -272,11 +295,11 @@ impl Shared {
     }
 
     async fn write(&self, site: &AcmeSite, progress: &Progress) -> Result<(), Failure> {
-        let (files, progress) = (site.files.clone(), progress.clone());
-        on_blocking_thread(move || files.write(&progress)).await
+        let (place, progress) = (site.place.clone(), progress.clone());
+        on_blocking_thread(move || place.write(&progress)).await
     }
 
-    /// Orders a certificate, and returns it when it is in its file.
+    /// Orders a certificate, and returns it when it is stored.
     async fn order(&self, site: &AcmeSite, progress: &mut Progress) -> Result<Chain, Failure> {
         // Written first: if that fails, no order and no key is made, since nothing would remember
         // them.
@@ -294,7 +317,7 @@ impl Shared {
             account: &account,
             keys: &self.keys,
             challenges: &self.challenges,
-            challenge: self.settings.challenge,
+            settings: &self.settings,
             names: &site.names,
         };
         if let Some(begun) = progress.order() {
@@ -333,22 +356,20 @@ impl Shared {
             return Err(Failure::Malformed("its chain of certificates is longer than 64 KiB"));
         }
         on_blocking_thread(move || {
-            site.files.install(&in_order(&chain, &key.spki)?, |file| {
-                let chain = Chain::load(file)?;
-                if chain.spki().as_ref() != key.spki {
-                    return Err(Failure::OtherKey);
-                }
-                let (from, until, now) =
-                    (chain.not_before(), chain.not_after(), OffsetDateTime::now_utc());
-                if from > now + SKEW || until <= now {
-                    return Err(Failure::NotNow { from, until });
-                }
-                match site.hosts.iter().find(|host| !chain.covers(host)) {
-                    Some(host) => Err(Failure::OtherName(host.to_string())),
-                    None => Ok(()),
-                }
-            })?;
-            Ok(Chain::load(&site.files.certificate)?)
+            let certificates = in_order(&chain, &key.spki)?;
+            let chain = chain_of(&certificates)?;
+            if chain.spki().as_ref() != key.spki {
+                return Err(Failure::OtherKey);
+            }
+            let (from, until, now) =
+                (chain.not_before(), chain.not_after(), OffsetDateTime::now_utc());
+            if from > now + SKEW || until <= now {
+                return Err(Failure::NotNow { from, until });
+            }
+            if let Some(host) = site.hosts.iter().find(|host| !chain.covers(host)) {
+                return Err(Failure::OtherName(host.to_string()));
+            }
+            site.place.install(certificates).map(|()| chain)
         })
         .await
     }
@@ -398,16 +419,16 @@ fn age(created_at: u64) -> Duration {
     now.saturating_sub(Duration::from_millis(created_at))
 }
 
-/// Returns the authority's chain in PEM, in the order in which servers send it. Not all authorities
+/// Returns the authority's chain in DER, in the order in which servers send it. Not all authorities
 /// write it in that order (RFC 8555, section 7.4.2).
-pub(super) fn in_order(chain: &[u8], spki: &[u8]) -> Result<String, Failure> {
+pub(super) fn in_order(chain: &[u8], spki: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
     let chain = hsm_certs::Certificate::from_pem(chain).map_err(Failure::Certificates)?;
     let certificates: Vec<_> = chain.chain().collect();
     let certificates = hsm_certs::in_order(&certificates, spki).map_err(Failure::Certificates)?;
     if certificates.len() > MOST_CERTIFICATES {
         return Err(Failure::Malformed("its chain has more than ten certificates"));
     }
-    Ok(certificates.iter().map(|der| hsm_certs::to_pem("CERTIFICATE", der)).collect())
+    Ok(certificates)
 }
 
 /// Decides when to renew the site's certificate.
@@ -426,6 +447,13 @@ pub(super) struct Schedule {
 impl Schedule {
     pub(super) fn new() -> Self {
         Self { fraction: random_fraction(), window: None, explanation: None, unheard: false }
+    }
+
+    /// A schedule by which all proxies find the same time for this name.
+    pub(super) fn of(name: &str) -> Self {
+        let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, name.as_bytes());
+        let drawn = hash.as_ref().first_chunk().map_or(0, |bytes| u16::from_be_bytes(*bytes));
+        Self { fraction: f64::from(drawn) / 65_536.0, ..Self::new() }
     }
 
     /// Returns the authority's advice for the certificate, which is asked for if the last one is

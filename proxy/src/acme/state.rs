@@ -36,6 +36,19 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    /// Reads the progress for the purpose `of`. Begins anew if the text is damaged or has another
+    /// purpose.
+    pub(super) fn parse(text: &[u8], of: &str) -> Self {
+        match serde_json::from_slice::<Self>(text) {
+            Ok(progress) if progress.of == of => progress,
+            _ => Self { of: of.to_owned(), ..Self::default() },
+        }
+    }
+
+    pub(super) fn bytes(&self) -> Vec<u8> {
+        serde_json::json!(self).to_string().into_bytes()
+    }
+
     pub(super) fn order(&self) -> Option<AcmeUrl> {
         self.order.as_ref()?.parse().ok()
     }
@@ -102,26 +115,16 @@ impl SiteFiles {
     /// Reads the progress for the purpose `of`. Begins anew if the file can't be read or has
     /// another purpose.
     pub(super) fn read(&self, of: &str) -> Progress {
-        let fresh = || Progress { of: of.to_owned(), ..Progress::default() };
-        let Ok(text) = fs::read(self.progress()) else { return fresh() };
-        match serde_json::from_slice::<Progress>(&text) {
-            Ok(progress) if progress.of == of => progress,
-            _ => fresh(),
-        }
+        Progress::parse(&fs::read(self.progress()).unwrap_or_default(), of)
     }
 
     pub(super) fn write(&self, progress: &Progress) -> Result<(), Failure> {
-        let text = serde_json::json!(progress).to_string();
-        replace(&self.progress(), text.as_bytes(), 0o600, |_| Ok(()))
+        replace(&self.progress(), &progress.bytes(), 0o600)
     }
 
-    /// Replaces the certificate, if `check` accepts the new one.
-    pub(super) fn install(
-        &self,
-        chain: &str,
-        check: impl FnOnce(&Path) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        replace(&self.certificate, chain.as_bytes(), 0o644, check)
+    /// Replaces the certificate.
+    pub(super) fn install(&self, chain: &str) -> Result<(), Failure> {
+        replace(&self.certificate, chain.as_bytes(), 0o644)
     }
 
     /// Takes the lock; `None` if another process has it. The lock is free as soon as that process
@@ -148,14 +151,9 @@ impl SiteFiles {
     }
 }
 
-/// Writes a new file beside the old one, checks it, and renames it over the old one. So readers see
-/// either the old content or the new.
-fn replace(
-    path: &Path,
-    content: &[u8],
-    mode: u32,
-    check: impl FnOnce(&Path) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+/// Writes a new file beside the old one, and renames it over the old one. So readers see either the
+/// old content or the new.
+fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), Failure> {
     let new = path.with_extension("new");
     let failed = |source: io::Error| Failure::File { path: new.clone(), source };
     let written = || {
@@ -167,7 +165,6 @@ fn replace(
         file.sync_all()
     };
     written().map_err(failed)?;
-    check(&new).inspect_err(|_| drop(fs::remove_file(&new)))?;
     fs::rename(&new, path).map_err(failed)?;
     if let Some(directory) = path.parent() {
         // Brings the rename to the disk. If that fails, the old file may come back after a power
@@ -190,9 +187,8 @@ mod tests {
         drop(lock);
         assert!(files.lock().unwrap().is_some());
 
-        files.install("one", |_| Ok(())).unwrap();
-        let refused = files.install("two", |_| Err(Failure::OtherKey));
-        assert!(refused.is_err());
+        files.install("none").unwrap();
+        files.install("one").unwrap();
         assert_eq!(fs::read_to_string(&files.certificate).unwrap(), "one");
         assert_eq!(fs::metadata(&files.certificate).unwrap().permissions().mode() & 0o777, 0o644);
         assert!(!files.certificate.with_extension("new").exists());

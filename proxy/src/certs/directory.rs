@@ -1,5 +1,7 @@
-//! Certificates that are looked up when a client asks for their name: a directory of PEM files,
-//! named by host.
+//! Certificates that are looked up when a client asks for their name: in a directory of PEM files,
+//! named by host, or in the cluster.
+
+mod cluster;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -18,9 +20,11 @@ use tokio::sync::{OnceCell, Semaphore};
 use crate::certs::files::LoadedCertificate;
 use crate::config::{HostPattern, Rate};
 use crate::metrics::{Lookup, Lookups};
+use crate::signing::SharedObjects;
 use crate::signing::keys::KeySource;
 use crate::throttle::SharedBucket;
 use crate::throttle::Throttle;
+use cluster::Cluster;
 
 /// Finds the certificate of a name.
 pub(crate) trait CertificateLookup: Send + Sync + fmt::Debug {
@@ -62,7 +66,8 @@ const RECHECK: Duration = Duration::from_secs(10);
 /// How many lookups may wait for the file system at a time, each on a thread of its own.
 const AT_A_TIME: usize = 8;
 
-/// How many lookups in a second may go to the file system. Handshakes beyond that are refused.
+/// How many lookups in a second may go to the file system or to the engines. Handshakes beyond that
+/// are refused.
 const MOST: Rate = Rate::per_second(10_000);
 
 /// The largest file that is read, in bytes: a chain of certificates has some kilobytes.
@@ -75,10 +80,16 @@ const LOG_LINES: u64 = 16;
 /// The longest file name that file systems accept, without `.pem`.
 const LONGEST_NAME: usize = 251;
 
-/// A directory of PEM files: `www.example.org.pem`, and `_.example.org.pem` for all names of one
-/// label more than the domain.
+enum Source {
+    /// PEM files: `www.example.org.pem`, and `_.example.org.pem` for all names of one label more
+    /// than the domain.
+    Files(PathBuf),
+    Cluster(Cluster),
+}
+
+/// Certificates by name, and what is remembered of them.
 pub(crate) struct CertificateDirectory {
-    path: PathBuf,
+    source: Source,
     keys: Arc<dyn KeySource>,
     start: Instant,
     hasher: RandomState,
@@ -123,8 +134,23 @@ impl CertificateDirectory {
         lookups: Arc<Lookups>,
     ) -> std::io::Result<Arc<Self>> {
         std::fs::read_dir(path)?;
-        Ok(Arc::new(Self {
-            path: path.to_owned(),
+        Ok(Arc::new(Self::new(Source::Files(path.to_owned()), keys, lookups)))
+    }
+
+    /// The sites that the cluster holds. Asks no engine yet.
+    pub(crate) fn of_cluster(
+        objects: Arc<dyn SharedObjects>,
+        keys: Arc<dyn KeySource>,
+        lookups: Arc<Lookups>,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|this| {
+            Self::new(Source::Cluster(Cluster::new(objects, this.clone())), keys, lookups)
+        })
+    }
+
+    fn new(source: Source, keys: Arc<dyn KeySource>, lookups: Arc<Lookups>) -> Self {
+        Self {
+            source,
             keys,
             start: Instant::now(),
             hasher: RandomState::new(),
@@ -134,12 +160,30 @@ impl CertificateDirectory {
             lookups,
             log_throttle: Throttle::bursts(LOG_LINES, Duration::from_secs(1)),
             first_end: Mutex::default(),
-        }))
+        }
     }
 
-    /// Its path.
-    pub(crate) fn path(&self) -> &Path {
-        &self.path
+    /// Its path; `None` for the cluster.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        match &self.source {
+            Source::Files(path) => Some(path),
+            Source::Cluster(_) => None,
+        }
+    }
+
+    /// Has a host's certificate, or every one, looked up again when a client asks for it.
+    fn outdate(&self, host: Option<&HostPattern>) {
+        let Some(host) = host else {
+            for shard in &self.shards {
+                let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+                shard.known.iter_mut().for_each(|(_, known)| known.recheck = Duration::ZERO);
+                shard.refused.clear();
+            }
+            return;
+        };
+        let mut shard = self.shard(host);
+        shard.known.peek_mut(host).into_iter().for_each(|known| known.recheck = Duration::ZERO);
+        shard.refused.pop(host);
     }
 
     /// Returns when the first of the remembered certificates expires; `None` if none was asked for.
@@ -202,13 +246,19 @@ impl CertificateDirectory {
         found
     }
 
-    /// Asks the file system, and remembers its answer.
+    /// Asks the source, and remembers its answer.
     async fn look(
         &self,
         host: &HostPattern,
         previous: Option<Arc<LoadedCertificate>>,
     ) -> Found<Arc<LoadedCertificate>> {
-        let found = self.ask(host, previous.clone()).await;
+        let (found, revision) = match &self.source {
+            _ if host.as_str().len() > LONGEST_NAME => (Ok(None), None),
+            _ if self.budget.take().is_err() => (Err(LookupError::Busy), None),
+            Source::Files(path) => (self.read(path, host, previous.clone()).await, None),
+            Source::Cluster(cluster) => cluster.ask(host, &self.keys, previous.clone()).await,
+        };
+        let is_usable = found.is_ok();
         self.lookups.count(match &found {
             Ok(Some(_)) => Lookup::Read,
             Ok(None) => Lookup::Absent,
@@ -228,8 +278,12 @@ impl CertificateDirectory {
             }
             (found, _) => found,
         };
-        let recheck = self.start.elapsed() + RECHECK;
         let mut shard = self.shard(host);
+        let holds = match &self.source {
+            Source::Files(_) => RECHECK,
+            Source::Cluster(cluster) => cluster.holds(revision, is_usable),
+        };
+        let recheck = self.start.elapsed() + holds;
         match &found {
             Ok(Some(certificate)) => {
                 let certificate = Arc::clone(certificate);
@@ -246,21 +300,16 @@ impl CertificateDirectory {
         found
     }
 
-    async fn ask(
+    async fn read(
         &self,
+        directory: &Path,
         host: &HostPattern,
         previous: Option<Arc<LoadedCertificate>>,
     ) -> Found<Arc<LoadedCertificate>> {
-        if host.as_str().len() > LONGEST_NAME {
-            return Ok(None);
-        }
-        if self.budget.take().is_err() {
-            return Err(LookupError::Busy);
-        }
         // The semaphore is never closed.
         let Ok(_permit) = self.at_a_time.acquire().await else { return Err(LookupError::Busy) };
         let (path, host, keys) =
-            (self.path.join(file_name(host)), host.clone(), Arc::clone(&self.keys));
+            (directory.join(file_name(host)), host.clone(), Arc::clone(&self.keys));
         let read = tokio::task::spawn_blocking(move || {
             LoadedCertificate::of_host(&path, &host, &*keys, previous.as_ref(), LARGEST)
         });
@@ -291,7 +340,7 @@ impl CertificateLookup for CertificateDirectory {
 
 impl fmt::Debug for CertificateDirectory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "CertificateDirectory({})", self.path.display())
+        write!(f, "CertificateDirectory({:?})", self.path())
     }
 }
 

@@ -161,15 +161,32 @@ impl LoadedCertificate {
             return Err(HostCertificateError::NoFile(path.to_owned(), largest));
         }
         let chain = Chain::load(path).map_err(CertificateError::from)?;
+        let loaded = Self::for_host(&chain, path, host, keys, previous.map(|known| &**known))?;
+        Ok(Some(Arc::new(Self { stamp, ..loaded })))
+    }
+
+    /// A host's certificate, which is to follow `previous`. Blocks if that has another key. `path`
+    /// is for messages.
+    ///
+    /// # Errors
+    ///
+    /// [`HostCertificateError`]; also if the certificate is not for this host.
+    pub(crate) fn for_host(
+        chain: &Chain,
+        path: &Path,
+        host: &HostPattern,
+        keys: &dyn KeySource,
+        previous: Option<&Self>,
+    ) -> Result<Self, HostCertificateError> {
         if !chain.covers(host) {
             let (path, host, names) = (path.to_owned(), host.clone(), some_names(chain.names()));
             return Err(HostCertificateError::AnotherName { path, host, names });
         }
-        let loaded = Self { names: Box::default(), ..Self::of(&chain, stamp, keys)? };
+        let loaded = Self { names: Box::default(), ..Self::of(chain, None, keys)? };
         if let Some(previous) = previous {
             loaded.may_replace(previous, path, host, keys)?;
         }
-        Ok(Some(Arc::new(loaded)))
+        Ok(loaded)
     }
 
     /// Refuses this certificate if clients can't use it, but can use `previous`.

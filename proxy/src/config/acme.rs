@@ -1,3 +1,5 @@
+mod dns;
+
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -11,6 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::fault::Fault;
 use super::site::SiteSettings;
 use super::{Config, units};
+pub use dns::{InvalidNameServer, NameServer, TsigAlgorithm};
 
 /// `[acme]`: certificates of sites with `cert = "acme"` come from an authority by ACME (RFC 8555).
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -27,7 +30,7 @@ pub struct AcmeSettings {
     pub state_dir: PathBuf,
     /// PEM file of trust anchors for the authority's own server; the system's if absent.
     pub ca: Option<PathBuf>,
-    /// How names are proven.
+    /// How names are proven; wildcards always by "dns-01".
     pub challenge: ChallengeKind,
     /// The type of sites' keys.
     pub key_type: AcmeKeyType,
@@ -44,6 +47,26 @@ pub struct AcmeSettings {
     #[serde(with = "units::duration")]
     #[schemars(with = "units::Duration")]
     pub retry: Duration,
+    /// For "dns-01" by RFC 2136: the label of the TSIG key in the engines.
+    #[schemars(with = "Option<String>")]
+    pub dns_tsig_key: Option<KeyLabel>,
+    /// The name server's name for that key; the label if absent.
+    pub dns_tsig_name: Option<String>,
+    /// The key's algorithm there.
+    pub dns_tsig_algorithm: TsigAlgorithm,
+    /// Where updates are sent; to the primary server in the zone's SOA record if absent.
+    pub dns_server: Option<NameServer>,
+    /// For "dns-01" by a provider's API: a program that is given "present" or "cleanup", the
+    /// record's name, and its value.
+    pub dns_program: Option<PathBuf>,
+    /// Who is asked for CNAME records, zones and their servers; the system's resolvers if empty.
+    pub dns_resolvers: Vec<NameServer>,
+    /// Who must have a record before the authority is told; all servers of the zone if empty.
+    pub dns_name_servers: Vec<NameServer>,
+    /// How long they may take.
+    #[serde(with = "units::duration")]
+    #[schemars(with = "units::Duration")]
+    pub dns_timeout: Duration,
 }
 
 /// How the authority verifies that a name belongs to this proxy.
@@ -56,6 +79,9 @@ pub enum ChallengeKind {
     #[default]
     #[serde(rename = "tls-alpn-01")]
     TlsAlpn01,
+    /// It looks for a TXT record (RFC 8555, section 8.4).
+    #[serde(rename = "dns-01")]
+    Dns01,
 }
 
 /// The type of a site's key.
@@ -98,6 +124,7 @@ impl ChallengeKind {
         match self {
             Self::Http01 => "http-01",
             Self::TlsAlpn01 => "tls-alpn-01",
+            Self::Dns01 => "dns-01",
         }
     }
 }
@@ -210,6 +237,14 @@ impl Default for AcmeSettings {
             eab_kid: None,
             eab_key_file: None,
             retry: Duration::from_secs(60),
+            dns_tsig_key: None,
+            dns_tsig_name: None,
+            dns_tsig_algorithm: TsigAlgorithm::default(),
+            dns_server: None,
+            dns_program: None,
+            dns_resolvers: Vec::new(),
+            dns_name_servers: Vec::new(),
+            dns_timeout: Duration::from_secs(300),
         }
     }
 }
@@ -218,7 +253,51 @@ impl AcmeSettings {
     /// Returns the file of a site's certificate, which is named after the site's first host. No
     /// other site has this host, and it has no character that leads out of the directory.
     pub(crate) fn certificate_file(&self, site: &SiteSettings) -> PathBuf {
-        self.state_dir.join(format!("{}.pem", site.name()))
+        self.state_dir.join(format!("{}.pem", site.name().replacen('*', "_", 1)))
+    }
+
+    /// Whether the proxy can make records in the DNS.
+    pub(crate) fn changes_dns(&self) -> bool {
+        self.dns_tsig_key.is_some() || self.dns_program.is_some()
+    }
+
+    /// The TSIG key's label in the engines, and its name in the DNS.
+    pub(crate) fn tsig(&self) -> Option<(&KeyLabel, hsm_certs::DnsName)> {
+        let label = self.dns_tsig_key.as_ref()?;
+        let name = self.dns_tsig_name.clone().unwrap_or_else(|| label.to_string());
+        Some((label, name.strip_suffix('.').unwrap_or(&name).parse().ok()?))
+    }
+
+    /// The key for DNS-01 that is wrong, and why.
+    fn dns_fault(&self) -> Option<(&'static str, &'static str)> {
+        let has_key = self.dns_tsig_key.is_some();
+        let faults = [
+            (
+                self.challenge == ChallengeKind::Dns01 && !self.changes_dns(),
+                ("challenge", "\"dns-01\" needs acme.dns-tsig-key or acme.dns-program"),
+            ),
+            (
+                has_key && self.dns_program.is_some(),
+                ("dns-program", "set acme.dns-program or acme.dns-tsig-key, not both"),
+            ),
+            (
+                self.dns_program.as_ref().is_some_and(|path| path.is_relative()),
+                ("dns-program", "acme.dns-program is a path that begins with /, without arguments"),
+            ),
+            (
+                has_key && self.tsig().is_none(),
+                ("dns-tsig-key", "the key's name is no name of the DNS: set acme.dns-tsig-name"),
+            ),
+            (
+                !has_key && self.dns_server.is_some(),
+                ("dns-server", "acme.dns-server needs acme.dns-tsig-key: updates are signed"),
+            ),
+            (
+                !has_key && self.dns_tsig_name.is_some(),
+                ("dns-tsig-name", "acme.dns-tsig-name needs acme.dns-tsig-key"),
+            ),
+        ];
+        faults.into_iter().find_map(|(is_so, fault)| is_so.then_some(fault))
     }
 }
 
@@ -234,7 +313,10 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
     if settings.retry < Duration::from_secs(1) {
         return of_acme("retry", "acme.retry is less than a second: authorities limit failures");
     }
-    for (at, site) in config.sites.iter().enumerate().filter(|(_, site)| site.cert.is_acme()) {
+    if let Some((key, message)) = settings.dns_fault() {
+        return of_acme(key, message);
+    }
+    for (at, site) in config.sites.iter().enumerate().filter(|(_, site)| config.may_order(site)) {
         let wrong = |reason: String| Err(Fault::of_table("site", at, reason));
         if !settings.terms_agreed {
             return wrong(format!(
@@ -245,15 +327,19 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
         }
         if settings.challenge == ChallengeKind::Http01 && config.proxy.redirect_listen.is_empty() {
             return wrong(
-                "cert = \"acme\" with acme.challenge = \"http-01\" needs proxy.redirect-listen, \
-                 which the authority asks on port 80"
+                "acme.challenge = \"http-01\" needs proxy.redirect-listen, which the authority asks \
+                 on port 80"
                     .to_owned(),
             );
         }
-        if let Some(wildcard) = site.host.iter().find(|host| host.wildcard_suffix().is_some()) {
+        if !site.cert.is_acme() {
+            continue;
+        }
+        let wildcard = site.host.iter().find(|host| host.wildcard_suffix().is_some());
+        if let Some(wildcard) = wildcard.filter(|_| !settings.changes_dns()) {
             return wrong(format!(
-                "cert = \"acme\" can't prove the wildcard {wildcard}: authorities ask for a record \
-                 in the DNS for it; name the hosts one by one"
+                "cert = \"acme\" can't prove the wildcard {wildcard} without a record in the DNS: \
+                 set acme.dns-tsig-key or acme.dns-program, or name the hosts one by one"
             ));
         }
         if site.host.len() > hsm_certs::ServerNames::MAX {

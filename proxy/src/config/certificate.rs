@@ -17,14 +17,16 @@ pub enum CertificateSource {
     /// From a directory of PEM files, each named by its host, when a client asks for it: a path
     /// that ends with `/`.
     Directory(PathBuf),
+    /// From the engines' store, where `hsm site add` puts them, when a client asks for one.
+    Cluster,
 }
 
 impl CertificateSource {
-    /// The files that are named; none for ACME and for a directory.
+    /// The files that are named; none for the other sources.
     pub fn files(&self) -> &[PathBuf] {
         match self {
             Self::Files(files) => files,
-            Self::Acme | Self::Directory(_) => &[],
+            Self::Acme | Self::Directory(_) | Self::Cluster => &[],
         }
     }
 
@@ -32,8 +34,18 @@ impl CertificateSource {
     pub fn directory(&self) -> Option<&Path> {
         match self {
             Self::Directory(path) => Some(path),
-            Self::Files(_) | Self::Acme => None,
+            Self::Files(_) | Self::Acme | Self::Cluster => None,
         }
+    }
+
+    /// Whether each name has a certificate of its own, which is found when a client asks for it.
+    pub fn is_looked_up(&self) -> bool {
+        matches!(self, Self::Directory(_) | Self::Cluster)
+    }
+
+    /// Whether any proxy of the pool may order it, so that an authority may ask this one.
+    pub(crate) fn may_be_ordered(&self) -> bool {
+        matches!(self, Self::Acme | Self::Cluster)
     }
 
     /// Whether it comes by ACME.
@@ -47,6 +59,13 @@ impl<'de> Deserialize<'de> for CertificateSource {
         let files = files::one_or_more(deserializer)?;
         match &files[..] {
             [only] if is_acme(only) => Ok(Self::Acme),
+            [only] if is_cluster(only) => Ok(Self::Cluster),
+            several if several.iter().any(|path| is_cluster(path)) => {
+                Err(serde::de::Error::custom(
+                    "\"cluster\" stands alone: it has the certificates of all names of the site (a file \
+                 of that name is \"./cluster\")",
+                ))
+            }
             [only] if is_directory(only) => Ok(Self::Directory(only.clone())),
             several if several.iter().any(|path| is_directory(path)) => {
                 Err(serde::de::Error::custom(
@@ -65,4 +84,8 @@ impl<'de> Deserialize<'de> for CertificateSource {
 
 fn is_directory(path: &Path) -> bool {
     path.as_os_str().as_encoded_bytes().ends_with(b"/")
+}
+
+fn is_cluster(path: &Path) -> bool {
+    path.as_os_str() == "cluster"
 }

@@ -1,12 +1,13 @@
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use keycore_files::whole_number;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use super::fault::Fault;
 use super::network::{self, Network};
 use super::rate::Rate;
-use super::units;
+use super::{Config, TicketKeySource, units};
 
 /// `[limits]`: how many and how large things may be.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -24,6 +25,12 @@ pub struct Limits {
     /// Addresses and networks without limits for each client: load balancers, monitoring.
     #[serde(deserialize_with = "network::list")]
     pub exempt: Vec<Network>,
+    /// The UDP address at which other proxies tell this one what its clients do there.
+    #[schemars(with = "Option<String>")]
+    pub share_listen: Option<SocketAddr>,
+    /// The `share-listen` of the proxies that this one tells; its own may be among them.
+    #[schemars(with = "Vec<String>")]
+    pub share_with: Vec<SocketAddr>,
     /// Handshakes of the process that are computed or signed now; those that wait for their clients
     /// don't count.
     // Each suspended handshake has a stack, which is two mappings of the 65,530 that Linux allows
@@ -79,6 +86,30 @@ impl Limits {
     }
 }
 
+/// The most proxies that share limits. Each sends to all others.
+const MOST_SHARING: usize = 64;
+
+/// Checks the rules for sharing limits.
+pub(super) fn validate(config: &Config) -> Result<(), Fault> {
+    let Limits { share_listen, share_with, .. } = &config.limits;
+    let (key, message) = match share_listen {
+        None if share_with.is_empty() => return Ok(()),
+        None => ("share-with", "limits.share-with needs limits.share-listen"),
+        Some(_) if share_with.is_empty() || share_with.len() > MOST_SHARING => {
+            ("share-listen", "limits.share-listen needs 1 to 64 addresses in limits.share-with")
+        }
+        Some(own) if share_with.iter().any(|other| other.is_ipv4() != own.is_ipv4()) => {
+            ("share-with", "limits.share-with and share-listen must be all IPv4, or all IPv6")
+        }
+        Some(_) if config.tls.ticket_keys != TicketKeySource::Engines => (
+            "share-listen",
+            "limits.share-listen needs tls.ticket-keys = \"engines\": that key protects the messages",
+        ),
+        Some(_) => return Ok(()),
+    };
+    Err(Fault::of_key("limits", key, message))
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Self {
@@ -87,6 +118,8 @@ impl Default for Limits {
             new_connections_per_ip: None,
             requests_per_ip: None,
             exempt: Vec::new(),
+            share_listen: None,
+            share_with: Vec::new(),
             handshakes: 4_000,
             quic_retry_above: 256,
             signatures: 256,

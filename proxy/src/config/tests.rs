@@ -194,11 +194,27 @@ fn rules_between_keys_are_checked() {
             acme("*.a.example", "terms-agreed = true"),
             ":1:1: cert = \"acme\" can't prove the wildcard *.a.example",
         ),
+        ("[acme]\nchallenge = 'dns-01'".to_owned(), "needs acme.dns-tsig-key or acme.dns-program"),
+        ("[acme]\ndns-program = 'set-record'".to_owned(), "a path that begins with /"),
+        ("[acme]\ndns-program = '/a'\ndns-tsig-key = 'b'".to_owned(), "not both"),
+        ("[acme]\ndns-tsig-key = 'a'\ndns-tsig-name = 'a b'".to_owned(), "no name of the DNS"),
+        ("[acme]\ndns-server = '192.0.2.1'".to_owned(), "updates are signed"),
+        ("[acme]\ndns-resolvers = ['a:b']".to_owned(), "\"a:b\" is no name server"),
+        ("[[site]]\ncert = ['/c', 'cluster']".to_owned(), "\"cluster\" stands alone"),
+        ("[limits]\nshare-with = ['192.0.2.1:1']".to_owned(), "needs limits.share-listen"),
+        ("[limits]\nshare-listen = '192.0.2.1:1'".to_owned(), "needs 1 to 64 addresses"),
+        (
+            "[limits]\nshare-listen = '192.0.2.1:1'\nshare-with = ['[::1]:1']".to_owned(),
+            "all IPv4, or all IPv6",
+        ),
         (
             acme("a.example", "terms-agreed = true\nchallenge = \"http-01\""),
             "needs proxy.redirect-listen",
         ),
-        (acme("a.example", "challenge = \"dns-01\""), "expected `http-01` or `tls-alpn-01`"),
+        (
+            acme("a.example", "challenge = \"dns-02\""),
+            "expected one of `http-01`, `tls-alpn-01`, `dns-01`",
+        ),
         (acme("a.example", "directory = \"http://a\""), "is no https:// address"),
         (
             acme("a.example", &format!("directory = \"https://a/{}\"", "x".repeat(2048))),

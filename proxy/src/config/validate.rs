@@ -116,15 +116,15 @@ fn redirects(config: &Config) -> Result<(), Fault> {
 fn directories(config: &Config) -> Result<(), Fault> {
     for (at, site) in config.sites.iter().enumerate() {
         let any = site.host.iter().any(HostPattern::is_any);
-        let reason = match site.cert.directory() {
-            None if any => {
+        let reason = match site.cert.is_looked_up() {
+            false if any => {
                 "host \"*\" needs a directory of certificates, as in cert \
-                 = \"/etc/hsm-proxy/certs/\": one certificate is not \
-                 good for all names"
+                 = \"/etc/hsm-proxy/certs/\", or cert = \"cluster\": one certificate is not good for \
+                 all names"
             }
-            Some(_) if !site.ocsp.is_empty() => {
+            true if !site.ocsp.is_empty() => {
                 "ocsp is for certificates that are named: those of a directory have no stapled \
-                 responses"
+                 responses, nor have those of the cluster"
             }
             _ => continue,
         };
@@ -144,8 +144,8 @@ fn directories(config: &Config) -> Result<(), Fault> {
 fn default_site(config: &Config) -> Result<(), Fault> {
     let Some(name) = &config.tls.default_site else { return Ok(()) };
     let reason = match config.sites.iter().find(|site| site.host.contains(name)) {
-        Some(site) if site.cert.directory().is_some() => {
-            "whose certificates are in a directory: which one is meant?"
+        Some(site) if site.cert.is_looked_up() => {
+            "whose certificates are in a directory or in the cluster: which one is meant?"
         }
         Some(_) => return Ok(()),
         None => "which is no [[site]]'s host: name one of its hosts as it stands there",

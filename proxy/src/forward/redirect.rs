@@ -31,6 +31,9 @@ pub(super) fn redirect(
     let host = target.host.to_ascii_lowercase();
     let challenges =
         site.challenges.as_ref().filter(|_| parts.uri.path().starts_with(HTTP_01_PATH));
+    // Without `[acme]`, the cluster's certificates are ordered by somebody else.
+    let challenges =
+        challenges.filter(|answers| answers.has_account() || site.certificates.lookup().is_none());
     let mut response = if let Some(challenges) = challenges {
         // A site with ACME: its certificate authority expects the answer over plain HTTP, so this
         // request is not redirected. For all other sites, another ACME client may answer over

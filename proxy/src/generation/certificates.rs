@@ -66,8 +66,8 @@ impl<'a> Loading<'a> {
         config: &Config,
         settings: &SiteSettings,
     ) -> Result<Certificates, StartError> {
-        if let Some(path) = settings.cert.directory() {
-            let directory = self.directory(path, settings)?;
+        if settings.cert.is_looked_up() {
+            let directory = self.directory(settings.cert.directory(), settings)?;
             self.directories.push((settings.name().into(), Arc::clone(&directory)));
             return Ok(Certificates::looked_up(directory));
         }
@@ -223,9 +223,10 @@ impl<'a> Loading<'a> {
         })
     }
 
+    /// Opens the directory at `path`, or else the cluster's, unless it is open.
     fn directory(
         &self,
-        path: &Path,
+        path: Option<&Path>,
         settings: &SiteSettings,
     ) -> Result<Arc<CertificateDirectory>, StartError> {
         let before = self.previous.map_or(&[][..], |previous| &previous.directories);
@@ -235,12 +236,16 @@ impl<'a> Loading<'a> {
             return Ok(Arc::clone(known));
         }
         let SharedResources { keys, metrics, .. } = self.resources;
-        CertificateDirectory::open(path, Arc::clone(keys), Arc::clone(&metrics.lookups)).map_err(
-            |source| {
-                let source = ChainError::Unreadable { path: path.to_owned(), source };
-                StartError::Chain { site: settings.name().to_owned(), source }
-            },
-        )
+        let (keys, lookups) = (Arc::clone(keys), Arc::clone(&metrics.lookups));
+        let Some(path) = path else {
+            let site = settings.name().to_owned();
+            let objects = keys.objects().ok_or(StartError::NoCluster { site })?;
+            return Ok(CertificateDirectory::of_cluster(objects, keys, lookups));
+        };
+        CertificateDirectory::open(path, keys, lookups).map_err(|source| {
+            let source = ChainError::Unreadable { path: path.to_owned(), source };
+            StartError::Chain { site: settings.name().to_owned(), source }
+        })
     }
 }
 

@@ -55,12 +55,12 @@ impl SharedResources {
     pub(crate) fn new(keys: Arc<dyn KeySource>) -> Result<Self, StartError> {
         let metrics = Arc::<Metrics>::default();
         Ok(Self {
+            challenges: Arc::new(Challenges::of_pool(&*keys)),
             keys,
             handlers: Vec::new(),
             tickets: TicketKeys::new().map_err(StartError::Tls)?,
             exporters: Arc::new(Exporters::new(&metrics.spans)),
             metrics,
-            challenges: Arc::default(),
             known_keys: KnownKeys::default(),
             logged_problems: LoggedProblems::default(),
             inherited: HashMap::new(),
@@ -199,7 +199,7 @@ impl SharedResources {
                 .or(config.limits.body_bytes)
                 .map_or(u64::MAX, |size| size as u64),
             http,
-            challenges: settings.cert.is_acme().then(|| Arc::clone(&self.challenges)),
+            challenges: settings.cert.may_be_ordered().then(|| Arc::clone(&self.challenges)),
             ..site
         };
         Ok((site, staple))

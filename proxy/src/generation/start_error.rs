@@ -72,6 +72,12 @@ pub enum StartError {
         /// The cause.
         source: io::Error,
     },
+    /// A site's certificates are in the cluster, and the keys are not.
+    #[error("site {site}: cert = \"cluster\" needs keys that are in engines")]
+    NoCluster {
+        /// The site's name.
+        site: String,
+    },
     /// An address can't be listened on by UDP, for HTTP/3.
     #[error("proxy.http3: can't listen on {address} by UDP: {source}{}",
             way_to_listen(.source).replace("ss -ltnp", "ss -lunp"))]
@@ -127,6 +133,7 @@ impl StartError {
             self,
             Self::ErrorPage { .. }
                 | Self::Chain { .. }
+                | Self::NoCluster { .. }
                 | Self::ClientAuth { .. }
                 | Self::Key { .. }
                 | Self::Certificates { .. }

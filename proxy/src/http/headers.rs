@@ -385,5 +385,7 @@ fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
 }
 
 fn is_number(value: &HeaderValue) -> bool {
-    !value.is_empty() && value.as_bytes().iter().all(u8::is_ascii_digit)
+    // A server that wraps a larger number around would take the next request for a body.
+    let fits = || value.to_str().is_ok_and(|digits| digits.parse::<u64>().is_ok());
+    value.as_bytes().iter().all(u8::is_ascii_digit) && fits()
 }

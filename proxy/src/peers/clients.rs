@@ -1,5 +1,7 @@
 //! Limits for each client, by its address: simultaneous connections, new connections, and requests.
 
+mod pool;
+
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,12 +13,14 @@ use crate::config::{Limits, Rate};
 use crate::metrics::RefusedConnection;
 use crate::peers::abuse::Abuse;
 use crate::throttle::Bucket;
+use pool::PoolState;
+pub(crate) use pool::REPORT;
 
 /// Number of parts of the table. Each has its own lock, so that workers seldom wait for each other.
 const SHARDS: usize = 16;
 
 /// How many clients each part remembers. The least recently seen ones are forgotten first. All
-/// parts together need some 10 MB.
+/// parts together need some 13 MB.
 const CLIENTS_OF_SHARD: usize = 4096;
 
 /// If the [penalties](Abuse::penalty) of a client's floods add up to more than this, it gets only
@@ -57,6 +61,7 @@ struct State {
     abuses: Duration,
     /// Limits new connections while the penalties are above [`ABUSE_THRESHOLD`].
     let_through: Bucket,
+    pool: PoolState,
 }
 
 /// Counts as a connection of its client until it is dropped.
@@ -96,14 +101,13 @@ impl Clients {
         let client = Client::of(address);
         let mut shard = self.shard(client);
         let state = state_of(&mut shard, client);
-        if most > 0 && state.connections >= most {
+        let now = self.start.elapsed();
+        if most > 0 && state.connections + state.pool.connections_elsewhere(now) >= most {
             return Err(RefusedConnection::TooMany);
         }
         if let Some(rate) = rate {
-            state
-                .new_connections
-                .take(rate, self.start.elapsed())
-                .map_err(|_| RefusedConnection::TooFast)?;
+            state.new_connections.take(rate, now).map_err(|_| RefusedConnection::TooFast)?;
+            state.pool.new_connections = state.pool.new_connections.saturating_add(1);
         }
         state.connections += 1;
         Ok(Some(Connected { clients: Arc::clone(self), client }))
@@ -139,7 +143,11 @@ impl Clients {
             return Ok(());
         };
         let client = Client::of(address);
-        state_of(&mut self.shard(client), client).requests.take(rate, self.start.elapsed())
+        let mut shard = self.shard(client);
+        let state = state_of(&mut shard, client);
+        state.requests.take(rate, self.start.elapsed())?;
+        state.pool.requests = state.pool.requests.saturating_add(1);
+        Ok(())
     }
 
     fn shard(&self, client: Client) -> MutexGuard<'_, LruCache<Client, State>> {
@@ -148,7 +156,10 @@ impl Clients {
             Client::V6(bits) => bits,
         };
         // Fibonacci hashing spreads neighbouring addresses over the parts.
-        let shard = (bits.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) as usize;
+        self.shard_at((bits.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) as usize)
+    }
+
+    fn shard_at(&self, shard: usize) -> MutexGuard<'_, LruCache<Client, State>> {
         // The lock protects only numbers, so a panic can't leave them inconsistent.
         self.shards[shard % SHARDS].lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -31,6 +31,9 @@ use crate::throttle::Throttle;
 const MESSAGES: usize = 16;
 const MESSAGE: usize = 64 * 1024;
 
+/// Clients are told to send no more, and one byte of a stream can keep its whole datagram in memory.
+const LONGEST_DATAGRAM: usize = 1472;
+
 /// How many bytes of a stream, and of all streams, a client may send before the proxy takes them.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 2 << 20;
@@ -158,7 +161,7 @@ impl Listener {
 
     /// Gives a datagram to its connection. Returns it, with its id, if it may deserve an answer.
     fn deliver(&self, message: &RecvMeta, bytes: &[u8]) -> Option<(ConnectionId, Datagram)> {
-        let id = ids::receiver(bytes)?;
+        let id = ids::receiver(bytes).filter(|_| bytes.len() <= LONGEST_DATAGRAM)?;
         let datagram = Datagram {
             remote: message.addr,
             local: message.dst_ip,

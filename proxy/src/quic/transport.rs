@@ -15,6 +15,7 @@ use quinn_proto::{
 };
 use tokio::time::{Sleep, sleep};
 
+use super::ids;
 use super::socket::{Datagram, Route};
 use crate::metrics::QuicEvent;
 
@@ -27,6 +28,10 @@ const SENDS_PER_TURN: usize = 8;
 
 /// How long packets wait that the kernel had no room for.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
+
+/// How many datagrams with packets of the handshake are read after it. The library does not count
+/// such packets as memory while it keeps the data behind them.
+const LATE_DATAGRAMS: u8 = 32;
 
 /// `H3_NO_ERROR` (RFC 9114, section 8.1), for what is dropped without a reason.
 pub(super) const NO_ERROR: u32 = 0x100;
@@ -44,6 +49,8 @@ pub(crate) struct Transport {
     unsent: Option<Box<(Transmit, Vec<u8>)>>,
     remote: SocketAddr,
     is_connected: bool,
+    /// What is left of [`LATE_DATAGRAMS`].
+    late_datagrams: u8,
     pub(super) lost: Option<ConnectionError>,
     pub(super) waiting: HashMap<Awaited, Waker>,
 }
@@ -73,6 +80,7 @@ impl Transport {
             armed: None,
             unsent: None,
             is_connected: false,
+            late_datagrams: LATE_DATAGRAMS,
             lost: None,
             waiting: HashMap::new(),
         })
@@ -138,6 +146,14 @@ impl Transport {
     }
 
     fn receive(&mut self, Datagram { remote, local, ecn, bytes }: Datagram) {
+        if self.is_connected && ids::has_long_header(&bytes) {
+            let Some(left) = self.late_datagrams.checked_sub(1) else { return };
+            self.late_datagrams = left;
+        }
+        // The library would leave that state again, and then never end.
+        if self.connection.is_drained() {
+            return;
+        }
         match self.endpoint.handle(Instant::now(), remote, local, ecn, bytes, &mut Vec::new()) {
             Some(DatagramEvent::ConnectionEvent(_, event)) => self.connection.handle_event(event),
             Some(DatagramEvent::NewConnection(first)) => self.endpoint.ignore(first),

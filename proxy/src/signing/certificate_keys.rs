@@ -2,7 +2,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_client::Error;
-use keycore_wire::{KeyAlgorithm, KeyId, KeyLabel, KeyTemplate, PublicKeyReply, SignatureScheme};
+use keycore_wire::{
+    Hash, KeyAlgorithm, KeyId, KeyLabel, KeyTemplate, PublicKeyReply, SignatureScheme,
+};
 use rustls::sign::SigningKey;
 
 /// Makes and uses the keys that certificates are ordered with. All but
@@ -30,6 +32,25 @@ pub trait CertificateKeys: Send + Sync {
     /// Signs the whole message. Returns the signature in the encoding of TLS.
     fn sign(&self, key: KeyId, scheme: SignatureScheme, message: &[u8]) -> Result<Vec<u8>, Error>;
 
+    /// The HMAC of a message by the secret with this label; `None` if there is no such key.
+    fn authenticate(
+        &self,
+        _key: &KeyLabel,
+        _hash: Hash,
+        _message: &[u8],
+    ) -> Result<Option<Vec<u8>>, Error> {
+        Ok(None)
+    }
+
     /// Returns a signer for handshakes on workers, with a P-256 key of usage `sign`.
     fn challenge_key(&self, key: &PublicKeyReply) -> Arc<dyn SigningKey>;
+}
+
+/// Signs for `hsm_certs`, which encodes certificates and requests.
+pub(crate) struct Signs<'a>(pub(crate) &'a dyn CertificateKeys);
+
+impl hsm_certs::RemoteSigner for Signs<'_> {
+    fn sign(&self, key: KeyId, scheme: SignatureScheme, message: &[u8]) -> Result<Vec<u8>, Error> {
+        self.0.sign(key, scheme, message)
+    }
 }

@@ -4,6 +4,7 @@ mod algorithm;
 mod certificate_keys;
 mod engines;
 mod members;
+mod objects;
 mod proofs;
 mod scheme;
 mod settings;
@@ -30,7 +31,7 @@ use crate::signing::keys::{
     Asked, KeyError, KeyFate, KeySource, SignerStatus, SigningCounts, TicketSecret, spki_sha256,
 };
 use crate::signing::upstream_handshake::asked_server;
-use crate::signing::{CertificateKeys, End, ProofError, in_progress};
+use crate::signing::{CertificateKeys, End, ProofError, SharedObjects, in_progress};
 
 /// The keys of one crypto user, in the engines.
 ///
@@ -95,6 +96,10 @@ impl KeySource for EngineKeys {
     }
 
     fn certificate_keys(&self) -> Option<Arc<dyn CertificateKeys>> {
+        Some(Arc::new(EngineCertificateKeys::new(Arc::clone(&self.engines))))
+    }
+
+    fn objects(&self) -> Option<Arc<dyn SharedObjects>> {
         Some(Arc::new(EngineCertificateKeys::new(Arc::clone(&self.engines))))
     }
 

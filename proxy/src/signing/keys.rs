@@ -11,7 +11,7 @@ use rustls::sign::SigningKey;
 use time::OffsetDateTime;
 use zeroize::Zeroizing;
 
-use crate::signing::{CertificateKeys, End, ProofError};
+use crate::signing::{CertificateKeys, End, ProofError, SharedObjects};
 
 /// The holder of the sites' private keys. The product uses [`EngineKeys`](crate::EngineKeys).
 pub trait KeySource: Send + Sync {
@@ -51,6 +51,12 @@ pub trait KeySource: Send + Sync {
     /// Returns what makes the keys for certificates that are ordered; `None` if that is not
     /// possible.
     fn certificate_keys(&self) -> Option<Arc<dyn CertificateKeys>> {
+        None
+    }
+
+    /// Returns what holds the sites of `cert = "cluster"`; `None` if nothing does. Each result has
+    /// a connection of its own for the calls that block.
+    fn objects(&self) -> Option<Arc<dyn SharedObjects>> {
         None
     }
 

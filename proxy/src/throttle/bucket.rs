@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 
 use crate::config::Rate;
 
+/// How many bursts a bucket can owe: one for each proxy of the largest pool.
+const MOST_DEBT: u32 = 64;
+
 /// How much of a rate is used up, as in the generic cell rate algorithm: `paid` is the time until
 /// which the events so far use up the rate.
 #[derive(Debug, Default)]
@@ -31,6 +34,12 @@ impl Bucket {
                 Ok(())
             }
         }
+    }
+
+    /// Counts events that were allowed elsewhere. What exceeds the rate delays the next ones.
+    pub(crate) fn charge(&mut self, rate: Rate, now: Duration, events: u32) {
+        let paid = self.paid.max(now).saturating_add(rate.period().saturating_mul(events));
+        self.paid = paid.min(now + rate.burst() * MOST_DEBT);
     }
 }
 

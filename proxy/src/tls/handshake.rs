@@ -248,6 +248,12 @@ impl<'a> Offer<'a> {
                 None => (MISSING_EXTENSION, HandshakeError::NoName),
             });
         };
+        if let (Some(answers), Some(name), Carrier::Tcp) = (&site.challenges, sni, carrier)
+            && crate::challenges::is_of_an_authority(hello)
+            && let Some(config) = Box::pin(answers.over_tls(name)).await
+        {
+            return Ok(Self { site, certificate: None, config });
+        }
         let certificate = match (site.certificates.lookup(), sni) {
             (Some(lookup), Some(name)) => match lookup.find(name).await {
                 Ok(Some(certificate)) => Some(certificate),
@@ -258,12 +264,10 @@ impl<'a> Offer<'a> {
             // no directory.
             _ => None,
         };
-        let answers = site.challenges.as_ref().filter(|_| carrier == Carrier::Tcp);
-        let challenge = answers.and_then(|answers| answers.over_tls(hello));
-        if challenge.is_none() && site.certificates.is_pending() {
+        if site.certificates.is_pending() {
             return Err((INTERNAL_ERROR, HandshakeError::NoCertificate));
         }
-        match challenge.or_else(|| tls.for_client(hello, site, carrier)) {
+        match tls.for_client(hello, site, carrier) {
             Some(config) => Ok(Self { site, certificate, config }),
             None => {
                 let error = rustls::Error::General("the site has no TLS".to_owned());

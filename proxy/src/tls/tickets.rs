@@ -65,6 +65,11 @@ impl TicketKeys {
         Arc::new(Ticketer::new(Arc::clone(self), policy.ticket_context()))
     }
 
+    /// Encrypts the messages by which proxies share limits, so that none is good as a ticket.
+    pub(crate) fn for_shared_limits(self: &Arc<Self>) -> Arc<dyn ProducesTickets> {
+        Arc::new(Ticketer::new(Arc::clone(self), *b"hsm-proxy shared limits format 1"))
+    }
+
     /// The key of QUIC's stateless resets at this address. It follows from the key of tickets, so a
     /// process can tell the clients of one that has crashed.
     pub(crate) fn reset_key(&self, address: SocketAddr) -> Arc<dyn quinn_proto::crypto::HmacKey> {

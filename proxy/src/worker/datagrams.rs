@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::{spawn_local, yield_now};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::client::Counted;
 use super::{Serving, Worker};
@@ -20,11 +20,19 @@ use crate::peers::connection::{ClientConnection, Protocol};
 use crate::peers::proxy_protocol::Ends;
 use crate::quic::{self, Attempt, Listener, Settings};
 use crate::shutdown::Shutdown;
+use crate::throttle::Throttle;
 use crate::tls::handshake::{EstablishedQuic, HandshakeError, Known, QuicTls};
 
 /// How long all clients have to prove their addresses after one was refused only after its
 /// handshake. Then a client above its limits is refused before anything is signed for it.
 const WARY: Duration = Duration::from_secs(10);
+
+/// How many handshakes of unproven clients may fail before that: at once, and then one in this
+/// time. Each may have cost a signature that no client is charged for.
+const FAILURES: (u64, Duration) = (20, Duration::from_millis(100));
+
+/// How long a connection that has ended may go on telling its client so.
+const CLOSING: Duration = Duration::from_secs(3);
 
 /// How many reads empty the kernel's queue of a socket that takes no more clients.
 const LAST_READS: usize = 256;
@@ -33,10 +41,23 @@ const LAST_READS: usize = 256;
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 /// What a worker knows of its handshakes of QUIC.
-#[derive(Default)]
 pub(super) struct QuicLoad {
     handshakes: Cell<usize>,
     wary_until: Cell<Option<Instant>>,
+    failures: Throttle,
+}
+
+impl Default for QuicLoad {
+    fn default() -> Self {
+        let failures = Throttle::bursts(FAILURES.0, FAILURES.1);
+        Self { handshakes: Cell::default(), wary_until: Cell::default(), failures }
+    }
+}
+
+impl QuicLoad {
+    fn become_wary(&self) {
+        self.wary_until.set(Some(Instant::now() + WARY));
+    }
 }
 
 /// Counts as a handshake in progress until it is dropped.
@@ -141,10 +162,15 @@ impl Worker {
         let _open = Counted::new(&self.shared.metrics, permit);
         let begun = Box::pin(self.begin_quic(attempt, tls, &serving)).await;
         drop(handshaking);
-        let Some((quic, connection)) = begun else { return };
+        let Some((quic, connection)) = begun else {
+            if counted.is_none() && self.quic.failures.pass().is_none() {
+                self.quic.become_wary();
+            }
+            return;
+        };
         let Ok(counted) = counted.map_or_else(|| self.admit(&serving, connection.remote), Ok)
         else {
-            return self.quic.wary_until.set(Some(Instant::now() + WARY));
+            return self.quic.become_wary();
         };
         let (finish, shutdown) = Shutdown::new();
         let new = NewConnection { shutdown, ..serving.connection(Role::Forward, connection) };
@@ -161,8 +187,9 @@ impl Worker {
             () = serving.forwarder.serve_http3(quic.clone(), new) => {}
             () = retire => {}
         }
+        // The client decides how long QUIC would wait here, and can make that for ever.
+        let _ = timeout(CLOSING, poll_fn(|cx| quic.poll_packets(cx))).await;
         drop(counted);
-        poll_fn(|cx| quic.poll_packets(cx)).await;
     }
 
     /// Makes the handshake, and records it. Returns `None` if it has failed.

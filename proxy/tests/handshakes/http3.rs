@@ -20,12 +20,15 @@ const SLOW: &str = "slow.example";
 fn config(sites: &[&[&str]]) -> Config {
     let mut config = support::config(sites);
     config.proxy.http3 = true;
+    // Clients end with their runtime, and may not have acknowledged their last response.
+    config.timeouts.drain = Duration::from_secs(2);
     config
 }
 
 /// Runs clients on other threads, so that they go on while the test waits for the proxy.
 fn with_clients(test: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let timely = async { tokio::time::timeout(2 * PATIENCE, test).await };
     runtime.unwrap().block_on(timely).expect("the test ends in time");
 }
@@ -210,6 +213,7 @@ fn a_client_that_reads_nothing_slows_its_upstream_down_and_is_given_up() {
     let (upstream, mut config) = (Upstream::start(Answer::Forever), config(&[&[A]]));
     config.sites[0].to = upstream.url().parse().unwrap();
     config.timeouts.stall = Duration::from_millis(300);
+    config.timeouts.upstream_response = Duration::from_secs(2);
     let proxy = Running::start(config, Signing::AtOnce);
     with_clients(async {
         let connection = Client::new(&proxy).over_quic().connect(A).await.unwrap();

@@ -37,6 +37,7 @@ end
 /// The load generators. They run on a core of their own.
 pub(crate) struct Client<'a> {
     loadtest: PathBuf,
+    clients: PathBuf,
     wrk_script: PathBuf,
     concurrency: u16,
     cores: &'a Cores,
@@ -47,12 +48,12 @@ pub(crate) struct Client<'a> {
 pub(crate) struct Work {
     pub(crate) done: f64,
     pub(crate) seconds: f64,
-    /// `None` for h2load, which prints no percentiles.
+    /// `None` for clients that print no percentiles.
     pub(crate) latency: Option<Latency>,
 }
 
 impl<'a> Client<'a> {
-    /// `programs` contains hsm-loadtest; `scratch` is for temporary files.
+    /// `programs` contains the clients; `scratch` is for temporary files.
     pub(crate) fn new(
         programs: &Path,
         scratch: &Path,
@@ -61,7 +62,8 @@ impl<'a> Client<'a> {
     ) -> Result<Self, Error> {
         let wrk_script = scratch.join("summary.lua");
         std::fs::write(&wrk_script, WRK_SUMMARY).map_err(Error::file(&wrk_script))?;
-        Ok(Self { loadtest: programs.join("hsm-loadtest"), wrk_script, concurrency, cores })
+        let [loadtest, clients] = ["hsm-loadtest", "hsm-bench-clients"].map(|it| programs.join(it));
+        Ok(Self { loadtest, clients, wrk_script, concurrency, cores })
     }
 
     pub(crate) fn warm_up(&self, scenario: &Scenario, peer: &mut Peer) -> Result<(), Error> {
@@ -131,6 +133,21 @@ impl<'a> Client<'a> {
                 let report = h2load(&text).ok_or_else(|| Error::LoadReport(text.clone()))?;
                 counted(peer, report.failed, "h2load says no more")?;
                 Ok(Work { done: report.succeeded, seconds: f64::from(seconds), latency: None })
+            }
+            Driver::Http3 { connections, streams, rounds } => {
+                let mut command = Command::new(&self.clients);
+                command.arg("http3").arg("--ca").arg(peer.ca()).args([
+                    format!("--connect={}", peer.address()),
+                    format!("--seconds={seconds}"),
+                    format!("--connections={connections}"),
+                    format!("--streams={streams}"),
+                    format!("--rounds={rounds}"),
+                ]);
+                let text = self.output(command)?;
+                let report = serde_json::from_str(&text).map_err(|_| Error::LoadReport(text))?;
+                counted(peer, number(&report, "failed")?, &report["failure"].to_string())?;
+                let done = number(&report, "requests")?;
+                Ok(Work { done, seconds: f64::from(seconds), latency: None })
             }
         }
     }

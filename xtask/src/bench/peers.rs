@@ -93,6 +93,7 @@ impl<'a> Stage<'a> {
             origin,
             cores,
             patient: false,
+            http3: false,
             on_all_cores: false,
             valgrind: None,
         }
@@ -108,6 +109,8 @@ pub(crate) struct Setting<'a> {
     pub(crate) cores: &'a Cores,
     /// Whether connections may be idle for an hour, and whether there may be thousands of them.
     pub(crate) patient: bool,
+    /// Whether this proxy and the given HAProxy serve HTTP/3, too.
+    pub(crate) http3: bool,
     /// Whether the servers may use all cores instead of one.
     pub(crate) on_all_cores: bool,
     /// The program that counts instructions, if they are counted.

@@ -33,6 +33,8 @@ pub(crate) enum Driver {
     Wrk { path: &'static str, connections: u16 },
     /// h2load: HTTP/2 with this many streams at a time on each connection.
     H2load { path: &'static str, connections: u16, streams: u16 },
+    /// `hsm-bench-clients http3`: the same with quinn, and `rounds` requests on each stream.
+    Http3 { connections: u16, streams: u16, rounds: u64 },
 }
 
 /// The site that is requested, which determines the certificate.
@@ -79,9 +81,12 @@ impl Scenario {
     }
 
     /// Whether this server takes part. The in-process proxy and SoftHSM have only one key, and
-    /// SoftHSM is only compared by its signatures.
+    /// SoftHSM is only compared by its signatures. Debian's nginx and HAProxy have no QUIC.
     pub(crate) fn includes(&self, kind: Kind) -> bool {
         match kind {
+            _ if matches!(self.driver, Driver::Http3 { .. }) => {
+                matches!(kind, Kind::Ours | Kind::GivenHaproxy)
+            }
             Kind::Ours | Kind::Nginx | Kind::Haproxy | Kind::GivenHaproxy => true,
             Kind::InProcess => self.site == Site::P256,
             Kind::Softhsm => {
@@ -172,6 +177,25 @@ pub(crate) static REQUESTS: [Scenario; 2] = [
         driver: Driver::H2load { path: "/small", connections: 8, streams: 32 },
         site: Site::P256,
         goals: AHEAD_OF_ALL,
+    },
+];
+
+pub(crate) static HTTP3: [Scenario; 2] = [
+    Scenario {
+        name: "handshakes-http3",
+        title: "New HTTP/3 connections with one request each, ECDSA P-256, X25519",
+        unit: Unit::Handshakes,
+        driver: Driver::Http3 { connections: 32, streams: 1, rounds: 1 },
+        site: Site::P256,
+        goals: &[(Kind::GivenHaproxy, 1.0)],
+    },
+    Scenario {
+        name: "requests-http3",
+        title: "Small responses, HTTP/3, 32 streams on each of 8 connections, access log on",
+        unit: Unit::Requests,
+        driver: Driver::Http3 { connections: 8, streams: 32, rounds: u64::MAX },
+        site: Site::P256,
+        goals: &[(Kind::GivenHaproxy, 1.0)],
     },
 ];
 

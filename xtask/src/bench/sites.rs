@@ -39,7 +39,8 @@ const FEW: u64 = 10;
 const FILLING: u64 = 60_000;
 
 /// Limits that allow a million sites and the keys of a provisioned cluster.
-const SETTINGS: &str = "max-keys = 1000010\nmax-user-keys = 1000010";
+const SETTINGS: &str = "max-keys = 1000010\nmax-user-keys = 1000010\n\
+                        max-objects = 1000010\nmax-user-objects = 1000010";
 
 /// Limits for a million sites, in milliseconds and in MiB of resident memory.
 const START_MS: f64 = 3000.0;
@@ -111,6 +112,8 @@ struct SitesSetup<'a> {
     scratch: &'a Path,
     programs: &'a Path,
     cores: &'a Cores,
+    /// Whether the engine holds the certificates.
+    in_cluster: bool,
 }
 
 /// Both programs while they run. The proxy ends first.
@@ -137,7 +140,7 @@ pub(super) fn run(
 ) -> Result<(), Error> {
     check_accounting()?;
     let scratch = memory_directory()?;
-    let setup = SitesSetup::prepare(scratch.path(), programs, cores)?;
+    let setup = SitesSetup::prepare(scratch.path(), programs, cores, bench.cluster)?;
     let mut engine = setup.engine.start(cores)?;
     setup.engine.await_ready(&mut engine)?;
     setup.engine.client(cores, "provision", &[])?;
@@ -165,19 +168,25 @@ pub(super) fn run(
         setup.load(&mut running, filling, 16, &["--count", &sites.min(FILLING).to_string()])?;
         results.sizes.push(Size { sites, making_seconds, rounds, full: setup.resident(&running)? });
         // Written after each size, so that a later failure doesn't lose the results.
-        write_json(&bench.reports(root), "sites", &results)?;
+        let name = if bench.cluster { "sites-in-cluster" } else { "sites" };
+        write_json(&bench.reports(root), name, &results)?;
     }
     print!("\n{}", table(&results.sizes));
     Ok(())
 }
 
 impl<'a> SitesSetup<'a> {
-    fn prepare(scratch: &'a Path, programs: &'a Path, cores: &'a Cores) -> Result<Self, Error> {
+    fn prepare(
+        scratch: &'a Path,
+        programs: &'a Path,
+        cores: &'a Cores,
+        in_cluster: bool,
+    ) -> Result<Self, Error> {
         let engine = EngineSetup::prepare(scratch, programs, SETTINGS)?;
         let directory = EngineDirectory::at(scratch);
         directory.write_secret("password", PASSWORD)?;
         directory.make_directories(&["certificates"])?;
-        Ok(Self { engine, scratch, programs, cores })
+        Ok(Self { engine, scratch, programs, cores, in_cluster })
     }
 
     /// Makes the keys and certificates of the sites with the numbers from `from` to `to`,
@@ -189,7 +198,8 @@ impl<'a> SitesSetup<'a> {
         let (from, to) = (from.to_string(), to.to_string());
         let arguments =
             ["--directory", &path("certificates"), "--ca", &path(""), "--from", &from, "--to", &to];
-        self.engine.client(self.cores, "sites", &arguments).map(drop)
+        let arguments = &arguments[if self.in_cluster { 2 } else { 0 }..];
+        self.engine.client(self.cores, "sites", arguments).map(drop)
     }
 
     /// Measures programs that have just been started.
@@ -221,11 +231,12 @@ impl<'a> SitesSetup<'a> {
             "[proxy]\nlisten = [\"{address}\"]\n\
              [hsm]\nuser = \"web\"\npassword-file = {password:?}\nengines = [{socket:?}]\n\
              [log]\naccess = {log:?}\nformat = \"combined\"\n\
-             [[site]]\nhost = \"*\"\ncert = \"{certificates}/\"\nto = \"http://127.0.0.1:9\"\n",
+             [[site]]\nhost = \"*\"\ncert = \"{certificates}\"\nto = \"http://127.0.0.1:9\"\n",
             password = path("password"),
             socket = directory.socket(0),
             log = path("access.log"),
-            certificates = path("certificates").display(),
+            certificates =
+                if self.in_cluster { "cluster".into() } else { path("certificates/") }.display(),
         );
         std::fs::write(&config, text).map_err(Error::file(&config))?;
         let mut command = Command::new(self.programs.join("hsm-proxy"));

@@ -36,6 +36,7 @@ impl<'a> Builder<'a> {
         let [others, _library, proxy] = groups();
         let training = self.edition.work.join("training");
         self.compile(Architecture::HOST, &others, "plain", &[], &training)?;
+        self.compile(Architecture::HOST, &["hsm-bench-clients"], "plain", &[], &training)?;
         // zig can't link the counters' runtime. All else must be as in the optimized build, or the
         // functions would have other symbols there.
         let counts = self.edition.work.join("counts");

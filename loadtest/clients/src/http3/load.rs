@@ -14,6 +14,8 @@ use super::{Client, Connection, Error};
 /// What a [`Load`] does, for the site `localhost`.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan {
+    /// What is requested.
+    pub path: &'static str,
     /// Connections at a time.
     pub connections: usize,
     /// Requests at a time on each.
@@ -105,16 +107,16 @@ async fn visit(client: Client, plan: Plan, shared: Arc<Shared>) {
             }
         };
         shared.tally().connections += 1;
-        let stream = |_| ask(connection.clone(), plan.rounds, Arc::clone(&shared));
+        let stream = |_| ask(connection.clone(), plan, Arc::clone(&shared));
         let drained = (0..plan.streams).map(stream).collect::<JoinSet<_>>().join_all().await;
         shared.tally().drained += u64::from(drained.contains(&true));
     }
 }
 
 /// Returns whether the server has asked for another connection.
-async fn ask(connection: Connection, rounds: u64, shared: Arc<Shared>) -> bool {
-    for _ in (0..rounds).take_while(|_| !shared.stop.load(Relaxed)) {
-        let Err(error) = connection.get("/").await else {
+async fn ask(connection: Connection, plan: Plan, shared: Arc<Shared>) -> bool {
+    for _ in (0..plan.rounds).take_while(|_| !shared.stop.load(Relaxed)) {
+        let Err(error) = connection.get(plan.path).await else {
             shared.tally().requests += 1;
             continue;
         };

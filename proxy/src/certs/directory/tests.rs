@@ -62,11 +62,7 @@ impl Lookups {
 
     /// Ages all answers, so that their files are checked again.
     fn age(&self) {
-        for shard in &self.directory.shards {
-            let mut shard = shard.lock().unwrap();
-            shard.known.iter_mut().for_each(|(_, known)| known.recheck = Duration::ZERO);
-            shard.refused.iter_mut().for_each(|(_, refused)| refused.recheck = Duration::ZERO);
-        }
+        self.directory.outdate(None);
     }
 
     fn pending(&self) -> usize {
@@ -194,12 +190,13 @@ async fn who_asks_for_the_same_waits_for_one_answer_and_leaves_nothing() {
 
 /// Looks up the same name for this many clients at once.
 async fn futures_of(lookups: &Lookups, count: usize) -> Vec<Arc<LoadedCertificate>> {
-    let mut all = tokio::task::JoinSet::new();
+    let (mut all, worker) = (tokio::task::JoinSet::new(), tokio::task::LocalSet::new());
     for _ in 0..count {
         let directory = Arc::clone(&lookups.directory);
-        all.spawn(async move { directory.find("a.example").await.unwrap().unwrap() });
+        let find = async move { directory.find("a.example").await.unwrap().unwrap() };
+        all.spawn_local_on(find, &worker);
     }
-    all.join_all().await
+    worker.run_until(all.join_all()).await
 }
 
 #[tokio::test]

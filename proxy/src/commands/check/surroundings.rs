@@ -127,6 +127,7 @@ fn relied_on(config: &Config, file: &Path) -> BTreeSet<PathBuf> {
         &config.hsm.tls_certificate,
         &config.hsm.password_file,
         &config.hsm.tls_key,
+        &config.acme.dns_program,
     ];
     let upstreams = config.upstreams.iter().filter_map(|upstream| upstream.tls_ca.as_ref());
     sites

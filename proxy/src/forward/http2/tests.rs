@@ -179,9 +179,10 @@ fn nothing_unfinished_rests_and_late_frames_are_no_errors() {
         ]
         .concat();
         let (last, others) = request.split_last().unwrap();
-        for byte in others {
+        for (count, byte) in (1..).zip(others) {
             io.write_u8(*byte).await.unwrap();
-            assert!(!served.rest().await);
+            // The library gets no byte of a frame before its whole head has arrived.
+            assert_eq!(served.rest().await, count < frames::HEAD, "{count}");
         }
         io.write_u8(*last).await.unwrap();
         let (kinds, body) = until(&mut io, ends).await;

@@ -95,6 +95,7 @@ impl Body for Received {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let part = ready!(self.poll_part(cx)).map_err(|error| {
             self.shared.failed(&error);
+            self.shared.wasted(error.abuse());
             BodyError::Stream(error.into())
         });
         Poll::Ready(part.transpose())

@@ -33,6 +33,8 @@ pub(super) async fn open(shared: &Shared) -> Result<Writer, Error> {
     control.write([bytes_of(&[CONTROL]).into()]).await?;
     let settings = bytes_of(&[MAX_FIELD_SECTION_SIZE, shared.header_bytes() as u64]);
     control.frame(frames::SETTINGS, settings.into()).await?;
+    // A client that has paused a download may have no room for a `GOAWAY` for as long.
+    control.stall = StallTimer::new(shared.client.forwarder.stream_stall);
     Ok(control)
 }
 

@@ -1,5 +1,6 @@
 //! Why a stream or a connection of HTTP/3 ends early.
 
+use crate::peers::abuse::Abuse;
 use crate::quic::StreamError;
 
 /// The error codes that the proxy sends (RFC 9114, section 8.1; RFC 9204, section 6).
@@ -42,6 +43,11 @@ pub(in crate::forward) enum Error {
 }
 
 impl Error {
+    /// What it is held against the client as, if it comes too often.
+    pub(super) fn abuse(&self) -> Abuse {
+        if matches!(self, Self::Stream(_)) { Abuse::Resets } else { Abuse::StreamErrors }
+    }
+
     /// What the client is told.
     pub(super) fn code(&self) -> Code {
         match self {

@@ -20,7 +20,6 @@ use crate::forward::response_body::ResponseBody;
 use crate::forward::stream::{Continue, announced_length, split};
 use crate::http::body::{ClientBody, StallTimer};
 use crate::metrics::RefusedRequest;
-use crate::peers::abuse::Abuse;
 use crate::quic::{RecvStream, SendStream, StreamError};
 
 /// How many times `timeouts.stall` a client may take for the megabytes of a response that QUIC
@@ -125,8 +124,7 @@ async fn read(
 /// Counts a stream that gets no upstream's response, and answers it if its head is too long.
 async fn refuse(shared: &Shared, to: &mut Writer, error: Error) -> Result<(), Error> {
     shared.failed(&error);
-    let is_cancelled = matches!(error, Error::Stream(_));
-    shared.wasted(if is_cancelled { Abuse::Resets } else { Abuse::StreamErrors });
+    shared.wasted(error.abuse());
     let refused = match error {
         Error::Malformed(_) => RefusedRequest::Reset,
         Error::TooLarge => RefusedRequest::HeadTooLarge,

@@ -114,7 +114,7 @@ impl Proxy {
 
 /// What the main thread does besides waiting for signals, as long as the workers serve.
 struct Background {
-    /// Opens the access log anew, orders certificates, and reloads.
+    /// Opens the access log anew, orders certificates, shares limits, and reloads.
     upkeep: Pin<Box<dyn Future<Output = Infallible>>>,
     /// The id of the process that has taken over.
     successor: Pin<Box<dyn Future<Output = u32>>>,
@@ -124,7 +124,7 @@ struct Background {
 impl Background {
     /// To be called inside the runtime.
     fn of(proxy: &mut Proxy) -> io::Result<Self> {
-        let Shared { generation, keys, challenges, metrics, .. } = &*proxy.shared;
+        let Shared { generation, keys, challenges, metrics, tickets, .. } = &*proxy.shared;
         let reopening = reopen_log(generation.clone(), signal(SignalKind::user_defined1())?);
         let certificates = acme::follow(
             generation.clone(),
@@ -133,18 +133,22 @@ impl Background {
             Arc::clone(challenges),
             Arc::clone(&metrics.acme),
         );
+        let sealer = tickets.for_shared_limits();
+        let limits =
+            process::shared_limits::follow(generation.clone(), sealer, Arc::clone(metrics));
+        let upkeep = async move { tokio::join!(reopening, certificates, limits).0 };
         let attempt = Arc::new(Attempt::default());
         let Some(watched) = proxy.watched.take() else {
             // Without a configuration file there is nothing to reload. Then SIGHUP and SIGUSR2 end
             // the process, as they do by default.
-            let upkeep = Box::pin(async move { tokio::join!(reopening, certificates).0 });
+            let upkeep = Box::pin(upkeep);
             return Ok(Self { upkeep, successor: Box::pin(std::future::pending()), attempt });
         };
         let reloads = reload::follow(proxy.reloader(), watched, signal(SignalKind::hangup())?);
         let program = Program::of_this_process()?;
         let asked = signal(SignalKind::user_defined2())?;
         let successor = hand_over(program, proxy.reloader(), asked, Arc::clone(&attempt));
-        let upkeep = Box::pin(async move { tokio::join!(reopening, certificates, reloads).0 });
+        let upkeep = Box::pin(async move { tokio::join!(upkeep, reloads).0 });
         Ok(Self { upkeep, successor: Box::pin(successor), attempt })
     }
 }

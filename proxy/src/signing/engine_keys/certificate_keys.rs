@@ -7,8 +7,9 @@ use std::time::Duration;
 use keycore_client::Error;
 use keycore_client::blocking::Client;
 use keycore_wire::{
-    DeleteKey, GenerateKey, IdempotencyKey, KeyAlgorithm, KeyId, KeyLabel, KeySelector,
-    KeyTemplate, Operation, PublicKey, PublicKeyReply, RefusalCode, RotateKey, Sign,
+    DeleteKey, FindKey, GenerateKey, Hash, IdempotencyKey, KeyAlgorithm, KeyId, KeyLabel,
+    KeySelector, KeyTemplate, Operation, PublicKey, PublicKeyReply, RefusalCode, RotateKey, Sign,
+    SignData, SignMechanism,
 };
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
@@ -34,7 +35,7 @@ impl EngineCertificateKeys {
         Self { engines, client: Mutex::new(None) }
     }
 
-    fn ask<T: Operation>(&self, request: &T) -> Result<T::Reply, Error> {
+    pub(super) fn ask<T: Operation>(&self, request: &T) -> Result<T::Reply, Error> {
         // A panic while it was held left at worst a connection in the middle of a call, which
         // `take` removed.
         let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
@@ -97,6 +98,22 @@ impl CertificateKeys for EngineCertificateKeys {
         message: &[u8],
     ) -> Result<Vec<u8>, Error> {
         Ok(self.ask(&Sign { key, scheme, message })?.bytes)
+    }
+
+    fn authenticate(
+        &self,
+        key: &KeyLabel,
+        hash: Hash,
+        data: &[u8],
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let key = match self.ask(&FindKey { key: KeySelector::Label(key.clone()) }) {
+            Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => {
+                return Ok(None);
+            }
+            found => found?.id,
+        };
+        let mechanism = SignMechanism::Hmac(hash);
+        Ok(Some(self.ask(&SignData { key, mechanism, prehashed: false, data })?.bytes))
     }
 
     fn challenge_key(&self, key: &PublicKeyReply) -> Arc<dyn SigningKey> {

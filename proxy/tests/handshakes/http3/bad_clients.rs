@@ -64,14 +64,17 @@ fn wrong_requests_end_their_stream_or_their_connection() {
             assert_eq!(&outcome(&proxy, &bytes).await, expected, "{what}");
         }
         assert_eq!(upstream.connections(), 0);
+        // `:status: 400` is line 67 of the static table.
+        let is_refused = |outcome| match outcome {
+            Outcome::Response(response) => has(&response, &[0, 0, 0xff, 4]),
+            other => other == malformed,
+        };
+        assert!(is_refused(outcome(&proxy, &with("content-length", "18446744073709551716")).await));
+        assert_eq!(upstream.connections(), 0);
         let cut = [head(POST, A, &[]), announcing(DATA, 9), b"x".to_vec()].concat();
         assert_eq!(outcome(&proxy, &cut).await, Outcome::Closed(0x106));
-        // `:status: 400` is line 67 of the static table.
         let short = [head(POST, A, &[("content-length", "5")]), frame(DATA, b"x")].concat();
-        match outcome(&proxy, &short).await {
-            Outcome::Response(response) => assert!(has(&response, &[0, 0, 0xff, 4]), "{response:?}"),
-            other => assert_eq!(other, malformed),
-        }
+        assert!(is_refused(outcome(&proxy, &short).await));
     });
 }
 
@@ -129,6 +132,44 @@ fn a_flood_of_resets_ends_the_connection() {
             let _ = to.reset(0x10c_u32.into());
         }
         assert_eq!(closed_with(&connection).await, 0x107, "H3_EXCESSIVE_LOAD");
+    });
+}
+
+#[test]
+fn bodies_that_break_off_count_as_resets() {
+    let (upstream, mut config) = (Upstream::start(Answer::Never), config(&[&[A]]));
+    (config.sites[0].to, config.limits.http2_resets) = (upstream.url().parse().unwrap(), 1);
+    let proxy = Running::start(config, Signing::AtOnce);
+    with_clients(async {
+        let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
+        let mut streams = Vec::new();
+        for _ in 0..40 {
+            let (mut to, from) = connection.open_bi().await.unwrap();
+            to.write_all(&[head(POST, A, &[]), frame(DATA, b"x")].concat()).await.unwrap();
+            streams.push((to, from));
+        }
+        upstream.wait_for(|counts| counts.begun == 40);
+        streams.iter_mut().for_each(|(to, _)| drop(to.reset(0x10c_u32.into())));
+        assert_eq!(closed_with(&connection).await, 0x107, "H3_EXCESSIVE_LOAD");
+    });
+}
+
+#[test]
+fn after_many_handshakes_that_fail_clients_prove_their_addresses() {
+    let mut config = config(&[&[A]]);
+    config.proxy.workers = 1;
+    let proxy = Running::start(config, Signing::AtOnce);
+    with_clients(async {
+        let client = Client::new(&proxy).trusting_nobody().over_quic();
+        for attempt in 0.. {
+            assert!(attempt < 1000);
+            assert!(client.handshake(A).await.is_err());
+            if !proxy.metrics().contains(&event("retry", 0)) {
+                assert!(attempt >= 20, "{attempt}");
+                break;
+            }
+        }
+        in_background(&proxy, A).await.unwrap().unwrap();
     });
 }
 

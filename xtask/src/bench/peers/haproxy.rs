@@ -10,6 +10,9 @@ use crate::error::Error;
 pub(super) fn start(program: &Path, kind: Kind, setting: &Setting<'_>) -> Result<Peer, Error> {
     let home = home(setting, if kind == Kind::Haproxy { "haproxy" } else { "given-haproxy" })?;
     let (address, config) = (free_address()?, home.join("haproxy.cfg"));
+    let p256 = setting.certificates.p256.both.display();
+    let quic = format!("  bind quic4@{address} ssl crt {p256} alpn h3\n");
+    let quic = if setting.http3 && kind == Kind::GivenHaproxy { &quic[..] } else { "" };
     let text = format!(
         "global\n  nbthread 1\n  maxconn 4096\n  log stdout format raw local0 info\n  \
          ssl-default-bind-curves X25519:P-256\n\
@@ -19,9 +22,8 @@ pub(super) fn start(program: &Path, kind: Kind, setting: &Setting<'_>) -> Result
          forwardfor\n  http-reuse always\n\
          timeout client 10s\n  timeout server 10s\n  timeout connect 10s\n\
          frontend tls\n  bind {address} ssl crt {p256} crt {rsa} alpn h2,http/1.1 ssl-min-ver \
-         TLSv1.2\n  default_backend origin\n\
+         TLSv1.2\n{quic}  default_backend origin\n\
          backend origin\n  server origin {origin}\n",
-        p256 = setting.certificates.p256.both.display(),
         rsa = setting.certificates.rsa2048.both.display(),
         origin = setting.origin.address(),
     );

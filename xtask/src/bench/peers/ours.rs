@@ -27,10 +27,11 @@ pub(super) fn start(setting: &Setting<'_>) -> Result<Peer, Error> {
 
     let (address, config) = (free_address()?, home.join("hsm-proxy.toml"));
     let mut text = format!(
-        "[proxy]\nlisten = [\"{address}\"]\nadmin-listen = \"{admin}\"\n\
+        "[proxy]\nlisten = [\"{address}\"]\nadmin-listen = \"{admin}\"\n{http3}\
          [hsm]\nuser = \"web\"\npassword-file = {password:?}\nengines = {engines:?}\n\
          [log]\naccess = {log:?}\nformat = \"combined\"\n",
         admin = free_address()?,
+        http3 = if setting.http3 { "http3 = true\n" } else { "" },
         password = cluster.password(),
         engines = (0..replicas(setting)).map(|index| cluster.socket(index)).collect::<Vec<_>>(),
         log = home.join("access.log"),

@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+mod dns;
+
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -43,13 +45,18 @@ impl Front {
 
     /// Configures two sites: localhost with a certificate from a file, and one with ACME.
     fn configure(&self, stack: &Stack, to: &str, acme: &str) {
+        self.configure_with(stack, to, acme, &format!("www.{HOST}"));
+    }
+
+    /// The same with another second host.
+    fn configure_with(&self, stack: &Stack, to: &str, acme: &str, second: &str) {
         let state = stack.state_dir().display();
         let text = format!(
             "[proxy]\nlisten = [\"{}\"]\nredirect-listen = [\"{}\"]\nadmin-listen = \"{}\"\n\
              [hsm]\nengines = [\"{state}/run/engine-0.sock\", \"{state}/run/engine-1.sock\"]\n\
              user = \"web\"\npassword-file = \"{state}/secrets/web-password\"\n{acme}\n\
              [[site]]\nhost = \"localhost\"\ncert = \"{state}/localhost.pem\"\nto = \"{to}\"\n\
-             [[site]]\nhost = [\"{HOST}\", \"www.{HOST}\"]\ncert = \"acme\"\nto = \"{to}\"\n",
+             [[site]]\nhost = [\"{HOST}\", \"{second}\"]\ncert = \"acme\"\nto = \"{to}\"\n",
             self.tls, self.plain, self.admin,
         );
         std::fs::write(self.directory.join("proxy.toml"), text).unwrap();

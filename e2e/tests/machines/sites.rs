@@ -1,0 +1,133 @@
+//! Sites that the cluster holds, with a proxy on each of two hosts.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use hsm_e2e::{Authority, AuthorityOptions, AuthorityTools, OpensslAuthority, run, wait};
+use hsm_hosts::Machine;
+use serde_json::Value;
+
+use crate::fixture::{start, with_one_etcd};
+
+/// Far below the ten minutes after which a proxy would look again by itself.
+const SOON: Duration = Duration::from_secs(20);
+
+/// Configures a proxy for all sites of the cluster; `acme` is its table `[acme]`.
+fn configure(machine: &Machine, acme: &str) {
+    let site = "[[site]]\nhost = \"*\"\ncert = \"cluster\"\nto = \"http://127.0.0.1:9443\"\n";
+    let sockets = machine.sockets().map(|path| path.display().to_string());
+    machine.configure_proxy(&sockets, &format!("{site}{acme}"));
+}
+
+/// The certificate that a proxy serves for `name`, if `root` has signed it.
+fn served(proxy: &Machine, name: &str, root: &Path) -> Option<String> {
+    let mut curl = std::process::Command::new("curl");
+    curl.args(["-sS", "-m", "20", "--noproxy", "*", "-o", "/dev/null", "-w", "%{certs}"]);
+    curl.arg("--cacert").arg(root).arg("--resolve").arg(format!("{name}:443:{}", proxy.address()));
+    let ended = run(curl.arg(format!("https://{name}/")));
+    (ended.code == Some(0)).then_some(ended.stdout)
+}
+
+fn site(machine: &Machine, name: &str) -> Value {
+    machine.hsm_as("web", &format!("--output json site show {name}")).json()
+}
+
+#[test]
+fn a_site_that_is_added_replaced_or_removed_on_one_machine_is_so_on_the_other() {
+    const NAME: &str = "new.hsm.test";
+    let Some(cluster) = start(with_one_etcd(2)) else { return };
+    let (one, other, root) = (cluster.machine(1), cluster.machine(2), cluster.path("ca.crt"));
+    one.enter_network();
+    configure(other, "");
+    other.start_proxy();
+    let directory = cluster.path("");
+    let authority = OpensslAuthority::at(Path::new("openssl"), &directory);
+    let change = |line: &str, before: Option<String>| {
+        assert_eq!(served(other, NAME, &root), before, "the proxy remembers this answer");
+        one.hsm_as("web", line).success();
+        let changed = Instant::now();
+        let now = wait::until("the other proxy follows", SOON, || {
+            Some(served(other, NAME, &root)).filter(|now| *now != before)
+        });
+        println!("{line}: in force on the other machine after {:?}", changed.elapsed());
+        now
+    };
+    let mut certificate = None;
+    for (key, replace) in [("first", ""), ("second", "--replace")] {
+        let new = "key generate-asymmetric-pair ec --curve p256 --usage tls-server --label";
+        one.hsm_as("web", &format!("{new} {key}")).success();
+        one.hsm_as("web", &format!("cert csr --key {key} --dns {NAME} --out ../{key}.csr"))
+            .success();
+        authority.sign(key, "serverAuth", &["-copy_extensions", "copy"]);
+        certificate = change(&format!("site add --cert ../{key}.crt {replace}"), certificate);
+        assert!(certificate.is_some());
+    }
+    assert_eq!(change(&format!("site remove {NAME} --yes"), certificate), None);
+}
+
+/// Writes a program for `dns-program` that hangs while the host has a file `hang`.
+fn dns_settings(machine: &Machine, authority: &Authority) -> String {
+    let (server, api) = authority.name_server();
+    let script = format!(
+        "#!/bin/sh\ntest -e hang && touch hanging && exec sleep 100\n\
+         case $1 in present) path=set-txt;; cleanup) path=clear-txt;; esac\n\
+         curl -fsS --noproxy '*' -d \"{{\\\"host\\\":\\\"$2\\\",\\\"value\\\":\\\"$3\\\"}}\" \
+         http://{api}/$path\n"
+    );
+    let program = machine.path("dns-program");
+    machine.write("dns-program", &script);
+    std::fs::set_permissions(&program, PermissionsExt::from_mode(0o700)).unwrap();
+    format!(
+        "{}dns-program = {program:?}\ndns-resolvers = [\"{server}\"]\n\
+         dns-name-servers = [\"{server}\"]\n",
+        authority.settings()
+    )
+}
+
+#[test]
+fn any_proxy_answers_the_authority_and_finishes_the_renewal_of_a_machine_that_dies() {
+    let Some(tools) = AuthorityTools::find() else { return };
+    let Some(cluster) = start(with_one_etcd(2)) else { return };
+    let (survivor, dying) = (cluster.machine(1), cluster.machine(2));
+    survivor.enter_network();
+    let options = AuthorityOptions {
+        http_port: 80,
+        tls_port: 443,
+        lifetime: 3600,
+        bad_nonces: 5,
+        slowness: 0,
+    };
+    let address = survivor.address();
+    let mut authority = Authority::prepare_at(address, tools, &cluster.path(""), options);
+    authority.start();
+    let root = authority.root();
+
+    // All names lead to the first proxy, which orders nothing yet.
+    configure(survivor, "");
+    configure(dying, &dns_settings(dying, &authority));
+    cluster.machines().iter().for_each(Machine::start_proxy);
+    survivor.hsm_as("web", "site add --acme plain.hsm.test *.wild.hsm.test").success();
+    let await_served = |proxy: &Machine, name: &str, instead_of: Option<&String>| {
+        wait::until(&format!("{name} gets a certificate"), Duration::from_secs(90), || {
+            served(proxy, name, &root).filter(|now| Some(now) != instead_of)
+        })
+    };
+    await_served(survivor, "plain.hsm.test", None);
+    let first = await_served(survivor, "x.wild.hsm.test", None);
+    assert_eq!(await_served(dying, "x.wild.hsm.test", None), first);
+    assert!(!dying.log("proxy").contains("ERROR"), "{}", dying.log("proxy"));
+
+    dying.write("hang", "");
+    survivor.hsm_as("web", "site renew *.wild.hsm.test").success();
+    wait::patiently("the order is begun", || dying.path("hanging").exists());
+    assert_eq!(site(survivor, "*.wild.hsm.test")["state"], "renewing");
+    configure(survivor, &dns_settings(survivor, &authority));
+    survivor.signal("proxy", "HUP");
+    dying.kill();
+    assert_eq!(served(survivor, "x.wild.hsm.test", &root).as_ref(), Some(&first));
+    await_served(survivor, "x.wild.hsm.test", Some(&first));
+    let log = survivor.log("proxy");
+    assert!(log.contains("an order from before is followed") && !log.contains("given up"), "{log}");
+    assert_eq!(site(survivor, "*.wild.hsm.test")["state"], "valid");
+}

@@ -1,0 +1,77 @@
+//! The right to order one site's certificate.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use hsm_certs::{Renewal, StoredSite};
+use keycore_wire::ObjectInfo;
+
+use crate::acme::failure::Failure;
+use crate::signing::SharedObjects;
+
+/// A site's object as this proxy wrote it last. Each write names that version, so a proxy that has
+/// lost its claim writes nothing more, whatever its clock says. All methods block.
+pub(in crate::acme) struct Claim {
+    objects: Arc<dyn SharedObjects>,
+    written: Mutex<ObjectInfo>,
+}
+
+impl Claim {
+    /// Puts a site off by `lease` if it is due. Also returns whether its renewal is forced.
+    pub(super) fn take(
+        objects: Arc<dyn SharedObjects>,
+        name: &str,
+        now: u64,
+        lease: Duration,
+    ) -> Result<Option<(Arc<Self>, bool)>, Failure> {
+        let Some(label) = StoredSite::label(name) else { return Ok(None) };
+        let Some(object) = objects.labelled(&label)? else { return Ok(None) };
+        let claim = Self { objects, written: Mutex::new(object) };
+        let Some((_, renewal)) = claim.read().filter(|(_, renewal)| renewal.due <= now) else {
+            return Ok(None);
+        };
+        match claim.change(|_, renewal| renewal.due = now + lease.as_secs()) {
+            Err(Failure::ClaimLost) => Ok(None),
+            taken => taken.map(|()| Some((Arc::new(claim), renewal.is_forced))),
+        }
+    }
+
+    /// The site's certificates, and the state of their renewal.
+    pub(in crate::acme) fn read(&self) -> Option<(Vec<Vec<u8>>, Renewal)> {
+        let site = StoredSite::of(&self.written().content)?;
+        Some((site.chain, site.renewal?))
+    }
+
+    /// Stores what `change` makes of these two.
+    pub(in crate::acme) fn change(
+        &self,
+        change: impl FnOnce(&mut Vec<Vec<u8>>, &mut Renewal),
+    ) -> Result<(), Failure> {
+        let mut written = self.written();
+        let mut site = StoredSite::of(&written.content).ok_or(Failure::ClaimLost)?;
+        change(&mut site.chain, site.renewal.as_mut().ok_or(Failure::ClaimLost)?);
+        *written =
+            self.objects.replace_unchanged(&written, site.content()?)?.ok_or(Failure::ClaimLost)?;
+        Ok(())
+    }
+
+    fn written(&self) -> MutexGuard<'_, ObjectInfo> {
+        // The object is replaced whole, so a panic can't leave it inconsistent.
+        self.written.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl PartialEq for Claim {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for Claim {}
+
+impl fmt::Debug for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Claim(…)")
+    }
+}

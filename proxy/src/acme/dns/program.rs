@@ -1,0 +1,92 @@
+//! Changes a record by the operator's program, which knows the provider's API.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hsm_certs::DnsName;
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use super::Action;
+use crate::acme::failure::Failure;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const LOOK_AGAIN: Duration = Duration::from_millis(20);
+
+/// How many of the last bytes of its error output get into the message.
+const SHOWN: usize = 200;
+
+/// The second result says true until the first is dropped.
+pub(super) fn while_wanted() -> (Arc<()>, impl Fn() -> bool + Send) {
+    let wanted = Arc::new(());
+    let watched = Arc::downgrade(&wanted);
+    (wanted, move || watched.strong_count() > 0)
+}
+
+/// Runs it with the arguments that lego's provider `exec` passes. Blocks. It is killed once it is
+/// not wanted, so that it does not hold up the end of the proxy.
+pub(super) fn run(
+    path: &Path,
+    action: Action,
+    name: &DnsName,
+    value: &str,
+    is_wanted: impl Fn() -> bool,
+) -> Result<(), Failure> {
+    let started = Instant::now();
+    let verb = if action == Action::Add { "present" } else { "cleanup" };
+    let mut command = Command::new(path);
+    command.args([verb, &format!("{name}."), value]).env_remove("NOTIFY_SOCKET");
+    finish(command, || is_wanted() && started.elapsed() < TIMEOUT)
+        .map_err(|error| Failure::Dns(format!("dns-program {verb}: {error}")))
+}
+
+fn finish(mut command: Command, may_run: impl Fn() -> bool) -> io::Result<()> {
+    // Not a pipe, which a process that it leaves behind would keep open.
+    let errors = File::from(memfd_create("dns-program", MemfdFlags::CLOEXEC)?);
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors.try_clone()?);
+    let mut child = command.process_group(0).spawn()?;
+    let status = loop {
+        if let Some(status) = child.try_wait()? {
+            break status;
+        }
+        if !may_run() {
+            kill_process_group(Pid::from_child(&child), Signal::KILL)?;
+            child.wait()?;
+            return Err(io::Error::other(format!("it was killed: it may take {TIMEOUT:?}")));
+        }
+        std::thread::sleep(LOOK_AGAIN);
+    };
+    if status.success() {
+        return Ok(());
+    }
+    let mut last = [0; SHOWN];
+    let length =
+        errors.read_at(&mut last, errors.metadata()?.len().saturating_sub(SHOWN as u64))?;
+    let said = String::from_utf8_lossy(&last[..length]);
+    Err(io::Error::other(format!("{status}: {}", said.trim())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_that_fails_is_quoted_and_one_that_hangs_is_killed() {
+        let outcome = |script: &str, may_run: bool| {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]);
+            finish(command, || may_run).map_err(|error| error.to_string())
+        };
+        assert_eq!(outcome("seq 100000; seq 100000 >&2", true), Ok(()));
+        let error = outcome("seq 1000 >&2; echo no token >&2; exit 3", true).unwrap_err();
+        assert!(error.starts_with("exit status: 3") && error.ends_with("no token"), "{error}");
+        assert!(error.len() < 250, "{error}");
+        assert_eq!(outcome("sleep 1000", false).unwrap_err(), "it was killed: it may take 120s");
+    }
+}

@@ -1,0 +1,82 @@
+//! Answers by TLS-ALPN-01 as objects in the engines, so that the authority may ask any proxy.
+//! An object has only the digest to show, which is no secret: keys of sessions can't be shared.
+
+use std::sync::Arc;
+
+use keycore_client::Error;
+use keycore_wire::{
+    DeleteObject, GivenId, GivenLabel, ObjectClass, ObjectContent, ObjectId, PublicKeyReply,
+};
+use rustls::sign::CertifiedKey;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+
+use super::certificate;
+use crate::config::Rate;
+use crate::signing::keys::KeySource;
+use crate::signing::{CertificateKeys, SharedObjects};
+use crate::throttle::SharedBucket;
+
+/// How many clients in a second make the proxy ask the engines. Anybody can pose as an authority.
+const MOST: Rate = Rate::per_second(1_000);
+
+/// The answers of all proxies with the same crypto user.
+pub(super) struct PoolAnswers {
+    objects: Arc<dyn SharedObjects>,
+    keys: Arc<dyn CertificateKeys>,
+    budget: SharedBucket,
+    /// This process's key for the others' challenges, made when first needed.
+    key: Arc<Mutex<Option<PublicKeyReply>>>,
+}
+
+/// Deletes an answer's object when dropped.
+pub(crate) struct Published {
+    objects: Arc<dyn SharedObjects>,
+    object: ObjectId,
+}
+
+impl PoolAnswers {
+    pub(super) fn of(keys: &dyn KeySource) -> Option<Self> {
+        let (budget, key) = (SharedBucket::new(MOST), Arc::default());
+        Some(Self { objects: keys.objects()?, keys: keys.certificate_keys()?, budget, key })
+    }
+
+    /// Stores the digest of a key authorization. Blocks. `None` if the name is too long.
+    pub(super) fn publish(&self, name: &str, digest: [u8; 32]) -> Result<Option<Published>, Error> {
+        let Some(label) = label(name) else { return Ok(None) };
+        let (id, value, attributes) = (GivenId::default(), digest.to_vec(), Vec::new());
+        let content = ObjectContent { class: ObjectClass::Data, id, label, value, attributes };
+        let object = self.objects.put(&content)?.id;
+        Ok(Some(Published { objects: Arc::clone(&self.objects), object }))
+    }
+
+    /// The answer that any proxy has published for this name. For a worker's thread.
+    pub(super) async fn find(&self, name: &str) -> Option<CertifiedKey> {
+        self.budget.take().ok()?;
+        let answer = self.objects.look_up(label(name)?).await.ok()?.objects.pop()?.content;
+        let (digest, name) = (answer.value.try_into().ok()?, name.parse().ok()?);
+        let (keys, mut own) = (Arc::clone(&self.keys), Arc::clone(&self.key).lock_owned().await);
+        let make = move || {
+            let with = |key: &PublicKeyReply| certificate::make(&*keys, key, &name, digest).ok();
+            // The key is gone if its session has ended.
+            own.as_ref()
+                .and_then(with)
+                .or_else(|| with(own.insert(certificate::make_key(&*keys)?.ok()?)))
+        };
+        spawn_blocking(make).await.ok()?
+    }
+}
+
+fn label(name: &str) -> Option<GivenLabel> {
+    format!("acme-tls:{name}").try_into().ok()
+}
+
+impl Drop for Published {
+    fn drop(&mut self) {
+        let (objects, object) = (Arc::clone(&self.objects), self.object);
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            // An object that stays proves nothing new, and the next order replaces it.
+            drop(runtime.spawn_blocking(move || objects.delete(DeleteObject { object })));
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The values of `[acme]`'s keys for DNS-01.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+use hsm_certs::DnsName;
+use keycore_wire::Hash;
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// A name server: a host or an address, and a port that is 53 unless it is given.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[schemars(inline, with = "String")]
+pub struct NameServer {
+    host: String,
+    port: u16,
+}
+
+/// Text that names no name server.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is no name server: write \"ns1.example.org\", \"192.0.2.1\" or \"[::1]:5353\"")]
+pub struct InvalidNameServer(String);
+
+/// How updates of the DNS are signed (RFC 8945, section 6).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum TsigAlgorithm {
+    /// HMAC with SHA-256.
+    #[default]
+    HmacSha256,
+    /// HMAC with SHA-384.
+    HmacSha384,
+    /// HMAC with SHA-512.
+    HmacSha512,
+}
+
+impl TsigAlgorithm {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::HmacSha256 => "hmac-sha256",
+            Self::HmacSha384 => "hmac-sha384",
+            Self::HmacSha512 => "hmac-sha512",
+        }
+    }
+
+    pub(crate) fn hash(self) -> Hash {
+        match self {
+            Self::HmacSha256 => Hash::Sha256,
+            Self::HmacSha384 => Hash::Sha384,
+            Self::HmacSha512 => Hash::Sha512,
+        }
+    }
+}
+
+impl NameServer {
+    pub(crate) fn host(&self) -> &str {
+        &self.host
+    }
+
+    pub(crate) fn port(&self) -> u16 {
+        self.port
+    }
+}
+
+impl FromStr for NameServer {
+    type Err = InvalidNameServer;
+
+    fn from_str(text: &str) -> Result<Self, InvalidNameServer> {
+        let named = || {
+            let (host, port) = text.split_once(':').unwrap_or((text, "53"));
+            let host: DnsName = host.strip_suffix('.').unwrap_or(host).parse().ok()?;
+            Some((host.to_string(), port.parse().ok()?)).filter(|_| !text.starts_with('*'))
+        };
+        let address = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53)).or(text.parse());
+        match address.ok().map(|at| (at.ip().to_string(), at.port())).or_else(named) {
+            Some((host, port @ 1..)) => Ok(Self { host, port }),
+            _ => Err(InvalidNameServer(text.to_owned())),
+        }
+    }
+}
+
+impl fmt::Display for NameServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { host, port } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+    }
+}
+
+impl<'de> Deserialize<'de> for NameServer {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_servers_are_hosts_or_addresses_with_or_without_a_port() {
+        for (text, expected) in [
+            ("NS1.example.org.", Some("ns1.example.org:53")),
+            ("ns1.example.org:5353", Some("ns1.example.org:5353")),
+            ("192.0.2.1", Some("192.0.2.1:53")),
+            ("::1", Some("[::1]:53")),
+            ("[::1]:54", Some("[::1]:54")),
+            ("192.0.2.1:0", None),
+            ("udp://ns1.example.org", None),
+            ("*.example.org", None),
+            ("", None),
+        ] {
+            let read = text.parse::<NameServer>().ok().map(|server| server.to_string());
+            assert_eq!(read.as_deref(), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! What the proxies of a pool tell each other about their clients, so that a limit holds for all of
+//! them together.
+
+use std::time::Duration;
+
+use super::{Client, Clients, SHARDS, State, state_of};
+use crate::config::Limits;
+
+/// How long another proxy's count of connections is used unless it is repeated.
+const COUNT_HOLDS: Duration = Duration::from_secs(5);
+
+/// How many other processes' counts are kept for one client.
+const MOST_PROXIES: usize = 64;
+
+/// The length of a [`Report`] on the wire.
+pub(crate) const REPORT: usize = 21;
+
+/// What a client has done at one proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Report {
+    client: Client,
+    /// Since the last report.
+    requests: u32,
+    new_connections: u32,
+    /// Now.
+    connections: u32,
+}
+
+/// The part of a client's state that is about other proxies.
+#[derive(Default)]
+pub(super) struct PoolState {
+    /// What they were not told yet.
+    pub(super) requests: u32,
+    pub(super) new_connections: u32,
+    told_connections: u32,
+    /// The id of a process, its connections of this client, and until when that counts.
+    elsewhere: Vec<(u64, u32, Duration)>,
+}
+
+impl PoolState {
+    pub(super) fn connections_elsewhere(&self, now: Duration) -> usize {
+        let current = self.elsewhere.iter().filter(|(.., until)| now < *until);
+        current.map(|(_, count, _)| *count as usize).sum()
+    }
+}
+
+impl Clients {
+    /// Returns reports about what has happened since the last call. Each `round` also repeats the
+    /// connections of another part of the clients.
+    pub(crate) fn reports(&self, round: usize) -> Vec<u8> {
+        let mut reports = Vec::new();
+        for at in 0..SHARDS {
+            for (client, State { connections, pool, .. }) in self.shard_at(at).iter_mut() {
+                let connections = u32::try_from(*connections).unwrap_or(u32::MAX);
+                let report = Report {
+                    client: *client,
+                    requests: std::mem::take(&mut pool.requests),
+                    new_connections: std::mem::take(&mut pool.new_connections),
+                    connections,
+                };
+                if std::mem::replace(&mut pool.told_connections, connections) != connections
+                    || (report.requests, report.new_connections) != (0, 0)
+                    || (connections > 0 && at == round % SHARDS)
+                {
+                    report.write(&mut reports);
+                }
+            }
+        }
+        reports
+    }
+
+    /// Counts what the process `proxy` has reported as if it had happened here.
+    pub(crate) fn heed(&self, proxy: u64, reports: &[u8], limits: &Limits) {
+        let now = self.start.elapsed();
+        for report in reports.as_chunks().0.iter().filter_map(Report::read) {
+            let mut shard = self.shard(report.client);
+            let state = state_of(&mut shard, report.client);
+            if let Some(rate) = limits.requests_per_ip {
+                state.requests.charge(rate, now, report.requests);
+            }
+            if let Some(rate) = limits.new_connections_per_ip {
+                state.new_connections.charge(rate, now, report.new_connections);
+            }
+            let elsewhere = &mut state.pool.elsewhere;
+            elsewhere.retain(|(of, _, until)| *of != proxy && now < *until);
+            if report.connections > 0 && elsewhere.len() < MOST_PROXIES {
+                elsewhere.push((proxy, report.connections, now + COUNT_HOLDS));
+            }
+        }
+    }
+}
+
+impl Report {
+    fn write(self, to: &mut Vec<u8>) {
+        let (version, address) = match self.client {
+            Client::V4(bits) => (4, bits.into()),
+            Client::V6(bits) => (6, bits),
+        };
+        to.push(version);
+        to.extend(u64::to_be_bytes(address));
+        to.extend(
+            [self.requests, self.new_connections, self.connections].map(u32::to_be_bytes).concat(),
+        );
+    }
+
+    fn read([version, rest @ ..]: &[u8; REPORT]) -> Option<Self> {
+        let (address, counts) = rest.split_first_chunk()?;
+        let client = match (version, u64::from_be_bytes(*address)) {
+            (4, bits) => Client::V4(bits.try_into().ok()?),
+            (6, bits) => Client::V6(bits),
+            _ => return None,
+        };
+        let counts: [[u8; 4]; 3] = counts.as_chunks().0.try_into().ok()?;
+        let [requests, new_connections, connections] = counts.map(u32::from_be_bytes);
+        Some(Self { client, requests, new_connections, connections })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::metrics::RefusedConnection;
+
+    #[test]
+    fn what_a_client_does_at_one_proxy_counts_at_the_other() {
+        let limits = Limits {
+            connections_per_ip: 3,
+            new_connections_per_ip: Some("5/h".parse().unwrap()),
+            requests_per_ip: Some("10/h".parse().unwrap()),
+            ..Limits::default()
+        };
+        for address in ["192.0.2.1", "2001:db8::1"].map(|text| text.parse::<IpAddr>().unwrap()) {
+            let [one, other] = [(); 2].map(|()| Arc::new(Clients::default()));
+            let tell = || other.heed(1, &one.reports(0), &limits);
+            let held = [(); 2].map(|()| one.connect(address, &limits).unwrap());
+            (0..6).for_each(|_| one.request(address, &limits).unwrap());
+            tell();
+            tell();
+            assert_eq!((0..9).filter(|_| other.request(address, &limits).is_ok()).count(), 4);
+            let _third = other.connect(address, &limits).unwrap();
+            assert_eq!(other.connect(address, &limits).err(), Some(RefusedConnection::TooMany));
+            drop(held);
+            tell();
+            (0..2).for_each(|_| drop(other.connect(address, &limits).unwrap()));
+            assert_eq!(other.connect(address, &limits).err(), Some(RefusedConnection::TooFast));
+            assert!((0..SHARDS).all(|round| one.reports(round).is_empty()));
+        }
+    }
+
+    #[test]
+    fn connections_are_repeated_and_those_of_a_silent_proxy_are_forgotten() {
+        let limits = Limits { connections_per_ip: 1, ..Limits::default() };
+        let (address, [one, other]) =
+            ([192, 0, 2, 1].into(), [(); 2].map(|()| Arc::new(Clients::default())));
+        let _held = one.connect(address, &limits).unwrap();
+        one.reports(0);
+        let repeated: Vec<_> = (0..SHARDS).flat_map(|round| one.reports(round)).collect();
+        assert_eq!(repeated.len(), REPORT);
+        other.heed(1, &repeated, &limits);
+        let (client, now) = (Client::of(address), other.start.elapsed());
+        let shard = other.shard(client);
+        let counted = |at| shard.peek(&client).unwrap().pool.connections_elsewhere(at);
+        assert_eq!((counted(now), counted(now + COUNT_HOLDS)), (1, 0));
+    }
+}
