@@ -9,10 +9,19 @@ use hsm_e2e::{Finished, Front, Stack, Upstream, address, run, self_signed, tool,
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn status(stack: &Stack, curl: &Path, front: &Front) -> String {
+fn status(stack: &Stack, curl: &Path, front: &Front, from: &str) -> String {
     let url = format!("https://localhost:{}/", front.address.port());
-    run(stack.curl(curl).args(["--output", "/dev/null", "--write-out", "%{http_code}", &url]))
-        .stdout
+    run(stack.curl(curl).args([
+        "--ipv4",
+        "--interface",
+        from,
+        "--output",
+        "/dev/null",
+        "--write-out",
+        "%{http_code}",
+        &url,
+    ]))
+    .stdout
 }
 
 #[test]
@@ -31,16 +40,17 @@ fn requests_at_one_proxy_count_at_the_other() {
                 )
         })
     });
-    for count in 1..=4 {
-        assert_eq!(status(&stack, &curl, &one), "200");
-        let heard =
-            format!("hsm_proxy_shared_limit_messages_total{{result=\"received\"}} {count}\n");
-        wait::until("the other proxy is told", TIMEOUT, || {
-            let metrics = run(stack.curl(&curl).arg(format!("http://{}/metrics", admins[1])));
-            metrics.success().contains(&heard).then_some(())
-        });
-    }
-    assert_eq!([(); 3].map(|()| status(&stack, &curl, &other)), ["200", "200", "429"]);
+    // Each attempt has another client, because the proxies may not have their common key yet.
+    let mut clients = (2..=250).map(|number| format!("127.0.0.{number}"));
+    wait::until("a client gets less at the other proxy", TIMEOUT, || {
+        let from = clients.next().unwrap();
+        let served = |at| (0..6).filter(|_| status(&stack, &curl, at, &from) == "200").count();
+        assert_eq!(served(&one), 6);
+        (served(&other) < 6).then_some(())
+    });
+    let metrics = run(stack.curl(&curl).arg(format!("http://{}/metrics", admins[1]))).success();
+    let counted = "hsm_proxy_shared_limit_messages_total{result=\"received\"} ";
+    assert!(metrics.contains(counted) && !metrics.contains(&format!("{counted}0\n")), "{metrics}");
 }
 
 #[track_caller]
@@ -60,7 +70,7 @@ fn hsm_site_says_what_is_wrong_and_a_proxy_serves_what_is_right() {
         let mut hsm = stack.hsm_as("web");
         run(hsm.current_dir(&home).arg("site").args(line.split(' ')))
     };
-    assert_eq!(status(&stack, &curl, &front), "000");
+    assert_eq!(status(&stack, &curl, &front, "127.0.0.1"), "000");
     refused(&site("add --cert foreign.pem"), "web has no key for it");
     refused(&site("add --cert foreign.key"), "foreign.key");
     refused(&site("add other.example --cert localhost.pem"), "not for other.example");
@@ -70,7 +80,7 @@ fn hsm_site_says_what_is_wrong_and_a_proxy_serves_what_is_right() {
     site("add LOCALHOST --cert localhost.pem").success();
     let await_status = |expected: &str| {
         wait::until(expected, TIMEOUT, || {
-            (status(&stack, &curl, &front) == expected).then_some(())
+            (status(&stack, &curl, &front, "127.0.0.1") == expected).then_some(())
         });
     };
     await_status("200");
@@ -78,11 +88,12 @@ fn hsm_site_says_what_is_wrong_and_a_proxy_serves_what_is_right() {
     refused(&site("renew localhost"), "came from a file");
     site("add *.new.example localhost --acme --replace").success();
     let listed = site("list --output json").json();
-    let facts = |at: usize| ["name", "source", "state"].map(|key| listed["sites"][at][key].clone());
+    let facts =
+        |at: usize| ["name", "source", "state"].map(|key| listed["data"]["sites"][at][key].clone());
     assert_eq!(facts(0), ["*.new.example", "acme", "pending"]);
     assert_eq!(facts(1), ["localhost", "acme", "valid"]);
     assert!(site("show localhost").success().contains("BEGIN CERTIFICATE"));
-    assert_eq!(status(&stack, &curl, &front), "200");
+    assert_eq!(status(&stack, &curl, &front, "127.0.0.1"), "200");
     refused(&site("remove localhost unknown.example --yes"), "no such site");
     site("remove localhost --yes").success();
     await_status("000");

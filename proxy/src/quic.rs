@@ -1,4 +1,5 @@
-//! QUIC (RFC 9000) on `quinn-proto`: sockets, connections and streams. TLS and HTTP/3 are elsewhere.
+//! QUIC (RFC 9000) on `quinn-proto`: sockets, connections and streams. TLS and HTTP/3 are
+//! elsewhere.
 //!
 //! Each connection has a `quinn_proto::Endpoint` of its own. So the calls that may sign touch
 //! nothing that another connection needs, and can be suspended in a fiber.

@@ -1,5 +1,5 @@
 //! DNS-01 through Knot: a primary that takes signed updates, and a secondary that the authority
-//! asks.
+//! asks. They have port 53 in a network of the test's own, so the proxy finds them by the zone.
 
 use std::fs::File;
 use std::net::{SocketAddr, UdpSocket};
@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use hsm_e2e::{
-    Authority, AuthorityOptions, AuthorityTools, Load, Program, Stack, Upstream, address, run,
-    tool, wait,
+    Authority, AuthorityOptions, AuthorityTools, Load, Program, Stack, Upstream, address,
+    namespaces, run, tool, wait,
 };
+use hsm_hosts::{Host, Network};
 
 use crate::{Front, HOST, TIMEOUT};
 
@@ -52,12 +53,14 @@ impl NameServers {
         std::fs::create_dir(&home).unwrap();
         let alias = format!("_acme-challenge CNAME site.{OWN_ZONE}.\n");
         for (zone, more) in [(HOST, &*alias), (OWN_ZONE, "")] {
-            let text =
-                format!("$TTL 1\n@ SOA ns admin 1 1 1 600 1\n@ NS ns\nns A 127.0.0.1\n{more}");
+            let text = format!(
+                "$TTL 1\n@ SOA ns admin 1 1 1 600 1\n@ NS ns\n@ NS ns2\n\
+                 ns A 127.0.0.1\nns2 A 127.0.0.2\n{more}"
+            );
             std::fs::write(home.join(format!("{zone}.zone")), text).unwrap();
         }
         let more = format!(
-            "remote:\n- id: secondary\n  address: 127.0.0.1@{}\n\
+            "remote:\n- id: secondary\n  address: 127.0.0.2@{}\n\
              acl:\n- id: update\n  key: acme.\n  action: update\n  update-type: [TXT]\n  \
              update-owner: name\n  update-owner-name: [site.{OWN_ZONE}.]\n\
              - id: transfer\n  address: 127.0.0.1\n  action: transfer\n\
@@ -123,9 +126,16 @@ fn import(stack: &Stack, directory: &Path, label: &str, secret: &[u8]) {
 fn a_wildcard_is_proven_when_all_name_servers_have_its_record_and_is_renewed_under_load() {
     let Some(tools) = AuthorityTools::find() else { return };
     let Some([knotd, kdig]) = tool::find_all(["knotd", "kdig"]) else { return };
-    let (stack, home, upstream) = (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    if tool::find_all(["ip", "nft"]).is_none() || !namespaces::may_be_made() {
+        return;
+    }
+    let (network, home) = (Network::create(), tempfile::tempdir().unwrap());
+    let host = Host::boot(&network, 1, &home.path().join("host"));
+    host.enter_network();
+    let (stack, upstream) = (Stack::start(), Upstream::start());
     let Some(mut front) = Front::new(home.path()) else { return };
-    let ([primary, secondary], directory) = (address::free(), home.path().to_owned());
+    let [primary, secondary] = [1, 2].map(|last| SocketAddr::from(([127, 0, 0, last], 53)));
+    let directory = home.path().to_owned();
     let servers = NameServers { knotd, kdig, directory, primary, secondary };
     let _primary = servers.start_primary();
     let options = AuthorityOptions { lifetime: 30, bad_nonces: 5, ..front.options() };
@@ -135,11 +145,10 @@ fn a_wildcard_is_proven_when_all_name_servers_have_its_record_and_is_renewed_und
     let root = authority.root();
     import(&stack, home.path(), "right", SECRET.0);
     import(&stack, home.path(), "wrong", &[0xfe; 24]);
-    let configure = |front: &Front, key: &str, name: &str| {
+    let configure = |front: &Front, key: &str, name: &str, more: &str| {
         let acme = format!(
             "{}challenge = \"dns-01\"\ndns-tsig-key = \"{key}\"\ndns-tsig-name = \"{name}\"\n\
-             dns-server = \"{primary}\"\ndns-resolvers = [\"{primary}\"]\n\
-             dns-name-servers = [\"{primary}\", \"{secondary}\"]\n",
+             dns-resolvers = [\"127.0.0.1\"]\n{more}",
             authority.settings()
         );
         front.configure_with(&stack, &upstream.url(), &acme, &format!("*.{HOST}"));
@@ -149,7 +158,7 @@ fn a_wildcard_is_proven_when_all_name_servers_have_its_record_and_is_renewed_und
         ("wrong", "acme", "BADSIG"),
         ("right", "other", "BADKEY"),
     ] {
-        configure(&front, key, name);
+        configure(&front, key, name, "dns-server = \"127.0.0.1\"\n");
         front.start();
         wait::until(said, TIMEOUT, || front.log().contains(said).then_some(()));
         front.program = None;
@@ -157,7 +166,7 @@ fn a_wildcard_is_proven_when_all_name_servers_have_its_record_and_is_renewed_und
     }
 
     // The authority would refuse the names for good if it were told now.
-    configure(&front, "right", "acme.");
+    configure(&front, "right", "acme.", "");
     front.start();
     wait::until("both names have a record", TIMEOUT, || (servers.records() == 2).then_some(()));
     let _secondary = servers.start_secondary();

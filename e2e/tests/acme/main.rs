@@ -150,7 +150,7 @@ fn a_certificate_comes_by_tls_alpn_and_is_renewed_for_another_key_while_requests
     let (stack, directory, upstream) =
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
     let Some(mut front) = Front::new(directory.path()) else { return };
-    let options = AuthorityOptions { lifetime: 120, ..front.options() };
+    let options = AuthorityOptions { lifetime: 60, ..front.options() };
     let mut authority = Authority::prepare(tools, directory.path(), options);
     authority.start();
     front.configure(&stack, &upstream.url(), &authority.settings());
@@ -161,7 +161,7 @@ fn a_certificate_comes_by_tls_alpn_and_is_renewed_for_another_key_while_requests
     assert_eq!(first.matches("BEGIN CERTIFICATE").count(), 2, "the chain without the root");
     assert!(!first.contains("PRIVATE"));
 
-    // At half of its lifetime of two minutes, as for all short-lived certificates.
+    // At half of its lifetime of a minute, as for all short-lived certificates.
     wait::until("it is renewed, and the site goes on", TIMEOUT, || {
         run(&mut front.curl(HOST, &root)).success();
         front.certificate().filter(|now| *now != first)

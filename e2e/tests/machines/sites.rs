@@ -30,7 +30,7 @@ fn served(proxy: &Machine, name: &str, root: &Path) -> Option<String> {
 }
 
 fn site(machine: &Machine, name: &str) -> Value {
-    machine.hsm_as("web", &format!("--output json site show {name}")).json()
+    machine.hsm_as("web", &format!("--output json site show {name}")).json()["data"].take()
 }
 
 #[test]

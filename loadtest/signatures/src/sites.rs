@@ -17,6 +17,7 @@ use crate::{Engine, Outcome};
 
 /// What makes the certificates, and where they go.
 #[derive(Debug, Args)]
+#[group(skip)]
 pub(crate) struct Sites {
     /// Directory for `site-N.example.pem`. Without one, the cluster holds the certificates.
     #[arg(long)]

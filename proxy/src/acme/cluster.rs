@@ -30,8 +30,8 @@ const POLL: Duration = Duration::from_millis(500);
 const LEASE: Duration = Duration::from_secs(15);
 const HEARTBEAT: Duration = Duration::from_secs(4);
 
-/// The shortest time after which the authority is asked again for its advice about a site. With many
-/// sites it is longer, so that the authority gets one such request in [`ADVICE_PACE`].
+/// The shortest time after which the authority is asked again for its advice about a site. With
+/// many sites it is longer, so that the authority gets one such request in [`ADVICE_PACE`].
 const ADVICE: Duration = Duration::from_secs(6 * 3600);
 const ADVICE_PACE: Duration = Duration::from_secs(2);
 

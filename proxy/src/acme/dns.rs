@@ -95,7 +95,7 @@ impl Published {
                 Some(_) if Instant::now() < deadline => None,
                 // The authority asks another server if it gets no answer either.
                 Some((server, Some(error))) if lacking.len() < all => {
-                    tracing::warn!(record = %name, %server, %error, "a name server does not answer");
+                    tracing::warn!(record = %name, %server, %error, "a name server is silent");
                     return Ok(());
                 }
                 Some((server, Some(error))) => Some(format!("{server} does not answer ({error})")),

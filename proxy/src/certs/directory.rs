@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use lru::LruCache;
@@ -144,7 +144,7 @@ impl CertificateDirectory {
         lookups: Arc<Lookups>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| {
-            Self::new(Source::Cluster(Cluster::new(objects, this.clone())), keys, lookups)
+            Self::new(Source::Cluster(Cluster::new(objects, Weak::clone(this))), keys, lookups)
         })
     }
 

@@ -327,8 +327,8 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
         }
         if settings.challenge == ChallengeKind::Http01 && config.proxy.redirect_listen.is_empty() {
             return wrong(
-                "acme.challenge = \"http-01\" needs proxy.redirect-listen, which the authority asks \
-                 on port 80"
+                "acme.challenge = \"http-01\" needs proxy.redirect-listen, which the authority \
+                 asks on port 80"
                     .to_owned(),
             );
         }

@@ -62,8 +62,8 @@ impl<'de> Deserialize<'de> for CertificateSource {
             [only] if is_cluster(only) => Ok(Self::Cluster),
             several if several.iter().any(|path| is_cluster(path)) => {
                 Err(serde::de::Error::custom(
-                    "\"cluster\" stands alone: it has the certificates of all names of the site (a file \
-                 of that name is \"./cluster\")",
+                    "\"cluster\" stands alone: it has the certificates of all names of the site \
+                     (a file of that name is \"./cluster\")",
                 ))
             }
             [only] if is_directory(only) => Ok(Self::Directory(only.clone())),

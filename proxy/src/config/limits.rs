@@ -68,8 +68,8 @@ pub struct Limits {
     /// Concurrent streams of a connection of HTTP/2 or HTTP/3.
     #[serde(deserialize_with = "whole_number::<1, 100_000, _, _>")]
     pub http2_streams: u32,
-    /// Streams that a client of HTTP/2 or HTTP/3 may reset in a second, on one connection and before
-    /// they were answered; twice as many at once.
+    /// Streams that a client of HTTP/2 or HTTP/3 may reset in a second, on one connection and
+    /// before they were answered; twice as many at once.
     #[serde(deserialize_with = "whole_number::<1, 1_000_000, _, _>")]
     pub http2_resets: u32,
     /// Connections that each worker keeps to each upstream without a request.
@@ -103,7 +103,8 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
         }
         Some(_) if config.tls.ticket_keys != TicketKeySource::Engines => (
             "share-listen",
-            "limits.share-listen needs tls.ticket-keys = \"engines\": that key protects the messages",
+            "limits.share-listen needs tls.ticket-keys = \"engines\": that key protects the \
+             messages",
         ),
         Some(_) => return Ok(()),
     };

@@ -119,8 +119,8 @@ fn directories(config: &Config) -> Result<(), Fault> {
         let reason = match site.cert.is_looked_up() {
             false if any => {
                 "host \"*\" needs a directory of certificates, as in cert \
-                 = \"/etc/hsm-proxy/certs/\", or cert = \"cluster\": one certificate is not good for \
-                 all names"
+                 = \"/etc/hsm-proxy/certs/\", or cert = \"cluster\": one certificate is not good \
+                 for all names"
             }
             true if !site.ocsp.is_empty() => {
                 "ocsp is for certificates that are named: those of a directory have no stapled \

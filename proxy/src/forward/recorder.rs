@@ -91,7 +91,8 @@ impl Recorder {
         if let Some(held_back) = self.abuse_throttle.pass() {
             let client = connection.remote.ip().to_canonical();
             let version = if connection.protocol == Protocol::Http3 { 3 } else { 2 };
-            tracing::warn!(%client, kind = %abuse, held_back, "HTTP/{version} connection ended for abuse");
+            tracing::warn!(%client, kind = %abuse, held_back, "HTTP/{version} connection ended \
+                for abuse");
         }
     }
 

@@ -91,7 +91,7 @@ async fn share(
                     }
                 }
             }
-            length = socket.recv(&mut buffer) => match messages.open(&buffer[..length?], unix_now()) {
+            got = socket.recv(&mut buffer) => match messages.open(&buffer[..got?], unix_now()) {
                 Some((sender, _)) if sender == messages.own => {}
                 Some((sender, reports)) => {
                     let generation = current.borrow();

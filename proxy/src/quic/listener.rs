@@ -31,7 +31,8 @@ use crate::throttle::Throttle;
 const MESSAGES: usize = 16;
 const MESSAGE: usize = 64 * 1024;
 
-/// Clients are told to send no more, and one byte of a stream can keep its whole datagram in memory.
+/// Clients are told to send no more, and one byte of a stream can keep its whole datagram in
+/// memory.
 const LONGEST_DATAGRAM: usize = 1472;
 
 /// How many bytes of a stream, and of all streams, a client may send before the proxy takes them.
@@ -44,7 +45,8 @@ const SEND_WINDOW: u64 = 4 << 20;
 /// HTTP/3 needs three streams from the client; some clients try more (RFC 9114, section 6.2).
 const ONE_WAY_STREAMS: u8 = 8;
 
-/// How much longer than `timeouts.idle` a silent connection lives. HTTP/3 closes it in order before.
+/// How much longer than `timeouts.idle` a silent connection lives. HTTP/3 closes it in order
+/// before.
 const IDLE_MARGIN: Duration = Duration::from_secs(10);
 
 /// How many clients of connections that are gone are told so: at once, and then one in this time.

@@ -180,7 +180,7 @@ impl Worker {
                 () = retired.requested() => finish.request(),
                 () = stop.requested() => finish.request(),
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             biased;

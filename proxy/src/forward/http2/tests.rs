@@ -181,8 +181,8 @@ fn nothing_unfinished_rests_and_late_frames_are_no_errors() {
         let (last, others) = request.split_last().unwrap();
         for (count, byte) in (1..).zip(others) {
             io.write_u8(*byte).await.unwrap();
-            // The library gets no byte of a frame before its whole head has arrived.
-            assert_eq!(served.rest().await, count < frames::HEAD, "{count}");
+            // The first frame is held back until it is whole, because its path is looked for.
+            assert_eq!(served.rest().await, count < frames::HEAD + 5, "{count}");
         }
         io.write_u8(*last).await.unwrap();
         let (kinds, body) = until(&mut io, ends).await;

@@ -131,17 +131,27 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(Config { rng_seed: RngSeed::Fixed(3), failure_persistence: None, ..Config::default() })]
+        #![proptest_config(Config {
+            rng_seed: RngSeed::Fixed(3),
+            failure_persistence: None,
+            ..Config::default()
+        })]
 
         #[test]
         fn what_is_written_is_read(
             status in 100_u16..600,
-            fields in prop::collection::vec(("age|vary|[a-z-]{1,20}", "0|origin|[a-z ]{0,300}"), 0..9),
+            fields in prop::collection::vec(
+                ("age|vary|[a-z-]{1,20}", "0|origin|[a-z ]{0,300}"),
+                0..9,
+            ),
         ) {
             let map: HeaderMap =
-                fields.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-            let lines = map.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()));
-            let expected: Vec<_> = [format!(":status: {status}")].into_iter().chain(lines).collect();
+                fields.iter().map(|(name, it)| (name.parse().unwrap(), it.parse().unwrap()))
+                    .collect();
+            let lines =
+                map.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()));
+            let expected: Vec<_> =
+                [format!(":status: {status}")].into_iter().chain(lines).collect();
             let section = encode(StatusCode::from_u16(status).ok(), &map);
             prop_assert_eq!(decoded(&section, 9999).unwrap(), expected);
         }

@@ -2,6 +2,7 @@
 
 mod session;
 
+use std::any::Any;
 use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
@@ -121,7 +122,8 @@ impl Handshaker {
             let failed = |reason| failure(reason, &starter, chosen.as_ref());
             let mut transport = stepped.map_err(failed)?;
             let facts = transport.handshake().map_err(failed)?;
-            if let (Some(Ok(facts)), Some(chosen)) = (facts.map(|any| any.downcast()), &chosen) {
+            if let (Some(Ok(facts)), Some(chosen)) = (facts.map(Box::<dyn Any>::downcast), &chosen)
+            {
                 return establish(transport, *facts, chosen);
             }
             poll_fn(|cx| transport.poll_work(cx)).await;
