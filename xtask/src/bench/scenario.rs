@@ -191,9 +191,9 @@ pub(crate) static HTTP3: [Scenario; 2] = [
     },
     Scenario {
         name: "requests-http3",
-        title: "Small responses, HTTP/3, 4 streams on each of 64 connections, access log on",
+        title: "Small responses, HTTP/3, 16 streams on each of 16 connections, access log on",
         unit: Unit::Requests,
-        driver: Driver::Http3 { connections: 64, streams: 4, rounds: u64::MAX },
+        driver: Driver::Http3 { connections: 16, streams: 16, rounds: u64::MAX },
         site: Site::P256,
         goals: &[(Kind::GivenHaproxy, 1.0)],
     },
