@@ -53,7 +53,9 @@ pub use client::ClientKey;
 pub use error::Error;
 pub use issuer::{Issuer, root_ca, self_signed};
 pub use key::{RemoteKey, RemoteSigner, SubjectKey};
-pub use names::{AlternativeName, DnsName, InvalidCertificateName, ServerNames, SubjectText};
+pub use names::{
+    AlternativeName, DnsName, InvalidCertificateName, ServerNames, SubjectText, name_covers,
+};
 pub use objects::{ObjectStore, with_label};
 use pem::secret_to_pem;
 pub use pem::to_pem;

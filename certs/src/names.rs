@@ -34,6 +34,13 @@ impl DnsName {
     }
 }
 
+/// Whether a name in a certificate is valid for all hosts that `name` stands for (RFC 6125, section
+/// 6.4.3). Both are in lower case, and may be wildcards.
+pub fn name_covers(certified: &str, name: &str) -> bool {
+    let parent = name.split_once('.').map(|(_, parent)| parent);
+    certified == name || certified.strip_prefix("*.").is_some_and(|of| Some(of) == parent)
+}
+
 impl FromStr for DnsName {
     type Err = InvalidCertificateName;
 

@@ -5,8 +5,8 @@ use core::cell::RefCell;
 use keycore_client::Error;
 use keycore_client::blocking::Client;
 use keycore_wire::{
-    CreateObject, DeleteObject, GivenLabel, IdempotencyKey, ListObjects, ObjectContent, ObjectInfo,
-    ObjectPage, ObjectsWanted, Refusal, RefusalCode, ReplaceObject,
+    CreateObject, DeleteObject, GivenLabel, IdempotencyKey, ListObjects, MAX_PAGE, ObjectContent,
+    ObjectInfo, ObjectPage, ObjectsWanted, Refusal, RefusalCode, ReplaceObject,
 };
 
 /// How often an object is written that others change meanwhile.
@@ -29,6 +29,24 @@ pub trait ObjectStore {
 
     /// Deletes an object.
     fn delete(&self, request: DeleteObject) -> Result<(), Error>;
+
+    /// Hands each page of a list to `take`, so that a long list need not be kept.
+    fn each_page(
+        &self,
+        which: &ObjectsWanted,
+        take: &mut dyn FnMut(ObjectPage),
+    ) -> Result<(), Error> {
+        let mut after = None;
+        loop {
+            let page = self.list(&ListObjects { which: which.clone(), after, limit: MAX_PAGE })?;
+            after = page.objects.last().map(|last| last.id);
+            let is_last = !page.more;
+            take(page);
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
 
     /// The object with this label.
     fn labelled(&self, label: &GivenLabel) -> Result<Option<ObjectInfo>, Error> {

@@ -8,8 +8,8 @@ use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 
-use crate::DnsName;
 use crate::certificate::parse;
+use crate::{DnsName, name_covers};
 
 const PREFIX: &str = "site:";
 
@@ -153,12 +153,8 @@ impl StoredSite {
 
     /// Whether clients accept the site's certificate for its name.
     pub fn is_covered(&self) -> bool {
-        let (name, leaf) = (self.name.as_str(), self.chain.first());
-        let parent = name.split_once('.').map(|(_, parent)| parent);
-        let names = leaf.map(|leaf| dns_names(leaf)).unwrap_or_default();
-        names.iter().map(DnsName::as_str).any(|certified| {
-            certified == name || certified.strip_prefix("*.").is_some_and(|of| Some(of) == parent)
-        })
+        let names = self.chain.first().map(|leaf| dns_names(leaf)).unwrap_or_default();
+        names.iter().any(|certified| name_covers(certified.as_str(), self.name.as_str()))
     }
 }
 

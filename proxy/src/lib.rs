@@ -30,6 +30,7 @@ mod slices;
 mod throttle;
 mod tls;
 mod trace_ids;
+mod unix_time;
 mod upstream;
 mod worker;
 

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 use data_encoding::BASE64;
-use hsm_certs::{Certificate, to_pem};
+use hsm_certs::{Certificate, ObjectStore, to_pem};
 use keycore_client::Error;
 use keycore_wire::{
-    CreateObject, DeleteObject, FindKey, GivenId, GivenLabel, GivenNameTooLong, KeySelector,
-    ListObjects, MAX_OBJECT, MAX_PAGE, ObjectClass, ObjectContent, ObjectId, ObjectInfo,
+    CreateObject, DeleteObject, FindKey, GivenId, GivenLabel, GivenNameTooLong, KeyInfo,
+    KeySelector, ListObjects, MAX_OBJECT, ObjectClass, ObjectContent, ObjectId, ObjectInfo,
     ObjectsWanted, RefusalCode, SpkiSha256,
 };
 use serde_json::{Value, json};
@@ -175,16 +175,22 @@ impl NewFile {
     }
 }
 
-/// Returns the id by which programs find the private key; empty if the user may use no such key.
-fn id_of_key(engine: &LoggedIn, spki: &[u8]) -> Result<GivenId, Failure> {
+/// Returns the private key of this public key; `None` if the user may use no such key.
+pub(crate) fn key_of(engine: &LoggedIn, spki: &[u8]) -> Result<Option<KeyInfo>, Failure> {
     let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, spki);
     let hash = SpkiSha256(hash.as_ref().try_into().map_err(|_| Failure::NoRandom)?);
-    let key = match engine.call(&FindKey { key: KeySelector::SpkiSha256(hash) }) {
-        Ok(key) => key.id,
+    match engine.call(&FindKey { key: KeySelector::SpkiSha256(hash) }) {
         Err(Failure::Engine(Error::Refused(refusal))) if refusal.code == RefusalCode::NotFound => {
-            return Ok(GivenId::default());
+            Ok(None)
         }
-        Err(failure) => return Err(failure),
+        found => found.map(Some),
+    }
+}
+
+/// Returns the id by which programs find the private key; empty if the user may use no such key.
+fn id_of_key(engine: &LoggedIn, spki: &[u8]) -> Result<GivenId, Failure> {
+    let Some(KeyInfo { id: key, .. }) = key_of(engine, spki)? else {
+        return Ok(GivenId::default());
     };
     let own = || key.0.to_vec().try_into().unwrap_or_default();
     Ok(names_of(engine, key)?.id.unwrap_or_else(own))
@@ -211,15 +217,9 @@ fn find(engine: &LoggedIn, object: &ObjectArgument) -> Result<ObjectInfo, Failur
 
 /// All pages of a list.
 pub(crate) fn all(engine: &LoggedIn, which: &ObjectsWanted) -> Result<Vec<ObjectInfo>, Failure> {
-    let mut objects: Vec<ObjectInfo> = Vec::new();
-    loop {
-        let after = objects.last().map(|last| last.id);
-        let page = engine.call(&ListObjects { which: which.clone(), after, limit: MAX_PAGE })?;
-        objects.extend(page.objects);
-        if !page.more {
-            return Ok(objects);
-        }
-    }
+    let mut objects = Vec::new();
+    engine.client.each_page(which, &mut |page| objects.extend(page.objects))?;
+    Ok(objects)
 }
 
 fn list(engine: &LoggedIn) -> Result<Answer, Failure> {

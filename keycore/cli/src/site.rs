@@ -4,17 +4,14 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
 use hsm_certs::{Certificate, DnsName, ObjectStore, Renewal, StoredSite, dns_names, to_pem};
-use keycore_client::Error;
-use keycore_wire::{
-    Attribute, DeleteObject, FindKey, KeySelector, ListObjects, MAX_PAGE, ObjectContent,
-    ObjectInfo, ObjectsWanted, RefusalCode, SpkiSha256, UnixMillis,
-};
+use keycore_wire::{Attribute, DeleteObject, ObjectContent, ObjectInfo, ObjectsWanted, UnixMillis};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 use crate::cert;
 use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
+use crate::object::key_of;
 use crate::output::{Answer, fields, printable, table, timestamp};
 
 #[derive(Subcommand)]
@@ -172,17 +169,10 @@ impl<'a> Given<'a> {
     }
 
     fn require_key(&self, engine: &LoggedIn) -> Result<(), Failure> {
-        let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &self.spki);
-        let hash = SpkiSha256(hash.as_ref().try_into().map_err(|_| Failure::NoRandom)?);
-        let problem = match engine.call(&FindKey { key: KeySelector::SpkiSha256(hash) }) {
-            Ok(key) if key.attributes.has(Attribute::TlsServer) => return Ok(()),
-            Ok(key) => format!("its key {} is disabled, or not of usage tls-server", key.label),
-            Err(Failure::Engine(Error::Refused(refusal)))
-                if refusal.code == RefusalCode::NotFound =>
-            {
-                format!("{} has no key for it", engine.user)
-            }
-            Err(failure) => return Err(failure),
+        let problem = match key_of(engine, &self.spki)? {
+            Some(key) if key.attributes.has(Attribute::TlsServer) => return Ok(()),
+            Some(key) => format!("its key {} is disabled, or not of usage tls-server", key.label),
+            None => format!("{} has no key for it", engine.user),
         };
         let advice =
             "log in as the proxies' user, and import it: hsm key import --usage tls-server";
@@ -259,18 +249,13 @@ fn renew(engine: &LoggedIn, names: &[DnsName]) -> Result<Answer, Failure> {
 
 fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
     // Certificates are not kept: there may be a million.
-    let (mut entries, mut after) = (Vec::new(), None);
-    loop {
-        let page =
-            engine.call(&ListObjects { which: ObjectsWanted::All, after, limit: MAX_PAGE })?;
+    let mut entries = Vec::new();
+    engine.client.each_page(&ObjectsWanted::All, &mut |page| {
         let sites = page.objects.iter().filter_map(|object| StoredSite::of(&object.content));
         entries.extend(sites.map(|site| (row(&site), view(&site))));
-        after = page.objects.last().map(|last| last.id);
-        if !page.more {
-            entries.sort_by(|a, b| a.0.cmp(&b.0));
-            return Ok(tabled(entries.into_iter()));
-        }
-    }
+    })?;
+    entries.sort_by(|a, b| a.0.cmp(&b.0));
+    Ok(tabled(entries.into_iter()))
 }
 
 fn listed(sites: &[StoredSite]) -> Answer {

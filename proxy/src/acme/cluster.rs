@@ -5,7 +5,7 @@ mod agenda;
 mod claim;
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
@@ -17,6 +17,7 @@ use super::site::{AcmeSite, Schedule, Shared};
 use super::{ORDERS, on_blocking_thread};
 use crate::config::HostPattern;
 use crate::signing::SharedObjects;
+use crate::unix_time;
 use agenda::Agenda;
 
 /// The value of the label `site` in metrics, for all these sites together.
@@ -47,7 +48,7 @@ pub(super) async fn follow(
     let (mut agenda, mut orders) = (Agenda::new(Arc::clone(&objects), hosts), JoinSet::new());
     loop {
         let updated = spawn_blocking(move || {
-            if let Err(error) = agenda.update(unix_now()) {
+            if let Err(error) = agenda.update(unix_time::now()) {
                 tracing::debug!(%error, "no news of the cluster's sites");
             }
             agenda
@@ -55,7 +56,7 @@ pub(super) async fn follow(
         let Ok(updated) = updated.await else { return };
         agenda = updated;
         while orders.len() < ORDERS
-            && let Some(name) = agenda.take_due(unix_now())
+            && let Some(name) = agenda.take_due(unix_time::now())
         {
             let (shared, objects) = (Arc::clone(&shared), Arc::clone(&objects));
             let longest = ADVICE.max(ADVICE_PACE.saturating_mul(agenda.objects()));
@@ -64,7 +65,7 @@ pub(super) async fn follow(
         tokio::select! {
             Some(ended) = orders.join_next() => if let Ok((Err(error), name)) = ended {
                 tracing::warn!(site = &*name, %error, "a site of the cluster is put off");
-                agenda.add(unix_now() + LEASE.as_secs(), &name);
+                agenda.add(unix_time::now() + LEASE.as_secs(), &name);
             },
             () = sleep(POLL) => {}
         }
@@ -81,7 +82,7 @@ async fn attend(
 ) -> Result<(), Failure> {
     let _permit = shared.room.acquire().await;
     let wanted = name.to_owned();
-    let take = move || Claim::take(objects, &wanted, unix_now(), LEASE);
+    let take = move || Claim::take(objects, &wanted, unix_time::now(), LEASE);
     let Some((claim, is_forced)) = on_blocking_thread(take).await? else { return Ok(()) };
     let site = AcmeSite::of_cluster(name, Arc::clone(&claim));
     let site = site.ok_or_else(|| Failure::NotOrdered(name.to_owned()))?;
@@ -89,7 +90,7 @@ async fn attend(
         let claim = Arc::clone(&claim);
         on_blocking_thread(move || {
             claim.change(|_, renewal| {
-                renewal.due = unix_now() + wait.as_secs() + 1;
+                renewal.due = unix_time::now() + wait.as_secs() + 1;
                 renewal.failure = failure.or(renewal.failure.take());
             })
         })
@@ -124,8 +125,4 @@ async fn renew(shared: &Shared, site: &AcmeSite, is_forced: bool) -> (Duration, 
         Ok(()) => (until_due().await.max(pause), None),
         Err(failure) => (pause, Some(failure.to_string().chars().take(LONGEST_FAILURE).collect())),
     }
-}
-
-fn unix_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

@@ -41,12 +41,13 @@ struct Record {
 pub(super) struct Published(Option<Record>);
 
 impl Published {
-    /// Adds the record that proves `name`, which is given without `*.`.
+    /// Adds the record that proves `name`, which is given without `*.`. `digest` is the SHA-256 of
+    /// the key authorization.
     pub(super) async fn add(
         settings: &AcmeSettings,
         keys: &Arc<dyn CertificateKeys>,
         name: &str,
-        key_authorization: &str,
+        digest: [u8; 32],
     ) -> Result<Self, Failure> {
         if !settings.changes_dns() {
             let reason = "set acme.dns-tsig-key or acme.dns-program, or no record can be made";
@@ -54,14 +55,12 @@ impl Published {
         }
         let resolvers = Resolvers::of(&settings.dns_resolvers).await?;
         let name = format!("_acme-challenge.{name}").parse().map_err(hsm_certs::Error::from)?;
-        let digest =
-            aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, key_authorization.as_bytes());
         let record = Record {
             settings: Arc::new(settings.clone()),
             keys: Arc::clone(keys),
             name: resolvers.canonical(name).await?,
             resolvers,
-            value: BASE64URL_NOPAD.encode(digest.as_ref()),
+            value: BASE64URL_NOPAD.encode(&digest),
         };
         // A change that fails or is given up may have been made nevertheless.
         let published = Self(Some(record.clone()));
@@ -90,18 +89,17 @@ impl Published {
             }
             // Servers that answer come first.
             lacking.sort_by_key(|(_, silence)| silence.is_some());
-            let lack = match lacking.first() {
-                None => return Ok(()),
-                Some(_) if Instant::now() < deadline => None,
-                // The authority asks another server if it gets no answer either.
-                Some((server, Some(error))) if lacking.len() < all => {
-                    tracing::warn!(record = %name, %server, %error, "a name server is silent");
-                    return Ok(());
-                }
-                Some((server, Some(error))) => Some(format!("{server} does not answer ({error})")),
-                Some((server, None)) => Some(format!("{server} lacks the record")),
-            };
-            if let Some(lack) = lack {
+            let Some((server, silence)) = lacking.first() else { return Ok(()) };
+            if Instant::now() >= deadline {
+                let lack = match silence {
+                    // The authority asks another server if it gets no answer either.
+                    Some(error) if lacking.len() < all => {
+                        tracing::warn!(record = %name, %server, %error, "a name server is silent");
+                        return Ok(());
+                    }
+                    Some(error) => format!("{server} does not answer ({error})"),
+                    None => format!("{server} lacks the record"),
+                };
                 return Err(Failure::Dns(format!("after acme.dns-timeout, {lack} for {name}")));
             }
             servers = lacking.into_iter().map(|(server, _)| server).collect();

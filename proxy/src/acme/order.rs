@@ -104,7 +104,8 @@ struct Proof<'a> {
     kind: ChallengeKind,
     /// Without `*.`.
     name: String,
-    key_authorization: String,
+    /// The SHA-256 of the key authorization.
+    digest: [u8; 32],
 }
 
 impl Orderer<'_> {
@@ -247,11 +248,11 @@ impl Orderer<'_> {
         let mut by_dns = Vec::new();
         for url in authorizations {
             let Some(proof) = self.proof_for(url).await? else { continue };
-            let (name, answer) = (&proof.name, &proof.key_authorization);
+            let (name, digest) = (&proof.name, proof.digest);
             match proof.kind {
                 ChallengeKind::Http01 => self.validate(&proof).await?,
                 ChallengeKind::TlsAlpn01 => {
-                    let answer = self.answer_over_tls(name, answer.clone()).await?;
+                    let answer = self.answer_over_tls(name, digest).await?;
                     if answer.published.is_some() {
                         sleep(SPREADING).await;
                     }
@@ -259,7 +260,7 @@ impl Orderer<'_> {
                 }
                 ChallengeKind::Dns01 => {
                     records
-                        .push(dns::Published::add(self.settings, self.keys, name, answer).await?);
+                        .push(dns::Published::add(self.settings, self.keys, name, digest).await?);
                     by_dns.push(proof);
                 }
             }
@@ -304,12 +305,17 @@ impl Orderer<'_> {
         let token = challenge.token.as_ref().filter(|token| is_token(token));
         let token =
             token.ok_or(Failure::Malformed("a challenge's token is not 22 to 128 of base64url"))?;
+        let key_authorization = format!("{token}.{}", self.account.key.thumbprint);
+        let hash =
+            aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, key_authorization.as_bytes());
+        let mut digest = [0; 32];
+        digest.copy_from_slice(hash.as_ref());
         Ok(Some(Proof {
             authorization: url,
             challenge: address,
             kind,
             name: whole.trim_start_matches("*.").to_ascii_lowercase(),
-            key_authorization: format!("{token}.{}", self.account.key.thumbprint),
+            digest,
         }))
     }
 
@@ -335,22 +341,18 @@ impl Orderer<'_> {
     async fn answer_over_tls(
         &self,
         name: &str,
-        authorization: String,
+        digest: [u8; 32],
     ) -> Result<ChallengeAnswer, Failure> {
         let name: DnsName = name.parse().map_err(hsm_certs::Error::from)?;
         let (keys, challenges) = (Arc::clone(self.keys), Arc::clone(self.challenges));
         on_blocking_thread(move || {
             let key = certificate::make_key(&*keys).ok_or(Failure::Interrupted)??;
             let ends = KeyEnds { keys: Arc::clone(&keys), key: key.info.id };
-            let digest =
-                aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, authorization.as_bytes());
-            let mut hash = [0; 32];
-            hash.copy_from_slice(digest.as_ref());
-            let certified = certificate::make(&*keys, &key, &name, hash)?;
+            let certified = certificate::make(&*keys, &key, &name, digest)?;
             let answer = challenges
                 .answer(name.as_str(), certified)
                 .map_err(|error| Failure::Trust(crate::outgoing::trust::TrustError::Tls(error)))?;
-            let published = challenges.publish(name.as_str(), hash);
+            let published = challenges.publish(name.as_str(), digest);
             Ok(ChallengeAnswer { _answer: answer, published, _key: ends })
         })
         .await

@@ -182,11 +182,7 @@ fn certificates_in(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static
 
 /// Whether one of these names of a certificate covers all names that `host` stands for.
 pub(crate) fn cover(names: &[Box<str>], host: &HostPattern) -> bool {
-    let parent = host.as_str().split_once('.').map(|(_, parent)| parent);
-    names.iter().any(|name| {
-        **name == *host.as_str()
-            || name.strip_prefix("*.").is_some_and(|suffix| Some(suffix) == parent)
-    })
+    names.iter().any(|name| hsm_certs::name_covers(name, host.as_str()))
 }
 
 /// Returns the first few names of a certificate, for a message: some certificates have hundreds.

@@ -1,11 +1,11 @@
 //! The metrics of certificates.
 
 use std::collections::BTreeSet;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::certs::health::{Expiry, Health};
 use crate::certs::ocsp::Staple;
 use crate::metrics::{Area, Page};
+use crate::unix_time;
 
 /// How many sites are listed. With a million sites, those that expire last are of no interest.
 pub(crate) const LISTED: usize = 1_000;
@@ -61,10 +61,8 @@ impl Area for [Staple] {
             "hsm_proxy_ocsp_expiry_timestamp_seconds",
             "When the site's stapled OCSP response ends, in Unix time; 0 if one is not stapled.",
         );
-        let unix =
-            |until: SystemTime| until.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         for Staple { site, until, .. } in self.iter().take(LISTED) {
-            ends.series(&[("site", site)], until.map_or(0, unix));
+            ends.series(&[("site", site)], until.map_or(0, unix_time::of));
         }
     }
 }

@@ -29,6 +29,9 @@ const PRIORITY: u8 = 0x20;
 /// The length of a frame's head, which comes before its payload.
 pub(super) const HEAD: usize = 9;
 
+/// The longest payload of a frame that the library reads (`SETTINGS_MAX_FRAME_SIZE`).
+pub(super) const LARGEST_PAYLOAD: u32 = 16_384;
+
 /// What a client sends before its first frame (RFC 9113, section 3.4).
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 

@@ -6,12 +6,9 @@
 //! * It reports malformed requests. The library resets their streams without telling the proxy.
 
 use super::flood::{Flood, FloodGuard};
-use super::frames::{self, Head};
+use super::frames::{self, Head, LARGEST_PAYLOAD};
 use super::hpack::{self, Found};
 use super::raw_paths::RawPaths;
-
-/// The largest frame that the library reads (`SETTINGS_MAX_FRAME_SIZE`), including its head.
-const LARGEST_FRAME: usize = 9 + 16_384;
 
 /// Error codes of `RST_STREAM` and `GOAWAY` (RFC 9113, section 7).
 const PROTOCOL_ERROR: [u8; 4] = [0, 0, 0, 1];
@@ -81,7 +78,7 @@ impl Http2Watch {
                 let is_cut = payload.len() < head.length as usize;
                 // The library refuses the frame because of its length. It is not held back,
                 // because it could grow to 16 MiB.
-                let is_too_large = frames::HEAD + head.length as usize > LARGEST_FRAME;
+                let is_too_large = head.length > LARGEST_PAYLOAD;
                 match hpack::find_path(block) {
                     Found::Plain => {}
                     _ if is_too_large => {}
@@ -129,7 +126,7 @@ impl Http2Watch {
                     let mut string = Vec::with_capacity(stand_in.len() + 4);
                     hpack::write_string(&stand_in, &mut string);
                     let length = head.length as usize + string.len() - (path.ends - path.begins);
-                    if frames::HEAD + length > LARGEST_FRAME {
+                    if length > LARGEST_PAYLOAD as usize {
                         continue;
                     }
                     changed.extend_from_slice(&all[done..begins]);

@@ -195,9 +195,8 @@ impl Proxy {
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         let (client, _) = self.connect(Protocol::Http2);
-        let executor = Executor;
         let (sender, connection) =
-            http2::Builder::new(executor).handshake(TokioIo::new(client)).await.unwrap();
+            http2::Builder::new(Executor).handshake(TokioIo::new(client)).await.unwrap();
         spawn_local(connection);
         sender
     }

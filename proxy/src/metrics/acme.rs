@@ -1,8 +1,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use super::{Area, Page};
+use crate::unix_time;
 
 /// The results of orders by ACME. The lock is taken for orders and for the metrics page, never for
 /// a connection.
@@ -64,7 +65,7 @@ impl Area for AcmeMetrics {
         gauge(
             "hsm_proxy_acme_last_attempt_timestamp_seconds",
             "When the last attempt began, in Unix time.",
-            |orders| orders.last.map(|(at, _)| unix(at)),
+            |orders| orders.last.map(|(at, _)| unix_time::of(at)),
         );
         gauge(
             "hsm_proxy_acme_last_attempt_success",
@@ -74,18 +75,14 @@ impl Area for AcmeMetrics {
         gauge(
             "hsm_proxy_acme_next_attempt_timestamp_seconds",
             "When the next one is due, in Unix time.",
-            |orders| orders.next.map(unix),
+            |orders| orders.next.map(unix_time::of),
         );
     }
 }
 
-fn unix(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use lru::LruCache;
 use rustls::server::ProducesTickets;
@@ -18,6 +18,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use crate::generation::Generation;
 use crate::metrics::{Metrics, SharedLimitMessage};
 use crate::peers::clients::REPORT;
+use crate::unix_time;
 
 /// How often the others are told.
 const ROUND: Duration = Duration::from_millis(100);
@@ -82,7 +83,7 @@ async fn share(
                 round = round.wrapping_add(1);
                 let generation = Arc::clone(&current.borrow());
                 for reports in generation.clients.reports(round).chunks(REPORTS * REPORT) {
-                    let Some(message) = messages.seal(reports, unix_now()) else { continue };
+                    let Some(message) = messages.seal(reports, unix_time::now()) else { continue };
                     for other in generation.limits.share_with.iter().filter(|to| **to != address) {
                         counted.count(match socket.try_send_to(&message, *other) {
                             Ok(_) => SharedLimitMessage::Sent,
@@ -91,15 +92,17 @@ async fn share(
                     }
                 }
             }
-            got = socket.recv(&mut buffer) => match messages.open(&buffer[..got?], unix_now()) {
-                Some((sender, _)) if sender == messages.own => {}
-                Some((sender, reports)) => {
-                    let generation = current.borrow();
-                    generation.clients.heed(sender, &reports, &generation.limits);
-                    counted.count(SharedLimitMessage::Received);
+            got = socket.recv(&mut buffer) => {
+                match messages.open(&buffer[..got?], unix_time::now()) {
+                    Some((sender, _)) if sender == messages.own => {}
+                    Some((sender, reports)) => {
+                        let generation = current.borrow();
+                        generation.clients.heed(sender, &reports, &generation.limits);
+                        counted.count(SharedLimitMessage::Received);
+                    }
+                    None => counted.count(SharedLimitMessage::Rejected),
                 }
-                None => counted.count(SharedLimitMessage::Rejected),
-            },
+            }
         }
     }
 }
@@ -150,10 +153,6 @@ impl Messages {
             (sender, reports.to_vec())
         })
     }
-}
-
-fn unix_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 #[cfg(test)]

@@ -154,39 +154,51 @@ impl Handshaker {
             Ok(offer) => offer,
             Err((alert, error)) => return Err(refuse(&mut start.io, &alert, error).await),
         };
-        let Offer { site, certificate, config } = offer;
-        let turn = SigningTurn::new(
-            &self.budget,
-            // A name with a certificate of its own has a queue of its own, like a site.
-            sni.as_deref().filter(|_| certificate.is_some()).unwrap_or(site.name()),
-            BudgetLimits::from(limits),
-            will_resume(&start.io.take_first_bytes(), &config, name.as_deref()),
-        );
-        // The handshake waits here, before anything was computed for the client.
-        if turn.enter().await.is_err() {
-            site.requests.handshake_refused();
+        let known = Known { sni, signature };
+        let resumes = will_resume(&start.io.take_first_bytes(), &offer.config, name.as_deref());
+        let Some(progress) = self.take_turn(&offer, &known, unsigned, resumes, limits).await else {
             return Err(refuse(&mut start.io, &INTERNAL_ERROR, HandshakeError::SigningBudget).await);
-        }
+        };
+        let Offer { site, config, .. } = offer;
         // `into_stream` already requests the signature, so it is called inside the future, which
         // runs in a fiber. The stream is put on the heap as soon as it is made: it is large, and is
         // moved many times.
         let handshake =
             Box::pin(async move { start.into_stream(config).into_fallible().await.map(Box::new) });
-        let progress = Rc::new(InProgress::new(
-            sni.clone().unwrap_or_else(|| Arc::from(site.name())),
-            certificate,
-            signature,
-            unsigned,
-            Arc::clone(&self.metrics),
-            turn,
-        ));
         match self.in_fibers(handshake, &progress).await? {
             Ok(stream) => {
                 let clients = site.policy.client_certificates.as_ref();
-                establish(stream, sni, clients, progress.take_signer()).await
+                establish(stream, known.sni, clients, progress.take_signer()).await
             }
             Err((error, gate)) => Err(failed(error, gate, &progress, site).await),
         }
+    }
+
+    /// Waits in the signing budget, before anything was computed for the client. Returns `None` if
+    /// the site's queue is full.
+    async fn take_turn(
+        &self,
+        Offer { site, certificate, .. }: &Offer<'_>,
+        Known { sni, signature }: &Known,
+        unsigned: Arc<AtomicBool>,
+        resumes: bool,
+        limits: &Limits,
+    ) -> Option<Rc<InProgress>> {
+        // A name with a certificate of its own has a queue of its own, like a site.
+        let queue = sni.as_deref().filter(|_| certificate.is_some()).unwrap_or(site.name());
+        let turn = SigningTurn::new(&self.budget, queue, BudgetLimits::from(limits), resumes);
+        if turn.enter().await.is_err() {
+            site.requests.handshake_refused();
+            return None;
+        }
+        Some(Rc::new(InProgress::new(
+            sni.clone().unwrap_or_else(|| Arc::from(site.name())),
+            certificate.clone(),
+            Rc::clone(signature),
+            unsigned,
+            Arc::clone(&self.metrics),
+            turn,
+        )))
     }
 
     /// Runs each step of the handshake in a fiber. The handshake has a stack while it computes or

@@ -12,7 +12,7 @@ mod ticketer;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use rustls::server::ProducesTickets;
 use tokio::time::sleep;
@@ -21,6 +21,7 @@ use crate::config::TicketKeySource;
 use crate::signing::keys::{KeySource, TicketSecret, TicketSecretError};
 use crate::sites::policy::TlsPolicy;
 use crate::throttle::Throttle;
+use crate::unix_time;
 use reset_key::ResetKey;
 use ring::{Origin, Ring};
 use ticketer::Ticketer;
@@ -181,16 +182,12 @@ impl fmt::Debug for TicketKeys {
     }
 }
 
-fn seconds_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
-}
-
 fn period_now() -> u64 {
-    seconds_now() / PERIOD
+    unix_time::now() / PERIOD
 }
 
 fn until_next_period() -> Duration {
-    Duration::from_secs(PERIOD - seconds_now() % PERIOD)
+    Duration::from_secs(PERIOD - unix_time::now() % PERIOD)
 }
 
 #[cfg(test)]

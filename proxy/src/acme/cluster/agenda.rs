@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hsm_certs::{Renewal, StoredSite};
 use keycore_client::Error;
-use keycore_wire::{ListObjects, MAX_PAGE, ObjectInfo, ObjectsWanted};
+use keycore_wire::{ObjectInfo, ObjectsWanted};
 
 use crate::config::HostPattern;
 use crate::signing::{Change, Changes, SharedObjects};
@@ -53,17 +53,10 @@ impl Agenda {
         let oldest = this_week.saturating_sub(WEEKS_BACK);
         let first = listed.map_or(oldest, |week| oldest.max(week + 1));
         for week in listed.is_none().then_some(0).into_iter().chain(first..=this_week) {
-            let (which, mut after) = (ObjectsWanted::WithId(Renewal::of_week(week)), None);
-            loop {
-                let request = ListObjects { which: which.clone(), after, limit: MAX_PAGE };
-                let page = objects.list(&request)?;
+            objects.each_page(&ObjectsWanted::WithId(Renewal::of_week(week)), &mut |page| {
                 *total = page.total;
                 page.objects.iter().for_each(&mut note);
-                after = page.objects.last().map(|last| last.id);
-                if !page.more {
-                    break;
-                }
-            }
+            })?;
         }
         *listed = Some(this_week);
         Ok(())

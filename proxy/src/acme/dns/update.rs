@@ -4,7 +4,6 @@
 //! then looked for on every name server.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use hsm_certs::DnsName;
 use simple_dns::rdata::{RData, TXT};
@@ -14,6 +13,7 @@ use super::query::{HEADER, Server, question};
 use super::{Action, Record};
 use crate::acme::failure::Failure;
 use crate::acme::on_blocking_thread;
+use crate::unix_time;
 
 /// How long resolvers may keep the record, in seconds.
 const TTL: u32 = 60;
@@ -61,7 +61,7 @@ async fn signed(mut message: Vec<u8>, record: &Record) -> Result<Vec<u8>, Failur
     let (label, name) = record.settings.tsig().ok_or_else(missing)?;
     let algorithm = record.settings.dns_tsig_algorithm;
     let (name, algorithm_name) = (on_the_wire(name.as_str()), on_the_wire(algorithm.name()));
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let now = unix_time::now();
     let facts = [&algorithm_name[..], &now.to_be_bytes()[2..], &FUDGE.to_be_bytes()].concat();
     let covered =
         [&message[..], &name, &CLASS_ANY_AND_NO_TTL, &facts, &NO_ERROR_AND_NO_OTHER_DATA].concat();

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use http::{HeaderMap, StatusCode};
 
 use super::error::{Code, Error};
-use crate::forward::hpack::{Reader, write_integer};
+use crate::forward::hpack::{Reader, write_integer, write_string};
 use table::FIELDS;
 
 /// What a field counts besides its name and value (RFC 9114, section 4.2.2).
@@ -82,8 +82,7 @@ fn write_field(name: &str, value: &[u8], to: &mut Vec<u8>) {
         write_integer(0b0010_0000, 3, name.len(), to);
         to.extend_from_slice(name.as_bytes());
     }
-    write_integer(0, 7, value.len(), to);
-    to.extend_from_slice(value);
+    write_string(value, to);
 }
 
 #[cfg(test)]

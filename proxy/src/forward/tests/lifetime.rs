@@ -69,8 +69,7 @@ fn an_idle_connection_is_closed() {
         task.await.unwrap();
 
         let (client, task) = proxy.connect(Protocol::Http2);
-        let executor = Executor;
-        let (mut sender, connection) = http2::Builder::new(executor)
+        let (mut sender, connection) = http2::Builder::new(Executor)
             .handshake::<_, Full<Bytes>>(TokioIo::new(client))
             .await
             .unwrap();
@@ -111,8 +110,7 @@ fn a_drain_lets_requests_finish_and_takes_no_more() {
                     Box::pin(async move { sender.send_request(get("/")).await })
                 }
                 Protocol::Http2 => {
-                    let executor = Executor;
-                    let (mut sender, connection) = http2::Builder::new(executor)
+                    let (mut sender, connection) = http2::Builder::new(Executor)
                         .handshake(TokioIo::new(client))
                         .await
                         .unwrap();

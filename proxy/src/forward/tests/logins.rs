@@ -240,8 +240,7 @@ fn a_server_of_http2_is_asked_over_http1_where_it_wants_that() {
                     let reason = h2::Error::from(h2::Reason::HTTP_1_1_REQUIRED);
                     Err::<http::Response<Full<Bytes>>, _>(reason)
                 });
-                let executor = Executor;
-                let _ = server::Builder::new(executor)
+                let _ = server::Builder::new(Executor)
                     .serve_connection(TokioIo::new(tls), service)
                     .await;
             }

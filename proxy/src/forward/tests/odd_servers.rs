@@ -208,9 +208,8 @@ async fn silent_grpc() -> String {
             let body = Silent(Some(Bytes::from_static(b"\0\0\0\0\x01x")));
             http::Response::builder().header("content-type", "application/grpc+proto").body(body)
         });
-        let executor = Executor;
         let _ =
-            server::Builder::new(executor).serve_connection(TokioIo::new(stream), service).await;
+            server::Builder::new(Executor).serve_connection(TokioIo::new(stream), service).await;
     })
     .await;
     format!("h2c://{address}")

@@ -20,8 +20,7 @@ use crate::config::Limits;
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::Handshake;
 use crate::quic::{Attempt, Transport};
-use crate::signing::BudgetLimits;
-use crate::signing::in_progress::{InProgress, SigningTurn};
+use crate::signing::in_progress::InProgress;
 use crate::sites::Site;
 use crate::tls::{Carrier, Tls};
 use session::{Facts, Question, Starter};
@@ -147,27 +146,12 @@ impl Handshaker {
             if sni.as_deref().is_some_and(|name| tls.sites.passed_on(name).is_some()) {
                 return Err((UNRECOGNIZED_NAME, HandshakeError::UnknownName));
             }
-            let Offer { site, certificate, config } =
-                Offer::to(&hello, sni.as_deref(), tls, Carrier::Quic).await?;
-            let turn = SigningTurn::new(
-                &self.budget,
-                sni.as_deref().filter(|_| certificate.is_some()).unwrap_or(site.name()),
-                BudgetLimits::from(limits),
-                will_resume(&records, &config, name.as_deref()),
-            );
-            if turn.enter().await.is_err() {
-                site.requests.handshake_refused();
-                return Err((INTERNAL_ERROR, HandshakeError::SigningBudget));
+            let offer = Offer::to(&hello, sni.as_deref(), tls, Carrier::Quic).await?;
+            let resumes = will_resume(&records, &offer.config, name.as_deref());
+            match self.take_turn(&offer, known, Arc::default(), resumes, limits).await {
+                Some(progress) => Ok((offer.config, Chosen { site: offer.site, progress })),
+                None => Err((INTERNAL_ERROR, HandshakeError::SigningBudget)),
             }
-            let progress = Rc::new(InProgress::new(
-                sni.clone().unwrap_or_else(|| Arc::from(site.name())),
-                certificate,
-                Rc::clone(&known.signature),
-                Arc::default(),
-                Arc::clone(&self.metrics),
-                turn,
-            ));
-            Ok((config, Chosen { site, progress }))
         };
         let (told, outcome): (Result<Arc<ServerConfig>, _>, _) = match choose.await {
             Ok((config, chosen)) => (Ok(config), Ok(chosen)),
