@@ -103,12 +103,12 @@ fn ensure_key<'a>(
     if find(session, KeySelector::Label(label.clone()))?.is_some() {
         report.kept(format_args!("key {label}"));
     } else {
-        session.borrow_mut().call(&GenerateKey {
+        let outcome = session.borrow_mut().call(&GenerateKey {
             idempotency_key: idempotency_key()?,
             algorithm: KeyAlgorithm::P256,
             template: KeyTemplate::new(label.clone(), usage),
-        })?;
-        report.made(format_args!("key {label}"));
+        });
+        report.made_unless(RefusalCode::AlreadyExists, outcome, format!("key {label}"))?;
     }
     Ok(RemoteKey::load(session, KeySelector::Label(label))?)
 }
@@ -149,8 +149,9 @@ fn import(
         template: KeyTemplate::new(label.clone(), Attributes::TLS_SERVER),
         key: PlainKey::Pkcs8(pkcs8),
     };
-    cluster.as_proxy(|session| Ok(session.borrow_mut().call(&request)?))?;
-    cluster.report.made(format_args!("key {label}, from {}", key.display()));
+    let outcome = cluster.as_proxy(|session| Ok(session.borrow_mut().call(&request)))?;
+    let what = format!("key {label}, from {}", key.display());
+    cluster.report.made_unless(RefusalCode::AlreadyExists, outcome, what)?;
     Ok(chain)
 }
 

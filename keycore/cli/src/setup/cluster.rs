@@ -117,8 +117,8 @@ impl Cluster<'_> {
     fn activate(&self, admin: &Person<'_>) -> Result<Secret, Failure> {
         let password = admin.new_password(self.report)?;
         let request = ActivateCluster { admin: admin.name.clone(), password: password.duplicate() };
-        self.connect()?.call(&request)?;
-        self.report.made(format_args!("admin {}", admin.name));
+        let (outcome, what) = (self.connect()?.call(&request), format!("admin {}", admin.name));
+        self.report.made_unless(RefusalCode::WrongClusterState, outcome, what)?;
         Ok(password)
     }
 
@@ -153,15 +153,14 @@ impl Cluster<'_> {
         password: Option<Secret>,
         peer_uid: Option<u32>,
     ) -> Result<(), Failure> {
-        admin.borrow_mut().call(&UserCreate {
+        let outcome = admin.borrow_mut().call(&UserCreate {
             idempotency_key: idempotency_key()?,
             name: name.clone(),
             role: Role::CryptoUser,
             password,
             peer_uid,
-        })?;
-        self.report.made(format_args!("crypto user {name}"));
-        Ok(())
+        });
+        self.report.made_unless(RefusalCode::AlreadyExists, outcome, format!("crypto user {name}"))
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, SOCKET_DIRECTORY, sockets_in};
-use keycore_wire::{ClusterState, InitializeCluster};
+use keycore_wire::{ClusterState, InitializeCluster, RefusalCode};
 use serde::Deserialize;
 
 use super::account::Account;
@@ -161,9 +161,8 @@ impl Settings {
                 "run the steps of docs/machines.md",
             ),
             ClusterState::Uninitialized => {
-                engine.call(&InitializeCluster)?;
-                report.made("the cluster key");
-                Ok(())
+                let outcome = engine.call(&InitializeCluster);
+                report.made_unless(RefusalCode::WrongClusterState, outcome, "the cluster key")
             }
             ClusterState::Initialized | ClusterState::Active => {
                 report.kept("the cluster key");

@@ -4,8 +4,10 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use keycore_wire::RefusalCode;
 use serde_json::json;
 
+use crate::failure::Failure;
 use crate::output::Answer;
 
 /// Prints each line at once, because a later step may fail, and keeps it for `--output json`.
@@ -15,6 +17,23 @@ pub(super) struct Report {
 }
 
 impl Report {
+    /// Notes the outcome of a request that makes something. `exists` is the refusal which says that
+    /// it is there: an engine carries out the last request of a run that was killed, also after the
+    /// next run has looked.
+    pub(super) fn made_unless<T>(
+        &self,
+        exists: RefusalCode,
+        outcome: Result<T, keycore_client::Error>,
+        what: impl Display,
+    ) -> Result<(), Failure> {
+        match outcome.map_err(Failure::from) {
+            Ok(_) => self.made(what),
+            Err(failure) if failure.is_refusal(exists) => self.kept(what),
+            Err(failure) => return Err(failure),
+        }
+        Ok(())
+    }
+
     pub(super) fn made(&self, what: impl Display) {
         self.add("made", what.to_string());
     }
@@ -45,5 +64,24 @@ impl Report {
 
     fn lines(&self) -> MutexGuard<'_, Vec<(&'static str, String)>> {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use keycore_client::Error;
+    use keycore_wire::Refusal;
+
+    use super::*;
+
+    #[test]
+    fn what_a_killed_run_has_made_meanwhile_is_kept() {
+        let report = Report::default();
+        let note = |outcome, what| report.made_unless(RefusalCode::AlreadyExists, outcome, what);
+        let refused = |code| Err(Error::Refused(Refusal::new(code, "no")));
+        assert!(note(Ok(()), "new").is_ok());
+        assert!(note(refused(RefusalCode::AlreadyExists), "old").is_ok());
+        assert!(note(refused(RefusalCode::PermissionDenied), "none").is_err());
+        assert_eq!(*report.lines(), [("made", "new".to_owned()), ("kept", "old".to_owned())]);
     }
 }
