@@ -136,16 +136,20 @@ fn build(mut command: Command, packages: &[&str]) -> Result<(), Error> {
 
 /// A tool of LLVM that comes with the compiler, in rustup's component llvm-tools.
 pub(crate) fn llvm_tool(name: &'static str) -> Result<PathBuf, Error> {
-    let mut command = Command::new("rustc");
-    command.args(["--print", "sysroot"]);
-    let sysroot = PathBuf::from(output_of(command)?.trim());
-    let tool = sysroot.join("lib/rustlib").join(host()?).join("bin").join(name);
+    let tool = sysroot()?.join("lib/rustlib").join(host()?).join("bin").join(name);
     if !tool.is_file() && find("rustup").is_some() {
         let mut command = Command::new("rustup");
         command.args(["component", "add", "llvm-tools"]);
         run(command, "rustup component add llvm-tools")?;
     }
     if tool.is_file() { Ok(tool) } else { Err(Error::MissingLlvmTool(tool)) }
+}
+
+/// The directory of the toolchain.
+pub(crate) fn sysroot() -> Result<PathBuf, Error> {
+    let mut command = Command::new("rustc");
+    command.args(["--print", "sysroot"]);
+    Ok(output_of(command)?.trim().into())
 }
 
 /// The compiler's own target.

@@ -21,6 +21,8 @@ pub(crate) enum Error {
     #[error("{} is missing; it is in the component llvm-tools of the toolchain: rustup component \
              add llvm-tools", .0.display())]
     MissingLlvmTool(PathBuf),
+    #[error("the toolchain has no standard library for {0}: rustup target add {0}")]
+    MissingTarget(&'static str),
     #[error("hsm-proxy left no profile in {}; programs without one: cargo build \
              --release", .0.display())]
     NoProfile(PathBuf),

@@ -15,6 +15,7 @@ mod rooms;
 mod scan;
 mod test;
 mod tools;
+mod windows;
 
 use std::process::ExitCode;
 
@@ -43,6 +44,8 @@ enum Command {
     Dist(dist::Dist),
     /// Makes container images of those packages; checks them, the Helm chart and the template.
     Images(images::Images),
+    /// Builds the key storage provider for Windows; tries it under Wine.
+    Windows(windows::Windows),
     /// Measures work per CPU-second side by side with peers, and writes a report to
     /// loadtest/results.
     Bench(bench::Bench),
@@ -61,6 +64,7 @@ fn main() -> ExitCode {
         Command::Release(release) => release.run(),
         Command::Dist(dist) => dist.run(),
         Command::Images(images) => images.run(),
+        Command::Windows(windows) => windows.run(),
         Command::Bench(bench) => bench.run(),
         Command::Rooms(rooms) => rooms.run(),
         Command::Scan(scan) => scan.run(),

@@ -190,6 +190,25 @@ pub(crate) fn for_hosts() -> Result<(), Error> {
     require(&["etcd", "etcdctl", "nft", "ip", "openssl", "curl"])
 }
 
+/// Checks for a Wine that runs programs of 64 and of 32 bits. Debian has the second among its
+/// packages for i386.
+pub(crate) fn for_wine() -> Result<(), Error> {
+    const PARTS: [(&str, &str); 3] = [
+        ("wine", "wine"),
+        ("/usr/lib/wine/wine64", "wine64"),
+        ("/usr/lib/wine/wine", "wine32:i386"),
+    ];
+    if find("apt-get").is_none() {
+        return program("wine", "wine");
+    }
+    if find(PARTS[2].0).is_none() && may_install() {
+        let mut command = Command::new("dpkg");
+        command.args(["--add-architecture", "i386"]);
+        run(command, "dpkg --add-architecture")?;
+    }
+    PARTS.into_iter().try_for_each(|(name, package)| program(name, package))
+}
+
 /// Checks for a program that no test needs, by its name and that of its package in Debian.
 pub(crate) fn program(name: &str, package: &'static str) -> Result<(), Error> {
     found_or_installed(|| find(name), package).map(drop)

@@ -1,7 +1,7 @@
 //! The descriptors of a process that belong to connections.
 
+use core::ffi::c_int;
 use core::sync::atomic::{AtomicU64, Ordering};
-use std::os::fd::RawFd;
 use std::sync::Arc;
 
 /// The descriptors of open connections.
@@ -23,7 +23,7 @@ impl OpenDescriptors {
 
     /// Takes the numbers of all that are open. They must be closed at once, and whoever owns one of
     /// them must never close it.
-    pub fn take(&self) -> impl Iterator<Item = RawFd> {
+    pub fn take(&self) -> impl Iterator<Item = c_int> {
         self.0.iter().zip(0..).flat_map(|(word, at)| {
             let bits = word.swap(0, Ordering::SeqCst);
             (0..64).filter(move |bit| bits >> bit & 1 == 1).map(move |bit| at * 64 + bit)
@@ -31,14 +31,14 @@ impl OpenDescriptors {
     }
 
     /// Notes a descriptor until the returned value is dropped.
-    pub(crate) fn register(self: &Arc<Self>, descriptor: RawFd) -> Registered {
+    pub(crate) fn register(self: &Arc<Self>, descriptor: c_int) -> Registered {
         if let Some((word, bit)) = self.place(descriptor) {
             word.fetch_or(bit, Ordering::SeqCst);
         }
         Registered { all: Arc::clone(self), descriptor }
     }
 
-    fn place(&self, descriptor: RawFd) -> Option<(&AtomicU64, u64)> {
+    fn place(&self, descriptor: c_int) -> Option<(&AtomicU64, u64)> {
         let at = usize::try_from(descriptor).ok()?;
         Some((self.0.get(at / 64)?, 1 << (at % 64)))
     }
@@ -53,7 +53,7 @@ impl Default for OpenDescriptors {
 /// Notes that a descriptor is open.
 pub(crate) struct Registered {
     all: Arc<OpenDescriptors>,
-    descriptor: RawFd,
+    descriptor: c_int,
 }
 
 impl Drop for Registered {

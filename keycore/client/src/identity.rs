@@ -12,12 +12,12 @@ use keycore_wire::{
 use subtle::ConstantTimeEq;
 
 use crate::endpoint::Endpoint;
+use crate::system::FileVersion;
 
 mod password_file;
 #[cfg(test)]
 mod tests;
 
-use password_file::FileVersion;
 pub use password_file::{IdentityError, password_credential, read_password, read_password_file};
 
 /// First pause after a wrong password; doubled each time, so that no account is locked by a server
@@ -355,7 +355,7 @@ impl Identity {
     /// Reads the password file again if it has changed. If the file is gone, the password stays.
     fn read_again(&self, state: &mut State) -> Result<(), IdentityError> {
         let Some(path) = &self.file else { return Ok(()) };
-        match FileVersion::of(path) {
+        match path.metadata().map(|metadata| FileVersion::of(&metadata)) {
             Ok(stamp) if Some(stamp) == state.stamp => Ok(()),
             Err(_) if state.password.is_some() => Ok(()),
             _ => {

@@ -17,6 +17,8 @@
 //! has to check whether it took effect before sending it again.
 //!
 //! The pool is the feature `pool`. Without it, the crate needs no tokio and starts no thread.
+//!
+//! It compiles for Windows, too. What differs there is in `system.rs`.
 
 #![deny(missing_docs)]
 #![cfg_attr(
@@ -41,6 +43,7 @@ mod operation;
 mod pool;
 mod session;
 mod stream;
+mod system;
 mod tls;
 
 pub use discovery::{NoSocket, SOCKET_DIRECTORY, listed_engines, with_directories};

@@ -2,23 +2,17 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
-use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{
-    AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType, connect, recv,
-    send, socket_with,
-};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
 
 use crate::descriptors::{OpenDescriptors, Registered};
 use crate::endpoint::TcpEndpoint;
 use crate::eyeballs;
+use crate::system::{LocalStream, Socket, connect_local, local_socket};
 use crate::tls::ClientTls;
 
 #[cfg(feature = "pool")]
@@ -29,8 +23,8 @@ pub(crate) use asynchronous::AsyncStream;
 
 /// A blocking connection.
 pub(crate) enum Stream {
-    Unix(Quiet<UnixStream>),
-    Tls(Box<StreamOwned<ClientConnection, Quiet<TcpStream>>>),
+    Unix(TrackedSocket<LocalStream>),
+    Tls(Box<StreamOwned<ClientConnection, TrackedSocket<TcpStream>>>),
 }
 
 impl Stream {
@@ -41,15 +35,8 @@ impl Stream {
         timeout: Duration,
         descriptors: &Arc<OpenDescriptors>,
     ) -> io::Result<Self> {
-        let socket =
-            socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-        let socket = Quiet::new(UnixStream::from(socket), descriptors);
-        // Zero would mean no time limit.
-        let timeout = timeout.max(Duration::from_millis(1));
-        // unix(7) does not document it, but connect() waits for room in the backlog for as long as
-        // the send timeout.
-        set_socket_timeout(&socket.socket, Timeout::Send, Some(timeout))?;
-        connect(&socket.socket, &SocketAddrUnix::new(path)?)?;
+        let socket = TrackedSocket::new(local_socket()?, descriptors);
+        connect_local(&socket.socket, path, timeout)?;
         Ok(Self::Unix(socket))
     }
 
@@ -61,17 +48,17 @@ impl Stream {
     ) -> io::Result<Self> {
         let deadline = Instant::now() + timeout;
         let addresses: Vec<_> = (&*engine.host.to_str(), engine.port).to_socket_addrs()?.collect();
-        let socket = Quiet::new(eyeballs::connect_blocking(&addresses, timeout)?, descriptors);
+        let socket =
+            TrackedSocket::new(eyeballs::connect_blocking(&addresses, timeout)?, descriptors);
         shake_hands(socket, engine.certified_name(), &engine.tls, deadline)
     }
 
     /// Whether there is nothing to read: no data, and no end of the connection.
     pub(crate) fn is_quiet(&self) -> bool {
-        let peeked = match self {
-            Self::Unix(socket) => peek(&socket.socket),
-            Self::Tls(stream) => peek(&stream.sock.socket),
-        };
-        peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        match self {
+            Self::Unix(socket) => socket.socket.is_quiet(),
+            Self::Tls(stream) => stream.sock.socket.is_quiet(),
+        }
     }
 
     pub(crate) fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
@@ -114,29 +101,29 @@ impl Write for Stream {
     }
 }
 
-/// A socket that raises no SIGPIPE when it is written to after the engine has closed it. That
-/// signal would end a program that is not written in Rust.
-pub(crate) struct Quiet<S> {
+/// A socket that does no harm to a foreign process: it raises no signal, and a forked child can
+/// close it.
+pub(crate) struct TrackedSocket<S> {
     /// Dropped first: the number may be another file's as soon as the socket is closed.
-    _open: Registered,
+    _open: Option<Registered>,
     socket: S,
 }
 
-impl<S: AsRawFd> Quiet<S> {
+impl<S: Socket> TrackedSocket<S> {
     fn new(socket: S, descriptors: &Arc<OpenDescriptors>) -> Self {
-        Self { _open: descriptors.register(socket.as_raw_fd()), socket }
+        Self { _open: socket.descriptor().map(|number| descriptors.register(number)), socket }
     }
 }
 
-impl<S: Read> Read for Quiet<S> {
+impl<S: Socket> Read for TrackedSocket<S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.socket.read(buffer)
+        self.socket.receive(buffer)
     }
 }
 
-impl<S: AsFd> Write for Quiet<S> {
+impl<S: Socket> Write for TrackedSocket<S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        Ok(send(&self.socket, bytes, SendFlags::NOSIGNAL)?)
+        self.socket.send(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -144,15 +131,10 @@ impl<S: AsFd> Write for Quiet<S> {
     }
 }
 
-fn peek(socket: impl AsFd) -> io::Result<usize> {
-    let (_, length) = recv(socket, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT)?;
-    Ok(length)
-}
-
 /// Does the TLS handshake step by step, so that an engine that sends byte by byte can't exceed the
 /// deadline.
 fn shake_hands(
-    mut socket: Quiet<TcpStream>,
+    mut socket: TrackedSocket<TcpStream>,
     name: &ServerName<'static>,
     tls: &ClientTls,
     deadline: Instant,

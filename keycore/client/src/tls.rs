@@ -2,9 +2,7 @@
 
 use core::fmt;
 use std::ffi::OsString;
-use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,6 +13,7 @@ use rustls::{ClientConfig, RootCertStore};
 use zeroize::Zeroizing;
 
 use crate::endpoint::{Endpoint, EngineAddress, TcpEndpoint, TlsName};
+use crate::system::{Exposure, open_to_read, other_readers};
 
 /// Longest file, in bytes.
 const LONGEST: u64 = 256 * 1024;
@@ -61,6 +60,18 @@ pub enum TlsError {
         path: PathBuf,
         /// Its permission bits.
         mode: u32,
+    },
+    /// On Windows: a built-in group such as Everyone or Users may read the file.
+    #[error(
+        "the group {group} may read the key file: icacls \"{path}\" /inheritance:r /remove \
+         \"{group}\" /grant SYSTEM:R Administrators:F, and /grant ACCOUNT:R for whoever needs it",
+        path = .path.display()
+    )]
+    OpenToGroup {
+        /// Path of the file.
+        path: PathBuf,
+        /// The group, such as Users.
+        group: &'static str,
     },
     /// A file does not contain what it should.
     #[error("there is no {what} in PEM in {}: {source}", .path.display())]
@@ -241,17 +252,16 @@ fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'s
 /// Reads a file. All checks are made on the opened file.
 fn read(what: &'static str, path: &Path, is_secret: bool) -> Result<Zeroizing<Vec<u8>>, TlsError> {
     let unreadable = |source| TlsError::Unreadable { what, path: path.to_owned(), source };
-    // Without O_NONBLOCK, a FIFO at that path would hang the program.
-    let flags = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).unwrap_or(0);
-    let file = File::options().read(true).custom_flags(flags).open(path).map_err(unreadable)?;
+    let file = open_to_read(path).map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
     if !metadata.is_file() || metadata.len() > LONGEST {
         return Err(unreadable(io::Error::other("it is no regular file of at most 256 KiB")));
     }
-    // As with passwords: systemd's credentials are root:root with mode 0440.
-    let forbidden = if metadata.uid() == 0 && metadata.gid() == 0 { 0o037 } else { 0o077 };
-    if is_secret && metadata.mode() & forbidden != 0 {
-        return Err(TlsError::TooOpen { path: path.to_owned(), mode: metadata.mode() & 0o7777 });
+    if is_secret && let Some(exposure) = other_readers(&file).map_err(unreadable)? {
+        return Err(match exposure {
+            Exposure::Mode(mode) => TlsError::TooOpen { path: path.to_owned(), mode },
+            Exposure::Group(group) => TlsError::OpenToGroup { path: path.to_owned(), group },
+        });
     }
     // One allocation, so that no copy of a key is left in freed memory.
     let capacity = usize::try_from(metadata.len()).unwrap_or(0) + 1;

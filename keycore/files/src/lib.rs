@@ -8,7 +8,9 @@
 //! [`rename_to_new`] and [`raise_open_files`] are for the programs' own files.
 
 mod foreign;
+#[cfg(unix)]
 mod new_name;
+#[cfg(unix)]
 mod open_files;
 mod password;
 mod pem;
@@ -16,7 +18,9 @@ mod settings;
 mod text;
 
 pub use foreign::Foreign;
+#[cfg(unix)]
 pub use new_name::rename_to_new;
+#[cfg(unix)]
 pub use open_files::raise_open_files;
 pub use password::{password, password_doubt};
 pub use pem::{Kind, PemBlock, PemError, pem_blocks, pem_of_kind};

@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,12 +9,15 @@ use cryptoki_sys::CKR_GENERAL_ERROR;
 use keycore_client::{EngineAddress, SOCKET_DIRECTORY, TlsFiles, TlsName, listed_engines};
 use keycore_wire::UserName;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use crate::fault::{Fault, Result};
 use crate::log::{Destination, Level};
+use crate::system::{DEFAULT_LOG, remedy_if_world_writable};
 
 mod environment;
 mod mistake;
+pub(crate) mod one_user;
 mod reserved;
 mod value;
 
@@ -103,7 +105,7 @@ impl Default for Config {
             tls_key: None,
             tls_name: None,
             timeout: Duration::from_secs(10),
-            log: Destination::StandardError,
+            log: DEFAULT_LOG,
             log_level: Level::Warn,
             templates: Templates::Narrow,
             slots: Vec::new(),
@@ -149,25 +151,10 @@ impl Config {
         Ok(config)
     }
 
-    /// Reads a file in any encoding that editors use. Returns `None` if there is none.
+    /// Reads and checks a file. Returns `None` if there is none.
     fn load(path: &Path) -> Result<Option<Self>> {
-        let (bytes, is_everybodys) = match read_with_mode(path) {
-            Ok(read) => read,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(unreadable(path, &error)),
-        };
-        if is_everybodys {
-            return Err(invalid(format!(
-                "every user may change the settings in {0}, and so have passwords sent elsewhere: \
-                 chmod o-w {0}",
-                path.display()
-            )));
-        }
-        let wrong = |what: String| invalid(format!("{}: {what}", path.display()));
-        let text = keycore_files::text(&bytes).map_err(|error| wrong(error.to_string()))?;
-        let config: Self =
-            toml::from_str(&text).map_err(|error| wrong(mistake::describe(&text, &error)))?;
-        config.check().map_err(wrong)?;
+        let Some(config) = load::<Self>(path)? else { return Ok(None) };
+        config.check().map_err(|what| invalid(format!("{}: {what}", path.display())))?;
         Ok(Some(config))
     }
 
@@ -232,14 +219,25 @@ impl Config {
     }
 }
 
-/// Reads a file. Returns also whether every user may write to it.
-fn read_with_mode(path: &Path) -> io::Result<(Vec<u8>, bool)> {
-    let mut file = File::open(path)?;
-    let metadata = file.metadata()?;
+/// Reads a file of settings in any encoding that editors use. Returns `None` if there is none.
+fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    let mut file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened.map_err(|error| unreadable(path, &error))?,
+    };
+    let remedy = remedy_if_world_writable(&file, path).map_err(|error| unreadable(path, &error))?;
+    if let Some(remedy) = remedy {
+        return Err(invalid(format!(
+            "every user may change the settings in {}, and so have passwords sent elsewhere: \
+             {remedy}",
+            path.display()
+        )));
+    }
     let mut bytes = Vec::new();
-    file.read_to_end(&mut bytes)?;
-    // Everybody writes to /dev/null, which stands for no settings.
-    Ok((bytes, metadata.is_file() && metadata.mode() & 0o002 != 0))
+    file.read_to_end(&mut bytes).map_err(|error| unreadable(path, &error))?;
+    let wrong = |what: String| invalid(format!("{}: {what}", path.display()));
+    let text = keycore_files::text(&bytes).map_err(|error| wrong(error.to_string()))?;
+    toml::from_str(&text).map(Some).map_err(|error| wrong(mistake::describe::<T>(&text, &error)))
 }
 
 fn missing() -> io::Error {
@@ -315,7 +313,7 @@ mod tests {
         assert_eq!((config.timeout, config.log_level), (Duration::from_secs(2), Level::Info));
         assert_eq!(
             (config.log.clone(), config.templates),
-            (Destination::Syslog, Templates::Strict)
+            (Destination::SystemLog, Templates::Strict)
         );
         assert_eq!((config.slots[0].login, config.slots[1].login), (Way::Peer, Way::File));
         assert!(config.slots[0].shared_keys && !config.slots[1].shared_keys);

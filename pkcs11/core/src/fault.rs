@@ -44,7 +44,7 @@ impl Fault {
     }
 
     /// What the log makes of it. Programs meet some failures every day, and ask on.
-    pub(crate) fn level(&self) -> Level {
+    pub fn level(&self) -> Level {
         match self.code {
             CKR_ATTRIBUTE_SENSITIVE
             | CKR_ATTRIBUTE_TYPE_INVALID

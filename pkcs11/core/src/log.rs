@@ -1,11 +1,8 @@
 //! The log: why functions failed. It never has a secret, and it says the same thing once.
 
 use std::borrow::Cow;
-use std::fs::OpenOptions;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::net::UnixDatagram;
-use std::path::PathBuf;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
@@ -14,6 +11,7 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::fault::Fault;
 use crate::module::Module;
+use crate::system::{DEFAULT_LOG, SYSTEM_LOG, open_log, to_standard_error, to_system_log};
 
 /// How long a line is not said again.
 const QUIET: Duration = Duration::from_mins(10);
@@ -28,15 +26,13 @@ const MOST_LINES: u32 = 256;
 /// Longest line, in bytes.
 const LONGEST: usize = 1000;
 
-/// The socket of the system's log, see syslog(3).
-const SYSLOG: &str = "/dev/log";
-
 /// Where the log goes.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(crate) enum Destination {
     StandardError,
-    Syslog,
+    /// On Windows, the event log.
+    SystemLog,
     File(PathBuf),
 }
 
@@ -46,10 +42,11 @@ impl TryFrom<String> for Destination {
     fn try_from(text: String) -> Result<Self, String> {
         match text.as_str() {
             "stderr" => Ok(Self::StandardError),
-            "syslog" => Ok(Self::Syslog),
-            path if path.starts_with('/') => Ok(Self::File(text.into())),
+            SYSTEM_LOG => Ok(Self::SystemLog),
+            path if Path::new(path).is_absolute() => Ok(Self::File(text.into())),
             _ => Err(format!(
-                "the log goes to \"stderr\", \"syslog\" or the whole path of a file, not {text:?}"
+                "the log goes to \"stderr\", {SYSTEM_LOG:?} or the whole path of a file, not \
+                 {text:?}"
             )),
         }
     }
@@ -58,11 +55,16 @@ impl TryFrom<String> for Destination {
 /// What is logged: lines of this level and of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) enum Level {
+pub enum Level {
+    /// Nothing.
     Off,
+    /// The library can't work.
     Error,
+    /// A call has failed.
     Warn,
+    /// A call did something else than its caller may expect.
     Info,
+    /// Failures that programs meet every day, and go on after.
     Debug,
 }
 
@@ -88,16 +90,6 @@ impl Level {
             Self::Warn => "warning",
             Self::Info => "info",
             Self::Debug => "debug",
-        }
-    }
-
-    /// The severity of syslog (RFC 5424, section 6.2.1), with the facility "user".
-    fn priority(self) -> u8 {
-        8 + match self {
-            Self::Off | Self::Error => 3,
-            Self::Warn => 4,
-            Self::Info => 6,
-            Self::Debug => 7,
         }
     }
 }
@@ -128,7 +120,7 @@ pub(crate) struct Line {
 impl Log {
     /// The log before any settings were read.
     pub(crate) const fn new() -> Self {
-        let (destination, level) = (Destination::StandardError, Level::Warn);
+        let (destination, level) = (DEFAULT_LOG, Level::Warn);
         Self { destination, level, said: Vec::new(), counted: None }
     }
 
@@ -183,9 +175,7 @@ impl Log {
 
 impl Line {
     /// Writes the line. If that fails, nobody can be told.
-    ///
-    /// Standard error is written to without its lock, which another thread may have had at a fork.
-    fn write(mut self) {
+    fn write(mut self, library: &str) {
         self.text = self.text.replace(|c: char| c.is_control(), " ");
         let end = self.text.floor_char_boundary(LONGEST);
         self.text.truncate(end);
@@ -193,36 +183,27 @@ impl Line {
         let (level, text) = (self.level.word(), &self.text);
         let _ = match &self.destination {
             Destination::StandardError => {
-                let line = format!("hsm-pkcs11[{process}]: {level}: {text}\n");
-                rustix::io::write(io::stderr(), line.as_bytes()).map(drop).map_err(Into::into)
+                to_standard_error(&format!("{library}[{process}]: {level}: {text}\n"))
             }
-            Destination::Syslog => {
-                let line = format!("<{}>hsm-pkcs11[{process}]: {text}", self.level.priority());
-                to_syslog(&line)
-            }
+            Destination::SystemLog => to_system_log(library, self.level, text),
             Destination::File(path) => {
                 let now = OffsetDateTime::now_utc();
                 let now = now.replace_nanosecond(0).unwrap_or(now).format(&Rfc3339);
                 let line = format!("{} [{process}] {level}: {text}\n", now.unwrap_or_default());
                 // Opened each time, which is rare: so it can be rotated, and no child inherits it.
-                let mut options = OpenOptions::new();
-                let file = options.append(true).create(true).mode(0o600).open(path);
+                let file = open_log(path);
                 file.and_then(|mut file| file.write_all(line.as_bytes())).or_else(|error| {
                     // A lost reason costs its reader more than a line in the wrong place.
                     let line =
                         format!("{} (can't write {}: {error})\n", line.trim_end(), path.display());
-                    rustix::io::write(io::stderr(), line.as_bytes()).map(drop).map_err(Into::into)
+                    match DEFAULT_LOG {
+                        Destination::SystemLog => to_system_log(library, self.level, &line),
+                        _ => to_standard_error(&line),
+                    }
                 })
             }
         };
     }
-}
-
-/// Sends a line to the system's log. If that is overloaded, the line is lost.
-fn to_syslog(line: &str) -> io::Result<()> {
-    let socket = UnixDatagram::unbound()?;
-    socket.set_nonblocking(true)?;
-    socket.send_to(line.as_bytes(), SYSLOG).map(drop)
 }
 
 impl Module {
@@ -231,11 +212,11 @@ impl Module {
         self.note(fault.level(), format!("{function}: {fault}"));
     }
 
-    /// Notes what the user should know although nothing has failed.
-    pub(crate) fn note(&self, level: Level, text: impl Into<Cow<'static, str>>) {
+    /// Notes what the user should know.
+    pub fn note(&self, level: Level, text: impl Into<Cow<'static, str>>) {
         let text = text.into().into_owned();
         if let Some(line) = self.with_log(|log| log.admit(level, text, Instant::now())) {
-            line.write();
+            line.write(self.name);
         }
     }
 }
@@ -266,7 +247,7 @@ mod tests {
     fn lines_that_all_differ_do_not_fill_the_disk() {
         let (mut log, now) = (Log::new(), Instant::now());
         let mut lines = |level, at| {
-            log.configure(&Destination::Syslog, level);
+            log.configure(&Destination::SystemLog, level);
             let texts = (0..1000).map(|number| format!("no answer within {number} ms"));
             texts.filter_map(|text| log.admit(Level::Warn, text, at)).collect::<Vec<_>>()
         };
@@ -282,9 +263,9 @@ mod tests {
     fn what_is_below_the_level_is_left_out() {
         let mut log = Log::new();
         assert!(log.admit(Level::Info, "a".to_owned(), Instant::now()).is_none());
-        log.configure(&Destination::Syslog, Level::Debug);
+        log.configure(&Destination::SystemLog, Level::Debug);
         assert!(log.admit(Level::Debug, "a".to_owned(), Instant::now()).is_some());
-        log.configure(&Destination::Syslog, Level::Off);
+        log.configure(&Destination::SystemLog, Level::Off);
         assert!(log.admit(Level::Error, "b".to_owned(), Instant::now()).is_none());
     }
 
@@ -294,7 +275,7 @@ mod tests {
         let path = directory.path().join("log");
         for text in ["one\ntwo", &"é".repeat(LONGEST)] {
             let destination = Destination::File(path.clone());
-            Line { destination, level: Level::Warn, text: text.to_owned() }.write();
+            Line { destination, level: Level::Warn, text: text.to_owned() }.write("test");
         }
         let log = std::fs::read_to_string(&path).unwrap();
         let lines: Vec<_> = log.lines().collect();

@@ -14,7 +14,6 @@ use cryptoki_sys::{
 use keycore_client::blocking::Engines;
 use keycore_client::{Error, Identity, KnownPassword};
 use keycore_wire::{Logout, Refusal, RefusalCode, Secret, UserChangePassword, UserName};
-use rustix::process::geteuid;
 
 use crate::config::{SlotConfig, Way};
 use crate::connections::Connection;
@@ -23,6 +22,7 @@ use crate::log::Level;
 use crate::memory::{KeptSession, Memory, Proof};
 use crate::module::{Library, Module};
 use crate::sessions::Session;
+use crate::system;
 
 /// How long to wait before looking again whether another thread has logged in.
 pub(crate) const POLL: Duration = Duration::from_millis(5);
@@ -478,14 +478,14 @@ impl Module {
     pub(crate) fn note_session(&self, slot: CK_SLOT_ID, number: u64, identity: &Identity) {
         let (session, password) = (KeptSession::of(identity), identity.password());
         let is_own = identity.is_own_session();
-        let uid = geteuid().as_raw();
+        let uid = system::uid();
         let other_uid = self.with(|library| {
             let login = &mut library.slot(slot)?.login;
             login.refused = None;
             if is_own {
-                login.uid = Some(uid);
+                login.uid = uid;
             }
-            let other_uid = login.uid.filter(|parents| login.way == Way::Peer && *parents != uid);
+            let other_uid = login.uid.filter(|_| login.way == Way::Peer && login.uid != uid);
             if let Some(entry) = login.entry.as_mut().filter(|_| login.number == number) {
                 entry.session = session;
             }
@@ -494,7 +494,7 @@ impl Module {
             }
             Ok(other_uid)
         });
-        if let Ok(Some(other_uid)) = other_uid {
+        if let (Some(uid), Ok(Some(other_uid))) = (uid, other_uid) {
             let text = format!(
                 "this process has the uid {uid}, and its parent has logged in by the uid \
                  {other_uid}: the parent's session goes on here until it expires, and then the keys \
@@ -540,8 +540,10 @@ impl Module {
         if let Ok(whose) = whose {
             fault.reason = format!("{fault} ({whose})").into();
         }
-        if is_wrong && way == Ok(Way::Peer) {
-            let uid = geteuid().as_raw();
+        if is_wrong
+            && way == Ok(Way::Peer)
+            && let Some(uid) = system::uid()
+        {
             fault.reason =
                 format!("{fault}. This process has the uid {uid}. {INSTEAD_OF_PEER}").into();
         }

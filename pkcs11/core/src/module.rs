@@ -1,8 +1,9 @@
 //! The tables behind all functions, and the lock that guards them.
 
+use core::ffi::c_int;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
-use std::os::fd::RawFd;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -15,6 +16,7 @@ use keycore_client::blocking::OpenDescriptors;
 use keycore_wire::ClientProcess;
 
 use crate::config::Config;
+use crate::config::one_user::{self, OneUser};
 use crate::connections::{Connection, Found};
 use crate::fault::{Fault, Result};
 use crate::log::Log;
@@ -32,6 +34,8 @@ thread_local! {
 
 /// The library as one process has it: what all its threads share.
 pub struct Module {
+    /// What the log calls the library.
+    pub(crate) name: &'static str,
     tables: Mutex<Tables>,
     /// Whether this process was forked since the tables were used: the connections are the parent's.
     is_forked: AtomicBool,
@@ -88,7 +92,13 @@ impl Default for Module {
 impl Module {
     /// Makes a module that is not initialized.
     pub const fn new() -> Self {
+        Self::named("hsm-pkcs11")
+    }
+
+    /// The same for a library that has another name in its log.
+    pub const fn named(name: &'static str) -> Self {
         Self {
+            name,
             tables: Mutex::new(Tables {
                 library: None,
                 memory: Memory::new(),
@@ -108,19 +118,19 @@ impl Module {
     ///
     /// `CKR_CRYPTOKI_ALREADY_INITIALIZED`, except for the first call in a forked child.
     pub fn initialize(&self, reserved: Option<&str>, trusts_environment: bool) -> Result<()> {
-        let already = || {
-            let reason = "C_Initialize was called before";
-            Err(Fault::new(CKR_CRYPTOKI_ALREADY_INITIALIZED, reason))
-        };
         let inherited = {
             let mut tables = self.lock();
             if let Some(library) = &mut tables.library {
-                return if core::mem::take(&mut library.is_inherited) { Ok(()) } else { already() };
+                return if core::mem::take(&mut library.is_inherited) {
+                    Ok(())
+                } else {
+                    Err(already_initialized())
+                };
             }
             tables.inherited.clone().filter(|parents| parents.reserved.as_deref() == reserved)
         };
         let is_new = inherited.is_none();
-        let Settings { reserved, config, found } = match inherited {
+        let settings = match inherited {
             Some(parents) => parents,
             None => Settings {
                 reserved: reserved.map(str::to_owned),
@@ -128,10 +138,26 @@ impl Module {
                 found: None,
             },
         };
+        self.start(settings, is_new)
+    }
+
+    /// Initializes a library with one user from its file, whatever the environment says.
+    ///
+    /// # Errors
+    ///
+    /// `CKR_GENERAL_ERROR` for a mistake in the file, `CKR_CRYPTOKI_ALREADY_INITIALIZED`.
+    pub fn initialize_for_one_user(&self, file: &Path) -> Result<OneUser> {
+        let (config, logins) = one_user::read(file)?;
+        self.start(Settings { reserved: None, config: Arc::new(config), found: None }, true)?;
+        Ok(logins)
+    }
+
+    /// Makes the tables. Settings that are not new are a parent's, whose log goes on.
+    fn start(&self, Settings { reserved, config, found }: Settings, is_new: bool) -> Result<()> {
         let slots = Slot::of(&config);
         let mut tables = self.lock();
         if tables.library.is_some() {
-            return already();
+            return Err(already_initialized());
         }
         if is_new {
             tables.log.configure(&config.log, config.log_level);
@@ -185,7 +211,7 @@ impl Module {
     /// The descriptors of the parent's connections, also of those that other threads were using.
     /// `pthread_atfork` closes them in the child, by number, before [`Module::after_fork`]: later
     /// the numbers may be those of the child's own files. Nothing else closes them.
-    pub fn take_inherited_descriptors(&self) -> impl Iterator<Item = RawFd> {
+    pub fn take_inherited_descriptors(&self) -> impl Iterator<Item = c_int> {
         self.descriptors.get().into_iter().flat_map(|descriptors| descriptors.take())
     }
 
@@ -268,6 +294,10 @@ impl Library {
             || Fault::new(CKR_SESSION_HANDLE_INVALID, format!("there is no session {session}"));
         self.sessions.get_mut(&session).ok_or_else(unknown)
     }
+}
+
+fn already_initialized() -> Fault {
+    Fault::new(CKR_CRYPTOKI_ALREADY_INITIALIZED, "C_Initialize was called before")
 }
 
 fn not_initialized() -> Fault {

@@ -1,12 +1,12 @@
 //! Reading a password from a file, a pipe or systemd's credentials.
 
-use std::fs::{File, Metadata};
 use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use keycore_wire::Secret;
 use zeroize::Zeroizing;
+
+use crate::system::{Exposure, FileVersion, open_to_read, other_readers};
 
 /// Longest password, with its newline, in bytes.
 const LONGEST: usize = 1024;
@@ -32,38 +32,24 @@ pub enum IdentityError {
         /// Its permission bits.
         mode: u32,
     },
+    /// On Windows: a built-in group such as Everyone or Users may read the file.
+    #[error(
+        "the group {group} may read the password file: icacls \"{path}\" /inheritance:r /remove \
+         \"{group}\" /grant SYSTEM:R Administrators:F, and /grant ACCOUNT:R for whoever needs it",
+        path = .path.display()
+    )]
+    OpenToGroup {
+        /// Path of the file.
+        path: PathBuf,
+        /// The group, such as Users.
+        group: &'static str,
+    },
     /// Not a regular file, or too short or too long for a password.
     #[error("the password file {} must be a regular file of 1 to {LONGEST} bytes", .path.display())]
     NotAPassword {
         /// Path of the file.
         path: PathBuf,
     },
-}
-
-/// Identifies one version of a file's content.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct FileVersion {
-    device: u64,
-    inode: u64,
-    length: u64,
-    modified: (i64, i64),
-    changed: (i64, i64),
-}
-
-impl FileVersion {
-    pub(super) fn of(path: &Path) -> io::Result<Self> {
-        path.metadata().map(|metadata| Self::new(&metadata))
-    }
-
-    fn new(metadata: &Metadata) -> Self {
-        Self {
-            device: metadata.dev(),
-            inode: metadata.ino(),
-            length: metadata.size(),
-            modified: (metadata.mtime(), metadata.mtime_nsec()),
-            changed: (metadata.ctime(), metadata.ctime_nsec()),
-        }
-    }
 }
 
 /// Reads a password file: a regular file that only its owner may read (or root's group, as
@@ -110,25 +96,22 @@ pub fn read_password(source: impl Read) -> io::Result<Option<Secret>> {
 /// Reads the password and the version of the file. All checks are made on the opened file.
 pub(super) fn read(path: &Path) -> Result<(Secret, FileVersion), IdentityError> {
     let unreadable = |source| IdentityError::Unreadable { path: path.to_owned(), source };
-    // Without O_NONBLOCK, a FIFO at that path would hang the program.
-    let flags = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).unwrap_or(0);
-    let file = File::options().read(true).custom_flags(flags).open(path).map_err(unreadable)?;
+    let file = open_to_read(path).map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
     if !metadata.is_file() {
         return Err(IdentityError::NotAPassword { path: path.to_owned() });
     }
-    // systemd gives the unit's user access to its credentials by an ACL, which shows as a
-    // permission of the group: the files belong to root:root and have mode 0440.
-    let root_only = metadata.uid() == 0 && metadata.gid() == 0;
-    let forbidden = if root_only { 0o037 } else { 0o077 };
-    if metadata.mode() & forbidden != 0 {
-        return Err(IdentityError::TooOpen {
-            path: path.to_owned(),
-            mode: metadata.mode() & 0o7777,
-        });
+    match other_readers(&file).map_err(unreadable)? {
+        Some(Exposure::Mode(mode)) => {
+            return Err(IdentityError::TooOpen { path: path.into(), mode });
+        }
+        Some(Exposure::Group(group)) => {
+            return Err(IdentityError::OpenToGroup { path: path.into(), group });
+        }
+        None => {}
     }
     match read_password(file).map_err(unreadable)? {
-        Some(password) => Ok((password, FileVersion::new(&metadata))),
+        Some(password) => Ok((password, FileVersion::of(&metadata))),
         None => Err(IdentityError::NotAPassword { path: path.to_owned() }),
     }
 }

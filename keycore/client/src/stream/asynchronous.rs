@@ -11,16 +11,17 @@ use tokio_rustls::TlsConnector;
 
 use crate::endpoint::TcpEndpoint;
 use crate::eyeballs;
+use crate::system::{AsyncLocalStream, connect_local_async};
 
 /// A connection for a tokio runtime.
 pub(crate) enum AsyncStream {
-    Unix(tokio::net::UnixStream),
+    Unix(AsyncLocalStream),
     Tls(Box<tokio_rustls::client::TlsStream<tokio::net::TcpStream>>),
 }
 
 impl AsyncStream {
     pub(crate) async fn connect_unix(path: &Path) -> io::Result<Self> {
-        tokio::net::UnixStream::connect(path).await.map(Self::Unix)
+        connect_local_async(path).await.map(Self::Unix)
     }
 
     pub(crate) async fn connect_tcp(engine: &TcpEndpoint) -> io::Result<Self> {

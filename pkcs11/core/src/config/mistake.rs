@@ -1,11 +1,14 @@
 //! Mistakes in the settings, with their lines.
 
 use keycore_files::{correction, key_on_line, nearest, unknown_key};
+use serde::de::DeserializeOwned;
 
-use super::Config;
+/// In double quotes, TOML takes a backslash for the beginning of an escape.
+pub(super) const BACKSLASHES: &str =
+    r"a path with backslashes stands in single quotes, like 'C:\hsm\ca.pem'";
 
 /// Says what is wrong, where, and what to write instead.
-pub(super) fn describe(text: &str, error: &toml::de::Error) -> String {
+pub(super) fn describe<T: DeserializeOwned>(text: &str, error: &toml::de::Error) -> String {
     let span = error.span().unwrap_or_default();
     let start = span.start.min(text.len());
     let line = 1 + text.as_bytes()[..start].iter().filter(|&&byte| byte == b'\n').count();
@@ -17,6 +20,9 @@ pub(super) fn describe(text: &str, error: &toml::de::Error) -> String {
     if let Some(at) = single {
         return format!("line {}: a slot begins with [[slot]], and its label is a key", at + 1);
     }
+    if text.as_bytes()[..start].ends_with(b"\\") || message.contains("unicode value") {
+        return format!("line {line}: {BACKSLASHES}");
+    }
     if let Some((key, valid)) = unknown_key(&message) {
         let advice = match nearest(key, valid.iter().copied()) {
             Some(meant) => format!("did you mean `{meant}`?"),
@@ -25,7 +31,7 @@ pub(super) fn describe(text: &str, error: &toml::de::Error) -> String {
         return format!("line {line}: unknown key `{key}`; {advice}");
     }
     let corrected = correction(text, span, &message, |changed| {
-        toml::from_str::<Config>(changed).map(drop).map_err(|error| {
+        toml::from_str::<T>(changed).map(drop).map_err(|error| {
             (error.span().map_or(0, |span| span.start), error.message().to_owned())
         })
     });

@@ -250,6 +250,12 @@ impl Key {
     }
 }
 
+/// The number that engines store an attribute by.
+#[allow(clippy::useless_conversion, reason = "it has 32 bits on Windows")]
+pub(super) fn code_of(kind: CK_ATTRIBUTE_TYPE) -> u64 {
+    kind.into()
+}
+
 /// Whether keys have this attribute.
 pub(super) fn is_of_keys(kind: CK_ATTRIBUTE_TYPE) -> bool {
     matches!(kind, CKA_CLASS | CKA_UNIQUE_ID) || KEYS.iter().any(|row| row.0 == kind)
@@ -299,7 +305,7 @@ fn of_content(content: &ObjectContent, kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8
     let given = || {
         // No user can say that an object of its own is trusted.
         let of_kind = |attribute: &&keycore_wire::ObjectAttribute| {
-            attribute.code == kind && kind != CKA_TRUSTED
+            attribute.code == code_of(kind) && kind != CKA_TRUSTED
         };
         content.attributes.iter().find(of_kind).map(|attribute| attribute.value.clone())
     };

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
-use crate::objects::attributes::{IN_TEMPLATES, follows, is_of_keys};
+use crate::objects::attributes::{IN_TEMPLATES, code_of, follows, is_of_keys};
 use crate::objects::new_key::given_names;
 use crate::objects::unique_id::UniqueId;
 use crate::objects::{AttributeAnswer, Found, Key, Object, SessionObject};
@@ -180,7 +180,8 @@ fn changed(content: &ObjectContent, changes: &[&Attribute]) -> Result<ObjectCont
                 content.value = change.value.to_vec();
             }
             kind if follows(content.class, kind) => return Err(read_only(change)),
-            code => {
+            kind => {
+                let code = code_of(kind);
                 content.attributes.retain(|attribute| attribute.code != code);
                 content.attributes.push(ObjectAttribute { code, value: change.value.to_vec() });
             }

@@ -2,9 +2,9 @@
 
 use aws_lc_rs::digest::{SHA256, digest};
 use cryptoki_sys::{
-    CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CK_SLOT_ID, CKA_CERTIFICATE_TYPE, CKA_CLASS, CKA_ID,
-    CKA_KEY_TYPE, CKA_LABEL, CKA_TOKEN, CKA_TRUSTED, CKA_UNIQUE_ID, CKA_VALUE, CKC_X_509,
-    CKO_CERTIFICATE, CKO_DATA, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY,
+    CK_OBJECT_CLASS, CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CK_SLOT_ID, CKA_CERTIFICATE_TYPE,
+    CKA_CLASS, CKA_ID, CKA_KEY_TYPE, CKA_LABEL, CKA_TOKEN, CKA_TRUSTED, CKA_UNIQUE_ID, CKA_VALUE,
+    CKC_X_509, CKO_CERTIFICATE, CKO_DATA, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY,
     CKR_ATTRIBUTE_READ_ONLY, CKR_ATTRIBUTE_VALUE_INVALID, CKR_TEMPLATE_INCONSISTENT,
 };
 use keycore_wire::{
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
-use crate::objects::attributes::{follows, of_session_object};
+use crate::objects::attributes::{code_of, follows, of_session_object};
 use crate::objects::certificate::Certificate;
 use crate::objects::new_key::{NewKey, given_names, random};
 use crate::objects::unique_id::UniqueId;
@@ -71,7 +71,7 @@ impl Module {
     fn import_key(
         &self,
         session: CK_SESSION_HANDLE,
-        class: u64,
+        class: CK_OBJECT_CLASS,
         template: &Template,
     ) -> Result<CK_OBJECT_HANDLE> {
         let key_type = template.required_number(CKA_KEY_TYPE)?;
@@ -155,8 +155,10 @@ pub(super) fn content(class: ObjectClass, template: &Template) -> Result<ObjectC
         template.bytes(CKA_LABEL).unwrap_or_default(),
     )?;
     let others = template.attributes().iter().filter(|attribute| !follows(class, attribute.kind));
-    let attributes = others
-        .map(|attribute| ObjectAttribute { code: attribute.kind, value: attribute.value.to_vec() });
+    let attributes = others.map(|attribute| ObjectAttribute {
+        code: code_of(attribute.kind),
+        value: attribute.value.to_vec(),
+    });
     let content = ObjectContent {
         class,
         id: names.id.unwrap_or_default(),

@@ -1,7 +1,7 @@
 //! `C_GenerateKey` and `C_GenerateKeyPair`.
 
 use cryptoki_sys::{
-    CK_KEY_TYPE, CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKA_EC_PARAMS, CKA_MODULUS_BITS,
+    CK_KEY_TYPE, CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CK_ULONG, CKA_EC_PARAMS, CKA_MODULUS_BITS,
     CKA_PARAMETER_SET, CKA_PUBLIC_EXPONENT, CKA_VALUE_LEN, CKK_AES, CKK_EC, CKK_EC_EDWARDS,
     CKK_GENERIC_SECRET, CKK_ML_DSA, CKK_RSA, CKM_AES_KEY_GEN, CKM_EC_EDWARDS_KEY_PAIR_GEN,
     CKM_EC_KEY_PAIR_GEN, CKM_EDDSA, CKM_GENERIC_SECRET_KEY_GEN, CKM_ML_DSA_KEY_PAIR_GEN,
@@ -86,7 +86,7 @@ impl Module {
 }
 
 /// Returns the type of a secret key with this many bytes.
-pub(super) fn secret(key_type: CK_KEY_TYPE, bytes: u64) -> Result<KeyAlgorithm> {
+pub(super) fn secret(key_type: CK_KEY_TYPE, bytes: CK_ULONG) -> Result<KeyAlgorithm> {
     let algorithm = match (key_type, bytes) {
         (CKK_AES, 16) => Some(KeyAlgorithm::Aes128),
         (CKK_AES, 24) => Some(KeyAlgorithm::Aes192),

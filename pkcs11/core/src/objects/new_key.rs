@@ -2,13 +2,14 @@
 
 use aws_lc_rs::rand;
 use cryptoki_sys::{
-    CK_KEY_TYPE, CK_MECHANISM_TYPE, CK_OBJECT_CLASS, CK_OBJECT_HANDLE, CK_SESSION_HANDLE,
-    CK_SLOT_ID, CKA_ALLOWED_MECHANISMS, CKA_ALWAYS_AUTHENTICATE, CKA_ALWAYS_SENSITIVE, CKA_CLASS,
-    CKA_DERIVE_TEMPLATE, CKA_DESTROYABLE, CKA_EXTRACTABLE, CKA_ID, CKA_KEY_GEN_MECHANISM,
-    CKA_KEY_TYPE, CKA_LABEL, CKA_LOCAL, CKA_MODIFIABLE, CKA_NEVER_EXTRACTABLE, CKA_SENSITIVE,
-    CKA_TOKEN, CKA_TRUSTED, CKA_UNIQUE_ID, CKA_UNWRAP_TEMPLATE, CKA_WRAP_TEMPLATE,
-    CKA_WRAP_WITH_TRUSTED, CKM_RSA_PKCS, CKR_ATTRIBUTE_READ_ONLY, CKR_ATTRIBUTE_TYPE_INVALID,
-    CKR_ATTRIBUTE_VALUE_INVALID, CKR_DEVICE_ERROR, CKR_TEMPLATE_INCONSISTENT,
+    CK_ATTRIBUTE_TYPE, CK_KEY_TYPE, CK_MECHANISM_TYPE, CK_OBJECT_CLASS, CK_OBJECT_HANDLE,
+    CK_SESSION_HANDLE, CK_SLOT_ID, CKA_ALLOWED_MECHANISMS, CKA_ALWAYS_AUTHENTICATE,
+    CKA_ALWAYS_SENSITIVE, CKA_CLASS, CKA_DERIVE_TEMPLATE, CKA_DESTROYABLE, CKA_EXTRACTABLE, CKA_ID,
+    CKA_KEY_GEN_MECHANISM, CKA_KEY_TYPE, CKA_LABEL, CKA_LOCAL, CKA_MODIFIABLE,
+    CKA_NEVER_EXTRACTABLE, CKA_SENSITIVE, CKA_TOKEN, CKA_TRUSTED, CKA_UNIQUE_ID,
+    CKA_UNWRAP_TEMPLATE, CKA_WRAP_TEMPLATE, CKA_WRAP_WITH_TRUSTED, CKM_RSA_PKCS,
+    CKR_ATTRIBUTE_READ_ONLY, CKR_ATTRIBUTE_TYPE_INVALID, CKR_ATTRIBUTE_VALUE_INVALID,
+    CKR_DEVICE_ERROR, CKR_TEMPLATE_INCONSISTENT,
 };
 use keycore_wire::{
     Attribute, AttributeTemplate, Attributes, DeleteKey, GivenNameTooLong, GivenNames,
@@ -33,7 +34,7 @@ const NEVER_EXTRACTABLE: Attributes = Attributes::WRAP.with(Attributes::DERIVE);
 
 /// Attributes that NSS notes in its own database, and gives to every token. They begin with "NSCP",
 /// or are the older `CKA_NETSCAPE_DB`.
-const OF_NSS: [core::ops::RangeInclusive<u64>; 2] =
+const OF_NSS: [core::ops::RangeInclusive<CK_ATTRIBUTE_TYPE>; 2] =
     [0xce53_4350..=0xce53_ffff, 0xd5a0_db00..=0xd5a0_db00];
 
 /// What a caller wants of a new key.
@@ -60,11 +61,11 @@ impl NewKey<'_> {
     }
 
     /// Returns the value of an attribute from the first template that has it.
-    fn given(&self, kind: u64) -> &[u8] {
+    fn given(&self, kind: CK_ATTRIBUTE_TYPE) -> &[u8] {
         self.templates().into_iter().find_map(|template| template.bytes(kind)).unwrap_or_default()
     }
 
-    fn is_on(&self, kind: u64, default: bool) -> Result<bool> {
+    fn is_on(&self, kind: CK_ATTRIBUTE_TYPE, default: bool) -> Result<bool> {
         Ok(self.template.flag(kind)?.unwrap_or(default))
     }
 
@@ -162,7 +163,7 @@ impl NewKey<'_> {
     }
 
     /// Returns what a wrapping key demands of others.
-    fn nested(&self, kind: u64) -> Result<Option<AttributeTemplate>> {
+    fn nested(&self, kind: CK_ATTRIBUTE_TYPE) -> Result<Option<AttributeTemplate>> {
         let given = Template::from_bytes(self.given(kind))?;
         let mut template = AttributeTemplate::default();
         for attribute in given.attributes() {

@@ -13,7 +13,7 @@ use cryptoki_sys::{
 use keycore_wire::der::{
     EC_PUBLIC_KEY, ED25519, ML_DSA_44, ML_DSA_65, ML_DSA_87, NULL, NotDer, OBJECT_IDENTIFIER,
     OCTET_STRING, PublicKeyInfo, RSA_ENCRYPTION, Reader, SECP256K1, SECP256R1, SECP384R1,
-    SECP521R1, SEQUENCE,
+    SECP521R1, SEQUENCE, SHA_1, SHA_256, SHA_384, SHA_512,
 };
 use keycore_wire::{
     Attribute, Attributes, CipherMechanism, Hash, KeyAlgorithm, ObjectClass, SignMechanism,
@@ -245,10 +245,10 @@ pub(super) fn digest_info(der: &[u8]) -> Result<(Hash, &[u8])> {
         let digest = info.take(OCTET_STRING)?;
         info.end()?;
         let hash = match oid {
-            [0x2b, 0x0e, 0x03, 0x02, 0x1a] => Hash::Sha1,
-            [0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x01] => Hash::Sha256,
-            [0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x02] => Hash::Sha384,
-            [0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x03] => Hash::Sha512,
+            SHA_1 => Hash::Sha1,
+            SHA_256 => Hash::Sha256,
+            SHA_384 => Hash::Sha384,
+            SHA_512 => Hash::Sha512,
             _ => return Err(NotDer),
         };
         Ok((hash, digest))

@@ -1,0 +1,35 @@
+//! Properties that a caller sets and that mean nothing here. They are kept as long as the handle.
+
+use std::collections::BTreeMap;
+
+use windows_sys::Win32::Foundation::NTE_NO_MEMORY;
+use windows_sys::Win32::Security::Cryptography::NCRYPT_MAX_PROPERTY_NAME;
+
+use crate::failure::{Failure, Result};
+
+/// Most properties of one handle.
+const MOST: usize = 64;
+
+#[derive(Default)]
+pub(crate) struct CallerProperties(BTreeMap<String, Vec<u8>>);
+
+impl CallerProperties {
+    pub(crate) fn get(&self, name: &str) -> Option<Vec<u8>> {
+        self.0.get(name).cloned()
+    }
+
+    pub(crate) fn keep(&mut self, name: &str, value: &[u8]) -> Result<()> {
+        if name.encode_utf16().count() > NCRYPT_MAX_PROPERTY_NAME as usize {
+            let most = NCRYPT_MAX_PROPERTY_NAME;
+            return Err(Failure::parameter(format!(
+                "a property's name has at most {most} characters"
+            )));
+        }
+        if self.0.len() == MOST && !self.0.contains_key(name) {
+            let reason = format!("a handle keeps at most {MOST} properties of its caller");
+            return Err(Failure::new(NTE_NO_MEMORY, reason));
+        }
+        self.0.insert(name.to_owned(), value.to_vec());
+        Ok(())
+    }
+}

@@ -1,0 +1,253 @@
+//! Key pairs in the engines: finding, generating and deleting them, and their certificates.
+//!
+//! A key's name is its label in PKCS#11, so both libraries see the same keys.
+
+use std::collections::BTreeSet;
+
+use cryptoki_sys::{
+    CK_ATTRIBUTE_TYPE, CK_OBJECT_CLASS, CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CK_ULONG, CKA_CLASS,
+    CKA_DECRYPT, CKA_EC_PARAMS, CKA_ID, CKA_LABEL, CKA_MODULUS, CKA_MODULUS_BITS,
+    CKA_PUBLIC_KEY_INFO, CKA_SIGN, CKA_TOKEN, CKA_VALUE, CKM_EC_KEY_PAIR_GEN,
+    CKM_RSA_PKCS_KEY_PAIR_GEN, CKO_CERTIFICATE, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY,
+    CKR_OBJECT_HANDLE_INVALID,
+};
+use hsm_pkcs11_core::{AttributeAnswer, Mechanism, Parameter, Template};
+use keycore_wire::der::{OBJECT_IDENTIFIER, element};
+use windows_sys::Win32::Foundation::{NTE_BAD_KEYSET, NTE_BAD_PUBLIC_KEY, NTE_FAIL};
+
+use crate::algorithm::{Algorithm, CURVES};
+use crate::failure::{Failure, Result};
+use crate::module::MODULE;
+use crate::token::in_session;
+
+type InSession<T> = hsm_pkcs11_core::Result<T>;
+
+/// A key pair of an algorithm that CNG has.
+pub(crate) struct KeyPair {
+    pub(crate) private: CK_OBJECT_HANDLE,
+    pub(crate) name: String,
+    pub(crate) algorithm: Algorithm,
+    pub(crate) signs: bool,
+    pub(crate) decrypts: bool,
+    /// SubjectPublicKeyInfo in DER.
+    pub(crate) spki: Vec<u8>,
+    id: Vec<u8>,
+    /// Whether it is deleted with this value.
+    is_ephemeral: bool,
+}
+
+impl KeyPair {
+    /// The keys of this name. The one to use is the first: an own one, in its current version.
+    pub(crate) fn named(name: &str) -> Result<Vec<Self>> {
+        let found = Self::matching(&of_class(CKO_PRIVATE_KEY).with(CKA_LABEL, name.into()))?;
+        if found.is_empty() {
+            // Without engines the core answers from its last list. But a caller makes a new key
+            // when it hears that there is none, so an engine has to be there.
+            in_session(|session| MODULE.random(session, 1))?;
+        }
+        Ok(found)
+    }
+
+    /// For each name, the key that it opens.
+    pub(crate) fn all() -> Result<Vec<Self>> {
+        let (mut all, mut names) = (Self::matching(&of_class(CKO_PRIVATE_KEY))?, BTreeSet::new());
+        // Programs of PKCS#11 give labels that no caller here could write.
+        all.retain(|key| {
+            !key.name.is_empty() && !key.name.contains('\0') && names.insert(key.name.clone())
+        });
+        Ok(all)
+    }
+
+    /// Has an engine generate a key that signs and never leaves. Without a name it is ephemeral.
+    /// Whether it also decrypts when asked to is up to the engines.
+    pub(crate) fn generate(
+        name: Option<&str>,
+        algorithm: Algorithm,
+        decrypts: bool,
+    ) -> Result<Self> {
+        let (kind, public) = match algorithm {
+            Algorithm::Rsa { bits } => (
+                CKM_RSA_PKCS_KEY_PAIR_GEN,
+                Template::default().with_number(CKA_MODULUS_BITS, bits as CK_ULONG),
+            ),
+            Algorithm::Ecdsa(curve) => (
+                CKM_EC_KEY_PAIR_GEN,
+                Template::default()
+                    .with(CKA_EC_PARAMS, element(OBJECT_IDENTIFIER, &[curve.identifier])),
+            ),
+        };
+        let private = Template::default()
+            .with_flag(CKA_TOKEN, name.is_some())
+            .with(CKA_LABEL, name.unwrap_or_default().into())
+            .with_flag(CKA_SIGN, true)
+            .with_flag(CKA_DECRYPT, decrypts && kind == CKM_RSA_PKCS_KEY_PAIR_GEN);
+        let mechanism = Mechanism { kind, parameter: Parameter::None };
+        let made = in_session(|session| {
+            let (_, private) = MODULE.generate_key_pair(session, &mechanism, &public, &private)?;
+            Self::read(session, private)
+        })?;
+        let mut made = made.ok_or_else(|| Failure::new(NTE_FAIL, "the new key is gone"))?;
+        made.is_ephemeral = name.is_none();
+        Ok(made)
+    }
+
+    /// Deletes the key and its certificates.
+    pub(crate) fn delete(&self) -> Result<()> {
+        in_session(|session| MODULE.destroy_object(session, self.private))?;
+        let certificates = |session| {
+            self.certificates(session)?
+                .into_iter()
+                .try_for_each(|it| MODULE.destroy_object(session, it))
+        };
+        // The caller must learn that the key is gone, so a failure here is only logged.
+        if !self.is_ephemeral
+            && let Err(failure) = in_session(certificates)
+        {
+            failure.log("deleting a key's certificate");
+        }
+        Ok(())
+    }
+
+    pub(crate) fn delete_unless_gone(&self) -> Result<()> {
+        self.delete()
+            .or_else(|failure| if failure.status == NTE_BAD_KEYSET { Ok(()) } else { Err(failure) })
+    }
+
+    /// Runs a step with the public key as an object of this process.
+    pub(crate) fn with_public_key<T>(
+        &self,
+        step: impl Fn(CK_SESSION_HANDLE, CK_OBJECT_HANDLE) -> InSession<T>,
+    ) -> Result<T> {
+        let template = of_class(CKO_PUBLIC_KEY)
+            .with(CKA_ID, self.id.clone())
+            .with(CKA_PUBLIC_KEY_INFO, self.spki.clone());
+        in_session(|session| with_object(session, &template, |public| step(session, public)))
+    }
+
+    /// The newest certificate that is stored beside the key, in DER.
+    pub(crate) fn certificate(&self) -> Result<Option<Vec<u8>>> {
+        in_session(|session| {
+            let Some(newest) = self.certificates(session)?.pop() else { return Ok(None) };
+            values(session, newest, [CKA_VALUE]).map(|[der]| Some(der))
+        })
+    }
+
+    /// Stores a certificate beside the key. Earlier ones stay, for other programs may use them.
+    pub(crate) fn store_certificate(&self, der: &[u8]) -> Result<()> {
+        let template = of_class(CKO_CERTIFICATE)
+            .with(CKA_ID, self.id.clone())
+            .with(CKA_LABEL, self.name.as_str().into())
+            .with(CKA_VALUE, der.to_vec());
+        let [spki] = in_session(|session| {
+            with_object(session, &template, |it| values(session, it, [CKA_PUBLIC_KEY_INFO]))
+        })?;
+        if spki != self.spki {
+            let reason = format!("the certificate is not for the key {:?}", self.name);
+            return Err(Failure::new(NTE_BAD_PUBLIC_KEY, reason));
+        }
+        if self.certificate()?.as_deref() != Some(der) {
+            let template = template.with_flag(CKA_TOKEN, true);
+            in_session(|session| MODULE.create_object(session, &template))?;
+        }
+        Ok(())
+    }
+
+    /// The oldest first.
+    fn certificates(&self, session: CK_SESSION_HANDLE) -> InSession<Vec<CK_OBJECT_HANDLE>> {
+        let wanted = of_class(CKO_CERTIFICATE)
+            .with_flag(CKA_TOKEN, true)
+            .with(CKA_ID, self.id.clone())
+            .with(CKA_PUBLIC_KEY_INFO, self.spki.clone());
+        find(session, &wanted)
+    }
+
+    fn matching(wanted: &Template) -> Result<Vec<Self>> {
+        let wanted = wanted.clone().with_flag(CKA_TOKEN, true);
+        in_session(|session| {
+            let found = find(session, &wanted)?.into_iter();
+            found.filter_map(|private| Self::read(session, private).transpose()).collect()
+        })
+    }
+
+    /// `None` if CNG has no such algorithm, or another thread has deleted the key.
+    fn read(session: CK_SESSION_HANDLE, private: CK_OBJECT_HANDLE) -> InSession<Option<Self>> {
+        let kinds = [
+            CKA_LABEL,
+            CKA_ID,
+            CKA_PUBLIC_KEY_INFO,
+            CKA_MODULUS,
+            CKA_EC_PARAMS,
+            CKA_SIGN,
+            CKA_DECRYPT,
+        ];
+        let [label, id, spki, modulus, curve, signs, decrypts] =
+            match values(session, private, kinds) {
+                Err(fault) if fault.code == CKR_OBJECT_HANDLE_INVALID => return Ok(None),
+                read => read?,
+            };
+        let algorithm = match modulus.first() {
+            Some(first) => {
+                Some(Algorithm::Rsa { bits: 8 * modulus.len() as u32 - first.leading_zeros() })
+            }
+            None => CURVES
+                .iter()
+                .find(|known| element(OBJECT_IDENTIFIER, &[known.identifier]) == curve)
+                .map(Algorithm::Ecdsa),
+        };
+        Ok(algorithm.map(|algorithm| Self {
+            private,
+            name: String::from_utf8_lossy(&label).into_owned(),
+            algorithm,
+            signs: signs == [1],
+            decrypts: decrypts == [1],
+            spki,
+            id,
+            is_ephemeral: false,
+        }))
+    }
+}
+
+impl Drop for KeyPair {
+    fn drop(&mut self) {
+        // If no engine answers, the key ends with the session of this process.
+        if self.is_ephemeral
+            && let Err(failure) = self.delete_unless_gone()
+        {
+            failure.log("deleting an ephemeral key");
+        }
+    }
+}
+
+fn of_class(class: CK_OBJECT_CLASS) -> Template {
+    Template::default().with_number(CKA_CLASS, class)
+}
+
+fn find(session: CK_SESSION_HANDLE, wanted: &Template) -> InSession<Vec<CK_OBJECT_HANDLE>> {
+    MODULE.find_init(session, wanted)?;
+    let found = MODULE.find(session, usize::MAX)?;
+    MODULE.find_final(session).map(|()| found)
+}
+
+/// Attributes that the object lacks are empty.
+fn values<const COUNT: usize>(
+    session: CK_SESSION_HANDLE,
+    object: CK_OBJECT_HANDLE,
+    kinds: [CK_ATTRIBUTE_TYPE; COUNT],
+) -> InSession<[Vec<u8>; COUNT]> {
+    let mut answers = MODULE.attributes(session, object, &kinds)?.into_iter();
+    Ok(kinds.map(|_| match answers.next() {
+        Some(AttributeAnswer::Value(value)) => value,
+        _ => Vec::new(),
+    }))
+}
+
+/// Runs a step with a temporary object of this process.
+fn with_object<T>(
+    session: CK_SESSION_HANDLE,
+    template: &Template,
+    step: impl FnOnce(CK_OBJECT_HANDLE) -> InSession<T>,
+) -> InSession<T> {
+    let object = MODULE.create_object(session, template)?;
+    let outcome = step(object);
+    MODULE.destroy_object(session, object).and(outcome)
+}

@@ -1,0 +1,5 @@
+//! The core of PKCS#11, which has the connections, the login and the log of this process.
+
+use hsm_pkcs11_core::Module;
+
+pub(crate) static MODULE: Module = Module::named("hsm-ksp");

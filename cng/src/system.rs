@@ -1,0 +1,25 @@
+//! Where the settings and the credential are.
+
+#[cfg(unix)]
+mod unix;
+#[cfg(windows)]
+mod windows;
+
+#[cfg(unix)]
+pub use unix::use_credential;
+#[cfg(unix)]
+pub(crate) use unix::{credential, name_settings_file, settings_file, stay_loaded};
+#[cfg(windows)]
+pub(crate) use windows::{credential, settings_file, stay_loaded};
+use zeroize::Zeroizing;
+
+/// The name of the generic credential in Credential Manager.
+pub(crate) const CREDENTIAL: &str = "hsm-ksp";
+
+/// The credential of the account that the process runs as.
+#[derive(Clone)]
+pub(crate) struct Credential {
+    pub(crate) user: String,
+    /// The password, in the encoding of the tool that has stored it.
+    pub(crate) stored: Zeroizing<Vec<u8>>,
+}

@@ -1,0 +1,65 @@
+//! The registry, Credential Manager, and what regsvr32 calls.
+
+use std::panic::resume_unwind;
+use std::path::PathBuf;
+
+use keycore_windows::{
+    keep_library_loaded, machine_setting, register_provider, unregister_provider,
+};
+use windows_sys::Win32::Foundation::{NTE_FAIL, NTSTATUS};
+use windows_sys::core::HRESULT;
+
+use super::{CREDENTIAL, Credential};
+use crate::PROVIDER_NAME;
+use crate::failure::{Failure, Result, guard};
+
+/// The key below `HKEY_LOCAL_MACHINE`, and its value that names the file of settings. Environment
+/// variables are ignored: callers may run with more rights than whoever has set them.
+const KEY: &str = r"SOFTWARE\hsm-proxy\ksp";
+const VALUE: &str = "Settings";
+
+/// The DLL in System32, and in SysWOW64 for programs of 32 bits.
+const FILE: &str = "hsm_ksp.dll";
+
+pub(crate) fn settings_file() -> Result<PathBuf> {
+    let wrong = |what: String| {
+        Failure::of_settings(format!(r"the value {VALUE} of HKLM\{KEY} {what}: run register.ps1"))
+    };
+    let named = machine_setting(KEY, VALUE);
+    let file = PathBuf::from(named.map_err(|error| wrong(format!("can't be read ({error})")))?);
+    if file.is_absolute() { Ok(file) } else { Err(wrong("is not a whole path".to_owned())) }
+}
+
+pub(crate) fn credential() -> Result<Option<Credential>> {
+    // This thread may impersonate somebody, who must not choose the user of the whole process. A
+    // new thread has the process's own account.
+    let reader = std::thread::Builder::new().spawn(|| keycore_windows::credential(CREDENTIAL));
+    let found =
+        reader.and_then(|reader| reader.join().unwrap_or_else(|panic| resume_unwind(panic)));
+    let found = found.map_err(|error| {
+        Failure::of_settings(format!("can't read the credential {CREDENTIAL}: {error}"))
+    })?;
+    Ok(found.map(|found| Credential { user: found.user, stored: found.password }))
+}
+
+/// Windows may free the DLL with its last provider. Keys outlive that, and so should the login,
+/// which costs an engine a password hash.
+pub(crate) fn stay_loaded() {
+    keep_library_loaded();
+}
+
+#[allow(unsafe_code, reason = "regsvr32 finds it by this name")]
+#[unsafe(no_mangle)]
+extern "system" fn DllRegisterServer() -> HRESULT {
+    guard("DllRegisterServer", || register_provider(PROVIDER_NAME, FILE).map_err(refused))
+}
+
+#[allow(unsafe_code, reason = "regsvr32 finds it by this name")]
+#[unsafe(no_mangle)]
+extern "system" fn DllUnregisterServer() -> HRESULT {
+    guard("DllUnregisterServer", || unregister_provider(PROVIDER_NAME).map_err(refused))
+}
+
+fn refused(status: NTSTATUS) -> Failure {
+    Failure::new(NTE_FAIL, format!("Windows says {status:#010x}; this needs an administrator"))
+}

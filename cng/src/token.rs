@@ -1,0 +1,135 @@
+//! The way to the engines: settings, the login, and the sessions of PKCS#11 that calls run in.
+//!
+//! Nothing is read and no engine is asked until a key is needed: dialogs of Windows open every
+//! provider to list it.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Mutex;
+
+use cryptoki_sys::{
+    CK_FLAGS, CK_SESSION_HANDLE, CK_SLOT_ID, CKF_RW_SESSION, CKF_SERIAL_SESSION, CKR_PIN_INCORRECT,
+    CKR_USER_NOT_LOGGED_IN,
+};
+use hsm_pkcs11_core::OneUser;
+use windows_sys::Win32::Foundation::NTE_PERM;
+
+use crate::failure::{Failure, Result};
+use crate::lock::lock;
+use crate::login::{is_logged_in, log_in, no_credential};
+use crate::module::MODULE;
+use crate::system;
+
+/// `None` until the settings were read.
+static TOKEN: Mutex<Option<Token>> = Mutex::new(None);
+
+struct Token {
+    slot: CK_SLOT_ID,
+    /// The files that the login takes.
+    secrets: Vec<PathBuf>,
+    /// Sessions that no call uses. None is closed: that would end the login and ephemeral keys.
+    idle: Vec<CK_SESSION_HANDLE>,
+}
+
+impl Token {
+    fn open() -> Result<Self> {
+        let file = system::settings_file()?;
+        let has_credential = system::credential()?.is_some();
+        let OneUser { by_pin, by_file, tls_key } = MODULE.initialize_for_one_user(&file)?;
+        let (slot, secrets) = match by_file {
+            _ if has_credential => (by_pin, vec![tls_key]),
+            Some((slot, password_file)) => (slot, vec![tls_key, password_file]),
+            None => {
+                // The next call reads the settings again.
+                MODULE.finalize()?;
+                let instead = format!("add `user` and `password-file` to {}", file.display());
+                return Err(Failure::of_settings(format!("{}, or {instead}", no_credential())));
+            }
+        };
+        Ok(Self { slot, secrets, idle: Vec::new() })
+    }
+
+    /// Runs with the token locked. The first call reads the settings.
+    fn with<T>(run: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        match &mut *lock(&TOKEN) {
+            Some(token) => run(token),
+            none => run(none.insert(Self::open()?)),
+        }
+    }
+}
+
+/// Refuses a caller that may not read the files of the login. The process stays logged in, but its
+/// threads may act for others: LSASS opens keys for every user of the machine.
+pub(crate) fn check_caller() -> Result<()> {
+    for path in Token::with(|token| Ok(token.secrets.clone()))? {
+        File::open(&path).map_err(|error| {
+            let reason = format!("the calling account can't read {}: {error}", path.display());
+            match error.kind() {
+                ErrorKind::PermissionDenied => Failure::new(NTE_PERM, reason),
+                _ => Failure::of_settings(reason),
+            }
+        })?;
+    }
+    Ok(())
+}
+
+/// Runs one step in a session that is logged in. The step is repeated if the engines have refused
+/// the password of an earlier login, because Credential Manager may have the new one.
+pub(crate) fn in_session<T>(
+    step: impl Fn(CK_SESSION_HANDLE) -> hsm_pkcs11_core::Result<T>,
+) -> Result<T> {
+    let session = BorrowedSession::take()?;
+    let was_logged_in = is_logged_in(session.0)?;
+    if !was_logged_in {
+        log_in(session.0)?;
+    }
+    match step(session.0) {
+        Err(fault)
+            if matches!(fault.code, CKR_PIN_INCORRECT | CKR_USER_NOT_LOGGED_IN)
+                && was_logged_in
+                && !is_logged_in(session.0)? =>
+        {
+            MODULE.cancel(session.0, CK_FLAGS::MAX)?;
+            log_in(session.0)?;
+            Ok(step(session.0)?)
+        }
+        outcome => Ok(outcome?),
+    }
+}
+
+/// Starts anew with the settings in this file. Keys that are open can't be used any more.
+#[cfg(unix)]
+pub fn use_settings(file: &std::path::Path) {
+    system::name_settings_file(file);
+    let mut token = lock(&TOKEN);
+    if token.take().is_some() {
+        // It fails only if it is not initialized.
+        let _ = MODULE.finalize();
+    }
+}
+
+/// A session that one call has for itself.
+struct BorrowedSession(CK_SESSION_HANDLE);
+
+impl BorrowedSession {
+    fn take() -> Result<Self> {
+        Token::with(|token| {
+            Ok(Self(match token.idle.pop() {
+                Some(session) => session,
+                None => MODULE.open_session(token.slot, CKF_SERIAL_SESSION | CKF_RW_SESSION)?,
+            }))
+        })
+    }
+}
+
+impl Drop for BorrowedSession {
+    fn drop(&mut self) {
+        // A step that has failed may have left an operation or a search.
+        if MODULE.cancel(self.0, CK_FLAGS::MAX).is_ok()
+            && let Some(token) = &mut *lock(&TOKEN)
+        {
+            token.idle.push(self.0);
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! Calls the provider's table as ncrypt.dll does.
+
+#![allow(unsafe_code, reason = "the table is C")]
+
+use core::ffi::c_void;
+use core::ptr::{null, null_mut};
+
+use windows_sys::Win32::Foundation::{NTE_BUFFER_TOO_SMALL, NTE_NO_MORE_ITEMS};
+use windows_sys::Win32::Security::Cryptography::{
+    BCRYPT_OAEP_PADDING_INFO, BCRYPT_PAD_OAEP, BCRYPT_PAD_PKCS1, BCRYPT_PAD_PSS,
+    BCRYPT_PKCS1_PADDING_INFO, BCRYPT_PSS_PADDING_INFO, NCRYPT_KEY_STORAGE_FUNCTION_TABLE,
+};
+
+/// The error is the status.
+pub(crate) type Outcome<T> = Result<T, i32>;
+
+/// Calls a function of the table.
+macro_rules! call {
+    ($function:ident($($argument:expr),*)) => {{
+        let function = $crate::caller::table().$function.unwrap();
+        // SAFETY: tests pass null, or what ncrypt.h asks for.
+        match unsafe { function($($argument),*) } {
+            0 => Ok(()),
+            status => Err(status),
+        }
+    }};
+}
+pub(crate) use call;
+
+pub(crate) fn table() -> &'static NCRYPT_KEY_STORAGE_FUNCTION_TABLE {
+    let (name, mut table) = (wide(hsm_ksp::PROVIDER_NAME), null_mut());
+    // SAFETY: the table is static.
+    unsafe {
+        assert_eq!(hsm_ksp::GetKeyStorageInterface(name.as_ptr(), &raw mut table, 0), 0);
+        &*table
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Provider(pub(crate) usize);
+
+/// The handles of its provider, and its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Key(pub(crate) usize, pub(crate) usize);
+
+#[derive(Clone, Copy)]
+pub(crate) enum Padding<'a> {
+    None,
+    Pkcs1(Option<&'a str>),
+    Pss(&'a str, u32),
+    Oaep(&'a str, &'a [u8]),
+}
+
+impl Provider {
+    pub(crate) fn open() -> Self {
+        let (name, mut handle) = (wide(hsm_ksp::PROVIDER_NAME), 0);
+        call!(OpenProvider(&raw mut handle, name.as_ptr(), 0)).unwrap();
+        Self(handle)
+    }
+
+    pub(crate) fn free(self) -> Outcome<()> {
+        call!(FreeProvider(self.0))
+    }
+
+    pub(crate) fn get(self, name: &str) -> Outcome<Vec<u8>> {
+        let name = wide(name);
+        fetch(|to, room, length| {
+            call!(GetProviderProperty(self.0, name.as_ptr(), to, room, length, 0))
+        })
+    }
+
+    pub(crate) fn set(self, name: &str, value: &[u8]) -> Outcome<()> {
+        call!(SetProviderProperty(self.0, wide(name).as_ptr(), value.as_ptr(), size(value), 0))
+    }
+
+    pub(crate) fn supports(self, algorithm: &str) -> Outcome<()> {
+        call!(IsAlgSupported(self.0, wide(algorithm).as_ptr(), 0))
+    }
+
+    /// Name, class and operations of each.
+    pub(crate) fn algorithms(self, operations: u32) -> Vec<(String, u32, u32)> {
+        let (mut count, mut list) = (0, null_mut());
+        call!(EnumAlgorithms(self.0, operations, &raw mut count, &raw mut list, 0)).unwrap();
+        // SAFETY: the list has `count` entries.
+        let all = unsafe { core::slice::from_raw_parts(list, count as usize) };
+        let all = all.iter().map(|it| (read(it.pszName), it.dwClass, it.dwAlgOperations)).collect();
+        call!(FreeBuffer(list.cast())).unwrap();
+        all
+    }
+
+    /// Name, algorithm and legacy key spec of each, sorted.
+    pub(crate) fn keys(self, flags: u32) -> Outcome<Vec<(String, String, u32)>> {
+        let (mut all, mut state) = (Vec::new(), null_mut());
+        while all.len() < 1000 {
+            let mut key = null_mut();
+            match call!(EnumKeys(self.0, null(), &raw mut key, &raw mut state, flags)) {
+                Err(NTE_NO_MORE_ITEMS) => break,
+                other => other?,
+            }
+            // SAFETY: the call has succeeded.
+            let named = unsafe { *key };
+            all.push((read(named.pszName), read(named.pszAlgid), named.dwLegacyKeySpec));
+            call!(FreeBuffer(key.cast()))?;
+        }
+        call!(FreeBuffer(state))?;
+        all.sort();
+        Ok(all)
+    }
+
+    pub(crate) fn key(self, name: &str) -> Outcome<Key> {
+        self.key_with(name, 0, 0)
+    }
+
+    pub(crate) fn key_with(self, name: &str, spec: u32, flags: u32) -> Outcome<Key> {
+        let mut key = 0;
+        call!(OpenKey(self.0, &raw mut key, wide(name).as_ptr(), spec, flags))?;
+        Ok(Key(self.0, key))
+    }
+
+    pub(crate) fn create(self, algorithm: &str, name: Option<&str>, flags: u32) -> Outcome<Key> {
+        let (algorithm, name, mut key) = (wide(algorithm), name.map(wide), 0);
+        let name = name.as_ref().map_or(null(), Vec::as_ptr);
+        call!(CreatePersistedKey(self.0, &raw mut key, algorithm.as_ptr(), name, 0, flags))?;
+        Ok(Key(self.0, key))
+    }
+}
+
+impl Key {
+    pub(crate) fn finalize(self) -> Outcome<Self> {
+        call!(FinalizeKey(self.0, self.1, 0)).map(|()| self)
+    }
+
+    pub(crate) fn delete(self) -> Outcome<()> {
+        call!(DeleteKey(self.0, self.1, 0))
+    }
+
+    pub(crate) fn free(self) -> Outcome<()> {
+        call!(FreeKey(self.0, self.1))
+    }
+
+    pub(crate) fn get(self, name: &str, flags: u32) -> Outcome<Vec<u8>> {
+        let name = wide(name);
+        fetch(|to, room, length| {
+            call!(GetKeyProperty(self.0, self.1, name.as_ptr(), to, room, length, flags))
+        })
+    }
+
+    pub(crate) fn set(self, name: &str, value: &[u8], flags: u32) -> Outcome<()> {
+        call!(SetKeyProperty(
+            self.0,
+            self.1,
+            wide(name).as_ptr(),
+            value.as_ptr(),
+            size(value),
+            flags
+        ))
+    }
+
+    pub(crate) fn export(self, blob: &str) -> Outcome<Vec<u8>> {
+        let blob = wide(blob);
+        fetch(|to, room, length| {
+            call!(ExportKey(self.0, self.1, 0, blob.as_ptr(), null(), to, room, length, 0))
+        })
+    }
+
+    pub(crate) fn public(self) -> Vec<u8> {
+        self.export("PUBLICBLOB").unwrap()
+    }
+
+    pub(crate) fn sign(self, padding: Padding<'_>, digest: &[u8]) -> Outcome<Vec<u8>> {
+        padding.with(|info, flags| self.sign_with(info, flags, digest))
+    }
+
+    pub(crate) fn sign_with(
+        self,
+        info: *const c_void,
+        flags: u32,
+        digest: &[u8],
+    ) -> Outcome<Vec<u8>> {
+        let (from, bytes) = (digest.as_ptr(), size(digest));
+        fetch(|to, room, length| {
+            call!(SignHash(self.0, self.1, info, from, bytes, to, room, length, flags))
+        })
+    }
+
+    pub(crate) fn verify(self, padding: Padding<'_>, digest: &[u8], by: &[u8]) -> Outcome<()> {
+        let (from, bytes) = (digest.as_ptr(), size(digest));
+        padding.with(|info, flags| {
+            call!(VerifySignature(self.0, self.1, info, from, bytes, by.as_ptr(), size(by), flags))
+        })
+    }
+
+    pub(crate) fn encrypt(self, padding: Padding<'_>, input: &[u8]) -> Outcome<Vec<u8>> {
+        let (from, bytes) = (input.as_ptr(), size(input));
+        padding.with(|info, flags| {
+            fetch(|to, room, length| {
+                call!(Encrypt(self.0, self.1, from, bytes, info, to, room, length, flags))
+            })
+        })
+    }
+
+    pub(crate) fn decrypt(self, padding: Padding<'_>, input: &[u8]) -> Outcome<Vec<u8>> {
+        let (from, bytes, mut length) = (input.as_ptr(), size(input), 0);
+        padding.with(|info, flags| {
+            call!(Decrypt(
+                self.0,
+                self.1,
+                from,
+                bytes,
+                info,
+                null_mut(),
+                0,
+                &raw mut length,
+                flags
+            ))?;
+            let (mut plain, room) = (vec![0; length as usize], length);
+            let to = plain.as_mut_ptr();
+            call!(Decrypt(self.0, self.1, from, bytes, info, to, room, &raw mut length, flags))?;
+            plain.truncate(length as usize);
+            Ok(plain)
+        })
+    }
+}
+
+impl Padding<'_> {
+    fn with<T>(self, run: impl FnOnce(*const c_void, u32) -> T) -> T {
+        match self {
+            Self::None => run(null(), 0),
+            Self::Pkcs1(hash) => {
+                let hash = hash.map(wide);
+                let info = BCRYPT_PKCS1_PADDING_INFO {
+                    pszAlgId: hash.as_ref().map_or(null(), Vec::as_ptr),
+                };
+                run((&raw const info).cast(), BCRYPT_PAD_PKCS1)
+            }
+            Self::Pss(hash, salt) => {
+                let hash = wide(hash);
+                let info = BCRYPT_PSS_PADDING_INFO { pszAlgId: hash.as_ptr(), cbSalt: salt };
+                run((&raw const info).cast(), BCRYPT_PAD_PSS)
+            }
+            Self::Oaep(hash, label) => {
+                let hash = wide(hash);
+                let info = BCRYPT_OAEP_PADDING_INFO {
+                    pszAlgId: hash.as_ptr(),
+                    pbLabel: label.as_ptr().cast_mut(),
+                    cbLabel: size(label),
+                };
+                run((&raw const info).cast(), BCRYPT_PAD_OAEP)
+            }
+        }
+    }
+}
+
+/// Asks for the length, then with one byte too few, then with enough. Nothing may be written
+/// behind the room.
+fn fetch(ask: impl Fn(*mut u8, u32, *mut u32) -> Outcome<()>) -> Outcome<Vec<u8>> {
+    const UNTOUCHED: u8 = 0xa5;
+    let mut length = 0;
+    ask(null_mut(), 0, &raw mut length)?;
+    let (needed, mut buffer) = (length, vec![UNTOUCHED; length as usize + 1]);
+    if needed > 0 {
+        assert_eq!(
+            ask(buffer.as_mut_ptr(), needed - 1, &raw mut length),
+            Err(NTE_BUFFER_TOO_SMALL)
+        );
+        assert!(length == needed && buffer.iter().all(|byte| *byte == UNTOUCHED));
+    }
+    ask(buffer.as_mut_ptr(), needed, &raw mut length)?;
+    assert_eq!((length, buffer.pop()), (needed, Some(UNTOUCHED)));
+    Ok(buffer)
+}
+
+pub(crate) fn wide(text: &str) -> Vec<u16> {
+    text.encode_utf16().chain([0]).collect()
+}
+
+/// A text as the value of a property.
+pub(crate) fn text(text: &str) -> Vec<u8> {
+    wide(text).into_iter().flat_map(u16::to_le_bytes).collect()
+}
+
+/// A DWORD as the value of a property.
+pub(crate) fn number(number: u32) -> Vec<u8> {
+    number.to_le_bytes().to_vec()
+}
+
+fn read(text: *const u16) -> String {
+    // SAFETY: the provider's texts end with a zero.
+    let units = (0..).map(|at| unsafe { text.add(at).read() }).take_while(|unit| *unit != 0);
+    String::from_utf16(&units.collect::<Vec<_>>()).unwrap()
+}
+
+fn size(bytes: &[u8]) -> u32 {
+    bytes.len().try_into().unwrap()
+}

@@ -1,0 +1,164 @@
+//! Who may read or change a file, by its access control list.
+
+use core::ffi::c_void;
+use core::ptr::null_mut;
+use std::fs::File;
+use std::io;
+use std::os::windows::io::AsRawHandle;
+
+use windows_sys::Win32::Foundation::{
+    ERROR_SUCCESS, GENERIC_ALL, GENERIC_READ, GENERIC_WRITE, LocalFree,
+};
+use windows_sys::Win32::Security::Authorization::{
+    ConvertSidToStringSidW, GetSecurityInfo, SE_FILE_OBJECT,
+};
+use windows_sys::Win32::Security::{
+    ACCESS_ALLOWED_ACE, ACE_HEADER, ACL, DACL_SECURITY_INFORMATION, GetAce, INHERIT_ONLY_ACE,
+};
+use windows_sys::Win32::Storage::FileSystem::{
+    FILE_APPEND_DATA, FILE_READ_DATA, FILE_WRITE_DATA, WRITE_DAC, WRITE_OWNER,
+};
+use windows_sys::Win32::System::SystemServices::{
+    ACCESS_ALLOWED_ACE_TYPE, ACCESS_ALLOWED_CALLBACK_ACE_TYPE,
+};
+
+use crate::wide;
+
+/// Built-in groups that Windows puts accounts into by itself, by their well-known SIDs.
+const BROAD: [(&str, &str); 17] = [
+    ("S-1-1-0", "Everyone"),
+    ("S-1-2-0", "LOCAL"),
+    ("S-1-2-1", "CONSOLE LOGON"),
+    ("S-1-5-2", "NETWORK"),
+    ("S-1-5-3", "BATCH"),
+    ("S-1-5-4", "INTERACTIVE"),
+    ("S-1-5-6", "SERVICE"),
+    ("S-1-5-7", "ANONYMOUS LOGON"),
+    ("S-1-5-11", "Authenticated Users"),
+    ("S-1-5-13", "TERMINAL SERVER USER"),
+    ("S-1-5-14", "REMOTE INTERACTIVE LOGON"),
+    ("S-1-5-15", "This Organization"),
+    ("S-1-5-32-545", "Users"),
+    ("S-1-5-32-546", "Guests"),
+    ("S-1-5-80-0", "ALL SERVICES"),
+    ("S-1-5-113", "Local account"),
+    ("S-1-18-1", "Authentication authority asserted identity"),
+];
+
+/// The same of a domain, by the end of their SIDs.
+const BROAD_IN_DOMAINS: [(&str, &str); 3] =
+    [("-513", "Domain Users"), ("-514", "Domain Guests"), ("-515", "Domain Computers")];
+
+/// What somebody may do with a file.
+#[derive(Debug, Clone, Copy)]
+pub enum Right {
+    /// Read its content.
+    Read,
+    /// Change its content.
+    Write,
+}
+
+impl Right {
+    /// The bits that give this right, or let their holder take it.
+    fn mask(self) -> u32 {
+        let own = match self {
+            Self::Read => GENERIC_READ | FILE_READ_DATA,
+            Self::Write => GENERIC_WRITE | FILE_WRITE_DATA | FILE_APPEND_DATA,
+        };
+        own | GENERIC_ALL | WRITE_DAC | WRITE_OWNER
+    }
+}
+
+/// Returns a group like Everyone or Users to which the file grants a right. Entries that deny and
+/// conditions are not weighed, so a doubtful list counts as open.
+///
+/// # Errors
+///
+/// Those of reading the list.
+pub fn broad_group_with(right: Right, file: &File) -> io::Result<Option<&'static str>> {
+    let (mut list, mut descriptor): (*mut ACL, _) = (null_mut(), null_mut());
+    // SAFETY: the handle is open, and the parts that are not asked for may be null.
+    let status = unsafe {
+        GetSecurityInfo(
+            file.as_raw_handle(),
+            SE_FILE_OBJECT,
+            DACL_SECURITY_INFORMATION,
+            null_mut(),
+            null_mut(),
+            &raw mut list,
+            null_mut(),
+            &raw mut descriptor,
+        )
+    };
+    if status != ERROR_SUCCESS {
+        return Err(io::Error::from_raw_os_error(status.cast_signed()));
+    }
+    let _descriptor = Local(descriptor);
+    // Without a list, as on FAT, everybody may do everything.
+    if list.is_null() {
+        return Ok(Some("Everyone"));
+    }
+    // SAFETY: the list is a part of the descriptor, which is freed at the end.
+    for at in 0..unsafe { (*list).AceCount } {
+        // SAFETY: the same.
+        let holder = unsafe { holder_of(right, list, at) }?;
+        if let Some(group) = holder.as_deref().and_then(broad_group) {
+            return Ok(Some(group));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the SID of an entry, if that grants the right.
+///
+/// # Safety
+///
+/// `list` is a valid access control list.
+unsafe fn holder_of(right: Right, list: *const ACL, at: u16) -> io::Result<Option<String>> {
+    let mut entry = null_mut();
+    // SAFETY: the list is valid, and GetAce checks the index.
+    if unsafe { GetAce(list, at.into(), &raw mut entry) } == 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: every entry begins with a header.
+    let header = unsafe { entry.cast::<ACE_HEADER>().read() };
+    let grants = matches!(
+        u32::from(header.AceType),
+        ACCESS_ALLOWED_ACE_TYPE | ACCESS_ALLOWED_CALLBACK_ACE_TYPE
+    );
+    if !grants || u32::from(header.AceFlags) & INHERIT_ONLY_ACE != 0 {
+        return Ok(None);
+    }
+    let entry = entry.cast::<ACCESS_ALLOWED_ACE>();
+    // SAFETY: entries of both types have a mask and then a SID.
+    let (mask, sid) = unsafe { ((*entry).Mask, &raw mut (*entry).SidStart) };
+    if mask & right.mask() == 0 {
+        return Ok(None);
+    }
+    let mut text = null_mut();
+    // SAFETY: the SID lies in the entry.
+    if unsafe { ConvertSidToStringSidW(sid.cast(), &raw mut text) } == 0 {
+        return Err(io::Error::last_os_error());
+    }
+    let _text = Local(text.cast());
+    // SAFETY: the call has succeeded, so this is a text.
+    Ok(Some(unsafe { wide::read(text) }))
+}
+
+fn broad_group(sid: &str) -> Option<&'static str> {
+    let of_domain = || {
+        let rest = sid.strip_prefix("S-1-5-21-")?;
+        BROAD_IN_DOMAINS.iter().find(|(end, _)| rest.ends_with(end))
+    };
+    BROAD.iter().find(|(known, _)| *known == sid).or_else(of_domain).map(|(_, name)| *name)
+}
+
+/// Memory that Windows has allocated by `LocalAlloc`.
+struct Local(*mut c_void);
+
+impl Drop for Local {
+    fn drop(&mut self) {
+        // SAFETY: nothing else frees it.
+        unsafe { LocalFree(self.0) };
+    }
+}

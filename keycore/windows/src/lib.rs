@@ -1,0 +1,19 @@
+//! The calls of Windows that clients of the engines need, as safe functions. On other systems this
+//! crate is empty.
+
+#![cfg(windows)]
+#![allow(unsafe_code, reason = "this crate exists to keep it out of the others")]
+#![deny(missing_docs)]
+
+mod access;
+mod credential;
+mod event_log;
+mod provider;
+mod registry;
+mod wide;
+
+pub use access::{Right, broad_group_with};
+pub use credential::{Credential, credential};
+pub use event_log::{Severity, report_event};
+pub use provider::{keep_library_loaded, register_provider, unregister_provider};
+pub use registry::machine_setting;

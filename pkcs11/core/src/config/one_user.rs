@@ -1,0 +1,183 @@
+//! Settings of a library that has one user and no slots: the key storage provider of Windows.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use cryptoki_sys::CK_SLOT_ID;
+use keycore_client::{EngineAddress, TlsName};
+use keycore_wire::UserName;
+use serde::Deserialize;
+
+use super::{Config, SlotConfig, Way, invalid, load, missing, unreadable, value};
+use crate::fault::Result;
+use crate::log::{Destination, Level};
+
+/// The ways in which a library with one user logs in.
+#[derive(Debug, PartialEq, Eq)]
+pub struct OneUser {
+    /// The slot that takes a user's name and PIN.
+    pub by_pin: CK_SLOT_ID,
+    /// The slot that logs in by itself, and its password file, if the settings name a user.
+    pub by_file: Option<(CK_SLOT_ID, PathBuf)>,
+    /// The key of the client certificate, which both need.
+    pub tls_key: PathBuf,
+}
+
+/// The keys of its file. Those of [`Config`] mean the same here.
+#[derive(Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+struct Settings {
+    #[serde(deserialize_with = "value::engines")]
+    engines: Vec<EngineAddress>,
+    tls_ca: Option<PathBuf>,
+    tls_certificate: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
+    #[serde(deserialize_with = "value::tls_name")]
+    tls_name: Option<TlsName>,
+    #[serde(deserialize_with = "value::timeout")]
+    timeout: Duration,
+    log: Destination,
+    log_level: Level,
+    user: Option<UserName>,
+    password_file: Option<PathBuf>,
+    shared_keys: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        let Config { timeout, log, log_level, .. } = Config::default();
+        Self {
+            engines: Vec::new(),
+            tls_ca: None,
+            tls_certificate: None,
+            tls_key: None,
+            tls_name: None,
+            timeout,
+            log,
+            log_level,
+            user: None,
+            password_file: None,
+            // Programs open a key, or else make it. Another user could share one of that name.
+            shared_keys: false,
+        }
+    }
+}
+
+impl Settings {
+    /// Checks what no single key tells.
+    fn check(&self) -> core::result::Result<(), String> {
+        if let Some(local) = self.engines.iter().find(|it| matches!(it, EngineAddress::Unix(_))) {
+            return Err(format!(
+                "`engines` has {:?}: write \"tcp://name:port\"",
+                local.to_string()
+            ));
+        }
+        let lacking = [
+            (self.engines.is_empty(), "engines = [\"tcp://name:port\"]"),
+            (self.tls_ca.is_none(), "tls-ca = '…', the file with the cluster's trust anchor"),
+            (self.tls_certificate.is_none(), "tls-certificate = '…', that of this machine"),
+            (self.tls_key.is_none(), "tls-key = '…', the key of `tls-certificate`"),
+            (self.user.is_some() && self.password_file.is_none(), "password-file = '…' for `user`"),
+            (
+                self.user.is_none() && self.password_file.is_some(),
+                "user = \"…\" for `password-file`",
+            ),
+        ];
+        if let Some((_, line)) = lacking.iter().find(|(is_lacking, _)| *is_lacking) {
+            return Err(format!("add {line}"));
+        }
+        // In "C:\temp\new", TOML reads a tab and a newline.
+        let paths = [&self.tls_ca, &self.tls_certificate, &self.tls_key, &self.password_file];
+        let mut paths = paths.into_iter().flatten().map(|path| path.to_string_lossy());
+        match paths.find(|path| path.contains(char::is_control)) {
+            Some(path) => Err(format!("{path:?}: {}", super::mistake::BACKSLASHES)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Reads the file. Relative paths begin at its directory.
+pub(crate) fn read(path: &Path) -> Result<(Config, OneUser)> {
+    let given: Settings = load(path)?.ok_or_else(|| unreadable(path, &missing()))?;
+    given.check().map_err(|what| invalid(format!("{}: {what}", path.display())))?;
+    let beside = |file: Option<PathBuf>| Some(path.parent()?.join(file?));
+    let by_pin = SlotConfig { shared_keys: given.shared_keys, ..SlotConfig::default() };
+    let (tls_key, password_file) = (beside(given.tls_key), beside(given.password_file));
+    let logins = OneUser {
+        by_pin: 0,
+        by_file: password_file.clone().map(|file| (1, file)),
+        tls_key: tls_key.clone().unwrap_or_default(),
+    };
+    let by_file = password_file.map(|file| SlotConfig {
+        user: given.user,
+        login: Way::File,
+        password_file: Some(file),
+        ..by_pin.clone()
+    });
+    let config = Config {
+        engines: given.engines,
+        tls_ca: beside(given.tls_ca),
+        tls_certificate: beside(given.tls_certificate),
+        tls_key,
+        tls_name: given.tls_name,
+        timeout: given.timeout,
+        log: given.log,
+        log_level: given.log_level,
+        slots: [by_pin].into_iter().chain(by_file).collect(),
+        ..Config::default()
+    };
+    Ok((config, logins))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEAST: &str = "engines = ['tcp://hsm.example']\ntls-ca = 'ca.pem'\n\
+                         tls-certificate = '/a/machine.pem'\ntls-key = 'machine.key'\n";
+
+    fn read_bytes(directory: &Path, content: &[u8]) -> Result<Config> {
+        let path = directory.join("ksp.toml");
+        std::fs::write(&path, content).unwrap();
+        read(&path).map(|(config, _)| config)
+    }
+
+    #[test]
+    fn files_are_beside_the_settings_however_notepad_has_saved_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        let text = format!("{LEAST}user = 'ca'\npassword-file = 'password'\nshared-keys = true");
+        let config = read_bytes(directory, text.as_bytes()).unwrap();
+        assert_eq!(config.tls_ca, Some(directory.join("ca.pem")));
+        assert_eq!(config.tls_certificate, Some("/a/machine.pem".into()));
+        assert_eq!(config.slots[1].password_file, Some(directory.join("password")));
+        let slots: Vec<_> = config.slots.iter().map(|it| (it.login, it.shared_keys)).collect();
+        assert_eq!(slots, [(Way::Pin, true), (Way::File, true)]);
+
+        let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let wide: Vec<_> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for saved in [windows.as_bytes(), &wide] {
+            assert_eq!(read_bytes(directory, saved).unwrap(), config);
+        }
+        let least = read_bytes(directory, LEAST.as_bytes()).unwrap();
+        assert_eq!(least.slots, [SlotConfig { shared_keys: false, ..SlotConfig::default() }]);
+    }
+
+    #[test]
+    fn a_mistake_is_named_with_what_to_write() {
+        let directory = tempfile::tempdir().unwrap();
+        for (text, expected) in [
+            (String::new(), "ksp.toml: add engines = [\"tcp://name:port\"]"),
+            (LEAST.replace("tcp://", ""), "`engines` has \"hsm.example\": write \"tcp://"),
+            (LEAST.replace("tls-key", "#"), "add tls-key"),
+            (format!("{LEAST}user = 'ca'"), "add password-file"),
+            (format!("{LEAST}password-file = 'a'"), "add user"),
+            (format!("{LEAST}pasword-file = 'a'"), "line 5: unknown key `pasword-file`; did you"),
+            (LEAST.replace("'ca.pem'", r#""C:\Program Files\ca.pem""#), "line 2: a path with"),
+            (LEAST.replace("'ca.pem'", r#""C:\temp\new.pem""#), "in single quotes"),
+        ] {
+            let reason = read_bytes(directory.path(), text.as_bytes()).unwrap_err().reason;
+            assert!(reason.contains(expected), "{reason}");
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! The log, users and files on Unix.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::net::UnixDatagram;
+use std::path::Path;
+
+use crate::log::{Destination, Level};
+
+/// What settings call the system's log.
+pub(crate) const SYSTEM_LOG: &str = "syslog";
+
+pub(crate) const DEFAULT_LOG: Destination = Destination::StandardError;
+
+/// The socket of the system's log, see syslog(3).
+const SYSLOG: &str = "/dev/log";
+
+/// Sends a line to the system's log. If that is overloaded, the line is lost.
+pub(crate) fn to_system_log(library: &str, level: Level, text: &str) -> io::Result<()> {
+    // The severity (RFC 5424, section 6.2.1), with the facility "user".
+    let priority = 8 + match level {
+        Level::Off | Level::Error => 3,
+        Level::Warn => 4,
+        Level::Info => 6,
+        Level::Debug => 7,
+    };
+    let line = format!("<{priority}>{library}[{}]: {text}", std::process::id());
+    let socket = UnixDatagram::unbound()?;
+    socket.set_nonblocking(true)?;
+    socket.send_to(line.as_bytes(), SYSLOG).map(drop)
+}
+
+/// Writes without the lock of standard error, which another thread may have had at a fork.
+pub(crate) fn to_standard_error(line: &str) -> io::Result<()> {
+    Ok(rustix::io::write(io::stderr(), line.as_bytes()).map(drop)?)
+}
+
+pub(crate) fn open_log(path: &Path) -> io::Result<File> {
+    File::options().append(true).create(true).mode(0o600).open(path)
+}
+
+/// The uid that engines on this machine know this process by.
+pub(crate) fn uid() -> Option<u32> {
+    Some(rustix::process::geteuid().as_raw())
+}
+
+/// If every user may write to the file, returns what to do about it.
+pub(crate) fn remedy_if_world_writable(file: &File, path: &Path) -> io::Result<Option<String>> {
+    let metadata = file.metadata()?;
+    // Everybody writes to /dev/null, which stands for no settings.
+    let is_open = metadata.is_file() && metadata.mode() & 0o002 != 0;
+    Ok(is_open.then(|| format!("chmod o-w {}", path.display())))
+}
