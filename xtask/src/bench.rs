@@ -232,6 +232,9 @@ impl Bench {
         if self.work == Work::Machines {
             tools::for_hosts()?;
         }
+        if matches!(self.work, Work::Pkcs11 | Work::All) {
+            tools::program("softhsm2-util", "softhsm2")?;
+        }
         let workspace = Workspace::find()?;
         let programs = match &self.programs {
             Some(directory) => directory.clone(),
