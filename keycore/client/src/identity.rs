@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use keycore_files::FileStamp;
 use keycore_wire::{
     Login, PeerLogin, Refusal, RefusalCode, Resume, Secret, SessionGrant, SessionToken, UserName,
 };
 use subtle::ConstantTimeEq;
 
 use crate::endpoint::Endpoint;
-use crate::system::FileVersion;
 
 mod password_file;
 #[cfg(test)]
@@ -48,7 +48,7 @@ pub struct Identity {
 /// A password, and the version of the file that it was read from.
 pub struct KnownPassword {
     password: Secret,
-    version: Option<FileVersion>,
+    version: Option<FileStamp>,
 }
 
 impl KnownPassword {
@@ -62,7 +62,7 @@ impl KnownPassword {
 struct State {
     password: Option<Secret>,
     by_peer: bool,
-    stamp: Option<FileVersion>,
+    stamp: Option<FileStamp>,
     token: Option<Token>,
     /// Whether the session began here.
     is_own: bool,
@@ -355,9 +355,9 @@ impl Identity {
     /// Reads the password file again if it has changed. If the file is gone, the password stays.
     fn read_again(&self, state: &mut State) -> Result<(), IdentityError> {
         let Some(path) = &self.file else { return Ok(()) };
-        match path.metadata().map(|metadata| FileVersion::of(&metadata)) {
-            Ok(stamp) if Some(stamp) == state.stamp => Ok(()),
-            Err(_) if state.password.is_some() => Ok(()),
+        match FileStamp::of(path) {
+            Some(stamp) if Some(stamp) == state.stamp => Ok(()),
+            None if state.password.is_some() => Ok(()),
             _ => {
                 let (password, stamp) = password_file::read(path)?;
                 state.password = Some(password);

@@ -13,7 +13,7 @@ use windows as this;
 #[cfg(feature = "pool")]
 pub(crate) use this::{AsyncLocalStream, connect_local_async};
 pub(crate) use this::{
-    FileVersion, LocalStream, Socket, connect_local, local_socket, open_to_read, other_readers,
+    LocalStream, Socket, connect_local, local_socket, open_to_read, other_readers,
 };
 
 /// Why others can read a file that has a secret.

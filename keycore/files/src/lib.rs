@@ -5,7 +5,8 @@
 //! UTF-16, with CR LF, without the last newline. Each function takes the bytes of a file and
 //! returns the same as for a clean file, or an error that names what was found instead. None of
 //! them opens a file: the caller is responsible for limits, permissions and paths.
-//! [`rename_to_new`] and [`raise_open_files`] are for the programs' own files.
+//! [`rename_to_new`] and [`raise_open_files`] are for the programs' own files. [`FileStamp`] tells
+//! when a file has to be read again.
 
 mod foreign;
 #[cfg(unix)]
@@ -15,6 +16,7 @@ mod open_files;
 mod password;
 mod pem;
 mod settings;
+mod stamp;
 mod text;
 
 pub use foreign::Foreign;
@@ -28,4 +30,5 @@ pub use settings::{
     InvalidDuration, UnknownLogLevel, correction, duration, duration_text, key_on_line, log_filter,
     nearest, typed_as, unknown_key, whole_number,
 };
+pub use stamp::FileStamp;
 pub use text::{NotText, line, text, utf8};

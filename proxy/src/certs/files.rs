@@ -2,11 +2,10 @@
 //! read from their files.
 
 use std::collections::HashMap;
-use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use keycore_files::FileStamp;
 use keycore_wire::SpkiSha256;
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::CertifiedKey;
@@ -62,36 +61,6 @@ pub(crate) enum HostCertificateError {
     Expired(PathBuf, OffsetDateTime),
     #[error("{}: {source}", .path.display())]
     Unproven { path: PathBuf, source: ProofError },
-}
-
-/// Identifies the state of a file. Another file under the same name has another stamp, and so has
-/// the same file with other content.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct FileStamp {
-    device: u64,
-    inode: u64,
-    size: u64,
-    modified: (i64, i64),
-    changed: (i64, i64),
-}
-
-impl FileStamp {
-    /// The state of the file at this path; `None` if there is none.
-    pub(crate) fn of(path: &Path) -> Option<Self> {
-        Some(Self::from(&std::fs::metadata(path).ok()?))
-    }
-}
-
-impl From<&Metadata> for FileStamp {
-    fn from(metadata: &Metadata) -> Self {
-        Self {
-            device: metadata.dev(),
-            inode: metadata.ino(),
-            size: metadata.size(),
-            modified: (metadata.mtime(), metadata.mtime_nsec()),
-            changed: (metadata.ctime(), metadata.ctime_nsec()),
-        }
-    }
 }
 
 impl CertificateFiles {

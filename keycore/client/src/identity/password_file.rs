@@ -3,10 +3,11 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use keycore_files::FileStamp;
 use keycore_wire::Secret;
 use zeroize::Zeroizing;
 
-use crate::system::{Exposure, FileVersion, open_to_read, other_readers};
+use crate::system::{Exposure, open_to_read, other_readers};
 
 /// Longest password, with its newline, in bytes.
 const LONGEST: usize = 1024;
@@ -94,7 +95,7 @@ pub fn read_password(source: impl Read) -> io::Result<Option<Secret>> {
 }
 
 /// Reads the password and the version of the file. All checks are made on the opened file.
-pub(super) fn read(path: &Path) -> Result<(Secret, FileVersion), IdentityError> {
+pub(super) fn read(path: &Path) -> Result<(Secret, FileStamp), IdentityError> {
     let unreadable = |source| IdentityError::Unreadable { path: path.to_owned(), source };
     let file = open_to_read(path).map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
@@ -111,7 +112,7 @@ pub(super) fn read(path: &Path) -> Result<(Secret, FileVersion), IdentityError> 
         None => {}
     }
     match read_password(file).map_err(unreadable)? {
-        Some(password) => Ok((password, FileVersion::of(&metadata))),
+        Some(password) => Ok((password, FileStamp::from(&metadata))),
         None => Err(IdentityError::NotAPassword { path: path.to_owned() }),
     }
 }

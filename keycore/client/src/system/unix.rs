@@ -1,7 +1,7 @@
 //! Sockets and secrets' files on Unix.
 
 use core::ffi::c_int;
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -78,26 +78,4 @@ pub(crate) fn other_readers(file: &File) -> io::Result<Option<Exposure>> {
     let root_only = metadata.uid() == 0 && metadata.gid() == 0;
     let forbidden = if root_only { 0o037 } else { 0o077 };
     Ok((metadata.mode() & forbidden != 0).then(|| Exposure::Mode(metadata.mode() & 0o7777)))
-}
-
-/// Identifies one version of a file's content.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FileVersion {
-    device: u64,
-    inode: u64,
-    length: u64,
-    modified: (i64, i64),
-    changed: (i64, i64),
-}
-
-impl FileVersion {
-    pub(crate) fn of(metadata: &Metadata) -> Self {
-        Self {
-            device: metadata.dev(),
-            inode: metadata.ino(),
-            length: metadata.size(),
-            modified: (metadata.mtime(), metadata.mtime_nsec()),
-            changed: (metadata.ctime(), metadata.ctime_nsec()),
-        }
-    }
 }

@@ -1,10 +1,9 @@
 //! Sockets and secrets' files on Windows. No engine runs there, so all are reached by TCP.
 
 use core::ffi::c_int;
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::os::windows::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -86,22 +85,4 @@ pub(crate) fn open_to_read(path: &Path) -> io::Result<File> {
 /// `None` unless a built-in group such as Everyone or Users may read the file.
 pub(crate) fn other_readers(file: &File) -> io::Result<Option<Exposure>> {
     Ok(broad_group_with(Right::Read, file)?.map(Exposure::Group))
-}
-
-/// Identifies one version of a file's content.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FileVersion {
-    length: u64,
-    created: u64,
-    written: u64,
-}
-
-impl FileVersion {
-    pub(crate) fn of(metadata: &Metadata) -> Self {
-        Self {
-            length: metadata.file_size(),
-            created: metadata.creation_time(),
-            written: metadata.last_write_time(),
-        }
-    }
 }

@@ -1,7 +1,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::certs::files::FileStamp;
+use keycore_files::FileStamp;
 
 /// How often the files are checked.
 const INTERVAL: Duration = Duration::from_secs(1);

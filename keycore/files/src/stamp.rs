@@ -1,0 +1,60 @@
+//! Whether a file has changed since it was read.
+
+use std::fs::Metadata;
+#[cfg(unix)]
+use std::os::unix::fs::MetadataExt;
+#[cfg(windows)]
+use std::os::windows::fs::MetadataExt;
+use std::path::Path;
+
+/// Identifies the state of a file. Another file under the same name has another stamp, and so has
+/// the same file with other content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct FileStamp(State);
+
+impl FileStamp {
+    /// The state of the file at this path; `None` if there is none.
+    pub fn of(path: &Path) -> Option<Self> {
+        Some(Self::from(&std::fs::metadata(path).ok()?))
+    }
+}
+
+#[cfg(unix)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct State {
+    device: u64,
+    inode: u64,
+    size: u64,
+    modified: (i64, i64),
+    changed: (i64, i64),
+}
+
+#[cfg(windows)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct State {
+    size: u64,
+    created: u64,
+    written: u64,
+}
+
+impl From<&Metadata> for FileStamp {
+    #[cfg(unix)]
+    fn from(metadata: &Metadata) -> Self {
+        Self(State {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+            size: metadata.size(),
+            modified: (metadata.mtime(), metadata.mtime_nsec()),
+            changed: (metadata.ctime(), metadata.ctime_nsec()),
+        })
+    }
+
+    #[cfg(windows)]
+    fn from(metadata: &Metadata) -> Self {
+        Self(State {
+            size: metadata.file_size(),
+            created: metadata.creation_time(),
+            written: metadata.last_write_time(),
+        })
+    }
+}
