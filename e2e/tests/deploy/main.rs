@@ -1,10 +1,16 @@
-//! What is in `deploy/` leads from nothing to a served site. These tests need the packages, the
-//! images and some minutes, so only `cargo xtask images --check` runs them.
+//! The documented ways to deploy lead from nothing to a served site.
+//!
+//! The tests of the Helm chart and the AWS template need the packages and images, so only
+//! `cargo xtask images --check` runs them.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
 mod aws;
 mod chart;
+mod compose;
 mod json;
 mod kubernetes;
+mod operations_page;
+mod setup;
+mod systemd;
 mod workstation;

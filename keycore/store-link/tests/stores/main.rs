@@ -7,5 +7,6 @@ mod conformance;
 mod etcd;
 mod patient;
 mod postgres;
+mod program;
 mod relay;
 mod samples;

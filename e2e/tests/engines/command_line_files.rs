@@ -1,0 +1,223 @@
+//! The files that `hsm` writes and reads, and its warnings before something is lost.
+
+use std::os::unix::fs::symlink;
+
+use hsm_e2e::{Finished, Site, SiteOptions, run, tool, write_private};
+
+/// A cluster with its users.
+fn active_cluster() -> Site {
+    let cluster = Site::start(SiteOptions::default());
+    cluster.hsm("cluster init").success();
+    cluster.activate();
+    cluster
+}
+
+fn as_user(cluster: &Site, user: &str, line: &str) -> Finished {
+    cluster.as_user(user, &line.split(' ').collect::<Vec<_>>())
+}
+
+#[test]
+fn what_one_command_prints_the_next_one_reads_and_nothing_is_replaced() {
+    let cluster = active_cluster();
+    let web = |line: &str| as_user(&cluster, "web", line);
+    let save = |name: &str, content: &str| std::fs::write(cluster.path(name), content).unwrap();
+    let read = |name: &str| std::fs::read(cluster.path(name)).unwrap();
+    save("data", "what is signed and encrypted\n");
+    web("key generate-asymmetric-pair ec --curve p256 --label k").success();
+    web("key generate-symmetric aes --label a --usage encrypt --with extractable").success();
+    web("key generate-symmetric aes --label b --usage encrypt --with extractable").success();
+    web("key generate-symmetric aes --label w --usage wrap").success();
+
+    save("sig", &web("crypto sign --key k --data-file data").success());
+    web("crypto verify --key k --data-file data --signature-file sig").success();
+    save("digest", &web("crypto digest --data-file data").success());
+    web("crypto verify --key k --prehashed --data-file digest --signature-file sig").success();
+    save("cipher", &web("crypto encrypt --key a --data-file data").success());
+    assert_eq!(
+        web("crypto decrypt --key a --data-file cipher --out -").success().as_bytes(),
+        read("data")
+    );
+    assert!(!cluster.path("-").exists());
+    save("wrapped", &web("key wrap a --wrapping-key w --mechanism aes-kwp").success());
+    web("key unwrap --wrapping-key w --mechanism aes-kwp --form aes --label c --usage encrypt \
+         --file wrapped")
+    .success();
+    assert_eq!(
+        web("crypto decrypt --key c --data-file cipher --out -").success().as_bytes(),
+        read("data")
+    );
+
+    // A file with one wrapped key is not replaced by that of another key.
+    web("key wrap a --wrapping-key w --mechanism aes-kwp --out kept").success();
+    let kept = read("kept");
+    for line in [
+        "key wrap b --wrapping-key w --mechanism aes-kwp --out kept",
+        "crypto sign --key k --data-file data --out kept",
+        "crypto encrypt --key a --data-file data --out kept",
+        "crypto random --out kept",
+        "audit anchors --out kept",
+    ] {
+        let refused = web(line);
+        assert_eq!(refused.code, Some(73), "{line}: {}", refused.stderr);
+        assert!(refused.stderr.contains("--force"), "{}", refused.stderr);
+        assert_eq!(read("kept"), kept);
+    }
+    web("key wrap b --wrapping-key w --mechanism aes-kwp --out kept --force").success();
+    assert_ne!(read("kept"), kept);
+    for _ in 0..2 {
+        web("audit anchors --out anchors").success();
+    }
+
+    symlink("/dev/null", cluster.path("null")).unwrap();
+    web("crypto sign --key k --data-file data --out null").success();
+    assert!(cluster.path("null").is_symlink());
+    assert_eq!(web("crypto sign --key k --data-file data --out none/sig").code, Some(73));
+
+    // Longer than an engine accepts.
+    std::fs::write(cluster.path("long"), vec![7; 100_000]).unwrap();
+    let refused = web("crypto sign --key k --data-file long");
+    assert!(refused.stderr.contains("hsm crypto digest"), "{}", refused.stderr);
+    save("digest", &web("crypto digest --data-file long").success());
+    web("crypto sign --key k --prehashed --data-file digest --out long.sig").success();
+    if let Some(openssl) = tool::find("openssl") {
+        web("key public k --out k.pem").success();
+        let verify = ["dgst", "-sha256", "-verify", "k.pem", "-signature", "long.sig", "long"];
+        run(&mut cluster.command(&openssl, &verify)).success();
+    }
+}
+
+#[test]
+fn a_rotation_says_what_will_be_lost_and_when() {
+    let cluster = active_cluster();
+    let web = |line: &str| as_user(&cluster, "web", line);
+    web("key generate-symmetric aes --label a --usage encrypt").success();
+    assert!(!web("key list").success().contains("DELETED AT"));
+    let old = cluster.json("web", "key info a")["id"].as_str().unwrap().to_owned();
+    let rotated = web("key rotate a --grace 12h");
+    let told = cluster.json("web", &["key", "info", &format!("id:{old}")])["retired_until"].clone();
+    let date = told.as_str().unwrap();
+    assert_eq!(rotated.code, Some(0));
+    assert!(rotated.stderr.contains(date) && rotated.stderr.contains(&old), "{}", rotated.stderr);
+    let list = web("key list").success();
+    let marked = list.lines().find(|line| line.contains(&old)).unwrap();
+    assert!(marked.contains(date), "{list}");
+
+    // Without a grace period the old key is deleted at once, so this needs a "yes".
+    let refused = web("key rotate a --grace 0s");
+    assert_eq!(refused.code, Some(1), "{}", refused.stderr);
+    assert!(refused.stderr.contains("--yes"), "{}", refused.stderr);
+    web("key rotate a --grace 0s --yes").success();
+}
+
+#[test]
+fn who_finds_a_key_by_its_id_only_is_told() {
+    let cluster = active_cluster();
+    let web = |line: &str| as_user(&cluster, "web", line);
+    web("key generate-symmetric generic-secret --label g --share-with ca").success();
+    let id = cluster.json("web", "key info g")["id"].as_str().unwrap().to_owned();
+    std::fs::write(cluster.path("data"), "x").unwrap();
+    for (user, line) in
+        [("ca", "crypto mac --data-file data --key"), ("alice", "key set-attribute --on trusted")]
+    {
+        let refused = as_user(&cluster, user, &format!("{line} g"));
+        assert!(refused.stderr.contains("by its id"), "{line}: {}", refused.stderr);
+        as_user(&cluster, user, &format!("{line} {id}")).success();
+    }
+    // A label may begin like an id.
+    web("key generate-symmetric generic-secret --label id:web").success();
+    web("key info id:web").success();
+}
+
+#[test]
+fn who_has_a_second_factor_changes_the_password_without_a_terminal() {
+    let Some(openssl) = tool::find("openssl") else { return };
+    let cluster = active_cluster();
+    let make = ["genpkey", "-algorithm", "ED25519", "-out", "factor.pem"];
+    run(&mut cluster.command(&openssl, &make)).success();
+    write_private(&cluster.path("new"), "another password of alice\n");
+    as_user(&cluster, "alice", "user change-mfa register --key factor.pem").success();
+    let change = "user change-password --new-password-file new";
+    let refused = as_user(&cluster, "alice", change);
+    assert!(refused.stderr.contains("--mfa-key"), "{}", refused.stderr);
+    as_user(&cluster, "alice", "login --mfa-key factor.pem").success();
+    // The user whose password it is follows from the login.
+    let line: Vec<_> = "--password-file alice user list".split(' ').collect();
+    cluster.hsm(&line).success();
+    as_user(&cluster, "alice", change).success();
+    std::fs::rename(cluster.path("new"), cluster.path("alice")).unwrap();
+    as_user(&cluster, "alice", "login --mfa-key factor.pem").success();
+}
+
+#[test]
+fn a_proposal_that_another_login_made_is_told() {
+    let Some(openssl) = tool::find("openssl") else { return };
+    let cluster = active_cluster();
+    for user in ["ann", "ben"] {
+        write_private(&cluster.path(user), &format!("password of {user}\n"));
+        let create = format!("user create {user} --role crypto-user --new-password-file {user}");
+        as_user(&cluster, "alice", &create).success();
+        let (key, register) = (
+            format!("{user}.pem"),
+            format!("user change-quorum token-sign register --key {user}.pem"),
+        );
+        let make = ["genpkey", "-algorithm", "ED25519", "-out", &key];
+        run(&mut cluster.command(&openssl, &make)).success();
+        as_user(&cluster, user, &register).success();
+    }
+    let make = "key generate-asymmetric-pair ec --curve p256 --label r --quorum-usage 2 \
+                --share-with ann,ben";
+    as_user(&cluster, "web", make).success();
+    std::fs::write(cluster.path("data"), "x").unwrap();
+
+    let hsm = |line: &str| cluster.hsm(&line.split(' ').collect::<Vec<_>>());
+    let is_lost = || {
+        let list = hsm("--output json quorum token-sign list").json();
+        list["data"]["tokens"][0]["of_another_login"].as_bool().unwrap()
+    };
+    hsm("login --user web --password-file web").success();
+    hsm("quorum token-sign generate -- crypto sign --key r --data-file data").success();
+    assert!(!is_lost());
+    let read = hsm("quorum token-sign generate -- key shares r");
+    assert!(read.stderr.contains("changes nothing: just run it"), "{}", read.stderr);
+    let again = hsm("login --user web --password-file web");
+    assert!(again.stderr.contains("propose them again"), "{}", again.stderr);
+    assert!(is_lost());
+}
+
+#[test]
+fn a_certificate_is_stored_beside_its_key_under_the_same_id() {
+    let cluster = active_cluster();
+    let web = |line: &str| as_user(&cluster, "web", line);
+    web("key generate-asymmetric-pair ec --curve p256 --label www").success();
+    web("cert self-signed --key www --dns www.example.org --out www.pem").success();
+    web("object create --label first --file www.pem").success();
+    let id = cluster.json("web", "key info www")["id"].clone();
+    assert_eq!(cluster.json("web", "object show first")["given_id"], id);
+
+    web("key set-names www --id 01AB --label Server").success();
+    web("object create --label second --file www.pem").success();
+    assert_eq!(cluster.json("web", "object show second")["given_id"], "01ab");
+    web("key set-names www --own-label").success();
+    let key = cluster.json("web", "key info www");
+    assert_eq!((&key["given_id"], &key["given_label"]), (&"01ab".into(), &().into()));
+
+    web("object show second --out shown.pem").success();
+    let read = |name: &str| std::fs::read(cluster.path(name)).unwrap();
+    assert_eq!(read("shown.pem"), read("www.pem"));
+    std::fs::write(cluster.path("data"), [0, 1, 255]).unwrap();
+    for _ in 0..2 {
+        web("object create --class data --label data --file data").success();
+    }
+    let refused = web("object show data");
+    assert_eq!(refused.code, Some(1));
+    assert!(refused.stderr.contains("by its id"), "{}", refused.stderr);
+    let listed = cluster.json("web", "object list")["objects"].clone();
+    assert_eq!(listed.as_array().unwrap().len(), 4);
+    let one = listed[0]["id"].as_str().unwrap();
+    web(&format!("object show {one} --out same")).success();
+    assert_eq!(read("same"), read("data"));
+    web(&format!("object delete {one} --yes")).success();
+    web("object delete data --yes").success();
+    assert_eq!(web("object show data").code, Some(1));
+    assert_eq!(web("object create --label x --file data").code, Some(65), "no certificate");
+}

@@ -1,0 +1,186 @@
+//! From the programs of commit `1ea21bd` to today's and back, under load, by the steps of
+//! docs/upgrade.md. That page also has the commands that run this test.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use hsm_e2e::{Finished, Load, Orphan, Program, Upstream, address, binaries, run, wait};
+use rustix::process::Signal;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Handshakes after each step, at least.
+const HANDSHAKES: usize = 300;
+
+/// A directory with the release's data, and the programs that are installed now.
+struct Installation(tempfile::TempDir);
+
+impl Installation {
+    fn new(address: SocketAddr, upstream: &Upstream) -> Self {
+        let this = Self(tempfile::tempdir().unwrap());
+        let released = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/store-1.tar.gz");
+        run(Command::new("tar").args(["-xzf", released, "-C"]).arg(this.0.path())).success();
+        for file in ["engine.toml", "proxy.toml"] {
+            let text = fs::read_to_string(this.path(file))
+                .unwrap()
+                .replace("[proxy]", "[proxy]\npid-file = \"@W@/proxy.pid\"")
+                .replace("@W@", this.0.path().to_str().unwrap())
+                .replace("http://127.0.0.1:@UP@", &upstream.url())
+                .replace("127.0.0.1:@PORT@", &address.to_string());
+            fs::write(this.path(file), text).unwrap();
+        }
+        this
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn install(&self, version: &Path, programs: &[&str]) {
+        let mut install = Command::new("install");
+        run(install.current_dir(version).arg("-t").arg(self.0.path()).args(programs)).success();
+    }
+
+    fn command(&self, program: &str, arguments: &str) -> Command {
+        let mut command = Command::new(self.path(program));
+        command.current_dir(self.0.path()).args(arguments.split(' ')).stdin(Stdio::null());
+        command.env_clear().env("XDG_RUNTIME_DIR", self.path("run"));
+        command.env("HSM_ENGINES", "run/engine-0.sock:run/engine-1.sock");
+        command
+    }
+
+    fn hsm(&self, arguments: &str) -> Finished {
+        run(&mut self.command("hsm", arguments))
+    }
+
+    fn start_engines(&self) -> Program {
+        let engines = Program::start(&mut self.command("hsm-engine", "run --config engine.toml"));
+        self.await_engines();
+        engines
+    }
+
+    fn await_engines(&self) {
+        for replica in 0..2 {
+            self.await_installed("hsm-engine", &format!("run/engine-{replica}.pid"));
+        }
+    }
+
+    /// Waits until the process of a pid file runs the file that is installed now.
+    fn await_installed(&self, program: &str, pid_file: &str) -> i32 {
+        let installed = self.path(program).metadata().unwrap().ino();
+        wait::until(&format!("{pid_file} names the installed program"), TIMEOUT, || {
+            let pid = fs::read_to_string(self.path(pid_file)).ok()?.trim().parse().ok()?;
+            (fs::metadata(format!("/proc/{pid}/exe")).ok()?.ino() == installed).then_some(pid)
+        })
+    }
+
+    /// Clients wait in the kernel's queue meanwhile.
+    fn restart_engines(&self, engines: &mut Program, proxy: &Orphan) {
+        run(&mut self.command("hsm-engine", "check --config engine.toml")).success();
+        proxy.signal(Signal::STOP);
+        // On a busy machine its workers go on for a moment, and must not see the engines end.
+        wait::until("the proxy is stopped", TIMEOUT, || is_stopped(proxy).then_some(()));
+        engines.signal(Signal::TERM);
+        assert_eq!(engines.wait(TIMEOUT), Some(0));
+        *engines = self.start_engines();
+        proxy.signal(Signal::CONT);
+    }
+
+    fn replace_proxy(&self, version: &Path, proxy: &mut Orphan) {
+        self.install(version, &["hsm-proxy"]);
+        proxy.signal(Signal::USR2);
+        let successor = Orphan(self.await_installed("hsm-proxy", "proxy.pid"));
+        std::mem::replace(proxy, successor).gone();
+    }
+
+    /// What an administrator does, in the session that the old `hsm` began.
+    fn administer(&self) {
+        self.hsm("cluster info").success();
+        assert!(self.hsm("key list").success().contains("ec-p256"));
+        self.hsm("key info aes").success();
+        self.hsm("crypto decrypt --key aes --data-file cipher").success();
+        self.hsm("audit verify --dir state/audit").success();
+    }
+}
+
+fn is_stopped(process: &Orphan) -> bool {
+    fs::read_dir(format!("/proc/{}/task", process.0)).unwrap().flatten().all(|thread| {
+        fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| stat.contains(") T "))
+    })
+}
+
+#[test]
+#[ignore = "needs root, and the programs of the earlier release in $HSM_OLD_BIN_DIR"]
+fn the_programs_are_replaced_and_put_back_and_no_handshake_is_lost() {
+    let old = PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("$HSM_OLD_BIN_DIR"));
+    assert!(rustix::process::geteuid().is_root(), "only root sees which program an engine runs");
+    let (new, [address], upstream) = (binaries(), address::free(), Upstream::start());
+    let here = Installation::new(address, &upstream);
+    here.install(&old, &["hsm", "hsm-engine", "hsm-proxy"]);
+    let mut engines = here.start_engines();
+    let _first_proxy = Program::start(&mut here.command("hsm-proxy", "run --config proxy.toml"));
+    let mut proxy = Orphan(here.await_installed("hsm-proxy", "proxy.pid"));
+    address::await_port("the proxy", address);
+    here.hsm("login --user app --password-file pw-app").success();
+    let load = Load::of_full_handshakes(address, "www.example.org", &here.path("root.pem"));
+    let all_works = |step: &str| {
+        here.administer();
+        println!("{step:32}{:6} handshakes so far, none lost", load.go_on_for(HANDSHAKES));
+    };
+    all_works("all old");
+
+    here.install(&new, &["hsm"]);
+    assert!(here.hsm("key disable ed").code != Some(0), "these engines are not the old ones");
+    all_works("new hsm");
+    here.install(&new, &["hsm-engine"]);
+    here.restart_engines(&mut engines, &proxy);
+    all_works("new engines, by a restart");
+    here.replace_proxy(&new, &mut proxy);
+    all_works("new proxy");
+
+    // Records of kinds that the old engines don't know.
+    for change in [
+        "object create --class data --label note --file plain",
+        "key set-names rsa --label Signer",
+        "key disable ed",
+        "key schedule-deletion ec-p521 --after 30d",
+        "key generate-symmetric aes --label kept --usage encrypt",
+        "key rotate kept --keep",
+    ] {
+        here.hsm(change).success();
+    }
+    let signs =
+        |key| here.hsm(&format!("crypto sign --key {key} --data-file plain")).code == Some(0);
+
+    here.install(&old, &["hsm"]);
+    all_works("old hsm");
+    here.install(&old, &["hsm-engine"]);
+    here.restart_engines(&mut engines, &proxy);
+    all_works("old engines, by a restart");
+    here.replace_proxy(&old, &mut proxy);
+    all_works("old proxy");
+    assert_ne!(here.hsm("key set-attribute ed --on sign").code, Some(0));
+    assert_eq!(["rsa", "ed", "ec-p521"].map(signs), [true, false, false]);
+    assert_ne!(here.hsm("key delete kept --yes").code, Some(0));
+    here.hsm("--user alice --password-file pw-alice backup create").success();
+
+    here.install(&new, &["hsm", "hsm-engine"]);
+    here.restart_engines(&mut engines, &proxy);
+    all_works("new engines again");
+    assert!(here.hsm("object list").success().contains("note"));
+    assert!(here.hsm("key info rsa").success().contains("Signer"));
+    here.hsm("key enable ed").success();
+    assert_eq!(["ed", "ec-p521"].map(signs), [true, false]);
+
+    for (version, step) in [(&old, "old engines, in turn"), (&new, "new engines, in turn")] {
+        here.install(version, &["hsm-engine"]);
+        engines.signal(Signal::USR2);
+        here.await_engines();
+        all_works(step);
+    }
+    load.end();
+}

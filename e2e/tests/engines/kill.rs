@@ -1,0 +1,92 @@
+//! Kills engines and their supervisor at random moments while clients write. No acknowledged change
+//! may be lost.
+//!
+//! `KEYCORE_KILLS=500` sets the number of kills.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use hsm_e2e::writers::{Chance, History, Recorded, Writer, log_in};
+use hsm_e2e::{Site, SiteOptions, run, wait};
+use keycore_client::blocking::Client;
+use keycore_wire::{ActivateCluster, InitializeCluster, Secret};
+use rustix::process::Signal;
+
+const KILLS: usize = 20;
+const WRITERS: usize = 3;
+const TIMEOUT: Duration = Duration::from_secs(30);
+const PASSWORD: &str = "correct horse battery";
+
+#[test]
+fn killed_engines_lose_nothing_that_was_acknowledged() {
+    let kills = std::env::var("KEYCORE_KILLS").map_or(KILLS, |text| text.parse().unwrap());
+    let unseal = Some("an unseal secret of a test");
+    let mut site = Site::start(SiteOptions { unseal, ..SiteOptions::default() });
+    provision(&site);
+    let stop = AtomicBool::new(false);
+    let histories = std::thread::scope(|scope| {
+        let (site_endpoints, stop) = (site.endpoints(), &stop);
+        let writers: Vec<_> = (0..WRITERS)
+            .map(|number| {
+                let name = format!("writer-{number}");
+                let writer = Writer::new(&name, "root", PASSWORD, &site_endpoints);
+                scope.spawn(move || writer.write_until(stop))
+            })
+            .collect();
+        let mut chance = Chance::new();
+        for _ in 0..kills {
+            // The moment is random on purpose; this waits for no event.
+            std::thread::sleep(Duration::from_millis(chance.below(60)));
+            kill_one(&mut site, chance.below(10));
+        }
+        stop.store(true, Ordering::Relaxed);
+        writers.into_iter().map(|writer| writer.join().unwrap()).collect::<Vec<_>>()
+    });
+    let acknowledged: usize = histories.iter().map(History::acknowledged).sum();
+    assert!(acknowledged > kills, "{acknowledged} changes in {kills} kills are no load");
+    let mut root = log_in("root", PASSWORD, &site.endpoints());
+    for history in &histories {
+        history.check(&mut root, &site.endpoints());
+    }
+    site.stop_engines(Signal::TERM);
+    check_audit(&site, &histories);
+    println!("{kills} kills, {acknowledged} acknowledged changes, all there and recorded");
+}
+
+fn provision(site: &Site) {
+    let mut client = Client::connect(&site.endpoints(), TIMEOUT).unwrap();
+    client.call(&InitializeCluster).unwrap();
+    let password = Secret::new(PASSWORD.as_bytes().to_vec());
+    client.call(&ActivateCluster { admin: "root".parse().unwrap(), password }).unwrap();
+}
+
+/// Kills the supervisor in two of ten cases, or else one of the replicas. Waits until a new process
+/// has replaced it.
+fn kill_one(site: &mut Site, lot: u64) {
+    let before = [0, 1].map(|number| site.pid(number));
+    match lot {
+        0 | 1 => {
+            site.stop_engines(Signal::KILL);
+            wait::until("the replicas follow their supervisor", TIMEOUT, || {
+                before.iter().all(|&pid| !wait::is_running(pid)).then_some(())
+            });
+            site.start_engines();
+        }
+        _ => {
+            let number = u16::from(lot % 2 == 1);
+            site.await_another(number, site.kill(number));
+        }
+    }
+}
+
+/// Checks that the logs verify, and that one of them has every acknowledged change.
+fn check_audit(site: &Site, histories: &[History]) {
+    let audit = |arguments: &[&str]| {
+        let arguments = [&["audit"], arguments, &["--dir", "state/audit"]].concat();
+        run(&mut site.hsm_at(&[], &arguments))
+    };
+    audit(&["verify"]).success();
+    let mut recorded = Recorded::default();
+    recorded.add(&audit(&["tail", "--count", "100000", "--output", "json"]).json());
+    histories.iter().for_each(|history| history.check_audit(&recorded));
+}

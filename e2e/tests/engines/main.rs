@@ -1,0 +1,15 @@
+//! Engines on one machine, administered with `hsm`.
+
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+mod backup;
+mod command_line;
+mod command_line_files;
+mod earlier_release;
+mod key_states;
+mod kill;
+mod manual_pages;
+mod released_data;
+mod remote;
+mod trust_anchor;
+mod unseal;

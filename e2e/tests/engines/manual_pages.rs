@@ -1,0 +1,28 @@
+//! The programs write the manual pages and completions that their packages bring.
+
+use std::process::Command;
+
+use hsm_e2e::{binary, run};
+
+#[test]
+fn each_program_describes_its_own_commands() {
+    for (program, command, about) in [
+        ("hsm-proxy", "dev", "Terminates TLS"),
+        ("hsm-engine", "store", "The HSM engine"),
+        ("hsm-store-link", "check", "Connects the HSM engines"),
+        ("hsm-loadtest", "drill", "Makes thousands"),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let pages = directory.path().join("man1");
+        run(Command::new(binary(program)).arg("man").arg(&pages)).success();
+        let page = pages.join(format!("{program}.1"));
+        assert!(std::fs::read_to_string(&page).unwrap().contains(about), "{program}");
+        assert!(pages.join(format!("{program}-{command}.1")).is_file(), "{program}");
+        let script = run(Command::new(binary(program)).args(["completions", "bash"])).success();
+        assert!(script.contains(command), "{script}");
+
+        let refused = run(Command::new(binary(program)).arg("man").arg(&page));
+        assert_eq!(refused.code, Some(1));
+        assert!(refused.stderr.contains(page.to_str().unwrap()), "{}", refused.stderr);
+    }
+}

@@ -1,0 +1,87 @@
+//! Engines with clients on other machines: certificates made by openssl as in the manual, other
+//! projects' clients at the port, and an engine that is killed.
+
+use std::ops::Deref;
+use std::path::PathBuf;
+
+use hsm_e2e::{Site, SiteOptions, run, tool};
+use keycore_client::TlsFiles;
+use keycore_client::blocking::Client;
+use keycore_wire::{
+    Attributes, GenerateKey, IdempotencyKey, KeyAlgorithm, KeyTemplate, Sign, SignatureScheme,
+};
+
+struct Remote {
+    site: Site,
+    openssl: PathBuf,
+}
+
+impl Remote {
+    /// The output of `openssl s_client` at the first replica's port, with its errors.
+    fn s_client(&self, arguments: &[&str]) -> String {
+        let [address, _] = self.addresses();
+        let address = address.strip_prefix("tcp://").unwrap();
+        let connect =
+            ["s_client", "-connect", address, "-CAfile", "ca.crt", "-verify_return_error"];
+        let said = run(self.command(&self.openssl, &connect).args(arguments));
+        said.stdout + &said.stderr
+    }
+
+    fn client(&self) -> Client {
+        let files = TlsFiles {
+            ca: Some(self.path("ca.crt")),
+            certificate: Some(self.path("client.crt")),
+            key: Some(self.path("client.key")),
+        };
+        let addresses = self.addresses().map(|address| address.parse().unwrap());
+        self.site.client(&files.endpoints(addresses.to_vec()).unwrap())
+    }
+}
+
+impl Deref for Remote {
+    type Target = Site;
+
+    fn deref(&self) -> &Site {
+        &self.site
+    }
+}
+
+#[test]
+fn certificates_by_openssl_let_clients_in_and_a_killed_engine_costs_no_signature() {
+    let Some(openssl) = tool::find("openssl") else { return };
+    let site = Site::start(SiteOptions { ports: true, ..SiteOptions::default() });
+    let site = Remote { site, openssl };
+    site.hsm("cluster init").success();
+    site.certify(&site.openssl);
+    site.activate();
+
+    let mine = ["-cert", "client.crt", "-key", "client.key"];
+    let said = site.s_client(&mine);
+    assert!(said.contains("Verification: OK") && said.contains("TLSv1.3, Cipher is"), "{said}");
+    // The client finishes its handshake before the server has checked the certificate, so it has to
+    // wait for the end of the connection.
+    let said = site.s_client(&["-ign_eof"]);
+    assert!(said.contains("alert certificate required"), "{said}");
+    let said = site.s_client(&[&mine[..], &["-tls1_2"]].concat());
+    assert!(said.contains("alert protocol version"), "{said}");
+
+    let mut client = site.client();
+    let template = KeyTemplate::new("key".parse().unwrap(), Attributes::SIGN);
+    let idempotency_key = IdempotencyKey([7; 16]);
+    let generate = GenerateKey { idempotency_key, algorithm: KeyAlgorithm::Ed25519, template };
+    let key = client.call(&generate).unwrap().id;
+    let mut sign = |count| {
+        for _ in 0..count {
+            client
+                .call(&Sign { key, scheme: SignatureScheme::Ed25519, message: b"message" })
+                .unwrap();
+        }
+    };
+    sign(100);
+    for replica in [0, 1] {
+        let killed = site.kill(replica);
+        sign(100);
+        site.await_another(replica, killed);
+        sign(100);
+    }
+}

@@ -1,0 +1,102 @@
+//! opensc, OpenSSL and GnuTLS.
+
+use std::time::Duration;
+
+use hsm_e2e::{Machine, tool, wait};
+
+use super::PAGES;
+
+const TOOL: &str = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token-label apps";
+
+/// How openssl reaches the key `signer`.
+struct Way {
+    openssl: &'static str,
+    /// What follows an option such as `-key`.
+    key: &'static str,
+    form: &'static str,
+    /// In the machine's own network.
+    port: u16,
+}
+
+const PROVIDER: Way = Way {
+    openssl: "env OPENSSL_CONF=/etc/ssl/hsm.cnf openssl",
+    key: "signer.key",
+    form: "PEM",
+    port: 4433,
+};
+
+const ENGINE: Way = Way {
+    openssl: "env OPENSSL_CONF=/etc/ssl/hsm-engine.cnf openssl",
+    key: "'pkcs11:token=apps;object=signer' -engine pkcs11",
+    form: "engine",
+    port: 4434,
+};
+
+#[test]
+fn command_lines_sign_and_certify() {
+    let programs =
+        ["pkcs11-tool", "openssl", "p11tool", "engines-3/pkcs11.so", "ossl-modules/pkcs11.so"];
+    let Some(_) = tool::find_all(programs) else { return };
+    let Some(machine) = Machine::with_library() else { return };
+    // Two threads initialize the library and ask for its tokens meanwhile.
+    let threads = "--use-locking --test-threads IN:GI:SL:T0 --test-threads IL:GI:SL:T0:T0";
+    let tests = machine.run(&format!("{TOOL} --test {threads}")).success();
+    assert!(tests.contains("No errors"), "{tests}");
+    machine.run(&format!("{TOOL} --test-fork")).success();
+
+    let screen = machine.follow(&PAGES, "## pkcs11-tool", &[]);
+    assert!(screen.contains("Verified OK"), "{screen}");
+    let screen = machine.follow(&PAGES, "## OpenSSL", &[]);
+    assert!(screen.contains("CMS Verification successful"), "{screen}");
+    let verify = "openssl x509 -in signer.pem -noout -pubkey > signer.pub && openssl dgst -sha256 \
+                  -verify signer.pub -signature text.sig text";
+    machine.run(verify).success();
+    machine.follow(&PAGES, "### OpenSSL's engine", &[]);
+    machine.run(verify).success();
+    for way in [PROVIDER, ENGINE] {
+        sign_with_openssl(&machine, &way);
+        serve_with_openssl(&machine, &way);
+    }
+
+    machine.follow(&PAGES, "## GnuTLS", &[]);
+    machine.run("openssl verify -CAfile ca.pem ca.pem").success();
+    let keys = machine.run("hsm --user apps --peer key list").success();
+    for label in ["release", "signer", "ca"] {
+        let line = keys.lines().find(|line| line.starts_with(&format!("{label} ")));
+        assert!(line.is_some_and(|line| line.contains("engine")), "{label}: {keys}");
+    }
+}
+
+/// req, x509 and cms. An openssl without the library verifies each result.
+fn sign_with_openssl(machine: &Machine, Way { openssl, key, form, .. }: &Way) {
+    for (sign, verify) in [
+        (
+            format!("req -new -subj /CN=own -key {key} -keyform {form} -out own.csr"),
+            "req -in own.csr -noout -verify 2>&1 | grep 'verify OK'",
+        ),
+        (
+            format!("x509 -req -in own.csr -CA signer.pem -CAkey {key} -CAkeyform {form} >own.pem"),
+            "verify -CAfile signer.pem own.pem",
+        ),
+        (
+            format!("cms -sign -in text -signer signer.pem -inkey {key} -keyform {form} >own.p7m"),
+            "cms -verify -in own.p7m -CAfile signer.pem -purpose any",
+        ),
+    ] {
+        machine.run(&format!("{openssl} {sign} && openssl {verify}")).success();
+    }
+}
+
+/// s_server, which ends after one connection.
+fn serve_with_openssl(machine: &Machine, Way { openssl, key, form, port }: &Way) {
+    let serve = format!(
+        "trap '' HUP; setsid --fork {openssl} s_server -accept {port} -naccept 1 -www -cert \
+         signer.pem -key {key} -keyform {form} </dev/null >server.log 2>&1"
+    );
+    machine.run(&serve).success();
+    wait::until("s_server listens", Duration::from_secs(120), || {
+        machine.run("cat server.log").stdout.contains("ACCEPT").then_some(())
+    });
+    let connect = format!("-connect localhost:{port} -CAfile signer.pem -verify_return_error");
+    machine.run(&format!("echo | openssl s_client {connect}")).success();
+}

@@ -1,0 +1,51 @@
+//! 389 Directory Server, whose encrypted attributes open with a key of the engines.
+
+use hsm_e2e::{Machine, tool};
+
+use super::{PAGES, certify, make_ca};
+
+/// An instance as its package makes one.
+const INSTANCE: &str = "ln -s /lib/systemd/system/dirsrv@.service /lib/systemd/system/dirsrv.target \
+                        /etc/systemd/system/ && install -d -o dirsrv /var/lib/dirsrv \
+                        /var/log/dirsrv /run/dirsrv && systemctl daemon-reload && printf \
+                        '[general]\\nfull_machine_name = localhost\\nstrict_host_checking = False\\n\
+                        [slapd]\\ninstance_name = main\\nroot_password = directory-manager\\n\
+                        self_sign_cert = False\\n[backend-userroot]\\nsuffix = dc=example,dc=org\\n\
+                        create_suffix_entry = True\\n' > main.inf && dscreate from-file main.inf";
+
+const ENTRY: &str = "printf 'dn: cn=Ann,dc=example,dc=org\\nobjectClass: person\\nsn: Ann\\n\
+                     description: written in the clear\\ntelephoneNumber: 555 0123456\\n' | \
+                     ldapadd -Q -Y EXTERNAL -H ldapi://%2frun%2fdirsrv%2fslapd-main.socket";
+
+#[test]
+fn attributes_are_encrypted_and_read_again_after_a_restart() {
+    let Some(_) = tool::find_all(["ns-slapd", "ldapadd", "modutil", "curl", "openssl"]) else {
+        return;
+    };
+    let Some(machine) = Machine::with_library() else { return };
+    machine.run(INSTANCE).success();
+    machine.follow(&PAGES, "## 389 Directory Server", &[]);
+    make_ca(&machine);
+    certify(&machine, "ldap.csr", "ldap.pem");
+    machine.follow(&PAGES, "### Encrypted attributes", &[]);
+    machine.run(ENTRY).success();
+    machine.run("systemctl restart dirsrv@main").success();
+
+    let read = "ldapsearch -Q -Y EXTERNAL -H ldapi://%2frun%2fdirsrv%2fslapd-main.socket -LLL -b \
+                dc=example,dc=org cn=Ann telephoneNumber";
+    let entry = machine.run(read).success();
+    assert!(entry.contains("telephoneNumber: 555 0123456"), "{entry}\n{}", machine.log());
+    // The answer is no HTTP, but the connection is TLS with the engine's key.
+    let tls = machine.run(
+        "curl --silent --verbose --max-time 30 --cacert ca.pem --resolve \
+         ldap.example.org:636:127.0.0.1 https://ldap.example.org:636/",
+    );
+    assert!(tls.stderr.contains("SSL certificate verify ok"), "{}", tls.stderr);
+
+    machine.run("systemctl stop dirsrv@main").success();
+    let files = |text: &str| {
+        machine.run(&format!("grep -rl '{text}' /var/lib/dirsrv/slapd-main/db/userroot")).stdout
+    };
+    assert_ne!(files("written in the clear"), "");
+    assert_eq!(files("0123456"), "");
+}

@@ -1,0 +1,26 @@
+//! certutil and modutil of NSS.
+
+use hsm_e2e::{Machine, tool};
+
+use super::{PAGES, certify, make_ca};
+
+#[test]
+fn certutil_makes_keys_and_stores_their_certificates() {
+    let Some(_) = tool::find_all(["certutil", "modutil", "openssl"]) else { return };
+    let Some(machine) = Machine::with_library() else { return };
+    machine.follow(&PAGES, "## NSS", &[]);
+    make_ca(&machine);
+    certify(&machine, "mail.csr", "mail.pem");
+    let certutil = |arguments: &str| {
+        let common = "-d sql:/etc/hsm/nss -h apps -f /dev/null";
+        machine.run(&format!("certutil {arguments} {common}")).success()
+    };
+    certutil("-A -n mail -t ,, -a -i mail.pem");
+    let certificates = certutil("-L");
+    for name in ["apps:mail", "apps:test"] {
+        let line = certificates.lines().find(|line| line.starts_with(name));
+        // The token has the private key, too.
+        assert!(line.is_some_and(|line| line.ends_with("u,u,u")), "{certificates}");
+    }
+    assert_eq!(certutil("-K").matches("apps:").count(), 2, "keys are named by their certificates");
+}

@@ -1,0 +1,31 @@
+//! OpenSSH: a CA, an agent, and logins.
+
+use hsm_e2e::{Machine, tool};
+
+use super::{PAGES, install};
+
+const SSH: &str = "ssh -o StrictHostKeyChecking=accept-new";
+
+#[test]
+fn openssh_certifies_users_and_logs_them_in() {
+    let Some(_) = tool::find_all(["sshd", "ssh-keygen"]) else { return };
+    let Some(machine) = Machine::with_library() else { return };
+    install(&machine, "ssh", "chmod 700 /root && mkdir -m 700 /root/.ssh && ssh-keygen -A");
+    machine.follow(&PAGES, "## OpenSSH", &[]);
+    let login = |options: &str| {
+        // No password is typed.
+        let done = machine.type_line(&format!("{SSH} {options} root@127.0.0.1 echo inside"), "");
+        assert!(done.stdout.contains("inside"), "{options}: {}\n{}", done.stdout, machine.log());
+    };
+    login("-i alice");
+
+    machine.follow(&PAGES, "### Logins", &[]);
+    machine
+        .run(
+            "ssh-keygen -D /usr/local/lib/libhsm_pkcs11.so | grep ' first$' > \
+             /root/.ssh/authorized_keys",
+        )
+        .success();
+    login("-o IdentityAgent=/run/agent");
+    login("-I /usr/local/lib/libhsm_pkcs11.so");
+}

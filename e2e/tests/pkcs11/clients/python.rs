@@ -1,0 +1,22 @@
+//! python-pkcs11.
+
+use hsm_e2e::{Token, run, tool};
+
+use super::PAGES;
+
+#[test]
+fn the_script_of_the_page_signs_and_encrypts() {
+    let Some(python) = tool::from_pypi("python3") else { return };
+    let (_, section) = PAGES[0].split_once("## Python").unwrap();
+    let script = section.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
+    let library = Token::library();
+    let script = script
+        .replace("/usr/local/lib/libhsm_pkcs11.so", library.to_str().unwrap())
+        .replace("\"apps\"", &format!("{:?}", Token::LABEL));
+    let token = Token::start();
+    let password = token.site().path("web");
+    token.write_settings("", &format!("login = \"file\"\npassword-file = {password:?}"));
+    run(&mut token.command(&python, &["-c", &script])).success();
+    // It finds what is there already.
+    run(&mut token.command(&python, &["-c", &script])).success();
+}

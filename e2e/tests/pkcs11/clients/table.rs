@@ -1,0 +1,32 @@
+//! The page's table of programs promises nothing that the tests beside this one don't try.
+
+use std::fs;
+
+use super::PAGES;
+
+#[test]
+fn each_program_has_a_recipe_that_a_test_follows() {
+    let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/pkcs11/clients")).unwrap();
+    let tests: String =
+        files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+    let table = PAGES[0].lines().skip_while(|line| !line.starts_with("| program | recipe |"));
+    let rows: Vec<_> = table.skip(2).take_while(|line| line.starts_with('|')).collect();
+    assert!(!rows.is_empty(), "the page has no table of programs");
+    for row in rows {
+        let (programs, link) = row.trim_start_matches("| ").split_once(" | [").unwrap();
+        let (title, _) = link.split_once(']').unwrap();
+        let heading = format!("## {title}");
+        let (_, rest) = PAGES[0].split_once(&format!("\n{heading}\n")).expect(row);
+        let recipe = rest.split("\n## ").next().unwrap();
+        let parts = recipe.lines().filter(|line| line.starts_with("### "));
+        for part in parts.chain([&*heading]) {
+            assert!(tests.contains(&format!("\"{part}\"")), "no test follows {part}");
+        }
+        // "Tomcat 10" is `tomcat10` in commands.
+        let plain = |text: &str| text.to_lowercase().replace(' ', "");
+        let words = plain(&format!("{title}\n{recipe}"));
+        for program in programs.split(", ") {
+            assert!(words.contains(&plain(program)), "{heading} says nothing of {program}");
+        }
+    }
+}

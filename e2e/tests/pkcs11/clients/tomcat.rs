@@ -1,0 +1,74 @@
+//! Tomcat as a service, with TLS.
+
+use std::time::Duration;
+
+use hsm_e2e::{Machine, tool, wait};
+
+use super::{PAGES, certify, make_ca};
+
+/// Debian's service, with its directories as the package makes them.
+const SERVICE: &str = "ln -s /lib/systemd/system/tomcat10.service /etc/systemd/system/ \
+                       && install -d -o tomcat /var/log/tomcat10 /var/lib/tomcat10/webapps \
+                       && ln -s /etc/tomcat10 /var/lib/tomcat10/conf \
+                       && ln -s /var/log/tomcat10 /var/lib/tomcat10/logs \
+                       && ln -s /var/cache/tomcat10 /var/lib/tomcat10/work \
+                       && systemctl daemon-reload";
+
+/// A second port, whose key signs everything.
+const ORDINARY: &str = "</Connector>
+    <Connector port=\"8443\" SSLEnabled=\"true\">
+      <SSLHostConfig>
+        <Certificate certificateKeystoreType=\"PKCS11\" certificateKeystoreProvider=\"SunPKCS11-hsm\"
+                     certificateKeystoreFile=\"NONE\" certificateKeyAlias=\"ordinary\" />
+      </SSLHostConfig>
+    </Connector>";
+
+const HSM: &str = "runuser -u tomcat -- hsm --user tomcat --peer";
+
+#[test]
+fn tomcat_serves_with_a_key_that_signs_handshakes_alone_and_with_an_ordinary_one() {
+    let Some(_) =
+        tool::find_all(["/usr/share/tomcat10/bin/catalina.sh", "curl", "openssl", "pkcs11-tool"])
+    else {
+        return;
+    };
+    let Some(machine) = Machine::with_library() else { return };
+    machine.run(SERVICE).success();
+    machine.follow(&PAGES, "## Tomcat", &[]);
+    make_ca(&machine);
+    certify(&machine, "tomcat.csr", "tomcat.pem");
+
+    machine
+        .run(&format!("{HSM} key generate-asymmetric-pair rsa --label ordinary --usage sign"))
+        .success();
+    machine
+        .run(&format!("{HSM} cert csr --key ordinary --dns www.example.org > ordinary.csr"))
+        .success();
+    certify(&machine, "ordinary.csr", "ordinary.pem");
+    machine.run(&format!("{HSM} object create --label ordinary --file - < ordinary.pem")).success();
+
+    machine.follow(&PAGES, "### With the certificate", &[("</Connector>", ORDINARY)]);
+    let page = |port: u16, version: &str| {
+        machine.run(&format!(
+            "curl --silent --show-error --max-time 30 --cacert ca.pem --tlsv{version} --tls-max \
+             {version} --output /dev/null --write-out '%{{http_code}}' --resolve \
+             www.example.org:{port}:127.0.0.1 https://www.example.org:{port}/"
+        ))
+    };
+    wait::until("Tomcat listens", Duration::from_secs(100), || {
+        (page(8443, "1.2").code == Some(0)).then_some(())
+    });
+    for (port, version) in [(443, "1.2"), (443, "1.3"), (8443, "1.2"), (8443, "1.3")] {
+        let got = page(port, version);
+        assert_eq!(got.stdout, "404", "{port} {version}: {}\n{}", got.stderr, machine.log());
+    }
+    // Anything else is refused.
+    let sign = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token-label tomcat --login \
+                --sign --mechanism ECDSA-SHA256 --input-file docs/README.md --output-file /dev/null \
+                --label";
+    let refused = machine.run(&format!("runuser -u tomcat -- {sign} tomcat"));
+    assert!(
+        refused.code != Some(0) && refused.stderr.contains("the engine refused"),
+        "{refused:?}"
+    );
+}

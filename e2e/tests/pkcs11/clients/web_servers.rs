@@ -1,0 +1,157 @@
+//! nginx, Apache and HAProxy under load, while engines die, workers die and settings are reloaded.
+
+use std::time::Duration;
+
+use hsm_e2e::{Machine, tool, wait};
+
+use super::{PAGES, certify, install, make_ca};
+
+const LOAD: &str = "--connect 127.0.0.1:443 --server-name www.example.org --ca ca.pem \
+                    --concurrency 16 --timeout 60s";
+
+const HSM: &str = "hsm --user www --password-file /etc/hsm/www.password";
+
+/// Makes a key that signs everything, as OpenSSL's engine needs it, and its certificate.
+fn make_signing_key(machine: &Machine) {
+    let make = format!(
+        "{HSM} key generate-asymmetric-pair rsa --label site && {HSM} cert csr --key site --dns \
+         www.example.org --out site.csr"
+    );
+    machine.run(&make).success();
+    certify(machine, "site.csr", "/etc/ssl/site.pem");
+}
+
+/// No handshake may fail while engines are killed.
+#[track_caller]
+fn kill_engines(machine: &Machine) {
+    for engine in 0..2 {
+        let limits = "--max-latency 60s --max-restart 60s";
+        let drill = format!("drill --state-dir drill --kill {engine} --count 150 {limits}");
+        load(machine, &drill);
+    }
+}
+
+/// The same, and after the death of a worker. The server's main process stays the same.
+///
+/// The worker dies between two loads: its own connections would end with it, with any token.
+#[track_caller]
+fn disturb(machine: &Machine, service: &str) {
+    let main = || machine.run(&format!("systemctl show -P MainPID {service}")).success();
+    let before = main();
+    kill_engines(machine);
+    machine.run(&format!("kill -KILL $(pgrep -P {} | head -n 1)", before.trim())).success();
+    load(machine, "handshakes --count 50 --tls 1.2");
+    assert_eq!(main(), before, "{service} was restarted");
+}
+
+#[track_caller]
+fn load(machine: &Machine, what: &str) {
+    let done = machine.run(&format!("target/shipped/hsm-loadtest {what} {LOAD}"));
+    let log = "cat /run/services.log /var/log/*/error.log | tail -n 30";
+    assert_eq!(done.code, Some(0), "{what}: {}\n{}", done.stdout, machine.run(log).stdout);
+}
+
+/// No handshake may fail while the settings are read again and again. Without a pause, new
+/// workers would take the processors from those that serve.
+#[track_caller]
+fn reload(machine: &Machine, service: &str) {
+    let line = format!(
+        "target/shipped/hsm-loadtest handshakes --count 150 {LOAD} & load=$!; while kill -0 $load; \
+         do systemctl reload {service} || exit 1; sleep 0.5; done; wait $load"
+    );
+    machine.run(&line).success();
+}
+
+/// The workers of nginx don't lock the user with the password that they knew, and a reload brings
+/// the site back.
+#[track_caller]
+fn change_password(machine: &Machine) {
+    let workers = "sed -i 's/^worker_processes .*/worker_processes 8;/' /etc/nginx/nginx.conf";
+    machine.run(&format!("{workers} && systemctl restart nginx")).success();
+    load(machine, "handshakes --count 50");
+    let change = "(umask 077; head -c 24 /dev/urandom | base64 > /etc/hsm/www.password) && hsm --user \
+                  alice user change-password www --new-password-file /etc/hsm/www.password";
+    machine.run(change).success();
+    let handshakes =
+        || machine.run(&format!("target/shipped/hsm-loadtest handshakes --count 64 {LOAD}")).code;
+    // The session ended with the old password.
+    assert_ne!(handshakes(), Some(0));
+    machine.run("systemctl reload nginx").success();
+    wait::until("the new workers sign", Duration::from_secs(60), || {
+        (handshakes() == Some(0)).then_some(())
+    });
+}
+
+/// The key signs handshakes, as the engine has seen, and nothing else.
+#[track_caller]
+fn assert_bound_to_tls(machine: &Machine) {
+    let log = "hsm audit tail --dir /var/lib/hsm-engine/audit --count 100";
+    let log = machine.run(log).success();
+    assert!(log.contains("TlsSign"), "{log}");
+    let sign = "openssl dgst -sha256 -sign /etc/ssl/www.key -out www.sig www.csr";
+    let refused = machine.run(&format!("OPENSSL_CONF=/etc/ssl/hsm.cnf {sign}"));
+    assert!(
+        refused.code != Some(0) && refused.stderr.contains("the engine refused"),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn web_servers_lose_no_handshake() {
+    let programs = ["nginx", "apache2", "haproxy", "openssl", "engines-3/pkcs11.so"];
+    let Some(_) = tool::find_all(programs) else { return };
+    let Some(_) = tool::find("ossl-modules/pkcs11.so") else { return };
+    let Some(machine) = Machine::with_library() else { return };
+    machine.follow(&PAGES, "## OpenSSL", &[]);
+    machine.follow(&PAGES, "### OpenSSL's engine", &[]);
+    machine.follow(&PAGES, "## Web servers", &[]);
+    make_ca(&machine);
+    certify(&machine, "www.csr", "/etc/ssl/www.pem");
+    make_signing_key(&machine);
+    machine.run("mkdir drill && ln -s /run/hsm-engine drill/run").success();
+    nginx(&machine);
+    apache(&machine);
+    haproxy(&machine);
+}
+
+fn nginx(machine: &Machine) {
+    install(machine, "nginx", "mkdir -p /var/log/nginx /var/lib/nginx");
+    machine.follow(&PAGES, "### nginx", &[]);
+    disturb(machine, "nginx");
+    reload(machine, "nginx");
+    assert_bound_to_tls(machine);
+    change_password(machine);
+
+    let by_engine = "sed -i 's/hsm.cnf/hsm-engine.cnf/' /etc/systemd/system/nginx.service.d/* && \
+                     sed -i -e 's/www.pem/site.pem/' -e \
+                     's|/etc/ssl/www.key|\"engine:pkcs11:pkcs11:token=www;object=site\"|' \
+                     /etc/nginx/conf.d/www.conf && systemctl daemon-reload && systemctl restart \
+                     nginx";
+    machine.run(by_engine).success();
+    disturb(machine, "nginx");
+    reload(machine, "nginx");
+    machine.run("systemctl stop nginx").success();
+}
+
+fn apache(machine: &Machine) {
+    install(machine, "apache2", "mkdir /var/log/apache2");
+    machine.follow(&PAGES, "### Apache", &[]);
+    disturb(machine, "apache2");
+    reload(machine, "apache2");
+
+    let by_engine = "sed -i 's/hsm.cnf/hsm-engine.cnf/' /etc/apache2/envvars && sed -i -e \
+                     's/www.pem/site.pem/' -e 's|/etc/ssl/www.key|\"pkcs11:token=www;object=site\"|' \
+                     /etc/apache2/sites-available/www.conf && a2dismod mpm_event && a2enmod \
+                     mpm_prefork && systemctl restart apache2";
+    machine.run(by_engine).success();
+    disturb(machine, "apache2");
+    reload(machine, "apache2");
+    machine.run("systemctl stop apache2").success();
+}
+
+fn haproxy(machine: &Machine) {
+    install(machine, "haproxy", "mkdir /var/lib/haproxy && install -d -o haproxy /run/haproxy");
+    machine.follow(&PAGES, "### HAProxy", &[]);
+    kill_engines(machine);
+    load(machine, "handshakes --count 50 --tls 1.2");
+}

@@ -1,0 +1,193 @@
+//! `libhsm_pkcs11.so` in the processes of strangers: what it is linked with, and what it does when
+//! its host forks, unloads it, ends early, or passes nonsense; and attacks on the keys through it.
+
+mod attacks;
+mod check;
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use cryptoki::mechanism::Mechanism;
+use cryptoki::mechanism::aead::GcmParams;
+use cryptoki::object::Attribute;
+use hsm_e2e::{Program, Token, run, tool};
+
+/// Time limit for a host: the longest one logs in several times.
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// Output of a program that reads ELF files. `None` if it is not installed.
+fn inspect(program: &str, option: &str) -> Option<String> {
+    let program = tool::find(program)?;
+    Some(run(Command::new(program).arg(option).arg(Token::library())).success())
+}
+
+#[test]
+fn only_functions_of_pkcs11_are_exported() {
+    let Some(symbols) = inspect("nm", "-D") else { return };
+    let exported: Vec<_> = symbols
+        .lines()
+        .filter_map(|line| line.split_whitespace().collect::<Vec<_>>().try_into().ok())
+        .map(|[_address, _kind, name]: [&str; 3]| name)
+        .collect();
+    assert_eq!(exported.len(), 104, "{exported:?}");
+    assert!(exported.iter().all(|name| name.starts_with("C_")), "{exported:?}");
+}
+
+/// `dlopen` has little room for static thread-local values; a destructor could run while threads
+/// are inside.
+#[test]
+fn any_process_can_load_it_and_need_not_unload_it() {
+    let Some(entries) = inspect("readelf", "-dW") else { return };
+    for needed in entries.lines().filter(|line| line.contains("(NEEDED)")) {
+        // Debian's libc6 depends on libgcc_s, too.
+        let known = ["[libc.so.6]", "[libm.so.6]", "[ld-linux-", "[libgcc_s.so.1]"];
+        assert!(known.iter().any(|name| needed.contains(name)), "{needed}");
+    }
+    assert!(entries.contains("NODELETE"), "{entries}");
+    for unwanted in ["STATIC_TLS", "FINI_ARRAY", "TEXTREL"] {
+        assert!(!entries.contains(unwanted), "{unwanted}: {entries}");
+    }
+}
+
+/// A program in C, since Rust would ignore SIGPIPE and can't fork.
+struct Host {
+    token: Token,
+    directory: tempfile::TempDir,
+}
+
+impl Host {
+    /// `None` if there is no C compiler.
+    fn build() -> Option<Self> {
+        Self::with(Token::start())
+    }
+
+    fn with(token: Token) -> Option<Self> {
+        let compiler = tool::find("cc")?;
+        let directory = tempfile::tempdir().expect("a directory");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/pkcs11/library/host.c");
+        let mut compile = Command::new(compiler);
+        compile.args(["-Wall", "-Werror", "-pthread", "-rdynamic", source, "-ldl", "-o"]);
+        run(compile.arg(directory.path().join("host"))).success();
+        Some(Self { token, directory })
+    }
+
+    fn command(&self, what: &str) -> Command {
+        let host: PathBuf = self.directory.path().join("host");
+        let library = Token::library();
+        let library = library.to_str().expect("a path in UTF-8");
+        self.token.command(&host, &[library, Token::PIN, what])
+    }
+
+    #[track_caller]
+    fn succeeds(&self, what: &str) {
+        let mut host = Program::start(&mut self.command(what));
+        assert_eq!(host.wait(LIMIT), Some(0), "{what}");
+    }
+}
+
+#[test]
+fn functions_fail_before_and_after_their_time() {
+    let Some(host) = Host::build() else { return };
+    host.succeeds("out-of-order");
+}
+
+#[test]
+fn no_combination_of_null_and_addresses_ends_the_host() {
+    let Some(host) = Host::build() else { return };
+    host.succeeds("combinations");
+}
+
+#[test]
+fn threads_outlive_a_hundred_rounds_of_loading() {
+    let Some(host) = Host::build() else { return };
+    host.succeeds("reload");
+}
+
+#[test]
+fn the_host_ends_while_threads_sign() {
+    let Some(host) = Host::build() else { return };
+    for _ in 0..5 {
+        host.succeeds("leave");
+    }
+}
+
+#[test]
+fn children_sign_while_threads_of_the_parent_sign() {
+    let Some(host) = Host::build() else { return };
+    host.succeeds("children");
+}
+
+/// Starts a host that signs, does something, and lets the host go on to its end.
+#[track_caller]
+fn interrupt(host: &Host, what: &str, meanwhile: impl FnOnce(&Token)) {
+    let mut command = host.command(what);
+    let mut program = Program::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+    let mut line = String::new();
+    let output = program.child().stdout.take().unwrap();
+    BufReader::new(output).read_line(&mut line).unwrap();
+    assert_eq!(line, "signed\n");
+    meanwhile(&host.token);
+    program.child().stdin.take().unwrap().write_all(b"\n").unwrap();
+    assert_eq!(program.wait(LIMIT), Some(0));
+}
+
+#[test]
+fn a_lost_connection_does_not_end_the_host() {
+    let Some(host) = Host::build() else { return };
+    interrupt(&host, "survive", |token| {
+        for replica in [0, 1] {
+            token.restart(replica);
+        }
+    });
+}
+
+/// The host counts the threads that are started, also those that end at once.
+#[test]
+fn no_thread_is_started_for_sockets_for_tls_or_for_a_lost_connection() {
+    for build in [Host::build, || Host::with(Token::start_remote()?)] {
+        let Some(host) = build() else { return };
+        interrupt(&host, "alone", |token| {
+            for replica in [0, 1] {
+                token.restart(replica);
+            }
+        });
+    }
+}
+
+/// The workers of web servers are no longer root, and nginx clears their environment.
+#[test]
+fn workers_need_no_file_that_their_parent_has_read() {
+    let Some(host) = Host::build() else { return };
+    let password = host.token.site().path("web");
+    let slot = format!("login = \"file\"\npassword-file = {password:?}");
+    host.token.write_settings("", &slot);
+    interrupt(&host, "work", |token| {
+        for file in [&password, &token.settings()] {
+            std::fs::remove_file(file).unwrap();
+        }
+    });
+}
+
+/// Programs written for CloudHSM pass 12 zero bytes, and find the initialization vector there.
+#[test]
+fn the_engines_initialization_vector_is_written_to_the_caller() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let aes = session.find_objects(&[Attribute::Label(b"aes".to_vec())]).unwrap()[0];
+    let mut last = [0; 12];
+    for _ in 0..2 {
+        let mut iv = [0; 12];
+        let parameter = GcmParams::new(&mut iv, b"more", 128.into()).unwrap();
+        let encrypted = session.encrypt(&Mechanism::AesGcm(parameter), aes, b"text").unwrap();
+        assert_ne!(iv, last);
+        last = iv;
+        let parameter = GcmParams::new(&mut iv, b"more", 128.into()).unwrap();
+        let text = session.decrypt(&Mechanism::AesGcm(parameter), aes, &encrypted).unwrap();
+        assert_eq!(text, b"text");
+    }
+    let parameter = GcmParams::new(&mut last, b"more", 128.into()).unwrap();
+    assert!(session.encrypt(&Mechanism::AesGcm(parameter), aes, b"text").is_err());
+}

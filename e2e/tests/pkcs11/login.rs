@@ -1,0 +1,452 @@
+//! Sessions and logins of the PKCS#11 library: they outlive engines, and forks.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Barrier, Mutex};
+use std::time::{Duration, Instant};
+
+use cryptoki::context::{CInitializeArgs, CInitializeFlags};
+use cryptoki::error::{Error, RvError};
+use cryptoki::mechanism::Mechanism;
+use cryptoki::object::{Attribute, ObjectHandle};
+use cryptoki::session::{Session, SessionState, UserType};
+use cryptoki::types::AuthPin;
+use hsm_e2e::{SiteOptions, Token, TokenOptions, wait};
+use rustix::process::Signal;
+
+/// The uid of the user nobody.
+const NOBODY: u32 = 65534;
+
+/// Longest wait for anything.
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Asks an engine for something.
+fn ask(session: &Session) -> Result<(), Error> {
+    let mut random = [0; 16];
+    session.generate_random_slice(&mut random)?;
+    assert_ne!(random, [0; 16]);
+    Ok(())
+}
+
+fn code(error: &Error) -> RvError {
+    match error {
+        Error::Pkcs11(code, _) => *code,
+        other => panic!("{other}"),
+    }
+}
+
+/// Runs in a forked process.
+fn in_child(run: impl Fn() -> Result<(), Error> + Send + Sync + 'static) {
+    run_in(Command::new("true"), run);
+}
+
+/// Runs in the process of a command, before its program.
+fn run_in(mut command: Command, run: impl Fn() -> Result<(), Error> + Send + Sync + 'static) {
+    #[expect(unsafe_code, reason = "this is the only way to run code after a fork")]
+    // SAFETY: the library is made for that, and the test's own locks are not used.
+    unsafe {
+        command.pre_exec(move || run().map_err(|error| io::Error::other(error.to_string())));
+    }
+    let status = command.status().unwrap();
+    assert!(status.success());
+}
+
+#[test]
+fn a_session_outlives_its_engines() {
+    let mut token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    for replica in [0, 1, 0] {
+        token.restart(replica);
+        ask(&session).unwrap();
+    }
+    token.site_mut().stop_engines(Signal::TERM);
+    let error = ask(&session).unwrap_err();
+    assert_eq!(code(&error), RvError::DeviceError);
+    assert_eq!(session.get_session_info().unwrap().session_state(), SessionState::RwUser);
+    token.site_mut().start_engines();
+    ask(&session).unwrap();
+}
+
+#[test]
+fn a_frozen_engine_does_not_cost_each_call_its_time() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let frozen = token.freeze(0);
+    // A call waits a second for an engine. A busy machine slows all calls, but few by that much.
+    let mut waited = 0;
+    for call in 1..=200 {
+        let start = Instant::now();
+        ask(&session).unwrap();
+        waited += u32::from(start.elapsed() >= Duration::from_millis(900));
+        assert!(waited <= 3 + call / 10, "{waited} of {call} calls waited");
+    }
+    drop(frozen);
+}
+
+#[test]
+fn a_wrong_pin_in_a_loop_does_not_lock_the_user() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.open_rw_session(library.slot()).unwrap();
+    let wrong = AuthPin::new("a wrong password".into());
+    for _ in 0..50 {
+        let error = session.login(UserType::User, Some(&wrong)).unwrap_err();
+        assert_eq!(code(&error), RvError::PinIncorrect);
+    }
+    assert!(library.get_token_info(library.slot()).unwrap().user_pin_count_low());
+    session.login(UserType::User, Some(&AuthPin::new(Token::PIN.into()))).unwrap();
+    ask(&session).unwrap();
+    assert!(!library.get_token_info(library.slot()).unwrap().user_pin_count_low());
+}
+
+#[test]
+fn a_new_pin_is_that_of_later_logins() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let [old, new] = [Token::PIN, "another password"].map(|pin| AuthPin::new(pin.into()));
+    session.set_pin(&old, &new).unwrap();
+    ask(&session).unwrap();
+    session.logout().unwrap();
+    let error = session.login(UserType::User, Some(&old)).unwrap_err();
+    assert_eq!(code(&error), RvError::PinIncorrect);
+    session.login(UserType::User, Some(&new)).unwrap();
+    ask(&session).unwrap();
+}
+
+#[test]
+fn a_slot_that_logs_in_by_itself_needs_no_pin() {
+    let token = Token::start();
+    let slot = format!("login = \"file\"\npassword-file = {:?}", token.site().path("web"));
+    token.write_settings("", &slot);
+    let library = token.open();
+    let info = library.get_token_info(library.slot()).unwrap();
+    assert!(info.protected_authentication_path() && info.login_required());
+    let session = library.open_ro_session(library.slot()).unwrap();
+    ask(&session).unwrap();
+    session.login(UserType::User, None).unwrap();
+    session.login(UserType::User, Some(&AuthPin::new("any".into()))).unwrap();
+    // Workers of a web server may not read the file.
+    fs::remove_file(token.site().path("web")).unwrap();
+    let session = Mutex::new(session);
+    in_child(move || ask(&session.lock().unwrap()));
+}
+
+#[test]
+fn a_child_goes_on_where_its_parent_was() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    ask(&session).unwrap();
+    let (child, session) = (library.clone(), Arc::new(Mutex::new(session)));
+    let of_parent = Arc::clone(&session);
+    in_child(move || {
+        let session = session.lock().unwrap();
+        ask(&session)?;
+        // Most programs initialize the library again.
+        let arguments = || CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK);
+        child.initialize(arguments())?;
+        ask(&session)?;
+        let twice = child.initialize(arguments()).unwrap_err();
+        assert_eq!(code(&twice), RvError::CryptokiAlreadyInitialized);
+        child.clone().finalize()
+    });
+    ask(&of_parent.lock().unwrap()).unwrap();
+}
+
+/// The other threads hold all locks that there are, at one fork or another.
+#[test]
+fn forks_while_other_threads_work() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let (ends, asked) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let connected = Barrier::new(5);
+    /// Ends the threads, also if the test fails.
+    struct Ending<'a>(&'a AtomicBool);
+    impl Drop for Ending<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    std::thread::scope(|scope| {
+        let _ending = Ending(&ends);
+        for _ in 0..4 {
+            let session = library.open_ro_session(library.slot()).unwrap();
+            scope.spawn({
+                let (ends, asked, connected) = (&ends, &asked, &connected);
+                move || {
+                    ask(&session).unwrap();
+                    connected.wait();
+                    while !ends.load(Ordering::Relaxed) {
+                        ask(&session).unwrap();
+                        asked.fetch_add(1, Ordering::Relaxed);
+                    }
+                }
+            });
+        }
+        connected.wait();
+        let session = Arc::new(Mutex::new(session));
+        let mut with_connections = 0;
+        for _ in 0..50 {
+            let (mut from_child, to_parent) = io::pipe().unwrap();
+            let before = asked.load(Ordering::Relaxed);
+            let session = Arc::clone(&session);
+            in_child(move || {
+                let files = fs::read_dir("/proc/self/fd")
+                    .unwrap()
+                    .filter_map(|file| fs::read_link(file.ok()?.path()).ok());
+                let sockets = files.filter(|file| file.to_string_lossy().starts_with("socket:"));
+                // `Command` has one of its own. The parent has five connections.
+                (&to_parent).write_all(&[u8::from(sockets.count() > 1)]).unwrap();
+                ask(&session.lock().unwrap())
+            });
+            let mut has_connections = [0];
+            from_child.read_exact(&mut has_connections).unwrap();
+            with_connections += has_connections[0];
+            wait::until("the threads go on", LIMIT, || {
+                (asked.load(Ordering::Relaxed) > before).then_some(())
+            });
+        }
+        // A child keeps a socket that a thread is opening or closing at the moment of the fork.
+        assert!(with_connections < 25, "{with_connections} children had the parent's connections");
+    });
+}
+
+/// Makes a key that ends with the session on the engines.
+fn session_key(session: &Session) -> Result<ObjectHandle, Error> {
+    let template = [
+        Attribute::Token(false),
+        Attribute::ValueLen(32.into()),
+        Attribute::Encrypt(true),
+        Attribute::Decrypt(true),
+    ];
+    session.generate_key(&Mechanism::AesKeyGen, &template)
+}
+
+fn use_key(session: &Session, key: ObjectHandle) -> Result<(), Error> {
+    let encrypted = session.encrypt(&Mechanism::AesCbcPad([1; 16]), key, b"message")?;
+    assert_eq!(encrypted.len(), 16);
+    Ok(())
+}
+
+/// The engines' records of an operation that succeeded.
+fn records(token: &Token, operation: &str) -> Vec<String> {
+    let audit = token.site().path("state/audit").display().to_string();
+    let tail = ["audit", "tail", "--dir", &audit, "--count", "1000", "--operation", operation];
+    let all = token.site().hsm(&tail).success();
+    all.lines().filter(|line| line.contains(" done")).map(str::to_owned).collect()
+}
+
+/// Waits until there are so many of them.
+#[track_caller]
+fn await_records(token: &Token, operation: &str, count: usize) {
+    wait::until(&format!("{count} records of {operation}"), LIMIT, || {
+        let records = records(token, operation);
+        let found = records.len();
+        assert!(found <= count, "more than {count}: {records:#?}");
+        (found == count).then_some(())
+    });
+}
+
+/// The tests of the engine show what it makes of this: the session ends a minute after the last
+/// process that has sent `EndWithConnection`, and never because an engine has ended.
+#[test]
+fn a_session_with_keys_ends_with_all_its_processes() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    ask(&session).unwrap();
+    let key = session_key(&session).unwrap();
+    session_key(&session).unwrap();
+    use_key(&session, key).unwrap();
+    await_records(&token, "EndWithConnection", 1);
+
+    let killed = [0, 1].map(|replica| (replica, token.site().kill(replica)));
+    for (replica, killed) in killed {
+        token.site().await_another(replica, killed);
+    }
+    for _ in 0..10 {
+        use_key(&session, key).unwrap();
+    }
+    await_records(&token, "EndWithConnection", 2);
+
+    let session = Arc::new(Mutex::new(session));
+    let of_child = Arc::clone(&session);
+    in_child(move || {
+        let session = of_child.lock().unwrap();
+        ask(&session)?;
+        use_key(&session, key)?;
+        session_key(&session).map(drop)
+    });
+    use_key(&session.lock().unwrap(), key).unwrap();
+    await_records(&token, "EndWithConnection", 3);
+}
+
+#[test]
+fn a_child_with_keys_does_not_end_the_session_of_its_parent() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    ask(&session).unwrap();
+    // Two of alice, one for each of the token's keys, and this one.
+    await_records(&token, "Login", 6);
+    let session = Arc::new(Mutex::new(session));
+    let of_child = Arc::clone(&session);
+    in_child(move || {
+        let session = of_child.lock().unwrap();
+        ask(&session)?;
+        let key = session_key(&session)?;
+        use_key(&session, key)
+    });
+    await_records(&token, "EndWithConnection", 1);
+    await_records(&token, "Login", 7);
+}
+
+#[test]
+fn a_session_that_is_used_by_several_logins_ends_with_the_library() {
+    let token = Token::start();
+    // Two of alice, and one for each of the token's keys.
+    let mut logins = 5;
+    // C_Finalize gives the engines 200 ms, which a busy machine can miss.
+    wait::until("the library logs out", LIMIT, || {
+        let library = token.open();
+        for _ in 0..2 {
+            ask(&library.session()).unwrap();
+        }
+        drop(library);
+        logins += 1;
+        await_records(&token, "Login", logins);
+        records(&token, "Logout").iter().any(|record| record.contains(" web")).then_some(())
+    });
+}
+
+/// A process with the uid of nobody, as the workers of a web server have another one than root.
+/// Its `run` gets a function that has an admin end all sessions of the user.
+fn in_worker(token: &Token, run: impl Fn(&dyn Fn()) -> Result<(), Error> + Send + Sync + 'static) {
+    let (from_worker, to_admin) = io::pipe().unwrap();
+    let (from_admin, to_worker) = io::pipe().unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            let mut command = Command::new("true");
+            command.uid(NOBODY);
+            run_in(command, move || {
+                run(&|| {
+                    (&to_admin).write_all(&[1]).unwrap();
+                    (&from_admin).read_exact(&mut [0]).unwrap();
+                })
+            });
+        });
+        // The end of the pipe comes if the worker fails before.
+        if (&from_worker).read(&mut [0]).unwrap() == 1 {
+            token.site().as_user("alice", "user logout web").success();
+            wait::until("both replicas know of it", LIMIT, || {
+                let sessions = token.site().json("alice", "session list --of web");
+                sessions["sessions"].as_array().unwrap().is_empty().then_some(())
+            });
+            (&to_worker).write_all(&[1]).unwrap();
+        }
+    });
+}
+
+/// A token that nobody's processes may use, too. `None` if this test can't have such.
+fn token_for_workers(slot: &str) -> Option<(Token, PathBuf)> {
+    if !rustix::process::geteuid().is_root() {
+        println!("SKIPPED: only root starts processes of other users");
+        return None;
+    }
+    let configuration = format!("allow-uids = [{NOBODY}]\nsocket-access = \"group\"\n");
+    let site = SiteOptions { configuration: &configuration, ..SiteOptions::default() };
+    let token = Token::with(TokenOptions { site, ..TokenOptions::default() });
+    let directory = token.site().path("");
+    fs::set_permissions(&directory, fs::Permissions::from_mode(0o711)).unwrap();
+    let log = token.site().path("log");
+    fs::write(&log, "").unwrap();
+    fs::set_permissions(&log, fs::Permissions::from_mode(0o666)).unwrap();
+    let slot = slot.replace("PASSWORD", &token.site().path("web").display().to_string());
+    token.write_settings(&format!("log = {log:?}"), &slot);
+    Some((token, log))
+}
+
+#[test]
+fn a_worker_logs_in_again_with_a_password_that_it_may_not_read() {
+    let slot = "login = \"file\"\npassword-file = \"PASSWORD\"";
+    let Some((token, log)) = token_for_workers(slot) else { return };
+    let library = token.open();
+    let session = library.open_ro_session(library.slot()).unwrap();
+    ask(&session).unwrap();
+    let (session, file) = (Mutex::new(session), token.site().path("web"));
+    in_worker(&token, move |end_sessions| {
+        let session = session.lock().unwrap();
+        assert!(fs::read(&file).is_err());
+        ask(&session)?;
+        end_sessions();
+        ask(&session)
+    });
+    assert_eq!(fs::read_to_string(log).unwrap(), "");
+}
+
+#[test]
+fn a_worker_with_another_uid_has_the_session_of_its_parent_and_says_so() {
+    let Some((token, log)) = token_for_workers("login = \"peer\"") else { return };
+    token.site().as_user("alice", "user set-peer-uid web --peer-uid 0").success();
+    let library = token.open();
+    let session = library.open_ro_session(library.slot()).unwrap();
+    ask(&session).unwrap();
+    assert_eq!(fs::read_to_string(&log).unwrap(), "");
+    let (session, said) = (Mutex::new(session), log.clone());
+    in_worker(&token, move |end_sessions| {
+        let session = session.lock().unwrap();
+        ask(&session)?;
+        let warning = fs::read_to_string(&said).unwrap();
+        assert!(warning.contains("the parent's session goes on here until"), "{warning}");
+        end_sessions();
+        ask(&session).unwrap_err();
+        Ok(())
+    });
+    let log = fs::read_to_string(log).unwrap();
+    let last = log.lines().last().unwrap();
+    assert!(last.contains("C_GenerateRandom") && last.contains("login = \"file\""), "{log}");
+}
+
+#[test]
+fn engines_on_other_machines_are_killed_and_processes_fork() {
+    let Some(token) = Token::start_remote() else { return };
+    let library = token.open();
+    let session = library.session();
+    let key = session_key(&session).unwrap();
+    for replica in [0, 1] {
+        token.restart(replica);
+        for _ in 0..20 {
+            use_key(&session, key).unwrap();
+        }
+    }
+    let connections = || {
+        let sessions = token.site().json("alice", "session list --of web");
+        let engines = sessions["sessions"].as_array().unwrap().iter().flat_map(|session| {
+            session["engines"].as_array().unwrap().iter().map(|engine| engine["peers"].to_string())
+        });
+        engines.collect::<Vec<_>>()
+    };
+    let session = Arc::new(Mutex::new(session));
+    // An engine lists a closed connection until it has noticed. Then the lists differ for once.
+    wait::until("a child leaves its parent's connections open", LIMIT, || {
+        let before = connections();
+        assert!(before.concat().contains("127.0.0.1"), "{before:?}");
+        let (of_child, child) = (Arc::clone(&session), library.clone());
+        in_child(move || {
+            use_key(&of_child.lock().unwrap(), key)?;
+            child.clone().finalize()
+        });
+        let after = connections();
+        use_key(&session.lock().unwrap(), key).unwrap();
+        (after == before).then_some(())
+    });
+}

@@ -1,0 +1,429 @@
+//! Objects of PKCS#11: found, read, made, changed and deleted through the built library, as
+//! programs do it.
+
+use core::time::Duration;
+use std::collections::HashSet;
+
+use cryptoki::error::{Error, RvError};
+use cryptoki::mechanism::Mechanism;
+use cryptoki::mechanism::elliptic_curve::{EcKdf, Ecdh1DeriveParams};
+use cryptoki::object::{
+    Attribute, AttributeType, CertificateType, KeyType, ObjectClass, ObjectHandle,
+};
+use cryptoki::session::Session;
+use hsm_e2e::{SelfMadeKey, Token, TokenOptions, files, needle, tool, wait};
+use keycore_wire::{Attributes, DeleteKey, FindKey, KeyAlgorithm, KeySelector};
+use rustix::process::Signal;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+
+/// P-256 in DER, for `CKA_EC_PARAMS`.
+const P256: [u8; 10] = [0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
+
+const PRIVATE: Attribute = Attribute::Class(ObjectClass::PRIVATE_KEY);
+const PUBLIC: Attribute = Attribute::Class(ObjectClass::PUBLIC_KEY);
+const SECRET: Attribute = Attribute::Class(ObjectClass::SECRET_KEY);
+const CERTIFICATE: Attribute = Attribute::Class(ObjectClass::CERTIFICATE);
+
+fn label(label: &str) -> Attribute {
+    Attribute::Label(label.into())
+}
+
+/// Finds exactly one object.
+#[track_caller]
+fn one(session: &Session, template: &[Attribute]) -> ObjectHandle {
+    let found = session.find_objects(template).unwrap();
+    assert_eq!(found.len(), 1, "{template:?}");
+    found[0]
+}
+
+/// Reads one attribute.
+#[track_caller]
+fn read(session: &Session, object: ObjectHandle, kind: AttributeType) -> Attribute {
+    let mut values = session.get_attributes(object, &[kind]).unwrap();
+    assert_eq!(values.len(), 1, "{kind}");
+    values.remove(0)
+}
+
+#[track_caller]
+fn refused_with<T: core::fmt::Debug>(result: Result<T, Error>, expected: RvError) {
+    match result.unwrap_err() {
+        Error::Pkcs11(code, _) => assert_eq!(code, expected),
+        other => panic!("{other}"),
+    }
+}
+
+/// Signs with the private key, and verifies with the public one.
+#[track_caller]
+fn signs(session: &Session, private: ObjectHandle, public: ObjectHandle) {
+    let signature = session.sign(&Mechanism::EcdsaSha256, private, b"message").unwrap();
+    session.verify(&Mechanism::EcdsaSha256, public, b"message", &signature).unwrap();
+}
+
+#[test]
+fn keys_are_found_by_class_label_and_id_and_say_what_they_are() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let private = one(&session, &[PRIVATE, label("ec")]);
+    let public = one(&session, &[PUBLIC, label("ec")]);
+    let id = read(&session, private, AttributeType::Id);
+    assert_eq!(read(&session, public, AttributeType::Id), id);
+    assert_eq!(one(&session, &[PRIVATE, id]), private, "a handle stays the same");
+    signs(&session, private, public);
+    // An attribute that the object has not does not keep back the others.
+    let kinds = [
+        AttributeType::EcParams,
+        AttributeType::Modulus,
+        AttributeType::Value,
+        AttributeType::Sign,
+        AttributeType::Decrypt,
+    ];
+    let expected =
+        [Attribute::EcParams(P256.into()), Attribute::Sign(true), Attribute::Decrypt(false)];
+    assert_eq!(session.get_attributes(private, &kinds).unwrap(), expected);
+    let rsa = one(&session, &[PRIVATE, Attribute::KeyType(KeyType::RSA)]);
+    assert!(
+        matches!(read(&session, rsa, AttributeType::Modulus), Attribute::Modulus(n) if n.len() == 256)
+    );
+    let aes = one(&session, &[SECRET]);
+    assert_eq!(read(&session, aes, AttributeType::ValueLen), Attribute::ValueLen(32.into()));
+    let all = session.find_objects(&[]).unwrap();
+    assert_eq!(all.len(), 5, "two key pairs and a secret key");
+    assert_eq!(all.iter().map(ObjectHandle::handle).collect::<HashSet<_>>().len(), 5);
+    assert!(session.find_objects(&[label("none")]).unwrap().is_empty());
+    assert_eq!(session.find_objects(&[Attribute::Class(ObjectClass::PROFILE)]).unwrap().len(), 2);
+}
+
+/// Any user can share a key with another, and call it as one of theirs.
+#[test]
+fn another_users_key_is_not_taken_for_an_own_one() {
+    let token = Token::start();
+    let make = |label: &str| {
+        let make =
+            format!("key generate-symmetric aes --label {label} --usage encrypt --share-with web");
+        token.site().as_user("ca", &make).success();
+    };
+    make("aes");
+    make("theirs");
+    let library = token.open();
+    let session = library.session();
+    let own = one(&session, &[SECRET, label("aes")]);
+    assert_eq!(read(&session, own, AttributeType::Destroyable), Attribute::Destroyable(true));
+    assert_eq!(session.find_objects(&[SECRET]).unwrap()[0], own);
+    let theirs = one(&session, &[SECRET, label("theirs")]);
+    let ciphertext = session.encrypt(&Mechanism::AesEcb, theirs, &[0; 16]).unwrap();
+    assert_eq!(session.decrypt(&Mechanism::AesEcb, theirs, &ciphertext).unwrap(), [0; 16]);
+    assert_eq!(session.find_objects(&[SECRET]).unwrap(), [own, theirs]);
+    drop((session, library));
+
+    token.write_settings("", "shared-keys = false");
+    let library = token.open();
+    let session = library.session();
+    assert!(session.find_objects(&[label("theirs")]).unwrap().is_empty());
+    one(&session, &[SECRET]);
+}
+
+#[test]
+fn only_a_user_who_is_logged_in_sees_private_objects() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.open_rw_session(library.slot()).unwrap();
+    assert!(session.find_objects(&[]).unwrap().is_empty());
+    drop(session);
+    let session = library.session();
+    let private = one(&session, &[PRIVATE, label("ec")]);
+    session.logout().unwrap();
+    assert!(session.find_objects(&[PRIVATE]).unwrap().is_empty());
+    refused_with(session.get_attributes(private, &[AttributeType::Id]), RvError::UserNotLoggedIn);
+    let again = library.session();
+    assert_eq!(one(&again, &[PRIVATE, label("ec")]), private, "a handle outlives the login");
+}
+
+#[test]
+fn changes_by_others_are_seen_and_handles_outlive_engines() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let private = one(&session, &[PRIVATE, label("ec")]);
+    assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 2);
+    token.make_key("other", KeyAlgorithm::P256, Attributes::SIGN);
+    // What is looked for by name and not known is asked for, however fresh the list is.
+    let other = one(&session, &[PRIVATE, label("other")]);
+    wait::until("the list is read again", Duration::from_secs(5), || {
+        (session.find_objects(&[PRIVATE]).unwrap().len() == 3).then_some(())
+    });
+    let mut client = token.site().client(&token.site().endpoints());
+    let selector = KeySelector::Label("other".parse().unwrap());
+    let key = client.call(&FindKey { key: selector }).unwrap().id;
+    client.call(&DeleteKey { key }).unwrap();
+    wait::until("the deleted key is missed", Duration::from_secs(5), || {
+        (session.find_objects(&[PRIVATE]).unwrap().len() == 2).then_some(())
+    });
+    refused_with(session.get_attributes(other, &[AttributeType::Id]), RvError::ObjectHandleInvalid);
+    token.restart(0);
+    token.restart(1);
+    assert_eq!(one(&session, &[PRIVATE, label("ec")]), private);
+    signs(&session, private, one(&session, &[PUBLIC, label("ec")]));
+}
+
+/// The template of libp11, GnuTLS and pkcs11-tool: a key for everything.
+#[test]
+fn a_key_for_everything_gets_one_purpose_and_says_so() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let both = [Attribute::Token(true), label("two words"), Attribute::Id(vec![1, 2])];
+    let public = [
+        Attribute::ModulusBits(2048.into()),
+        Attribute::PublicExponent(vec![1, 0, 1]),
+        Attribute::Encrypt(true),
+        Attribute::Verify(true),
+        Attribute::Wrap(true),
+    ];
+    let private = [
+        Attribute::Private(true),
+        Attribute::Sensitive(true),
+        Attribute::Decrypt(true),
+        Attribute::Sign(true),
+        Attribute::Unwrap(true),
+    ];
+    let (public, private) = session
+        .generate_key_pair(
+            &Mechanism::RsaPkcsKeyPairGen,
+            &[&both[..], &public].concat(),
+            &[&both[..], &private].concat(),
+        )
+        .unwrap();
+    let usages = [AttributeType::Sign, AttributeType::Decrypt, AttributeType::Unwrap];
+    let expected = [Attribute::Sign(true), Attribute::Decrypt(false), Attribute::Unwrap(false)];
+    assert_eq!(session.get_attributes(private, &usages).unwrap(), expected);
+    assert_eq!(read(&session, private, AttributeType::Id), Attribute::Id(vec![1, 2]));
+    let signature = session.sign(&Mechanism::Sha256RsaPkcs, private, b"message").unwrap();
+    session.verify(&Mechanism::Sha256RsaPkcs, public, b"message", &signature).unwrap();
+    // The names are the cluster's: another process finds the key by them.
+    drop(session);
+    drop(library);
+    let library = token.open();
+    let session = library.session();
+    let found = one(&session, &[PRIVATE, Attribute::Id(vec![1, 2])]);
+    assert_eq!(read(&session, found, AttributeType::Label), label("two words"));
+    // Some programs delete the private key first, some the public one.
+    let public = one(&session, &[PUBLIC, label("two words")]);
+    session.destroy_object(found).unwrap();
+    session.destroy_object(public).unwrap();
+    assert!(session.find_objects(&[label("two words")]).unwrap().is_empty());
+}
+
+#[test]
+fn strict_templates_are_refused_if_no_key_fits() {
+    let token =
+        Token::with(TokenOptions { settings: "templates = \"strict\"", ..Default::default() });
+    let library = token.open();
+    let session = library.session();
+    let aes = |usages: &[Attribute]| {
+        let common = [Attribute::Token(true), Attribute::ValueLen(32.into())];
+        session.generate_key(&Mechanism::AesKeyGen, &[&common[..], usages].concat())
+    };
+    refused_with(
+        aes(&[Attribute::Encrypt(true), Attribute::Wrap(true)]),
+        RvError::TemplateInconsistent,
+    );
+    aes(&[Attribute::Encrypt(true), Attribute::Decrypt(true)]).unwrap();
+}
+
+/// keytool generates a key of the session, copies it to the token, stores the certificate with the
+/// same id, and destroys the original when the garbage collector finds it.
+#[test]
+fn a_copy_of_a_sessions_key_stays_when_the_original_is_destroyed() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let (public, original) = session
+        .generate_key_pair(&Mechanism::EccKeyPairGen, &[Attribute::EcParams(P256.into())], &[])
+        .unwrap();
+    assert_eq!(read(&session, original, AttributeType::Token), Attribute::Token(false));
+    signs(&session, original, public);
+    let copy = [Attribute::Token(true), Attribute::Id(b"tomcat".into())];
+    let kept = session.copy_object(original, &copy).unwrap();
+    assert_ne!(kept, original);
+    signs(&session, original, public);
+    session.destroy_object(original).unwrap();
+    session.destroy_object(public).unwrap();
+    refused_with(session.destroy_object(original), RvError::ObjectHandleInvalid);
+    drop(session);
+    let session = library.session();
+    let kept = one(&session, &[PRIVATE, Attribute::Id(b"tomcat".into())]);
+    signs(&session, kept, one(&session, &[PUBLIC, Attribute::Id(b"tomcat".into())]));
+    refused_with(session.copy_object(kept, &copy), RvError::ActionProhibited);
+}
+
+#[test]
+fn an_imported_key_and_its_certificate_are_found_together() {
+    let Some(openssl) = tool::find("openssl") else { return };
+    let token = Token::start();
+    let made = SelfMadeKey::generate(&openssl, &token.site().path(""));
+    let certificate = CertificateDer::from_pem_file(&made.certificate).unwrap();
+    let library = token.open();
+    let session = library.session();
+    let key = session
+        .create_object(&[
+            PRIVATE,
+            Attribute::KeyType(KeyType::EC),
+            Attribute::Token(true),
+            Attribute::Sign(true),
+            Attribute::Derive(true),
+            Attribute::EcParams(P256.into()),
+            Attribute::Value(made.scalar.into()),
+            Attribute::Id(vec![7]),
+            label("imported"),
+        ])
+        .unwrap();
+    assert_eq!(read(&session, key, AttributeType::Local), Attribute::Local(false));
+    // Without an id, a certificate gets that of its key.
+    let template = [
+        CERTIFICATE,
+        Attribute::CertificateType(CertificateType::X_509),
+        Attribute::Token(true),
+        Attribute::Value(certificate.to_vec()),
+        label("localhost"),
+    ];
+    let stored = session.create_object(&template).unwrap();
+    assert_eq!(read(&session, stored, AttributeType::Id), Attribute::Id(vec![7]));
+    let issuer = read(&session, stored, AttributeType::Issuer);
+    let serial = read(&session, stored, AttributeType::SerialNumber);
+    assert_eq!(one(&session, &[CERTIFICATE, issuer, serial]), stored);
+    let of_certificate = read(&session, stored, AttributeType::PublicKeyInfo);
+    let public = one(&session, &[PUBLIC, Attribute::Id(vec![7])]);
+    assert_eq!(read(&session, public, AttributeType::PublicKeyInfo), of_certificate);
+    signs(&session, key, public);
+    session.update_attributes(stored, &[label("renamed"), Attribute::Id(vec![8])]).unwrap();
+    session.update_attributes(key, &[Attribute::Id(vec![8])]).unwrap();
+    refused_with(
+        session.update_attributes(stored, &[Attribute::Value(vec![1])]),
+        RvError::AttributeReadOnly,
+    );
+    assert_eq!(session.find_objects(&[Attribute::Id(vec![8])]).unwrap().len(), 3);
+    assert_eq!(one(&session, &[CERTIFICATE, label("renamed")]), stored);
+    // With a certificate, it is a token for authentication.
+    assert_eq!(session.find_objects(&[Attribute::Class(ObjectClass::PROFILE)]).unwrap().len(), 3);
+    session.destroy_object(stored).unwrap();
+    assert!(session.find_objects(&[CERTIFICATE]).unwrap().is_empty());
+    // One of the session is there for all sessions of the process, and ends with its own.
+    let other = library.open_ro_session(library.slot()).unwrap();
+    let of_session = template.iter().filter(|attribute| **attribute != Attribute::Token(true));
+    let of_session: Vec<_> = of_session.cloned().collect();
+    refused_with(other.create_object(&template), RvError::SessionReadOnly);
+    other.create_object(&of_session).unwrap();
+    one(&session, &[CERTIFICATE]);
+    drop(other);
+    assert!(session.find_objects(&[CERTIFICATE]).unwrap().is_empty());
+}
+
+#[test]
+fn keys_are_wrapped_unwrapped_and_derived() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let aes = |usage: &[Attribute]| {
+        let common = [Attribute::ValueLen(32.into())];
+        session.generate_key(&Mechanism::AesKeyGen, &[&common[..], usage].concat()).unwrap()
+    };
+    let wrapping = aes(&[Attribute::Wrap(true), Attribute::Unwrap(true)]);
+    let key = aes(&[Attribute::Encrypt(true), Attribute::Extractable(true)]);
+    let fixed = aes(&[Attribute::Encrypt(true)]);
+    let wrapped = session.wrap_key(&Mechanism::AesKeyWrap, wrapping, key).unwrap();
+    assert_eq!(wrapped.len(), 40);
+    refused_with(
+        session.wrap_key(&Mechanism::AesKeyWrap, wrapping, fixed),
+        RvError::KeyUnextractable,
+    );
+    let template = [SECRET, Attribute::KeyType(KeyType::AES), Attribute::Encrypt(true)];
+    let unwrapped =
+        session.unwrap_key(&Mechanism::AesKeyWrap, wrapping, &wrapped, &template).unwrap();
+    let check_value = |key| read(&session, key, AttributeType::CheckValue);
+    assert_eq!(check_value(unwrapped), check_value(key));
+    assert_ne!(check_value(unwrapped), check_value(fixed));
+    let mut damaged = wrapped;
+    damaged[0] ^= 1;
+    refused_with(
+        session.unwrap_key(&Mechanism::AesKeyWrap, wrapping, &damaged, &template),
+        RvError::WrappedKeyInvalid,
+    );
+
+    let pair = || {
+        let public = [Attribute::EcParams(P256.into())];
+        session.generate_key_pair(&Mechanism::EccKeyPairGen, &public, &[Attribute::Derive(true)])
+    };
+    let ((our_public, ours), (their_public, theirs)) = (pair().unwrap(), pair().unwrap());
+    let derive = |private, public, more: &[Attribute]| {
+        let Attribute::EcPoint(point) = read(&session, public, AttributeType::EcPoint) else {
+            panic!("no point");
+        };
+        let mechanism = Mechanism::Ecdh1Derive(Ecdh1DeriveParams::new(EcKdf::null(), &point));
+        let common = [SECRET, Attribute::KeyType(KeyType::AES), Attribute::ValueLen(32.into())];
+        session.derive_key(&mechanism, private, &[&common[..], more].concat())
+    };
+    let ours = derive(ours, their_public, &[]).unwrap();
+    let readable = derive(theirs, our_public, &[Attribute::Sensitive(false)]);
+    refused_with(readable, RvError::TemplateInconsistent);
+    let theirs = derive(theirs, our_public, &[]).unwrap();
+    assert_eq!(check_value(ours), check_value(theirs));
+}
+
+#[test]
+fn objects_are_sealed_on_disk_and_their_changes_are_audited() {
+    let mut token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let [value, name, new_name] =
+        ["what the object contains", "the first name of it", "the second name of it"];
+    let data = Attribute::Class(ObjectClass::DATA);
+    let template = [data, Attribute::Token(true), label(name), Attribute::Value(value.into())];
+    let object = session.create_object(&template).unwrap();
+    session.update_attributes(object, &[label(new_name)]).unwrap();
+    drop((session, library));
+
+    token.site_mut().stop_engines(Signal::TERM);
+    let (state, audit) = (token.site().path("state"), token.site().path("state/audit"));
+    // The audit log may name an object.
+    for (text, except) in [(value, None), (name, Some(&*audit)), (new_name, Some(&*audit))] {
+        let hits = files::hits(&state, except, &needle::forms(text, text.as_bytes()));
+        assert!(hits.is_empty(), "{hits:?}");
+    }
+    // Yet it is in these files.
+    token.site_mut().start_engines();
+    let library = token.open();
+    let session = library.session();
+    let object = one(&session, &[label(new_name)]);
+    assert_eq!(read(&session, object, AttributeType::Value), Attribute::Value(value.into()));
+    session.destroy_object(object).unwrap();
+
+    for operation in ["CreateObject", "ReplaceObject", "DeleteObject"] {
+        let tail = ["audit", "tail", "--dir", "state/audit", "--operation", operation];
+        wait::until(operation, Duration::from_secs(60), || {
+            let records = token.site().hsm(&tail).success();
+            records
+                .lines()
+                .any(|line| line.contains(" web") && line.contains(" done"))
+                .then_some(())
+        });
+    }
+}
+
+/// The library learns only that some key is gone, and then asks for each name.
+#[test]
+fn names_lead_to_the_keys_that_are_left_after_another_program_has_deleted_one() {
+    let token = Token::start();
+    let key = token.make_key("other", KeyAlgorithm::P256, Attributes::SIGN).id;
+    let library = token.open();
+    let session = library.session();
+    assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 3);
+    let private = one(&session, &[PRIVATE, label("ec")]);
+    token.site().client(&token.site().endpoints()).call(&DeleteKey { key }).unwrap();
+    wait::until("the deleted key is missed", Duration::from_secs(60), || {
+        session.find_objects(&[PRIVATE, label("other")]).unwrap().is_empty().then_some(())
+    });
+    assert_eq!(one(&session, &[PRIVATE, label("ec")]), private);
+    assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 2);
+}

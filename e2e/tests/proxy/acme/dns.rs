@@ -1,0 +1,185 @@
+//! DNS-01 through Knot: a primary that takes signed updates, and a secondary that the authority
+//! asks. They have port 53 in a network of the test's own, so the proxy finds them by the zone.
+
+use std::fs::File;
+use std::net::{SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use hsm_e2e::{
+    Authority, AuthorityOptions, AuthorityTools, Load, Program, Stack, Upstream, address,
+    namespaces, run, tool, wait,
+};
+use hsm_hosts::{Host, Network};
+
+use super::{Front, HOST, TIMEOUT};
+
+/// The zone to which the site's zone delegates its challenges.
+const OWN_ZONE: &str = "challenges.example";
+
+/// The TSIG key, and the same in base64.
+const SECRET: (&[u8], &str) = (&[0xff; 24], "////////////////////////////////");
+
+fn start_knot(knotd: &Path, home: &Path, at: SocketAddr, more: &str) -> Program {
+    std::fs::create_dir_all(home).unwrap();
+    let (ip, port, path) = (at.ip(), at.port(), home.display());
+    let text = format!(
+        "server:\n  rundir: {path}\n  listen: {ip}@{port}\ndatabase:\n  storage: {path}\n\
+         log:\n- target: stderr\n  any: info\n\
+         key:\n- id: acme.\n  algorithm: hmac-sha256\n  secret: {}\n{more}  storage: {path}\n\
+         zone:\n- domain: {HOST}\n- domain: {OWN_ZONE}\n",
+        SECRET.1
+    );
+    std::fs::write(home.join("knot.conf"), text).unwrap();
+    let mut command = Command::new(knotd);
+    command.arg("-c").arg(home.join("knot.conf")).stderr(File::create(home.join("log")).unwrap());
+    let program = Program::start(&mut command);
+    address::await_port("Knot", at);
+    program
+}
+
+/// Two name servers' addresses, and what it takes to start them.
+struct NameServers {
+    knotd: PathBuf,
+    kdig: PathBuf,
+    directory: PathBuf,
+    primary: SocketAddr,
+    secondary: SocketAddr,
+}
+
+impl NameServers {
+    fn start_primary(&self) -> Program {
+        let home = self.directory.join("primary");
+        std::fs::create_dir(&home).unwrap();
+        let alias = format!("_acme-challenge CNAME site.{OWN_ZONE}.\n");
+        for (zone, more) in [(HOST, &*alias), (OWN_ZONE, "")] {
+            let text = format!(
+                "$TTL 1\n@ SOA ns admin 1 1 1 600 1\n@ NS ns\n@ NS ns2\n\
+                 ns A 127.0.0.1\nns2 A 127.0.0.2\n{more}"
+            );
+            std::fs::write(home.join(format!("{zone}.zone")), text).unwrap();
+        }
+        let more = format!(
+            "remote:\n- id: secondary\n  address: 127.0.0.2@{}\n\
+             acl:\n- id: update\n  key: acme.\n  action: update\n  update-type: [TXT]\n  \
+             update-owner: name\n  update-owner-name: [site.{OWN_ZONE}.]\n\
+             - id: transfer\n  address: 127.0.0.1\n  action: transfer\n\
+             template:\n- id: default\n  acl: [update, transfer]\n  notify: secondary\n",
+            self.secondary.port()
+        );
+        start_knot(&self.knotd, &home, self.primary, &more)
+    }
+
+    fn start_secondary(&self) -> Program {
+        let more = format!(
+            "remote:\n- id: primary\n  address: 127.0.0.1@{}\n\
+             acl:\n- id: notify\n  address: 127.0.0.1\n  action: notify\n\
+             template:\n- id: default\n  acl: notify\n  master: primary\n",
+            self.primary.port()
+        );
+        start_knot(&self.knotd, &self.directory.join("secondary"), self.secondary, &more)
+    }
+
+    /// The number of challenges' records at the primary.
+    fn records(&self) -> usize {
+        let (port, name) = (self.primary.port().to_string(), format!("site.{OWN_ZONE}"));
+        let mut kdig = Command::new(&self.kdig);
+        run(kdig.args(["+short", "@127.0.0.1", "-p", &port, "TXT", &name]))
+            .success()
+            .lines()
+            .count()
+    }
+}
+
+/// The authority's resolver, since neither pebble nor Knot follows an alias into another zone. It
+/// passes each question on to `server`, for the name that the alias leads to.
+fn following_the_alias(server: SocketAddr) -> SocketAddr {
+    let [own, outgoing] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+    let address = own.local_addr().unwrap();
+    outgoing.set_read_timeout(Some(std::time::Duration::from_secs(1))).unwrap();
+    std::thread::spawn(move || {
+        let mut buffer = [0; 4096];
+        while let Ok((length, client)) = own.recv_from(&mut buffer) {
+            let (header, question) = buffer[..length].split_at(12);
+            let asked = b"\x0f_acme-challenge\x09by-itself\x07example";
+            let Some(rest) = question.strip_prefix(asked) else { continue };
+            let query = [header, b"\x04site\x0achallenges\x07example", rest].concat();
+            outgoing.send_to(&query, server).unwrap();
+            if let Ok(length) = outgoing.recv(&mut buffer) {
+                own.send_to(&buffer[..length], client).unwrap();
+            }
+        }
+    });
+    address
+}
+
+fn import(stack: &Stack, directory: &Path, label: &str, secret: &[u8]) {
+    let file = directory.join(label);
+    std::fs::write(&file, secret).unwrap();
+    let mut hsm = stack.hsm_as("web");
+    hsm.args(["key", "import", "--form", "generic-secret", "--usage", "sign", "--label", label]);
+    run(hsm.arg("--file").arg(&file)).success();
+    std::fs::remove_file(file).unwrap();
+}
+
+#[test]
+fn a_wildcard_is_proven_when_all_name_servers_have_its_record_and_is_renewed_under_load() {
+    let Some(tools) = AuthorityTools::find() else { return };
+    let Some([knotd, kdig]) = tool::find_all(["knotd", "kdig"]) else { return };
+    if tool::find_all(["ip", "nft"]).is_none() || !namespaces::may_be_made() {
+        return;
+    }
+    let (network, home) = (Network::create(), tempfile::tempdir().unwrap());
+    let host = Host::boot(&network, 1, &home.path().join("host"));
+    host.enter_network();
+    let (stack, upstream) = (Stack::start(), Upstream::start());
+    let Some(mut front) = Front::new(home.path()) else { return };
+    let [primary, secondary] = [1, 2].map(|last| SocketAddr::from(([127, 0, 0, last], 53)));
+    let directory = home.path().to_owned();
+    let servers = NameServers { knotd, kdig, directory, primary, secondary };
+    let _primary = servers.start_primary();
+    let options = AuthorityOptions { lifetime: 30, bad_nonces: 5, ..front.options() };
+    let mut authority = Authority::prepare(tools, home.path(), options);
+    authority.resolve_by(following_the_alias(secondary));
+    authority.start();
+    let root = authority.root();
+    import(&stack, home.path(), "right", SECRET.0);
+    import(&stack, home.path(), "wrong", &[0xfe; 24]);
+    let configure = |front: &Front, key: &str, name: &str, more: &str| {
+        let acme = format!(
+            "{}challenge = \"dns-01\"\ndns-tsig-key = \"{key}\"\ndns-tsig-name = \"{name}\"\n\
+             dns-resolvers = [\"127.0.0.1\"]\n{more}",
+            authority.settings()
+        );
+        front.configure_with(&stack, &upstream.url(), &acme, &format!("*.{HOST}"));
+    };
+    for (key, name, said) in [
+        ("none", "acme", "names no key"),
+        ("wrong", "acme", "BADSIG"),
+        ("right", "other", "BADKEY"),
+    ] {
+        configure(&front, key, name, "dns-server = \"127.0.0.1\"\n");
+        front.start();
+        wait::until(said, TIMEOUT, || front.log().contains(said).then_some(()));
+        front.program = None;
+        std::fs::remove_dir_all(home.path().join("acme")).unwrap();
+    }
+
+    // The authority would refuse the names for good if it were told now.
+    configure(&front, "right", "acme.", "");
+    front.start();
+    wait::until("both names have a record", TIMEOUT, || (servers.records() == 2).then_some(()));
+    let _secondary = servers.start_secondary();
+    front.await_served(&root);
+    let first = front.certificate().unwrap();
+    assert_eq!(servers.records(), 0);
+
+    let load = Load::of_full_handshakes(front.tls, "any.by-itself.example", &root);
+    wait::until("it is renewed", TIMEOUT, || {
+        load.go_on();
+        front.certificate().filter(|now| *now != first)
+    });
+    load.go_on_for(500);
+    load.end();
+    assert!(!front.log().contains("could not see"), "{}", front.log());
+}

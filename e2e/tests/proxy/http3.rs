@@ -1,0 +1,115 @@
+//! HTTP/3 through real processes: foreign clients, large bodies, a bad network, engines that fail,
+//! reloads and upgrades.
+
+mod foreign;
+mod relay;
+mod transfers;
+
+use std::net::{Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use hsm_bench_clients::http3::{self, Load, Plan, Tally};
+use hsm_e2e::{Front, Orphan, Stack, Upstream, wait};
+use rustix::process::Signal;
+
+const PAGE: &str = "<body><script>document.body.append('by ' + \
+                    performance.getEntriesByType('navigation')[0].nextHopProtocol)</script>";
+
+/// A proxy with HTTP/3 on both loopback addresses, with its engines and its upstream.
+struct Site {
+    front: Front,
+    stack: Stack,
+    directory: tempfile::TempDir,
+    _upstream: Upstream,
+}
+
+impl Site {
+    /// `more` is added to the configuration.
+    fn start(more: &str) -> Self {
+        let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+        let upstream = Upstream::with_page(PAGE);
+        let front =
+            Front::start_with(&stack, directory.path(), &upstream.url(), |text, address| {
+                let both = format!("\"{address}\", \"[::1]:{}\"]\nhttp3 = true", address.port());
+                text.replace(&format!("\"{address}\"]"), &both) + more
+            });
+        Self { front, stack, directory, _upstream: upstream }
+    }
+
+    fn addresses(&self) -> [SocketAddr; 2] {
+        [self.front.address, (Ipv6Addr::LOCALHOST, self.front.address.port()).into()]
+    }
+
+    fn tls(&self) -> rustls::ClientConfig {
+        http3::trusting(&self.stack.ca()).unwrap()
+    }
+
+    fn load(&self, plan: Plan) -> Load {
+        Load::start(self.front.address, &self.tls(), plan).unwrap()
+    }
+}
+
+/// Waits until what `count` counts has grown by `more`, while nothing fails.
+#[track_caller]
+fn go_on(load: &Load, more: u64, count: fn(&Tally) -> u64) {
+    let enough = count(&load.tally()) + more;
+    wait::until("clients are served", Duration::from_secs(60), || {
+        let tally = load.tally();
+        assert_eq!(tally.failure, None, "{tally:?}");
+        (count(&tally) >= enough).then_some(())
+    });
+}
+
+#[track_caller]
+fn end(load: Load) -> Tally {
+    let tally = load.end();
+    println!("{tally:?}");
+    assert_eq!(tally.failed, 0, "{tally:?}");
+    tally
+}
+
+#[test]
+fn an_engine_that_is_frozen_or_killed_costs_no_handshake() {
+    let site = Site::start("");
+    let load = site.load(Plan { path: "/", connections: 16, streams: 1, rounds: 1 });
+    let handshakes = || go_on(&load, 200, |tally| tally.connections);
+    handshakes();
+    let frozen = Orphan(site.stack.signal_engine(0, Signal::STOP));
+    handshakes();
+    frozen.signal(Signal::CONT);
+    handshakes();
+    site.stack.signal_engine(1, Signal::KILL);
+    handshakes();
+    end(load);
+}
+
+#[test]
+fn reloads_and_upgrades_end_connections_only_in_order() {
+    let mut site = Site::start("");
+    let staying = site.load(Plan { path: "/", connections: 8, streams: 4, rounds: u64::MAX });
+    let passing = site.load(Plan { path: "/", connections: 4, streams: 1, rounds: 1 });
+    let served = || {
+        go_on(&staying, 200, |tally| tally.requests);
+        go_on(&passing, 20, |tally| tally.connections);
+    };
+    served();
+    site.front.program().signal(Signal::USR2);
+    let mut serving = Orphan(site.front.successor());
+    assert_eq!(site.front.program().wait(Duration::from_secs(30)), Some(0));
+    // More processes than there are banks of sockets.
+    for _ in 0..4 {
+        for _ in 0..2 {
+            served();
+            serving.signal(Signal::HUP);
+            assert_eq!(site.front.reloaded(), "READY=1\nSTATUS=reloaded");
+        }
+        served();
+        serving.signal(Signal::USR2);
+        std::mem::replace(&mut serving, Orphan(site.front.successor())).gone();
+    }
+    served();
+    end(passing);
+    let tally = end(staying);
+    assert!(tally.drained >= 5 * 8, "{tally:?}");
+    assert!(tally.connections <= tally.drained + 8, "{tally:?}");
+}

@@ -1,0 +1,112 @@
+//! Much on one connection, in flat memory.
+
+use std::future::Future;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use bytes::{Buf, Bytes};
+use hsm_bench_clients::http3::{Client, raw};
+use hsm_e2e::memory;
+
+use super::Site;
+use super::relay::Relay;
+
+const PART: usize = 256 << 10;
+
+fn in_time(test: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let timely = async { tokio::time::timeout(Duration::from_secs(240), test).await };
+    runtime.block_on(timely).expect("the test ends in time");
+}
+
+fn resident_kib(site: &mut Site) -> u64 {
+    memory::resident_kib(site.front.program().pid().as_raw_nonzero().get())
+}
+
+/// Sends so many bytes to the upstream, which sends them back meanwhile, and compares checksums.
+async fn echo(site: &Site, address: SocketAddr, length: usize) {
+    let connection = Client::new(address, site.tls()).unwrap().connect("localhost").await.unwrap();
+    let head = connection.request("POST", "/echo").header("content-length", length);
+    let (mut to, mut from) = connection.begin(head).await.unwrap().split();
+    let mut random = vec![0; 2 * PART];
+    aws_lc_rs::rand::fill(&mut random).unwrap();
+    let (random, mut sent, mut received) =
+        (Bytes::from(random), Context::new(&SHA256), Context::new(&SHA256));
+    let send = async {
+        // No two parts are the same.
+        for part in (0..length / PART).map(|at| random.slice(at..at + PART)) {
+            sent.update(&part);
+            to.send_data(part).await.unwrap();
+        }
+        to.finish().await.unwrap();
+    };
+    let receive = async {
+        assert_eq!(from.recv_response().await.unwrap().status(), 200);
+        while let Some(part) = from.recv_data().await.unwrap() {
+            received.update(part.chunk());
+        }
+    };
+    tokio::join!(send, receive);
+    assert_eq!(sent.finish().as_ref(), received.finish().as_ref());
+}
+
+#[test]
+fn a_gibibyte_each_way_arrives_whole_in_flat_memory() {
+    let mut site = Site::start("");
+    in_time(async {
+        let [v4, v6] = site.addresses();
+        echo(&site, v6, 16 << 20).await;
+        let before = resident_kib(&mut site);
+        echo(&site, v4, 1 << 30).await;
+        let after = resident_kib(&mut site);
+        println!("{before} KiB before, {after} KiB after 1 GiB up and 1 GiB down");
+        assert!(after < before + 32 * 1024);
+    });
+}
+
+#[test]
+fn lost_repeated_and_reordered_datagrams_change_nothing() {
+    let site = Site::start("");
+    in_time(async {
+        let relay = Relay::to(site.front.address).await;
+        echo(&site, relay.address, 2 << 20).await;
+        assert!(relay.lost() > 100, "{}", relay.lost());
+    });
+}
+
+/// Aborts requests before, inside and after their heads.
+async fn abort(connection: &quinn::Connection, count: usize) {
+    let head = raw::head(raw::GET, "localhost", &[]);
+    for batch in 0..count / 1000 {
+        let mut streams = Vec::new();
+        for at in 0..1000 {
+            let (mut to, from) = connection.open_bi().await.unwrap();
+            to.write_all(&head[..[0, 4, head.len()][(batch + at) % 3]]).await.unwrap();
+            streams.push((to, from));
+        }
+        // What was written is sent before the resets are.
+        tokio::task::yield_now().await;
+        for (mut to, mut from) in streams {
+            to.reset(0x10c_u32.into()).unwrap();
+            from.stop(0x10c_u32.into()).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_hundred_thousand_aborted_requests_leave_nothing_behind() {
+    let mut site = Site::start("[limits]\nhttp2-resets = 1000000\nhttp2-streams = 2000\n");
+    in_time(async {
+        let client = Client::new(site.front.address, site.tls()).unwrap();
+        let connection = client.connect("localhost").await.unwrap();
+        abort(&connection.quic, 10_000).await;
+        connection.get("/").await.unwrap();
+        let before = resident_kib(&mut site);
+        abort(&connection.quic, 100_000).await;
+        connection.get("/").await.unwrap();
+        let after = resident_kib(&mut site);
+        println!("{before} KiB before, {after} KiB after 100,000 aborted requests");
+        assert!(after < before + 2 * 1024);
+    });
+}

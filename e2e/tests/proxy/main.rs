@@ -1,0 +1,30 @@
+//! `hsm-proxy` with real engines, as clients and operators see it.
+
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+mod acme;
+mod browser;
+mod certificate_directory;
+mod certificate_health;
+mod failover;
+mod foreign_clients;
+mod from_nginx;
+mod http3;
+mod main_job;
+mod ocsp;
+mod operator_drill;
+mod passthrough;
+mod proxy_pool;
+mod proxy_protocol;
+mod python_clients;
+mod reload;
+mod rolling_restart;
+mod secrets_search;
+mod side_by_side;
+mod status_page;
+mod stolen_proxy;
+mod streaming;
+mod tickets;
+mod upgrade;
+mod upgrade_in_container;
+mod upstream_identity;

@@ -1,0 +1,98 @@
+//! What proxies with the same engines share: sites that the cluster holds, and limits for clients.
+
+use std::path::Path;
+use std::time::Duration;
+
+use hsm_e2e::{Finished, Front, Stack, Upstream, address, run, self_signed, tool, wait};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+fn status(stack: &Stack, curl: &Path, front: &Front, from: &str) -> String {
+    let url = format!("https://localhost:{}/", front.address.port());
+    run(stack.curl(curl).args([
+        "--ipv4",
+        "--interface",
+        from,
+        "--output",
+        "/dev/null",
+        "--write-out",
+        "%{http_code}",
+        &url,
+    ]))
+    .stdout
+}
+
+#[test]
+fn requests_at_one_proxy_count_at_the_other() {
+    let Some(curl) = tool::find("curl") else { return };
+    let (stack, upstream, shared) = (Stack::start(), Upstream::start(), address::free::<2>());
+    let (homes, admins) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), address::free::<2>());
+    let [one, other] = [0, 1].map(|at| {
+        Front::start_with(&stack, homes[at].path(), &upstream.url(), |text, _| {
+            let admin = format!("[proxy]\nadmin-listen = \"{}\"", admins[at]);
+            let (own, all) = (shared[at], shared.map(|address| address.to_string()));
+            text.replace("[proxy]", &admin)
+                + &format!(
+                    "[limits]\nrequests-per-ip = \"6/h\"\nshare-listen = \"{own}\"\n\
+                     share-with = {all:?}\n"
+                )
+        })
+    });
+    // Each attempt has another client, because the proxies may not have their common key yet.
+    let mut clients = (2..=250).map(|number| format!("127.0.0.{number}"));
+    wait::until("a client gets less at the other proxy", TIMEOUT, || {
+        let from = clients.next().unwrap();
+        let served = |at| (0..6).filter(|_| status(&stack, &curl, at, &from) == "200").count();
+        assert_eq!(served(&one), 6);
+        (served(&other) < 6).then_some(())
+    });
+    let metrics = run(stack.curl(&curl).arg(format!("http://{}/metrics", admins[1]))).success();
+    let counted = "hsm_proxy_shared_limit_messages_total{result=\"received\"} ";
+    assert!(metrics.contains(counted) && !metrics.contains(&format!("{counted}0\n")), "{metrics}");
+}
+
+#[track_caller]
+fn refused(ended: &Finished, reason: &str) {
+    assert!(ended.code != Some(0) && ended.stderr.contains(reason), "{}", ended.stderr);
+}
+
+#[test]
+fn hsm_site_says_what_is_wrong_and_a_proxy_serves_what_is_right() {
+    let Some([curl, openssl]) = tool::find_all(["curl", "openssl"]) else { return };
+    let (stack, upstream, home) = (Stack::start(), Upstream::start(), tempfile::tempdir().unwrap());
+    let front = Front::start_with(&stack, home.path(), &upstream.url(), |text, _| {
+        text.replace(&home.path().join("localhost.pem").display().to_string(), "cluster")
+    });
+    self_signed(&openssl, home.path(), "foreign");
+    let site = |line: &str| {
+        let mut hsm = stack.hsm_as("web");
+        run(hsm.current_dir(&home).arg("site").args(line.split(' ')))
+    };
+    assert_eq!(status(&stack, &curl, &front, "127.0.0.1"), "000");
+    refused(&site("add --cert foreign.pem"), "web has no key for it");
+    refused(&site("add --cert foreign.key"), "foreign.key");
+    refused(&site("add other.example --cert localhost.pem"), "not for other.example");
+    refused(&site("add https://a.example --acme"), "no valid DNS name");
+    refused(&site("add a.example"), "--acme");
+    refused(&site("show localhost"), "no such site");
+    site("add LOCALHOST --cert localhost.pem").success();
+    let await_status = |expected: &str| {
+        wait::until(expected, TIMEOUT, || {
+            (status(&stack, &curl, &front, "127.0.0.1") == expected).then_some(())
+        });
+    };
+    await_status("200");
+    refused(&site("add new.example localhost --acme"), "--replace");
+    refused(&site("renew localhost"), "came from a file");
+    site("add *.new.example localhost --acme --replace").success();
+    let listed = site("list --output json").json();
+    let facts =
+        |at: usize| ["name", "source", "state"].map(|key| listed["data"]["sites"][at][key].clone());
+    assert_eq!(facts(0), ["*.new.example", "acme", "pending"]);
+    assert_eq!(facts(1), ["localhost", "acme", "valid"]);
+    assert!(site("show localhost").success().contains("BEGIN CERTIFICATE"));
+    assert_eq!(status(&stack, &curl, &front, "127.0.0.1"), "200");
+    refused(&site("remove localhost unknown.example --yes"), "no such site");
+    site("remove localhost --yes").success();
+    await_status("000");
+}

@@ -1,0 +1,68 @@
+//! `hsm-proxy run` loads another certificate and another configuration while it serves.
+
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use hsm_e2e::front::{configuration, replace};
+use hsm_e2e::{Front, Stack, Upstream, tool, wait};
+use rustix::process::Signal;
+
+#[test]
+fn a_change_is_served_by_signal_and_by_itself_and_a_mistake_changes_nothing() {
+    let Some(curl) = tool::find("curl") else { return };
+    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+    let (one, other) = (Upstream::start(), Upstream::start());
+    let mut proxy = Front::start(&stack, directory.path(), &one.url());
+    assert!(!proxy.get(&stack, &curl).is_empty());
+    let seen = one.requests();
+
+    // SIGHUP loads a configuration with another upstream.
+    replace(&proxy.file, configuration(&stack, &proxy.certificate, proxy.address, &other.url()));
+    proxy.program().signal(Signal::HUP);
+    assert_eq!(proxy.reloaded(), "READY=1\nSTATUS=reloaded");
+    proxy.get(&stack, &curl);
+    assert_eq!((one.requests(), other.requests()), (seen, 1));
+
+    // A renewed certificate is loaded without a signal. Tickets from before remain valid, because
+    // the process is not restarted.
+    let intermediate = std::fs::read_to_string(&proxy.certificate).unwrap();
+    replace(&proxy.certificate, format!("{intermediate}\n"));
+    assert_eq!(proxy.reloaded(), "READY=1\nSTATUS=reloaded");
+
+    // The configuration has an error, and a new site's certificate is missing.
+    replace(&proxy.file, "[proxy]\nlisten = 5\n");
+    let said = proxy.reloaded();
+    assert!(said.contains("the last reload failed") && said.contains("proxy.toml:2:"), "{said}");
+    let missing = directory.path().join("missing.pem");
+    replace(&proxy.file, configuration(&stack, &missing, proxy.address, &one.url()));
+    let said = proxy.reloaded();
+    assert!(said.contains("the last reload failed") && said.contains("missing.pem"), "{said}");
+    proxy.get(&stack, &curl);
+    assert_eq!(other.requests(), 2);
+
+    // Once the certificate exists, the proxy loads the configuration by itself.
+    replace(&missing, intermediate);
+    assert_eq!(proxy.reloaded(), "READY=1\nSTATUS=reloaded");
+    wait::until("the first upstream is asked again", Duration::from_secs(10), || {
+        proxy.get(&stack, &curl);
+        (one.requests() > seen).then_some(())
+    });
+}
+
+#[test]
+fn a_port_that_another_program_lets_go_of_is_taken_by_itself() {
+    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+    let upstream = Upstream::start();
+    let proxy = Front::start(&stack, directory.path(), &upstream.url());
+    let other_program = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port: SocketAddr = other_program.local_addr().unwrap();
+
+    let both = configuration(&stack, &proxy.certificate, proxy.address, &upstream.url())
+        .replace(&format!("\"{}\"", proxy.address), &format!("\"{}\", \"{port}\"", proxy.address));
+    replace(&proxy.file, both);
+    let said = proxy.reloaded();
+    assert!(said.contains("the last reload failed") && said.contains(&port.to_string()), "{said}");
+    drop(other_program);
+    assert_eq!(proxy.next_message(), "READY=1\nSTATUS=reloaded");
+    TcpStream::connect(port).unwrap();
+}

@@ -1,0 +1,126 @@
+//! A new process replaces the proxy, and clients don't notice.
+
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::process::Command;
+use std::time::Duration;
+
+use hsm_e2e::front::{configuration, replace};
+use hsm_e2e::{Front, Load, Orphan, Stack, Upstream, binary, self_signed, tool, wait};
+use rustix::process::Signal;
+
+#[test]
+fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
+    let (stack, directory, upstream) =
+        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let mut front = Front::start(&stack, directory.path(), &upstream.url());
+    let load = Load::start(front.address, &stack.ca());
+    load.go_on();
+
+    front.program().signal(Signal::USR2);
+    let second = Orphan(front.successor());
+    assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0), "the first one has drained");
+    load.go_on();
+
+    // A new process that can't start: the old one continues.
+    let good = configuration(&stack, &front.certificate, front.address, &upstream.url());
+    replace(&front.file, good.replace("localhost.pem", "missing.pem"));
+    second.signal(Signal::USR2);
+    let message = front.reloaded(); // the second one sees the file, too
+    assert!(message.contains("missing.pem"), "{message}");
+    load.go_on();
+    assert!(wait::is_running(second.0));
+
+    replace(&front.file, good);
+    assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
+    second.signal(Signal::USR2);
+    let third = Orphan(front.successor());
+    second.gone();
+    load.go_on();
+    load.end();
+    third.signal(Signal::TERM);
+    assert_eq!(front.next_message(), "STOPPING=1");
+    third.gone();
+    assert!(TcpStream::connect(front.address).is_err(), "nobody listens any more");
+}
+
+#[test]
+fn a_certificate_that_is_better_than_its_file_is_handed_on() {
+    let Some(openssl) = tool::find("openssl") else { return };
+    let (stack, directory, upstream) =
+        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let mut front = Front::start(&stack, directory.path(), &upstream.url());
+    // No engine has its key.
+    let (_key, renewed) = self_signed(&openssl, directory.path(), "renewed");
+    replace(&front.certificate, std::fs::read(renewed).unwrap());
+    let message = front.reloaded();
+    assert!(message.contains("but for a certificate"), "{message}");
+
+    front.program().signal(Signal::USR2);
+    let second = Orphan(front.successor());
+    assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0));
+    // These clients trust only the former certificate.
+    let load = Load::start(front.address, &stack.ca());
+    load.go_on();
+    load.end();
+    second.signal(Signal::TERM);
+    second.gone();
+}
+
+/// The running child process of a process.
+fn child_of(parent: i32) -> Option<i32> {
+    let processes = std::fs::read_dir("/proc")
+        .unwrap()
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    processes.filter_map(|name| name.parse().ok()).find(|pid: &i32| {
+        // proc_pid_stat(5): the parent is the second field after the name, which is in parentheses.
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+        let fields = stat.rsplit_once(") ").map(|(_, fields)| fields.split(' '));
+        fields.and_then(|mut fields| fields.nth(1)?.parse().ok()) == Some(parent)
+    })
+}
+
+#[test]
+fn whoever_ends_the_proxy_ends_the_one_that_is_about_to_take_over() {
+    let (stack, directory, upstream) =
+        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let mut front = Front::start(&stack, directory.path(), &upstream.url());
+    // The new process takes over once an engine can sign.
+    for replica in [0, 1] {
+        stack.signal_engine(replica, Signal::STOP);
+    }
+    front.program().signal(Signal::USR2);
+    let pid = front.program().pid().as_raw_nonzero().get();
+    let second =
+        wait::until("another process is started", Duration::from_secs(30), || child_of(pid));
+    let second = Orphan(second);
+    front.program().signal(Signal::TERM);
+    assert_eq!(front.next_message(), "STOPPING=1");
+    for replica in [0, 1] {
+        stack.signal_engine(replica, Signal::CONT);
+    }
+    assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0), "it has drained");
+    second.gone();
+    assert!(TcpStream::connect(front.address).is_err(), "nobody listens any more");
+}
+
+#[test]
+fn a_service_manager_may_hold_the_socket() {
+    let Some(curl) = tool::find("curl") else { return };
+    let (stack, directory, upstream) =
+        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+    let address = listener.local_addr().unwrap();
+    // As sd_listen_fds(3) requires: descriptor 3, and the process's own id.
+    let mut command = Command::new("sh");
+    command.args(["-c", "LISTEN_PID=$$ LISTEN_FDS=1 exec \"$0\" \"$@\" 3<&0 0</dev/null"]);
+    command.arg(binary("hsm-proxy")).stdin(OwnedFd::from(listener.try_clone().unwrap()));
+    let mut front = Front::start_by(command, address, &stack, directory.path(), &upstream.url());
+    front.get(&stack, &curl);
+
+    // While it is restarted, clients wait in the kernel's queue.
+    front.program().signal(Signal::TERM);
+    assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0));
+    assert!(TcpStream::connect(address).is_ok());
+    drop(listener);
+}

@@ -1,0 +1,48 @@
+//! If the proxy is the first process of a container, another one can replace it, and the container
+//! continues to run.
+
+use std::process::Command;
+use std::time::Duration;
+
+use hsm_e2e::{Front, Stack, Upstream, address, binary, namespaces, tool, wait};
+use rustix::process::{Pid, Signal, kill_process};
+
+/// The processes that a process has started or adopted.
+fn children(pid: i32) -> Vec<i32> {
+    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let lists = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("children")).ok());
+    lists
+        .flat_map(|list| list.split(' ').filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>())
+        .collect()
+}
+
+#[test]
+fn a_container_outlives_the_process_that_it_began_with() {
+    let Some(curl) = tool::find("curl") else { return };
+    if !namespaces::may_be_made() {
+        return;
+    }
+    let (upstream, directory) = (Upstream::start(), tempfile::tempdir().unwrap());
+    let stack = Stack::start();
+    let mut container = Command::new("unshare");
+    container.args(["--pid", "--fork", "--kill-child", "--mount-proc"]).arg(binary("hsm-proxy"));
+    let [address] = address::free();
+    let mut front = Front::start_by(container, address, &stack, directory.path(), &upstream.url());
+    let outside = front.program().pid().as_raw_pid();
+    let [first] = children(outside)[..] else { panic!("one process is in the container") };
+    let signal = |signal| kill_process(Pid::from_raw(first).unwrap(), signal).unwrap();
+
+    // Twice, because the second new process is not a child of the first process.
+    for _ in 0..2 {
+        signal(Signal::USR2);
+        assert!(front.next_message().starts_with("MAINPID="), "another process takes over");
+        wait::until(
+            "one process serves, and the first one is there",
+            Duration::from_secs(60),
+            || (children(first).len() == 1 && wait::is_running(first)).then_some(()),
+        );
+        assert!(front.get(&stack, &curl).contains("/hello"));
+    }
+    signal(Signal::TERM);
+    assert_eq!(front.program().wait(Duration::from_secs(60)), Some(0));
+}

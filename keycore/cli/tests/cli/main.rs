@@ -1,0 +1,6 @@
+//! Commands of `hsm` that need no engine.
+
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+mod audit_tail;
+mod without_an_engine;

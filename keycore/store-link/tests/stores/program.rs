@@ -1,0 +1,310 @@
+//! The program itself, with etcd and PostgreSQL as Debian has them, and engines of the test's own:
+//! two machines share a store.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use hsm_e2e::{PostgresServer, Program, address, run, tool, wait};
+use keycore_link::{
+    Answer, Commit, CommitId, Content, FromEngine, FromLink, Head, Revision, VERSION, decode, frame,
+};
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn program() -> Command {
+    Command::new(env!("CARGO_BIN_EXE_hsm-store-link"))
+}
+
+/// One member of etcd, which ends with the test.
+struct Etcd {
+    _program: Program,
+    _directory: TempDir,
+    /// Its table in the configuration.
+    table: String,
+}
+
+impl Etcd {
+    /// `None`, with a message, if etcd is not installed.
+    fn start(flags: &[&str]) -> Option<Self> {
+        let etcd = tool::find("etcd")?;
+        let directory = tempfile::tempdir().unwrap();
+        let [client, peer] = address::free();
+        let [endpoint, peer] = [client, peer].map(|address| format!("http://{address}"));
+        let mut command = Command::new(etcd);
+        command
+            .args(["--log-level=error", "--data-dir"])
+            .arg(directory.path())
+            .args(["--listen-client-urls", &endpoint, "--advertise-client-urls", &endpoint])
+            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
+            .args(["--initial-cluster", &format!("default={peer}")])
+            .args(flags)
+            .stderr(Stdio::null());
+        let program = Program::start(&mut command);
+        wait::until("etcd answers", LIMIT, || {
+            let mut stream = TcpStream::connect(client).ok()?;
+            stream.write_all(b"GET /health HTTP/1.0\r\n\r\n").ok()?;
+            let mut answer = String::new();
+            stream.read_to_string(&mut answer).ok()?;
+            answer.contains("\"true\"").then_some(())
+        });
+        Some(Self { _program: program, _directory: directory, table: etcd_table(&endpoint) })
+    }
+}
+
+const FLAGS: [&str; 2] = ["--max-txn-ops=10000", "--max-request-bytes=8388608"];
+
+/// A machine: the program, and a directory for engines.
+struct Machine {
+    directory: TempDir,
+    config: PathBuf,
+    link: Program,
+}
+
+impl Machine {
+    fn start(store: &str) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let config = config(directory.path(), store);
+        let link = Program::start(program().args(["run", "--config"]).arg(&config));
+        Self { directory, config, link }
+    }
+
+    /// An engine whose copy ends at `copy`.
+    fn engine(&self, machine: Option<u16>, copy: Option<Head>) -> Engine {
+        // As systemd does at each start of the engines.
+        let sockets = self.directory.path().join("engines");
+        let _first_start = std::fs::remove_dir_all(&sockets);
+        std::fs::create_dir(&sockets).unwrap();
+        let listener = UnixListener::bind(sockets.join("link-0.sock")).unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let (stream, _) = wait::until("the link connects", LIMIT, || listener.accept().ok());
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        let mut engine = Engine { stream, copy, end: Instant::now() + 3 * LIMIT };
+        engine.send(&FromEngine::Hello {
+            version: VERSION,
+            machine: machine.map(|number| (number, CommitId([number as u8; 16]))),
+            replica: 0,
+            zone: None,
+            address: None,
+            stale_for_secs: 3600,
+        });
+        engine.have();
+        engine
+    }
+}
+
+/// Writes the configuration file of a machine.
+fn config(directory: &Path, store: &str) -> PathBuf {
+    let path = directory.join("link.toml");
+    let text = format!("socket-dir = {:?}\n{store}\n", directory.join("engines"));
+    std::fs::write(&path, text).unwrap();
+    path
+}
+
+fn etcd_table(endpoint: &str) -> String {
+    format!("[etcd]\nendpoints = [{endpoint:?}]")
+}
+
+fn postgres_table(hosts: &[String]) -> String {
+    format!("[postgres]\nhosts = {hosts:?}")
+}
+
+/// Runs `check` until it ends with this code and says this, since a busy store may miss a time
+/// limit. Returns all that it has said.
+#[track_caller]
+fn check(store: &str, code: i32, expected: &str) -> String {
+    let directory = tempfile::tempdir().unwrap();
+    let config = config(directory.path(), store);
+    let end = Instant::now() + LIMIT;
+    loop {
+        let checked = run(program().args(["check", "--config"]).arg(&config));
+        let said = if code == 0 { &checked.stdout } else { &checked.stderr };
+        if checked.code == Some(code) && said.contains(expected) {
+            return said.clone();
+        }
+        assert!(Instant::now() < end, "{checked:?}");
+    }
+}
+
+struct Engine {
+    stream: UnixStream,
+    copy: Option<Head>,
+    /// News never stop, so waiting for a certain message needs a limit of its own.
+    end: Instant,
+}
+
+impl Engine {
+    fn send(&mut self, message: &FromEngine) {
+        self.stream.write_all(&frame(message).unwrap()).unwrap();
+    }
+
+    fn have(&mut self) {
+        let applied = self.copy.map_or(Revision(0), |head| head.revision);
+        self.send(&FromEngine::Have { copy: self.copy, applied });
+    }
+
+    fn receive(&mut self) -> FromLink {
+        assert!(Instant::now() < self.end, "the awaited message does not come");
+        let mut length = [0; 4];
+        self.stream.read_exact(&mut length).unwrap();
+        let mut message = vec![0; u32::from_be_bytes(length) as usize];
+        self.stream.read_exact(&mut message).unwrap();
+        decode(&message).unwrap()
+    }
+
+    fn answer(&mut self, wanted: u64) -> Answer {
+        loop {
+            match self.receive() {
+                FromLink::Answer { request, answer } if request == wanted => return answer,
+                _ => {}
+            }
+        }
+    }
+
+    /// Repeats a request, which has the number 0, until it is done: a busy store may be out of
+    /// reach.
+    fn insist(&mut self, request: &FromEngine) {
+        wait::until("the request is done", LIMIT, || {
+            self.send(request);
+            (self.answer(0) == Answer::Done).then_some(())
+        });
+    }
+
+    /// Waits for the news that have this commit.
+    fn reach(&mut self, head: Head) {
+        while self.copy != Some(head) {
+            if let FromLink::News { commits, .. } = self.receive()
+                && let Some(last) = commits.last()
+            {
+                self.copy = Some(last.head);
+            }
+        }
+        self.have();
+    }
+}
+
+fn commit(base: Head) -> Commit {
+    let revision = base.revision.next();
+    let mut id = [0; 16];
+    id[..8].copy_from_slice(&revision.0.to_be_bytes());
+    Commit {
+        before: base.id,
+        head: Head { revision, id: CommitId(id) },
+        machine: 0,
+        content: Content::Changes(Vec::new()),
+        mac: [0; 32],
+    }
+}
+
+#[test]
+fn commits_reach_the_other_machine_through_etcd() {
+    let Some(etcd) = Etcd::start(&FLAGS) else { return };
+    commits_reach(&Machine::start(&etcd.table), &Machine::start(&etcd.table));
+}
+
+/// The sandbox lets one through by the Unix socket, and the other by TCP.
+#[test]
+fn commits_reach_the_other_machine_through_postgres() {
+    let Some(server) = PostgresServer::primary() else { return };
+    let hosts = [server.socket(), server.address().to_string()];
+    let [one, other] = hosts.map(|host| Machine::start(&postgres_table(&[host])));
+    commits_reach(&one, &other);
+}
+
+fn commits_reach(one: &Machine, other: &Machine) {
+    let mut writer = one.engine(Some(0), None);
+    while !matches!(writer.receive(), FromLink::News { head: None, .. }) {}
+    let first = commit(Head { revision: Revision(0), id: CommitId([0; 16]) });
+    writer.insist(&FromEngine::Publish { request: 0, first: true, records: Vec::new() });
+    writer.insist(&FromEngine::EndPublish { request: 0, commit: first.clone() });
+    let mut head = first.head;
+    let mut reader = other.engine(Some(1), Some(head));
+    let mut took = Vec::new();
+    for _ in 0..100 {
+        let next = commit(head);
+        head = next.head;
+        let begun = Instant::now();
+        writer.insist(&FromEngine::Commit { request: 0, commit: next });
+        reader.reach(head);
+        took.push(begun.elapsed());
+        writer.copy = Some(head);
+        writer.have();
+    }
+    took.sort();
+    println!("median {:?}, 90 of 100 {:?}, all {:?}", took[50], took[90], took[99]);
+}
+
+#[test]
+fn the_program_ends_as_it_is_asked_and_goes_on_when_it_is_started_anew() {
+    let Some(etcd) = Etcd::start(&FLAGS) else { return };
+    let mut machine = Machine::start(&etcd.table);
+    let mut engine = machine.engine(None, None);
+    while !matches!(engine.receive(), FromLink::News { head: None, .. }) {}
+    machine.link.signal(Signal::TERM);
+    assert_eq!(machine.link.wait(LIMIT), Some(0));
+    machine.link = Program::start(program().args(["run", "--config"]).arg(&machine.config));
+    let mut engine = machine.engine(None, None);
+    while !matches!(engine.receive(), FromLink::News { head: None, .. }) {}
+    // The directory that was there at the program's start is replaced.
+    drop(engine);
+    let mut engine = machine.engine(None, None);
+    while !matches!(engine.receive(), FromLink::News { head: None, .. }) {}
+}
+
+#[test]
+fn check_says_what_has_to_be_corrected() {
+    check("[etcd]\nendpoint = []", 64, "line 3: unknown key `endpoint`");
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = format!("http://{}", silent.local_addr().unwrap());
+    check(&etcd_table(&silent), 70, "etcd does not answer");
+    let Some(etcd) = Etcd::start(&FLAGS[..1]) else { return };
+    check(&etcd.table, 70, FLAGS[1]);
+    let Some(etcd) = Etcd::start(&FLAGS) else { return };
+    let said = check(&etcd.table, 0, "no cluster");
+    assert!(said.ends_with("link.toml: ok\n") && said.contains("engines is not there"), "{said}");
+}
+
+#[test]
+fn check_says_when_postgres_can_lose_commits() {
+    let Some(mut primary) = PostgresServer::primary() else { return };
+    check(&postgres_table(&[primary.address().to_string()]), 0, "warning: without TLS");
+    let alone = postgres_table(&[primary.socket()]);
+    check(&alone, 0, "because it has no synchronous standby");
+    let mut standby = primary.synchronous_standby();
+    let both = postgres_table(&[standby.socket(), primary.socket()]);
+    let said = check(&both, 0, "it is a standby");
+    assert!(!said.contains("warning") && said.contains("PostgreSQL has no cluster"), "{said}");
+    primary.sql("ALTER ROLE hsm SET synchronous_commit = local");
+    check(&both, 0, "because synchronous_commit is local");
+    assert_eq!(primary.sql("SELECT to_regclass('hsm_head')"), "", "check has made tables");
+    standby.promote();
+    check(&both, 70, "stop the old primary");
+    primary.stop();
+    check(&alone, 70, "no primary of PostgreSQL answers");
+    standby.restart_with("fsync = off");
+    check(&both, 0, "because fsync is off");
+}
+
+#[test]
+fn check_says_which_rights_the_user_of_postgres_lacks() {
+    let Some(server) = PostgresServer::primary() else { return };
+    server.sql("CREATE ROLE link LOGIN; REVOKE CREATE ON SCHEMA public FROM public");
+    let table = postgres_table(&[server.socket()]) + "\nuser = 'link'";
+    check(&table, 70, "may not make the tables");
+    server.sql(include_str!("../../src/postgres/tables.sql"));
+    let said = check(&table, 70, "may not change the tables");
+    server.sql(&said[said.find("GRANT").unwrap()..]);
+    check(&table, 0, "has no cluster");
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let table = format!("{table}\npassword-file = {:?}", file.path());
+    check(&table, 70, "it has no password in it");
+    file.as_file().set_permissions(PermissionsExt::from_mode(0o644)).unwrap();
+    check(&table, 70, "chmod 600");
+}
