@@ -21,7 +21,7 @@
 #   dc up --detach
 services:
   engine:
-    image: localhost/hsm-engine:0.1.0
+    image: localhost/hsm-engine:0.2.0
     pull_policy: never
     command: [hsm-engine, run, --config, /etc/hsm/engine.toml]
     user: "991:990"             # its sockets belong to the proxy's group
@@ -41,7 +41,7 @@ services:
     secrets: [unseal]
 
   proxy:
-    image: localhost/hsm-proxy:0.1.0
+    image: localhost/hsm-proxy:0.2.0
     pull_policy: never
     command: [hsm-proxy, run, --config, /etc/hsm/proxy.toml]
     user: "990:990"

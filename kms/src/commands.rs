@@ -19,7 +19,7 @@ use crate::upkeep;
 /// Serves the APIs of AWS KMS, its external key stores (XKS) and Vault Transit, with keys in the
 /// HSM engines
 #[derive(Parser)]
-#[command(name = "hsm-kms", version)]
+#[command(name = "hsm-kms", version = keycore_version::version!())]
 pub(crate) enum Command {
     /// Serve until SIGTERM or SIGINT
     Run(ConfigFile),

@@ -7,5 +7,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    hsm_proxy::cli::main()
+    hsm_proxy::cli::main_with_version(keycore_version::version!())
 }

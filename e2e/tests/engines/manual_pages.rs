@@ -1,4 +1,5 @@
-//! The programs write the manual pages and completions that their packages bring.
+//! The programs write the manual pages and completions that their packages bring, and
+//! print their version.
 
 use std::process::Command;
 
@@ -24,5 +25,24 @@ fn each_program_describes_its_own_commands() {
         let refused = run(Command::new(binary(program)).arg("man").arg(&page));
         assert_eq!(refused.code, Some(1));
         assert!(refused.stderr.contains(page.to_str().unwrap()), "{}", refused.stderr);
+    }
+}
+
+#[test]
+fn each_program_prints_its_version_and_commit() {
+    let git = |arguments: &[&str]| {
+        let output = Command::new("git").args(arguments).output().ok()?;
+        output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
+    };
+    // Sources from an archive have no commit of their own.
+    let commit = git(&["ls-files", "--error-unmatch", "Cargo.toml"])
+        .and_then(|_| git(&["rev-parse", "HEAD"]))
+        .or_else(|| std::env::var("HSM_COMMIT").ok())
+        .unwrap_or_else(|| "unknown".to_owned());
+    for program in ["hsm-proxy", "hsm-engine", "hsm-store-link", "hsm-loadtest", "hsm-kms", "hsm"] {
+        assert_eq!(
+            run(Command::new(binary(program)).arg("--version")).success(),
+            format!("{program} {} (commit {commit:.12})\n", env!("CARGO_PKG_VERSION"))
+        );
     }
 }

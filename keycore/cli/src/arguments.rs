@@ -27,7 +27,7 @@ use crate::user::UserCommand;
 /// Passwords are asked for on the terminal, or read from a file or a file descriptor. They are
 /// never taken from the command line.
 #[derive(Parser)]
-#[command(name = "hsm", version, max_term_width = 100)]
+#[command(name = "hsm", version = keycore_version::version!(), max_term_width = 100)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) connection: Connection,

@@ -2,8 +2,6 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 fn main() -> ExitCode {
-    hsm_engine::run(&hsm_engine::Cli::parse())
+    hsm_engine::run(&keycore_manual::parse_with_version(keycore_version::version!()))
 }

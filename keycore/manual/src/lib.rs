@@ -1,10 +1,11 @@
-//! Makes a program's manual pages and completion scripts from the definition of its arguments.
+//! Makes a program's manual pages and completion scripts from the definition of its arguments, and
+//! sets the text of its `--version`.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 /// The subcommands `completions` and `man`. A program adds them by `#[command(flatten)]`.
 #[derive(Debug, Subcommand)]
@@ -48,4 +49,23 @@ impl Manual {
             _ => ExitCode::SUCCESS,
         }
     }
+}
+
+/// Like [`Parser::parse`], but `--version` prints `version`. A binary can so name its commit
+/// although its arguments are defined in a library.
+pub fn parse_with_version<Arguments: Parser>(version: &'static str) -> Arguments {
+    try_parse_with_version(version).unwrap_or_else(|error| error.exit())
+}
+
+/// Like [`parse_with_version`], but returns the error instead of exiting.
+///
+/// # Errors
+///
+/// If the arguments are invalid, or ask for the help or the version.
+pub fn try_parse_with_version<Arguments: Parser>(
+    version: &'static str,
+) -> Result<Arguments, clap::Error> {
+    let mut command = Arguments::command().version(version);
+    let mut matches = command.try_get_matches_from_mut(std::env::args_os())?;
+    Arguments::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }

@@ -2,8 +2,6 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 fn main() -> ExitCode {
-    hsm_store_link::run(&hsm_store_link::Cli::parse())
+    hsm_store_link::run(&keycore_manual::parse_with_version(keycore_version::version!()))
 }

@@ -109,7 +109,12 @@ struct InvalidAddress;
 
 /// Runs the program with the arguments of the process.
 pub fn main() -> ExitCode {
-    let arguments = match Arguments::try_parse() {
+    main_with_version(env!("CARGO_PKG_VERSION"))
+}
+
+/// Like [`main`], but `--version` prints `version`.
+pub fn main_with_version(version: &'static str) -> ExitCode {
+    let arguments: Arguments = match keycore_manual::try_parse_with_version(version) {
         Ok(arguments) => arguments,
         Err(error) => {
             // A failed write is ignored: nobody reads the output.
