@@ -238,10 +238,10 @@ impl Bench {
         let workspace = Workspace::find()?;
         let programs = match &self.programs {
             Some(directory) => directory.clone(),
-            // A profile differs in each run, and the number of instructions with it.
+            // The build of `cargo xtask dev`. A profile differs in each run, and the number of
+            // instructions with it.
             None if self.work == Work::Instructions => {
-                workspace.build_release(self.work.packages())?;
-                workspace.release()
+                workspace.build_quickly(self.work.packages())?
             }
             None => {
                 release::build(&workspace, self.work.packages(), &workspace.shipped())?;

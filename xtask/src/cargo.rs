@@ -10,6 +10,12 @@ use crate::process::{find, output_of, run};
 /// The package of the PKCS#11 library.
 pub(crate) const LIBRARY: &str = "hsm-pkcs11";
 
+/// Settings that shipped programs add to the release profile. They would slow `cargo install` down.
+/// Fat LTO with one unit saves at most 4 % more instructions and no measurable time, and takes half
+/// as long again to build.
+pub(crate) const SHIPPED_PROFILE: [(&str, &str); 2] =
+    [("CARGO_PROFILE_RELEASE_LTO", "thin"), ("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "4")];
+
 /// The workspace as cargo sees it, with `CARGO_TARGET_DIR` and configuration files.
 pub(crate) struct Workspace {
     root: PathBuf,
@@ -18,14 +24,19 @@ pub(crate) struct Workspace {
 
 impl Workspace {
     pub(crate) fn find() -> Result<Self, Error> {
-        let mut command = cargo();
-        command.args(["metadata", "--format-version=1", "--no-deps"]);
-        let metadata: serde_json::Value =
-            serde_json::from_str(&output_of(command)?).map_err(|_| Error::Metadata("JSON"))?;
+        let metadata = metadata(&["--no-deps"])?;
         let path = |name: &'static str| {
             metadata[name].as_str().map(PathBuf::from).ok_or(Error::Metadata(name))
         };
         Ok(Self { root: path("workspace_root")?, target: path("target_directory")? })
+    }
+
+    /// The `links` key of a dependency, by which cargo's configuration names its build script.
+    pub(crate) fn links_of(package: &str) -> Result<String, Error> {
+        let metadata = metadata(&["--locked", "--filter-platform", &host()?])?;
+        let mut packages = metadata["packages"].as_array().into_iter().flatten();
+        let links = packages.find(|it| it["name"] == package).and_then(|it| it["links"].as_str());
+        links.map(str::to_owned).ok_or(Error::Metadata("links"))
     }
 
     pub(crate) fn root(&self) -> &Path {
@@ -70,11 +81,6 @@ impl Workspace {
         self.target.join("scan")
     }
 
-    /// Builds these packages with the dev profile.
-    pub(crate) fn build(&self, packages: &[&str]) -> Result<(), Error> {
-        build(self.cargo(&["build"]), packages)
-    }
-
     /// Builds these packages for release.
     ///
     /// The PKCS#11 library is built by itself: cargo would give it every feature that the others
@@ -83,16 +89,22 @@ impl Workspace {
         let (library, programs): (Vec<_>, Vec<_>) =
             packages.iter().partition(|package| **package == LIBRARY);
         for packages in [programs, library].iter().filter(|packages| !packages.is_empty()) {
-            build(self.cargo(&["build", "--release", "--locked"]), packages)?;
+            let mut command = self.cargo(&["build", "--release", "--locked"]);
+            command.envs(SHIPPED_PROFILE);
+            build(command, packages)?;
         }
         Ok(())
     }
 
-    /// Builds these packages into the same directory, with less optimization, in a third of the
-    /// time. The PKCS#11 library is built together with the others.
-    pub(crate) fn build_quickly(&self, packages: &[&str]) -> Result<(), Error> {
-        let settings = "xtask/quick-build.toml";
-        build(self.cargo(&["build", "--release", "--locked", "--config", settings]), packages)
+    /// Builds the programs of these packages with the profile `quick`. Returns their directory.
+    ///
+    /// Cargo resolves features for the selected packages. Selecting binaries among the default
+    /// members instead gives every choice of programs the same features, so nothing is rebuilt.
+    pub(crate) fn build_quickly(&self, packages: &[&'static str]) -> Result<PathBuf, Error> {
+        let mut command = self.cargo(&["build", "--profile=quick", "--locked"]);
+        command.args(packages.iter().flat_map(|package| ["--bin", file_of(package)]));
+        run(command, "the build")?;
+        Ok(self.target.join("quick"))
     }
 
     /// Builds these packages for release with one more compiler flag, in a directory of their own.
@@ -110,10 +122,26 @@ impl Workspace {
         }
         flags.push(flag);
         let mut command = self.cargo(&["build", "--release", "--locked", "--target", &host]);
+        command.envs(SHIPPED_PROFILE);
         command.arg("--target-dir").arg(directory).env("CARGO_ENCODED_RUSTFLAGS", flags);
         build(command, packages)?;
         Ok(directory.join(host).join("release"))
     }
+}
+
+/// The file name of a package's program or library.
+pub(crate) fn file_of(package: &'static str) -> &'static str {
+    match package {
+        "hsm-cli" => "hsm",
+        LIBRARY => "libhsm_pkcs11.so",
+        package => package,
+    }
+}
+
+fn metadata(options: &[&str]) -> Result<serde_json::Value, Error> {
+    let mut command = cargo();
+    command.args(["metadata", "--format-version=1"]).args(options);
+    serde_json::from_str(&output_of(command)?).map_err(|_| Error::Metadata("JSON"))
 }
 
 /// The compiler flags from the environment, in the format in which cargo reads them: separated by

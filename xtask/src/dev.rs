@@ -10,7 +10,7 @@ use std::process::Command;
 
 use clap::Args;
 
-use crate::cargo::{LIBRARY, Workspace};
+use crate::cargo::Workspace;
 use crate::error::Error;
 use crate::kms_stack::KmsStack;
 use crate::tools;
@@ -45,10 +45,13 @@ pub(crate) struct Dev {
     /// Run the programs of this directory, such as target/debug, instead of building them.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
+    /// Build the programs and exit.
+    #[arg(long, conflicts_with_all = ["programs", "machines", "kms"])]
+    build_only: bool,
 }
 
 /// The programs that run, and the tools that are useful meanwhile.
-const PACKAGES: [&str; 5] = ["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest", LIBRARY];
+const PACKAGES: [&str; 4] = ["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"];
 
 /// The same for several machines.
 const OF_MACHINES: [&str; 5] =
@@ -57,6 +60,9 @@ const OF_MACHINES: [&str; 5] =
 impl Dev {
     /// Without `--machines` or `--kms` this process becomes the proxy, so that signals reach it.
     pub(crate) fn run(&self) -> Result<(), Error> {
+        if self.build_only {
+            return self.programs(&PACKAGES).map(drop);
+        }
         if let Some(machines) = self.machines {
             tools::for_hosts()?;
             return machines::run(&self.programs(&OF_MACHINES)?, machines);
@@ -87,13 +93,12 @@ impl Dev {
     }
 
     /// The directory of the programs. Builds them, unless one is given.
-    fn programs(&self, packages: &[&str]) -> Result<PathBuf, Error> {
+    fn programs(&self, packages: &[&'static str]) -> Result<PathBuf, Error> {
         if let Some(directory) = &self.programs {
             let engine = directory.join("hsm-engine");
             return engine.metadata().map(|_| directory.clone()).map_err(Error::file(&engine));
         }
         let workspace = Workspace::find()?;
-        workspace.build_quickly(packages)?;
-        Ok(workspace.release())
+        workspace.build_quickly(packages)
     }
 }

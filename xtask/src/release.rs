@@ -13,7 +13,7 @@ use std::process::Command;
 use clap::Args;
 
 use crate::bench;
-use crate::cargo::{LIBRARY, Workspace, llvm_tool};
+use crate::cargo::{LIBRARY, Workspace, file_of, llvm_tool};
 use crate::error::Error;
 use crate::process::run;
 
@@ -174,15 +174,6 @@ fn empty(directory: &Path) -> Result<(), Error> {
         fs::remove_dir_all(directory).map_err(Error::file(directory))?;
     }
     fs::create_dir_all(directory).map_err(Error::file(directory))
-}
-
-/// The file name of a package's program or library.
-pub(crate) fn file_of(package: &'static str) -> &'static str {
-    match package {
-        "hsm-cli" => "hsm",
-        LIBRARY => "libhsm_pkcs11.so",
-        package => package,
-    }
 }
 
 /// Copies the programs of these packages from one directory to another.

@@ -97,10 +97,7 @@ impl Scan {
         let workspace = Workspace::find()?;
         let programs = match &self.programs {
             Some(programs) => programs.clone(),
-            None => {
-                workspace.build(&PACKAGES)?;
-                workspace.debug()
-            }
+            None => workspace.build_quickly(&PACKAGES)?,
         };
         let wants = |scanner| self.scanner.is_none_or(|only| only == scanner);
         let testssl = if wants(Scanner::Testssl) { Some(tools::testssl()?) } else { None };

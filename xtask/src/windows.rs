@@ -6,7 +6,7 @@ use std::process::Command;
 
 use clap::Args;
 
-use crate::cargo::{Workspace, sysroot};
+use crate::cargo::{SHIPPED_PROFILE, Workspace, sysroot};
 use crate::error::Error;
 use crate::process::{find, output_of, run};
 use crate::tools;
@@ -17,6 +17,9 @@ pub(crate) struct Windows {
     /// Then run the DLLs under Wine, against real engines, and clippy for Windows.
     #[arg(long)]
     check: bool,
+    /// Only run clippy for Windows. That builds no DLL, and needs no C compiler for Windows.
+    #[arg(long, conflicts_with = "check")]
+    lint: bool,
 }
 
 /// What a DLL is built for. Programs of 32 bits need their own.
@@ -53,6 +56,9 @@ impl Windows {
     pub(crate) fn run(&self) -> Result<(), Error> {
         let workspace = Workspace::find()?;
         let directory = workspace.target().join("windows");
+        if self.lint {
+            return lint(&workspace, &directory);
+        }
         let (package, for_tests) = (directory.join("hsm-ksp"), directory.join("tests"));
         // For the assembly of AWS-LC.
         tools::program("nasm", "nasm")?;
@@ -70,7 +76,7 @@ impl Windows {
         println!("xtask: the provider is in {}", package.display());
         if self.check {
             check(&workspace, &for_tests)?;
-            ARCHITECTURES[0].lint(&workspace, &directory)?;
+            lint(&workspace, &directory)?;
         }
         Ok(())
     }
@@ -79,27 +85,19 @@ impl Windows {
 impl Architecture {
     /// Returns the directory of the DLL.
     fn build(&self, workspace: &Workspace, directory: &Path) -> Result<PathBuf, Error> {
-        let mut command = self.cargo("build", workspace, directory)?;
+        let mut command = self.cargo(workspace, directory)?;
         command.args(["--package", "hsm-ksp", "--lib", "--example", "panics"]);
         run(command, "the build for Windows")?;
         Ok(directory.join(self.target).join("release"))
     }
 
-    /// Runs clippy on the code that only Windows has, also on that of the client's pool.
-    fn lint(&self, workspace: &Workspace, directory: &Path) -> Result<(), Error> {
-        let mut command = self.cargo("clippy", workspace, directory)?;
-        command.args(["--package", "hsm-ksp", "--package", "keycore-client"]);
-        command.args(["--", "-D", "warnings"]);
-        run(command, "clippy for Windows")
-    }
-
-    fn cargo(&self, verb: &str, workspace: &Workspace, directory: &Path) -> Result<Command, Error> {
+    fn cargo(&self, workspace: &Workspace, directory: &Path) -> Result<Command, Error> {
         let mut command =
-            workspace.cargo(&[verb, "--release", "--locked", "--target", self.target]);
+            workspace.cargo(&["build", "--release", "--locked", "--target", self.target]);
         command.arg("--target-dir").arg(directory);
-        command.env("CARGO_PROFILE_RELEASE_DEBUG", "false");
+        command.envs(SHIPPED_PROFILE);
         command.env("CARGO_PROFILE_RELEASE_STRIP", "true");
-        if !sysroot()?.join("lib/rustlib").join(self.target).is_dir() {
+        if !has_target(self.target)? {
             self.build_standard_library(&mut command, directory)?;
         }
         Ok(command)
@@ -107,9 +105,9 @@ impl Architecture {
 
     /// Has cargo compile the standard library, which the toolchain lacks for this target.
     fn build_standard_library(&self, cargo: &mut Command, directory: &Path) -> Result<(), Error> {
-        let Some(source) = standard_library_source(directory)? else {
-            return Err(Error::MissingTarget(self.target));
-        };
+        const SOURCE: &str = "lib/rustlib/src/rust/library";
+        let root = with_component("rust-src", SOURCE, directory)?;
+        let source = root.ok_or(Error::MissingTarget(self.target))?.join(SOURCE);
         println!(
             "xtask: compiling Rust's standard library, which Rust does not support. For a DLL that \
              you ship: rustup target add {}",
@@ -149,21 +147,51 @@ impl Architecture {
     }
 }
 
-/// The source of the compiler's own version: rustup's component, or else conda-forge's package.
-fn standard_library_source(directory: &Path) -> Result<Option<PathBuf>, Error> {
-    const LIBRARY_SOURCE: &str = "lib/rustlib/src/rust/library";
+/// Runs clippy on the code that only Windows has, also on that of the client's pool.
+fn lint(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
+    // conda-forge has no standard library for the GNU target, and the code is the same for both.
+    const MSVC: &str = "x86_64-pc-windows-msvc";
+    let mut command = workspace.cargo(&["clippy", "--locked"]);
+    let mut target = ARCHITECTURES[0].target;
+    if !has_target(target)? {
+        let component = format!("rust-std-{MSVC}");
+        let root = with_component(&component, &format!("lib/rustlib/{MSVC}"), directory)?;
+        let root = root.ok_or(Error::MissingTarget(target))?;
+        command.env("CARGO_ENCODED_RUSTFLAGS", format!("--sysroot={}", root.display()));
+        target = MSVC;
+    }
+    command.args(["--target", target, "--target-dir"]).arg(directory);
+    command.args(["--package", "hsm-ksp", "--package", "keycore-client"]);
+    // Nothing is linked, so these values replace the build script that compiles AWS-LC.
+    let links = Workspace::links_of("aws-lc-sys")?;
+    for output in ["rustc-cfg=['universal']", "include='unused'"] {
+        command.arg(format!("--config=target.{target}.{links}.{output}"));
+    }
+    command.args(["--", "-D", "warnings"]);
+    run(command, "clippy for Windows")
+}
+
+fn has_target(target: &str) -> Result<bool, Error> {
+    Ok(sysroot()?.join("lib/rustlib").join(target).is_dir())
+}
+
+/// Returns a sysroot in which a component of the compiler's own version has installed `path`: the
+/// toolchain's, or else one in `directory` with conda-forge's package.
+fn with_component(component: &str, path: &str, directory: &Path) -> Result<Option<PathBuf>, Error> {
     let mut rustc = Command::new("rustc");
     rustc.arg("--version");
     let version = output_of(rustc)?.split(' ').nth(1).unwrap_or_default().to_owned();
-    let own = directory.join(format!("rust-src-{version}"));
-    let places = [sysroot()?.join(LIBRARY_SOURCE), own.join(LIBRARY_SOURCE)];
-    if !places.iter().any(|place| place.is_dir()) && find("micromamba").is_some() {
+    let own = directory.join(format!("{component}-{version}"));
+    let roots = [sysroot()?, own.clone()];
+    if !roots.iter().any(|root| root.join(path).is_dir()) && find("micromamba").is_some() {
         let mut command = Command::new("micromamba");
         command.args(["create", "-qy", "--no-deps", "--override-channels", "-c", "conda-forge"]);
-        command.arg("-p").arg(&own).arg(format!("rust-src={version}"));
-        run(command, "the installation of rust-src")?;
+        command.arg("-p").arg(&own).arg(format!("{component}={version}"));
+        // The standard library for Windows asks for a Windows machine.
+        command.env("CONDA_OVERRIDE_WIN", "10");
+        run(command, &format!("the installation of {component}"))?;
     }
-    Ok(places.into_iter().find(|place| place.is_dir()))
+    Ok(roots.into_iter().find(|root| root.join(path).is_dir()))
 }
 
 fn check(workspace: &Workspace, built: &Path) -> Result<(), Error> {

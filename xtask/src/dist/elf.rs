@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::package;
+use crate::cargo::file_of;
 use crate::error::Error;
 use crate::process::{output_of, run};
-use crate::release::file_of;
 
 /// The shared libraries that programs are linked to.
 #[derive(Debug, PartialEq)]

@@ -3,8 +3,8 @@
 use super::edition::Edition;
 use super::files;
 use crate::cargo::LIBRARY;
+use crate::cargo::file_of;
 use crate::error::Error;
-use crate::release::file_of;
 
 pub(super) struct Package {
     pub(super) name: &'static str,
