@@ -1,25 +1,40 @@
 //! Free addresses of this machine, and waiting until a program listens.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
 
 use crate::wait;
 
 /// Time limit for something that takes milliseconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Addresses with ports that were free a moment ago. They are for programs that can't report a port
-/// that they have chosen themselves.
+/// Returns loopback addresses for programs that can't report a port that they chose themselves.
+///
+/// Each TCP port stays reserved until this process exits, so tests that run in parallel never get
+/// the same one, not even while a server restarts. The reservation is a socket that is bound with
+/// `SO_REUSEADDR` and does not listen. Linux then gives the port to no `bind` to port 0 and to no
+/// outgoing connection, but lets a server with `SO_REUSEADDR` listen on it. The UDP port with the
+/// same number is not reserved.
 ///
 /// # Panics
 ///
 /// If there are none.
 pub fn free<const COUNT: usize>() -> [SocketAddr; COUNT] {
-    // All are kept open until the last one is found, so that no two are the same.
-    let listeners = [(); COUNT].map(|()| TcpListener::bind(("127.0.0.1", 0)).expect("a free port"));
-    listeners.map(|listener| listener.local_addr().expect("its address"))
+    static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
+    [(); COUNT].map(|()| {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+        socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a free port");
+        // Set after binding: before it, the kernel may choose a port that is reserved already.
+        socket.set_reuse_address(true).expect("SO_REUSEADDR");
+        let address = socket.local_addr().ok().and_then(|address| address.as_socket());
+        RESERVED.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
+        address.expect("its address")
+    })
 }
 
 /// Waits until `who` accepts connections at a port.
@@ -40,4 +55,29 @@ pub fn await_port(who: &str, address: SocketAddr) {
 #[track_caller]
 pub fn await_socket(who: &str, path: &Path) {
     wait::until(&format!("{who} listens"), TIMEOUT, || UnixStream::connect(path).ok());
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_reserved_port_is_for_its_server_only_and_outlives_it() {
+        let [address] = free();
+        for _restart in 0..2 {
+            assert!(TcpStream::connect(address).is_err());
+            let server = TcpListener::bind(address).unwrap();
+            TcpStream::connect(address).unwrap();
+            drop(server);
+        }
+        // The ports are chosen at random among some 14,000. Without the reservation, this many
+        // attempts would hit one of 100 almost surely.
+        let reserved = free::<100>();
+        for _ in 0..2000 {
+            let other = TcpListener::bind("127.0.0.1:0").unwrap();
+            assert!(!reserved.contains(&other.local_addr().unwrap()));
+        }
+    }
 }

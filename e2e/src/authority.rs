@@ -18,11 +18,10 @@ pub struct AuthorityTools {
 }
 
 impl AuthorityTools {
-    /// `None` if one of them is not installed, as for [`tool::find`].
-    pub fn find() -> Option<Self> {
+    pub fn find() -> Self {
         let [pebble, dns, openssl, curl] =
-            tool::find_all(["pebble", "pebble-challtestsrv", "openssl", "curl"])?;
-        Some(Self { pebble, dns, openssl, curl })
+            tool::require_all(["pebble", "pebble-challtestsrv", "openssl", "curl"]);
+        Self { pebble, dns, openssl, curl }
     }
 }
 

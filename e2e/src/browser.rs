@@ -14,14 +14,14 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// `None` as for [`tool::find`].
+    /// Finds Chromium and creates a directory for its profile.
     ///
     /// # Panics
     ///
-    /// If it is missing and required, or there is no directory for it.
-    pub fn find() -> Option<Self> {
-        let program = tool::find("chromium")?;
-        Some(Self { program, directory: tempfile::tempdir().expect("a temporary directory") })
+    /// If it is missing, or there is no directory for it.
+    pub fn find() -> Self {
+        let program = tool::require("chromium");
+        Self { program, directory: tempfile::tempdir().expect("a temporary directory") }
     }
 
     /// Loads a page in a window of `size` (`WIDTH,HEIGHT` in pixels) and lets some seconds of

@@ -14,13 +14,12 @@
 //! * [`PostgresServer`]: a database server and its standbys
 //! * [`Program`]: any other process that a test starts; [`Orphan`]: one that such a process starts
 //! * [`Load`]: clients that make handshakes all the time
-//! * [`address`]: free ports, and waiting until a program listens
+//! * [`address`]: reserved ports, and waiting until a program listens
 //! * [`writers`]: clients that change a cluster and remember what was acknowledged
 //! * [`memory`], [`files`]: search the memory of processes, and files, for secrets
 //! * [`page`]: the commands and files of a page in docs, so that a test follows it
 //! * [`needle`]: the forms in which a secret may appear
-//! * [`tool`]: programs of the system. If one is missing, its test is skipped with a message; in CI
-//!   it fails
+//! * [`tool`]: system programs and privileges that a test has declared
 
 pub mod address;
 mod arguments;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::namespaces::Namespaces;
 use crate::page::{self, Step};
 use crate::{Finished, binary, run};
-use crate::{namespaces, tool, wait};
+use crate::{tool, wait};
 
 /// Targets that the units of services name. They are empty here.
 const TARGETS: [&str; 9] = [
@@ -41,16 +41,14 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Boots a machine. `None` if systemd is not installed or namespaces are not allowed.
+    /// Boots a machine.
     ///
     /// # Panics
     ///
     /// If it does not start.
-    pub fn boot() -> Option<Self> {
-        tool::find("systemd-analyze")?;
-        if !namespaces::may_be_made() {
-            return None;
-        }
+    pub fn boot() -> Self {
+        tool::require("systemd-analyze");
+        tool::require_privileged();
         let folder = tempfile::tempdir().expect("a temporary directory");
         let path = folder.path();
         run(Command::new("cp").args(["-a", "/etc"]).arg(path.join("etc"))).success();
@@ -82,18 +80,17 @@ impl Machine {
             let state = machine.run("systemctl is-active machine.target");
             (state.stdout.trim() == "active").then_some(())
         });
-        Some(machine)
+        machine
     }
 
     /// Boots a machine on which the pages have been followed until programs can use keys: with
-    /// engines, the admin alice, who is logged in, and the PKCS#11 library. `None` as for
-    /// [`Self::boot`].
+    /// engines, the admin alice, who is logged in, and the PKCS#11 library.
     ///
     /// # Panics
     ///
     /// If a command of the pages fails.
-    pub fn with_library() -> Option<Self> {
-        let machine = Self::boot()?;
+    pub fn with_library() -> Self {
+        let machine = Self::boot();
         machine.follow(
             &[OPERATIONS],
             "## 1. Programs and users",
@@ -104,7 +101,7 @@ impl Machine {
         machine.await_engines();
         machine.follow(&[OPERATIONS], "## 3. The cluster and its users", &[]);
         machine.follow(&[PKCS11], "## Install", &[]);
-        Some(machine)
+        machine
     }
 
     /// Waits until both engines listen.

@@ -26,9 +26,18 @@ pub fn resident_kib(pid: i32) -> u64 {
 ///
 /// If the memory may not be read. That takes root, or the same user if the process allows it.
 pub fn occurrences(pid: i32, needle: &[u8]) -> io::Result<usize> {
+    Ok(occurrences_of_each(pid, &[needle])?[0])
+}
+
+/// The same for several needles. Reading the memory takes most of the time, and is done once.
+///
+/// # Errors
+///
+/// As [`occurrences`].
+pub fn occurrences_of_each(pid: i32, needles: &[&[u8]]) -> io::Result<Vec<usize>> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))?;
     let memory = File::open(format!("/proc/{pid}/mem"))?;
-    let mut count = 0;
+    let mut counts = vec![0; needles.len()];
     for line in maps.lines() {
         let mut fields = line.split_ascii_whitespace();
         let (Some(range), Some(permissions)) = (fields.next(), fields.next()) else { continue };
@@ -41,24 +50,24 @@ pub fn occurrences(pid: i32, needle: &[u8]) -> io::Result<usize> {
         else {
             continue;
         };
-        count += count_in_range(&memory, start, end, needle);
+        count_in_range(&memory, start, end, needles, &mut counts);
     }
-    Ok(count)
+    Ok(counts)
 }
 
-fn count_in_range(memory: &File, start: u64, end: u64, needle: &[u8]) -> usize {
+fn count_in_range(memory: &File, start: u64, end: u64, needles: &[&[u8]], counts: &mut [usize]) {
     const CHUNK: usize = 1 << 20;
-    let overlap = needle.len() - 1;
+    let overlap = needles.iter().map(|needle| needle.len() - 1).max().unwrap_or_default();
     let mut buffer = vec![0; CHUNK + overlap];
-    let finder = memchr::memmem::Finder::new(needle);
-    let mut count = 0;
+    let finders: Vec<_> = needles.iter().map(memchr::memmem::Finder::new).collect();
     for at in (start..end).step_by(CHUNK) {
         let want = usize::try_from(end - at).unwrap_or(usize::MAX).min(buffer.len());
         // Pages without backing can't be read and contain nothing.
         let read = memory.read_at(&mut buffer[..want], at).unwrap_or(0);
-        count += finder.find_iter(&buffer[..read]).filter(|&position| position < CHUNK).count();
+        for (finder, count) in finders.iter().zip(&mut *counts) {
+            *count += finder.find_iter(&buffer[..read]).filter(|&offset| offset < CHUNK).count();
+        }
     }
-    count
 }
 
 /// Counts where `needle` occurs in `bytes`.

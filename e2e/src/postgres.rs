@@ -29,13 +29,13 @@ pub struct PostgresServer {
 }
 
 impl PostgresServer {
-    /// Starts a new primary. `None`, with a message, if PostgreSQL is not installed.
+    /// Starts a new primary.
     ///
     /// # Panics
     ///
     /// If it fails, as all methods do.
-    pub fn primary() -> Option<Self> {
-        tool::find("pg_createcluster")?;
+    pub fn primary() -> Self {
+        tool::require("pg_createcluster");
         let versions = std::fs::read_dir("/usr/lib/postgresql").expect("the package postgresql");
         let programs = versions.flatten().map(|version| version.path().join("bin"));
         let programs = programs.filter(|programs| programs.join("initdb").exists()).max();
@@ -54,7 +54,7 @@ impl PostgresServer {
         server.start();
         server.psql("postgres", "CREATE ROLE hsm LOGIN").success();
         server.psql("postgres", "CREATE DATABASE hsm OWNER hsm").success();
-        Some(server)
+        server
     }
 
     /// Starts a standby of this server. Commits do not wait for it.

@@ -44,15 +44,14 @@ impl Token {
     /// Its PIN.
     pub const PIN: &str = "the password of web";
 
-    /// The same with engines that programs reach by TCP, with TLS on both sides. `None` if openssl
-    /// is missing, as for [`tool::find`].
+    /// The same with engines that programs reach by TCP, with TLS on both sides.
     ///
     /// # Panics
     ///
     /// If that fails.
     #[track_caller]
-    pub fn start_remote() -> Option<Self> {
-        let openssl = tool::find("openssl")?;
+    pub fn start_remote() -> Self {
+        let openssl = tool::require("openssl");
         let site = Site::start(SiteOptions { ports: true, ..SiteOptions::default() });
         site.hsm("cluster init").success();
         site.certify(&openssl);
@@ -63,7 +62,7 @@ impl Token {
         let tls = format!("tls-ca = {ca:?}\ntls-certificate = {certificate:?}\ntls-key = {key:?}");
         token.write(&token.site.addresses(), &tls, "");
         token.make_keys();
-        Some(token)
+        token
     }
 
     /// Starts engines, and makes the keys.

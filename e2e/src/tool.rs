@@ -1,39 +1,81 @@
-//! Programs of the system that tests need.
+//! System programs and privileges that tests need.
+//!
+//! A test declares them in advance, as in `#[ignore = "needs root, nginx"]`, and `cargo xtask test`
+//! installs them or reports the test as skipped. So these functions never skip: they panic if
+//! something is missing, or if the running test has not declared it. curl and openssl need no
+//! declaration.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::binaries;
+use crate::{binaries, namespaces};
 
-/// Finds a program on `PATH`, `/usr/sbin` included, or a library among Debian's, such as
-/// `engines-3/pkcs11.so`.
-///
-/// `None` if it isn't installed: this prints that the test is skipped, and the test should return.
-/// If `HSM_TEST_REQUIRE_TOOLS` is set, as in CI, it panics instead.
-///
-/// # Panics
-///
-/// If the program is missing and required.
-pub fn find(name: &str) -> Option<PathBuf> {
-    find_all([name]).map(|[path]| path)
+/// The compiler and binutils are present wherever the tests were built.
+const BUILD_TOOLS: [&str; 3] = ["cc", "nm", "readelf"];
+
+/// Returns the path of a program on `PATH` or in `/usr/sbin`, or of a library among Debian's, such
+/// as `engines-3/pkcs11.so`.
+#[track_caller]
+pub fn require(name: &str) -> PathBuf {
+    let [path] = require_all([name]);
+    path
 }
 
-/// Finds several programs, for a test that needs all of them.
-///
-/// `None` as for [`find`] if any is missing; the message names all that are missing.
-///
-/// # Panics
-///
-/// If one is missing and required.
-pub fn find_all<const COUNT: usize>(names: [&str; COUNT]) -> Option<[PathBuf; COUNT]> {
-    search(names).map_err(|absent| missing(&absent.join(", "))).ok()
+/// Returns the paths of several programs.
+#[track_caller]
+pub fn require_all<const COUNT: usize>(names: [&str; COUNT]) -> [PathBuf; COUNT] {
+    assert_declared(&names);
+    search(names).unwrap_or_else(|absent| panic!("not installed: {}", absent.join(", ")))
+}
+
+/// Checks that this process runs as root.
+#[track_caller]
+pub fn require_root() {
+    assert_declared(&["root"]);
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
+}
+
+/// Checks that this process is root and may create namespaces.
+#[track_caller]
+pub fn require_privileged() {
+    assert_declared(&["privileged"]);
+    require_root();
+    assert!(namespaces::may_be_made(), "this test needs mount, PID and network namespaces");
+}
+
+/// Returns a Python that has these modules: the first on `PATH`, or else the system's own, which
+/// has the modules from packages.
+#[track_caller]
+pub fn python(modules: &[&str]) -> PathBuf {
+    assert_declared(modules);
+    let import = format!("import {}", modules.join(", "));
+    let found = ["python3", "/usr/bin/python3"].into_iter().find(|python| {
+        let mut command = Command::new(python);
+        command
+            .args(["-c", &import])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        command.status().is_ok_and(|status| status.success())
+    });
+    found.unwrap_or_else(|| panic!("no Python can {import}")).into()
+}
+
+/// Returns a program of a Python environment that `cargo xtask test` creates below `target`.
+#[track_caller]
+pub fn from_environment(environment: &str, program: &str) -> PathBuf {
+    assert_declared(&[environment]);
+    let path = binaries().with_file_name(environment).join("bin").join(program);
+    assert!(path.exists(), "{} is missing; cargo xtask test installs it", path.display());
+    path
 }
 
 /// The paths of these programs, or the names of those that are missing.
 fn search<const COUNT: usize>(names: [&str; COUNT]) -> Result<[PathBuf; COUNT], Vec<&str>> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let libraries = format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
-    let further = ["/usr/sbin", &libraries].map(PathBuf::from);
+    let further = ["/usr/sbin", "/usr/local/sbin", &libraries].map(PathBuf::from);
     let directories: Vec<_> = std::env::split_paths(&path).chain(further).collect();
     let mut absent = Vec::new();
     let found = names.map(|name| {
@@ -46,58 +88,25 @@ fn search<const COUNT: usize>(names: [&str; COUNT]) -> Result<[PathBuf; COUNT], 
     if absent.is_empty() { Ok(found) } else { Err(absent) }
 }
 
-/// Finds a Python that has these modules: the first on `PATH`, or else the system's own, which has
-/// the modules from packages.
-///
-/// `None` as with [`find`].
-///
-/// # Panics
-///
-/// If there is none and it is required.
-pub fn python(modules: &[&str]) -> Option<PathBuf> {
-    let import = format!("import {}", modules.join(", "));
-    let found = ["python3", "/usr/bin/python3"].into_iter().find(|python| {
-        let mut command = Command::new(python);
-        command
-            .args(["-c", &import])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        command.status().is_ok_and(|status| status.success())
-    });
-    if found.is_none() {
-        missing(&format!("Python with {}", modules.join(", ")));
+/// Without this check, a missing declaration would go unnoticed on a machine that has every tool.
+/// It needs the list from `cargo xtask test`, and the name of the test from nextest.
+#[track_caller]
+fn assert_declared(names: &[&str]) {
+    let [Ok(file), Ok(binary), Ok(test)] =
+        ["HSM_E2E_DECLARED", "NEXTEST_BINARY_ID", "NEXTEST_TEST_NAME"].map(std::env::var)
+    else {
+        return;
+    };
+    let json = std::fs::read(file).expect("the list of cargo xtask test");
+    let mut by_test: BTreeMap<String, Vec<String>> = serde_json::from_slice(&json).expect("JSON");
+    let declared = by_test.remove(&format!("{binary}::{test}")).unwrap_or_default();
+    for name in names.iter().filter(|name| !BUILD_TOOLS.contains(name)) {
+        assert!(
+            declared.iter().any(|it| it == name),
+            "this test uses {name} and does not declare it: add its requirement from \
+             xtask/src/test/requirement.rs to #[ignore = \"needs …\"]"
+        );
     }
-    found.map(PathBuf::from)
-}
-
-/// Finds a program of the Python environment that `cargo xtask test` makes below `target`, with
-/// packages from PyPI.
-///
-/// `None` as with [`find`].
-///
-/// # Panics
-///
-/// If it is missing and required. `HSM_TEST_WITHOUT_PYPI` says that this machine can't have it.
-pub fn from_pypi(name: &str) -> Option<PathBuf> {
-    let path = binaries().with_file_name("pypi").join("bin").join(name);
-    if !path.exists() {
-        if std::env::var_os("HSM_TEST_WITHOUT_PYPI").is_some() {
-            println!("SKIPPED: there is no Python 3.12 or later for packages from PyPI");
-            return None;
-        }
-        missing(&format!("{}: cargo xtask test installs it", path.display()));
-        return None;
-    }
-    Some(path)
-}
-
-fn missing(what: &str) {
-    assert!(
-        std::env::var_os("HSM_TEST_REQUIRE_TOOLS").is_none(),
-        "not installed, and HSM_TEST_REQUIRE_TOOLS is set: {what}"
-    );
-    println!("SKIPPED: not installed: {what}");
 }
 
 #[cfg(test)]

@@ -91,7 +91,11 @@ fn serve(stream: &TcpStream, requests: &AtomicUsize, page: &str) -> std::io::Res
             target.strip_prefix("/bytes/").and_then(|digits| digits.parse::<u64>().ok())
         {
             write!(writer, "HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n")?;
-            std::io::copy(&mut std::io::repeat(b'x').take(length), &mut writer)?;
+            // In a debug build, `io::repeat` takes longer than the proxy does.
+            let chunk = [b'x'; 1 << 16];
+            for sent in (0..length).step_by(chunk.len()) {
+                writer.write_all(&chunk[..(length - sent).min(1 << 16) as usize])?;
+            }
         } else if target == "/" && !page.is_empty() {
             let kind = "content-type: text/html; charset=utf-8";
             write!(

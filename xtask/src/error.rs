@@ -74,6 +74,18 @@ pub(crate) enum Error {
     System(#[from] io::Error),
     #[error("tests failed: {}", .0.join(", "))]
     Tests(Vec<String>),
+    #[error(
+        "no test of the selected tiers has such a name; to list all: cargo xtask test --all \
+             --list\n{0}"
+    )]
+    NoTest(String),
+    #[error(
+        "{test}: {wrong:?} is not valid in the reason of #[ignore]; write `needs NAME, …` with \
+             names from xtask/src/test/requirement.rs, `slow`, `manual: WHY` or `helper`"
+    )]
+    IgnoreReason { test: String, wrong: String },
+    #[error("with CI=true, these requirements must be met: {}", .0.join(", "))]
+    RequiredInCi(Vec<&'static str>),
 }
 
 impl Error {

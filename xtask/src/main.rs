@@ -31,11 +31,11 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Builds the release binaries and becomes `hsm-proxy dev`: cluster, keys, certificates,
+    /// Builds the programs and becomes `hsm-proxy dev`: cluster, keys, certificates,
     /// engines and proxy.
     Dev(dev::Dev),
-    /// Runs all tests, or those whose names contain a filter. Installs the tools that they need if
-    /// it may.
+    /// Runs the first tier of tests, both tiers, or the tests with a name. Installs the tools that
+    /// they need if it may.
     Test(test::Test),
     /// Builds the programs as they are shipped; hsm-proxy is optimized with a profile of its work
     /// under load.

@@ -1,98 +1,114 @@
-//! `cargo xtask test`: runs the tests.
+//! `cargo xtask test`: builds the tests, selects a tier or those that match a name, installs what
+//! they need and runs them.
+//!
+//! The reason of a test's `#[ignore]` says why it is not in the first tier: see [`conditions`].
+//! [`catalog`] puts a few whole modules into the second tier as well.
 
-use std::process::{Command, Stdio};
+mod catalog;
+mod conditions;
+mod plan;
+mod requirement;
+mod runner;
+
 use std::time::Instant;
 
 use clap::Args;
 
 use crate::cargo::Workspace;
 use crate::error::Error;
-use crate::process::run;
-use crate::tools::{self, Tool};
+use plan::{Plan, Selection};
+use requirement::Requirement;
+use runner::Runner;
 
 /// Runs the tests.
 #[derive(Args)]
 pub(crate) struct Test {
-    /// Only tests whose names contain one of these.
-    filters: Vec<String>,
+    /// Run the tests of either tier whose full names contain one of these. A full name is like
+    /// `keycore-engine::engine::quorum::…`, so a package's name selects all its tests.
+    #[arg(value_name = "NAME")]
+    names: Vec<String>,
+    /// Run both tiers. The second has third-party programs, several machines, deployments and long
+    /// runs; part of it needs root.
+    #[arg(long)]
+    all: bool,
+    /// Run only the second tier.
+    #[arg(long, conflicts_with = "all")]
+    remaining: bool,
+    /// Include the manual tests that match NAME. They are in neither tier.
+    #[arg(long, requires = "names", conflicts_with = "remaining")]
+    manual: bool,
+    /// Print the selected tests and their requirements. Installs and runs nothing.
+    #[arg(long)]
+    list: bool,
+    /// Show the output of the tests, and run them one at a time.
+    #[arg(long)]
+    no_capture: bool,
 }
 
 impl Test {
     pub(crate) fn run(&self) -> Result<(), Error> {
-        let begun = Instant::now();
+        let start = Instant::now();
         let workspace = Workspace::find()?;
-        let mut missing = tools::provide();
-        missing.extend(tools::pypi::provide(workspace.target()));
-        missing.extend(tools::pypi::kms::provide(workspace.target()));
-        let required = std::env::var_os("CI").is_some_and(|ci| ci == "true" || ci == "1");
-        report_missing(&missing, required);
-
-        // The end-to-end tests start the real programs, and load the PKCS#11 library. These are
-        // built with the tests' profile and features, so that nothing is built twice.
-        let build = workspace.cargo(&["build", "--workspace", "--bins", "--lib", "--tests"]);
-        run(build, "the build of the programs")?;
-        let mut failed = Vec::new();
-        for (what, mut command) in
-            [("tests", self.tests(&workspace)), ("documentation tests", self.doc_tests(&workspace))]
-        {
-            command.env("HSM_E2E_BIN_DIR", workspace.debug());
-            if required {
-                command.env("HSM_TEST_REQUIRE_TOOLS", "1");
+        let selection = self.selection();
+        let tests = std::thread::scope(|scope| {
+            if !self.list {
+                scope.spawn(|| requirement::install(&selection.known_needs(), &workspace));
             }
-            if tools::pypi::python().is_none() {
-                command.env("HSM_TEST_WITHOUT_PYPI", "1");
-            }
-            match run(command, what) {
-                Ok(()) => {}
-                Err(Error::Failed { .. }) => failed.push(what.to_owned()),
-                Err(error) => return Err(error),
-            }
+            catalog::build(&workspace)
+        })?;
+        let mut plan = Plan::new(&tests, &selection);
+        if self.list {
+            print!("{}", plan.listing());
+            return Ok(());
+        }
+        let runner = Runner::new(&workspace, self.no_capture);
+        let has_doc_tests = selection.has_doc_tests()
+            && (self.names.is_empty() || runner.finds_doc_tests(&self.names)?);
+        if plan.tests().is_empty() && !has_doc_tests {
+            return Err(Error::NoTest(plan.left_out()));
         }
 
-        println!();
-        report_missing(&missing, required);
+        let needs = plan.needs();
+        if !self.names.is_empty() {
+            requirement::install(&needs, &workspace);
+        }
+        let unmet: Vec<_> = needs.into_iter().filter(|need| !need.is_met(&workspace)).collect();
+        plan.skip(&unmet);
+
+        let mut failed = Vec::new();
+        if !plan.tests().is_empty() && !runner.run(plan.tests())? {
+            failed.push("tests".to_owned());
+        }
+        if has_doc_tests && !runner.run_doc_tests(&self.names)? {
+            failed.push("documentation tests".to_owned());
+        }
+
+        print!("\n{}", plan.skipped());
         if !failed.is_empty() {
             return Err(Error::Tests(failed));
         }
-        let which = if self.filters.is_empty() { "all tests" } else { "the tests that match" };
-        println!("xtask: {which} passed, after {} s", begun.elapsed().as_secs());
+        require_in_ci(&unmet)?;
+        println!("xtask: {}, after {} s", plan.summary(), start.elapsed().as_secs());
+        print!("{}", plan.left_out());
         Ok(())
     }
 
-    /// Runs nextest if it is installed: it runs each test in a process of its own and lists
-    /// failures at the end.
-    fn tests(&self, workspace: &Workspace) -> Command {
-        if has_nextest(workspace) {
-            let mut command = workspace.cargo(&["nextest", "run", "--workspace", "--no-fail-fast"]);
-            command.args(&self.filters);
-            return command;
+    fn selection(&self) -> Selection<'_> {
+        Selection {
+            names: &self.names,
+            first_tier: !self.remaining,
+            second_tier: self.all || self.remaining || !self.names.is_empty(),
+            manual: self.manual,
         }
-        let mut command =
-            workspace.cargo(&["test", "--workspace", "--tests", "--no-fail-fast", "--"]);
-        command.args(&self.filters);
-        command
-    }
-
-    fn doc_tests(&self, workspace: &Workspace) -> Command {
-        let mut command =
-            workspace.cargo(&["test", "--workspace", "--doc", "--no-fail-fast", "--"]);
-        command.args(&self.filters);
-        command
     }
 }
 
-fn has_nextest(workspace: &Workspace) -> bool {
-    let mut command = workspace.cargo(&["nextest", "--version"]);
-    command.stdout(Stdio::null()).stderr(Stdio::null());
-    run(command, "nextest").is_ok()
-}
-
-fn report_missing(missing: &[Tool], required: bool) {
-    for tool in missing {
-        let consequence = if required { "will fail" } else { "are skipped" };
-        println!(
-            "xtask: {} is not installed; tests {consequence} that need it: {}",
-            tool.program, tool.tests
-        );
+/// A failed installation or a lack of privileges must not silently reduce what CI tests.
+fn require_in_ci(unmet: &[&'static Requirement]) -> Result<(), Error> {
+    if !std::env::var_os("CI").is_some_and(|ci| ci == "true" || ci == "1") {
+        return Ok(());
     }
+    let missing: Vec<_> =
+        unmet.iter().filter(|need| !need.is_optional_in_ci()).map(|need| need.name).collect();
+    if missing.is_empty() { Ok(()) } else { Err(Error::RequiredInCi(missing)) }
 }

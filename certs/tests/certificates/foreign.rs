@@ -1,5 +1,7 @@
 //! CA certificates and requests in the formats of OpenSSL, Java and Windows.
 
+use std::process::Command;
+
 use std::time::Duration;
 
 use hsm_certs::{
@@ -8,25 +10,25 @@ use hsm_certs::{
 use keycore_wire::KeyAlgorithm;
 
 use crate::fake_engine::FakeEngine;
-use crate::verifiers::{names, openssl, openssl_command, validity, webpki};
+use crate::verifiers::{names, openssl, validity, webpki};
 
 /// Runs openssl in a new directory, in which `key.pem` has the key `label`. Returns the content of
 /// the file `out` that openssl writes.
-fn made_by_openssl(engine: &FakeEngine, label: &str, arguments: &[&str]) -> Option<Vec<u8>> {
+fn made_by_openssl(engine: &FakeEngine, label: &str, arguments: &[&str]) -> Vec<u8> {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("key.pem"), engine.private_key(label)).unwrap();
-    let mut command = openssl_command()?;
+    let mut command = Command::new("openssl");
     let output = command.args(arguments).current_dir(directory.path()).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Some(std::fs::read(directory.path().join("out")).unwrap())
+    std::fs::read(directory.path().join("out")).unwrap()
 }
 
-fn request(engine: &FakeEngine, arguments: &[&str]) -> Option<Vec<u8>> {
+fn request(engine: &FakeEngine, arguments: &[&str]) -> Vec<u8> {
     let common = ["req", "-new", "-key", "key.pem", "-out", "out"];
     made_by_openssl(engine, "site", &[&common[..], arguments].concat())
 }
 
-fn ca(engine: &FakeEngine, arguments: &[&str]) -> Option<Vec<u8>> {
+fn ca(engine: &FakeEngine, arguments: &[&str]) -> Vec<u8> {
     let usage = ["-addext", "keyUsage=critical,keyCertSign"];
     let common =
         [&["req", "-x509", "-days", "30", "-key", "key.pem", "-out", "out"], &usage[..]].concat();
@@ -43,7 +45,7 @@ fn a_cas_name_is_copied_byte_for_byte() {
         "/C=DE/O=Example+OU=Two in one/CN=CA",
     ] {
         let arguments = ["-subj", name, "-multivalue-rdn"];
-        let Some(pem) = ca(&engine, &arguments) else { return };
+        let pem = ca(&engine, &arguments);
         let issuer = Issuer::new(&pem, &key).unwrap();
         let profile = ServerProfile::new(names(&["www.example.org"]), validity(10));
         let site = issuer.issue(&engine.key("site").subject(), &profile).unwrap();
@@ -65,11 +67,11 @@ fn a_ca_of_version_1_is_refused_as_such() {
     assert!(error.to_string().contains("it is no CA's certificate"), "{error}");
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("key.pem"), engine.private_key("ca")).unwrap();
-    let Some(mut openssl) = openssl_command() else { return };
+    let mut openssl = Command::new("openssl");
     let script = ["req", "-new", "-key", "key.pem", "-subj", "/CN=Old CA", "-out", "csr"];
     assert!(openssl.args(script).current_dir(directory.path()).output().unwrap().status.success());
     let script = ["x509", "-req", "-in", "csr", "-signkey", "key.pem", "-out", "ca.pem"];
-    let mut openssl = openssl_command().unwrap();
+    let mut openssl = Command::new("openssl");
     assert!(openssl.args(script).current_dir(directory.path()).output().unwrap().status.success());
     let error =
         Issuer::new(&std::fs::read(directory.path().join("ca.pem")).unwrap(), &key).err().unwrap();
@@ -84,7 +86,7 @@ fn names_that_a_ca_may_not_certify_are_refused() {
     let key = engine.key("ca");
     let constraints = "nameConstraints=critical,permitted;DNS:example.net,permitted;IP:10.0.0.0/255.0.0.0,\
                        excluded;DNS:secret.example.net";
-    let Some(pem) = ca(&engine, &["-subj", "/CN=Limited", "-addext", constraints]) else { return };
+    let pem = ca(&engine, &["-subj", "/CN=Limited", "-addext", constraints]);
     let issuer = Issuer::new(&pem, &key).unwrap();
     let issue = |wanted: &[&str]| {
         let profile = ServerProfile::new(names(wanted), validity(10));
@@ -148,8 +150,8 @@ fn subjects_are_constrained_too() {
 fn requests_are_read_however_they_were_saved() {
     let engine = FakeEngine::with(&[("site", KeyAlgorithm::Rsa2048)]);
     let wanted = ["-subj", "/CN=a.example", "-addext", "subjectAltName=DNS:a.example"];
-    let Some(pem) = request(&engine, &wanted) else { return };
-    let new = request(&engine, &[&wanted[..], &["-newhdr"]].concat()).unwrap();
+    let pem = request(&engine, &wanted);
+    let new = request(&engine, &[&wanted[..], &["-newhdr"]].concat());
     assert!(new.starts_with(b"-----BEGIN NEW CERTIFICATE REQUEST-----"));
     let text = std::str::from_utf8(&pem).unwrap();
     for saved in [
@@ -159,7 +161,7 @@ fn requests_are_read_however_they_were_saved() {
             .encode_utf16()
             .flat_map(u16::to_le_bytes)
             .collect(),
-        request(&engine, &[&wanted[..], &["-outform", "DER"]].concat()).unwrap(),
+        request(&engine, &[&wanted[..], &["-outform", "DER"]].concat()),
     ] {
         let read = CertificateRequest::from_pem(&saved).unwrap();
         assert_eq!(read.names(), names(&["a.example"]).as_slice());
@@ -197,7 +199,7 @@ fn names_of_a_request_are_judged_when_they_are_granted() {
         let extension = alternative.map(|names| format!("subjectAltName={names}"));
         let mut arguments = vec!["-utf8", "-subj", subject];
         arguments.extend(extension.iter().flat_map(|extension| ["-addext", extension]));
-        Some(CertificateRequest::from_pem(&request(&engine, &arguments)?).unwrap())
+        CertificateRequest::from_pem(&request(&engine, &arguments)).unwrap()
     };
     for (names, what) in [
         ("DNS:a.example,email:x@a.example", "the e-mail address \"x@a.example\""),
@@ -208,19 +210,19 @@ fn names_of_a_request_are_judged_when_they_are_granted() {
         ),
         ("DNS:a.example,DNS:a b", "the DNS name \"a b\""),
     ] {
-        let Some(read) = read("/CN=a.example", Some(names)) else { return };
+        let read = read("/CN=a.example", Some(names));
         let error = read.only_names().unwrap_err().to_string();
         assert!(error.contains(what), "{what} is not in {error}");
         assert_eq!(read.names(), crate::verifiers::names(&["a.example"]).as_slice());
     }
-    let Some(bare) = read("/O= Müller /CN=a.example", None) else { return };
+    let bare = read("/O= Müller /CN=a.example", None);
     assert_eq!(
         bare.only_names().unwrap(),
         names(&["a.example"]).as_slice(),
         "as `openssl req` asks"
     );
     assert_eq!(bare.organization().unwrap().unwrap().as_str(), "Müller");
-    let person = read("/CN=Alice", None).unwrap();
+    let person = read("/CN=Alice", None);
     assert!(person.only_names().unwrap().is_empty());
     assert_eq!(person.common_name().unwrap().unwrap().as_str(), "Alice");
 }

@@ -1,5 +1,7 @@
 use std::time::Duration;
 
+use std::process::Command;
+
 use hsm_certs::{
     CaProfile, CertificateRequest, Error, Issuer, ServerNames, ServerProfile, Subject, request,
     root_ca,
@@ -7,7 +9,7 @@ use hsm_certs::{
 use keycore_wire::{Attributes, KeyAlgorithm};
 
 use crate::fake_engine::FakeEngine;
-use crate::verifiers::{names, openssl, openssl_command, validity, webpki};
+use crate::verifiers::{names, openssl, validity, webpki};
 
 fn subject() -> Subject {
     Subject {
@@ -37,7 +39,7 @@ fn requests_of_every_algorithm_come_back_whole() {
 fn openssl_accepts_our_request() {
     let engine = FakeEngine::with(&[("site", KeyAlgorithm::P256)]);
     let pem = request(&engine.key("site"), &subject(), &names(&["a.example.org"])).unwrap();
-    let Some(mut openssl) = openssl_command() else { return };
+    let mut openssl = Command::new("openssl");
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("csr.pem"), pem).unwrap();
     let output = openssl
@@ -71,11 +73,9 @@ fn a_changed_request_is_refused() {
 /// Issues a certificate for a request that openssl has made.
 #[test]
 fn foreign_requests_are_served_and_none_becomes_a_ca() {
-    let Some(_) = openssl_command() else { return };
     let dir = tempfile::tempdir().unwrap();
     let make = |algorithm: &[&str], digest: &str, extension: &str| {
-        let output = openssl_command()
-            .unwrap()
+        let output = Command::new("openssl")
             .args(["req", "-new", "-nodes", "-keyout", "key.pem", "-out", "csr.pem", digest])
             .args(["-subj", "/O=Foreign/CN=b.example.org", "-addext", extension])
             .args(algorithm)

@@ -1,6 +1,6 @@
 //! Verifies certificates with webpki, as clients in Rust do, and with OpenSSL's strict checks.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use hsm_certs::{Certificate, ServerNames, Validity};
@@ -57,8 +57,7 @@ fn verify(
     .map(drop)
 }
 
-/// Verifies a server's chain for `name` with `openssl verify -x509_strict`. Also returns true if
-/// openssl is not installed.
+/// Verifies a server's chain for `name` with `openssl verify -x509_strict`.
 pub(crate) fn openssl(server: &Certificate, root: &Certificate, name: &str) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, content: String| {
@@ -80,24 +79,10 @@ pub(crate) fn openssl(server: &Certificate, root: &Certificate, name: &str) -> b
         "-verify_hostname"
     }]);
     arguments.extend([name, "leaf.pem"]);
-    let Some(mut command) = openssl_command() else { return true };
+    let mut command = Command::new("openssl");
     let output = command.args(&arguments).current_dir(dir.path()).output().unwrap();
     if !output.status.success() {
         eprintln!("openssl: {}", String::from_utf8_lossy(&output.stderr));
     }
     output.status.success()
-}
-
-/// Returns the openssl program. If it is missing, this prints a message and returns `None`, or
-/// fails if `HSM_TEST_REQUIRE_TOOLS` is set.
-pub(crate) fn openssl_command() -> Option<Command> {
-    let found = Command::new("openssl").arg("version").stdout(Stdio::null()).status().is_ok();
-    if !found {
-        assert!(
-            std::env::var_os("HSM_TEST_REQUIRE_TOOLS").is_none(),
-            "openssl is required and not installed"
-        );
-        println!("SKIPPED: openssl is not installed");
-    }
-    found.then(|| Command::new("openssl"))
 }

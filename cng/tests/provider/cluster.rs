@@ -19,14 +19,13 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// `None` if openssl is missing.
-    pub(crate) fn start() -> Option<Self> {
+    pub(crate) fn start() -> Self {
         static ALONE: Mutex<()> = Mutex::new(());
         let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-        let cluster = Self { token: Token::start_remote()?, _alone };
+        let cluster = Self { token: Token::start_remote(), _alone };
         hsm_ksp::use_credential(None);
         cluster.configure(BY_FILE);
-        Some(cluster)
+        cluster
     }
 
     /// Starts the provider of this process anew, with these further settings.

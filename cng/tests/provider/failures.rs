@@ -23,7 +23,7 @@ use crate::programs::assert_signs;
 
 #[test]
 fn engines_that_are_killed_cost_no_signature_of_threads_with_one_handle() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let provider = Provider::open();
     let (key, is_over) = (provider.key("ec").unwrap(), AtomicBool::new(false));
     let draft = provider.create("ECDSA_P256", Some("new"), 0).unwrap();
@@ -50,7 +50,7 @@ fn engines_that_are_killed_cost_no_signature_of_threads_with_one_handle() {
 
 #[test]
 fn a_handle_outlasts_a_time_without_engines() {
-    let Some(mut cluster) = Cluster::start() else { return };
+    let mut cluster = Cluster::start();
     cluster.configure(&format!("{BY_FILE}timeout = '2s'"));
     let key = Provider::open().key("rsa").unwrap();
     let padding = Padding::Pkcs1(Some(SHA256.0));
@@ -67,7 +67,7 @@ fn a_handle_outlasts_a_time_without_engines() {
 
 #[test]
 fn a_wrong_password_is_sent_once_and_the_right_one_is_taken_without_a_restart() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let file = cluster.site().path("password");
     write_private(&file, "not the password of web");
     cluster.configure("user = 'web'\npassword-file = 'password'");
@@ -85,7 +85,7 @@ fn a_wrong_password_is_sent_once_and_the_right_one_is_taken_without_a_restart() 
 
 #[test]
 fn a_credential_wins_over_the_file_and_open_keys_follow_a_new_password() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let store = |password: &str| {
         let stored: Vec<_> = password.encode_utf16().flat_map(u16::to_le_bytes).collect();
         hsm_ksp::use_credential(Some(("web", &stored)));
@@ -112,7 +112,7 @@ fn a_credential_wins_over_the_file_and_open_keys_follow_a_new_password() {
 
 #[test]
 fn a_thread_that_acts_for_another_account_gets_no_key_of_a_process_that_is_logged_in() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let provider = Provider::open();
     let key = provider.key("ec").unwrap();
     // The other account can reach the directory, and write the log.
@@ -141,7 +141,7 @@ fn a_thread_that_acts_for_another_account_gets_no_key_of_a_process_that_is_logge
 
 #[test]
 fn settings_that_do_not_work_are_named_and_read_again() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     cluster.configure("");
     let provider = Provider::open();
     assert_eq!(provider.keys(0), Err(NTE_PROVIDER_DLL_FAIL));
@@ -165,7 +165,7 @@ fn settings_that_do_not_work_are_named_and_read_again() {
 
 #[test]
 fn null_pointers_and_wrong_handles_are_refused() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let provider = Provider::open();
     let Key(p, k) = provider.key("rsa").unwrap();
     let (name, endless, broken) = (wide("rsa"), [65_u16; 513], [0xd800_u16, 0]);
@@ -206,7 +206,7 @@ fn null_pointers_and_wrong_handles_are_refused() {
 /// `NTE_FAIL` is what a panic becomes.
 #[test]
 fn no_names_values_or_sizes_make_it_panic() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let provider = Provider::open();
     let keys = ["rsa", "ec"].map(|name| provider.key(name).unwrap());
     let name = "Length|ECCCurveName|Key Usage|Key Type|Export Policy|UI Policy|Use Context|\

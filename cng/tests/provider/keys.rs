@@ -37,7 +37,7 @@ fn the_provider_describes_itself_without_settings_or_engines() {
 
 #[test]
 fn keys_of_each_algorithm_sign_what_openssl_verifies() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let provider = Provider::open();
     for (algorithm, bits) in [
         ("RSA", 2048),
@@ -80,7 +80,7 @@ fn keys_of_each_algorithm_sign_what_openssl_verifies() {
 
 #[test]
 fn keys_of_hsm_are_listed_if_cng_has_their_algorithm() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     cluster.make_key("edwards", KeyAlgorithm::Ed25519, Attributes::SIGN);
     cluster.make_key("koblitz", KeyAlgorithm::Secp256k1, Attributes::SIGN);
     cluster.make_key("mail", KeyAlgorithm::Rsa2048, Attributes::ENCRYPT);
@@ -96,7 +96,7 @@ fn keys_of_hsm_are_listed_if_cng_has_their_algorithm() {
 
 #[test]
 fn a_name_is_overwritten_only_on_request_and_only_when_the_new_key_exists() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let provider = Provider::open();
     let old = provider.key("ec").unwrap();
     assert_eq!(provider.create("RSA", Some("ec"), 0), Err(NTE_EXISTS));
@@ -132,7 +132,7 @@ fn a_name_is_overwritten_only_on_request_and_only_when_the_new_key_exists() {
 
 #[test]
 fn keys_of_other_users_are_seen_only_if_the_settings_say_so() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     for command in [
         "key generate-asymmetric-pair ec --curve p256 --label theirs",
         "key share theirs --with web",
@@ -146,7 +146,7 @@ fn keys_of_other_users_are_seen_only_if_the_settings_say_so() {
 
 #[test]
 fn a_key_for_decryption_opens_what_openssl_has_encrypted() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     cluster.make_key("mail", KeyAlgorithm::Rsa2048, Attributes::ENCRYPT);
     let provider = Provider::open();
     let key = provider.key("mail").unwrap();
@@ -171,7 +171,7 @@ fn a_key_for_decryption_opens_what_openssl_has_encrypted() {
 
 #[test]
 fn what_the_engines_do_not_do_is_refused_and_the_log_says_why() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let provider = Provider::open();
     let (rsa, draft) = (provider.key("rsa").unwrap(), provider.create("RSA", None, 0).unwrap());
     let signs = |padding, digest: &[u8]| rsa.sign(padding, digest).map(drop);

@@ -18,7 +18,7 @@ pub(crate) const SHA512: (&str, &[u8]) = ("SHA512", &[0x51; 64]);
 /// Runs openssl in the cluster's directory.
 pub(crate) fn openssl(cluster: &Cluster, arguments: &str) -> Finished {
     let arguments: Vec<_> = arguments.split_whitespace().collect();
-    run(&mut cluster.site().command(&tool::find("openssl").unwrap(), &arguments))
+    run(&mut cluster.site().command(&tool::require("openssl"), &arguments))
 }
 
 /// Whether OpenSSL takes the signature for one by the key in this blob of CNG.

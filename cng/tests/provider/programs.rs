@@ -26,7 +26,7 @@ pub(crate) fn assert_signs(cluster: &Cluster, key: Key) {
 /// #41, #67.
 #[test]
 fn dotnet_sign_rdpsign_and_certutil_open_keys_with_any_legacy_spec() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let provider = Provider::open();
     // certutil -repairstore sets a property of the provider first.
     provider.set("HWND Handle", &0_usize.to_ne_bytes()).unwrap();
@@ -38,7 +38,7 @@ fn dotnet_sign_rdpsign_and_certutil_open_keys_with_any_legacy_spec() {
 /// #69, #71.
 #[test]
 fn dotnet_and_mage_read_the_length_with_the_flag_persist_only() {
-    let Some(_cluster) = Cluster::start() else { return };
+    let _cluster = Cluster::start();
     let provider = Provider::open();
     for (name, bits) in [("rsa", 2048), ("ec", 256)] {
         let key = provider.key(name).unwrap();
@@ -53,7 +53,7 @@ fn dotnet_and_mage_read_the_length_with_the_flag_persist_only() {
 /// #20.
 #[test]
 fn signtool_with_a_digest_passes_padding_for_ecdsa() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let key = Provider::open().key("ec").unwrap();
     assert_signs(&cluster, key);
     // Reading this structure would end the process.
@@ -66,7 +66,7 @@ fn signtool_with_a_digest_passes_padding_for_ecdsa() {
 /// A comment in that provider's `object.cc`.
 #[test]
 fn signtool_frees_the_provider_before_its_keys() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let provider = Provider::open();
     let key = provider.key("rsa").unwrap();
     provider.free().unwrap();
@@ -79,7 +79,7 @@ fn signtool_frees_the_provider_before_its_keys() {
 /// #59, whose cause is not known. These are the calls that tie a certificate to a key.
 #[test]
 fn signtool_finds_the_key_of_a_certificate_from_the_store() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     cluster.hsm("cert csr --key rsa --dns signer.example --out signer.csr");
     let certify = |name: &str, serial: u8| {
         let by = format!("-CA ca.crt -CAkey ca.key -set_serial {serial}");
@@ -120,7 +120,7 @@ fn signtool_finds_the_key_of_a_certificate_from_the_store() {
 /// `CngKey`, `RSACng` and `ECDsaCng` read.
 #[test]
 fn cms_signer_on_windows_11_learns_what_kind_of_key_it_has() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let provider = Provider::open();
     assert_eq!(provider.get("Name"), Ok(text(hsm_ksp::PROVIDER_NAME)));
     for (name, group, algorithm, blob, curve) in [
@@ -144,7 +144,7 @@ fn cms_signer_on_windows_11_learns_what_kind_of_key_it_has() {
 /// Issue 71310 of dotnet/runtime.
 #[test]
 fn dotnet_marks_an_ephemeral_key_which_ends_with_its_handle() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let provider = Provider::open();
     let key = provider.create("ECDSA", None, 0).unwrap();
     key.set("CLR IsEphemeral", &[1], NCRYPT_PERSIST_ONLY_FLAG).unwrap();
@@ -161,7 +161,7 @@ fn dotnet_marks_an_ephemeral_key_which_ends_with_its_handle() {
 
 #[test]
 fn certreq_gets_a_key_that_signs_and_stays_whatever_its_template_allows() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let name = "te-WebServer-0c7f6f0e-6a0b-4c59-9c1e-3f5d2b7a8e41";
     let key = Provider::open().create("RSA", Some(name), NCRYPT_MACHINE_KEY_FLAG).unwrap();
     for (property, value) in [

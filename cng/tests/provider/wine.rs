@@ -17,20 +17,20 @@ use crate::cluster::{BY_FILE, Cluster};
 use crate::openssl::{SHA256, verifies};
 
 #[test]
-#[ignore = "needs the DLLs and Wine: cargo xtask windows --check"]
+#[ignore = "manual: cargo xtask windows --check"]
 fn the_dll_for_programs_of_64_bits() {
     try_dll("x64", "64");
 }
 
 /// Issue 18 of GoogleCloudPlatform/kms-integrations.
 #[test]
-#[ignore = "needs the DLLs and Wine: cargo xtask windows --check"]
+#[ignore = "manual: cargo xtask windows --check"]
 fn the_dll_for_programs_of_32_bits() {
     try_dll("x86", "32");
 }
 
 fn try_dll(architecture: &str, bits: &str) {
-    let mut cluster = Cluster::start().expect("openssl");
+    let mut cluster = Cluster::start();
     let built = PathBuf::from(std::env::var_os("HSM_TEST_WINDOWS").expect("$HSM_TEST_WINDOWS"));
     let wine = Wine { prefix: cluster.site().path("wine"), built: built.join(architecture) };
 

@@ -16,19 +16,11 @@ const TIMEOUT: &str = "120";
 
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Whether this process may create namespaces, as root may outside of most containers. Prints a
-/// message if not.
+/// Whether this process may create namespaces, as root may outside of most containers.
 pub fn may_be_made() -> bool {
     let mut command = Command::new("unshare");
     command.args(["--mount", "--pid", "--fork", "--net", "sh", "-c", "mount --make-rprivate /"]);
-    let made = run(&mut command);
-    if made.code != Some(0) {
-        println!(
-            "SKIPPED: no namespaces of mounts, processes and networks: {}",
-            made.stderr.trim()
-        );
-    }
-    made.code == Some(0)
+    command.output().is_ok_and(|output| output.status.success())
 }
 
 /// Namespaces whose first process is a program of the test. Dropping this ends all processes in

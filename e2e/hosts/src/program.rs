@@ -12,18 +12,14 @@ use crate::wait;
 /// Path of one of the workspace's programs, or of its library `libhsm_pkcs11.so`.
 ///
 /// `cargo xtask test` gives the directory in `HSM_E2E_BIN_DIR`. Otherwise this is the directory of
-/// the test's own executable, where `cargo build --workspace --bins --lib` puts them.
+/// the test's own executable, where cargo puts them.
 ///
 /// # Panics
 ///
 /// If the program does not exist.
 pub fn binary(name: &str) -> PathBuf {
     let path = binaries().join(name);
-    assert!(
-        path.exists(),
-        "{} is missing: build it by `cargo build --workspace --bins --lib`",
-        path.display()
-    );
+    assert!(path.exists(), "{} is missing: run the tests with `cargo xtask test`", path.display());
     path
 }
 

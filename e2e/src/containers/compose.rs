@@ -9,8 +9,8 @@ use std::process::Command;
 use serde::Deserialize;
 
 use super::{Container, Mount, Specification, unpack};
-use crate::namespaces::{self, Namespaces};
-use crate::{Finished, run};
+use crate::namespaces::Namespaces;
+use crate::{Finished, run, tool};
 
 const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docker");
 
@@ -65,16 +65,13 @@ pub struct Project {
 }
 
 impl Project {
-    /// Prepares the project in a copy of the shipped files. `None` if this machine allows no
-    /// namespaces.
+    /// Prepares the project in a copy of the shipped files.
     ///
     /// # Panics
     ///
     /// If the file has a key that is not known here.
-    pub fn prepare() -> Option<Self> {
-        if !namespaces::may_be_made() {
-            return None;
-        }
+    pub fn prepare() -> Self {
+        tool::require_privileged();
         let folder = tempfile::tempdir().expect("a temporary directory");
         run(Command::new("cp").args(["-a", SHIPPED]).arg(folder.path().join("docker"))).success();
         let text = fs::read_to_string(folder.path().join("docker/compose.yaml")).expect("a copy");
@@ -85,7 +82,7 @@ impl Project {
             .expect("an own directory");
         let network = Namespaces::with_shell(&["--net", "--uts"]);
         network.in_network(&["ip", "link", "set", "lo", "up"]);
-        Some(Self { file, network, folder })
+        Self { file, network, folder }
     }
 
     /// The directory for relative paths in the file: the copy of the repository's root.

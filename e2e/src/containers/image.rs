@@ -38,7 +38,7 @@ pub fn unpack(reference: &str, folder: &Path) -> PathBuf {
         return root;
     }
     if name == "etcd" {
-        stand_in(&root, &[crate::tool::find("etcd").expect("etcd")]);
+        stand_in(&root, &[crate::tool::require("etcd")]);
         return root;
     }
     assert_eq!(tag, env!("CARGO_PKG_VERSION"), "{reference} is not of this version");

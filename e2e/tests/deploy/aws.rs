@@ -14,7 +14,7 @@ use instance::Instance;
 const MOCK: &str = "python3 \"$TESTS/aws/mock.py\"";
 
 #[test]
-#[ignore = "cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check"]
 fn three_machines_serve_the_site_and_the_first_can_be_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let network = Network::create();

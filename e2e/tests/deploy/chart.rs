@@ -27,7 +27,7 @@ fn trust_private_ca(operator: &Workstation) {
 }
 
 #[test]
-#[ignore = "cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check"]
 fn with_etcd_a_site_outlives_an_upgrade_and_lost_volumes() {
     with_cluster(|operator| {
         shorten_pause(operator);
@@ -74,7 +74,7 @@ fn with_etcd_a_site_outlives_an_upgrade_and_lost_volumes() {
 }
 
 #[test]
-#[ignore = "cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check"]
 fn with_custodians_each_pod_waits_for_their_shares() {
     with_cluster(|operator| {
         operator.follow("### Secrets of your own");
@@ -102,7 +102,7 @@ fn with_custodians_each_pod_waits_for_their_shares() {
 }
 
 #[test]
-#[ignore = "cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check"]
 fn one_volume_comes_back_from_a_backup_and_moves_to_etcd() {
     with_cluster(|operator| {
         shorten_pause(operator);
@@ -134,7 +134,7 @@ fn one_volume_comes_back_from_a_backup_and_moves_to_etcd() {
 }
 
 #[test]
-#[ignore = "cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check"]
 fn acme_brings_the_first_certificate_and_wrong_values_are_refused() {
     with_cluster(|operator| {
         for (wrong, refusal) in [
@@ -159,7 +159,7 @@ fn acme_brings_the_first_certificate_and_wrong_values_are_refused() {
 }
 
 #[test]
-#[ignore = "cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check"]
 fn the_kms_answers_behind_its_proxy() {
     with_cluster(|operator| {
         shorten_pause(operator);

@@ -35,10 +35,11 @@ fn exec(project: &Project, command: &str) {
 }
 
 #[test]
+#[ignore = "needs privileged, python3, iproute2"]
 fn its_commands_make_a_site_that_a_killed_engine_does_not_stop() {
-    let Some([openssl, curl]) = tool::find_all(["openssl", "curl"]) else { return };
-    let Some(python) = tool::python(&["http.server"]) else { return };
-    let Some(project) = Project::prepare() else { return };
+    let [openssl, curl] = tool::require_all(["openssl", "curl"]);
+    let python = tool::require("python3");
+    let project = Project::prepare();
     let root = project.root();
     let mut engine = None;
     let mut executed = 0;

@@ -32,8 +32,9 @@ fn assert_served(machine: &Machine) {
 }
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
 fn the_commands_of_the_page_work_in_its_order() {
-    let Some(machine) = Machine::boot() else { return };
+    let machine = Machine::boot();
     follow(&machine, "## 1. Programs and users", &[("cargo xtask release", "")]);
     let uid = machine.run("id -u hsm-proxy").success();
     follow(&machine, "## 2. The engines", &[("990", uid.trim())]);

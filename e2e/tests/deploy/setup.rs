@@ -18,20 +18,20 @@ const OWN_CA: &str = "/etc/hsm-proxy/ca.pem";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A machine with the programs and a web server.
-fn machine() -> Option<Machine> {
-    tool::find_all(["curl", "openssl", "python3"])?;
-    let machine = Machine::boot()?;
+fn machine() -> Machine {
+    tool::require_all(["curl", "openssl", "python3"]);
+    let machine = Machine::boot();
     machine.run("cd target/shipped; install -t /usr/local/bin hsm hsm-engine hsm-proxy").success();
     machine.run("echo a page > index.html").success();
     serve(&machine, "python3 -m http.server 3000 --bind 127.0.0.1", 3000);
-    Some(machine)
+    machine
 }
 
 /// The same as in a chroot or a container: programs find no sign of systemd, and can't reach it.
-fn machine_without_systemd() -> Option<Machine> {
-    let machine = machine()?;
+fn machine_without_systemd() -> Machine {
+    let machine = machine();
     machine.run("mount -t tmpfs tmpfs /run/systemd").success();
-    Some(machine)
+    machine
 }
 
 fn serve(machine: &Machine, line: &str, port: u16) {
@@ -90,8 +90,9 @@ fn self_signed(machine: &Machine, file: &str, host: &str) {
 }
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
 fn the_page_leads_to_a_site_and_later_runs_keep_what_the_operator_wrote() {
-    let Some(machine) = machine() else { return };
+    let machine = machine();
     assert_stops(&machine.run("hsm setup"), 2, "give --answers FILE");
     assert_stops(&machine.run("runuser -u nobody hsm setup"), 77, "only root");
     assert_stops(&machine.run("flock /run/hsm-setup.lock hsm setup"), 75, "the other hsm setup");
@@ -137,8 +138,9 @@ fn the_page_leads_to_a_site_and_later_runs_keep_what_the_operator_wrote() {
 }
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
 fn under_systemd_the_unseal_secret_may_be_elsewhere() {
-    let Some(machine) = machine() else { return };
+    let machine = machine();
     write(&machine, ANSWERS, &answers_of_the_page());
     let own = "unseal-file = '/etc/hsm-engine/elsewhere'\n";
     machine.run("mkdir /etc/hsm-engine").success();
@@ -158,8 +160,9 @@ fn under_systemd_the_unseal_secret_may_be_elsewhere() {
 }
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
 fn without_systemd_runs_that_are_killed_after_each_step_add_up_to_a_site() {
-    let Some(machine) = machine_without_systemd() else { return };
+    let machine = machine_without_systemd();
     write(&machine, ANSWERS, &answers_of_the_page());
     // The loop waits for a useradd or a check that the killed run has started.
     let killed = format!(
@@ -191,8 +194,9 @@ fn without_systemd_runs_that_are_killed_after_each_step_add_up_to_a_site() {
 }
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
 fn answers_at_a_terminal_bring_in_the_files_of_a_server_that_still_has_the_port() {
-    let Some(machine) = machine() else { return };
+    let machine = machine();
     self_signed(&machine, "site", "www.example.org");
     machine.run("cat /etc/site.key /etc/site.pem > /etc/both.pem").success();
     serve(&machine, "openssl s_server -www -accept 443 -cert /etc/both.pem", 443);
@@ -247,9 +251,10 @@ fn answers_at_a_terminal_bring_in_the_files_of_a_server_that_still_has_the_port(
 }
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, pebble, python3"]
 fn after_each_mistake_it_goes_on_and_ends_with_a_certificate_by_acme() {
-    let Some(_tools) = tool::find_all(["pebble", "pebble-challtestsrv"]) else { return };
-    let Some(machine) = machine_without_systemd() else { return };
+    tool::require_all(["pebble", "pebble-challtestsrv"]);
+    let machine = machine_without_systemd();
     self_signed(&machine, "site", "www.example.org");
     self_signed(&machine, "acme", "localhost");
     let site = "host = 'www.example.org'\nto = 'http://127.0.0.1:3000'\n";
@@ -298,8 +303,9 @@ fn after_each_mistake_it_goes_on_and_ends_with_a_certificate_by_acme() {
 }
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
 fn installed_programs_are_tried_out_without_root_and_without_a_checkout() {
-    let Some(machine) = machine() else { return };
+    let machine = machine();
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().display();
     machine.run(&format!("mount -t tmpfs tmpfs '{checkout}'")).success();
     machine.run("install -d -o nobody /media/empty").success();

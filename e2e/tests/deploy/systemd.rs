@@ -23,8 +23,9 @@ fn engines_may_lower_the_priority_of_their_threads() {
 }
 
 #[test]
+#[ignore = "needs systemd"]
 fn each_unit_is_exposed_less_than_two() {
-    let Some(systemd_analyze) = tool::find("systemd-analyze") else { return };
+    let systemd_analyze = tool::require("systemd-analyze");
     for unit in
         ["hsm-engine.service", "hsm-proxy.service", "hsm-store-link.service", "hsm-kms.service"]
     {

@@ -46,7 +46,7 @@ fn keygen(directory: &Path, backups: &Path) -> (Vec<String>, String) {
 
 #[test]
 fn a_cluster_comes_back_in_another_directory_under_another_secret() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let safe = tempfile::tempdir().unwrap();
     let (shares, backup) = keygen(safe.path(), &safe.path().join("backups"));
     let two = ["--share", &shares[2], "--share", &shares[0]];
@@ -128,7 +128,7 @@ fn flip(content: &[u8]) -> Vec<u8> {
 
 #[test]
 fn no_secret_is_in_a_backup_or_left_behind_by_one() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let safe = tempfile::tempdir().unwrap();
     let key = SelfMadeKey::generate(&openssl, safe.path());
     let identity = safe.path().join("identity").display().to_string();
@@ -182,6 +182,7 @@ fn no_secret_is_in_a_backup_or_left_behind_by_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_engine_killed_while_it_makes_a_backup_leaves_no_half_of_one() {
     let safe = tempfile::tempdir().unwrap();
     let backups = safe.path().join("backups");
@@ -245,10 +246,9 @@ fn a_backup_that_is_due_is_made_by_itself() {
     assert_eq!((&health["failures"], &health["failure"]), (&Value::from(0), &Value::from("")));
 }
 
-/// Run by hand, as `docs/backup.md` says:
-/// `KEYCORE_BACKUP_KEYS=100000 cargo test -p hsm-e2e --test backup -- --ignored --nocapture`.
+/// `docs/backup.md` has the command.
 #[test]
-#[ignore = "takes minutes; measures"]
+#[ignore = "manual: a measurement that takes minutes"]
 fn what_a_backup_of_many_keys_costs() {
     let keys = std::env::var("KEYCORE_BACKUP_KEYS").map_or(1000, |text| text.parse().unwrap());
     // The keys are made in memory if possible, because their syncs are not measured.

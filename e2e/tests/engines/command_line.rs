@@ -41,7 +41,7 @@ fn an_engine_that_hangs_up_in_a_reload_is_not_the_last_word() {
 
 #[test]
 fn from_an_empty_store_to_a_chain_that_openssl_accepts() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let cluster = active_cluster();
     let again = cluster.hsm("cluster init");
     assert_ne!(again.code, Some(0), "a cluster is initialized once");
@@ -214,7 +214,7 @@ fn a_changed_byte_in_the_audit_log_is_found() {
 
 #[test]
 fn two_admins_approve_with_openssl_and_with_hsm_and_a_second_factor_is_asked_for() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let cluster = active_cluster();
     let openssl = |line: &str| run(&mut cluster.command(&openssl, &line.list())).success();
     openssl("genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out ec.pem");
@@ -283,7 +283,7 @@ fn two_admins_approve_with_openssl_and_with_hsm_and_a_second_factor_is_asked_for
 
 #[test]
 fn two_users_approve_what_a_shared_key_signs() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let cluster = active_cluster();
     let as_user = |user: &str, line: &str| {
         let arguments: Vec<_> = line.split(' ').collect();
@@ -332,7 +332,7 @@ fn two_users_approve_what_a_shared_key_signs() {
 
 #[test]
 fn what_keys_do_is_what_openssl_does() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let cluster = active_cluster();
     let web = |line: &str| {
         let arguments: Vec<_> = line.split(' ').collect();

@@ -79,11 +79,10 @@ fn what_one_command_prints_the_next_one_reads_and_nothing_is_replaced() {
     assert!(refused.stderr.contains("hsm crypto digest"), "{}", refused.stderr);
     save("digest", &web("crypto digest --data-file long").success());
     web("crypto sign --key k --prehashed --data-file digest --out long.sig").success();
-    if let Some(openssl) = tool::find("openssl") {
-        web("key public k --out k.pem").success();
-        let verify = ["dgst", "-sha256", "-verify", "k.pem", "-signature", "long.sig", "long"];
-        run(&mut cluster.command(&openssl, &verify)).success();
-    }
+    let openssl = tool::require("openssl");
+    web("key public k --out k.pem").success();
+    let verify = ["dgst", "-sha256", "-verify", "k.pem", "-signature", "long.sig", "long"];
+    run(&mut cluster.command(&openssl, &verify)).success();
 }
 
 #[test]
@@ -130,7 +129,7 @@ fn who_finds_a_key_by_its_id_only_is_told() {
 
 #[test]
 fn who_has_a_second_factor_changes_the_password_without_a_terminal() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let cluster = active_cluster();
     let make = ["genpkey", "-algorithm", "ED25519", "-out", "factor.pem"];
     run(&mut cluster.command(&openssl, &make)).success();
@@ -150,7 +149,7 @@ fn who_has_a_second_factor_changes_the_password_without_a_terminal() {
 
 #[test]
 fn a_proposal_that_another_login_made_is_told() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let cluster = active_cluster();
     for user in ["ann", "ben"] {
         write_private(&cluster.path(user), &format!("password of {user}\n"));

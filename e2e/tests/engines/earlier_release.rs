@@ -1,5 +1,10 @@
-//! From the programs of commit `1ea21bd` to today's and back, under load, by the steps of
-//! docs/upgrade.md. That page also has the commands that run this test.
+//! From the programs of an early build of 0.1.0 to today's and back, under load, by the steps of
+//! docs/upgrade.md. That page also has the command that runs this test. To build the old programs:
+//!
+//! ```text
+//! git worktree add ../old 1ea21bd
+//! cargo build --workspace --bins --manifest-path ../old/Cargo.toml
+//! ```
 
 use std::fs;
 use std::net::SocketAddr;
@@ -114,7 +119,7 @@ fn is_stopped(process: &Orphan) -> bool {
 }
 
 #[test]
-#[ignore = "needs root, and the programs of the earlier release in $HSM_OLD_BIN_DIR"]
+#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of an earlier release; needs root"]
 fn the_programs_are_replaced_and_put_back_and_no_handshake_is_lost() {
     let old = PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("$HSM_OLD_BIN_DIR"));
     assert!(rustix::process::geteuid().is_root(), "only root sees which program an engine runs");

@@ -18,6 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const PASSWORD: &str = "correct horse battery";
 
 #[test]
+#[ignore = "slow"]
 fn killed_engines_lose_nothing_that_was_acknowledged() {
     let kills = std::env::var("KEYCORE_KILLS").map_or(KILLS, |text| text.parse().unwrap());
     let unseal = Some("an unseal secret of a test");

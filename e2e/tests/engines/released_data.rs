@@ -113,7 +113,7 @@ fn a_proxy_serves_by_its_old_configuration() {
     let file = cluster.path("proxy.toml");
     let text = fs::read_to_string(&file).unwrap().replace("http://127.0.0.1:@UP@", &upstream.url());
     fs::write(&file, text.replace("127.0.0.1:@PORT@", &address.to_string())).unwrap();
-    let Some(curl) = hsm_e2e::tool::find("curl") else { return };
+    let curl = hsm_e2e::tool::require("curl");
     let _proxy =
         Program::start(Command::new(binary("hsm-proxy")).arg("run").arg("--config").arg(&file));
     address::await_port("the proxy", address);

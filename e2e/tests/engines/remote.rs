@@ -48,7 +48,7 @@ impl Deref for Remote {
 
 #[test]
 fn certificates_by_openssl_let_clients_in_and_a_killed_engine_costs_no_signature() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let site = Site::start(SiteOptions { ports: true, ..SiteOptions::default() });
     let site = Remote { site, openssl };
     site.hsm("cluster init").success();

@@ -85,7 +85,7 @@ fn a_cluster_gets_its_whole_identity_from_hsm_and_a_client_signs_by_it() {
     }
     assert_eq!(fs::read(site.path("client.key")).unwrap(), before);
 
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let openssl = |arguments: &[&str]| run(&mut site.command(&openssl, arguments));
     for (purpose, certificate) in [("sslserver", "cluster.crt"), ("sslclient", "client.crt")] {
         let verify =

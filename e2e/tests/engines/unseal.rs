@@ -134,6 +134,7 @@ fn custodians_unseal_each_replica_and_signatures_go_on_meanwhile() {
 /// Two replicas sign while the cluster key is rotated. The one that encrypts the records again is
 /// killed meanwhile.
 #[test]
+#[ignore = "slow"]
 fn the_cluster_key_is_rotated_under_load_and_a_kill_on_the_way_costs_nothing() {
     const KEYS: u32 = 1500;
     let site = start(Some(PASSPHRASE));
@@ -202,6 +203,7 @@ fn the_cluster_key_is_rotated_under_load_and_a_kill_on_the_way_costs_nothing() {
 /// Shares can't be written to a pipe without a reader or to an existing file. If they have reached
 /// nobody, nothing is changed.
 #[test]
+#[ignore = "slow"]
 fn what_unseals_stays_until_the_new_shares_are_kept() {
     let site = start(Some(PASSPHRASE));
     site.hsm("cluster init").success();

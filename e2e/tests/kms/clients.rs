@@ -10,9 +10,10 @@ use hsm_e2e::tool;
 use terminal::{SECRET, Terminal};
 
 #[test]
+#[ignore = "needs kms-clients, aws-cli"]
 fn the_aws_cli_encrypts_and_knows_a_refusal() {
-    let Some(_) = tool::find("/usr/bin/aws") else { return };
-    let Some(terminal) = Terminal::open() else { return };
+    tool::require("/usr/bin/aws");
+    let terminal = Terminal::open();
     assert_eq!(terminal.follow("AWS CLI"), SECRET);
     let without_context = terminal.run(
         "aws --endpoint-url $AWS_ENDPOINT_URL_KMS kms decrypt --ciphertext-blob fileb://secret.bin",
@@ -21,15 +22,17 @@ fn the_aws_cli_encrypts_and_knows_a_refusal() {
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn boto3_hvac_and_the_encryption_sdk_get_their_plaintexts_back() {
-    let Some(terminal) = Terminal::open() else { return };
+    let terminal = Terminal::open();
     let recipes = ["boto3", "hvac", "AWS Encryption SDK"].map(|it| terminal.recipe(it, "python"));
     terminal.python(&(recipes.concat() + include_str!("clients/encryption_sdk.py")));
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn sops_edits_files_by_both_apis_until_the_key_is_disabled() {
-    let Some(terminal) = Terminal::open() else { return };
+    let terminal = Terminal::open();
     let plain = format!("password: {SECRET}\n");
     terminal.write("secrets.yaml", &plain);
     assert_eq!(terminal.follow("sops"), plain);
@@ -48,8 +51,9 @@ fn sops_edits_files_by_both_apis_until_the_key_is_disabled() {
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn pymongocrypt_keeps_its_data_key_by_tls_through_the_proxy() {
-    let Some(terminal) = Terminal::open() else { return };
+    let terminal = Terminal::open();
     let recipe = terminal.recipe("MongoDB's client-side encryption", "python");
     terminal.python(&(recipe + include_str!("clients/mongocrypt.py")));
 }

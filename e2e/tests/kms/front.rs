@@ -8,7 +8,7 @@ const KMS: &str = "cks.kms.eu-west-1.amazonaws.com";
 
 #[test]
 fn curl_signs_through_the_proxy_and_only_the_name_of_kms_gets_in() {
-    let Some([curl, openssl]) = tool::find_all(["curl", "openssl"]) else { return };
+    let [curl, openssl] = tool::require_all(["curl", "openssl"]);
     let cluster = Cluster::start();
     let (gateway, key) = (cluster.gateway("kms"), cluster.access_key("aws", "xks"));
     let directory = cluster.site.path("");

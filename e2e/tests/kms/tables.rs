@@ -4,13 +4,13 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use hsm_e2e::{SiteOptions, binaries, binary, run, tool};
+use hsm_e2e::{SiteOptions, binary, run, tool};
 use rustix::process::Signal;
 
 use crate::fixture::{Cluster, script};
 
-fn python() -> Option<PathBuf> {
-    tool::find(binaries().with_file_name("pypi-kms").join("bin/python").to_str().unwrap())
+fn python() -> PathBuf {
+    tool::from_environment("pypi-kms", "python")
 }
 
 fn passes_in(cluster: &Cluster, python: &Path, table: &str) {
@@ -21,72 +21,84 @@ fn passes_in(cluster: &Cluster, python: &Path, table: &str) {
 }
 
 fn passes(table: &str) {
-    let Some(python) = python() else { return };
+    let python = python();
     passes_in(&Cluster::start(), &python, table);
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn xks_follows_its_specification() {
     passes("xks");
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn wrong_requests_get_the_exceptions_of_aws() {
     passes("refusals");
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn each_operation_heeds_state_and_action() {
     passes("operations");
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn another_library_agrees_with_each_algorithm() {
     passes("algorithms");
 }
 
 #[test]
+#[ignore = "needs kms-clients, faketime"]
 fn keys_are_managed_by_two_gateways_at_once() {
-    if tool::find("faketime").is_some() {
-        passes("management");
-    }
+    tool::require("faketime");
+    passes("management");
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn rights_and_policies_are_enforced() {
     passes("rights");
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn transit_is_as_documented() {
     passes("transit");
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn the_audit_log_has_each_request() {
     passes("audit");
 }
 
 #[test]
+#[ignore = "needs root, kms-clients"]
 fn no_secret_stays_in_memory_or_files() {
+    tool::require_root();
     passes("forgetting");
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn the_process_is_checked_watched_and_stopped() {
     passes("process");
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn a_full_store_refuses_cleanly() {
-    let Some(python) = python() else { return };
+    let python = python();
     let options = SiteOptions { configuration: "max-user-objects = 10\n", ..Default::default() };
     passes_in(&Cluster::start_with(options), &python, "full_store");
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn engines_may_die_and_freeze() {
-    let Some(python) = python() else { return };
+    let python = python();
     let mut cluster = Cluster::start();
     let file = cluster.site.path("engine.toml");
     let three = std::fs::read_to_string(&file).unwrap().replace("replicas = 2", "replicas = 3");
@@ -98,8 +110,9 @@ fn engines_may_die_and_freeze() {
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn old_ciphertexts_open_after_rotations_and_a_restore() {
-    let Some(python) = python() else { return };
+    let python = python();
     let safe = tempfile::tempdir().unwrap();
     let [identity, backups] = ["identity", "backups"].map(|name| safe.path().join(name));
     let keygen = ["--output", "json", "backup", "keygen", "--out"];

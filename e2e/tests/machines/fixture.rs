@@ -1,6 +1,6 @@
 //! The clusters of these tests, and their clients.
 
-use hsm_e2e::{binaries, namespaces, tool, writers};
+use hsm_e2e::{binaries, tool, writers};
 use hsm_hosts::{Cluster, ClusterOptions, Machine, PASSWORD};
 use keycore_client::Endpoint;
 use keycore_client::blocking::Client;
@@ -10,15 +10,18 @@ pub(crate) fn with_one_etcd(machines: u8) -> ClusterOptions {
     ClusterOptions { machines, etcd_members: 1, ..ClusterOptions::default() }
 }
 
-/// Hosts on which nothing runs yet. `None` if this machine can't have them.
-pub(crate) fn boot(options: ClusterOptions) -> Option<Cluster> {
-    tool::find_all(["etcd", "etcdctl", "nft", "ip", "openssl", "curl"])?;
-    namespaces::may_be_made().then(|| Cluster::boot(&binaries(), options))
+/// Hosts on which nothing runs yet.
+pub(crate) fn boot(options: ClusterOptions) -> Cluster {
+    tool::require_all(["etcd", "etcdctl", "nft", "ip", "openssl", "curl"]);
+    tool::require_privileged();
+    Cluster::boot(&binaries(), options)
 }
 
 /// A cluster that all its machines have joined, without proxies.
-pub(crate) fn start(options: ClusterOptions) -> Option<Cluster> {
-    boot(options).inspect(Cluster::start)
+pub(crate) fn start(options: ClusterOptions) -> Cluster {
+    let cluster = boot(options);
+    cluster.start();
+    cluster
 }
 
 /// The sockets of a machine's engines.

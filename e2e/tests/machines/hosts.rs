@@ -5,17 +5,15 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hsm_e2e::{Program, namespaces, tool, wait};
+use hsm_e2e::{Program, tool, wait};
 use hsm_hosts::{Cut, Etcd, Host, Network};
 
 const PUT: [&str; 4] = ["--command-timeout=1s", "put", "/key", "value"];
 
-/// Three hosts with etcd. `None` if this machine can't have them.
-fn boot(directory: &Path) -> Option<(Network, Vec<Host>, Etcd)> {
-    tool::find_all(["etcd", "etcdctl", "nft", "ip", "openssl"])?;
-    if !namespaces::may_be_made() {
-        return None;
-    }
+/// Three hosts with etcd.
+fn boot(directory: &Path) -> (Network, Vec<Host>, Etcd) {
+    tool::require_all(["etcd", "etcdctl", "nft", "ip", "openssl"]);
+    tool::require_privileged();
     let network = Network::create();
     let etcd = Etcd::prepare(&directory.join("etcd"), 3);
     let hosts: Vec<_> = (1..=3)
@@ -23,13 +21,14 @@ fn boot(directory: &Path) -> Option<(Network, Vec<Host>, Etcd)> {
         .collect();
     hosts.iter().for_each(|host| etcd.start(host));
     hosts.iter().for_each(|host| etcd.await_member(host));
-    Some((network, hosts, etcd))
+    (network, hosts, etcd)
 }
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2, procps"]
 fn hosts_can_be_killed_frozen_and_cut_off() {
     let directory = tempfile::tempdir().unwrap();
-    let Some((network, hosts, etcd)) = boot(directory.path()) else { return };
+    let (network, hosts, etcd) = boot(directory.path());
     let can_write = |host: &Host| etcd.control(host, &[host.number()], &PUT).code == Some(0);
     for cut in [Cut::BothWays, Cut::Sent, Cut::Received] {
         network.cut(1, cut);
@@ -57,10 +56,10 @@ fn hosts_can_be_killed_frozen_and_cut_off() {
 }
 
 #[test]
+#[ignore = "needs privileged, nftables, iproute2"]
 fn hosts_end_with_their_owner() {
-    if tool::find_all(["nft", "ip"]).is_none() || !namespaces::may_be_made() {
-        return;
-    }
+    tool::require_all(["nft", "ip"]);
+    tool::require_privileged();
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "hosts::an_owner", "--ignored", "--nocapture"]);
     let mut owner = Program::start(command.stdout(Stdio::piped()));
@@ -78,7 +77,7 @@ fn hosts_end_with_their_owner() {
 
 /// Boots a host and waits to be killed.
 #[test]
-#[ignore = "the test above starts it"]
+#[ignore = "helper"]
 fn an_owner() {
     let directory = tempfile::tempdir().unwrap();
     let network = Network::create();

@@ -48,8 +48,9 @@ fn with_etcd_stopped(cluster: &Cluster, line: &str) {
 }
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2"]
 fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
-    let Some(cluster) = fixture::boot(with_one_etcd(3)) else { return };
+    let cluster = fixture::boot(with_one_etcd(3));
     let [first, second, third] = [1, 2, 3].map(|host| cluster.machine(host));
     cluster.start_etcd();
     cluster.found();
@@ -90,8 +91,9 @@ fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
 }
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2"]
 fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
-    let Some(cluster) = fixture::start(with_one_etcd(2)) else { return };
+    let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     first.start_proxy();
     make(second, "made-before");
@@ -108,8 +110,9 @@ fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
 }
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2"]
 fn a_shared_store_that_went_back_in_time_is_mended_or_a_person_chooses() {
-    let Some(cluster) = fixture::start(with_one_etcd(2)) else { return };
+    let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     let lose = |label| {
         first.stop_link();
@@ -153,8 +156,9 @@ fn a_shared_store_that_went_back_in_time_is_mended_or_a_person_chooses() {
 }
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2"]
 fn a_machine_that_is_cut_off_signs_after_a_restart_and_stops_after_stale_for() {
-    let Some(cluster) = fixture::start(with_one_etcd(2)) else { return };
+    let cluster = fixture::start(with_one_etcd(2));
     let [first, alone] = [1, 2].map(|host| cluster.machine(host));
     eventually(|| alone.hsm_as("alice", "user set-peer-uid web --peer-uid 0"));
     alone.start_proxy();

@@ -16,8 +16,9 @@ use crate::fixture::{self, with_one_etcd};
 const NEW_KEY: &str = "key generate-asymmetric-pair ec --curve p256 --label";
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2"]
 fn a_proxy_follows_the_machines_and_starts_without_its_configured_one() {
-    let Some(cluster) = fixture::boot(with_one_etcd(3)) else { return };
+    let cluster = fixture::boot(with_one_etcd(3));
     let [first, second, third] = [1, 2, 3].map(|host| cluster.machine(host));
     cluster.start_etcd();
     cluster.found();
@@ -54,8 +55,9 @@ fn a_proxy_follows_the_machines_and_starts_without_its_configured_one() {
 }
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2"]
 fn a_proxy_without_a_password_takes_its_session_to_other_machines() {
-    let Some(cluster) = fixture::start(with_one_etcd(2)) else { return };
+    let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     second.hsm_as("alice", "user set-peer-uid web --peer-uid 0").success();
     let settings = fs::read_to_string(second.path("proxy.toml")).unwrap();
@@ -75,8 +77,9 @@ fn a_proxy_without_a_password_takes_its_session_to_other_machines() {
 }
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2"]
 fn the_library_signs_on_without_its_configured_machine() {
-    let Some(cluster) = fixture::start(with_one_etcd(2)) else { return };
+    let cluster = fixture::start(with_one_etcd(2));
     let (second, visitor) = (cluster.machine(2), cluster.visitor());
     second.hsm_as("web", &format!("{NEW_KEY} ec")).success();
     let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(|it| cluster.path(it));
@@ -100,9 +103,10 @@ fn the_library_signs_on_without_its_configured_machine() {
 }
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2"]
 fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     let options = ClusterOptions { stale_for: "30s", ..with_one_etcd(2) };
-    let Some(cluster) = fixture::start(options) else { return };
+    let cluster = fixture::start(options);
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     let anonymous = first.hsm("cluster info");
     assert!(anonymous.stderr.contains("takes a login"), "{}", anonymous.stderr);
@@ -145,11 +149,10 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
 }
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2, faketime"]
 fn hsm_warns_of_a_clock_that_differs() {
-    let Some(cluster) = tool::find("faketime").and_then(|_| fixture::start(with_one_etcd(2)))
-    else {
-        return;
-    };
+    tool::require("faketime");
+    let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     let info = |machine: &Machine| machine.hsm_as("alice", "cluster info").stdout;
     // The link tells the machine's time.

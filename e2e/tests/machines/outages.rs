@@ -45,9 +45,10 @@ const OUTAGES: [Outage; 5] = [
 ];
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2, sqlite3"]
 fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
     let seconds = std::env::var("HSM_OUTAGE_SECONDS").map_or(SECONDS, |it| it.parse().unwrap());
-    let Some(cluster) = &start() else { return };
+    let cluster = &start();
     let (contest, stop) = (&Contest::new(cluster), &AtomicBool::new(false));
     let (loads, histories) = thread::scope(|scope| {
         let stopper = StopOnDrop(stop);
@@ -87,9 +88,9 @@ fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
     assert!(loads.iter().all(handshakes::Tally::is_flawless), "handshakes have failed");
 }
 
-fn start() -> Option<Cluster> {
-    tool::find("sqlite3")?;
-    let cluster = fixture::boot(ClusterOptions::default())?;
+fn start() -> Cluster {
+    tool::require("sqlite3");
+    let cluster = fixture::boot(ClusterOptions::default());
     for machine in cluster.machines() {
         machine.configure_engines("max-users = 65536\n[cluster]\n");
     }
@@ -103,7 +104,7 @@ fn start() -> Option<Cluster> {
     visitor.configure_proxy(&cluster.machine(1).addresses()[..1], "");
     visitor.start_proxy();
     await_all_engines(visitor);
-    Some(cluster)
+    cluster
 }
 
 /// Waits until a proxy uses all six engines.

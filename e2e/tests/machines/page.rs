@@ -16,8 +16,10 @@ const START_ETCD: &str = "mkdir /etc/hsm-store-link && cd /etc/hsm-store-link &&
         >/run/etcd.log 2>&1";
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, etcd"]
 fn the_first_machine_is_set_up_as_the_page_says() {
-    let Some(machine) = tool::find("etcd").and_then(|_| Machine::with_library()) else { return };
+    tool::require("etcd");
+    let machine = Machine::with_library();
     machine.run(START_ETCD).success();
     wait::patiently("etcd serves", || {
         machine.run("grep 'serving client' /run/etcd.log").code == Some(0)

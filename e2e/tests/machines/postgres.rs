@@ -7,11 +7,12 @@ use hsm_hosts::{ClusterOptions, Machine};
 use crate::fixture;
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2, postgresql"]
 fn keys_sign_everywhere_and_survive_a_standby_that_was_behind() {
-    let Some(mut primary) = PostgresServer::primary() else { return };
+    let mut primary = PostgresServer::primary();
     let mut standby = primary.standby();
     let options = ClusterOptions { machines: 2, etcd_members: 0, ..ClusterOptions::default() };
-    let Some(cluster) = fixture::boot(options) else { return };
+    let cluster = fixture::boot(options);
     let hosts = [standby.socket(), primary.socket()];
     for machine in cluster.machines() {
         machine.configure_link(&format!("[postgres]\nhosts = {hosts:?}\n"));

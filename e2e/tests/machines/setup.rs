@@ -7,8 +7,9 @@ use keycore_wire::{ListKeys, MAX_PAGE};
 use crate::fixture;
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2"]
 fn machines_that_have_joined_serve_the_keys_of_the_first() {
-    let Some(cluster) = fixture::start(ClusterOptions::default()) else { return };
+    let cluster = fixture::start(ClusterOptions::default());
     for (number, machine) in cluster.machines().iter().enumerate() {
         assert_eq!(machine.status()["machine"], number);
         let list = ListKeys { after: None, limit: MAX_PAGE };

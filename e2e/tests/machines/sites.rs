@@ -34,9 +34,10 @@ fn site(machine: &Machine, name: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2"]
 fn a_site_that_is_added_replaced_or_removed_on_one_machine_is_so_on_the_other() {
     const NAME: &str = "new.hsm.test";
-    let Some(cluster) = start(with_one_etcd(2)) else { return };
+    let cluster = start(with_one_etcd(2));
     let (one, other, root) = (cluster.machine(1), cluster.machine(2), cluster.path("ca.crt"));
     one.enter_network();
     configure(other, "");
@@ -86,9 +87,10 @@ fn dns_settings(machine: &Machine, authority: &Authority) -> String {
 }
 
 #[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2, pebble"]
 fn any_proxy_answers_the_authority_and_finishes_the_renewal_of_a_machine_that_dies() {
-    let Some(tools) = AuthorityTools::find() else { return };
-    let Some(cluster) = start(with_one_etcd(2)) else { return };
+    let tools = AuthorityTools::find();
+    let cluster = start(with_one_etcd(2));
     let (survivor, dying) = (cluster.machine(1), cluster.machine(2));
     survivor.enter_network();
     let options = AuthorityOptions {

@@ -17,15 +17,15 @@ use hsm_e2e::{Program, Token, run, tool};
 /// Time limit for a host: the longest one logs in several times.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Output of a program that reads ELF files. `None` if it is not installed.
-fn inspect(program: &str, option: &str) -> Option<String> {
-    let program = tool::find(program)?;
-    Some(run(Command::new(program).arg(option).arg(Token::library())).success())
+/// Output of a program that reads ELF files.
+fn inspect(program: &str, option: &str) -> String {
+    let program = tool::require(program);
+    run(Command::new(program).arg(option).arg(Token::library())).success()
 }
 
 #[test]
 fn only_functions_of_pkcs11_are_exported() {
-    let Some(symbols) = inspect("nm", "-D") else { return };
+    let symbols = inspect("nm", "-D");
     let exported: Vec<_> = symbols
         .lines()
         .filter_map(|line| line.split_whitespace().collect::<Vec<_>>().try_into().ok())
@@ -39,7 +39,7 @@ fn only_functions_of_pkcs11_are_exported() {
 /// are inside.
 #[test]
 fn any_process_can_load_it_and_need_not_unload_it() {
-    let Some(entries) = inspect("readelf", "-dW") else { return };
+    let entries = inspect("readelf", "-dW");
     for needed in entries.lines().filter(|line| line.contains("(NEEDED)")) {
         // Debian's libc6 depends on libgcc_s, too.
         let known = ["[libc.so.6]", "[libm.so.6]", "[ld-linux-", "[libgcc_s.so.1]"];
@@ -58,19 +58,18 @@ struct Host {
 }
 
 impl Host {
-    /// `None` if there is no C compiler.
-    fn build() -> Option<Self> {
+    fn build() -> Self {
         Self::with(Token::start())
     }
 
-    fn with(token: Token) -> Option<Self> {
-        let compiler = tool::find("cc")?;
+    fn with(token: Token) -> Self {
+        let compiler = tool::require("cc");
         let directory = tempfile::tempdir().expect("a directory");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/pkcs11/library/host.c");
         let mut compile = Command::new(compiler);
         compile.args(["-Wall", "-Werror", "-pthread", "-rdynamic", source, "-ldl", "-o"]);
         run(compile.arg(directory.path().join("host"))).success();
-        Some(Self { token, directory })
+        Self { token, directory }
     }
 
     fn command(&self, what: &str) -> Command {
@@ -89,25 +88,25 @@ impl Host {
 
 #[test]
 fn functions_fail_before_and_after_their_time() {
-    let Some(host) = Host::build() else { return };
+    let host = Host::build();
     host.succeeds("out-of-order");
 }
 
 #[test]
 fn no_combination_of_null_and_addresses_ends_the_host() {
-    let Some(host) = Host::build() else { return };
+    let host = Host::build();
     host.succeeds("combinations");
 }
 
 #[test]
 fn threads_outlive_a_hundred_rounds_of_loading() {
-    let Some(host) = Host::build() else { return };
+    let host = Host::build();
     host.succeeds("reload");
 }
 
 #[test]
 fn the_host_ends_while_threads_sign() {
-    let Some(host) = Host::build() else { return };
+    let host = Host::build();
     for _ in 0..5 {
         host.succeeds("leave");
     }
@@ -115,7 +114,7 @@ fn the_host_ends_while_threads_sign() {
 
 #[test]
 fn children_sign_while_threads_of_the_parent_sign() {
-    let Some(host) = Host::build() else { return };
+    let host = Host::build();
     host.succeeds("children");
 }
 
@@ -135,7 +134,7 @@ fn interrupt(host: &Host, what: &str, meanwhile: impl FnOnce(&Token)) {
 
 #[test]
 fn a_lost_connection_does_not_end_the_host() {
-    let Some(host) = Host::build() else { return };
+    let host = Host::build();
     interrupt(&host, "survive", |token| {
         for replica in [0, 1] {
             token.restart(replica);
@@ -146,8 +145,8 @@ fn a_lost_connection_does_not_end_the_host() {
 /// The host counts the threads that are started, also those that end at once.
 #[test]
 fn no_thread_is_started_for_sockets_for_tls_or_for_a_lost_connection() {
-    for build in [Host::build, || Host::with(Token::start_remote()?)] {
-        let Some(host) = build() else { return };
+    for build in [Host::build, || Host::with(Token::start_remote())] {
+        let host = build();
         interrupt(&host, "alone", |token| {
             for replica in [0, 1] {
                 token.restart(replica);
@@ -159,7 +158,7 @@ fn no_thread_is_started_for_sockets_for_tls_or_for_a_lost_connection() {
 /// The workers of web servers are no longer root, and nginx clears their environment.
 #[test]
 fn workers_need_no_file_that_their_parent_has_read() {
-    let Some(host) = Host::build() else { return };
+    let host = Host::build();
     let password = host.token.site().path("web");
     let slot = format!("login = \"file\"\npassword-file = {password:?}");
     host.token.write_settings("", &slot);

@@ -16,7 +16,7 @@ use cryptoki::mechanism::Mechanism;
 use cryptoki::object::{Attribute, ObjectHandle};
 use cryptoki::session::{Session, SessionState, UserType};
 use cryptoki::types::AuthPin;
-use hsm_e2e::{SiteOptions, Token, TokenOptions, wait};
+use hsm_e2e::{SiteOptions, Token, TokenOptions, tool, wait};
 use rustix::process::Signal;
 
 /// The uid of the user nobody.
@@ -356,12 +356,9 @@ fn in_worker(token: &Token, run: impl Fn(&dyn Fn()) -> Result<(), Error> + Send 
     });
 }
 
-/// A token that nobody's processes may use, too. `None` if this test can't have such.
-fn token_for_workers(slot: &str) -> Option<(Token, PathBuf)> {
-    if !rustix::process::geteuid().is_root() {
-        println!("SKIPPED: only root starts processes of other users");
-        return None;
-    }
+/// A token that nobody's processes may use, too.
+fn token_for_workers(slot: &str) -> (Token, PathBuf) {
+    tool::require_root();
     let configuration = format!("allow-uids = [{NOBODY}]\nsocket-access = \"group\"\n");
     let site = SiteOptions { configuration: &configuration, ..SiteOptions::default() };
     let token = Token::with(TokenOptions { site, ..TokenOptions::default() });
@@ -372,13 +369,14 @@ fn token_for_workers(slot: &str) -> Option<(Token, PathBuf)> {
     fs::set_permissions(&log, fs::Permissions::from_mode(0o666)).unwrap();
     let slot = slot.replace("PASSWORD", &token.site().path("web").display().to_string());
     token.write_settings(&format!("log = {log:?}"), &slot);
-    Some((token, log))
+    (token, log)
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_worker_logs_in_again_with_a_password_that_it_may_not_read() {
     let slot = "login = \"file\"\npassword-file = \"PASSWORD\"";
-    let Some((token, log)) = token_for_workers(slot) else { return };
+    let (token, log) = token_for_workers(slot);
     let library = token.open();
     let session = library.open_ro_session(library.slot()).unwrap();
     ask(&session).unwrap();
@@ -394,8 +392,9 @@ fn a_worker_logs_in_again_with_a_password_that_it_may_not_read() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_worker_with_another_uid_has_the_session_of_its_parent_and_says_so() {
-    let Some((token, log)) = token_for_workers("login = \"peer\"") else { return };
+    let (token, log) = token_for_workers("login = \"peer\"");
     token.site().as_user("alice", "user set-peer-uid web --peer-uid 0").success();
     let library = token.open();
     let session = library.open_ro_session(library.slot()).unwrap();
@@ -418,7 +417,7 @@ fn a_worker_with_another_uid_has_the_session_of_its_parent_and_says_so() {
 
 #[test]
 fn engines_on_other_machines_are_killed_and_processes_fork() {
-    let Some(token) = Token::start_remote() else { return };
+    let token = Token::start_remote();
     let library = token.open();
     let session = library.session();
     let key = session_key(&session).unwrap();

@@ -260,7 +260,7 @@ fn a_copy_of_a_sessions_key_stays_when_the_original_is_destroyed() {
 
 #[test]
 fn an_imported_key_and_its_certificate_are_found_together() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let token = Token::start();
     let made = SelfMadeKey::generate(&openssl, &token.site().path(""));
     let certificate = CertificateDer::from_pem_file(&made.certificate).unwrap();

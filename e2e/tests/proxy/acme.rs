@@ -30,10 +30,10 @@ struct Front {
 }
 
 impl Front {
-    fn new(directory: &Path) -> Option<Self> {
+    fn new(directory: &Path) -> Self {
         let [tls, plain, admin] = address::free();
-        let curl = tool::find("curl")?;
-        Some(Self { directory: directory.to_owned(), tls, plain, admin, curl, program: None })
+        let curl = tool::require("curl");
+        Self { directory: directory.to_owned(), tls, plain, admin, curl, program: None }
     }
 
     fn options(&self) -> AuthorityOptions {
@@ -138,16 +138,17 @@ impl Drop for Front {
 fn public_key(certificate: &str, directory: &Path) -> String {
     let file = directory.join("looked-at.pem");
     std::fs::write(&file, certificate).unwrap();
-    let openssl = tool::find("openssl").unwrap();
+    let openssl = tool::require("openssl");
     run(Command::new(openssl).args(["x509", "-noout", "-pubkey", "-in"]).arg(file)).success()
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn a_certificate_comes_by_tls_alpn_and_is_renewed_for_another_key_while_requests_go_on() {
-    let Some(tools) = AuthorityTools::find() else { return };
+    let tools = AuthorityTools::find();
     let (stack, directory, upstream) =
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
-    let Some(mut front) = Front::new(directory.path()) else { return };
+    let mut front = Front::new(directory.path());
     let options = AuthorityOptions { lifetime: 60, ..front.options() };
     let mut authority = Authority::prepare(tools, directory.path(), options);
     authority.start();
@@ -187,11 +188,12 @@ fn a_certificate_comes_by_tls_alpn_and_is_renewed_for_another_key_while_requests
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn failures_leave_the_others_and_what_is_there_and_http_challenges_come_at_last() {
-    let Some(tools) = AuthorityTools::find() else { return };
+    let tools = AuthorityTools::find();
     let (stack, directory, upstream) =
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
-    let Some(mut front) = Front::new(directory.path()) else { return };
+    let mut front = Front::new(directory.path());
     let mut authority = Authority::prepare(tools, directory.path(), front.options());
     let settings = format!("{}challenge = \"http-01\"\n", authority.settings());
     front.configure(&stack, &upstream.url(), &settings);
@@ -232,11 +234,12 @@ fn failures_leave_the_others_and_what_is_there_and_http_challenges_come_at_last(
 }
 
 #[test]
+#[ignore = "needs pebble"]
 fn an_order_outlives_a_killed_engine_and_a_killed_proxy() {
-    let Some(tools) = AuthorityTools::find() else { return };
+    let tools = AuthorityTools::find();
     let (stack, directory, upstream) =
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
-    let Some(mut front) = Front::new(directory.path()) else { return };
+    let mut front = Front::new(directory.path());
     let mut authority = Authority::prepare(
         tools,
         directory.path(),

@@ -23,8 +23,10 @@ const PAGE: &str = "<!doctype html><title>a page</title><pre id=out>nothing yet<
 </script>";
 
 #[test]
+#[ignore = "needs chromium"]
 fn a_browser_has_a_page_with_many_parts_over_http_2() {
-    let (Some(browser), Some(openssl)) = (Browser::find(), tool::find("openssl")) else { return };
+    let browser = Browser::find();
+    let openssl = tool::require("openssl");
     let upstream = Upstream::with_page(PAGE);
     let stack = Stack::in_front_of(&upstream.url());
     // The form in which Chromium takes a pinned key.

@@ -39,8 +39,9 @@ impl Maker<'_> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn names_of_a_directory_are_served_while_an_engine_dies_and_a_new_one_at_once() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let (stack, upstream) = (Stack::start(), Upstream::start());
     let (scratch, front_directory) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let certificates = scratch.path().join("certificates");

@@ -122,7 +122,7 @@ impl Watched {
 
 #[test]
 fn a_bad_renewal_replaces_nothing_and_is_seen_everywhere() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let (stack, directory, upstream) =
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
     let good = stack.state_dir().join("localhost.pem");
@@ -163,7 +163,7 @@ fn a_bad_renewal_replaces_nothing_and_is_seen_everywhere() {
 
 #[test]
 fn a_site_whose_key_is_rotated_away_is_seen_everywhere() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let (stack, directory, upstream) =
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
     let old =
@@ -203,7 +203,7 @@ fn a_site_whose_key_is_rotated_away_is_seen_everywhere() {
 
 #[test]
 fn a_site_whose_key_is_disabled_is_seen_everywhere_and_comes_back() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let (stack, directory, upstream) =
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
     let certificate = stack.state_dir().join("localhost.pem");
@@ -221,7 +221,7 @@ fn a_site_whose_key_is_disabled_is_seen_everywhere_and_comes_back() {
 
 #[test]
 fn the_hook_for_certbot_in_the_manual_works() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let (stack, directory, upstream) =
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
     let good = stack.state_dir().join("localhost.pem");

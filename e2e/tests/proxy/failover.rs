@@ -42,7 +42,7 @@ fn freezing_an_engine_loses_no_handshake() {
 
 #[test]
 fn with_both_engines_down_open_connections_go_on_and_the_proxy_recovers() {
-    let Some(curl) = tool::find("curl") else { return };
+    let curl = tool::require("curl");
     let upstream = Upstream::start();
     let stack = Stack::in_front_of(&upstream.url());
     let mut open = keep_alive(&stack);
@@ -71,7 +71,7 @@ fn with_both_engines_down_open_connections_go_on_and_the_proxy_recovers() {
 
 #[test]
 fn both_engines_killed_are_both_back() {
-    let Some(curl) = tool::find("curl") else { return };
+    let curl = tool::require("curl");
     let stack = Stack::start();
     for replica in [0, 1] {
         stack.signal_engine(replica, Signal::KILL);
@@ -136,7 +136,7 @@ fn request(open: &mut Open) {
 
 #[test]
 fn a_proxy_that_starts_before_its_engines_serves_when_they_come() {
-    let Some(curl) = tool::find("curl") else { return };
+    let curl = tool::require("curl");
     let directory = tempfile::tempdir().unwrap();
     let state = directory.path().join("state");
     let mut first =

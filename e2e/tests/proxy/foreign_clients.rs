@@ -7,7 +7,7 @@ use hsm_e2e::{Front, Program, Stack, run, tool};
 
 #[test]
 fn openssl_accepts_both_versions_and_every_group_that_it_knows() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let stack = Stack::start();
     let address = stack.address().to_string();
     for (version, group) in [
@@ -47,7 +47,7 @@ fn openssl_accepts_both_versions_and_every_group_that_it_knows() {
 
 #[test]
 fn an_unknown_name_is_refused_by_its_alert() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
     // The proxy of `dev` has a default site for unknown names.
     let front = Front::start(&stack, directory.path(), "http://127.0.0.1:9");
@@ -63,7 +63,7 @@ fn an_unknown_name_is_refused_by_its_alert() {
 
 #[test]
 fn openssl_resumes_a_session() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let ticket = directory.path().join("session");
@@ -88,8 +88,9 @@ fn openssl_resumes_a_session() {
 }
 
 #[test]
+#[ignore = "needs gnutls"]
 fn gnutls_trusts_the_chain_and_has_a_page_by_either_version() {
-    let Some(gnutls) = tool::find("gnutls-cli") else { return };
+    let gnutls = tool::require("gnutls-cli");
     let stack = Stack::start();
     for (version, told) in [("+VERS-TLS1.3", "(TLS1.3"), ("+VERS-TLS1.2", "(TLS1.2")] {
         let mut client = Command::new("timeout");
@@ -109,8 +110,9 @@ fn gnutls_trusts_the_chain_and_has_a_page_by_either_version() {
 }
 
 #[test]
+#[ignore = "needs h2load, wrk"]
 fn h2load_and_wrk_finish_without_an_error() {
-    let Some([h2load, wrk]) = tool::find_all(["h2load", "wrk"]) else { return };
+    let [h2load, wrk] = tool::require_all(["h2load", "wrk"]);
     let stack = Stack::start();
     let report =
         run(Command::new(h2load).args(["-n", "2000", "-c", "8", "-m", "16"]).arg(stack.url("/")))

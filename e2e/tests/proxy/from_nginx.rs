@@ -50,14 +50,10 @@ wait $asking
 "#;
 
 #[test]
+#[ignore = "needs namespaces, nginx, nftables, iproute2"]
 fn a_site_moves_over_and_no_client_notices() {
-    let Some([.., openssl]) = tool::find_all(["nginx", "nft", "ip", "ss", "curl", "openssl"])
-    else {
-        return;
-    };
-    let Some(mut network) = network_of_its_own() else {
-        return println!("SKIPPED: this machine lets nobody make a network namespace");
-    };
+    let [.., openssl] = tool::require_all(["nginx", "nft", "ip", "ss", "curl", "openssl"]);
+    let mut network = network_of_its_own().expect("permission to create a network namespace");
     let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
     let place = directory.path();
     write_page(place);

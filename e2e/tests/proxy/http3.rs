@@ -84,6 +84,7 @@ fn an_engine_that_is_frozen_or_killed_costs_no_handshake() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reloads_and_upgrades_end_connections_only_in_order() {
     let mut site = Site::start("");
     let staying = site.load(Plan { path: "/", connections: 8, streams: 4, rounds: u64::MAX });

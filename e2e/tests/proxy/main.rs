@@ -1,6 +1,6 @@
 //! `hsm-proxy` with real engines, as clients and operators see it.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
 mod acme;
 mod browser;

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 #[test]
 fn curl_is_served_over_both_protocols_and_both_tls_versions() {
-    let Some(curl) = tool::find("curl") else { return };
+    let curl = tool::require("curl");
     let stack = Stack::start();
     for (arguments, version) in [
         (["--http1.1", "--tlsv1.3"], "1.1"),

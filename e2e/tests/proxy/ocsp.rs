@@ -43,7 +43,7 @@ fn respond(openssl: &Path, stack: &Stack, directory: &Path, status: &str) -> Vec
 
 #[test]
 fn a_good_response_is_stapled_and_one_that_says_otherwise_is_not() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let (stack, directory, upstream) =
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
     let front = Front::start(&stack, directory.path(), &upstream.url());

@@ -24,10 +24,9 @@ fn see(openssl: &Path, front: &Front, name: &str, alpn: &str, trusted: &Path) ->
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn clients_see_the_certificate_and_the_protocol_of_the_server_behind() {
-    let Some([openssl, web, curl]) = tool::find_all(["openssl", "nginx", "curl"]) else {
-        return;
-    };
+    let [openssl, web, curl] = tool::require_all(["openssl", "nginx", "curl"]);
     let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
     let place = directory.path();
     let [by_openssl, by_nginx] =

@@ -24,7 +24,7 @@ fn status(stack: &Stack, curl: &Path, front: &Front, from: &str) -> String {
 
 #[test]
 fn requests_at_one_proxy_count_at_the_other() {
-    let Some(curl) = tool::find("curl") else { return };
+    let curl = tool::require("curl");
     let (stack, upstream, shared) = (Stack::start(), Upstream::start(), address::free::<2>());
     let (homes, admins) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), address::free::<2>());
     let [one, other] = [0, 1].map(|at| {
@@ -58,7 +58,7 @@ fn refused(ended: &Finished, reason: &str) {
 
 #[test]
 fn hsm_site_says_what_is_wrong_and_a_proxy_serves_what_is_right() {
-    let Some([curl, openssl]) = tool::find_all(["curl", "openssl"]) else { return };
+    let [curl, openssl] = tool::require_all(["curl", "openssl"]);
     let (stack, upstream, home) = (Stack::start(), Upstream::start(), tempfile::tempdir().unwrap());
     let front = Front::start_with(&stack, home.path(), &upstream.url(), |text, _| {
         text.replace(&home.path().join("localhost.pem").display().to_string(), "cluster")

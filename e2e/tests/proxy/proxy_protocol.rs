@@ -7,10 +7,9 @@ use hsm_e2e::front::{configuration, replace};
 use hsm_e2e::{Front, Program, Stack, address, nginx, run, tool};
 
 #[test]
+#[ignore = "needs haproxy, nginx"]
 fn the_client_is_known_from_one_end_to_the_other() {
-    let Some([haproxy, web, curl]) = tool::find_all(["haproxy", "nginx", "curl"]) else {
-        return;
-    };
+    let [haproxy, web, curl] = tool::require_all(["haproxy", "nginx", "curl"]);
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let [server, balancer] = address::free();

@@ -13,8 +13,9 @@ fn script(python: &Path, name: &str, stack: &Stack) -> String {
 }
 
 #[test]
+#[ignore = "needs python-http"]
 fn requests_and_httpx_get_send_stream_and_share_connections() {
-    let Some(python) = tool::python(&["requests", "httpx", "h2"]) else { return };
+    let python = tool::python(&["requests", "httpx", "h2"]);
     let upstream = Upstream::start();
     let stack = Stack::in_front_of(&upstream.url());
     let said = script(&python, "http_clients.py", &stack);
@@ -23,9 +24,11 @@ fn requests_and_httpx_get_send_stream_and_share_connections() {
 }
 
 #[test]
+#[ignore = "needs python-grpc"]
 fn grpc_calls_streams_deadlines_and_errors_pass() {
-    let Some(python) = tool::python(&["grpc"]) else { return };
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/proxy/python_clients/grpc_server.py");
+    let python = tool::python(&["grpc"]);
+    let file =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/proxy/python_clients/grpc_server.py");
     let mut server = Program::start(Command::new(&python).arg(file).stdout(Stdio::piped()));
     let mut port = String::new();
     BufReader::new(server.child().stdout.take().unwrap()).read_line(&mut port).unwrap();

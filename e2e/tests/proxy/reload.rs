@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 #[test]
 fn a_change_is_served_by_signal_and_by_itself_and_a_mistake_changes_nothing() {
-    let Some(curl) = tool::find("curl") else { return };
+    let curl = tool::require("curl");
     let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
     let (one, other) = (Upstream::start(), Upstream::start());
     let mut proxy = Front::start(&stack, directory.path(), &one.url());

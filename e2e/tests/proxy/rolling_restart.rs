@@ -36,10 +36,9 @@ fn output(program: &mut Program) -> String {
 }
 
 #[test]
+#[ignore = "needs h2load, wrk"]
 fn engines_are_restarted_in_turn_under_load_and_no_request_fails() {
-    let Some([h2load, wrk, curl]) = tool::find_all(["h2load", "wrk", "curl"]) else {
-        return;
-    };
+    let [h2load, wrk, curl] = tool::require_all(["h2load", "wrk", "curl"]);
     let stack = Stack::start();
     let url = stack.url("/");
     // Twenty new connections per second, each with a full handshake and five requests.

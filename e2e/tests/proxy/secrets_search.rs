@@ -14,28 +14,24 @@ struct Searched {
     pid: i32,
 }
 
-/// The needles in its memory; `None` if this user may not read it.
-fn in_memory(processes: &[Searched], needles: &[Needle]) -> Option<Vec<String>> {
+/// Returns the needles that occur in the memory of these processes.
+fn in_memory(processes: &[Searched], needles: &[Needle]) -> Vec<String> {
     let mut hits = Vec::new();
     for Searched { name, pid } in processes {
-        for needle in needles {
-            match memory::occurrences(*pid, &needle.bytes) {
-                Ok(0) => {}
-                Ok(count) => hits.push(format!("{name}: {}, {count} times", needle.what)),
-                Err(error) => {
-                    println!("SKIPPED: this user may not read the memory of {name}: {error}");
-                    assert!(std::env::var_os("HSM_TEST_REQUIRE_TOOLS").is_none(), "CI may");
-                    return None;
-                }
-            }
+        let bytes: Vec<_> = needles.iter().map(|needle| &needle.bytes[..]).collect();
+        let counts = memory::occurrences_of_each(*pid, &bytes).expect(name);
+        for (needle, count) in needles.iter().zip(counts).filter(|(_, count)| *count > 0) {
+            hits.push(format!("{name}: {}, {count} times", needle.what));
         }
     }
-    Some(hits)
+    hits
 }
 
 #[test]
+#[ignore = "needs root"]
 fn keys_are_in_the_engines_alone_and_passwords_in_no_engine_and_neither_in_any_file() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    tool::require_root();
+    let openssl = tool::require("openssl");
     let outside = tempfile::tempdir().unwrap();
     let key = SelfMadeKey::generate(&openssl, outside.path());
     let stack = Stack::start();
@@ -72,10 +68,10 @@ fn keys_are_in_the_engines_alone_and_passwords_in_no_engine_and_neither_in_any_f
     let unseal = forms("the unseal secret", unseal.trim_ascii_end());
 
     let none: [String; 0] = [];
-    let Some(hits) = in_memory(&others, &scalar) else { return };
+    let hits = in_memory(&others, &scalar);
     assert_eq!(hits, none);
-    assert_eq!(in_memory(&others, &unseal).unwrap(), none);
-    assert_eq!(in_memory(&engines, &password).unwrap(), none);
+    assert_eq!(in_memory(&others, &unseal), none);
+    assert_eq!(in_memory(&engines, &password), none);
     for needles in [&scalar, &password, &unseal] {
         assert_eq!(files::hits(stack.state_dir(), Some(&secrets), needles), none);
     }
@@ -91,10 +87,7 @@ fn keys_are_in_the_engines_alone_and_passwords_in_no_engine_and_neither_in_any_f
 
     // Checks that the search works: it finds the key where it belongs, and copies in every form
     // that the test has planted.
-    assert!(
-        !in_memory(&engines[..1], &scalar).unwrap().is_empty(),
-        "the engine that signed has the key"
-    );
+    assert!(!in_memory(&engines[..1], &scalar).is_empty(), "the engine that signed has the key");
     for needles in [&scalar, &password, &unseal] {
         for needle in needles {
             let planted = stack.state_dir().join("engine/planted");
@@ -109,5 +102,5 @@ fn keys_are_in_the_engines_alone_and_passwords_in_no_engine_and_neither_in_any_f
     }
     let planted: Vec<u8> = scalar.iter().flat_map(|needle| needle.bytes.clone()).collect();
     let this = [Searched { name: "this test", pid: i32::try_from(std::process::id()).unwrap() }];
-    assert!(in_memory(&this, &scalar).unwrap().len() >= scalar.len(), "{} bytes", planted.len());
+    assert!(in_memory(&this, &scalar).len() >= scalar.len(), "{} bytes", planted.len());
 }

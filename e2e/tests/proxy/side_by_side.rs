@@ -2,8 +2,7 @@
 //! upstream of its own that records the requests it gets.
 //!
 //! `docs/http-behaviour.md` has the table of the results. The test fails if this proxy behaves
-//! differently from the table. With `HSM_WRITE_DOCS=1` it tests all three and writes the table
-//! again.
+//! differently from the table. The manual test `write_the_table` tests all three and updates it.
 
 mod cases;
 mod client;
@@ -37,25 +36,29 @@ fn the_table_of_behaviours_is_what_is_seen() {
     let proxy = fronts::hsm_proxy(&recorder);
     let here = outcomes(&proxy.client, &recorder, &cases);
 
-    if std::env::var_os("HSM_WRITE_DOCS").is_none() {
-        let table = table::read();
+    let table = table::read();
+    assert_eq!(
+        table.len(),
+        cases.len(),
+        "the table has other rows; to update it: cargo xtask test --manual write_the_table"
+    );
+    for ((case, seen), row) in cases.iter().zip(&here).zip(&table) {
         assert_eq!(
-            table.len(),
-            cases.len(),
-            "the table has other rows; write it anew with HSM_WRITE_DOCS=1"
+            (case.name, seen.as_str()),
+            (row.name.as_str(), row.here.as_str()),
+            "{:?}",
+            case.raw
         );
-        for ((case, seen), row) in cases.iter().zip(&here).zip(&table) {
-            assert_eq!(
-                (case.name, seen.as_str()),
-                (row.name.as_str(), row.here.as_str()),
-                "{:?}",
-                case.raw
-            );
-        }
-        return;
     }
-    let (nginx, haproxy) = (fronts::nginx(&recorder), fronts::haproxy(&recorder));
-    let (nginx, haproxy) =
-        (outcomes(&nginx.client, &recorder, &cases), outcomes(&haproxy.client, &recorder, &cases));
+}
+
+#[test]
+#[ignore = "manual: rewrites docs/http-behaviour.md; needs nginx, haproxy"]
+fn write_the_table() {
+    let cases = cases();
+    let recorder = Recorder::start();
+    let [here, nginx, haproxy] = [fronts::hsm_proxy, fronts::nginx, fronts::haproxy]
+        .map(|start| start(&recorder))
+        .map(|front| outcomes(&front.client, &recorder, &cases));
     table::write(&cases, &here, &nginx, &haproxy);
 }

@@ -59,8 +59,10 @@ fn handshake(stack: &Stack, curl: &Path) {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn a_browser_shows_that_all_is_well_and_then_that_an_engine_was_killed() {
-    let (Some(browser), Some(curl)) = (Browser::find(), tool::find("curl")) else { return };
+    let browser = Browser::find();
+    let curl = tool::require("curl");
     let stack = Stack::start();
     let url = status_url(&stack);
     handshake(&stack, &curl);
@@ -132,8 +134,10 @@ impl Drop for Thaw {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn a_browser_shows_engines_that_do_not_answer() {
-    let (Some(browser), Some(curl)) = (Browser::find(), tool::find("curl")) else { return };
+    let browser = Browser::find();
+    let curl = tool::require("curl");
     let stack = Stack::start();
     let url = status_url(&stack);
     handshake(&stack, &curl);
@@ -197,8 +201,9 @@ fn pretend_with(pages: Vec<(&'static str, (String, String))>, report: String) ->
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn a_page_that_loses_its_proxy_says_so_and_names_are_only_ever_text() {
-    let Some(browser) = Browser::find() else { return };
+    let browser = Browser::find();
     let stack = Stack::in_front_of("http://127.0.0.1:9");
     let real = status_url(&stack);
     let page = get(&real, "/");
@@ -243,8 +248,9 @@ fn a_page_that_loses_its_proxy_says_so_and_names_are_only_ever_text() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn nothing_of_the_page_is_wider_than_a_telephone() {
-    let Some(browser) = Browser::find() else { return };
+    let browser = Browser::find();
     let stack = Stack::in_front_of("http://127.0.0.1:9");
     let real = status_url(&stack);
     let (_, page) = get(&real, "/");

@@ -100,8 +100,10 @@ fn another_users_key_is_out_of_reach() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_key_is_in_no_file_and_not_in_the_proxys_memory() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    tool::require_root();
+    let openssl = tool::require("openssl");
     let directory = tempfile::tempdir().unwrap();
     let key = SelfMadeKey::generate(&openssl, directory.path());
     let stack = Stack::start();
@@ -131,14 +133,8 @@ fn the_key_is_in_no_file_and_not_in_the_proxys_memory() {
     needles
         .push(Needle { what: "the key as PEM".into(), bytes: pem.lines().nth(1).unwrap().into() });
     for needle in &needles {
-        match memory::occurrences(pid, &needle.bytes) {
-            Ok(count) => assert_eq!(count, 0, "the key is in the proxy's memory"),
-            Err(error) => {
-                println!("SKIPPED: this user may not read the proxy's memory: {error}");
-                assert!(std::env::var_os("HSM_TEST_REQUIRE_TOOLS").is_none(), "CI may");
-                return;
-            }
-        }
+        let count = memory::occurrences(pid, &needle.bytes).unwrap();
+        assert_eq!(count, 0, "the key is in the proxy's memory");
     }
     let none: [String; 0] = [];
     assert_eq!(files::hits(stack.state_dir(), None, &needles), none);

@@ -6,8 +6,9 @@ const GIB: u64 = 1 << 30;
 const MAX_GROWTH_KIB: u64 = 32 * 1024;
 
 #[test]
+#[ignore = "slow"]
 fn a_gibibyte_each_way_in_flat_memory() {
-    let Some(curl) = tool::find("curl") else { return };
+    let curl = tool::require("curl");
     let upstream = Upstream::start();
     let stack = Stack::in_front_of(&upstream.url());
     for protocol in ["--http1.1", "--http2"] {
@@ -43,8 +44,9 @@ fn transfer(stack: &Stack, curl: &std::path::Path, protocol: &str, bytes: u64) {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn a_real_nginx_as_upstream() {
-    let Some([curl, web]) = tool::find_all(["curl", "nginx"]) else { return };
+    let [curl, web] = tool::require_all(["curl", "nginx"]);
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     std::fs::create_dir(root.join("www")).unwrap();

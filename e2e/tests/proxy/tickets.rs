@@ -67,7 +67,7 @@ fn ticket_keys(stack: &Stack) -> usize {
 
 #[test]
 fn a_session_resumes_on_another_proxy_and_after_a_restart() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
     // Both start at the same time and find each other's keys.
     let first = start(&stack, directory.path(), "first", "");
@@ -92,7 +92,7 @@ fn a_session_resumes_on_another_proxy_and_after_a_restart() {
 
 #[test]
 fn sessions_of_a_process_with_keys_of_its_own_resume_nowhere_else() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
     let own = "ticket-keys = \"process\"";
     let first = start(&stack, directory.path(), "first", own);
@@ -105,7 +105,7 @@ fn sessions_of_a_process_with_keys_of_its_own_resume_nowhere_else() {
 
 #[test]
 fn sessions_resume_while_no_engine_answers() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
     let proxy = start(&stack, directory.path(), "proxy", "");
     let kept = directory.path().join("session");

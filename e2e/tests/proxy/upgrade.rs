@@ -46,7 +46,7 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
 
 #[test]
 fn a_certificate_that_is_better_than_its_file_is_handed_on() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let (stack, directory, upstream) =
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
     let mut front = Front::start(&stack, directory.path(), &upstream.url());
@@ -106,7 +106,7 @@ fn whoever_ends_the_proxy_ends_the_one_that_is_about_to_take_over() {
 
 #[test]
 fn a_service_manager_may_hold_the_socket() {
-    let Some(curl) = tool::find("curl") else { return };
+    let curl = tool::require("curl");
     let (stack, directory, upstream) =
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();

@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use hsm_e2e::{Front, Stack, Upstream, address, binary, namespaces, tool, wait};
+use hsm_e2e::{Front, Stack, Upstream, address, binary, tool, wait};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// The processes that a process has started or adopted.
@@ -17,11 +17,10 @@ fn children(pid: i32) -> Vec<i32> {
 }
 
 #[test]
+#[ignore = "needs privileged"]
 fn a_container_outlives_the_process_that_it_began_with() {
-    let Some(curl) = tool::find("curl") else { return };
-    if !namespaces::may_be_made() {
-        return;
-    }
+    let curl = tool::require("curl");
+    tool::require_privileged();
     let (upstream, directory) = (Upstream::start(), tempfile::tempdir().unwrap());
     let stack = Stack::start();
     let mut container = Command::new("unshare");

@@ -20,10 +20,9 @@ fn certify(stack: &Stack, openssl: &Path, directory: &Path) {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn nginx_verifies_who_connects_while_each_engine_is_killed() {
-    let Some([openssl, web, curl]) = tool::find_all(["openssl", "nginx", "curl"]) else {
-        return;
-    };
+    let [openssl, web, curl] = tool::require_all(["openssl", "nginx", "curl"]);
     let (stack, directory, [server]) =
         (Stack::start(), tempfile::tempdir().unwrap(), address::free());
     let place = directory.path();

@@ -179,14 +179,7 @@ mod tests {
             if !option.is_empty() {
                 make.args(["-pkeyopt", option]);
             }
-            let Ok(made) = make.output() else {
-                assert!(
-                    std::env::var_os("HSM_TEST_REQUIRE_TOOLS").is_none(),
-                    "openssl is required"
-                );
-                println!("SKIPPED: openssl is not installed");
-                return;
-            };
+            let made = make.output().expect("openssl is installed");
             assert!(made.status.success(), "{made:?}");
             let mut tell = Command::new("openssl");
             tell.args(["pkey", "-pubout", "-in"]).arg(&path).arg("-out").arg(&public);

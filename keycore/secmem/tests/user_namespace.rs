@@ -12,12 +12,11 @@ const INSIDE: &str = "KEYCORE_TEST_IN_USER_NAMESPACE";
 /// How much memory may be locked there, in KiB.
 const LIMIT: u32 = 8 * 1024;
 
-/// Not a test by itself: locks down this process, then allocates more memory than may be locked.
+/// Locks down this process, then allocates more memory than may be locked.
 #[test]
+#[ignore = "helper"]
 fn lock_down_and_allocate() {
-    if std::env::var_os(INSIDE).is_none() {
-        return;
-    }
+    assert!(std::env::var_os(INSIDE).is_some(), "another test starts this one");
     let lockdown = lock_down_process();
     assert!(lockdown.gaps.iter().any(|gap| gap.measure == Measure::LockedMemory), "{lockdown:?}");
     let mut large = Vec::new();
@@ -27,6 +26,7 @@ fn lock_down_and_allocate() {
 }
 
 #[test]
+#[ignore = "needs user-namespaces"]
 fn a_capability_that_does_not_count_locks_no_memory() {
     let run = |program: &[&str]| {
         let mut command = Command::new("unshare");
@@ -38,11 +38,9 @@ fn a_capability_that_does_not_count_locks_no_memory() {
             .env(INSIDE, "1");
         command.output()
     };
-    if !run(&["true"]).is_ok_and(|output| output.status.success()) {
-        return println!("SKIPPED: this machine lets nobody make a user namespace");
-    }
     let this = std::env::current_exe().unwrap();
-    let output = run(&[this.to_str().unwrap(), "--exact", "lock_down_and_allocate"]).unwrap();
+    let output =
+        run(&[this.to_str().unwrap(), "--ignored", "--exact", "lock_down_and_allocate"]).unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(
         output.status.success() && said.contains("1 passed"),

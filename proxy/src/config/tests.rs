@@ -473,7 +473,7 @@ fn the_schema_in_the_manual_is_that_of_the_types() {
     .unwrap();
     assert!(
         committed == Config::json_schema(),
-        "write it anew: cargo run -p hsm-proxy -- schema > docs/hsm-proxy.schema.json"
+        "to update it: target/debug/hsm-proxy schema > docs/hsm-proxy.schema.json"
     );
 }
 

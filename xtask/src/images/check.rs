@@ -41,11 +41,12 @@ pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Resu
         shell.current_dir(workspace.root()).env("PATH", &path).args(["-c", line]);
         run(shell, line)?;
     }
-    let mut tests = workspace.cargo(&["test", "--workspace", "--test=compose", "--test=deploy"]);
+    let mut tests = workspace.cargo(&["test", "--workspace", "--test=deploy"]);
     tests.args(["--", "--include-ignored", "--test-threads=1", "--nocapture"]);
+    tests.args(["aws::", "chart::", "compose::"]);
     tests.env("HSM_E2E_IMAGES", images).env("HSM_E2E_PACKAGES", packages);
     // Not as PATH: with another one, cargo may build dependencies again.
-    tests.env("HSM_E2E_PATH", path).env("HSM_TEST_REQUIRE_TOOLS", "1");
+    tests.env("HSM_E2E_PATH", path);
     run(tests, "running the deployments")
 }
 

@@ -2,43 +2,33 @@
 
 pub(crate) mod kms;
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{Tool, found_or_installed};
+use super::found_or_installed;
 use crate::error::Error;
 use crate::process::{find, run};
 
 const PACKAGES: [&str; 3] = ["aioquic==1.9.3", "pkcs11-check==0.2.3", "python-pkcs11==0.10.1"];
 
-const TOOL: Tool = Tool {
-    program: "pkcs11-check",
-    package: "python3",
-    tests: "a suite of tests for PKCS#11 libraries, the library in Python, HTTP/3 by aioquic",
-};
+/// The file that lists what an environment contains.
+const RECEIPT: &str = "installed";
 
-/// Installs them if there is a Python that they run on. Returns what is missing.
-pub(crate) fn provide(target: &Path) -> Option<Tool> {
+/// Whether `target/pypi` has the packages.
+pub(crate) fn is_installed(target: &Path) -> bool {
     let environment = target.join("pypi");
-    let (installed, wanted) = (environment.join("installed.txt"), PACKAGES.join("\n"));
-    if std::fs::read_to_string(&installed).is_ok_and(|listed| listed == wanted) {
-        return None;
-    }
-    let Some(python) = python() else {
-        println!("xtask: there is no Python 3.12 or later for {}", PACKAGES.join(", "));
-        return Some(TOOL);
-    };
-    println!(
-        "xtask: installing {} for the tests, in {}",
-        PACKAGES.join(", "),
-        environment.display()
-    );
-    install(&python, &environment, &PACKAGES)
-        // Without this file they are only installed again.
-        .map(|()| drop(std::fs::write(installed, wanted)))
-        .inspect_err(|error| println!("xtask: {error}"))
-        .err()
-        .map(|_failed| TOOL)
+    is_current(&environment, &receipt(&environment, &PACKAGES))
+}
+
+/// Installs the packages if there is a Python that they run on.
+pub(crate) fn provide(target: &Path) -> Result<(), Error> {
+    let Some(python) = python() else { return Ok(()) };
+    let environment = target.join("pypi");
+    keep_or_make(&environment, &receipt(&environment, &PACKAGES), || {
+        println!("xtask: installing {} in {}", PACKAGES.join(", "), environment.display());
+        install(&python, &environment, &PACKAGES)
+    })
 }
 
 /// A Python that they run on. Debian 12 has no package with one.
@@ -63,6 +53,37 @@ pub(crate) fn provide_in(environment: &Path, arguments: &[&str]) -> Result<PathB
     Ok(programs)
 }
 
+/// An environment is complete when it has a receipt, which is written last.
+fn keep_or_make(
+    environment: &Path,
+    wanted: &str,
+    make: impl FnOnce() -> Result<(), Error>,
+) -> Result<(), Error> {
+    if is_current(environment, wanted) {
+        return Ok(());
+    }
+    let receipt = environment.join(RECEIPT);
+    if receipt.exists() {
+        fs::remove_file(&receipt).map_err(Error::file(&receipt))?;
+    }
+    if let Err(error) = make() {
+        // Tests are skipped without an environment, and would fail with a part of one.
+        let _never_made = fs::remove_dir_all(environment);
+        return Err(error);
+    }
+    fs::write(&receipt, wanted).map_err(Error::file(&receipt))
+}
+
+fn is_current(environment: &Path, wanted: &str) -> bool {
+    fs::read_to_string(environment.join(RECEIPT)).is_ok_and(|installed| installed == wanted)
+        && environment.join("bin/python").exists()
+}
+
+/// Scripts name their Python by its path, so an environment that has moved is outdated, too.
+fn receipt(environment: &Path, packages: &[&str]) -> String {
+    format!("{}\n{}\n", packages.join("\n"), environment.display())
+}
+
 fn install(python: &Path, environment: &Path, arguments: &[&str]) -> Result<(), Error> {
     let mut make = Command::new(python);
     make.args(["-m", "venv", "--clear"]).arg(environment);
@@ -81,7 +102,7 @@ fn pythons() -> Vec<PathBuf> {
     let named = ["python3.14", "python3.13", "python3.12", "python3", super::SYSTEM_PYTHON];
     let root = std::env::var_os("PYENV_ROOT").map(PathBuf::from);
     let root = root.or_else(|| Some(std::env::home_dir()?.join(".pyenv")));
-    let versions = root.and_then(|root| std::fs::read_dir(root.join("versions")).ok());
+    let versions = root.and_then(|root| fs::read_dir(root.join("versions")).ok());
     let of_pyenv = versions.into_iter().flatten().flatten();
     let of_pyenv = of_pyenv.map(|version| version.path().join("bin/python3"));
     named.into_iter().filter_map(find).chain(of_pyenv).collect()
@@ -94,4 +115,33 @@ fn is_fit(python: &Path, minor: u8) -> bool {
     command.args(["-c", &script]);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.status().is_ok_and(|status| status.success())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_and_current_environment_is_kept() {
+        let target = tempfile::tempdir().unwrap();
+        let environment = target.path().join("environment");
+        let python = environment.join("bin/python");
+        let is_made = |wanted| {
+            let mut is_made = false;
+            let make = || {
+                is_made = true;
+                Ok(fs::create_dir_all(&python)?)
+            };
+            keep_or_make(&environment, wanted, make).unwrap();
+            is_made
+        };
+        fs::create_dir_all(&python).unwrap();
+        assert!(is_made("a==1"), "interrupted");
+        assert!(!is_made("a==1"));
+        assert!(is_made("a==2"), "outdated");
+        fs::remove_dir(&python).unwrap();
+        assert!(is_made("a==2"), "its Python is gone");
+        keep_or_make(&environment, "a==3", || Err(Error::MissingTool("pip"))).unwrap_err();
+        assert!(!environment.exists());
+    }
 }

@@ -74,7 +74,7 @@ fn processes(home: &Path) -> Vec<(String, Pid)> {
 
 #[test]
 fn a_second_start_keeps_keys_and_credentials_and_each_end_ends_all() {
-    let Some(curl) = tool::find("curl") else { return };
+    let curl = tool::require("curl");
     let directory = tempfile::tempdir().unwrap();
     let home = directory.path();
     let mut first = Dev::start(home);

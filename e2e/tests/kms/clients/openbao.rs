@@ -6,8 +6,9 @@ use serde_json::Value;
 use super::terminal::{SECRET, Terminal};
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn the_command_line_rotates_and_rewraps() {
-    let Some(terminal) = Terminal::open() else { return };
+    let terminal = Terminal::open();
     assert_eq!(terminal.follow("The command bao"), SECRET);
     assert!(terminal.read("new.txt").starts_with("vault:v2:"));
     let keys = terminal.run("bao list -format=json transit/keys").json();
@@ -15,17 +16,19 @@ fn the_command_line_rotates_and_rewraps() {
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn it_unseals_itself_by_kms_unless_the_key_is_disabled() {
     unseals_itself("awskms");
 }
 
 #[test]
+#[ignore = "needs kms-clients"]
 fn it_unseals_itself_by_transit_unless_the_key_is_disabled() {
     unseals_itself("transit");
 }
 
 fn unseals_itself(kind: &str) {
-    let Some(terminal) = Terminal::open() else { return };
+    let terminal = Terminal::open();
     let [address] = address::free();
     let seal = terminal.recipe("OpenBao's seal", &format!("hcl\nseal \"{kind}\""));
     let config = format!(

@@ -8,9 +8,10 @@ use super::terminal::Terminal;
 const PROFILE: &str = "[storage]\naws_access_key_id = storage\naws_secret_access_key = storage\n";
 
 #[test]
+#[ignore = "needs kms-clients, ruby-s3"]
 fn ruby_reads_what_python_wrote_while_an_engine_died_and_the_key_was_rotated() {
-    let Some(_) = tool::find("/var/lib/dpkg/info/ruby-aws-sdk-s3.list") else { return };
-    let Some(mut terminal) = Terminal::open() else { return };
+    tool::require("/var/lib/dpkg/info/ruby-aws-sdk-s3.list");
+    let mut terminal = Terminal::open();
     let [s3] = address::free();
     let _server = terminal.serve(&format!("moto_server -H 127.0.0.1 -p {}", s3.port()), "s3.log");
     terminal.dev.exported.insert("AWS_ENDPOINT_URL_S3".to_owned(), format!("http://{s3}"));

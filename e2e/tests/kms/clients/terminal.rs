@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use hsm_e2e::page::{self, Step};
-use hsm_e2e::{Finished, Program, binaries, run, tool};
+use hsm_e2e::{Finished, Program, run, tool};
 use tempfile::TempDir;
 
 use super::dev::Dev;
@@ -22,14 +22,12 @@ pub(super) struct Terminal {
 }
 
 impl Terminal {
-    /// `None` if the clients are not installed.
-    pub(super) fn open() -> Option<Self> {
-        let clients = binaries().with_file_name("pypi-kms").join("bin");
-        tool::find(clients.join("python").to_str().unwrap())?;
+    pub(super) fn open() -> Self {
+        let clients = tool::from_environment("pypi-kms", "python").parent().unwrap().to_owned();
         let home = tempfile::tempdir().unwrap();
         let terminal = Self { dev: Dev::start(home.path()), clients, home };
         terminal.write("secret.txt", SECRET);
-        Some(terminal)
+        terminal
     }
 
     /// Types the commands below a heading. Returns what the last one has printed.

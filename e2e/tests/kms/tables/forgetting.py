@@ -60,10 +60,6 @@ def derived(key, service):
 
 
 class Forgetting(Table):
-    def setUp(self):
-        if os.geteuid() != 0 and "HSM_TEST_REQUIRE_TOOLS" not in os.environ:
-            self.skipTest("only root may read the gateway's memory")
-
     def use(self, gateway):
         """Passes secrets through a gateway, and returns them. Three connections stay open."""
         kms, xks, transit = Kms(gateway), Xks(gateway), Transit(gateway)

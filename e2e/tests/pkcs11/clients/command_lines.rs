@@ -33,11 +33,12 @@ const ENGINE: Way = Way {
 };
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, opensc, gnutls, pkcs11-engine, pkcs11-provider"]
 fn command_lines_sign_and_certify() {
     let programs =
         ["pkcs11-tool", "openssl", "p11tool", "engines-3/pkcs11.so", "ossl-modules/pkcs11.so"];
-    let Some(_) = tool::find_all(programs) else { return };
-    let Some(machine) = Machine::with_library() else { return };
+    tool::require_all(programs);
+    let machine = Machine::with_library();
     // Two threads initialize the library and ask for its tokens meanwhile.
     let threads = "--use-locking --test-threads IN:GI:SL:T0 --test-threads IL:GI:SL:T0:T0";
     let tests = machine.run(&format!("{TOOL} --test {threads}")).success();

@@ -18,11 +18,10 @@ const ENTRY: &str = "printf 'dn: cn=Ann,dc=example,dc=org\\nobjectClass: person\
                      ldapadd -Q -Y EXTERNAL -H ldapi://%2frun%2fdirsrv%2fslapd-main.socket";
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, 389-ds, nss"]
 fn attributes_are_encrypted_and_read_again_after_a_restart() {
-    let Some(_) = tool::find_all(["ns-slapd", "ldapadd", "modutil", "curl", "openssl"]) else {
-        return;
-    };
-    let Some(machine) = Machine::with_library() else { return };
+    tool::require_all(["ns-slapd", "ldapadd", "modutil", "curl", "openssl"]);
+    let machine = Machine::with_library();
     machine.run(INSTANCE).success();
     machine.follow(&PAGES, "## 389 Directory Server", &[]);
     make_ca(&machine);

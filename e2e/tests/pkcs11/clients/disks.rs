@@ -5,9 +5,10 @@ use hsm_e2e::{Machine, tool};
 use super::PAGES;
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, cryptsetup"]
 fn a_volume_opens_with_the_engines_and_not_without() {
-    let Some(_) = tool::find_all(["systemd-cryptenroll", "cryptsetup"]) else { return };
-    let Some(machine) = Machine::with_library() else { return };
+    tool::require_all(["systemd-cryptenroll", "cryptsetup"]);
+    let machine = Machine::with_library();
     // cryptsetup drops what is typed before it has turned off the terminal's echo, and stretches the
     // passphrase for two seconds.
     let quick = "printf 'correct horse battery staple' | cryptsetup luksFormat --pbkdf pbkdf2 \

@@ -8,9 +8,10 @@ use super::{PAGES, certify, make_ca};
 const KEYTOOL: &str = "keytool -conf /etc/hsm/keytool.conf";
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, java"]
 fn keytool_makes_keys_in_the_engine_and_jarsigner_signs_with_them() {
-    let Some(_) = tool::find_all(["keytool", "jarsigner", "openssl"]) else { return };
-    let Some(machine) = Machine::with_library() else { return };
+    tool::require_all(["keytool", "jarsigner", "openssl"]);
+    let machine = Machine::with_library();
     let screen = machine.follow(&PAGES, "## Java", &[]);
     assert!(screen.contains("release, PrivateKeyEntry"), "{screen}");
     assert!(screen.contains("jar verified."), "{screen}");

@@ -10,9 +10,10 @@ const ZONE: &str = "$ORIGIN example.org.\n$TTL 3600\n@ SOA ns admin 1 3600 900 8
                     ns\nns A 127.0.0.1\n";
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, knot"]
 fn knot_signs_a_zone_and_rolls_its_key_over() {
-    let Some(_) = tool::find_all(["knotd", "kzonecheck"]) else { return };
-    let Some(machine) = Machine::with_library() else { return };
+    tool::require_all(["knotd", "kzonecheck"]);
+    let machine = Machine::with_library();
     install(&machine, "knot", "install -d -o knot /var/lib/knot");
     let file = "/var/lib/knot/example.org.zone";
     machine.run(&format!("printf '{ZONE}' > {file} && chown knot {file}")).success();

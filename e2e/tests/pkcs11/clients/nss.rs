@@ -5,9 +5,10 @@ use hsm_e2e::{Machine, tool};
 use super::{PAGES, certify, make_ca};
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, nss"]
 fn certutil_makes_keys_and_stores_their_certificates() {
-    let Some(_) = tool::find_all(["certutil", "modutil", "openssl"]) else { return };
-    let Some(machine) = Machine::with_library() else { return };
+    tool::require_all(["certutil", "modutil", "openssl"]);
+    let machine = Machine::with_library();
     machine.follow(&PAGES, "## NSS", &[]);
     make_ca(&machine);
     certify(&machine, "mail.csr", "mail.pem");

@@ -7,9 +7,10 @@ use super::{PAGES, install};
 const SSH: &str = "ssh -o StrictHostKeyChecking=accept-new";
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, sshd, ssh-keygen"]
 fn openssh_certifies_users_and_logs_them_in() {
-    let Some(_) = tool::find_all(["sshd", "ssh-keygen"]) else { return };
-    let Some(machine) = Machine::with_library() else { return };
+    tool::require_all(["sshd", "ssh-keygen"]);
+    let machine = Machine::with_library();
     install(&machine, "ssh", "chmod 700 /root && mkdir -m 700 /root/.ssh && ssh-keygen -A");
     machine.follow(&PAGES, "## OpenSSH", &[]);
     let login = |options: &str| {

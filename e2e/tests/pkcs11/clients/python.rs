@@ -5,8 +5,9 @@ use hsm_e2e::{Token, run, tool};
 use super::PAGES;
 
 #[test]
+#[ignore = "needs pypi"]
 fn the_script_of_the_page_signs_and_encrypts() {
-    let Some(python) = tool::from_pypi("python3") else { return };
+    let python = tool::from_environment("pypi", "python3");
     let (_, section) = PAGES[0].split_once("## Python").unwrap();
     let script = section.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
     let library = Token::library();

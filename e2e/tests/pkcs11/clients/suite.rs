@@ -69,18 +69,19 @@ fn directory(python: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs pypi"]
 fn the_smoke_tests_pass() {
-    let Some(python) = tool::from_pypi("python3") else { return };
+    let python = tool::from_environment("pypi", "python3");
     let (passed, failed) = check(&python, &SMOKE, &["--marker", "smoke"]);
     assert_eq!(failed, BTreeSet::new());
     assert!(passed >= 120, "only {passed} tests ran");
 }
 
-/// `cargo test -p hsm-e2e --test pkcs11_clients -- --ignored the_whole_suite`
+/// `cargo xtask test --manual the_whole_suite`
 #[test]
-#[ignore = "takes three minutes"]
+#[ignore = "manual: takes three minutes; needs pypi"]
 fn the_whole_suite_fails_only_where_that_is_right() {
-    let Some(python) = tool::from_pypi("python3") else { return };
+    let python = tool::from_environment("pypi", "python3");
     let names = directory(&python).read_dir().unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let files: Vec<_> = names

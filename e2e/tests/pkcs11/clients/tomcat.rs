@@ -26,13 +26,10 @@ const ORDINARY: &str = "</Connector>
 const HSM: &str = "runuser -u tomcat -- hsm --user tomcat --peer";
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, tomcat, opensc"]
 fn tomcat_serves_with_a_key_that_signs_handshakes_alone_and_with_an_ordinary_one() {
-    let Some(_) =
-        tool::find_all(["/usr/share/tomcat10/bin/catalina.sh", "curl", "openssl", "pkcs11-tool"])
-    else {
-        return;
-    };
-    let Some(machine) = Machine::with_library() else { return };
+    tool::require_all(["/usr/share/tomcat10/bin/catalina.sh", "curl", "openssl", "pkcs11-tool"]);
+    let machine = Machine::with_library();
     machine.run(SERVICE).success();
     machine.follow(&PAGES, "## Tomcat", &[]);
     make_ca(&machine);

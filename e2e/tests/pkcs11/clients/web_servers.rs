@@ -97,11 +97,13 @@ fn assert_bound_to_tls(machine: &Machine) {
 }
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, procps, nginx, apache2, haproxy, \
+            pkcs11-engine, pkcs11-provider"]
 fn web_servers_lose_no_handshake() {
     let programs = ["nginx", "apache2", "haproxy", "openssl", "engines-3/pkcs11.so"];
-    let Some(_) = tool::find_all(programs) else { return };
-    let Some(_) = tool::find("ossl-modules/pkcs11.so") else { return };
-    let Some(machine) = Machine::with_library() else { return };
+    tool::require_all(programs);
+    tool::require("ossl-modules/pkcs11.so");
+    let machine = Machine::with_library();
     machine.follow(&PAGES, "## OpenSSL", &[]);
     machine.follow(&PAGES, "### OpenSSL's engine", &[]);
     machine.follow(&PAGES, "## Web servers", &[]);

@@ -6,9 +6,10 @@ use hsm_e2e::{Machine, tool};
 const TOOL: &str = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token-label hsm --login";
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, opensc"]
 fn the_pin_names_the_user() {
-    let Some(_) = tool::find("pkcs11-tool") else { return };
-    let Some(machine) = Machine::with_library() else { return };
+    tool::require("pkcs11-tool");
+    let machine = Machine::with_library();
     let prepare = "rm /etc/hsm/pkcs11.toml && (umask 077; echo with:a-colon-in-it > secret) && \
                    hsm --user alice user create bob --role crypto-user --new-password-file secret";
     machine.run(prepare).success();

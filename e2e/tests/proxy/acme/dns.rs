@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use hsm_e2e::{
-    Authority, AuthorityOptions, AuthorityTools, Load, Program, Stack, Upstream, address,
-    namespaces, run, tool, wait,
+    Authority, AuthorityOptions, AuthorityTools, Load, Program, Stack, Upstream, address, run,
+    tool, wait,
 };
 use hsm_hosts::{Host, Network};
 
@@ -123,17 +123,17 @@ fn import(stack: &Stack, directory: &Path, label: &str, secret: &[u8]) {
 }
 
 #[test]
+#[ignore = "needs privileged, pebble, knot, iproute2, nftables"]
 fn a_wildcard_is_proven_when_all_name_servers_have_its_record_and_is_renewed_under_load() {
-    let Some(tools) = AuthorityTools::find() else { return };
-    let Some([knotd, kdig]) = tool::find_all(["knotd", "kdig"]) else { return };
-    if tool::find_all(["ip", "nft"]).is_none() || !namespaces::may_be_made() {
-        return;
-    }
+    let tools = AuthorityTools::find();
+    let [knotd, kdig] = tool::require_all(["knotd", "kdig"]);
+    tool::require_all(["ip", "nft"]);
+    tool::require_privileged();
     let (network, home) = (Network::create(), tempfile::tempdir().unwrap());
     let host = Host::boot(&network, 1, &home.path().join("host"));
     host.enter_network();
     let (stack, upstream) = (Stack::start(), Upstream::start());
-    let Some(mut front) = Front::new(home.path()) else { return };
+    let mut front = Front::new(home.path());
     let [primary, secondary] = [1, 2].map(|last| SocketAddr::from(([127, 0, 0, last], 53)));
     let directory = home.path().to_owned();
     let servers = NameServers { knotd, kdig, directory, primary, secondary };

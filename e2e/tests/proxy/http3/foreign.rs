@@ -7,8 +7,9 @@ use hsm_e2e::{Browser, run, tool};
 use super::Site;
 
 #[test]
+#[ignore = "needs ngtcp2"]
 fn ngtcp2_downloads_over_both_versions_of_ip_with_loss_new_keys_and_a_new_address() {
-    let Some(client) = tool::find("gtlsclient") else { return };
+    let client = tool::require("gtlsclient");
     let site = Site::start("");
     let troubles: [&[&str]; 3] = [
         &[],
@@ -32,8 +33,9 @@ fn ngtcp2_downloads_over_both_versions_of_ip_with_loss_new_keys_and_a_new_addres
 }
 
 #[test]
+#[ignore = "needs pypi"]
 fn aioquic_sends_requests_side_by_side_and_resumes() {
-    let Some(python) = tool::from_pypi("python") else { return };
+    let python = tool::from_environment("pypi", "python");
     let site = Site::start("");
     let printed = run(Command::new(python)
         .args(["-c", include_str!("aioquic_client.py"), &site.front.address.port().to_string()])
@@ -46,8 +48,10 @@ fn aioquic_sends_requests_side_by_side_and_resumes() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn chromium_shows_a_page() {
-    let (Some(browser), Some(openssl)) = (Browser::find(), tool::find("openssl")) else { return };
+    let browser = Browser::find();
+    let openssl = tool::require("openssl");
     let site = Site::start("");
     let script = "$0 x509 -in localhost.pem -pubkey -noout | $0 pkey -pubin -outform der | \
                   $0 dgst -sha256 -binary | $0 base64";

@@ -52,6 +52,7 @@ async fn echo(site: &Site, address: SocketAddr, length: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_gibibyte_each_way_arrives_whole_in_flat_memory() {
     let mut site = Site::start("");
     in_time(async {
@@ -66,6 +67,7 @@ fn a_gibibyte_each_way_arrives_whole_in_flat_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lost_repeated_and_reordered_datagrams_change_nothing() {
     let site = Site::start("");
     in_time(async {
@@ -95,6 +97,7 @@ async fn abort(connection: &quinn::Connection, count: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hundred_thousand_aborted_requests_leave_nothing_behind() {
     let mut site = Site::start("[limits]\nhttp2-resets = 1000000\nhttp2-streams = 2000\n");
     in_time(async {

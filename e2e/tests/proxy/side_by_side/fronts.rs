@@ -27,7 +27,7 @@ pub(crate) fn hsm_proxy(recorder: &Recorder) -> Front {
 /// nginx with its default settings, except those that a TLS proxy with persistent upstream
 /// connections needs.
 pub(crate) fn nginx(recorder: &Recorder) -> Front {
-    let (nginx, directory, key, address) = prepared(tool::find_all(["openssl", "nginx"]));
+    let (nginx, directory, key, address) = prepared(tool::require_all(["openssl", "nginx"]));
     let http = format!(
         "server {{ listen {address} ssl; server_name localhost; ssl_certificate {certificate}; \
          ssl_certificate_key {key};\n\
@@ -44,7 +44,7 @@ pub(crate) fn nginx(recorder: &Recorder) -> Front {
 
 /// HAProxy with its default settings in HTTP mode, and `option forwardfor`.
 pub(crate) fn haproxy(recorder: &Recorder) -> Front {
-    let (haproxy, directory, key, address) = prepared(tool::find_all(["openssl", "haproxy"]));
+    let (haproxy, directory, key, address) = prepared(tool::require_all(["openssl", "haproxy"]));
     let both = directory.path().join("both.pem");
     let pem = std::fs::read_to_string(&key.certificate).unwrap()
         + &std::fs::read_to_string(&key.pem).unwrap();
@@ -67,8 +67,9 @@ pub(crate) fn haproxy(recorder: &Recorder) -> Front {
     started(program, directory, &key, address)
 }
 
-fn prepared(tools: Option<[PathBuf; 2]>) -> (PathBuf, tempfile::TempDir, SelfMadeKey, SocketAddr) {
-    let [openssl, program] = tools.expect("needed to write the table");
+fn prepared(
+    [openssl, program]: [PathBuf; 2],
+) -> (PathBuf, tempfile::TempDir, SelfMadeKey, SocketAddr) {
     let directory = tempfile::tempdir().unwrap();
     let key = SelfMadeKey::generate(&openssl, directory.path());
     let [address] = address::free();

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use super::cases::Case;
 
-const MARK: &str =
-    "<!-- The rest is written by e2e/tests/proxy/side_by_side with HSM_WRITE_DOCS=1. -->\n";
+const MARK: &str = "<!-- The rest is written by cargo xtask test --manual write_the_table. -->\n";
 
 /// A row of the table in the document.
 pub(crate) struct Row {

@@ -111,6 +111,7 @@ fn a_key_is_read_however_it_was_saved() {
 }
 
 #[test]
+#[ignore = "needs ssh-keygen"]
 fn keys_of_openssh_are_read() {
     let directory = tempfile::tempdir().unwrap();
     let make = |kind: &str, bits: &str, password: &str| {
@@ -120,17 +121,13 @@ fn keys_of_openssh_are_read() {
         if !bits.is_empty() {
             make.args(["-b", bits]);
         }
-        make.output().is_ok_and(|made| made.status.success()).then_some(path)
+        assert!(make.status().expect("ssh-keygen is installed").success());
+        path
     };
-    if make("ed25519", "", "").is_none() {
-        assert!(std::env::var_os("HSM_TEST_REQUIRE_TOOLS").is_none(), "ssh-keygen is required");
-        println!("SKIPPED: ssh-keygen is not installed");
-        return;
-    }
     for (kind, bits) in
         [("ed25519", "256"), ("ecdsa", "256"), ("ecdsa", "384"), ("ecdsa", "521"), ("rsa", "2048")]
     {
-        let path = make(kind, bits, "").unwrap();
+        let path = make(kind, bits, "");
         let pkcs8 = directory.path().join("pkcs8");
         std::fs::write(&pkcs8, read(&path).unwrap().expose()).unwrap();
         let mut openssl = std::process::Command::new("openssl");
@@ -143,7 +140,7 @@ fn keys_of_openssh_are_read() {
         let end = &public[public.len() - 32..];
         assert!(spki.windows(32).any(|part| part == end), "{kind} {bits}");
     }
-    let refused = read(&make("ed25519", "", "password").unwrap()).unwrap_err().text();
+    let refused = read(&make("ed25519", "", "password")).unwrap_err().text();
     assert!(refused.contains("ssh-keygen -p -N ''"), "{refused}");
 }
 

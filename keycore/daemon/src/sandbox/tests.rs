@@ -85,10 +85,13 @@ const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
     }),
 ];
 
-/// Not a test by itself: confines this process and makes the attempt named in the environment.
+/// Confines this process and makes the attempt named in the environment.
 #[test]
+#[ignore = "helper"]
 fn attempt() {
-    let (Ok(number), Ok(state)) = (std::env::var(ATTEMPT), std::env::var(STATE)) else { return };
+    let (Ok(number), Ok(state)) = (std::env::var(ATTEMPT), std::env::var(STATE)) else {
+        panic!("another test starts this one")
+    };
     let state = Path::new(&state);
     files::confine(&Needs { write: vec![state.to_owned()], read: Vec::new(), port: None }).unwrap();
     syscalls::confine().unwrap();
@@ -103,7 +106,7 @@ fn what_is_needed_works_and_nothing_else() {
     fs::create_dir(&state).unwrap();
     for (number, (what, expected, _)) in ATTEMPTS.iter().enumerate() {
         let status = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "sandbox::tests::attempt", "--nocapture"])
+            .args(["--ignored", "--exact", "sandbox::tests::attempt", "--nocapture"])
             .env(ATTEMPT, number.to_string())
             .env(STATE, &state)
             .output()

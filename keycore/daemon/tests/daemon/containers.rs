@@ -21,10 +21,9 @@ pub(crate) fn pid_namespace() -> Option<Vec<&'static str>> {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn a_client_of_another_pid_namespace_is_served() {
-    let Some(container) = pid_namespace() else {
-        return println!("SKIPPED: this machine lets nobody make a pid namespace");
-    };
+    let container = pid_namespace().expect("permission to create a PID namespace");
     let daemon = Daemon::start_under(&container, "replicas = 1");
     let mut peer = daemon.connect(0).greet();
     peer.call(&InitializeCluster).unwrap();

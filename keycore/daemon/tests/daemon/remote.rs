@@ -2,7 +2,6 @@
 //! port and mutual TLS.
 
 use std::fs;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
@@ -32,8 +31,8 @@ fn ca() -> (Issuer<'static, KeyPair>, rcgen::Certificate) {
 
 #[test]
 fn a_confined_engine_serves_other_machines_once_the_cluster_has_a_certificate() {
-    // The port was free a moment ago. The configuration can't ask for any free port.
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    // The configuration can't ask for any free port.
+    let port = hsm_e2e::address::free::<1>()[0].port();
     let daemon = Daemon::start(&format!(
         "replicas = 1\nsandbox = 'required'\nlisten-tcp = ['127.0.0.1:{port}']\n"
     ));

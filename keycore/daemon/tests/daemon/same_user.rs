@@ -43,24 +43,21 @@ const THEFTS: &[(&str, Theft)] = &[
 ];
 
 #[test]
+#[ignore = "needs ptrace, strace"]
 fn no_process_of_the_same_user_reads_a_replica() {
     without_capabilities(|| {
         // The same attempts succeed on a process of this user that does not protect itself.
         let mut open = Command::new("sleep").arg("60").stdin(Stdio::null()).spawn().unwrap();
-        let succeeding = |(what, theft): &(&str, Theft)| match theft(open.id()) {
-            Ok(()) => true,
-            Err(error) => {
-                println!("SKIPPED: here nobody can {what}: {error}");
-                assert!(std::env::var_os("HSM_TEST_REQUIRE_TOOLS").is_none(), "CI can");
-                false
-            }
-        };
-        let thefts: Vec<_> = THEFTS.iter().filter(|theft| succeeding(theft)).collect();
+        let outcomes: Vec<_> =
+            THEFTS.iter().map(|(what, theft)| (what, theft(open.id()))).collect();
         end(&mut open);
+        for (what, outcome) in outcomes {
+            outcome.expect(what);
+        }
 
         let daemon = Daemon::start("replicas = 1");
         let replica = daemon.await_replica(0, None);
-        for (what, theft) in thefts {
+        for (what, theft) in THEFTS {
             let kind = theft(replica).expect_err(what).kind();
             assert_eq!(kind, io::ErrorKind::PermissionDenied, "{what}");
         }

@@ -112,6 +112,7 @@ fn connections_above_the_limit_are_closed_until_one_leaves() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_user_who_may_not_connect_is_told_which_setting_says_so() {
     const STRANGER: u32 = 54_321;
     let daemon = Daemon::start("replicas = 1\nmax-connections = 4");
@@ -121,16 +122,14 @@ fn a_user_who_may_not_connect_is_told_which_setting_says_so() {
     }
     let socket = daemon.socket(0);
     let stranger = std::thread::spawn(move || {
-        rustix::thread::set_thread_uid(Uid::from_raw(STRANGER)).ok()?;
+        rustix::thread::set_thread_uid(Uid::from_raw(STRANGER)).unwrap();
         let mut peer = Peer::connect(&socket).unwrap();
         let refusal = peer.try_hello().unwrap_err().to_string();
         assert!(peer.sees_disconnect());
         // Many refused connections don't use up the limit of connections.
-        Some((refusal, (0..30).map(|_| Peer::connect(&socket).unwrap()).collect::<Vec<_>>()))
+        (refusal, (0..30).map(|_| Peer::connect(&socket).unwrap()).collect::<Vec<_>>())
     });
-    let Some((refusal, crowd)) = stranger.join().unwrap() else {
-        return println!("SKIPPED: only root can be another user");
-    };
+    let (refusal, crowd) = stranger.join().unwrap();
     assert!(refusal.contains("54321") && refusal.contains("allow-uids"), "{refusal}");
     let mut own: Vec<_> = (0..4).map(|_| daemon.connect(0).greet()).collect();
     own.iter_mut().for_each(Peer::ping);

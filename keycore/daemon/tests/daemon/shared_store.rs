@@ -30,7 +30,7 @@ fn without_the_section_nothing_listens_for_a_link() {
 #[test]
 fn a_link_is_greeted_and_one_is_enough() {
     let daemon =
-        Daemon::start(&format!("listen-tcp = ['127.0.0.1:{}']\n{CLUSTER}", link::free_port()));
+        Daemon::start(&format!("listen-tcp = ['{}']\n{CLUSTER}", hsm_e2e::address::free::<1>()[0]));
     let socket = daemon.site().path("run/link-0.sock");
     assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o600);
     let mut link = Connection::open(&socket);

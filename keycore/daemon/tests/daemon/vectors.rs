@@ -1,8 +1,8 @@
 //! Test vectors of Project Wycheproof and NIST, through the socket of a real engine:
 //! `docs/test-vectors.md` has the table.
 //!
-//! `cargo test -p hsm-engine --test daemon vectors -- --nocapture` prints the table. When vectors
-//! or mechanisms change, paste it into the document.
+//! `cargo xtask test --no-capture daemon::vectors` prints the table. When vectors or
+//! mechanisms change, paste it into the document.
 
 mod cavp;
 mod der;
@@ -16,6 +16,7 @@ use table::Table;
 const DOCUMENT: &str = include_str!("../../../../docs/test-vectors.md");
 
 #[test]
+#[ignore = "slow"]
 fn an_engine_gives_the_right_answer_to_every_applicable_vector() {
     let mut engine = Engine::start();
     let mut table = Table::default();

@@ -33,8 +33,9 @@ use recording::Event;
 const SEEDS: u64 = 1;
 
 #[test]
+#[ignore = "slow; needs strace"]
 fn a_power_cut_at_any_write_or_sync_loses_nothing_that_was_acknowledged() {
-    let Some(events) = recording::record("crash::history::recorded") else { return };
+    let events = recording::record("crash::history::recorded");
     let seeds = std::env::var("KEYCORE_CRASH_SEEDS").map_or(SEEDS, |text| text.parse().unwrap());
     let (writes, syncs) = recording::census(&events);
     assert!(

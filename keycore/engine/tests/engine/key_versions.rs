@@ -122,6 +122,7 @@ fn a_share_begins_and_ends_for_all_kept_versions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_most_versions_change_their_state_in_one_commit_and_are_all_deleted() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");

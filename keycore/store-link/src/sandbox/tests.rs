@@ -48,11 +48,12 @@ const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
     ("listen", Outcome::Fails, |_, _| TcpListener::bind("127.0.0.1:0").map(drop)),
 ];
 
-/// Not a test by itself: confines this process and makes the attempt named in the environment.
+/// Confines this process and makes the attempt named in the environment.
 #[test]
+#[ignore = "helper"]
 fn attempt() {
     let [Ok(number), Ok(sockets), Ok(ports)] = [ATTEMPT, SOCKETS, PORTS].map(std::env::var) else {
-        return;
+        panic!("another test starts this one")
     };
     let ports: Vec<u16> = ports.split(' ').map(|port| port.parse().unwrap()).collect();
     let text =
@@ -75,7 +76,7 @@ fn what_is_needed_works_and_nothing_else() {
     let [etcd, other] = servers.each_ref().map(|server| server.local_addr().unwrap().port());
     for (number, (what, expected, _)) in ATTEMPTS.iter().enumerate() {
         let output = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "sandbox::tests::attempt", "--nocapture"])
+            .args(["--ignored", "--exact", "sandbox::tests::attempt", "--nocapture"])
             .env(ATTEMPT, number.to_string())
             .env(SOCKETS, directory.path())
             .env(PORTS, format!("{etcd} {other}"))

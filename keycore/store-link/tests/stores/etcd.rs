@@ -29,9 +29,8 @@ struct Members {
 }
 
 impl Members {
-    /// `None`, with a message, if etcd is not installed.
-    fn start<const COUNT: usize>(flags: &[&str]) -> Option<Self> {
-        let program = tool::find("etcd")?;
+    fn start<const COUNT: usize>(flags: &[&str]) -> Self {
+        let program = tool::require("etcd");
         // In memory where there is room: thousands of commits need not wait for a disk.
         let has_room =
             rustix::fs::statvfs("/dev/shm").is_ok_and(|it| it.f_bavail * it.f_frsize > 1 << 30);
@@ -45,7 +44,7 @@ impl Members {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let mut members = Self { program, directory, flags, addresses, running: Vec::new() };
         members.running = (0..COUNT).map(|index| members.run(index)).collect();
-        Some(members)
+        members
     }
 
     /// Starts a member, which may have run before.
@@ -80,8 +79,9 @@ fn endpoint(address: SocketAddr) -> Endpoint {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcd_does_what_a_shared_store_does() {
-    let Some(members) = Members::start::<1>(&FLAGS) else { return };
+    let members = Members::start::<1>(&FLAGS);
     members.open("any").look().await.unwrap();
     members.open("any").0.check_limits().await.unwrap();
     check(|cluster| members.open(cluster)).await;
@@ -89,8 +89,9 @@ async fn etcd_does_what_a_shared_store_does() {
 
 /// A change whose answer is lost may be made, and then the next call says so.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn an_answer_of_etcd_is_lost() {
-    let Some(members) = Members::start::<1>(&FLAGS) else { return };
+    let members = Members::start::<1>(&FLAGS);
     let direct = members.open("web");
     direct.look().await.unwrap();
     let head = publish(&direct, &[]).await;
@@ -116,8 +117,9 @@ async fn an_answer_of_etcd_is_lost() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcd_is_killed_and_comes_back() {
-    let Some(mut members) = Members::start::<1>(&FLAGS) else { return };
+    let mut members = Members::start::<1>(&FLAGS);
     let store = members.open("web");
     store.look().await.unwrap();
     let head = publish(&store, &[]).await;
@@ -135,8 +137,9 @@ async fn etcd_is_killed_and_comes_back() {
 
 /// A frozen member accepts connections and never answers.
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_member_freezes() {
-    let Some(members) = Members::start::<3>(&FLAGS) else { return };
+    let members = Members::start::<3>(&FLAGS);
     let store = members.open("web");
     store.look().await.unwrap();
     let mut head = publish(&store, &[]).await;
@@ -156,9 +159,10 @@ async fn a_member_freezes() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn the_flags_that_etcd_lacks_are_named() {
     for (given, missing) in [(&FLAGS[..0], FLAGS.join(" ")), (&FLAGS[..1], FLAGS[1].to_owned())] {
-        let Some(members) = Members::start::<1>(given) else { return };
+        let members = Members::start::<1>(given);
         let store = members.open("web");
         store.look().await.unwrap();
         assert_eq!(store.0.check_limits().await, Err(LimitsError::TooLow(missing.clone())));
@@ -174,9 +178,10 @@ async fn the_flags_that_etcd_lacks_are_named() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn a_full_etcd_goes_on_answering() {
     let quota = "--quota-backend-bytes=20000000";
-    let Some(members) = Members::start::<1>(&[FLAGS[0], FLAGS[1], quota]) else { return };
+    let members = Members::start::<1>(&[FLAGS[0], FLAGS[1], quota]);
     let store = members.open("web");
     store.look().await.unwrap();
     let mut head = publish(&store, &[record(1, Revision(1))]).await;
@@ -221,12 +226,13 @@ fn certificates(openssl: &Path, directory: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcd_wants_a_client_certificate() {
-    let Some(openssl) = tool::find("openssl") else { return };
+    let openssl = tool::require("openssl");
     let files = tempfile::tempdir().unwrap();
     certificates(&openssl, files.path());
     let path = |name: &str| files.path().join(name);
-    let Some(etcd) = tool::find("etcd") else { return };
+    let etcd = tool::require("etcd");
     let [client, peer] = address::free().map(|address| address.to_string());
     let (client, peer) = (format!("https://{client}"), format!("http://{peer}"));
     let mut command = Command::new(etcd);

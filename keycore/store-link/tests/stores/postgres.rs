@@ -36,16 +36,18 @@ async fn add(store: &impl SharedStore, base: Head) -> Commit {
 }
 
 #[tokio::test]
+#[ignore = "needs postgresql"]
 async fn postgres_does_what_a_shared_store_does() {
-    let Some(mut server) = PostgresServer::primary() else { return };
+    let mut server = PostgresServer::primary();
     // Thousands of commits need not wait for a disk.
     server.restart_with("fsync = off");
     check(|cluster| open_as(cluster, &[server.socket()], account())).await;
 }
 
 #[tokio::test]
+#[ignore = "needs postgresql"]
 async fn an_answer_of_postgres_is_lost() {
-    let Some(server) = PostgresServer::primary() else { return };
+    let server = PostgresServer::primary();
     let relay = Relay::to(server.address()).await;
     let store = open(&[relay.address.to_string()]);
     let head = publish(&store, &[]).await;
@@ -63,8 +65,9 @@ async fn an_answer_of_postgres_is_lost() {
 }
 
 #[tokio::test]
+#[ignore = "needs postgresql"]
 async fn postgres_crashes_and_comes_back_with_fewer_rights() {
-    let Some(mut server) = PostgresServer::primary() else { return };
+    let mut server = PostgresServer::primary();
     let store = open(&[server.socket()]);
     let head = add(&store, publish(&store, &[]).await).await.head;
     server.stop();
@@ -82,9 +85,10 @@ async fn postgres_crashes_and_comes_back_with_fewer_rights() {
 }
 
 #[tokio::test]
+#[ignore = "needs postgresql"]
 async fn postgres_wants_tls_a_certificate_and_a_password() {
-    let Some(openssl) = tool::find("openssl") else { return };
-    let Some(mut server) = PostgresServer::primary() else { return };
+    let openssl = tool::require("openssl");
+    let mut server = PostgresServer::primary();
     let [files, strangers] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let path = |name: &str| files.path().join(name);
     OpensslAuthority::create(&openssl, strangers.path());
@@ -131,8 +135,9 @@ async fn postgres_wants_tls_a_certificate_and_a_password() {
 }
 
 #[tokio::test]
+#[ignore = "needs postgresql"]
 async fn a_standby_in_step_is_promoted_and_the_old_primary_proves_nothing() {
-    let Some(mut primary) = PostgresServer::primary() else { return };
+    let mut primary = PostgresServer::primary();
     let standby = primary.synchronous_standby();
     fails_with(&open(&[standby.socket()]), "it is a standby").await;
     let store = open(&[primary.socket(), standby.socket()]);
@@ -154,8 +159,9 @@ async fn a_standby_in_step_is_promoted_and_the_old_primary_proves_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "needs postgresql"]
 async fn a_standby_that_is_behind_is_promoted_and_takes_the_lost_commits() {
-    let Some(mut primary) = PostgresServer::primary() else { return };
+    let mut primary = PostgresServer::primary();
     let mut standby = primary.standby();
     let store = open(&[primary.socket(), standby.socket()]);
     let kept = publish(&store, &[]).await;
@@ -182,8 +188,9 @@ async fn a_standby_that_is_behind_is_promoted_and_takes_the_lost_commits() {
 }
 
 #[tokio::test]
+#[ignore = "needs postgresql"]
 async fn a_commit_that_the_standby_lacks_is_never_called_made() {
-    let Some(mut primary) = PostgresServer::primary() else { return };
+    let mut primary = PostgresServer::primary();
     primary.sql("ALTER ROLE hsm SET client_min_messages = error");
     let mut standby = primary.synchronous_standby();
     let store = open(&[primary.socket()]);

@@ -31,9 +31,8 @@ struct Etcd {
 }
 
 impl Etcd {
-    /// `None`, with a message, if etcd is not installed.
-    fn start(flags: &[&str]) -> Option<Self> {
-        let etcd = tool::find("etcd")?;
+    fn start(flags: &[&str]) -> Self {
+        let etcd = tool::require("etcd");
         let directory = tempfile::tempdir().unwrap();
         let [client, peer] = address::free();
         let [endpoint, peer] = [client, peer].map(|address| format!("http://{address}"));
@@ -54,7 +53,7 @@ impl Etcd {
             stream.read_to_string(&mut answer).ok()?;
             answer.contains("\"true\"").then_some(())
         });
-        Some(Self { _program: program, _directory: directory, table: etcd_table(&endpoint) })
+        Self { _program: program, _directory: directory, table: etcd_table(&endpoint) }
     }
 }
 
@@ -203,15 +202,17 @@ fn commit(base: Head) -> Commit {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn commits_reach_the_other_machine_through_etcd() {
-    let Some(etcd) = Etcd::start(&FLAGS) else { return };
+    let etcd = Etcd::start(&FLAGS);
     commits_reach(&Machine::start(&etcd.table), &Machine::start(&etcd.table));
 }
 
 /// The sandbox lets one through by the Unix socket, and the other by TCP.
 #[test]
+#[ignore = "needs postgresql"]
 fn commits_reach_the_other_machine_through_postgres() {
-    let Some(server) = PostgresServer::primary() else { return };
+    let server = PostgresServer::primary();
     let hosts = [server.socket(), server.address().to_string()];
     let [one, other] = hosts.map(|host| Machine::start(&postgres_table(&[host])));
     commits_reach(&one, &other);
@@ -241,8 +242,9 @@ fn commits_reach(one: &Machine, other: &Machine) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn the_program_ends_as_it_is_asked_and_goes_on_when_it_is_started_anew() {
-    let Some(etcd) = Etcd::start(&FLAGS) else { return };
+    let etcd = Etcd::start(&FLAGS);
     let mut machine = Machine::start(&etcd.table);
     let mut engine = machine.engine(None, None);
     while !matches!(engine.receive(), FromLink::News { head: None, .. }) {}
@@ -258,21 +260,23 @@ fn the_program_ends_as_it_is_asked_and_goes_on_when_it_is_started_anew() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn check_says_what_has_to_be_corrected() {
     check("[etcd]\nendpoint = []", 64, "line 3: unknown key `endpoint`");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = format!("http://{}", silent.local_addr().unwrap());
     check(&etcd_table(&silent), 70, "etcd does not answer");
-    let Some(etcd) = Etcd::start(&FLAGS[..1]) else { return };
+    let etcd = Etcd::start(&FLAGS[..1]);
     check(&etcd.table, 70, FLAGS[1]);
-    let Some(etcd) = Etcd::start(&FLAGS) else { return };
+    let etcd = Etcd::start(&FLAGS);
     let said = check(&etcd.table, 0, "no cluster");
     assert!(said.ends_with("link.toml: ok\n") && said.contains("engines is not there"), "{said}");
 }
 
 #[test]
+#[ignore = "needs postgresql"]
 fn check_says_when_postgres_can_lose_commits() {
-    let Some(mut primary) = PostgresServer::primary() else { return };
+    let mut primary = PostgresServer::primary();
     check(&postgres_table(&[primary.address().to_string()]), 0, "warning: without TLS");
     let alone = postgres_table(&[primary.socket()]);
     check(&alone, 0, "because it has no synchronous standby");
@@ -292,8 +296,9 @@ fn check_says_when_postgres_can_lose_commits() {
 }
 
 #[test]
+#[ignore = "needs postgresql"]
 fn check_says_which_rights_the_user_of_postgres_lacks() {
-    let Some(server) = PostgresServer::primary() else { return };
+    let server = PostgresServer::primary();
     server.sql("CREATE ROLE link LOGIN; REVOKE CREATE ON SCHEMA public FROM public");
     let table = postgres_table(&[server.socket()]) + "\nuser = 'link'";
     check(&table, 70, "may not make the tables");

@@ -1,8 +1,8 @@
 //! Checks that this crate writes and reads the frames in `docs/wire-samples.md`, and that
 //! `docs/wire-protocol.md` describes every operation and refusal.
 //!
-//! When the protocol grows, add a sample here. `UPDATE_EXPECT=1 cargo test -p keycore-wire --test
-//! golden` writes it into the document.
+//! When the protocol grows, add a sample here. `UPDATE_EXPECT=1 cargo xtask test golden` writes
+//! it into the document.
 
 use std::fmt::Write as _;
 

@@ -96,15 +96,17 @@ fn who_listens_at_a_socket_is_an_engine_or_left_alone() {
 /// Environment variable with the socket, for the test below if it runs in another pid namespace.
 const SOCKET_OUTSIDE: &str = "HSM_TEST_SOCKET_OF_ANOTHER_CONTAINER";
 
-/// Not a test by itself: looks for the engine from inside another container.
+/// Looks for the engine from inside another container.
 #[test]
+#[ignore = "helper"]
 fn look_from_another_container() {
-    let Some(socket) = std::env::var_os(SOCKET_OUTSIDE) else { return };
+    let socket = std::env::var_os(SOCKET_OUTSIDE).expect("another test starts this one");
     let refused = Replica::listening_at(Path::new(&socket), 0).process();
     assert!(matches!(refused, Err(ReplicaError::Elsewhere { .. })), "{refused:?}");
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn an_engine_in_another_container_is_named_as_such() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("engine-0.sock");
@@ -118,11 +120,10 @@ fn an_engine_in_another_container_is_named_as_such() {
     let allowed = ways
         .into_iter()
         .find(|more| run(more, Path::new("true"), &[]).is_ok_and(|output| output.status.success()));
-    let Some(more) = allowed else {
-        return println!("SKIPPED: this machine lets nobody make a pid namespace");
-    };
+    let more = allowed.expect("permission to create a PID namespace");
     let test = "drill::replica::tests::look_from_another_container";
-    let output = run(more, &std::env::current_exe().unwrap(), &["--exact", test]).unwrap();
+    let output =
+        run(more, &std::env::current_exe().unwrap(), &["--ignored", "--exact", test]).unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && said.contains("1 passed"), "{said}");
 }

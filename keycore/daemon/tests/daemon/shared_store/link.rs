@@ -1,7 +1,7 @@
 //! The other end of an engine's link socket.
 
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpListener};
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
@@ -59,9 +59,4 @@ impl Connection {
         while self.try_next().is_some() {}
         matches!(self.0.read(&mut [0]), Ok(0) | Err(_))
     }
-}
-
-/// A port that the kernel has just had free.
-pub(super) fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }

@@ -40,8 +40,9 @@ impl Told {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_power_cut_at_any_write_or_sync_leaves_the_secret_or_shares_that_were_told() {
-    let Some(events) = recording::record("crash::custodians::recorded") else { return };
+    let events = recording::record("crash::custodians::recorded");
     let (mut disk, mut told, mut by_shares, mut by_secret) =
         (Disk::default(), Told::default(), 0, 0);
     for (at, event) in events.iter().enumerate() {
@@ -112,8 +113,9 @@ fn check_key(replica: &Replica) {
 
 /// The process that is recorded. Without its environment variable there is nothing to do.
 #[test]
+#[ignore = "helper"]
 fn recorded() {
-    let Some(directory) = std::env::var_os(DIRECTORY) else { return };
+    let directory = std::env::var_os(DIRECTORY).expect("another test starts this one");
     let directory = Path::new(&directory);
     let mut told = File::create(directory.join(ACKNOWLEDGEMENTS)).unwrap();
     let mut tell = |line: &str| assert_eq!(told.write(line.as_bytes()).unwrap(), line.len());

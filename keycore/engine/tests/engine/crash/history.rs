@@ -170,8 +170,9 @@ fn later_password(user: &str, number: usize) -> String {
 /// The process that is recorded. It runs the history in the directory that an environment variable
 /// names, and acknowledges each step. Without that variable there is nothing to do.
 #[test]
+#[ignore = "helper"]
 fn recorded() {
-    let Some(directory) = std::env::var_os(DIRECTORY) else { return };
+    let directory = std::env::var_os(DIRECTORY).expect("another test starts this one");
     let directory = Path::new(&directory);
     let mut told = File::create(directory.join(ACKNOWLEDGEMENTS)).unwrap();
     let mut replicas = Some([0, 1].map(|number| World::on_disk(directory, number)));

@@ -73,38 +73,24 @@ pub(super) fn fast_directory() -> TempDir {
     }
 }
 
-/// Runs `test` of this program with [`DIRECTORY`] set, and returns what it did there. If strace is
-/// missing or may not trace, prints a message and returns `None`, or fails if
-/// `HSM_TEST_REQUIRE_TOOLS` is set.
-pub(super) fn record(test: &str) -> Option<Vec<Event>> {
+/// Runs `test` of this program with [`DIRECTORY`] set, and returns what it did there.
+pub(super) fn record(test: &str) -> Vec<Event> {
     let scratch = tempfile::tempdir().unwrap();
     let (directory, trace) = (scratch.path().join("disk"), scratch.path().join("trace"));
     std::fs::create_dir(&directory).unwrap();
-    let run = Command::new("strace")
+    let output = Command::new("strace")
         .args(["-f", "-qq", "-y", "-xx", "-s", "16777216", "-e", "signal=none", "-o"])
         .arg(&trace)
         .args(["-e", &format!("trace={CALLS},{FATAL}")])
         .arg(std::env::current_exe().unwrap())
-        .args([test, "--exact", "--nocapture"])
+        .args([test, "--ignored", "--exact", "--nocapture"])
         .env(DIRECTORY, &directory)
         .stdin(Stdio::null())
-        .output();
-    let failure = match run {
-        Ok(output) if output.status.success() => {
-            let trace = std::fs::read_to_string(&trace).unwrap();
-            return Some(trace.lines().filter_map(|line| event(line, &directory)).collect());
-        }
-        Ok(output) => {
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            // If the test panicked, the history failed and not strace.
-            assert!(!said.contains("panicked"), "the history failed: {said}");
-            said
-        }
-        Err(error) => error.to_string(),
-    };
-    assert!(std::env::var_os("HSM_TEST_REQUIRE_TOOLS").is_none(), "strace is needed: {failure}");
-    println!("SKIPPED: strace is not installed or may not trace: {failure}");
-    None
+        .output()
+        .expect("strace is installed");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let trace = std::fs::read_to_string(&trace).unwrap();
+    trace.lines().filter_map(|line| event(line, &directory)).collect()
 }
 
 /// Returns what a line of the trace did to a file of the directory, or `None` if it did nothing.

@@ -186,6 +186,7 @@ fn check(seed: u64, bug: Option<Bug>) -> Result<Vec<Event<Saw>>, String> {
 }
 
 #[test]
+#[ignore = "slow"]
 #[expect(clippy::disallowed_methods, reason = "the test reads the environment, not the engine")]
 fn what_clients_see_fits_one_order() {
     let histories = std::env::var("HSM_HISTORIES").map_or(500, |text| text.parse().unwrap());

@@ -20,9 +20,10 @@ use crate::simulation::{Cut, Simulation};
 use crate::{SharedCopy, Standing};
 
 #[test]
+#[ignore = "needs strace"]
 fn a_power_cut_at_any_write_or_sync_leaves_the_copy_whole() {
     let recorded = "sqlite::tests::power_cut::recorded";
-    let Some(events) = recording::record(recorded) else { return };
+    let events = recording::record(recorded);
     let (writes, syncs) = recording::census(&events);
     let (mut disk, mut seen) = (Disk::default(), HashSet::new());
     let (mut told, mut standings) = (Revision(0), HashSet::new());
@@ -85,8 +86,9 @@ fn check(path: &Path, told: Revision) -> &'static str {
 /// The process that is recorded: everything that happens to a copy. Without the variable that names
 /// its directory there is nothing to do.
 #[test]
+#[ignore = "helper"]
 fn recorded() {
-    let Some(directory) = std::env::var_os(DIRECTORY) else { return };
+    let directory = std::env::var_os(DIRECTORY).expect("another test starts this one");
     let path = Path::new(&directory).join("store.db");
     let mut told = File::create(Path::new(&directory).join(ACKNOWLEDGEMENTS)).unwrap();
     let elsewhere = StoreFile::in_memory();

@@ -69,11 +69,10 @@ fn processes_that_commit_at_once_lose_nothing() {
 }
 
 #[test]
-#[ignore = "run by processes_that_commit_at_once_lose_nothing"]
+#[ignore = "helper"]
 fn child_of_the_test_above() {
-    if let Some(path) = std::env::var_os("KEYCORE_STORE_TEST") {
-        add(&mut SqliteStore::open(Path::new(&path)).unwrap(), 20);
-    }
+    let path = std::env::var_os("KEYCORE_STORE_TEST").expect("another test starts this one");
+    add(&mut SqliteStore::open(Path::new(&path)).unwrap(), 20);
 }
 
 #[test]

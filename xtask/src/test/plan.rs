@@ -1,0 +1,201 @@
+//! Decides which tests run, which are skipped and which are left out, and reports that.
+
+use super::catalog::TestCase;
+use super::conditions::Tier;
+use super::requirement::Requirement;
+
+/// The tests that the command line asks for.
+pub(super) struct Selection<'a> {
+    /// Parts of full names. Empty selects every name.
+    pub(super) names: &'a [String],
+    pub(super) first_tier: bool,
+    pub(super) second_tier: bool,
+    pub(super) manual: bool,
+}
+
+impl Selection<'_> {
+    /// The requirements that are known before the tests are built. Those of named tests are not.
+    pub(super) fn known_needs(&self) -> Vec<&'static Requirement> {
+        match (self.names, self.second_tier) {
+            ([], true) => Requirement::all().collect(),
+            ([], false) => Requirement::common().collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Documentation tests are in the first tier, and their names begin with the source file.
+    pub(super) fn has_doc_tests(&self) -> bool {
+        self.first_tier
+            && (self.names.is_empty() || self.names.iter().any(|name| name.contains(".rs")))
+    }
+
+    fn matches(&self, test: &TestCase) -> bool {
+        let full_name = test.full_name();
+        self.names.is_empty() || self.names.iter().any(|name| full_name.contains(name))
+    }
+
+    fn includes(&self, tier: Tier) -> bool {
+        match tier {
+            Tier::First => self.first_tier,
+            Tier::Second => self.second_tier,
+            Tier::Manual => self.manual,
+            Tier::Helper => false,
+        }
+    }
+}
+
+/// The outcome of a selection.
+#[derive(Default)]
+pub(super) struct Plan<'a> {
+    tests: Vec<&'a TestCase>,
+    /// Selected tests that can't run here.
+    skipped: Vec<&'a TestCase>,
+    unmet: Vec<&'static Requirement>,
+    /// Tests whose names match, but whose tier is not selected.
+    left_out: Vec<&'a TestCase>,
+}
+
+impl<'a> Plan<'a> {
+    pub(super) fn new(tests: &'a [TestCase], selection: &Selection<'_>) -> Self {
+        let (tests, left_out) = tests
+            .iter()
+            .filter(|test| selection.matches(test))
+            .partition(|test| selection.includes(test.conditions.tier));
+        Self { tests, left_out, ..Self::default() }
+    }
+
+    /// The tests to run.
+    pub(super) fn tests(&self) -> &[&'a TestCase] {
+        &self.tests
+    }
+
+    /// The requirements of the tests to run, each once.
+    pub(super) fn needs(&self) -> Vec<&'static Requirement> {
+        Requirement::all()
+            .filter(|need| self.tests.iter().any(|test| test.conditions.needs.contains(need)))
+            .collect()
+    }
+
+    /// Skips the tests that have one of these requirements.
+    pub(super) fn skip(&mut self, unmet: &[&'static Requirement]) {
+        let can_not_run =
+            |test: &mut &TestCase| test.conditions.needs.iter().any(|need| unmet.contains(need));
+        self.skipped.extend(self.tests.extract_if(.., can_not_run));
+        self.unmet.extend(unmet);
+    }
+
+    /// One line for each test to run.
+    pub(super) fn listing(&self) -> String {
+        let line = |test: &&TestCase| match &*test.conditions.needs {
+            [] => format!("{}\n", test.full_name()),
+            needs => format!("{} (needs {})\n", test.full_name(), names(needs.iter())),
+        };
+        self.tests.iter().map(line).collect()
+    }
+
+    /// One line for each skipped test, then one with advice for each unmet requirement.
+    pub(super) fn skipped(&self) -> String {
+        let tests = self.skipped.iter().map(|test| {
+            let unmet = test.conditions.needs.iter().filter(|need| self.unmet.contains(need));
+            format!("        SKIP {} (needs {})\n", test.full_name(), names(unmet))
+        });
+        let advice =
+            self.unmet.iter().map(|need| format!("xtask: {}: {}\n", need.name, need.advice()));
+        tests.chain(advice).collect()
+    }
+
+    /// The counts of a run without failures.
+    pub(super) fn summary(&self) -> String {
+        format!("{} passed, 0 failed, {} skipped", self.tests.len(), self.skipped.len())
+    }
+
+    /// Says how many tests were not selected, and how to run them.
+    pub(super) fn left_out(&self) -> String {
+        let mut text = String::new();
+        for (tier, what, command) in [
+            (Tier::Manual, "manual tests", "cargo xtask test --manual NAME"),
+            (Tier::First, "tests of the first tier", "cargo xtask test"),
+            (Tier::Second, "tests of the second tier", "cargo xtask test --all"),
+        ] {
+            let count = self.left_out.iter().filter(|test| test.conditions.tier == tier).count();
+            if count > 0 {
+                text += &format!("xtask: left out {count} {what}; to run them: {command}\n");
+            }
+        }
+        text
+    }
+}
+
+fn names<'a>(needs: impl Iterator<Item = &'a &'static Requirement>) -> String {
+    needs.map(|need| need.name).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::conditions::Conditions;
+    use super::*;
+
+    const FIRST: Selection<'static> =
+        Selection { names: &[], first_tier: true, second_tier: false, manual: false };
+    const REMAINING: Selection<'static> =
+        Selection { first_tier: false, second_tier: true, ..FIRST };
+    const ALL: Selection<'static> = Selection { second_tier: true, ..FIRST };
+
+    fn catalog() -> [TestCase; 6] {
+        [
+            ("plain", None),
+            ("long", Some("slow")),
+            ("upstream", Some("needs nginx")),
+            ("hosts", Some("needs root, etcd")),
+            ("measure", Some("manual: takes minutes")),
+            ("child", Some("helper")),
+        ]
+        .map(|(name, reason)| TestCase {
+            binary: "package::binary".to_owned(),
+            name: name.to_owned(),
+            conditions: reason.map(|it| Conditions::parse(it).unwrap()).unwrap_or_default(),
+        })
+    }
+
+    fn selected<'a>(plan: &Plan<'a>) -> Vec<&'a str> {
+        plan.tests().iter().map(|test| &*test.name).collect()
+    }
+
+    #[test]
+    fn the_two_tiers_add_up_to_all_and_share_no_test() {
+        let tests = catalog();
+        let [first, remaining, all] = [FIRST, REMAINING, ALL].map(|it| Plan::new(&tests, &it));
+        assert_eq!(selected(&first), ["plain"]);
+        assert_eq!(selected(&remaining), ["long", "upstream", "hosts"]);
+        assert_eq!(selected(&all), [selected(&first), selected(&remaining)].concat());
+        assert!(first.left_out().ends_with(
+            "left out 3 tests of the second tier; to run them: cargo xtask test --all\n"
+        ));
+        assert!(FIRST.has_doc_tests() && !REMAINING.has_doc_tests());
+    }
+
+    #[test]
+    fn a_name_selects_from_either_tier_and_needs_only_the_tools_of_its_tests() {
+        let tests = catalog();
+        let names = ["binary::pl", "upstream", "measure", "child"].map(str::to_owned);
+        let selection = Selection { names: &names, ..ALL };
+        let plan = Plan::new(&tests, &selection);
+        assert_eq!(selected(&plan), ["plain", "upstream"]);
+        assert_eq!(plan.needs(), [Requirement::named("nginx").unwrap()]);
+        assert!(selection.known_needs().is_empty());
+        let with_manual = Plan::new(&tests, &Selection { manual: true, ..selection });
+        assert_eq!(selected(&with_manual), ["plain", "upstream", "measure"]);
+    }
+
+    #[test]
+    fn a_test_with_an_unmet_requirement_is_skipped_and_not_counted_as_passed() {
+        let tests = catalog();
+        let mut plan = Plan::new(&tests, &ALL);
+        plan.skip(&[Requirement::named("etcd").unwrap()]);
+        assert_eq!(selected(&plan), ["plain", "long", "upstream"]);
+        assert_eq!(plan.summary(), "3 passed, 0 failed, 1 skipped");
+        let report = plan.skipped();
+        assert!(report.contains("SKIP package::binary::hosts (needs etcd)\n"), "{report}");
+        assert!(report.contains("apt install etcd-server etcd-client"), "{report}");
+    }
+}

@@ -1,0 +1,289 @@
+//! The requirements that a test can declare: how each is checked and installed.
+
+use std::process::{Command, Stdio};
+
+use hsm_hosts::namespaces;
+
+use crate::cargo::Workspace;
+use crate::error::Error;
+use crate::process::find;
+use crate::tools::{self, pypi};
+
+/// Something that a test needs and a machine may lack.
+#[derive(Debug, PartialEq)]
+pub(super) struct Requirement {
+    /// The name in `#[ignore = "needs NAME"]`.
+    pub(super) name: &'static str,
+    kind: Kind,
+}
+
+#[derive(Debug, PartialEq)]
+enum Kind {
+    /// Packages of Debian and Ubuntu, and the programs or libraries that show they are installed.
+    Programs {
+        packages: &'static [&'static str],
+        programs: &'static [&'static str],
+    },
+    /// Packages with Python modules. One Python must be able to import all modules.
+    Modules {
+        packages: &'static [&'static str],
+        modules: &'static [&'static str],
+    },
+    /// The Python environment `target/pypi`.
+    Pypi,
+    /// The Python environment `target/pypi-kms`.
+    KmsClients,
+    Root,
+    /// Root that may create namespaces, unlike the root of most containers.
+    Privileged,
+    /// Mount, PID and network namespaces, if necessary inside a user namespace.
+    Namespaces,
+    UserNamespaces,
+    /// A process may trace any other process of its user.
+    Ptrace,
+}
+
+/// The requirements of the first tier.
+static COMMON: [Requirement; 2] =
+    [programs("curl", &["curl"], &["curl"]), programs("openssl", &["openssl"], &["openssl"])];
+
+static SECOND_TIER: &[Requirement] = &[
+    Requirement { name: "root", kind: Kind::Root },
+    Requirement { name: "privileged", kind: Kind::Privileged },
+    Requirement { name: "namespaces", kind: Kind::Namespaces },
+    Requirement { name: "user-namespaces", kind: Kind::UserNamespaces },
+    Requirement { name: "ptrace", kind: Kind::Ptrace },
+    Requirement { name: "pypi", kind: Kind::Pypi },
+    Requirement { name: "kms-clients", kind: Kind::KmsClients },
+    modules("python-grpc", &["python3-grpcio"], &["grpc"]),
+    modules(
+        "python-http",
+        &["python3-requests", "python3-httpx", "python3-h2"],
+        &["requests", "httpx", "h2"],
+    ),
+    programs("389-ds", &["389-ds-base", "ldap-utils"], &["ns-slapd", "ldapadd"]),
+    programs("age", &["age"], &["age", "age-keygen"]),
+    programs("apache2", &["apache2"], &["apache2"]),
+    programs("aws-cli", &["awscli"], &["/usr/bin/aws"]),
+    programs("chromium", &["chromium"], &["chromium"]),
+    programs("cryptsetup", &["cryptsetup-bin"], &["cryptsetup"]),
+    programs("etcd", &["etcd-server", "etcd-client"], &["etcd", "etcdctl"]),
+    programs("faketime", &["faketime"], &["faketime"]),
+    programs("git", &["git"], &["git"]),
+    programs("gnutls", &["gnutls-bin"], &["gnutls-cli", "p11tool", "certtool"]),
+    programs("h2load", &["nghttp2-client"], &["h2load"]),
+    programs("haproxy", &["haproxy"], &["haproxy"]),
+    programs("iproute2", &["iproute2"], &["ip", "ss"]),
+    programs("java", &["openjdk-17-jdk-headless"], &["keytool", "jarsigner"]),
+    programs(
+        "knot",
+        &["knot", "knot-dnsutils", "knot-dnssecutils"],
+        &["knotd", "kdig", "kzonecheck"],
+    ),
+    programs("nftables", &["nftables"], &["nft"]),
+    programs("nginx", &["nginx"], &["nginx"]),
+    programs("ngtcp2", &["ngtcp2-client"], &["gtlsclient"]),
+    programs("nss", &["libnss3-tools"], &["certutil", "modutil"]),
+    programs("opensc", &["opensc"], &["pkcs11-tool"]),
+    programs("pebble", &["pebble"], &["pebble", "pebble-challtestsrv"]),
+    programs("pkcs11-engine", &["libengine-pkcs11-openssl"], &["engines-3/pkcs11.so"]),
+    programs("pkcs11-provider", &["pkcs11-provider"], &["ossl-modules/pkcs11.so"]),
+    programs("postgresql", &["postgresql"], &["pg_createcluster"]),
+    programs("procps", &["procps"], &["ps", "pgrep"]),
+    programs("python3", &["python3"], &["python3"]),
+    programs(
+        "ruby-s3",
+        &["ruby", "ruby-aws-sdk-s3"],
+        &["/usr/bin/ruby", "/var/lib/dpkg/info/ruby-aws-sdk-s3.list"],
+    ),
+    programs("sqlite3", &["sqlite3"], &["sqlite3"]),
+    programs("ssh-keygen", &["openssh-client"], &["ssh-keygen"]),
+    programs("sshd", &["openssh-server"], &["sshd"]),
+    programs("strace", &["strace"], &["strace"]),
+    programs("systemd", &["systemd"], &["systemd-analyze", "systemd-cryptenroll"]),
+    programs("tomcat", &["tomcat10"], &["/usr/share/tomcat10/bin/catalina.sh"]),
+    programs("wrk", &["wrk"], &["wrk"]),
+];
+
+const fn programs(
+    name: &'static str,
+    packages: &'static [&'static str],
+    programs: &'static [&'static str],
+) -> Requirement {
+    Requirement { name, kind: Kind::Programs { packages, programs } }
+}
+
+const fn modules(
+    name: &'static str,
+    packages: &'static [&'static str],
+    modules: &'static [&'static str],
+) -> Requirement {
+    Requirement { name, kind: Kind::Modules { packages, modules } }
+}
+
+impl Requirement {
+    pub(super) fn all() -> impl Iterator<Item = &'static Self> {
+        Self::common().chain(SECOND_TIER)
+    }
+
+    pub(super) fn common() -> impl Iterator<Item = &'static Self> {
+        COMMON.iter()
+    }
+
+    pub(super) fn named(name: &str) -> Option<&'static Self> {
+        Self::all().find(|requirement| requirement.name == name)
+    }
+
+    pub(super) fn is_met(&self, workspace: &Workspace) -> bool {
+        match self.kind {
+            Kind::Programs { programs, .. } => programs.iter().all(|name| find(name).is_some()),
+            Kind::Modules { modules, .. } => {
+                let import = format!("import {}", modules.join(", "));
+                ["python3", tools::SYSTEM_PYTHON].iter().any(|it| succeeds(it, &["-c", &import]))
+            }
+            Kind::Pypi => pypi::is_installed(workspace.target()),
+            Kind::KmsClients => pypi::kms::is_installed(workspace.target()),
+            Kind::Root => is_root(),
+            Kind::Privileged => is_root() && namespaces::may_be_made(),
+            Kind::Namespaces if namespaces::may_be_made() => true,
+            Kind::Namespaces | Kind::UserNamespaces => {
+                let user = ["--user", "--map-root-user"];
+                let others = ["--net", "--pid", "--fork", "--mount-proc", "true"];
+                succeeds("unshare", &[&user[..], &others].concat())
+            }
+            Kind::Ptrace => std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope")
+                .map_or(true, |scope| scope.trim() == "0"),
+        }
+    }
+
+    /// Whether CI may skip the tests that need it. Containers often forbid namespaces, and Debian
+    /// 12 has no Python 3.12.
+    pub(super) fn is_optional_in_ci(&self) -> bool {
+        match self.kind {
+            Kind::Privileged | Kind::Namespaces | Kind::UserNamespaces => true,
+            Kind::Pypi => pypi::python().is_none(),
+            _ => false,
+        }
+    }
+
+    /// Says what is missing, or how to get it.
+    pub(super) fn advice(&self) -> String {
+        match self.kind {
+            Kind::Programs { packages, .. } | Kind::Modules { packages, .. } => {
+                format!("not installed (Debian: apt install {})", packages.join(" "))
+            }
+            Kind::Pypi => "needs Python 3.12 or later with venv, and access to PyPI".into(),
+            Kind::KmsClients => "needs Python 3.11 or later with venv, and access to PyPI".into(),
+            Kind::Privileged => "needs root, outside a container or in a privileged one".into(),
+            Kind::Root => "this user is not root".into(),
+            Kind::Namespaces | Kind::UserNamespaces => "this user may not create them".into(),
+            Kind::Ptrace => "kernel.yama.ptrace_scope is not 0".into(),
+        }
+    }
+
+    /// The names that a test with this requirement may pass to `hsm_e2e::tool`.
+    pub(super) fn provides(&self) -> Vec<&'static str> {
+        match self.kind {
+            Kind::Programs { programs, .. } => programs.to_vec(),
+            Kind::Modules { modules, .. } => modules.to_vec(),
+            Kind::KmsClients => vec!["pypi-kms"],
+            Kind::Privileged => vec!["root", self.name],
+            _ => vec![self.name],
+        }
+    }
+
+    fn packages(&self) -> &'static [&'static str] {
+        match self.kind {
+            Kind::Programs { packages, .. } | Kind::Modules { packages, .. } => packages,
+            _ => &[],
+        }
+    }
+}
+
+/// Installs what is missing, as far as this user may. Failures are printed: the tests that depend
+/// on them are skipped, and the others still run.
+pub(super) fn install(needs: &[&Requirement], workspace: &Workspace) {
+    let missing: Vec<_> = needs.iter().filter(|need| !need.is_met(workspace)).collect();
+    let report = |outcome: Result<(), Error>| {
+        if let Err(error) = outcome {
+            println!("xtask: {error}");
+        }
+    };
+    let packages: Vec<_> = missing.iter().flat_map(|need| need.packages()).copied().collect();
+    if !packages.is_empty() && tools::may_install() {
+        report(tools::install(&packages));
+    }
+    for need in missing {
+        match need.kind {
+            Kind::Pypi => report(pypi::provide(workspace.target())),
+            Kind::KmsClients => report(pypi::kms::programs(workspace.target()).map(drop)),
+            _ => {}
+        }
+    }
+}
+
+fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
+fn succeeds(program: &str, arguments: &[&str]) -> bool {
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.status().is_ok_and(|status| status.success())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::path::Path;
+
+    use super::*;
+
+    /// Programs that every system has, or that this workspace builds.
+    const ASSUMED: [&str; 13] = [
+        "sh", "cp", "tar", "id", "sleep", "true", "false", "timeout", "unshare", "nsenter",
+        "cargo", "cc", "install",
+    ];
+
+    #[test]
+    fn whatever_the_tests_look_for_is_known_here() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let mut looked_for = BTreeSet::new();
+        for member in ["e2e", "keycore", "proxy", "certs", "loadtest", "cng", "kms", "pkcs11"] {
+            add_programs(&root.join(member), &mut looked_for);
+        }
+        for expected in ["age", "openssl", "strace", "wrk"] {
+            assert!(
+                looked_for.contains(expected),
+                "the tests moved: {expected} is not found in {looked_for:?}"
+            );
+        }
+        for program in looked_for {
+            let known = Requirement::all().any(|need| need.provides().contains(&&*program))
+                || ASSUMED.contains(&&*program);
+            assert!(known, "{program} is in no requirement");
+        }
+    }
+
+    /// Adds the programs that sources run or look for by name. Those with a path are left out.
+    fn add_programs(directory: &Path, to: &mut BTreeSet<String>) {
+        for entry in std::fs::read_dir(directory).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                add_programs(&path, to);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                let text = std::fs::read_to_string(path).unwrap();
+                for call in ["tool::require(\"", "Command::new(\""] {
+                    let named = text.split(call).skip(1).filter_map(|rest| rest.split('"').next());
+                    to.extend(named.filter(|name| !name.contains('/')).map(str::to_owned));
+                }
+                let lists = text
+                    .split("tool::require_all([")
+                    .skip(1)
+                    .filter_map(|rest| rest.split(']').next());
+                let named = lists.flat_map(|list| list.split('"').skip(1).step_by(2));
+                to.extend(named.map(str::to_owned));
+            }
+        }
+    }
+}

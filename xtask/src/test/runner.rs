@@ -1,0 +1,91 @@
+//! Runs a list of tests with nextest, or with `cargo test` where nextest is not installed.
+
+use std::collections::BTreeMap;
+use std::process::{Command, Stdio};
+
+use super::catalog::TestCase;
+use crate::cargo::Workspace;
+use crate::error::Error;
+use crate::process::{output_of, run};
+
+pub(super) struct Runner<'a> {
+    workspace: &'a Workspace,
+    no_capture: bool,
+}
+
+impl<'a> Runner<'a> {
+    pub(super) const fn new(workspace: &'a Workspace, no_capture: bool) -> Self {
+        Self { workspace, no_capture }
+    }
+
+    /// Returns whether all tests passed.
+    pub(super) fn run(&self, tests: &[&TestCase]) -> Result<bool, Error> {
+        // `hsm_e2e::tool` reads this, and fails a test that uses what it has not declared.
+        let declared: BTreeMap<_, Vec<_>> = tests
+            .iter()
+            .map(|test| {
+                let needs = test.conditions.needs.iter();
+                (test.full_name(), needs.flat_map(|need| need.provides()).collect())
+            })
+            .collect();
+        let file = tempfile::NamedTempFile::new()?;
+        let json = serde_json::to_vec(&declared).map_err(std::io::Error::from)?;
+        std::fs::write(&file, json).map_err(Error::file(file.path()))?;
+
+        let mut command =
+            if self.has_nextest() { self.nextest(tests) } else { self.libtest(tests) };
+        command.env("HSM_E2E_BIN_DIR", self.workspace.debug());
+        command.env("HSM_E2E_DECLARED", file.path());
+        succeeds(command)
+    }
+
+    /// Returns whether a documentation test has one of these names.
+    pub(super) fn finds_doc_tests(&self, names: &[String]) -> Result<bool, Error> {
+        let mut command = self.workspace.cargo(&["test", "--workspace", "--doc", "--", "--list"]);
+        command.args(names);
+        Ok(output_of(command)?.lines().any(|line| line.ends_with(": test")))
+    }
+
+    /// Returns whether all documentation tests with one of these names passed.
+    pub(super) fn run_doc_tests(&self, names: &[String]) -> Result<bool, Error> {
+        let mut command = self.workspace.cargo(&["test", "--workspace", "--doc", "--no-fail-fast"]);
+        command.arg("--").args(names);
+        succeeds(command)
+    }
+
+    /// nextest gives each test a process of its own, and schedules them by `.config/nextest.toml`.
+    fn nextest(&self, tests: &[&TestCase]) -> Command {
+        let mut command = self.workspace.cargo(&["nextest", "run", "--workspace", "--tests"]);
+        command.arg("--run-ignored=all").args(self.no_capture.then_some("--no-capture"));
+        // One argument for each test, because Linux limits the length of an argument.
+        for test in tests {
+            command.arg(format!("-Ebinary_id(={}) & test(={})", test.binary, test.name));
+        }
+        command
+    }
+
+    fn libtest(&self, tests: &[&TestCase]) -> Command {
+        println!("xtask: cargo-nextest is not installed; with it, the tests finish sooner");
+        let mut command =
+            self.workspace.cargo(&["test", "--workspace", "--tests", "--no-fail-fast", "--"]);
+        if self.no_capture {
+            command.args(["--no-capture", "--test-threads=1"]);
+        }
+        command.args(["--include-ignored", "--exact"]).args(tests.iter().map(|test| &test.name));
+        command
+    }
+
+    fn has_nextest(&self) -> bool {
+        let mut command = self.workspace.cargo(&["nextest", "--version"]);
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        run(command, "nextest").is_ok()
+    }
+}
+
+fn succeeds(command: Command) -> Result<bool, Error> {
+    match run(command, "the tests") {
+        Ok(()) => Ok(true),
+        Err(Error::Failed { .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
