@@ -5,4 +5,5 @@
 mod clients;
 mod fixture;
 mod front;
+mod smoke;
 mod tables;
