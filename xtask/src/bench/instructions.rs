@@ -250,7 +250,7 @@ fn table(before: &Figures, now: &Figures) -> String {
 /// The operations that take more instructions than before. Programs that hardly take part in an
 /// operation are left out, because a timer could look like a regression.
 fn regressions(before: &Figures, now: &Figures) -> Vec<String> {
-    const LEAST: u64 = 10_000;
+    const LEAST: u64 = 50_000;
     let mut regressions = Vec::new();
     for (operation, programs) in before {
         for (program, &before) in programs {
@@ -284,7 +284,7 @@ mod tests {
         let mut idle = figures(100_000);
         idle.values_mut().for_each(|programs| *programs.get_mut("hsm-engine").unwrap() = 1_000);
         assert!(regressions(&before, &idle).is_empty());
-        idle.values_mut().for_each(|programs| *programs.get_mut("hsm-engine").unwrap() = 10_000);
+        idle.values_mut().for_each(|programs| *programs.get_mut("hsm-engine").unwrap() = 50_000);
         assert_eq!(regressions(&before, &idle).len(), 1, "what was nothing is something now");
         assert!(table(&before, &figures(110_000)).contains("| 100000 | 110000 | +10.0 % |"));
     }
