@@ -180,6 +180,11 @@ pub(crate) fn sysroot() -> Result<PathBuf, Error> {
     Ok(output_of(command)?.trim().into())
 }
 
+/// The directory of the standard library for the compiler's own target.
+pub(crate) fn standard_library() -> Result<PathBuf, Error> {
+    Ok(sysroot()?.join("lib/rustlib").join(host()?).join("lib"))
+}
+
 /// The compiler's own target.
 fn host() -> Result<String, Error> {
     let mut command = Command::new("rustc");

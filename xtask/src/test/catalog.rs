@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::conditions::{Conditions, Tier};
 use super::requirement::Requirement;
-use crate::cargo::Workspace;
+use crate::cargo::{Workspace, standard_library};
 use crate::error::Error;
 use crate::process::output_of;
 
@@ -22,10 +22,14 @@ const COMMON_TOOLS: [(&str, &str); 6] = [
 ];
 
 /// Prefixes of end-to-end tests that are in the second tier because they go beyond the main job.
-const BEYOND_THE_MAIN_JOB: [&str; 4] = [
+const BEYOND_THE_MAIN_JOB: [&str; 8] = [
+    "hsm-e2e::engines::trust_anchor::",
     "hsm-e2e::pkcs11::login::",
     "hsm-e2e::pkcs11::objects::",
     "hsm-e2e::proxy::certificate_health::",
+    "hsm-e2e::proxy::ocsp::",
+    "hsm-e2e::proxy::operator_drill::",
+    "hsm-e2e::proxy::upgrade::",
     "hsm-ksp::provider::",
 ];
 
@@ -81,19 +85,25 @@ impl Artifact {
         }
     }
 
-    fn tests(&self) -> Result<Vec<TestCase>, Error> {
+    /// `libraries` has the shared standard library, which the tests of a macro crate link.
+    fn tests(&self, libraries: &Path) -> Result<Vec<TestCase>, Error> {
         let binary = self.binary_id();
-        let ignored = list(&self.executable, &["--ignored"])?;
+        let harness = || {
+            let mut command = Command::new(&self.executable);
+            command.env("LD_LIBRARY_PATH", libraries);
+            command
+        };
+        let ignored = list(harness(), &["--ignored"])?;
         // A listing has no reasons. The harness prints them when it is asked to run the tests,
         // and does not run them.
         let mut report = String::new();
         if !ignored.is_empty() {
-            let mut command = Command::new(&self.executable);
+            let mut command = harness();
             command.args(["--format=pretty", "--color=never", "--exact"]).args(&ignored);
             report = output_of(command)?;
         }
         let mut tests = Vec::new();
-        for name in list(&self.executable, &[])? {
+        for name in list(harness(), &[])? {
             let full_name = format!("{binary}::{name}");
             let mut conditions = Conditions::default();
             if ignored.contains(&name) {
@@ -116,21 +126,21 @@ impl Artifact {
 pub(super) fn build(workspace: &Workspace) -> Result<Vec<TestCase>, Error> {
     let mut command = workspace.cargo(&["build", "--workspace", "--bins", "--lib", "--tests"]);
     command.arg("--message-format=json-render-diagnostics");
+    let libraries = standard_library()?;
     let mut tests = Vec::new();
     for line in output_of(command)?.lines() {
         // Other messages, and artifacts without an executable, don't have this form.
         if let Ok(artifact) = serde_json::from_str::<Artifact>(line)
             && artifact.profile.test
         {
-            tests.extend(artifact.tests()?);
+            tests.extend(artifact.tests(&libraries)?);
         }
     }
     tests.sort_by_cached_key(TestCase::full_name);
     Ok(tests)
 }
 
-fn list(executable: &Path, options: &[&str]) -> Result<Vec<String>, Error> {
-    let mut command = Command::new(executable);
+fn list(mut command: Command, options: &[&str]) -> Result<Vec<String>, Error> {
     command.args(["--list", "--format=terse"]).args(options);
     let listing = output_of(command)?;
     Ok(listing.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
