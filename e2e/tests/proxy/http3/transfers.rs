@@ -78,11 +78,16 @@ fn lost_repeated_and_reordered_datagrams_change_nothing() {
 }
 
 /// Aborts requests before, inside and after their heads.
+///
+/// The proxy's resident memory follows the largest number of requests that were open at once. With
+/// small batches, that peak is low and is reached during the warm-up, however the two processes are
+/// scheduled.
 async fn abort(connection: &quinn::Connection, count: usize) {
+    const BATCH: usize = 25;
     let head = raw::head(raw::GET, "localhost", &[]);
-    for batch in 0..count / 1000 {
+    for batch in 0..count / BATCH {
         let mut streams = Vec::new();
-        for at in 0..1000 {
+        for at in 0..BATCH {
             let (mut to, from) = connection.open_bi().await.unwrap();
             to.write_all(&head[..[0, 4, head.len()][(batch + at) % 3]]).await.unwrap();
             streams.push((to, from));
@@ -99,7 +104,9 @@ async fn abort(connection: &quinn::Connection, count: usize) {
 #[test]
 #[ignore = "slow"]
 fn a_hundred_thousand_aborted_requests_leave_nothing_behind() {
-    let mut site = Site::start("[limits]\nhttp2-resets = 1000000\nhttp2-streams = 2000\n");
+    // The proxy inherits this. One more huge page would be as much as its memory may grow.
+    rustix::thread::disable_transparent_huge_pages(true).unwrap();
+    let mut site = Site::start("[limits]\nhttp2-resets = 1000000\nhttp2-streams = 50\n");
     in_time(async {
         let client = Client::new(site.front.address, site.tls()).unwrap();
         let connection = client.connect("localhost").await.unwrap();
