@@ -6,8 +6,6 @@ WORKDIR /source
 COPY . .
 # For --version, since the context has no .git.
 ARG HSM_COMMIT
-# Link-time optimization, as in the packages.
-ENV CARGO_PROFILE_RELEASE_LTO=thin CARGO_PROFILE_RELEASE_CODEGEN_UNITS=4
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
     cargo build --release --locked -p hsm-proxy -p hsm-engine -p hsm-store-link -p hsm-cli -p hsm-loadtest \

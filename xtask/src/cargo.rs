@@ -10,12 +10,6 @@ use crate::process::{find, output_of, run};
 /// The package of the PKCS#11 library.
 pub(crate) const LIBRARY: &str = "hsm-pkcs11";
 
-/// Settings that shipped programs add to the release profile. They would slow `cargo install` down.
-/// Fat LTO with one unit saves at most 4 % more instructions and no measurable time, and takes half
-/// as long again to build.
-pub(crate) const SHIPPED_PROFILE: [(&str, &str); 2] =
-    [("CARGO_PROFILE_RELEASE_LTO", "thin"), ("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "4")];
-
 /// The workspace as cargo sees it, with `CARGO_TARGET_DIR` and configuration files.
 pub(crate) struct Workspace {
     root: PathBuf,
@@ -89,9 +83,7 @@ impl Workspace {
         let (library, programs): (Vec<_>, Vec<_>) =
             packages.iter().partition(|package| **package == LIBRARY);
         for packages in [programs, library].iter().filter(|packages| !packages.is_empty()) {
-            let mut command = self.cargo(&["build", "--release", "--locked"]);
-            command.envs(SHIPPED_PROFILE);
-            build(command, packages)?;
+            build(self.cargo(&["build", "--release", "--locked"]), packages)?;
         }
         Ok(())
     }
@@ -122,7 +114,6 @@ impl Workspace {
         }
         flags.push(flag);
         let mut command = self.cargo(&["build", "--release", "--locked", "--target", &host]);
-        command.envs(SHIPPED_PROFILE);
         command.arg("--target-dir").arg(directory).env("CARGO_ENCODED_RUSTFLAGS", flags);
         build(command, packages)?;
         Ok(directory.join(host).join("release"))

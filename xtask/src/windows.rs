@@ -6,7 +6,7 @@ use std::process::Command;
 
 use clap::Args;
 
-use crate::cargo::{SHIPPED_PROFILE, Workspace, sysroot};
+use crate::cargo::{Workspace, sysroot};
 use crate::error::Error;
 use crate::process::{find, output_of, run};
 use crate::tools;
@@ -95,7 +95,6 @@ impl Architecture {
         let mut command =
             workspace.cargo(&["build", "--release", "--locked", "--target", self.target]);
         command.arg("--target-dir").arg(directory);
-        command.envs(SHIPPED_PROFILE);
         command.env("CARGO_PROFILE_RELEASE_STRIP", "true");
         if !has_target(self.target)? {
             self.build_standard_library(&mut command, directory)?;

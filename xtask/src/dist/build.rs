@@ -8,7 +8,7 @@ use std::process::Command;
 use super::architecture::Architecture;
 use super::edition::Edition;
 use super::{files, package};
-use crate::cargo::{LIBRARY, SHIPPED_PROFILE, llvm_tool};
+use crate::cargo::{LIBRARY, llvm_tool};
 use crate::error::Error;
 use crate::process::{output_of, run};
 use crate::release::{self, copy_programs};
@@ -104,7 +104,6 @@ impl<'a> Builder<'a> {
         path.push(env::var_os("PATH").unwrap_or_default());
         let mut cargo = Command::new(self.tools.join("cargo-zigbuild"));
         cargo.current_dir(&self.edition.sources).args(["zigbuild", "--release", "--locked"]);
-        cargo.envs(SHIPPED_PROFILE);
         cargo.args(["--target", &format!("{target}.{GLIBC}"), "--target-dir"]).arg(&directory);
         cargo.args(crates.iter().flat_map(|name| ["--package", name]));
         cargo.env("PATH", path).env("CARGO_ENCODED_RUSTFLAGS", of_rust.join("\x1f"));
