@@ -172,7 +172,15 @@ fn program(pid: Pid) -> Option<String> {
         return Some(name.strip_suffix(" (deleted)").map_or(name.clone(), str::to_owned));
     }
     let comm = std::fs::read_to_string(proc.join("comm")).ok()?;
-    Some(comm.trim_end().to_owned())
+    Some(program_in_comm(comm.trim_end()).to_owned())
+}
+
+/// A replica adds its number to its `comm`, as in `hsm-engine-0`.
+fn program_in_comm(comm: &str) -> &str {
+    match comm.rsplit_once('-') {
+        Some((PROGRAM, number)) if number.parse::<u16>().is_ok() => PROGRAM,
+        _ => comm,
+    }
 }
 
 /// Why a replica can't be disturbed.

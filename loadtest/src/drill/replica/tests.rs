@@ -127,3 +127,13 @@ fn an_engine_in_another_container_is_named_as_such() {
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && said.contains("1 passed"), "{said}");
 }
+
+#[test]
+fn a_replica_is_recognized_by_the_name_that_every_user_can_read() {
+    for comm in ["hsm-engine", "hsm-engine-0", "hsm-engine-63"] {
+        assert_eq!(program_in_comm(comm), PROGRAM);
+    }
+    for comm in ["sleep", "worker-0", "hsm-engine-", "hsm-engine-x"] {
+        assert_eq!(program_in_comm(comm), comm);
+    }
+}
