@@ -3,8 +3,8 @@
 //!
 //! Editors, shells and other systems save the same text in many ways: with a byte order mark, in
 //! UTF-16, with CR LF, without the last newline. Each function takes the bytes of a file and
-//! returns the same as for a clean file, or an error that names what was found instead. None of
-//! them opens a file: the caller is responsible for limits, permissions and paths.
+//! returns the same as for a clean file, or an error that names what was found instead.
+//! [`read()`] and [`open`] get those bytes, with a size limit and without hanging on a FIFO.
 //! [`rename_to_new`] and [`raise_open_files`] are for the programs' own files. [`FileStamp`] tells
 //! when a file has to be read again.
 
@@ -15,6 +15,7 @@ mod new_name;
 mod open_files;
 mod password;
 mod pem;
+mod read;
 mod settings;
 mod stamp;
 mod text;
@@ -26,6 +27,9 @@ pub use new_name::rename_to_new;
 pub use open_files::raise_open_files;
 pub use password::{password, password_doubt};
 pub use pem::{Kind, PemBlock, PemError, pem_blocks, pem_of_kind};
+pub use read::{
+    MAX_CERTIFICATE_FILE, MAX_CONFIG_FILE, MAX_STATE_FILE, open, read, read_secret, read_to_string,
+};
 pub use settings::{
     InvalidDuration, UnknownLogLevel, correction, duration, duration_text, key_on_line, log_filter,
     nearest, typed_as, unknown_key, whole_number,
