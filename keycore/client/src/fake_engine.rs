@@ -307,6 +307,7 @@ fn answer(
         Request::Random(random) => {
             Ok(Reply::RandomBytes(RandomBytes { bytes: vec![4; usize::from(random.length)] }))
         }
+        Request::StoreHealth(_) => Ok(Reply::StoreStatus(keycore_wire::StoreStatus::default())),
         Request::ListMachines(_) => Ok(Reply::MachineList(MachineList {
             own: 0,
             revision: 1,

@@ -42,6 +42,7 @@ impl Traits {
                 | RefusalCode::ShuttingDown
                 | RefusalCode::Sealed
                 | RefusalCode::CutOff
+                | RefusalCode::ClockOff
                 | RefusalCode::ReadOnly
         );
         code.is_worth_retrying() && (self.repeatable || surely_not_done)

@@ -95,6 +95,17 @@ impl Pool {
         self.inner.dispatch.borrow_mut().machine_lists(Instant::now())
     }
 
+    /// Returns each engine's last report on its shared store, and asks for new ones where they are
+    /// due. Does not wait.
+    pub fn store_statuses(&self) -> Vec<(Endpoint, keycore_wire::StoreStatus)> {
+        self.inner.dispatch.borrow_mut().store_statuses(Instant::now())
+    }
+
+    /// How often engines have ended this pool's session, by a logout or at the end of its lifetime.
+    pub fn ended_sessions(&self) -> u64 {
+        self.inner.dispatch.borrow().engines().iter().map(|engine| engine.ended_sessions).sum()
+    }
+
     /// The name of an engine, by the number that [`Pool::call_attributed`] returns: its endpoint.
     pub fn engine_name(&self, number: usize) -> Option<Arc<str>> {
         self.inner.dispatch.borrow().engines().get(number).map(engine::Engine::name)

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use keycore_engine::UnsealSecret;
-use keycore_store::SqliteStore;
+use keycore_store::{SqliteStore, Store};
 use rustix::fs::Access;
 
 use crate::config::{Config, Unseal};
@@ -70,8 +70,10 @@ fn check_store(config: &Config, secret: Option<&UnsealSecret>) -> Result<(), Sta
     }
     let mut store = replica::open_own_store(config)?;
     if let Some(secret) = secret {
+        let is_copy = store.is_shared()?;
         keycore_engine::try_secret(&mut store, secret)
-            .map_err(|error| StartError::opening(error, secret.doubt()))?;
+            .map_err(|error| StartError::opening(error, secret.doubt()))
+            .map_err(|error| if is_copy { error.of_copy() } else { error })?;
     }
     Ok(())
 }

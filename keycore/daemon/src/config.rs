@@ -253,7 +253,8 @@ impl Config {
     /// Reads a configuration file in any encoding that editors use.
     pub(crate) fn load(path: &Path) -> Result<Self, StartError> {
         let unreadable = |source| StartError::ConfigUnreadable { path: path.to_owned(), source };
-        let bytes = std::fs::read(path).map_err(unreadable)?;
+        let bytes =
+            keycore_files::read(path, keycore_files::MAX_CONFIG_FILE).map_err(unreadable)?;
         let text = keycore_files::text(&bytes)
             .map_err(|error| unreadable(io::Error::new(io::ErrorKind::InvalidData, error)))?;
         Self::parse(&text).map_err(|source| StartError::Config { path: path.to_owned(), source })

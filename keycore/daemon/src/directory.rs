@@ -144,10 +144,15 @@ impl Drop for PidFile {
     }
 }
 
+/// Returns the process id in a pid file.
+pub(crate) fn read_pid(path: &Path) -> Option<u32> {
+    keycore_files::read_to_string(path, keycore_files::MAX_STATE_FILE).ok()?.trim().parse().ok()
+}
+
 /// Removes the pid file at `path` if it still names `pid`. After that, the number may belong to
 /// another process, which somebody's `kill` would hit.
 pub(crate) fn remove_pid_file(path: &Path, pid: u32) {
-    if fs::read_to_string(path).is_ok_and(|text| text.trim_end() == pid.to_string()) {
+    if read_pid(path) == Some(pid) {
         let _already_gone = fs::remove_file(path);
     }
 }
@@ -218,8 +223,7 @@ impl Lock {
 /// The process that holds the lock, as the pid file beside it says: " (process N)" for a message,
 /// or empty if there is no such file.
 fn holder(lock: &Path) -> String {
-    let pid = fs::read_to_string(lock.with_extension("pid")).ok();
-    let pid = pid.and_then(|text| text.trim_end().parse::<u32>().ok());
+    let pid = read_pid(&lock.with_extension("pid"));
     pid.map(|pid| format!(" (process {pid})")).unwrap_or_default()
 }
 

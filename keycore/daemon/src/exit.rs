@@ -11,6 +11,9 @@ use crate::config::ConfigError;
 /// `EX_USAGE` of sysexits.h: the command line or the configuration must be corrected.
 pub(crate) const CONFIG: u8 = 64;
 
+/// `EX_UNAVAILABLE` of sysexits.h: `store status` has found an outage.
+const UNAVAILABLE: u8 = 69;
+
 /// `EX_SOFTWARE` of sysexits.h: the configuration is valid, but something that it names can't be
 /// used.
 pub(crate) const SOFTWARE: u8 = 70;
@@ -109,6 +112,14 @@ pub(crate) enum StartError {
     Sandbox { means: &'static str, gap: crate::sandbox::Gap },
     #[error("{0}")]
     Unfulfilled(String),
+    #[error("this machine can't use the shared store")]
+    Unhealthy,
+    #[error(
+        "the unseal secret does not open this machine's copy of the cluster. If the secret was \
+         changed while this machine was off, the copy is older than the change: start \
+         hsm-store-link, then the engines. Otherwise use the cluster's secret, byte for byte"
+    )]
+    WrongUnsealForCopy,
     #[error("no replica could start; the log says why")]
     NoReplica,
     #[error("the engine would not start: {}", list(.0))]
@@ -124,6 +135,7 @@ impl StartError {
             | Self::NoSuchReplica { .. }
             | Self::NoCluster { .. }
             | Self::Alone { .. } => CONFIG,
+            Self::Unhealthy => UNAVAILABLE,
             _ => SOFTWARE,
         }
     }
@@ -135,6 +147,22 @@ impl StartError {
                 Self::WrongUnseal { source, doubt }
             }
             _ => Self::Engine(source),
+        }
+    }
+
+    /// Whether the unseal secret did not open the cluster.
+    pub(crate) fn is_wrong_secret(&self) -> bool {
+        matches!(
+            self,
+            Self::WrongUnseal { .. } | Self::Engine(OpenError::Unseal(UnsealError::WrongSecret))
+        )
+    }
+
+    /// For a copy of a shared store, which may be older than the secret.
+    pub(crate) fn of_copy(self) -> Self {
+        match self {
+            Self::Engine(_) if self.is_wrong_secret() => Self::WrongUnsealForCopy,
+            other => other,
         }
     }
 

@@ -42,6 +42,7 @@ mod replica;
 mod sandbox;
 mod shutdown;
 mod store_command;
+mod store_status;
 mod supervisor;
 mod timed_job;
 mod tls;

@@ -18,17 +18,20 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use keycore_link::{
-    Answer, ArchivedRecord, Commit, CommitId, FromEngine, Head, Revision, Seen, VERSION,
+    Answer, ArchivedRecord, Commit, CommitId, Condition, FromEngine, Head, Revision, Seen, VERSION,
     replica_number,
 };
 use keycore_store::{Carried, Link, SharedCopy, Sharing, Standing, StoreError};
 
 mod copier;
+mod diagnosis;
 mod listener;
 mod news;
 pub(crate) mod number;
 mod parted;
+mod peers;
 mod reader;
+pub(crate) mod startup;
 pub(crate) mod status;
 mod stream;
 pub(crate) mod wish;
@@ -36,6 +39,8 @@ pub(crate) mod wish;
 pub(crate) use copier::lock_path;
 pub(crate) use news::machine;
 
+use news::Finding;
+use peers::Peers;
 use stream::Writer;
 
 use crate::clock::Clock;
@@ -82,6 +87,8 @@ struct Shared {
     state: Mutex<State>,
     /// Notified whenever the state changes in a way that somebody may wait for.
     changed: Condvar,
+    /// Held by the thread that writes updates to the machine's copy.
+    writing: Mutex<()>,
 }
 
 /// What a replica tells the link about itself.
@@ -96,7 +103,10 @@ struct Introduction {
 }
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct State {
+    /// The engine is open, or has failed to open without the updates.
+    accepts_updates: bool,
     connection: Option<Arc<Writer>>,
     /// The shared store, in the link's words.
     store: String,
@@ -111,10 +121,26 @@ struct State {
     refresh: Option<(u64, Duration)>,
     /// The shared store's head as of the last news; `None` before the first.
     shared: Option<Option<Head>>,
+    condition: Condition,
+    /// How the copy compared with the shared store in the last update.
+    finding: Option<Finding>,
+    peers: Peers,
     /// Whether the copy had everything that the last news told of.
     complete: bool,
     contact: Option<Duration>,
+    /// The last contact of the previous process.
+    saved_contact: Option<Duration>,
     trouble: Option<String>,
+    /// The link keeps this machine out of the shared store.
+    is_excluded: bool,
+    /// Why commits of other machines can't be written to the copy.
+    update_error: Option<String>,
+    /// Why the last attempt to copy all records failed.
+    copy_error: Option<String>,
+    /// Why the shared store refused the last commit.
+    refusal: Option<String>,
+    /// The number of records in the shared store and in the copy, at the same head.
+    record_counts: Option<(u64, u64)>,
     /// Work for the copier.
     task: Option<Task>,
     machines: (Vec<Seen>, Duration),
@@ -137,8 +163,8 @@ struct State {
 /// Work that the copier does when it is found to be necessary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Task {
-    /// The copy is too old for the commits that the shared store keeps.
-    CopyAll,
+    /// The copy, which ends here, is too old for the commits that the shared store keeps.
+    CopyAll(Head),
     /// The shared store has lost commits that the copy has.
     Restore,
 }
@@ -183,7 +209,7 @@ impl StoreLink {
         let allowed = listener::filter(cluster.link_uid, overflow_uid);
         let parted = parted::Parted::read(&config.state_dir, index);
         let started = listener::start(socket, allowed, &link)
-            .and_then(|streams| reader::start(link.clone(), copy, parted, streams))
+            .and_then(|streams| reader::start(link.clone(), copy, parted, config, streams))
             .and_then(|()| copier::start(link.clone(), copiers, Arc::clone(&sharing), config));
         started.map_err(StartError::system("can't start a thread"))?;
         let status = status::path(config, index);
@@ -222,7 +248,7 @@ impl StoreLink {
         let link = Self::new(Introduction { machine, ..introduction }, clock);
         {
             let mut state = link.state();
-            state.contact = contact.and_then(|wall| link.0.contact_before(wall));
+            state.saved_contact = contact.and_then(|wall| link.0.contact_before(wall));
             state.copy = news::head(&standing);
         }
         let sharing = Sharing::new(Box::new(link.clone()));
@@ -232,7 +258,7 @@ impl StoreLink {
 
     fn new(introduction: Introduction, clock: Clock) -> Self {
         let (state, changed) = (Mutex::default(), Condvar::new());
-        Self(Arc::new(Shared { clock, introduction, state, changed }))
+        Self(Arc::new(Shared { clock, introduction, state, changed, writing: Mutex::default() }))
     }
 
     /// From now on, news wakes the thread that follows the store.
@@ -327,13 +353,14 @@ impl StoreLink {
         }
     }
 
-    /// The shared store's head as of the last news. Waits for the first news for `time`; `None` if
-    /// there are none.
+    /// The shared store's head as of the last update. Waits for `time` until there is one and the
+    /// other machines have reported; `None` if that does not happen.
     fn shared_head(&self, time: Duration) -> Option<Option<Head>> {
         let deadline = Instant::now() + time;
         let mut state = self.state();
         loop {
-            if state.shared.is_some() && state.reachable(self.0.clock.mono()).is_some() {
+            let is_known = state.shared.is_some() && !state.condition.is_settling;
+            if (is_known || state.is_excluded) && state.reachable(self.0.clock.mono()).is_some() {
                 return state.shared;
             }
             let left = deadline.saturating_duration_since(Instant::now());
@@ -422,7 +449,27 @@ impl State {
     /// How far the engine has applied the shared store's commits. Those of another history have the
     /// same numbers, and must not make `hsm --wait` believe that a deletion has arrived.
     fn applied_of_the_cluster(&self) -> Revision {
-        if self.trouble.is_some() { Revision(0) } else { self.applied }
+        let has_diverged = matches!(self.finding, Some(Finding::Parted | Finding::Forged));
+        if has_diverged || self.is_excluded { Revision(0) } else { self.applied }
+    }
+
+    /// Problems that don't stop anything yet.
+    fn warnings(&self) -> impl Iterator<Item = String> {
+        let shortage = self.record_counts.filter(|(shared, own)| shared != own);
+        self.condition.warnings.iter().cloned().chain(shortage.map(|(shared, own)| {
+            format!(
+                "the shared store has {shared} records instead of {own}, so no machine can join: \
+                 `hsm-engine store publish` fills it again"
+            )
+        }))
+    }
+
+    /// Why commits or updates fail although the shared store answers.
+    fn failure(&self) -> Option<String> {
+        let local = self.update_error.as_ref().or(self.copy_error.as_ref());
+        let local = local.map(|why| format!("this machine's copy can't be updated: {why}"));
+        let shared = self.condition.write_error.as_ref();
+        local.or_else(|| shared.map(|why| format!("the shared store rejects writes: {why}")))
     }
 
     /// The connection, if the shared store can be reached by it.
@@ -439,6 +486,7 @@ impl State {
         self.told = None;
         self.shared = None;
         self.complete = false;
+        self.condition = Condition::default();
     }
 }
 
@@ -446,6 +494,7 @@ impl Link for StoreLink {
     fn commit(&self, commit: &Commit) -> Carried {
         let deadline = Instant::now() + COMMIT;
         let mut sent = false;
+        self.state().refusal = None;
         loop {
             let asked = self.ask(1, |request| {
                 let commit = commit.clone();
@@ -462,6 +511,9 @@ impl Link for StoreLink {
                 Ok(Reply::Answer(Answer::Conflict(head))) => return Carried::Conflict(head),
                 Ok(Reply::Answer(Answer::Refused(why))) => {
                     tracing::error!("the shared store refuses a change: {why}");
+                    let mut state = self.state();
+                    // The reason for an outage names internal addresses, and is for the log only.
+                    state.refusal = state.unreachable.is_none().then_some(why);
                     return if sent { Carried::Unknown } else { Carried::Unreachable };
                 }
                 Ok(_) | Err(RecvTimeoutError::Timeout) => return Carried::Unknown,
@@ -485,7 +537,7 @@ impl Link for StoreLink {
                 Some(connection) if state.trouble.is_none() && !left.is_zero() => connection,
                 _ => return false,
             };
-            if state.refresh.is_some() {
+            if state.refresh.is_some() || !state.condition.is_current() {
                 // That question may have been asked too early, and then the next one is for all who
                 // have come meanwhile.
                 state = self.wait(state, left);
@@ -525,5 +577,15 @@ impl Link for StoreLink {
 
     fn trouble(&self) -> Option<String> {
         self.state().trouble.clone()
+    }
+
+    fn failure(&self) -> Option<String> {
+        let state = self.state();
+        let is_reachable = state.reachable(self.0.clock.mono()).is_some();
+        state.failure().or_else(|| state.refusal.clone().filter(|_| is_reachable))
+    }
+
+    fn warning(&self) -> Option<String> {
+        self.state().warnings().next()
     }
 }

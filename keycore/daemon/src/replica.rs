@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use keycore_engine::{Engine, LifeEvent, Options, UnsealSecret};
+use keycore_engine::{Engine, LifeEvent, NotaryError, OpenError, Options, UnsealSecret};
 use keycore_link::replica_number;
 use keycore_store::{Archive, SharedStore, SqliteStore, Store, StoreError};
 use mio::{Poll, Waker};
@@ -22,6 +22,7 @@ use crate::config::Config;
 use crate::directory::{self, Lock, PidFile};
 use crate::event_loop::{self, EventLoop, Limits};
 use crate::exit::StartError;
+use crate::link::startup::{CATCH_UP_TIMEOUT, LINK_TIMEOUT};
 use crate::link::{LinkOfReplica, StoreLink, number};
 use crate::listener::{self, Listener, Listeners};
 use crate::peer::{self, PeerFilter};
@@ -63,7 +64,11 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
     let _only_one = Lock::take(&lock_path, &format!("replica {index}"))?;
     let link = StoreLink::start(config, index, clock, overflow_uid)?;
     let open = || open_engine(config, index, link.as_ref(), clock);
-    let engine = Arc::new(if give_way { at_low_priority(open)? } else { open()? });
+    let open = || if give_way { at_low_priority(open) } else { open() };
+    let engine = Arc::new(match &link {
+        Some(link) => open_with_updates(open, &link.link, clock)?,
+        None => open()?,
+    });
 
     let poll = Poll::new().map_err(StartError::system("can't make an event queue"))?;
     let pool = start_workers(config, &engine, clock, &poll)?;
@@ -179,6 +184,30 @@ fn open_store(config: &Config, link: Option<&LinkOfReplica>) -> Result<Box<dyn S
         Some(link) => Box::new(SharedStore::open(&path, Arc::clone(&link.sharing))?),
         None => Box::new(SqliteStore::open(&path)?),
     })
+}
+
+/// Opens the engine and brings the machine's copy up to date, if the shared store is reachable.
+fn open_with_updates(
+    open: impl Fn() -> Result<Engine, StartError>,
+    link: &StoreLink,
+    clock: Clock,
+) -> Result<Engine, StartError> {
+    let engine = match open() {
+        // The secret may have been changed while this machine was off.
+        Err(error) if error.is_wrong_secret() && link.is_shared() => {
+            link.await_first_update(CATCH_UP_TIMEOUT);
+            open().map_err(StartError::of_copy)?
+        }
+        opened => opened?,
+    };
+    link.await_first_update(LINK_TIMEOUT);
+    link.resume_last_contact();
+    // The periodic tasks repeat both calls, and log other errors.
+    let _followed = engine.follow(clock.now());
+    match engine.verify_audit_anchor(clock.now()) {
+        Err(NotaryError::RolledBack(lost)) => Err(OpenError::AuditRolledBack(lost).into()),
+        _ => Ok(engine),
+    }
 }
 
 fn open_engine(

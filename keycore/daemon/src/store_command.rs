@@ -6,15 +6,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
-use keycore_store::Standing;
-use serde_json::json;
 
 use crate::config::Config;
-use crate::directory::Lock;
+use crate::directory::{Lock, read_pid};
 use crate::exit::StartError;
 use crate::link::wish::{Progress, Want, Wish, Wishes};
-use crate::link::{self, StoreLink, status};
-use crate::replica::store_path;
+use crate::{link, store_status};
 
 /// How often to look what the engines have said.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -22,8 +19,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 const TAKEN: Duration = Duration::from_secs(10);
 /// Engines that are started anew are back within this time.
 const RESTARTED: Duration = Duration::from_secs(60);
-/// The last contact is noted this often, with some time to spare.
-const IN_CONTACT_SECS: u64 = 10;
 
 #[derive(Debug, Args)]
 pub(crate) struct ConfigFile {
@@ -40,6 +35,18 @@ pub(crate) enum StoreCommand {
     /// The first machine of a cluster does this, and any machine after the shared store was lost
     /// altogether. Keys can be used meanwhile; changes are refused until it has ended.
     Publish {
+        #[command(flatten)]
+        file: ConfigFile,
+        /// Overwrite a shared store that is older than this machine, incomplete or diverged.
+        /// Changes that only the shared store has are discarded.
+        #[arg(long)]
+        replace: bool,
+    },
+    /// Use an empty, restored or new shared store although other machines have not appeared in it.
+    ///
+    /// Only do this if those machines are down. If one still uses the previous store, the cluster
+    /// splits. Changes that only they have will be missing until you choose a side.
+    Accept {
         #[command(flatten)]
         file: ConfigFile,
     },
@@ -67,10 +74,12 @@ pub(crate) enum StoreCommand {
         yes: bool,
     },
     /// Show whether the store is shared, how far this machine's copy is, and what is in the way.
+    ///
+    /// Exits with 69 if the store is shared and this machine is out of contact or can't write.
     Status {
         #[command(flatten)]
         file: ConfigFile,
-        /// Print JSON.
+        /// Print JSON, and exit with 0 in any state: see the field `healthy`.
         #[arg(long)]
         json: bool,
     },
@@ -79,7 +88,8 @@ pub(crate) enum StoreCommand {
 impl StoreCommand {
     /// The configuration file.
     pub(crate) fn config(&self) -> &Path {
-        let (Self::Publish { file }
+        let (Self::Publish { file, .. }
+        | Self::Accept { file }
         | Self::Join { file }
         | Self::Leave { file, .. }
         | Self::Follow { file, .. }
@@ -106,11 +116,13 @@ impl StoreCommand {
             )));
         }
         let said = match self {
-            Self::Publish { .. } => fulfil(config, Want::Publish)?,
+            Self::Publish { replace: false, .. } => fulfil(config, Want::Publish)?,
+            Self::Publish { replace: true, .. } => fulfil(config, Want::Replace)?,
+            Self::Accept { .. } => fulfil(config, Want::Accept)?,
             Self::Join { .. } => fulfil(config, Want::Join)?,
             Self::Leave { last, .. } => fulfil(config, Want::Leave { last: *last })?,
             Self::Follow { yes, .. } => follow(config, *yes)?,
-            Self::Status { json, .. } => status(config, *json)?,
+            Self::Status { json, .. } => return store_status::print(config, *json),
         };
         // Whoever has closed standard output wants to know nothing more.
         let _nobody_listens = writeln!(io::stdout(), "{said}");
@@ -195,79 +207,11 @@ fn unfulfilled(why: &str) -> StartError {
 
 /// Whether any replica runs.
 fn engines_run(config: &Config) -> bool {
-    (0..config.replicas).any(|index| {
-        let pid = std::fs::read_to_string(config.pid_path(index)).unwrap_or_default();
-        let pid = pid.trim();
-        !pid.is_empty() && Path::new("/proc").join(pid).exists()
-    })
+    (0..config.replicas)
+        .filter_map(|index| read_pid(&config.pid_path(index)))
+        .any(|pid| Path::new(&format!("/proc/{pid}")).exists())
 }
 
 fn is_copying(config: &Config) -> Result<bool, StartError> {
     Lock::try_take(&link::lock_path(config)).map(|lock| lock.is_none())
-}
-
-/// Describes what the store is to this machine.
-fn status(config: &Config, as_json: bool) -> Result<String, StartError> {
-    let found = match store_path(config).exists() {
-        true => StoreLink::look(config)?,
-        false => (Standing::Own { revision: keycore_store::Revision(0) }, None),
-    };
-    let (standing, contact) = found;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let since = contact.map(|at| u64::try_from(now).unwrap_or(u64::MAX).saturating_sub(at) / 1000);
-    let replicas = status::of_all(config);
-    let machine = link::machine(&standing).map(|(machine, _)| machine);
-    let (word, revision) = match standing {
-        Standing::Own { revision } => ("own", Some(revision.0)),
-        Standing::Publishing { head, .. } => ("publishing", Some(head.revision.0)),
-        Standing::Joining { .. } => ("joining", None),
-        Standing::Shared { head, .. } => ("shared", Some(head.revision.0)),
-    };
-    let store = replicas.iter().find_map(|replica| replica.store.clone());
-    let unreachable = replicas.iter().find_map(|replica| replica.unreachable.clone());
-    let trouble = replicas.iter().find_map(|replica| replica.trouble.clone());
-    if as_json {
-        let parted = replicas.iter().any(|replica| replica.parted);
-        return Ok(json!({
-            "standing": word,
-            "revision": revision,
-            "machine": machine,
-            "last_contact_secs": since,
-            "engines": replicas.len(),
-            "store": store,
-            "unreachable": unreachable,
-            "trouble": trouble,
-            "parted": parted,
-        })
-        .to_string());
-    }
-    let (revision, machine) = (revision.unwrap_or(0), machine.unwrap_or(0));
-    let mut lines = vec![match standing {
-        Standing::Own { .. } => "The store is this machine's own.".to_owned(),
-        Standing::Publishing { .. } => "The store is being published.".to_owned(),
-        Standing::Joining { .. } => {
-            format!("This is machine {machine}, and the shared store's records are being copied.")
-        }
-        Standing::Shared { .. } => {
-            format!("The store is shared. This is machine {machine}; it has change {revision}.")
-        }
-    }];
-    lines.push(match (&store, replicas.len()) {
-        (_, 0) => "No engine runs here.".to_owned(),
-        (Some(store), _) => format!("hsm-store-link is connected: {store}."),
-        (None, _) => "No hsm-store-link is connected.".to_owned(),
-    });
-    if let Standing::Shared { .. } = standing {
-        lines.push(match since {
-            Some(since) if since <= IN_CONTACT_SECS => "It is in contact.".to_owned(),
-            Some(since) => {
-                let since = keycore_files::duration_text(Duration::from_secs(since));
-                format!("Its last contact with the shared store was {since} ago.")
-            }
-            None => "It was never in contact with the shared store.".to_owned(),
-        });
-    }
-    lines.extend(unreachable.map(|why| format!("The shared store is out of reach: {why}.")));
-    lines.extend(trouble.map(|why| format!("Nothing can be changed: {why}.")));
-    Ok(lines.join("\n"))
 }

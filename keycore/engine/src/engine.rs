@@ -251,7 +251,7 @@ impl Engine {
 
     /// Deletes rotated keys whose grace period is over, keys whose deletion is due, and the keys of
     /// sessions that ended. Ends sessions whose clients have died, if they asked for that. The
-    /// daemon calls it every few seconds; without anything to delete it costs five queries. After a
+    /// daemon calls it every few seconds; without anything to delete it costs a few queries. After a
     /// jump of the clock nothing is deleted (`clock.rs`). A rotated key stays if it is not
     /// destroyable any more.
     ///
@@ -271,6 +271,7 @@ impl Engine {
             .and_then(|()| self.end_handover(now))
             .and_then(|()| self.end_preparation(now))
             .and_then(|()| self.end_untied_sessions(now))
+            .and_then(|()| self.correct_deletion_dates(now))
             .and_then(|()| self.delete_retired(now))
             .and_then(|()| self.delete_scheduled(now))
             .and_then(|()| self.delete_what_ended(now))

@@ -2,6 +2,7 @@
 //! other users' keys are not found.
 
 pub(crate) mod changes;
+mod countdown;
 pub(crate) mod expiry;
 pub(crate) mod given_names;
 pub(crate) mod named_list;
@@ -39,7 +40,7 @@ use crate::state::Engine;
 use crate::store::key_index::{self, key_record};
 use crate::store::ledger::Transaction;
 use crate::store::read::Opened;
-use crate::store::records::{Content, PublicKeyPart, Retirement, SecretKeyPart};
+use crate::store::records::{Content, PublicKeyPart, SecretKeyPart};
 use crate::store::seal::{SealingKeys, TagOf};
 use crate::store::user_index;
 
@@ -165,9 +166,7 @@ pub(crate) fn remove(
     if let Some(session) = key.content.session {
         session_keys::forget(records, session, key.content.info.id)?;
     }
-    if let Some(retirement) = records.load::<Retirement>(key.id)? {
-        records.delete::<Retirement>(key.id, retirement.version);
-    }
+    rotation::cancel_retirement(records, key.id)?;
     versions::forget(records, key.content.info.id)?;
     delete_records(records, &key)?;
     Ok(key.content.info)

@@ -100,4 +100,4 @@ pub use state::Engine;
 pub use state::identity::{ClusterIdentity, IdentityFailed};
 pub use state::notary::{LifeEvent, NotaryError};
 pub use store::unseal_secret::{UnsealSecret, UnsealTooShort};
-pub use store::wrapped_ring::try_secret;
+pub use store::wrapped_ring::{commit_key, try_secret};

@@ -82,16 +82,17 @@ pub(crate) fn replace(
     })
 }
 
-/// Deletes an object.
+/// Deletes an object, and returns what it held.
 pub(crate) fn delete(
     engine: &Engine,
     permission: &Permission,
     request: DeleteObject,
-) -> Result<(), Denial> {
+) -> Result<ObjectContent, Denial> {
     let owner = permission.actor()?;
     engine.transact(|records| {
         let object = find(records, owner, request.object)?.ok_or_else(no_object)?;
-        remove(records, &object)
+        remove(records, &object)?;
+        Ok(object.content.info.content)
     })
 }
 

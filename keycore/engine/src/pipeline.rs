@@ -17,6 +17,7 @@ use keycore_wire::{
 use crate::approval::Proposal;
 use crate::backup;
 use crate::cluster::{identity, key_rotation, lifecycle, machines, troubles, unseal, zeroization};
+use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
 use crate::keys::{
     self, changes, expiry, given_names, named_list, rotation, session_keys, session_ties, sharing,
@@ -236,6 +237,9 @@ fn execute(
             let (tests, audit) = (&engine.self_tests, &engine.audit);
             facts.answer(test, Ok(self_test::on_demand(tests, audit, permission, caller, now)))
         }
+        Request::StoreHealth(health) => {
+            facts.answer(health, Ok(machines::store_health(engine, permission, now)))
+        }
         Request::ListMachines(list) => {
             facts.answer(list, Ok(machines::list(engine, permission, now)))
         }
@@ -401,7 +405,9 @@ fn execute(
             facts.answer(replace, objects::replace(engine, permission, replace))
         }
         Request::DeleteObject(delete) => {
-            facts.answer(delete, objects::delete(engine, permission, *delete))
+            let deleted = objects::delete(engine, permission, *delete)?;
+            facts.note = deleted.describe().print(sha256);
+            facts.answer(delete, Ok(()))
         }
         Request::ListObjects(list) => facts.answer(list, objects::list(engine, permission, list)),
         Request::SetGivenNames(set) => {

@@ -63,6 +63,8 @@ pub struct Engine {
     pub(crate) retired_seen: Mutex<Option<RecordId>>,
     /// The same for keys whose deletion is scheduled.
     pub(crate) scheduled_seen: Mutex<Option<RecordId>>,
+    /// The same for both kinds of countdowns.
+    pub(crate) countdowns_seen: [Mutex<Option<RecordId>>; 2],
     /// Why the store refused the last change; `None` after a change that succeeded.
     pub(crate) store_trouble: Mutex<Option<Refusal>>,
     /// The cluster's keys. Set once the cluster is initialized and this engine is unsealed.
@@ -149,6 +151,7 @@ impl Engine {
             handover: Sighting::default(),
             retired_seen: Mutex::default(),
             scheduled_seen: Mutex::default(),
+            countdowns_seen: Default::default(),
             store_trouble: Mutex::default(),
             sealing: OnceLock::new(),
             writer: writer.map(Mutex::new),
@@ -245,7 +248,7 @@ impl Engine {
         let store = handles.reader();
         let (known, found) = (self.snapshot().revision, store.revision()?);
         check_not_put_back(known, found).map_err(|error| Denial::store(&error))?;
-        let outcome = transact(&mut handles, keys, decide);
+        let outcome = transact(&mut handles, keys, decide).map_err(|it| self.with_cause(it));
         self.note_store(&outcome);
         let (decided, committed) = outcome?;
         if let Some(committed) = committed {

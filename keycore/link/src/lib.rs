@@ -11,15 +11,18 @@
 //! * [`FromEngine`], [`FromLink`]: the messages between an engine and `hsm-store-link`
 
 mod commit;
+mod condition;
 mod machine;
 mod message;
 mod record;
 
 pub use commit::{Commit, Content, Head, Mac, UnknownFormat};
+pub use condition::Condition;
 pub use machine::{MAX_MACHINE, Machine, REPLICAS_OF_A_MACHINE, Seen, replica_number};
 pub use message::{
     Answer, FrameTooLong, FromEngine, FromLink, MAX_MESSAGE, VERSION, decode, frame, frame_length,
 };
 pub use record::{
-    ArchivedRecord, Change, Changes, CommitId, GroupTag, IndexTag, Kind, Record, RecordId, Revision,
+    ArchivedRecord, CLUSTER_RECORD, Change, Changes, CommitId, GroupTag, IndexTag, Kind, Record,
+    RecordId, Revision, cluster_id,
 };

@@ -9,18 +9,20 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::commit::{Commit, Head};
+use crate::condition::Condition;
 use crate::machine::Seen;
 use crate::record::{ArchivedRecord, CommitId, Revision};
 
 /// The version of these messages. Programs of different versions don't work together: they are
 /// installed together.
-pub const VERSION: u16 = 1;
+pub const VERSION: u16 = 2;
 
 /// Longest message in bytes. A shared store's largest commit fits.
 pub const MAX_MESSAGE: usize = 64 << 20;
 
 /// What an engine tells the link.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum FromEngine {
     /// Comes first.
     Hello {
@@ -110,10 +112,30 @@ pub enum FromEngine {
         /// Whether the shared store is emptied.
         last: bool,
     },
+    /// The store that this machine belongs to. Sent before the first `Have`, and when it changes.
+    Expect {
+        /// The id of the cluster in the copy. The link stays out of any other cluster's store.
+        cluster: Option<[u8; 16]>,
+        /// The [`Condition::identity`] that the machine has accepted. No other store gets commits.
+        store: Option<String>,
+    },
+    /// Count the records. The answer is [`Answer::Count`].
+    Count {
+        /// The answer has the same number.
+        request: u64,
+    },
+    /// Remove the cluster from the shared store, so that it can be published again.
+    Clear {
+        /// The answer has the same number.
+        request: u64,
+        /// Nothing is removed if the store has another head.
+        head: Head,
+    },
 }
 
 /// What the link tells an engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum FromLink {
     /// Comes first.
     Hello {
@@ -158,10 +180,13 @@ pub enum FromLink {
         /// Comes behind all records, with none or some: the commit that they end with.
         last: Option<Commit>,
     },
+    /// Applies to the following `News`. Sent when it has changed.
+    Condition(Condition),
 }
 
 /// The link's answer to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Answer {
     /// It is done.
     Done,
@@ -173,6 +198,8 @@ pub enum Answer {
     Unknown,
     /// The machine has this number now.
     Number(u16),
+    /// The shared store has this many records at this head.
+    Count(Head, u64),
 }
 
 /// A message that is too long.

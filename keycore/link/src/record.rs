@@ -63,6 +63,15 @@ bytes! {
     CommitId, 16
 }
 
+/// The record with the wrapped cluster key. Every initialized cluster has it, and it sorts first.
+pub const CLUSTER_RECORD: (Kind, RecordId) = (Kind(1), RecordId([0; 16]));
+
+/// Returns the cluster id from the content of [`CLUSTER_RECORD`], where it follows the format
+/// byte. The id is neither encrypted nor, without the unseal secret, authenticated.
+pub fn cluster_id(content: &[u8]) -> Option<[u8; 16]> {
+    content.get(1..)?.first_chunk().copied()
+}
+
 /// A record that was read from the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {

@@ -2,6 +2,8 @@
 
 use std::io::ErrorKind;
 
+use keycore_link::{Content, Revision};
+
 use crate::config::Config;
 use crate::exit::StartError;
 use crate::shared::{Survey, Surveyed};
@@ -15,7 +17,11 @@ pub(crate) async fn check<S: Surveyed>(
     config: &Config,
     store: &S,
 ) -> Result<Vec<String>, StartError> {
-    let Survey { look, mut problems, risks, mut remarks } = store.survey().await;
+    let Survey { look, mut problems, mut risks, mut remarks } = store.survey().await;
+    risks.extend(store.expiring().await);
+    if look.as_ref().is_some_and(|look| look.head.is_some()) {
+        problems.extend(check_records(store).await);
+    }
     let (store, cluster) = (S::NAME, &config.cluster);
     remarks.extend(look.map(|look| match look.head {
         Some(head) => format!(
@@ -44,4 +50,20 @@ pub(crate) async fn check<S: Surveyed>(
     }
     let notes = remarks.iter().map(|remark| format!("note: {remark}"));
     Ok(notes.chain(risks.iter().map(|risk| format!("warning: {risk}"))).collect())
+}
+
+/// Returns a problem if the store has a head without the records that go with it. Only engines
+/// know how many there should be: `hsm-engine store status` reports smaller losses.
+async fn check_records(store: &impl Surveyed) -> Option<String> {
+    if store.cluster_id().await.ok()?.is_some() {
+        return None;
+    }
+    let head = store.look().await.ok()?.head?;
+    let before = Revision(head.revision.0.checked_sub(1)?);
+    let last = store.commits(before, head.revision).await.ok()?.pop();
+    last.is_none_or(|last| last.content != Content::Erasure).then(|| {
+        "the shared store has lost records of this cluster: run hsm-engine store publish on a \
+         machine that has them"
+            .to_owned()
+    })
 }

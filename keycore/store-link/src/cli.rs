@@ -1,23 +1,32 @@
 //! The command line.
 
-use std::future::pending;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::rc::Rc;
+use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 use sd_notify::NotifyState;
 use tokio::runtime::Runtime;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::LocalSet;
+use tokio::time::{Instant, timeout};
 
+use crate::cluster_name::ClusterName;
 use crate::config::{Config, ConfigError};
+use crate::credentials::Tls;
 use crate::etcd::Etcd;
 use crate::exit::StartError;
 use crate::link::{About, Link};
 use crate::postgres::Postgres;
 use crate::shared::Surveyed;
-use crate::{check, logging, sandbox};
+use crate::{check, logging, remove, sandbox};
+
+/// How often certificates and passwords are checked for their expiry.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_mins(1);
+
+/// How often an unchanged warning is logged again.
+const REMINDER_INTERVAL: Duration = Duration::from_hours(24);
 
 /// Connects the HSM engines of this machine to the store that they share with other machines.
 ///
@@ -53,6 +62,18 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
+    /// Delete a cluster that no machine uses any more from the shared store, with all its records.
+    Remove {
+        /// Configuration file (TOML) that names the shared store.
+        #[arg(long, value_name = "FILE")]
+        config: PathBuf,
+        /// Name of the cluster to delete; overrides the one in the file.
+        #[arg(long, value_name = "NAME")]
+        cluster: ClusterName,
+        /// Delete it. Without this, the command only reports what it finds.
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 /// Runs the command until it has ended. Errors are logged, or printed if there is no log yet.
@@ -78,15 +99,19 @@ pub fn run(cli: &Cli) -> ExitCode {
 
 /// Reads the configuration and the files that it names, and runs the command with its shared store.
 fn execute(command: &Command) -> Result<(), StartError> {
-    let (Command::Run { config: path } | Command::Check { config: path }) = command;
-    let config = Config::load(path)?;
-    if let Command::Run { .. } = command {
-        logging::start(&config);
+    let (Command::Run { config: path }
+    | Command::Check { config: path }
+    | Command::Remove { config: path, .. }) = command;
+    let mut config = Config::load(path)?;
+    match command {
+        Command::Run { .. } => logging::start(&config),
+        Command::Check { .. } => {}
+        Command::Remove { cluster, .. } => config.cluster = cluster.clone(),
     }
     match (&config.etcd, &config.postgres) {
         (Some(etcd), _) => {
-            let tls = etcd.tls().map(|files| files.load()).transpose()?;
-            execute_with(command, &config, Etcd::new(&config.cluster, &etcd.endpoints, tls)?)
+            let tls = etcd.tls().map(Tls::from_files).transpose()?;
+            execute_with(command, &config, Etcd::with_tls(&config.cluster, &etcd.endpoints, tls)?)
         }
         (None, Some(postgres)) => {
             let store = Postgres::new(&config.cluster, &postgres.hosts, postgres.account())?;
@@ -106,6 +131,10 @@ fn execute_with(
     match command {
         Command::Run { .. } => serve(config, store),
         Command::Check { config: path } => checked(path, config, &store),
+        Command::Remove { cluster, yes, .. } => {
+            println!("{}", runtime()?.block_on(remove::remove(&store, cluster, *yes))?);
+            Ok(())
+        }
     }
 }
 
@@ -128,6 +157,7 @@ fn serve<S: Surveyed + 'static>(config: &Config, store: S) -> Result<(), StartEr
         let signal = |kind| signal(kind).map_err(StartError::system("can't await signals"));
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
+        let hangup = signal(SignalKind::hangup())?;
         if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
             tracing::warn!("the service manager was not told of the start: {error}");
         }
@@ -143,7 +173,7 @@ fn serve<S: Surveyed + 'static>(config: &Config, store: S) -> Result<(), StartEr
             for risk in survey.risks {
                 tracing::warn!("{risk}");
             }
-            pending::<()>().await;
+            warn_of_expiry(&link, hangup).await;
         };
         tokio::select! {
             () = Rc::clone(&link).run() => {}
@@ -154,6 +184,25 @@ fn serve<S: Surveyed + 'static>(config: &Config, store: S) -> Result<(), StartEr
         tracing::info!("stopped");
         Ok(())
     })
+}
+
+/// Logs certificates and passwords that expire soon, and passes the warnings to the engines.
+/// SIGHUP repeats the check at once.
+async fn warn_of_expiry<S: Surveyed + 'static>(link: &Link<S>, mut hangup: Signal) {
+    let mut logged = (Vec::new(), Instant::now());
+    loop {
+        let warnings = link.store().expiring().await;
+        if warnings != logged.0 || logged.1.elapsed() >= REMINDER_INTERVAL {
+            for warning in &warnings {
+                tracing::warn!("{warning}");
+            }
+            logged = (warnings.clone(), Instant::now());
+        }
+        link.set_warnings(warnings);
+        if timeout(EXPIRY_CHECK_INTERVAL, hangup.recv()).await.is_ok() {
+            tracing::info!("SIGHUP: certificates and passwords are read for each new connection");
+        }
+    }
 }
 
 fn runtime() -> Result<Runtime, StartError> {

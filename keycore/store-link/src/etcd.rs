@@ -7,34 +7,37 @@
 
 mod channel;
 mod endpoint;
+mod identity;
 mod layout;
 mod messages;
 mod protobuf;
+mod survey;
 
 use core::ops::RangeInclusive;
 use core::time::Duration;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use keycore_link::{
-    ArchivedRecord, Commit, CommitId, Content, Head, Kind, Machine, RecordId, Revision,
+    ArchivedRecord, CLUSTER_RECORD, Commit, CommitId, Content, Head, Kind, Machine, RecordId,
+    Revision, cluster_id,
 };
 use rustls::ClientConfig;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
+use tokio::time::{Instant, timeout};
 
 pub use self::endpoint::{Endpoint, InvalidEndpoint};
 
-use self::channel::{Call, Channel, Failure, Status};
+use self::channel::{Call, Channel, Failure, OTHER_CLUSTER, Status};
 use self::layout::{
     Keys, decode_commit, decode_head, decode_machine, decode_record, encode_head, encode_machine,
     encode_record,
 };
 use self::messages::{Found, Outcome, Range, Transaction};
 use crate::cluster_name::ClusterName;
+use crate::credentials::Tls;
 use crate::last_changes::{After, last_changes};
-use crate::shared::{Decided, KEPT_COMMITS, Look, SharedStore, Survey, Surveyed, Unreachable};
+use crate::shared::{Decided, KEPT_COMMITS, Look, SharedStore, Unreachable};
 
 /// Time limit for a look.
 const LOOK: Duration = Duration::from_secs(1);
@@ -47,6 +50,9 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The same where etcd reads or deletes many keys.
 const LONG_PATIENCE: Duration = Duration::from_secs(10);
+
+/// How often all endpoints are compared while the one in use lacks the cluster.
+const IDENTIFY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Most changes of a transaction. etcd needs `--max-txn-ops`.
 const MOST_CHANGES: usize = 9_000;
@@ -73,6 +79,8 @@ pub struct Etcd {
     quick: Channel,
     /// For what is long. Connected when it is needed.
     bulk: Channel,
+    /// When the endpoints were last compared, and with which result.
+    identified: Mutex<Option<(Instant, Result<(), Unreachable>)>>,
 }
 
 /// etcd can't be used as it is configured here.
@@ -108,20 +116,23 @@ impl Etcd {
         endpoints: &[Endpoint],
         tls: Option<Arc<ClientConfig>>,
     ) -> Result<Self, EtcdConfigError> {
+        Self::with_tls(cluster, endpoints, tls.map(Tls::fixed))
+    }
+
+    pub(crate) fn with_tls(
+        cluster: &ClusterName,
+        endpoints: &[Endpoint],
+        tls: Option<Tls>,
+    ) -> Result<Self, EtcdConfigError> {
         if endpoints.is_empty() {
             return Err(EtcdConfigError::NoEndpoint);
         }
         if let (None, Some(endpoint)) = (&tls, endpoints.iter().find(|endpoint| endpoint.is_tls)) {
             return Err(EtcdConfigError::NoTls(endpoint.clone()));
         }
-        let tls = tls.map(|config| {
-            let mut config = ClientConfig::clone(&config);
-            config.alpn_protocols = vec![b"h2".to_vec()];
-            TlsConnector::from(Arc::new(config))
-        });
-        let endpoints: Arc<[Endpoint]> = endpoints.into();
-        let [quick, bulk] = [(); 2].map(|()| Channel::new(Arc::clone(&endpoints), tls.clone()));
-        Ok(Self { keys: Keys::of(cluster), quick, bulk })
+        let quick = Channel::new(endpoints, tls);
+        let bulk = quick.another();
+        Ok(Self { keys: Keys::of(cluster), quick, bulk, identified: Mutex::default() })
     }
 
     /// Tries transactions that are as large as a cluster's largest commits, and change nothing. To
@@ -149,6 +160,60 @@ impl Etcd {
         if missing.is_empty() { Ok(()) } else { Err(LimitsError::TooLow(missing.join(" "))) }
     }
 
+    /// Compares all endpoints, and pins the etcd cluster that they stand for.
+    async fn identify(&self) -> Result<(), Unreachable> {
+        let identified = || self.identified.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((at, result)) = &*identified()
+            && at.elapsed() < IDENTIFY_INTERVAL
+            && self.quick.cluster_id() != 0
+        {
+            return result.clone();
+        }
+        let probes = identity::probe(&self.quick, &self.keys.head, SILENCE, false).await;
+        let chosen = identity::choose(&probes, self.quick.cluster_id());
+        let result = chosen.map(|id| self.quick.pin(id)).map_err(Unreachable);
+        *identified() = Some((Instant::now(), result.clone()));
+        result
+    }
+
+    /// Reads the head and the machines from the right etcd cluster.
+    async fn identified_look(&self) -> Result<Look, Unreachable> {
+        let pinned = self.quick.cluster_id();
+        if pinned == 0 {
+            self.identify().await?;
+            return self.read_look().await;
+        }
+        let look = self.read_look().await;
+        let is_in_doubt = match &look {
+            Ok(look) => look.head.is_none(),
+            Err(Unreachable(why)) => why.contains(OTHER_CLUSTER),
+        };
+        if is_in_doubt {
+            self.identify().await?;
+        }
+        if self.quick.cluster_id() == pinned { look } else { self.read_look().await }
+    }
+
+    async fn read_look(&self) -> Result<Look, Unreachable> {
+        let (_, end) = self.keys.all("machine");
+        let range = Range { first: &self.keys.head, end: Some(&end), ..Range::default() }.encode();
+        let limit = self.quick.slowdown().scale(LOOK);
+        let answer = timeout(limit, self.quick.call(Call::Range, &range, SILENCE)).await.map_err(
+            |_| Unreachable(format!("etcd did not answer within {} s", limit.as_secs())),
+        )??;
+        let mut look = Look { head: None, machines: Vec::new() };
+        for entry in Found::decode(&answer).map_err(Failure::from)?.entries {
+            if entry.key == self.keys.head.as_bytes() {
+                look.head = Some(decode_head(entry.value).map_err(Failure::from)?);
+            } else if let Ok(machine) = decode_machine(entry.value) {
+                // One that a newer version wrote must not stop the others.
+                look.machines.push(machine);
+            }
+        }
+        look.machines.sort_by_key(|machine| machine.number);
+        Ok(look)
+    }
+
     /// Makes a transaction.
     async fn transact(&self, transaction: Transaction) -> Result<Bytes, Failure> {
         let message = transaction.encode();
@@ -164,7 +229,7 @@ impl Etcd {
         transaction.otherwise_get(&self.keys.head);
         transaction.otherwise_get(&self.keys.commit(head.revision));
         let answer = match self.transact(transaction).await {
-            Err(Failure::Refused(status)) if status.is_limit() || status.is_full() => {
+            Err(Failure::Refused(status)) => {
                 // etcd may make the transaction that fills it, and still answer that it is full. Or
                 // an earlier try, at another member, was made.
                 let key = self.keys.commit(head.revision);
@@ -198,7 +263,7 @@ impl Etcd {
         write(&mut transaction);
         transaction.otherwise_get(&self.keys.head);
         let answer = match self.bulk.call(Call::Txn, &transaction.encode(), LONG_PATIENCE).await {
-            Err(Failure::Refused(status)) if status.is_limit() || status.is_full() => {
+            Err(Failure::Refused(status)) => {
                 return Ok(Decided::Refused(status.advice()));
             }
             answer => answer?,
@@ -348,22 +413,34 @@ impl Etcd {
 
 impl SharedStore for Etcd {
     async fn look(&self) -> Result<Look, Unreachable> {
-        let (_, end) = self.keys.all("machine");
-        let range = Range { first: &self.keys.head, end: Some(&end), ..Range::default() }.encode();
-        let answer = timeout(LOOK, self.quick.call(Call::Range, &range, SILENCE)).await.map_err(
-            |_| Unreachable(format!("etcd did not answer within {} s", LOOK.as_secs())),
-        )??;
-        let mut look = Look { head: None, machines: Vec::new() };
-        for entry in Found::decode(&answer).map_err(Failure::from)?.entries {
-            if entry.key == self.keys.head.as_bytes() {
-                look.head = Some(decode_head(entry.value).map_err(Failure::from)?);
-            } else if let Ok(machine) = decode_machine(entry.value) {
-                // One that a newer version wrote must not stop the others.
-                look.machines.push(machine);
-            }
-        }
-        look.machines.sort_by_key(|machine| machine.number);
-        Ok(look)
+        let began = Instant::now();
+        let look = self.identified_look().await;
+        self.quick.slowdown().record(look.is_ok(), began.elapsed());
+        look
+    }
+
+    fn identity(&self) -> String {
+        format!("etcd {:x} {}", self.quick.cluster_id(), self.keys.head)
+    }
+
+    async fn cluster_id(&self) -> Result<Option<[u8; 16]>, Unreachable> {
+        let key = self.keys.record(CLUSTER_RECORD.0, CLUSTER_RECORD.1);
+        let range = Range { first: &key, ..Range::default() }.encode();
+        let answer = self.quick.call(Call::Range, &range, PATIENCE).await?;
+        let found = Found::decode(&answer).map_err(Failure::from)?;
+        let record = found.value().map(decode_record).transpose().map_err(Failure::from)?;
+        Ok(record.and_then(|record| cluster_id(&record.sealed)))
+    }
+
+    async fn count(&self) -> Result<Option<(Head, u64)>, Unreachable> {
+        let (first, end) = self.keys.all("record");
+        let mut transaction = Transaction::default();
+        transaction.get(&self.keys.head);
+        transaction.count(&first, &end);
+        let answer = self.bulk.call(Call::Txn, &transaction.encode(), LONG_PATIENCE).await?;
+        let outcome = Outcome::decode(&answer).map_err(Failure::from)?;
+        let head = outcome.value(0).map(decode_head).transpose().map_err(Failure::from)?;
+        Ok(head.zip(outcome.found.get(1).map(|records| records.count)))
     }
 
     async fn commits(&self, after: Revision, last: Revision) -> Result<Vec<Commit>, Unreachable> {
@@ -474,7 +551,7 @@ impl SharedStore for Etcd {
         transaction.put(&self.keys.publication, &publication.0);
         transaction.otherwise_get(&self.keys.head);
         let answer = match self.transact(transaction).await {
-            Err(Failure::Refused(status)) if status.is_full() => {
+            Err(Failure::Refused(status)) => {
                 return Ok(Decided::Refused(status.advice()));
             }
             answer => answer?,
@@ -547,19 +624,6 @@ impl SharedStore for Etcd {
     }
 }
 
-impl Surveyed for Etcd {
-    const NAME: &str = "etcd";
-
-    async fn survey(&self) -> Survey {
-        let look = self.look().await;
-        let problem = match &look {
-            Ok(_) => self.check_limits().await.err().map(|error| error.to_string()),
-            Err(error) => Some(format!("etcd does not answer: {error}")),
-        };
-        Survey { look: look.ok(), problems: problem.into_iter().collect(), ..Survey::default() }
-    }
-}
-
 impl Status {
     /// Whether a limit of etcd's configuration is too low.
     fn is_limit(&self) -> bool {
@@ -579,6 +643,9 @@ impl Status {
             "etcd is full and takes no changes: raise --quota-backend-bytes or let etcdctl \
              compact and defrag, then run etcdctl alarm disarm"
                 .to_owned()
+        } else if self.message.contains("permission denied") {
+            let message = &self.message;
+            format!("{message}: grant this machine's etcd role readwrite on the prefix /hsm/")
         } else if self.is_limit() {
             format!("{}: start each member with {}", self.message, FLAGS.join(" "))
         } else {

@@ -29,6 +29,8 @@ pub(crate) enum StartError {
     System { what: &'static str, source: io::Error },
     #[error("the engines would have no shared store: {}", .0.join("\n  and: "))]
     WouldNotServe(Vec<String>),
+    #[error("{0}")]
+    NotRemoved(String),
 }
 
 impl StartError {

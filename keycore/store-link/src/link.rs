@@ -15,12 +15,12 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use keycore_link::{FromLink, Head};
+use keycore_link::{Condition, FromLink, Head};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::shared::{Look, SharedStore, Unreachable};
-pub(crate) use about::About;
+pub(crate) use about::{About, random_id};
 use engine::Engine;
 use machines::Machines;
 use own_entry::OwnEntry;
@@ -48,7 +48,7 @@ const INTERVAL_UNREACHABLE: Duration = Duration::from_millis(200);
 const SILENCE: Duration = Duration::from_secs(1);
 
 /// How long a look may take. It ends earlier by itself, once no member of the store answers.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PATIENCE: Duration = Duration::from_secs(8);
 
 /// Most reasons that are told of one outage.
 const REASONS: usize = 8;
@@ -66,6 +66,7 @@ pub(crate) struct Link<S> {
     machines: RefCell<Machines>,
     own: RefCell<OwnEntry>,
     engines: RefCell<Vec<Rc<Engine>>>,
+    warnings: RefCell<Vec<String>>,
 }
 
 /// What the last look has shown.
@@ -82,7 +83,8 @@ struct View {
     /// Why engines get no news and can't commit.
     shut: Option<Shut>,
     /// The number of this machine is known to be its own, or it has none.
-    settled: bool,
+    owns_number: bool,
+    condition: Condition,
 }
 
 /// Why the shared store can't be used.
@@ -90,7 +92,7 @@ struct View {
 enum Shut {
     /// It does not answer.
     Unreachable(Rc<str>),
-    /// Another machine uses this one's number.
+    /// Another machine uses this one's number, or the store holds another cluster.
     Excluded(Rc<str>),
 }
 
@@ -117,8 +119,9 @@ impl<S: SharedStore + 'static> Link<S> {
             asked: Notify::new(),
             recent: Recent::default(),
             machines: RefCell::default(),
-            own: RefCell::new(OwnEntry::new(about.writer, about.boot)),
+            own: RefCell::new(OwnEntry::new(about.writer)),
             engines: RefCell::default(),
+            warnings: RefCell::default(),
             about,
         })
     }
@@ -132,6 +135,11 @@ impl<S: SharedStore + 'static> Link<S> {
     pub(crate) async fn answered(&self) {
         // Fails only without a sender, and that is a part of `self`.
         let _answered = self.view.subscribe().wait_for(|view| view.look > 0).await.is_ok();
+    }
+
+    /// Sets the warnings that engines report in their status.
+    pub(crate) fn set_warnings(&self, warnings: Vec<String>) {
+        self.warnings.replace(warnings);
     }
 
     /// Works until it is dropped. Must run in a `LocalSet`.
@@ -191,14 +199,22 @@ impl<S: SharedStore + 'static> Link<S> {
     /// The shared store is out of reach.
     fn lose(&self, why: &str) {
         tracing::warn!("{} is out of reach: {why}", self.about.store);
+        self.own.borrow_mut().forget_failure();
         self.view.send_modify(|view| view.shut = Some(Shut::Unreachable(why.into())));
     }
 
     /// Takes what a look has shown.
     fn found(&self, look: Look, number: u64, asked_at: u64) {
         self.recent.follow(look.head);
-        let mut machines = self.machines.borrow_mut();
-        machines.take(look.machines, clock::boot_millis(), clock::wall_millis());
+        let version = {
+            let mut machines = self.machines.borrow_mut();
+            machines.take(look.machines, clock::boot_millis(), clock::wall_millis());
+            let is_other_store = self.view.borrow().condition.identity != self.store.identity();
+            if self.own.borrow_mut().observe(&machines, asked_at, is_other_store) {
+                machines.forget_presence();
+            }
+            machines.version()
+        };
         let excluded = self.own.borrow().excluded().map(Shut::Excluded);
         self.view.send_modify(|view| {
             if matches!(view.shut, Some(Shut::Unreachable(_))) || view.look == 0 {
@@ -207,9 +223,30 @@ impl<S: SharedStore + 'static> Link<S> {
             view.look = number;
             view.asked_at = asked_at;
             view.head = look.head;
-            view.machines = machines.version();
+            view.machines = version;
             view.shut = excluded;
+            view.condition.identity = self.store.identity();
+            self.assess(view);
         });
+    }
+
+    /// Derives the store's condition from the machines' entries. Returns whether it has changed.
+    fn assess(&self, view: &mut View) -> bool {
+        let now = clock::boot_millis();
+        let (own, machines) = (self.own.borrow(), self.machines.borrow());
+        let mut condition = Condition::default();
+        condition.identity.clone_from(&view.condition.identity);
+        condition.present = machines.present(now).map(|machine| machine.number).collect();
+        condition.is_settling = own.is_settling(&machines, now);
+        // An entry is written after the commits that it reports, and read together with the head.
+        condition.is_outdated = view.head.is_some_and(|head| {
+            machines.present(now).any(|machine| machine.applied > head.revision)
+        });
+        condition.write_error = own.write_error(now);
+        condition.warnings.clone_from(&self.warnings.borrow());
+        let before = (view.owns_number, std::mem::replace(&mut view.condition, condition));
+        view.owns_number = own.owns_number();
+        before.0 != view.owns_number || before.1 != view.condition
     }
 
     /// Asks for a look that begins after now, and returns its number.

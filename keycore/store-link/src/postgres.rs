@@ -19,13 +19,14 @@ mod survey;
 use core::time::Duration;
 use std::path::PathBuf;
 
-use keycore_link::{ArchivedRecord, Commit, CommitId, Content, Head, Machine, Revision};
+use keycore_link::{
+    ArchivedRecord, CLUSTER_RECORD, Commit, CommitId, Content, Head, Machine, Revision, cluster_id,
+};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
-use tokio_rustls::TlsConnector;
 
 pub use self::host::{Host, InvalidHost};
 
@@ -34,9 +35,11 @@ use self::primary::Primary;
 use self::rows::{Changes, Records, bigint};
 use self::session::{Login, Parameter, Session};
 use crate::cluster_name::ClusterName;
+use crate::credentials::{Password, Tls};
 use crate::shared::{Decided, KEPT_COMMITS, Look, SharedStore, Unreachable};
+use crate::slowdown::Slowdown;
 use crate::stored_value::encode;
-use crate::tls::{TlsError, TlsFiles, read_password};
+use crate::tls::{TlsError, TlsFiles};
 
 /// Time limit for a look.
 const LOOK: Duration = Duration::from_millis(1500);
@@ -86,8 +89,9 @@ impl Postgres {
         let login = Login {
             database: account.database,
             user: account.user,
-            password: account.password_file.as_deref().map(read_password).transpose()?,
-            tls: account.tls.map(|files| files.load()).transpose()?.map(TlsConnector::from),
+            password: account.password_file.map(Password::from_file).transpose()?,
+            tls: account.tls.map(Tls::from_files).transpose()?,
+            slowdown: Slowdown::default(),
         };
         let primary = Primary::new(hosts.to_vec(), login);
         Ok(Self { cluster: cluster.to_string(), primary, turns: Semaphore::new(CALLS) })
@@ -191,8 +195,36 @@ impl Postgres {
 
 impl SharedStore for Postgres {
     async fn look(&self) -> Result<Look, Unreachable> {
-        self.call_at_once(async |session| {
+        let began = Instant::now();
+        let look = self.call_at_once(async |session| {
             rows::look(&session.row(statements::LOOK, &[self.cluster()], LOOK).await?)
+        });
+        let look = look.await;
+        self.primary.login.slowdown.record(look.is_ok(), began.elapsed());
+        look
+    }
+
+    fn identity(&self) -> String {
+        let (system, database) = (self.primary.system.get(), &self.primary.login.database);
+        format!("postgres {system} {database} {}", self.cluster)
+    }
+
+    async fn cluster_id(&self) -> Result<Option<[u8; 16]>, Unreachable> {
+        let key = rows::key(CLUSTER_RECORD.0, CLUSTER_RECORD.1);
+        let parameters = [self.cluster(), (&key, Type::BYTEA)];
+        self.call(async |session| {
+            let found = session.rows(statements::RECORD, &parameters, PATIENCE).await?;
+            let record = found.first().map(rows::record).transpose()?;
+            Ok(record.and_then(|record| cluster_id(&record.sealed)))
+        })
+        .await
+    }
+
+    async fn count(&self) -> Result<Option<(Head, u64)>, Unreachable> {
+        self.call(async |session| {
+            let found = session.rows(statements::COUNT, &[self.cluster()], LONG_PATIENCE).await?;
+            let Some(row) = found.first() else { return Ok(None) };
+            Ok(rows::head(row)?.zip(u64::try_from(row.try_get::<_, i64>(2)?).ok()))
         })
         .await
     }

@@ -4,7 +4,7 @@
 //! What the kernel lacks is logged. The service manager adds its own limits
 //! (`docs/systemd/hsm-store-link.service`).
 
-use std::path::{PathBuf, absolute};
+use std::path::{Path, PathBuf, absolute};
 
 use landlock::{
     ABI, Access, AccessFs, AccessNet, CompatLevel, Compatible, NetPort, Ruleset, RulesetAttr,
@@ -98,12 +98,24 @@ impl Needs {
             read.extend(NAMES.map(PathBuf::from));
             ports.push(NAME_SERVER);
         }
+        // A renewal replaces the file, and a rule for the old one would not cover the new one.
+        for file in credential_files(config) {
+            let paths = [absolute(file), file.canonicalize()].into_iter().flatten();
+            read.extend(paths.filter_map(|path| path.parent().map(Path::to_owned)));
+        }
         Self { sockets: config.socket_dir.clone(), read, ports }
     }
 }
 
-/// Confines this thread, and those that it starts from now on. All files of the configuration must
-/// have been read.
+fn credential_files(config: &Config) -> impl Iterator<Item = &PathBuf> {
+    let etcd = config.etcd.iter().flat_map(|etcd| [&etcd.ca, &etcd.certificate, &etcd.key]);
+    let postgres = config.postgres.iter().flat_map(|postgres| {
+        [&postgres.ca, &postgres.certificate, &postgres.key, &postgres.password_file]
+    });
+    etcd.chain(postgres).flatten()
+}
+
+/// Confines this thread, and those that it starts from now on.
 pub(crate) fn confine(config: &Config) {
     for (means, outcome) in
         [("landlock", confine_files(&Needs::of(config))), ("seccomp", confine_system_calls())]

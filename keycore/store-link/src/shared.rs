@@ -108,6 +108,31 @@ pub trait SharedStore {
     ///
     /// [`Unreachable`].
     async fn clear(&self, head: Head) -> Result<Decided, Unreachable>;
+
+    /// Identifies the store that answered last, including the cluster's name in it. All members or
+    /// standbys of one store give the same text. Empty if the store can't tell.
+    fn identity(&self) -> String {
+        String::new()
+    }
+
+    /// Returns the id in the store's [`CLUSTER_RECORD`](keycore_link::CLUSTER_RECORD), if there is
+    /// one.
+    ///
+    /// # Errors
+    ///
+    /// [`Unreachable`].
+    async fn cluster_id(&self) -> Result<Option<[u8; 16]>, Unreachable> {
+        Ok(None)
+    }
+
+    /// Returns the head and the number of records at that head; `None` without a head.
+    ///
+    /// # Errors
+    ///
+    /// [`Unreachable`].
+    async fn count(&self) -> Result<Option<(Head, u64)>, Unreachable> {
+        Ok(None)
+    }
 }
 
 /// A shared store that can tell how it is set up.
@@ -117,6 +142,9 @@ pub(crate) trait Surveyed: SharedStore {
 
     /// Finds out whether it is fit for a cluster. Changes nothing.
     async fn survey(&self) -> Survey;
+
+    /// Returns a warning for each certificate or password that expires soon.
+    async fn expiring(&self) -> Vec<String>;
 }
 
 /// How a shared store is set up, in sentences for its administrator.

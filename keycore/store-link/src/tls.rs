@@ -1,6 +1,6 @@
 //! Credentials: whom this program trusts, and the certificate or password that it shows.
 
-use std::fs::File;
+use std::fmt::Display;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -71,7 +71,7 @@ pub enum TlsError {
     )]
     Encrypted(PathBuf),
     /// The content of a file can't be used.
-    #[error("can't use {}: {source}", .path.display())]
+    #[error("can't use {}: {}", .path.display(), explain(.source))]
     Unusable {
         /// Path of the file.
         path: PathBuf,
@@ -116,6 +116,33 @@ pub(crate) fn read_password(path: &Path) -> Result<Zeroizing<Vec<u8>>, TlsError>
     Ok(password)
 }
 
+/// Describes a certificate error in an operator's terms. rustls has no variant for some of them,
+/// so they are recognized by their text.
+pub(crate) fn explain(error: &impl Display) -> String {
+    const RECIPE: &str = "see \"Certificates\" in docs/shared-stores.md";
+    let text = error.to_string();
+    if text.contains("CaUsedAsEndEntity") {
+        format!(
+            "the server presents a CA certificate, such as a self-signed one: issue it a \
+             certificate with basicConstraints=CA:FALSE ({RECIPE})"
+        )
+    } else if text.contains("UnsupportedCertVersion") {
+        format!(
+            "the certificate is X.509 version 1, which `openssl x509 -req` makes if no extension \
+             is given: issue it again with -extfile, or by `openssl req -x509 -CA` ({RECIPE})"
+        )
+    } else if text.contains("not valid for name") || text.contains("NotValidForName") {
+        format!(
+            "{text}: the name or address in link.toml must be in the certificate's \
+             subjectAltName; a common name is not enough ({RECIPE})"
+        )
+    } else if text.contains("UnknownIssuer") {
+        "the server's certificate was not issued by a CA in the file `ca` of link.toml".to_owned()
+    } else {
+        text
+    }
+}
+
 fn unusable(path: &Path) -> impl Fn(rustls::Error) -> TlsError {
     let path = path.to_owned();
     move |source| TlsError::Unusable { path: path.clone(), source }
@@ -139,7 +166,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 }
 
 /// All certificates in a file; there is at least one.
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found = pem_of_kind(&read(path, false)?, Kind::Certificate)
         .map_err(|source| TlsError::NotPem { path: path.to_owned(), source })?;
     Ok(found.into_iter().map(|der| CertificateDer::from(der.to_vec())).collect())
@@ -148,7 +175,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 /// Reads a file. The checks are made on the opened file.
 fn read(path: &Path, is_secret: bool) -> Result<Zeroizing<Vec<u8>>, TlsError> {
     let unreadable = |source| TlsError::Unreadable { path: path.to_owned(), source };
-    let file = File::open(path).map_err(unreadable)?;
+    let file = keycore_files::open(path).map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
     if !metadata.is_file() || metadata.len() > LONGEST {
         return Err(unreadable(io::Error::other("it is no regular file of at most 256 KiB")));

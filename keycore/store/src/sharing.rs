@@ -30,6 +30,17 @@ pub trait Link: Send + Sync {
     /// Why this machine can't change anything although the shared store answers: it has gone
     /// another way, or was not written by this cluster's engines.
     fn trouble(&self) -> Option<String>;
+
+    /// Why commits or updates fail at the moment, if more is known than that the shared store is
+    /// unreachable: it is full, for example. Clients may see the text.
+    fn failure(&self) -> Option<String> {
+        None
+    }
+
+    /// A problem that will cause an outage later, such as a certificate that expires soon.
+    fn warning(&self) -> Option<String> {
+        None
+    }
 }
 
 /// What became of a commit.

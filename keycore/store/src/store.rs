@@ -62,7 +62,23 @@ pub trait Store: Send {
         since: Revision,
         after: Option<RecordId>,
         limit: usize,
-    ) -> Result<Vec<Record>, StoreError>;
+    ) -> Result<Vec<Record>, StoreError> {
+        // Reads the whole group. A store with an index of versions does better.
+        let is_next = |record: &Record| {
+            record.version > since
+                || record.version == since && after.is_some_and(|after| record.id > after)
+        };
+        let mut found = Vec::new();
+        let mut last = None;
+        loop {
+            let page = self.scan(kind, Some(group), last, 256)?;
+            let Some(end) = page.last() else { return Ok(found) };
+            last = Some(end.id);
+            found.extend(page.into_iter().filter(is_next));
+            found.sort_unstable_by_key(|record| (record.version, record.id));
+            found.truncate(limit);
+        }
+    }
 
     /// Number of records of a kind, or of one of its groups. The cost doesn't depend on the number.
     ///
@@ -114,12 +130,15 @@ pub trait Store: Send {
     /// Removes deleted and replaced records from the store's files. Returns false if that is not
     /// possible because another connection reads an older state of the store. Waits for such
     /// connections for as long as `patience`, and commits wait meanwhile. Costs next to nothing if
-    /// there is nothing to remove.
+    /// there is nothing to remove. The default suits a store that keeps no deleted data.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the store can't be read or written.
-    fn purge(&mut self, patience: Duration) -> Result<bool, StoreError>;
+    fn purge(&mut self, patience: Duration) -> Result<bool, StoreError> {
+        let _ = patience;
+        Ok(true)
+    }
 
     /// The current revision, and the records that have changed after `since`. Meant to be polled:
     /// costs microseconds if nothing has changed.

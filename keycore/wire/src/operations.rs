@@ -134,6 +134,7 @@ operations! {
 
     0xb0 ListMachines          safe   -      quick read    -      -      lookup - - A C U -;
     0xb1 ForgetMachine         unsafe -      -     change  twice  -      change - - A - - cluster;
+    0xb2 StoreHealth           safe   -      quick read    -      -      lookup - - A C U -;
 }
 
 /// What the table says of an operation, whoever asks.

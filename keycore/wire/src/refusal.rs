@@ -198,9 +198,9 @@ codes! {
     /// This engine has been cut off from the other machines for too long, so it may not know what
     /// was deleted. Ask another one.
     CutOff = 108, Engine, true;
-    /// No request is refused with this code. The engine's health has it while the machine's clock
-    /// differs from those of most other machines: the engine deletes nothing whose time is over.
-    ClockOff = 109, Engine, false;
+    /// The machine's clock differs from those of most other machines, so the engine sets no
+    /// deletion date and deletes nothing by time. Nothing was done: ask another one.
+    ClockOff = 109, Engine, true;
     /// This engine can't reach the shared store, so it changes nothing and checks no password. It
     /// still uses the keys that it knows. Nothing was done: ask another one.
     ReadOnly = 110, Engine, true;

@@ -10,7 +10,7 @@ use crate::{
     KeyInfo, KeyPage, KeyShares, KeyVersions, MachineList, NamedKeyPage, NewUnseal, ObjectInfo,
     ObjectPage, Plaintext, PreparedCustodians, PublicKeyReply, QuorumRules, QuorumToken,
     QuorumTokens, RandomBytes, SelfTestReport, SessionGrant, SessionKeyList, SessionPage,
-    Signature, TimedSignature, UserInfo, UserPage, WrappedKey, Zeroized,
+    Signature, StoreStatus, TimedSignature, UserInfo, UserPage, WrappedKey, Zeroized,
 };
 
 /// The content of a successful reply: one of the types that a [`Reply`] can have.
@@ -91,6 +91,7 @@ replies! {
     Digest(DigestValue);
     WrappedKey(WrappedKey);
     MachineList(MachineList);
+    StoreStatus(StoreStatus);
     SelfTestReport(SelfTestReport);
     AuditAnchorList(AuditAnchorList);
     AnchorPage(AnchorPage);

@@ -87,9 +87,15 @@ fn lines(list: &MachineList) -> String {
              signing in {signs_for_secs} s. See the log of its hsm-store-link"
         )),
         Contact::Parted { why } => lines.push(format!(
-            "machine {own} has parted from the shared store, and changes nothing: {}",
+            "machine {own} can't use the shared store, and changes nothing: {}",
             printable(why)
         )),
+    }
+    if rejects_writes(list) {
+        lines.push(format!(
+            "machine {own} can read the shared store but not write to it: hsm-engine store status \
+             there says why"
+        ));
     }
     for machine in &list.machines {
         let name = describe(machine);
@@ -98,7 +104,7 @@ fn lines(list: &MachineList) -> String {
             lines.push(format!("{name} has left. To free its number: hsm cluster forget {number}"));
             continue;
         }
-        if list.contact == Contact::InTouch && is_silent(machine) {
+        if list.contact == Contact::InTouch && is_silent(machine) && !rejects_writes(list) {
             lines.push(format!(
                 "{name} has been silent for {} s. If it is gone for good: hsm cluster forget {}",
                 machine.silent_secs, machine.machine
@@ -113,6 +119,13 @@ fn lines(list: &MachineList) -> String {
         }
     }
     lines.join("\n")
+}
+
+/// Whether the answering machine fails to write its own entry. The silence of the others then says
+/// nothing about them.
+fn rejects_writes(list: &MachineList) -> bool {
+    let own = list.machines.iter().find(|machine| machine.machine == list.own);
+    list.contact == Contact::InTouch && own.is_some_and(is_silent)
 }
 
 fn row(list: &MachineList, machine: &MachineStatus) -> [String; 8] {
@@ -137,6 +150,7 @@ fn state(list: &MachineList, machine: &MachineStatus) -> &'static str {
     match list.contact {
         _ if machine.machine == list.own => contact_name(&list.contact),
         _ if machine.has_left() => "left",
+        _ if rejects_writes(list) => "unknown",
         Contact::InTouch if is_silent(machine) => "silent",
         Contact::InTouch if machine.engines == 0 => "no-engines",
         Contact::InTouch => "in-touch",

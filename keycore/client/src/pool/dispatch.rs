@@ -11,7 +11,9 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::task::Waker;
 use std::time::Duration;
 
-use keycore_wire::{ListMachines, MachineList, Ping, Refusal, ReplyError, decode_reply};
+use keycore_wire::{
+    ListMachines, MachineList, Ping, Refusal, ReplyError, StoreHealth, StoreStatus, decode_reply,
+};
 use slab::Slab;
 use tokio::time::Instant;
 
@@ -134,6 +136,13 @@ impl Dispatch {
         self.engines.iter_mut().filter_map(told).collect()
     }
 
+    pub(super) fn store_statuses(&mut self, now: Instant) -> Vec<(Endpoint, StoreStatus)> {
+        let status = |engine: &mut Engine| {
+            engine.store_status(now).map(|status| (engine.endpoint().clone(), status))
+        };
+        self.engines.iter_mut().filter_map(status).collect()
+    }
+
     /// Whether the engine has left the pool and needs no more connections.
     pub(super) fn has_left(&mut self, at: usize) -> bool {
         self.engines[at].has_left()
@@ -238,6 +247,11 @@ impl Dispatch {
                     let mut took = None;
                     let refusal = match tag {
                         Tag::Ping => None,
+                        Tag::Store => {
+                            let reply = decode_reply::<StoreHealth>(body);
+                            self.engines[at].store_status_received(&self.options, reply, now);
+                            None
+                        }
                         Tag::Machines => {
                             let reply = decode_reply::<ListMachines>(body);
                             self.engines[at].machines_told(&self.options, reply, now);

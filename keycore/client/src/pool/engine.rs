@@ -22,9 +22,11 @@ use crate::session::{NotSent, Session};
 
 mod login;
 mod machines;
+mod store_health;
 
 use login::Login;
 use machines::Inquiry;
+use store_health::StoreInquiry;
 
 /// If a connection was usable for this long, the pool connects again at once after its loss.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
@@ -43,6 +45,8 @@ pub(super) enum Tag {
     Ping,
     /// The question for the machines of the cluster.
     Machines,
+    /// The question for the state of the shared store.
+    Store,
 }
 
 impl Tag {
@@ -50,7 +54,7 @@ impl Tag {
         match self {
             Self::Call { quick, .. } => quick,
             Self::Ping => true,
-            Self::Machines => false,
+            Self::Machines | Self::Store => false,
         }
     }
 }
@@ -61,6 +65,9 @@ pub(super) struct Engine {
     name: Arc<str>,
     distance: Distance,
     inquiry: Inquiry,
+    store: StoreInquiry,
+    /// How often the engine has ended this pool's session.
+    pub(super) ended_sessions: u64,
     membership: Membership,
     /// Recent latencies of quick operations.
     pub(super) latency: Latency,
@@ -123,6 +130,8 @@ impl Engine {
             endpoint,
             distance,
             inquiry: Inquiry::Due(now),
+            store: StoreInquiry::default(),
+            ended_sessions: 0,
             membership: Membership::Member,
             latency: Latency::new(),
             hedges: VecDeque::new(),
@@ -321,6 +330,7 @@ impl Engine {
         self.phase = Phase::Greeting { until: now + options.connect_timeout };
         self.session = Some(Session::new(&options.client_name));
         self.inquiry = Inquiry::Due(now);
+        self.store.due = Some(now);
         self.login = Login::Idle { refresh_at: None };
         self.fault = None;
         self.quick = 0;

@@ -4,27 +4,30 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
-use keycore_link::{Answer, CommitId, FromEngine, Revision};
+use keycore_link::{Answer, FromEngine, Revision};
 use keycore_store::{Lost, SharedCopy, Sharing, Standing, StoreError};
 
 use super::wish::{Progress, Want, Wish, Wishes};
-use super::{OutOfReach, Reply, StoreLink, Task, news, number, status};
+use super::{StoreLink, Task, news, number, status};
 use crate::config::Config;
 use crate::directory::Lock;
 use crate::exit::ExitOnPanic;
 use crate::logging::RateLimit;
 
+mod full_copy;
+mod publication;
 mod wishes;
+
+use full_copy::Purpose;
 
 /// How often the thread looks for work that nobody has told it of.
 const PERIOD: Duration = Duration::from_millis(250);
-/// Pages of records that wait while one is written.
-const PAGES: usize = 4;
-/// Longest wait for the next page.
-const PAGE: Duration = Duration::from_secs(30);
+/// Pause after a failed attempt to copy all records.
+const COPY_RETRY: Duration = Duration::from_secs(3);
+/// How often the records of the shared store are counted, unless that takes long.
+const COUNT_INTERVAL: Duration = Duration::from_secs(30);
 /// A machine that joins begins to copy so long after the start of this process: every replica has
 /// to know the machine's number before the first record is there.
 const JOINING: Duration = Duration::from_secs(1);
@@ -46,6 +49,8 @@ pub(super) fn start(
         status: None,
         waiting: None,
         interrupted: None,
+        next_copy: Instant::now(),
+        next_count: Instant::now() + COUNT_INTERVAL,
         failures: RateLimit::default(),
         link,
         copy,
@@ -84,6 +89,8 @@ struct Copier {
     waiting: Option<(u64, Instant)>,
     /// Since when it is seen that a publication was interrupted.
     interrupted: Option<Instant>,
+    next_copy: Instant,
+    next_count: Instant,
     failures: RateLimit,
 }
 
@@ -122,14 +129,13 @@ impl Copier {
         }
         match (task, standing) {
             (Some(Task::Restore), _) => self.restore(),
-            (Some(Task::CopyAll), Standing::Shared { machine, mark, .. })
-            | (_, Standing::Joining { machine, mark }) => {
-                if !self.link.is_in_reach() || !self.all_know_the_number(&standing) {
-                    return Ok(());
-                }
-                let Some(alone) = self.try_lock()? else { return Ok(()) };
-                let at_least = news::head(&standing).map(|head| head.revision);
-                self.copy_all((machine, mark), at_least, &alone, |_| {}).map(drop)
+            // Otherwise the task is from before the last copy.
+            (Some(Task::CopyAll(old)), Standing::Shared { head, .. }) if old == head => {
+                self.catch_up(standing, Purpose::CatchUp(head.revision))
+            }
+            (_, Standing::Joining { .. }) => self.catch_up(standing, Purpose::Requested),
+            (None, Standing::Shared { .. }) if Instant::now() >= self.next_count => {
+                self.compare_counts().map(drop)
             }
             (_, Standing::Publishing { .. }) => match self.try_lock()? {
                 Some(_alone) => self.end_interrupted_publication(),
@@ -137,6 +143,43 @@ impl Copier {
             },
             _ => Ok(()),
         }
+    }
+
+    /// Copies all records, unless another replica does.
+    fn catch_up(&mut self, standing: Standing, purpose: Purpose) -> Result<(), CopyError> {
+        let is_due = Instant::now() >= self.next_copy && self.all_know_the_number(&standing);
+        let Some(machine) = news::machine(&standing) else { return Ok(()) };
+        if !is_due || !self.link.is_in_reach() {
+            return Ok(());
+        }
+        let Some(alone) = self.try_lock()? else { return Ok(()) };
+        if self.copy.standing()? != standing {
+            return Ok(());
+        }
+        let copied = self.copy_all(machine, purpose, &alone, |_| {});
+        self.link.state().copy_error = copied.as_ref().err().map(ToString::to_string);
+        if copied.is_err() {
+            self.link.0.changed.notify_all();
+            self.next_copy = Instant::now() + COPY_RETRY;
+        }
+        copied.map(drop)
+    }
+
+    /// Counts the records of the shared store. Returns false if the copy has a different number at
+    /// the same head, as after a partial restore.
+    fn compare_counts(&mut self) -> Result<bool, CopyError> {
+        let began = Instant::now();
+        let answer = self.link.call(|request| FromEngine::Count { request });
+        self.next_count = Instant::now() + COUNT_INTERVAL.max(began.elapsed() * 200);
+        if let Some(Answer::Count(head, shared)) = answer
+            && let Some(own) = self.copy.count_at(head)?
+        {
+            let before = self.link.state().record_counts.replace((shared, own));
+            if shared != own && before.is_none_or(|(shared, own)| shared == own) {
+                tracing::error!(shared, own, "the shared store does not have all records");
+            }
+        }
+        Ok(self.link.state().record_counts.is_none_or(|(shared, own)| shared == own))
     }
 
     fn all_know_the_number(&self, standing: &Standing) -> bool {
@@ -157,56 +200,6 @@ impl Copier {
                      at its log"
                 .to_owned(),
         })
-    }
-
-    /// Replaces all records by those of the shared store, and returns their number. `progress` is
-    /// told how many there are so far. Records that end before the revision `at_least` are refused:
-    /// they are authentic, and would bring deleted keys back.
-    fn copy_all(
-        &mut self,
-        (machine, mark): (u16, CommitId),
-        at_least: Option<Revision>,
-        _alone: &Lock,
-        progress: impl Fn(usize),
-    ) -> Result<usize, CopyError> {
-        let asked = self.link.ask(PAGES, |request| FromEngine::SendAll { request });
-        let replies = asked.map_err(|OutOfReach| self.out_of_reach())?;
-        tracing::info!("copying all records from the shared store");
-        self.copy.begin_replacement(machine, mark)?;
-        let mut count = 0;
-        let copied = loop {
-            match replies.recv_timeout(PAGE) {
-                Ok(Reply::Records { last: Some(last), .. })
-                    if Some(last.head.revision) < at_least =>
-                {
-                    let why = "the shared store has sent older records than this machine has";
-                    break Err(CopyError::Refused(why.to_owned()));
-                }
-                Ok(Reply::Records { records, last }) => {
-                    count += records.len();
-                    progress(count);
-                    let written = self.copy.replace(&records).and_then(|()| match &last {
-                        Some(last) => self.copy.end_replacement(last).map(|()| true),
-                        None => Ok(false),
-                    });
-                    match written {
-                        Ok(true) => break Ok(count),
-                        Ok(false) => {}
-                        Err(error) => break Err(error.into()),
-                    }
-                }
-                Ok(Reply::Answer(Answer::Refused(why))) => break Err(CopyError::Refused(why)),
-                Ok(Reply::Answer(_))
-                | Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
-                    break Err(self.out_of_reach());
-                }
-            }
-        };
-        match &copied {
-            Ok(records) => tracing::info!(records, "this machine's copy is complete"),
-            Err(_) => self.copy.abort_replacement(),
-        }
-        copied
     }
 
     /// Gives back commits that the shared store has lost. All machines that have them may do so at
@@ -263,6 +256,7 @@ impl Copier {
             Ok(Some(done)) => Progress::Done(done),
             Err(error) => Progress::Failed(error.to_string()),
         };
+        self.report();
         Ok(self.wishes.tell(wish.number, progress)?)
     }
 
@@ -275,6 +269,10 @@ impl Copier {
             self.status = Some(status);
         }
     }
+}
+
+fn refused(why: &str) -> CopyError {
+    CopyError::Refused(why.to_owned())
 }
 
 impl StoreLink {

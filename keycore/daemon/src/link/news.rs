@@ -20,7 +20,7 @@ pub(super) struct Follower {
 }
 
 /// What was found.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Finding {
     /// The store is not shared, or not yet.
     NotShared,
@@ -32,6 +32,8 @@ pub(super) enum Finding {
     TooOld,
     /// The shared store lacks commits that were made: it was put back.
     Lost,
+    /// The shared store lacks more commits than the copy keeps: an old snapshot was restored.
+    Older,
     /// The shared store has no cluster any more.
     Emptied,
     /// The shared store has lost commits of this machine, and others were made in their place.
@@ -52,6 +54,11 @@ impl Follower {
     /// The machine's number and mark, if it belongs to a cluster.
     pub(super) fn machine(&mut self) -> Result<Option<(u16, CommitId)>, StoreError> {
         self.copy.standing().map(|standing| machine(&standing))
+    }
+
+    /// The id of the cluster in the copy, if the store is shared.
+    pub(super) fn cluster_id(&mut self) -> Result<Option<[u8; 16]>, StoreError> {
+        if head(&self.copy.standing()?).is_some() { self.copy.cluster_id() } else { Ok(None) }
     }
 
     /// Whether the machine was another one, or none, when the last news came. While a store is
@@ -111,6 +118,7 @@ impl Follower {
         Ok(match self.copy.lost_by(shared)? {
             Lost::These(commits) if asked_since && !commits.is_empty() => Finding::Lost,
             Lost::These(_) => Finding::Complete,
+            Lost::Parted if self.copy.is_too_far_ahead_of(shared)? => Finding::Older,
             Lost::Parted => Finding::Parted,
         })
     }
@@ -136,27 +144,6 @@ impl Follower {
     fn see(&mut self, head: Head) {
         if self.head() != Some(head) {
             self.seen = Some((head, self.clock.mono()));
-        }
-    }
-}
-
-impl Finding {
-    /// Why nothing can be changed although the shared store answers, and what to do.
-    pub(super) fn trouble(&self) -> Option<&'static str> {
-        match self {
-            Self::Emptied => Some(
-                "the shared store has lost this cluster; `hsm-engine store publish` fills it again \
-                 from this machine",
-            ),
-            Self::Parted => Some(
-                "the shared store was put back and has gone another way than this machine since; \
-                 `hsm-engine store follow` shows what this machine alone has, and gives it up",
-            ),
-            Self::Forged => Some(
-                "the shared store has a change that no engine of this cluster made; find out who \
-                 writes to it",
-            ),
-            _ => None,
         }
     }
 }

@@ -7,13 +7,14 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use keycore_files::{MAX_STATE_FILE, read_to_string};
 use keycore_link::MAX_MACHINE;
 
 const FILE: &str = "machine-number";
 
 /// The number; 0 if none was kept.
 pub(crate) fn kept(state_dir: &Path) -> u16 {
-    let text = fs::read_to_string(state_dir.join(FILE)).unwrap_or_default();
+    let text = read_to_string(state_dir.join(FILE), MAX_STATE_FILE).unwrap_or_default();
     text.trim().parse().ok().filter(|&number| number <= MAX_MACHINE).unwrap_or(0)
 }
 

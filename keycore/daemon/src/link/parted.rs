@@ -15,12 +15,14 @@ use super::wish;
 pub(super) struct Parted {
     file: PathBuf,
     at: Option<Head>,
+    /// The store was merely found to be older, so other machines may have all that this one has.
+    is_provisional: bool,
 }
 
 impl Parted {
     pub(super) fn read(state_dir: &Path, index: u16) -> Self {
         let file = state_dir.join(format!("parted-{index}"));
-        Self { at: wish::read(&file), file }
+        Self { at: wish::read(&file), file, is_provisional: false }
     }
 
     /// Completes what news have shown of the copy that ends at `copy`.
@@ -35,14 +37,29 @@ impl Parted {
 
     /// Whether a copy that had parted is another one now.
     pub(super) fn is_replaced_by(&self, copy: Option<Head>) -> bool {
-        self.at.is_some() && self.at != copy
+        self.at.is_some() && copy.is_some() && self.at != copy
     }
 
-    /// Notes a finding. Writes the file only if that changes it.
-    pub(super) fn note(&mut self, finding: &Finding, copy: Option<Head>) -> io::Result<()> {
+    /// Notes a finding. Writes the file only if that changes it. `is_newest`: no other machine is
+    /// known to have more changes.
+    pub(super) fn note(
+        &mut self,
+        finding: Finding,
+        copy: Option<Head>,
+        is_newest: bool,
+    ) -> io::Result<()> {
         let at = match finding {
-            Finding::Parted => copy,
+            Finding::Parted => {
+                self.is_provisional = false;
+                copy
+            }
+            Finding::Older if is_newest => {
+                self.is_provisional |= self.at.is_none();
+                copy
+            }
+            Finding::Older | Finding::Emptied if self.is_provisional && !is_newest => None,
             Finding::Complete => None,
+            Finding::NotShared => self.at,
             _ => self.at.filter(|&at| Some(at) == copy),
         };
         if std::mem::replace(&mut self.at, at) == at {
@@ -69,12 +86,12 @@ mod tests {
             [1, 2].map(|n| Some(Head { revision: Revision(7), id: CommitId([n; 16]) }));
         let restarted = || Parted::read(dir.path(), 0);
         assert_eq!(restarted().complete(Finding::TooOld, own), Finding::TooOld);
-        restarted().note(&Finding::Parted, own).unwrap();
-        restarted().note(&Finding::Emptied, own).unwrap();
+        restarted().note(Finding::Parted, own, true).unwrap();
+        restarted().note(Finding::Emptied, own, true).unwrap();
         assert_eq!(restarted().complete(Finding::TooOld, own), Finding::Parted);
         assert_eq!(restarted().complete(Finding::TooOld, other), Finding::TooOld);
         assert!(restarted().is_replaced_by(other) && !restarted().is_replaced_by(own));
-        restarted().note(&Finding::Complete, own).unwrap();
+        restarted().note(Finding::Complete, own, true).unwrap();
         assert_eq!(restarted().complete(Finding::TooOld, own), Finding::TooOld);
     }
 }

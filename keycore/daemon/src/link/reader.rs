@@ -2,18 +2,22 @@
 
 use std::io;
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use keycore_link::{Answer, Commit, CommitId, FromLink, Head, VERSION};
-use keycore_store::SharedCopy;
+use keycore_link::{Answer, Commit, CommitId, FromEngine, FromLink, Head, VERSION};
+use keycore_store::{SharedCopy, StoreError};
 
+use super::diagnosis::diagnose;
 use super::news::{Finding, Follower};
 use super::parted::Parted;
+use super::peers::{Membership, Peers};
 use super::stream::Writer;
 use super::{Reply, State, StoreLink, Task};
 use crate::clock::Clock;
+use crate::config::Config;
 use crate::exit::ExitOnPanic;
 use crate::logging::RateLimit;
 
@@ -25,13 +29,23 @@ pub(super) fn start(
     link: StoreLink,
     copy: SharedCopy,
     parted: Parted,
+    config: &Config,
     streams: Receiver<UnixStream>,
 ) -> io::Result<()> {
     let follower = Follower::new(copy, link.0.clock);
-    let failures = RateLimit::default();
-    let mut reader = Reader { link, follower, parted, introduced: None, failures };
+    let mut reader = Reader {
+        link,
+        follower,
+        parted,
+        membership_path: Membership::path(&config.state_dir),
+        membership: None,
+        introduced: None,
+        announced_store: None,
+        failures: RateLimit::default(),
+    };
     std::thread::Builder::new().name("link".into()).spawn(move || {
         let _guard = ExitOnPanic;
+        reader.link.await_engine();
         for stream in streams {
             let Err(error) = reader.serve(stream);
             let was_connected = reader.link.state().connection.is_some();
@@ -53,8 +67,12 @@ struct Reader {
     link: StoreLink,
     follower: Follower,
     parted: Parted,
+    membership_path: PathBuf,
+    membership: Option<Membership>,
     /// The machine's number and mark, as the link was told.
     introduced: Option<(u16, CommitId)>,
+    /// The accepted store, as the link was told.
+    announced_store: Option<String>,
     failures: RateLimit,
 }
 
@@ -77,6 +95,10 @@ impl Reader {
         };
         messages.socket().set_read_timeout(None)?;
         tracing::info!(store, "hsm-store-link is connected");
+        self.membership = self.introduced.and_then(|_| Membership::read(&self.membership_path));
+        if self.introduced.is_some() {
+            self.announce(&writer).map_err(io::Error::other)?;
+        }
         {
             let mut state = self.link.state();
             state.connection = Some(Arc::new(writer));
@@ -89,6 +111,14 @@ impl Reader {
         loop {
             self.take(messages.next()?)?;
         }
+    }
+
+    /// Tells the link which cluster and which store this machine belongs to.
+    fn announce(&mut self, writer: &Writer) -> Result<(), StoreError> {
+        let cluster = self.follower.cluster_id()?;
+        self.announced_store = self.membership.as_ref().map(|it| it.store.clone());
+        writer.send(&FromEngine::Expect { cluster, store: self.announced_store.clone() });
+        Ok(())
     }
 
     fn take(&mut self, message: FromLink) -> io::Result<()> {
@@ -106,7 +136,20 @@ impl Reader {
                 let now = self.link.0.clock.mono();
                 self.link.state().machines = (machines, now);
             }
-            FromLink::Excluded(why) => self.link.state().note_trouble(Some(why)),
+            FromLink::Condition(condition) => {
+                let mut state = self.link.state();
+                state.condition = condition;
+                state.refusal = None;
+                // Both are judged again by the update that follows.
+                state.shared = None;
+                state.complete = false;
+            }
+            FromLink::Excluded(why) => {
+                let mut state = self.link.state();
+                state.is_excluded = true;
+                state.unreachable = None;
+                state.note_trouble(Some(why));
+            }
             FromLink::Unreachable(why) => {
                 let mut state = self.link.state();
                 if state.unreachable.is_none() {
@@ -125,6 +168,7 @@ impl Reader {
                     self.link.state().waiting.remove(&request);
                 }
             }
+            _ => return Err(io::Error::other("a message that this version does not know")),
         }
         self.link.state().heard = self.link.0.clock.mono();
         self.link.0.changed.notify_all();
@@ -132,58 +176,131 @@ impl Reader {
     }
 
     fn take_news(&mut self, asked_at: Duration, shared: Option<Head>, commits: &[Commit]) {
-        let found = self.follower.apply(asked_at, shared, commits);
+        let link = self.link.clone();
+        {
+            let mut state = link.state();
+            if state.unreachable.take().is_some() {
+                tracing::info!("the shared store is in reach again");
+            }
+            state.is_excluded = false;
+            if let Some(history) = &mut state.history {
+                history.extend(commits.iter().map(|commit| commit.head));
+            }
+        }
+        // While all records are copied, updates are dropped. The link repeats them.
+        let Ok(_writing) = link.0.writing.try_lock() else { return };
+        match self.update(asked_at, shared, commits) {
+            Ok(()) => link.state().update_error = None,
+            Err(error) => {
+                self.complain(&error);
+                let mut state = link.state();
+                state.update_error = Some(error.to_string());
+                state.shared = Some(shared);
+                state.complete = false;
+            }
+        }
+    }
+
+    /// Applies the commits if the store is the cluster's, and records how the copy compares to it.
+    fn update(
+        &mut self,
+        asked_at: Duration,
+        shared: Option<Head>,
+        commits: &[Commit],
+    ) -> Result<(), StoreError> {
+        let condition = self.link.state().condition.clone();
+        let is_accepted = self.is_store_accepted()?;
+        let commits = if is_accepted { commits } else { &[] };
+        let finding = self.follower.apply(asked_at, shared, commits)?;
         let copy = self.follower.head();
-        let found = found.map(|finding| self.parted.complete(finding, copy));
+        let finding = self.parted.complete(finding, copy);
         let is_replaced = self.parted.is_replaced_by(copy);
-        if let Ok(Err(error)) = found.as_ref().map(|finding| self.parted.note(finding, copy)) {
+        let peers = self.peers();
+        // Until the link has settled, the store may turn out to be another cluster's.
+        let is_decided = is_accepted && !condition.is_settling;
+        if is_decided && let Err(error) = self.parted.note(finding, copy, peers.newer.is_none()) {
             self.complain(&error);
         }
+
         let mut state = self.link.state();
-        if state.unreachable.take().is_some() {
-            tracing::info!("the shared store is in reach again");
-        }
-        state.shared = Some(shared);
-        if let Some(history) = &mut state.history {
-            history.extend(commits.iter().map(|commit| commit.head));
-        }
-        let found = if state.forged { found.map(|_| Finding::Forged) } else { found };
-        if is_replaced && found.is_ok() {
+        let finding = if state.forged { Finding::Forged } else { finding };
+        let is_older = copy.zip(state.copy).is_some_and(|(new, old)| new.revision < old.revision);
+        if is_replaced || is_older {
             // The other history may have an older cluster key, or other keys for sessions.
             state.restart = Some("this machine has taken over the shared store's history");
         }
-        state.complete = matches!(found, Ok(Finding::Complete));
-        let has_changed = state.copy != copy;
+        let is_complete = finding == Finding::Complete && is_decided && condition.is_current();
+        let follower = state.follower.upgrade().filter(|_| state.copy != copy);
+        state.note_trouble(diagnose(finding, &peers, &condition));
+        state.shared = Some(shared);
+        state.finding = Some(finding);
+        state.peers = peers;
         state.copy = copy;
-        match &found {
-            Ok(finding) => {
-                state.note_trouble(finding.trouble().map(str::to_owned));
-                state.task = match finding {
-                    Finding::TooOld => Some(Task::CopyAll),
-                    Finding::Lost => Some(Task::Restore),
-                    _ => None,
-                };
-                if *finding == Finding::Complete {
-                    state.contact = state.contact.max(Some(asked_at));
-                }
-            }
-            Err(error) => {
-                drop(state);
-                self.complain(error);
-                return;
-            }
+        state.complete = is_complete;
+        state.task = match (finding, copy) {
+            (Finding::TooOld, Some(copy)) if is_decided => Some(Task::CopyAll(copy)),
+            (Finding::Lost, _) if is_decided => Some(Task::Restore),
+            _ => None,
+        };
+        if is_complete {
+            state.contact = state.contact.max(Some(asked_at));
+            state.copy_error = None;
         }
-        let follower = state.follower.upgrade().filter(|_| has_changed);
+        let current =
+            is_complete.then(|| Membership::new(&condition.identity, state.machines.0.iter()));
         drop(state);
         if let Some(follower) = follower {
             // If it is full, the thread has been woken and has not looked yet.
             let _woken = follower.try_send(());
         }
         self.link.tell();
-        if found.is_ok_and(|finding| finding == Finding::Complete)
-            && let Err(error) = self.follower.note_contact(asked_at)
+        if let Some(current) = current {
+            self.remember(current);
+            if let Err(error) = self.follower.note_contact(asked_at) {
+                self.complain(&error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the store is the one of the last contact, or all known machines have moved to it.
+    fn is_store_accepted(&mut self) -> Result<bool, StoreError> {
+        let (has_trouble, is_settling, connection) = {
+            let state = self.link.state();
+            (state.trouble.is_some(), state.condition.is_settling, state.connection.clone())
+        };
+        if has_trouble {
+            // `hsm-engine store accept` rewrites the file.
+            self.membership = Membership::read(&self.membership_path).or(self.membership.take());
+        }
+        let peers = self.peers();
+        let has_moved = peers.is_other_store && peers.absent.is_empty() && !is_settling;
+        if has_moved && let Some(mut moved) = self.membership.clone() {
+            moved.store.clone_from(&self.link.state().condition.identity);
+            self.remember(moved);
+        }
+        if self.membership.as_ref().map(|it| &it.store) != self.announced_store.as_ref()
+            && let Some(connection) = connection
         {
-            self.complain(&error);
+            self.announce(&connection)?;
+        }
+        Ok(!peers.is_other_store || has_moved)
+    }
+
+    fn peers(&self) -> Peers {
+        let state = self.link.state();
+        let revision =
+            self.follower.head().or(state.copy).map(|head| head.revision).unwrap_or_default();
+        let own = (self.link.0.introduction.machine, revision);
+        Peers::of(self.membership.as_ref(), own, &state.machines.0, &state.condition)
+    }
+
+    fn remember(&mut self, membership: Membership) {
+        if self.membership.as_ref() != Some(&membership) {
+            if let Err(error) = membership.write(&self.membership_path) {
+                self.complain(&error);
+            }
+            self.membership = Some(membership);
         }
     }
 
@@ -202,7 +319,7 @@ impl Reader {
 
     fn complain(&mut self, error: &dyn std::fmt::Display) {
         if let Some(more) = self.failures.admit(self.link.0.clock.mono()) {
-            tracing::error!(more, "news of other machines can't be taken: {error}");
+            tracing::error!(more, "updates from other machines can't be applied: {error}");
         }
     }
 }

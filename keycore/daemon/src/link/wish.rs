@@ -17,6 +17,10 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum Want {
     /// Make this machine's store the shared one.
     Publish,
+    /// Publish, and overwrite what the shared store has.
+    Replace,
+    /// Use the shared store without the machines that have not appeared in it.
+    Accept,
     /// Take the shared store's records.
     Join,
     /// Have a store of one's own again: with the records if `last`, and else an empty one.
@@ -107,16 +111,18 @@ impl Wishes {
 
 /// Reads a file that [`write`] has written.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    serde_json::from_slice(&fs::read(path).ok()?).ok()
+    serde_json::from_slice(&keycore_files::read(path, keycore_files::MAX_STATE_FILE).ok()?).ok()
 }
 
 /// Writes a file as a whole: a reader finds the old content or the new.
 pub(crate) fn write(path: &Path, content: &impl Serialize) -> io::Result<()> {
-    let unfinished = path.with_extension("new");
+    let unfinished = path.with_extension(format!("{}.new", std::process::id()));
     let mut file =
         OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-    file.write_all(&serde_json::to_vec(content)?)?;
-    fs::rename(&unfinished, path)
+    let written = file.write_all(&serde_json::to_vec(content)?);
+    written.and_then(|()| fs::rename(&unfinished, path)).inspect_err(|_| {
+        let _best_effort = fs::remove_file(&unfinished);
+    })
 }
 
 #[cfg(test)]

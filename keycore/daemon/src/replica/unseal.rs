@@ -1,6 +1,5 @@
 //! Reading the unseal secret.
 
-use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -38,7 +37,7 @@ fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
         None => (credential().ok_or(StartError::NoUnsealFile)?, 0o007),
     };
     let failed = || StartError::at("read the unseal secret", &path);
-    let mut file = File::open(&path).map_err(failed())?;
+    let mut file = keycore_files::open(&path).map_err(failed())?;
     let found = file.metadata().map_err(failed())?;
     if !found.is_file() {
         return Err(failed()(io::Error::other("it is not a regular file")));

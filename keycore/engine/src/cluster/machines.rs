@@ -1,7 +1,7 @@
 //! The machines of a cluster with a shared store: which there are, and how far each is.
 
 use keycore_link::{MAX_MACHINE, REPLICAS_OF_A_MACHINE, Seen, replica_number};
-use keycore_wire::{ForgetMachine, MachineList, MachineStatus, RefusalCode};
+use keycore_wire::{ForgetMachine, MachineList, MachineStatus, RefusalCode, StoreStatus};
 
 use crate::denial::Denial;
 use crate::options::Now;
@@ -20,6 +20,11 @@ pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> Machi
         None => Vec::new(),
     };
     MachineList { own, revision, contact: engine.contact(now), machines }
+}
+
+/// Reports this engine's contact with the shared store.
+pub(crate) fn store_health(engine: &Engine, _permission: &Permission, now: Now) -> StoreStatus {
+    engine.store_status(now)
 }
 
 /// Forgets a machine that is gone for good.
@@ -54,7 +59,11 @@ pub(crate) fn forget(
         has_more_uids =
             engine.transact(|records| machine_uids::forget_machine(records, machine))?;
     }
-    if sharing.link().forget(machine) { Ok(()) } else { Err(Denial::unreachable()) }
+    if sharing.link().forget(machine) {
+        Ok(())
+    } else {
+        Err(engine.with_cause(Denial::unreachable()))
+    }
 }
 
 fn status(seen: Seen) -> MachineStatus {

@@ -9,7 +9,7 @@ use crate::policy::Permission;
 use crate::state::Engine;
 
 /// Returns each problem as the refusal that requests get because of it. A clock that is off is
-/// told, too, though no request is refused for it.
+/// told, too, though only deletion dates are refused for it.
 pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> EngineTroubles {
     let is_sealed = engine.sealing.get().is_none() && engine.unsealing.is_sealed();
     let denials = [

@@ -5,6 +5,7 @@ use keycore_store::RecordId;
 use keycore_wire::{Attribute, KeyId, KeyInfo, UserId, ZeroizeKeys, Zeroized};
 
 use crate::denial::Denial;
+use crate::keys::countdown::{DeletionCountdown, GraceCountdown};
 use crate::keys::versions::{self, Lineage, Version};
 use crate::keys::{self, session_keys};
 use crate::lock::locked;
@@ -43,7 +44,10 @@ impl Engine {
                     return Ok(None);
                 };
                 let is_kept = !found.content.info.attributes.has(Attribute::Destroyable);
-                if is_kept || !clock.is_over(key.content.until, key.version) {
+                if is_kept
+                    || !clock.is_over(key.content.until, key.version)
+                    || !GraceCountdown::has_run_out(self, records, key.id, now)?
+                {
                     return Ok(None);
                 }
                 keys::remove(records, found).map(Some)
@@ -69,7 +73,11 @@ impl Engine {
                     // It is read again, because it may have been cancelled since.
                     match records.load::<ScheduledDeletion>(key.id)? {
                         Some(due)
-                            if due.content.begun || clock.is_over(due.content.at, due.version) =>
+                            if due.content.begun
+                                || clock.is_over(due.content.at, due.version)
+                                    && DeletionCountdown::has_run_out(
+                                        self, records, key.id, now,
+                                    )? =>
                         {
                             delete_oldest(records, &due)
                         }

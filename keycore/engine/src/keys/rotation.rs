@@ -3,6 +3,7 @@
 
 use core::time::Duration;
 
+use keycore_store::RecordId;
 use keycore_wire::{
     Attribute, Attributes, GivenNames, IdempotencyKey, KEPT_FOR_EVER, KeyId, KeyInfo, KeySelector,
     KeyTemplate, KeyVersion, RefusalCode, RotateAndKeep, RotateKey, UnixMillis, UserId,
@@ -12,6 +13,7 @@ use crate::approval::Proposal;
 use crate::approval::key::KeyApproval;
 use crate::crypto::material::Material;
 use crate::denial::Denial;
+use crate::keys::countdown::GraceCountdown;
 use crate::keys::sharing::{note_change, put_share};
 use crate::keys::versions::{Lineage, Version, put_standing, standing_of};
 use crate::keys::{self, NewKey, given_names, states};
@@ -135,7 +137,8 @@ pub(crate) fn rotate(
         let list = list_versions(records, &old, &public.info, request.grace.is_none())?;
         old.standing.list = list.or(old.standing.list);
         old.standing.kept = request.grace.is_none();
-        if request.grace.is_some() {
+        if let Some(grace) = request.grace {
+            GraceCountdown::start(engine, records, key_record(request.key), grace, now)?;
             records.put(key_record(request.key), None, &Retirement { until }, Vec::new(), None)?;
         }
         let mut stored = public.clone();
@@ -174,15 +177,23 @@ fn list_versions(
             check_not_due(version.info(), new.created_at)?;
             version.standing.kept = true;
             version.key.content.info.retired_until = Some(KEPT_FOR_EVER);
-            if let Some(retirement) = records.load::<Retirement>(version.key.id)? {
-                records.delete::<Retirement>(retirement.id, retirement.version);
-            }
+            cancel_retirement(records, version.key.id)?;
         }
         version.write(records)?;
     }
     let list = VersionList { versions: lineage.versions };
     records.put(key_record(id), expect, &list, Vec::new(), None)?;
     Ok(Some(id))
+}
+
+/// Adds changes: deletes the date at which a rotated key would be deleted.
+pub(super) fn cancel_retirement(
+    records: &mut Transaction<'_>,
+    key: RecordId,
+) -> Result<(), Denial> {
+    let Some(retirement) = records.load::<Retirement>(key)? else { return Ok(()) };
+    records.delete::<Retirement>(key, retirement.version);
+    GraceCountdown::cancel(records, key)
 }
 
 /// Refuses to keep a version whose grace period is over. Its owner takes it for deleted, and

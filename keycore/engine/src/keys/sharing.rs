@@ -4,8 +4,8 @@
 use keycore_store::{IndexTag, Revision};
 use keycore_wire::{
     Attribute, Attributes, GivenNames, KeyId, KeyInfo, KeyPage, KeySelector, KeyShares,
-    ListSharedKeys, ListShares, MAX_PAGE, RefusalCode, Role, ShareKey, SpkiSha256, UnshareKey,
-    UserId, UserName,
+    ListSharedKeys, ListShares, MAX_PAGE, MAX_SHARES, RefusalCode, Role, ShareKey, SpkiSha256,
+    UnshareKey, UserId, UserName,
 };
 
 use crate::approval::key::KeyApproval;
@@ -14,7 +14,7 @@ use crate::denial::Denial;
 use crate::keys;
 use crate::keys::changes::rewrite;
 use crate::keys::given_names;
-use crate::keys::versions::kept_before;
+use crate::keys::versions::older_than;
 use crate::policy::Permission;
 use crate::state::Engine;
 use crate::store::key_index::{self, pair_record};
@@ -24,7 +24,7 @@ use crate::store::records::{Content, KeyShare, PublicKeyPart};
 use crate::store::seal::{SealingKeys, TagOf};
 use crate::store::user_index;
 
-/// Shares a key with its kept versions, and returns what is known of it.
+/// Shares a key with its older versions, and returns what is known of it.
 pub(crate) fn share(
     engine: &Engine,
     permission: &Permission,
@@ -36,30 +36,31 @@ pub(crate) fn share(
         user_index::check_exists(records, owner)?;
         let mut key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
         let user = sharee(records, &key.content, &request.with)?;
-        if key.content.shares.contains(&user) {
+        let mut older = older_than(records, request.key)?;
+        older.retain(|version| !version.key.content.shares.contains(&user));
+        let is_shared = key.content.shares.contains(&user);
+        if is_shared && older.is_empty() {
             return Ok(key.content.info);
         }
-        if key.content.shares.len() >= engine.options.max_key_shares {
+        let changed = older.iter().map(|version| &version.key).chain((!is_shared).then_some(&key));
+        if changed.into_iter().any(|key| key.content.shares.len() >= engine.options.max_key_shares)
+        {
             return Err(too_many(engine));
         }
         KeyApproval::take(records, asked, &key.content.info)?;
-        for mut older in kept_before(records, request.key)? {
-            let shares = &older.key.content.shares;
-            if shares.contains(&user) {
-                continue;
-            }
-            if shares.len() >= engine.options.max_key_shares {
-                return Err(too_many(engine));
-            }
-            begin_share(records, &mut older.key.content, user)?;
-            older.write(records)?;
+        for mut version in older {
+            begin_share(records, &mut version.key.content, user)?;
+            version.write(records)?;
+        }
+        if is_shared {
+            return Ok(key.content.info);
         }
         begin_share(records, &mut key.content, user)?;
         rewrite(records, &key)
     })
 }
 
-/// Ends a share, also of the kept versions, and returns what is known of the key.
+/// Ends a share, also of the older versions, and returns what is known of the key.
 pub(crate) fn unshare(
     engine: &Engine,
     permission: &Permission,
@@ -72,15 +73,16 @@ pub(crate) fn unshare(
         let mut key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
         let with = user_index::find(records, &request.with)?.ok_or_else(Denial::no_user)?;
         let user = UserId(with.id.0);
-        if !key.content.shares.contains(&user) {
+        let mut older = older_than(records, request.key)?;
+        older.retain(|version| version.key.content.shares.contains(&user));
+        if key.content.shares.contains(&user) {
+            end_share(records, &mut key.content, user)?;
+        } else if older.is_empty() {
             return Err(Denial::no_user().because("the key is not shared with this user"));
         }
-        end_share(records, &mut key.content, user)?;
-        for mut older in kept_before(records, request.key)? {
-            if older.key.content.shares.contains(&user) {
-                end_share(records, &mut older.key.content, user)?;
-                older.write(records)?;
-            }
+        for mut version in older {
+            end_share(records, &mut version.key.content, user)?;
+            version.write(records)?;
         }
         KeyApproval::take(records, asked, &key.content.info)?;
         rewrite(records, &key)
@@ -152,17 +154,29 @@ fn too_many(engine: &Engine) -> Denial {
     Denial::new(RefusalCode::LimitReached, format!("a key is shared with at most {most} users"))
 }
 
-/// Returns the users whom a key is shared with, without deleted ones.
+/// Returns the users whom a key or one of its older versions is shared with, without deleted ones.
 pub(crate) fn list_shares(
     engine: &Engine,
     permission: &Permission,
     request: ListShares,
 ) -> Result<KeyShares, Denial> {
-    let key = engine
-        .transact(|records| keys::find_own(records, permission, &KeySelector::Id(request.key)))?;
+    let shares = engine.transact(|records| {
+        let key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
+        let mut shares = key.content.shares;
+        for older in older_than(records, request.key)? {
+            for user in older.key.content.shares {
+                if !shares.contains(&user) {
+                    shares.push(user);
+                }
+            }
+        }
+        // The reply has room for the shares of one version.
+        shares.truncate(MAX_SHARES);
+        Ok(shares)
+    })?;
     let snapshot = engine.snapshot();
     let name = |user| snapshot.users.get(user).map(|known| (*known.name).clone());
-    Ok(KeyShares { with: key.content.shares.iter().filter_map(name).collect() })
+    Ok(KeyShares { with: shares.iter().filter_map(name).collect() })
 }
 
 /// Returns a page of the keys that others share with the user.

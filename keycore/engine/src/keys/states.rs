@@ -11,6 +11,7 @@ use crate::approval::Proposal;
 use crate::approval::key::KeyApproval;
 use crate::denial::Denial;
 use crate::keys;
+use crate::keys::countdown::DeletionCountdown;
 use crate::keys::sharing::note_change;
 use crate::keys::versions::{Lineage, Version};
 use crate::policy::Permission;
@@ -47,6 +48,11 @@ pub(crate) fn set(
             let mut all = lineage.older(records)?;
             all.push(newest);
             schedule(records, request.key, &all, state)?;
+            if let StateChange::ScheduleDeletion { after_secs } = request.change {
+                let (id, period) =
+                    (key_record(request.key), Duration::from_secs(after_secs.into()));
+                DeletionCountdown::start(engine, records, id, period, asked.now)?;
+            }
             KeyApproval::take(records, asked, &current)?;
             for mut version in all.into_iter().rev() {
                 // The shares of very many versions don't fit into a commit. They only tell
@@ -102,8 +108,8 @@ fn check_has_state(key: &Version, lineage: &Lineage) -> Result<(), Denial> {
     if key.key.content.session.is_some() {
         return Err(fixed("a session key is always enabled; delete it instead"));
     }
-    let is_in_grace = key.info().retired_until.is_some() && !key.standing.kept;
-    if is_in_grace || !lineage.ends_with(key.info().id) {
+    // If the newest version was deleted, the one before it holds the state.
+    if !lineage.ends_with(key.info().id) {
         return Err(fixed("the key was rotated: name its newest version, whose state it has"));
     }
     lineage.check_length(key.info().algorithm)
@@ -152,6 +158,7 @@ fn schedule(
             return Err(Denial::new(RefusalCode::KeyPendingDeletion, detail));
         }
         records.delete::<ScheduledDeletion>(record, deletion.version);
+        DeletionCountdown::cancel(records, record)?;
     }
     Ok(())
 }

@@ -14,6 +14,7 @@ use crate::approval::key::may_use;
 use crate::denial::Denial;
 use crate::keys;
 use crate::keys::changes::rewrite;
+use crate::keys::countdown::DeletionCountdown;
 use crate::keys::sharing::for_sharee;
 use crate::policy::Permission;
 use crate::state::Engine;
@@ -159,14 +160,12 @@ pub(crate) fn list(
     })
 }
 
-/// Returns the older versions of `key`, if it is the newest of a key that keeps its versions.
-pub(crate) fn kept_before(
+/// Returns the older versions of `key`, if it is the newest one that exists.
+pub(crate) fn older_than(
     records: &mut Transaction<'_>,
     key: KeyId,
 ) -> Result<Vec<Version>, Denial> {
-    let Some(version) = Version::load(records, key)?.filter(|version| version.standing.kept) else {
-        return Ok(Vec::new());
-    };
+    let Some(version) = Version::load(records, key)? else { return Ok(Vec::new()) };
     let lineage = Lineage::of(records, &version)?;
     if lineage.ends_with(key) { lineage.older(records) } else { Ok(Vec::new()) }
 }
@@ -208,6 +207,7 @@ pub(crate) fn forget(records: &mut Transaction<'_>, key: KeyId) -> Result<(), De
     records.delete::<KeyStanding>(standing.id, standing.version);
     if let Some(deletion) = records.load::<ScheduledDeletion>(standing.id)? {
         records.delete::<ScheduledDeletion>(deletion.id, deletion.version);
+        DeletionCountdown::cancel(records, deletion.id)?;
     }
     if let Some(list) = standing.content.list
         && let Some(list) = records.load::<VersionList>(key_record(list))?

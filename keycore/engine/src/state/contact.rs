@@ -10,7 +10,7 @@ use core::time::Duration;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use keycore_store::Store;
-use keycore_wire::{Contact, Effect, Health, RefusalCode, Request};
+use keycore_wire::{Contact, Effect, Health, RefusalCode, Request, StoreStatus};
 
 use crate::denial::Denial;
 use crate::error::{FollowError, UnsealError};
@@ -108,7 +108,7 @@ impl Engine {
     pub(crate) fn is_too_stale_for(&self, request: &Request<'_>, now: Now) -> bool {
         self.is_stale(now)
             && request.row().health == Health::Healthy
-            && !matches!(request, Request::ListMachines(_))
+            && !matches!(request, Request::ListMachines(_) | Request::StoreHealth(_))
     }
 
     fn is_stale(&self, now: Now) -> bool {
@@ -168,10 +168,42 @@ impl Engine {
     }
 
     fn why_without_news(&self) -> String {
-        self.link_trouble().unwrap_or_else(|| {
+        self.link_trouble().or_else(|| self.link_failure()).unwrap_or_else(|| {
             "the shared store is out of reach; `hsm-engine store status` on its machine says why"
                 .to_owned()
         })
+    }
+
+    /// Replaces "cut off" by the real reason, if the shared store answers and refuses the commit.
+    pub(crate) fn with_cause(&self, denial: Denial) -> Denial {
+        if denial.refusal.code != RefusalCode::StoreUnavailable
+            || denial.refusal != Denial::unreachable().refusal
+        {
+            return denial;
+        }
+        self.link_trouble().or_else(|| self.link_failure()).map_or(denial, |why| {
+            Denial::new(RefusalCode::StoreUnavailable, format!("nothing was changed: {why}"))
+        })
+    }
+
+    /// How long this engine can still use keys without the shared store, and what is wrong.
+    pub(crate) fn store_status(&self, now: Now) -> StoreStatus {
+        let mut status = StoreStatus::default();
+        let (Some(age), Some(sharing)) = (self.freshness.age(now), &self.sharing) else {
+            return status;
+        };
+        let left = self.options.stale_for.saturating_sub(age).as_secs();
+        status.signs_for_secs = Some(u32::try_from(left).unwrap_or(u32::MAX));
+        status.problem = match self.contact(now) {
+            Contact::Alone | Contact::InTouch => self.link_failure(),
+            _ => Some(self.why_without_news()),
+        };
+        status.warning = sharing.link().warning();
+        status
+    }
+
+    fn link_failure(&self) -> Option<String> {
+        self.sharing.as_ref().and_then(|sharing| sharing.link().failure())
     }
 
     fn link_trouble(&self) -> Option<String> {

@@ -3,7 +3,7 @@
 //! says what that proves.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 use aws_lc_rs::rand;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
@@ -17,12 +17,13 @@ use zeroize::Zeroizing;
 
 use crate::denial::Denial;
 use crate::error::{FollowError, RolledBack};
+use crate::lock::locked;
 use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
 use crate::store::current_keys::with_current_keys;
 use crate::store::ledger::Transaction;
-use crate::store::read::load;
+use crate::store::read::{Opened, load};
 use crate::store::records::{AnchorElsewhere, Content, ONLY};
 use crate::store::seal::SealingKeys;
 
@@ -52,6 +53,8 @@ pub(crate) struct Notary {
     key: OnceLock<Ed25519KeyPair>,
     /// Whether the log was compared with its anchor since the engine started.
     compared: AtomicBool,
+    /// The head in the last anchor that this process has written, verified or accepted.
+    verified: Mutex<Option<[u8; 32]>>,
     /// Set if the log does not match its anchor.
     lost: OnceLock<RolledBack>,
     /// A signed checkpoint that is not in the store yet.
@@ -103,10 +106,8 @@ impl Engine {
     pub fn checkpoint_audit(&self, now: Now) -> Result<(), NotaryError> {
         let Ok(sealing) = self.sealing() else { return Ok(()) };
         let cluster = sealing.cluster();
-        if let Some(lost) = self.lost_log() {
-            return Err(lost.clone().into());
-        }
-        let mut pending = self.notary.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = locked(&self.notary.pending);
+        self.verify_audit_anchor(now)?;
         if self.audit.unsigned() > 0 {
             let key = self.audit_key()?;
             let place = (cluster, self.options.replica);
@@ -118,14 +119,23 @@ impl Engine {
         if let Some(anchor) = &*pending {
             let id = anchor_id(self.options.replica);
             let anchored = anchor.sequence;
-            self.transact(|records| {
-                let before = records.load::<AuditAnchor>(id)?.map(|opened| opened.version);
+            let is_anchored = self.transact(|records| {
+                let before = records.load::<AuditAnchor>(id)?;
+                // The copy has caught up since the check above. The next call checks this anchor.
+                if before.as_ref().is_some_and(|before| !self.is_verified(&before.content)) {
+                    return Ok(false);
+                }
+                let before = before.map(|opened| opened.version);
                 // It belongs to the anchor that is being replaced.
                 if let Some(elsewhere) = records.load::<AnchorElsewhere>(id)? {
                     records.delete::<AnchorElsewhere>(id, elsewhere.version);
                 }
-                records.put(id, before, anchor, Vec::new(), None)
+                records.put(id, before, anchor, Vec::new(), None).map(|()| true)
             })?;
+            if !is_anchored {
+                return self.verify_audit_anchor(now);
+            }
+            *locked(&self.notary.verified) = Some(anchor.head);
             *pending = None;
             let mut keep = self.options.audit_retention;
             // A clock that jumped ahead must not make records look old.
@@ -133,6 +143,26 @@ impl Engine {
             self.audit.prune(&keep, micros(now), anchored)?;
         }
         Ok(())
+    }
+
+    /// Compares the log with the anchor that is in the store now. A machine that was restored from
+    /// a snapshot gets its newer anchor only when its copy catches up.
+    ///
+    /// # Errors
+    ///
+    /// As [`Engine::checkpoint_audit`].
+    pub fn verify_audit_anchor(&self, now: Now) -> Result<(), NotaryError> {
+        if self.sealing().is_ok() && self.lost_log().is_none() {
+            let id = anchor_id(self.options.replica);
+            let (anchor, elsewhere) =
+                self.transact(|records| Ok((records.load(id)?, records.load(id)?)))?;
+            self.judge_anchor(anchor, elsewhere, now)?;
+        }
+        self.lost_log().map_or(Ok(()), |lost| Err(lost.clone().into()))
+    }
+
+    fn is_verified(&self, anchor: &AuditAnchor) -> bool {
+        *locked(&self.notary.verified) == Some(anchor.head)
     }
 
     /// Compares the log with its anchor, before the engine serves requests with these keys. A log
@@ -149,13 +179,26 @@ impl Engine {
         if self.notary.compared.load(Ordering::Acquire) {
             return Ok(());
         }
-        let (replica, id) = (self.options.replica, anchor_id(self.options.replica));
+        let id = anchor_id(self.options.replica);
         let (anchor, elsewhere) = with_current_keys(store, keys, |store| {
             Ok((load::<AuditAnchor>(store, keys, id)?, load::<AnchorElsewhere>(store, keys, id)?))
         })?;
-        if let Some(anchor) = anchor.map(|opened| opened.content)
-            && let Some(found) = self.contradiction(&anchor)?
-        {
+        self.judge_anchor(anchor, elsewhere, now)?;
+        self.notary.compared.store(self.lost_log().is_none(), Ordering::Release);
+        Ok(())
+    }
+
+    /// Closes the log if it does not lead from this anchor, unless the loss is accounted for.
+    fn judge_anchor(
+        &self,
+        anchor: Option<Opened<AuditAnchor>>,
+        elsewhere: Option<Opened<AnchorElsewhere>>,
+        now: Now,
+    ) -> Result<(), AuditError> {
+        let anchor = anchor.map(|opened| opened.content);
+        let Some(anchor) = anchor.filter(|anchor| !self.is_verified(anchor)) else { return Ok(()) };
+        let replica = self.options.replica;
+        if let Some(found) = self.contradiction(&anchor)? {
             // The anchor came with a backup, without its log.
             let elsewhere =
                 elsewhere.is_some_and(|elsewhere| elsewhere.content.head == anchor.head);
@@ -179,7 +222,7 @@ impl Engine {
                 format!("{why}: the log {found}, and was anchored at {anchored} with head {head}");
             self.audit.append_own(&own_entry(operation, &detail, now))?;
         }
-        self.notary.compared.store(true, Ordering::Release);
+        *locked(&self.notary.verified) = Some(anchor.head);
         Ok(())
     }
 

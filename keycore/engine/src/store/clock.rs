@@ -6,8 +6,9 @@
 //!   key, forgetting a logout, removing old audit records.
 //! * **What can be undone uses the wall clock as it is**: refusing a session or a proposal that
 //!   expired.
-//! * **A machine whose clock differs from those of most others deletes nothing by time**
-//!   ([`WallClock::trouble`]): one that is a day ahead would delete keys and sessions of all.
+//! * **A machine whose clock differs from those of most others neither sets nor obeys a deletion
+//!   date** ([`WallClock::trouble`]): one that is a day off would delete keys a day early.
+//! * **A waiting period is also measured on the monotonic clock** (`keys/countdown.rs`).
 //! * **A stored time that is too far in the future was written while a clock was wrong**: nothing
 //!   waits for it ([`Now::has_passed`]), and nothing lasts until then ([`Now::is_before`]).
 
@@ -36,10 +37,16 @@ const MAX_DIFFERENCE_MILLIS: u64 = 30_000;
 /// A machine that has been heard of within this time is in contact.
 const HEARD_MILLIS: u64 = 10_000;
 
+/// Most revisions whose time is remembered. Beyond that, every second one is dropped.
+const MAX_SAMPLES: usize = 4096;
+
 /// Compares the wall clock with the monotonic clock, and with those of other machines.
 #[derive(Default)]
 pub(crate) struct WallClock {
     steady: Mutex<Option<Steady>>,
+    /// Revisions of the store in ascending order, each with the first and the last monotonic time
+    /// at which it was seen to be the newest.
+    samples: Mutex<Vec<(Revision, Duration, Duration)>>,
     /// The way to other machines, and the number of this one.
     others: Option<(Arc<Sharing>, u16)>,
 }
@@ -108,8 +115,8 @@ impl WallClock {
         let (secs, way) =
             (ahead.unsigned_abs() / 1000, if ahead < 0 { "ahead of" } else { "behind" });
         let detail = format!(
-            "this machine's clock is {secs} s {way} most others, so nothing whose time is over is \
-             deleted here: set it right"
+            "this machine's clock is {secs} s {way} most others, so it neither schedules nor \
+             carries out deletions: correct the clock"
         );
         Some(Denial::new(RefusalCode::ClockOff, detail))
     }
@@ -118,6 +125,43 @@ impl WallClock {
     /// `revision`.
     pub(crate) fn begin(&self, now: Now, revision: Revision, generation: u32) {
         *locked(&self.steady) = Some(Steady { since: now.mono, last: now, revision, generation });
+        // The copy of a shared store may be old.
+        if self.others.is_none() {
+            self.note_revision(revision, now);
+        }
+    }
+
+    /// Notes that `revision` is the cluster's newest now.
+    pub(crate) fn note_revision(&self, revision: Revision, now: Now) {
+        let mut samples = locked(&self.samples);
+        match samples.last_mut() {
+            Some((newest, _, last)) if *newest == revision => *last = now.mono.max(*last),
+            Some((newest, ..)) if *newest > revision => {}
+            _ => samples.push((revision, now.mono, now.mono)),
+        }
+        if samples.len() > MAX_SAMPLES {
+            *samples = samples.iter().copied().step_by(2).collect();
+        }
+    }
+
+    /// The monotonic times between which a commit was made; `None` if it may be older than this
+    /// process.
+    pub(crate) fn written_between(
+        &self,
+        commit: Revision,
+        now: Now,
+    ) -> Option<(Duration, Duration)> {
+        let samples = locked(&self.samples);
+        let after = samples.partition_point(|(revision, ..)| *revision < commit);
+        let (_, _, earliest) = samples[after.checked_sub(1)?];
+        Some((earliest, samples.get(after).map_or(now.mono, |(_, first, _)| *first)))
+    }
+
+    /// How far the clock of another machine is behind this one's, if that is known.
+    pub(crate) fn lag_of(&self, machine: u16) -> Option<Duration> {
+        let (sharing, _) = self.others.as_ref().filter(|(_, own)| *own != machine)?;
+        let seen = sharing.link().machines().into_iter().find(|it| it.machine.number == machine)?;
+        (seen.ahead_millis < 0).then(|| Duration::from_millis(seen.ahead_millis.unsigned_abs()))
     }
 
     /// Returns how far the wall clock can be trusted now. After a jump the period of trust begins

@@ -12,6 +12,7 @@ use crate::store::read::Opened;
 use crate::store::records::{Content, MachineUid, User};
 use crate::store::seal::{SealingKeys, TagOf};
 use crate::store::snapshot::KnownUser;
+use crate::store::user_index;
 
 /// Most uids that one transaction deletes.
 const AT_ONCE: usize = 512;
@@ -103,7 +104,7 @@ pub(crate) fn forget_user(records: &mut Transaction<'_>, id: UserId) -> Result<(
 /// which another transaction has to delete.
 pub(crate) fn forget_machine(records: &mut Transaction<'_>, machine: u16) -> Result<bool, Denial> {
     if machine == 0 {
-        return Ok(false);
+        return forget_first_machine(records);
     }
     let before = record(machine - 1, UserId([0xff; 16]));
     let page = records.scan::<MachineUid>(None, Some(before), AT_ONCE)?;
@@ -115,6 +116,23 @@ pub(crate) fn forget_machine(records: &mut Transaction<'_>, machine: u16) -> Res
         deleted += 1;
     }
     Ok(is_full && deleted == AT_ONCE)
+}
+
+/// The uids of machine 0 are in the users' records.
+fn forget_first_machine(records: &mut Transaction<'_>) -> Result<bool, Denial> {
+    let mut after = None;
+    loop {
+        let page = records.scan::<User>(None, after, AT_ONCE)?;
+        let Some(last) = page.last() else { return Ok(false) };
+        after = Some(last.id);
+        for mut user in page.into_iter().filter(|user| user.content.peer_uid.is_some()) {
+            if records.is_full() {
+                return Ok(true);
+            }
+            user.content.peer_uid = None;
+            user_index::put(records, UserId(user.id.0), Some(user.version), &user.content)?;
+        }
+    }
 }
 
 fn of_user(records: &mut Transaction<'_>, id: UserId) -> Result<Vec<Opened<MachineUid>>, Denial> {

@@ -16,7 +16,7 @@ use crate::options::Now;
 
 /// The wrapped cluster key (`wrapped_ring.rs`). It is not sealed like the others, because it is the
 /// key that seals them.
-pub(crate) const CLUSTER: Kind = Kind(1);
+pub(crate) const CLUSTER: Kind = keycore_link::CLUSTER_RECORD.0;
 
 /// Id of a record that is the only one of its kind.
 pub(crate) const ONLY: RecordId = RecordId([0; 16]);

@@ -11,7 +11,7 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::rand;
 use keycore_backup::{Share, SharePurpose};
 use keycore_secmem::SecretBytes;
-use keycore_store::{Kind, Record, Revision, Store};
+use keycore_store::{ArchivedRecord, CommitKey, Kind, Record, Revision, Store};
 use keycore_wire::{ClusterId, Secret, UnixMillis, UnsealMethod};
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +35,7 @@ const MAX_PASSES: u32 = 64;
 /// The record of the cluster key.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct WrappedRing {
+    // `keycore_link::cluster_id` relies on the position of these two fields.
     format: u8,
     cluster: ClusterId,
     method: Method,
@@ -239,6 +240,15 @@ pub fn try_secret(store: &mut dyn Store, secret: &UnsealSecret) -> Result<(), Op
         wrapped.open(secret.expose())?;
     }
     Ok(())
+}
+
+/// Returns the key that verifies a shared store, if `secret` opens the store's
+/// [`CLUSTER_RECORD`](keycore_link::CLUSTER_RECORD).
+pub fn commit_key(cluster: &ArchivedRecord, secret: &UnsealSecret) -> Option<CommitKey> {
+    let record =
+        Record { id: cluster.id, version: cluster.version, sealed: cluster.sealed.clone() };
+    let keys = WrappedRing::read(&record).ok()?.open(secret.expose()).ok()?;
+    keys.ring().commit_key().ok()
 }
 
 /// Makes the keyring of a new cluster.

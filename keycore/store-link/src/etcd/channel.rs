@@ -2,26 +2,28 @@
 //! that does not answer.
 
 use core::fmt;
-use core::sync::atomic::{AtomicUsize, Ordering};
+use core::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use core::time::Duration;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use h2::client::SendRequest;
 use http::header::{CONTENT_TYPE, HeaderValue, TE};
 use http::{HeaderMap, Method, Request, StatusCode, Uri};
-use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
-use tokio_rustls::TlsConnector;
 
 use super::endpoint::Endpoint;
+use super::messages::{Range, cluster_id};
 use super::protobuf::Malformed;
+use crate::credentials::Tls;
 use crate::printable::printable;
+use crate::resolver::{Resolver, connect_any};
+use crate::slowdown::Slowdown;
 use crate::stored_value::UnknownValue;
 
 /// Time limit for a connection with its TLS handshake.
@@ -34,23 +36,45 @@ const IDLE: Duration = Duration::from_secs(20);
 /// Most bytes that etcd sends before they are taken, of one answer.
 const WINDOW: u32 = 2 << 20;
 
+/// The reason for giving up a member whose cluster id differs.
+pub(super) const OTHER_CLUSTER: &str = "it belongs to a different etcd cluster";
+
 /// Longest answer in bytes.
 const LONGEST: usize = 256 << 20;
 
-/// A method of etcd's service `KV`.
+/// A gRPC method of etcd.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Call {
     Range,
     Txn,
+    Status,
+}
+
+impl Call {
+    fn path(self) -> &'static str {
+        match self {
+            Self::Range => "etcdserverpb.KV/Range",
+            Self::Txn => "etcdserverpb.KV/Txn",
+            Self::Status => "etcdserverpb.Maintenance/Status",
+        }
+    }
 }
 
 /// A connection to one of several members of etcd. Calls run on it at the same time.
 pub(super) struct Channel {
-    endpoints: Arc<[Endpoint]>,
-    tls: Option<TlsConnector>,
+    targets: Vec<Arc<Target>>,
+    tls: Option<Arc<Tls>>,
+    slowdown: Arc<Slowdown>,
+    /// The id of the only etcd cluster that gets calls; 0 for any.
+    cluster_id: Arc<AtomicU64>,
     open: Mutex<Option<Connection>>,
     /// The number of the next connection. It also says to which endpoint that goes.
     next: AtomicUsize,
+}
+
+struct Target {
+    endpoint: Endpoint,
+    resolver: Resolver,
 }
 
 struct Connection {
@@ -77,8 +101,63 @@ pub(super) struct Status {
 }
 
 impl Channel {
-    pub(super) fn new(endpoints: Arc<[Endpoint]>, tls: Option<TlsConnector>) -> Self {
-        Self { endpoints, tls, open: Mutex::new(None), next: AtomicUsize::new(0) }
+    pub(super) fn new(endpoints: &[Endpoint], tls: Option<Tls>) -> Self {
+        let target = |endpoint: &Endpoint| {
+            let resolver = Resolver::new(&endpoint.host, endpoint.port);
+            Arc::new(Target { endpoint: endpoint.clone(), resolver })
+        };
+        Self {
+            targets: endpoints.iter().map(target).collect(),
+            tls: tls.map(Arc::new),
+            slowdown: Arc::default(),
+            cluster_id: Arc::default(),
+            open: Mutex::new(None),
+            next: AtomicUsize::new(0),
+        }
+    }
+
+    /// A second channel to the same etcd cluster, with a connection of its own.
+    pub(super) fn another(&self) -> Self {
+        Self {
+            targets: self.targets.clone(),
+            tls: self.tls.clone(),
+            slowdown: Arc::clone(&self.slowdown),
+            cluster_id: Arc::clone(&self.cluster_id),
+            open: Mutex::new(None),
+            next: AtomicUsize::new(0),
+        }
+    }
+
+    /// The name of each endpoint, and a channel to it alone that accepts any etcd cluster.
+    pub(super) fn for_each_endpoint(&self) -> impl Iterator<Item = (String, Self)> {
+        self.targets.iter().map(|target| {
+            let (targets, cluster_id) = (vec![Arc::clone(target)], Arc::default());
+            (target.endpoint.to_string(), Self { targets, cluster_id, ..self.another() })
+        })
+    }
+
+    pub(super) fn cluster_id(&self) -> u64 {
+        self.cluster_id.load(Ordering::Relaxed)
+    }
+
+    /// From now on, only members of this etcd cluster are used.
+    pub(super) fn pin(&self, cluster_id: u64) {
+        self.cluster_id.store(cluster_id, Ordering::Relaxed);
+    }
+
+    pub(super) fn slowdown(&self) -> &Slowdown {
+        &self.slowdown
+    }
+
+    pub(super) fn tls(&self) -> Option<&Tls> {
+        self.tls.as_deref()
+    }
+
+    /// Waits for the addresses of all endpoints. Calls report a name that has none.
+    pub(super) async fn resolve_names(&self) {
+        for target in &self.targets {
+            drop(target.resolver.wait().await);
+        }
     }
 
     /// Calls a method. A member that is silent for `patience` is given up, with all calls that wait
@@ -92,7 +171,7 @@ impl Channel {
         let message = frame(message)?;
         let mut reasons: Vec<String> = Vec::new();
         // One more than there are endpoints, for the warm connection may be an old one.
-        for _ in 0..=self.endpoints.len() {
+        for _ in 0..=self.targets.len() {
             match self.attempt(call, &message, patience).await {
                 Err(Failure::Unanswered(reason)) if reasons.contains(&reason) => {}
                 Err(Failure::Unanswered(reason)) => reasons.push(reason),
@@ -109,10 +188,13 @@ impl Channel {
         patience: Duration,
     ) -> Result<Bytes, Failure> {
         let (number, sender) = self.connection().await?;
-        let endpoint = self.endpoint(number);
+        let (endpoint, patience) = (&self.target(number).endpoint, self.slowdown.scale(patience));
         let answer = timeout(patience, exchange(sender, endpoint, call, message.clone())).await;
         let reason = match answer {
-            Ok(Ok(Ok(answer))) => return Ok(answer),
+            Ok(Ok(Ok(answer))) => match self.check_cluster(&answer) {
+                Ok(()) => return Ok(answer),
+                Err(error) => error.to_string(),
+            },
             Ok(Ok(Err(status))) if !status.is_of_one_member() => {
                 return Err(Failure::Refused(status));
             }
@@ -138,17 +220,11 @@ impl Channel {
         *open = None;
         // Counted before it is tried: if the caller stops waiting, the next one tries another.
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let endpoint = self.endpoint(number);
-        let reason = match timeout(CONNECT, connect(endpoint, self.tls.as_ref())).await {
-            Ok(Ok((sender, task))) => {
-                let used = Instant::now();
-                *open = Some(Connection { number, sender: sender.clone(), used, task });
-                return Ok((number, sender));
-            }
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no connection within {} ms", CONNECT.as_millis()),
-        };
-        Err(Failure::Unanswered(format!("{endpoint}: {reason}")))
+        let (sender, task) = self.connect(number).await.map_err(|error| {
+            Failure::Unanswered(format!("{}: {error}", self.target(number).endpoint))
+        })?;
+        *open = Some(Connection { number, sender: sender.clone(), used: Instant::now(), task });
+        Ok((number, sender))
     }
 
     /// Closes a connection, unless that has been done.
@@ -159,8 +235,41 @@ impl Channel {
         }
     }
 
-    fn endpoint(&self, number: usize) -> &Endpoint {
-        &self.endpoints[number % self.endpoints.len()]
+    fn target(&self, number: usize) -> &Target {
+        &self.targets[number % self.targets.len()]
+    }
+
+    /// Opens connection `number`, and checks the member's cluster before it gets any write.
+    async fn connect(&self, number: usize) -> io::Result<(SendRequest<Bytes>, Task)> {
+        let Target { endpoint, resolver } = self.target(number);
+        let mut addresses = resolver.addresses().await?;
+        // Each round prefers another address: the last one may have accepted and stayed silent.
+        let preferred = number / self.targets.len() % addresses.len();
+        addresses.rotate_left(preferred);
+        let connected = async {
+            let (sender, task) = connect(endpoint, &addresses, self.tls()).await?;
+            if self.cluster_id() != 0 {
+                let range = Range { first: "/hsm/", serializable: true, ..Range::default() };
+                let range = frame(&range.encode()).unwrap_or_default();
+                // A role may not read this key. The answers to later calls are checked as well.
+                if let Ok(answer) = exchange(sender.clone(), endpoint, Call::Range, range).await? {
+                    self.check_cluster(&answer)?;
+                }
+            }
+            Ok((sender, task))
+        };
+        let limit = self.slowdown.scale(CONNECT);
+        let late = |_| io::Error::other(format!("no connection within {} ms", limit.as_millis()));
+        timeout(limit, connected).await.map_err(late)?
+    }
+
+    fn check_cluster(&self, answer: &[u8]) -> io::Result<()> {
+        match (self.cluster_id(), cluster_id(answer)) {
+            (pinned @ 1.., Ok(found)) if found != pinned => Err(io::Error::other(format!(
+                "{OTHER_CLUSTER} (id {found:x} instead of {pinned:x})"
+            ))),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -211,14 +320,13 @@ impl Drop for Task {
 
 async fn connect(
     endpoint: &Endpoint,
-    tls: Option<&TlsConnector>,
+    addresses: &[SocketAddr],
+    tls: Option<&Tls>,
 ) -> io::Result<(SendRequest<Bytes>, Task)> {
-    let stream = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
-    stream.set_nodelay(true)?;
+    let stream = connect_any(addresses).await?;
     match tls {
         Some(tls) if endpoint.is_tls => {
-            let name = ServerName::try_from(endpoint.host.clone()).map_err(io::Error::other)?;
-            begin(tls.connect(name, stream).await?).await
+            begin(tls.connect(&endpoint.host, &[b"h2"], stream).await?).await
         }
         _ => begin(stream).await,
     }
@@ -249,7 +357,7 @@ async fn exchange(
     call: Call,
     message: Bytes,
 ) -> io::Result<Result<Bytes, Status>> {
-    let uri = format!("{endpoint}/etcdserverpb.KV/{call:?}");
+    let uri = format!("{endpoint}/{}", call.path());
     let mut request = Request::new(());
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::try_from(uri).map_err(io::Error::other)?;

@@ -20,6 +20,8 @@ pub(super) struct Range<'a> {
     pub(super) revision: u64,
     /// Only [`Found::count`] is wanted.
     pub(super) count_only: bool,
+    /// The member answers by itself, without asking the leader.
+    pub(super) serializable: bool,
 }
 
 /// A `TxnRequest` that is being written. Its parts may come in any order.
@@ -72,6 +74,9 @@ impl Range<'_> {
         }
         message.number(3, self.limit);
         message.number(4, self.revision);
+        if self.serializable {
+            message.number(7, 1);
+        }
         message.number(9, self.count_only.into());
     }
 }
@@ -121,6 +126,11 @@ impl Transaction {
         self.read(2, key);
     }
 
+    /// If the conditions are met: counts the keys from `first` up to, but without, `end`.
+    pub(super) fn count(&mut self, first: &str, end: &str) {
+        self.range(2, &Range { first, end: Some(end), count_only: true, ..Range::default() });
+    }
+
     /// If a condition is not met: reads a key.
     pub(super) fn otherwise_get(&mut self, key: &str) {
         self.read(3, key);
@@ -146,7 +156,10 @@ impl Transaction {
     }
 
     fn read(&mut self, branch: u32, key: &str) {
-        let range = Range { first: key, ..Range::default() };
+        self.range(branch, &Range { first: key, ..Range::default() });
+    }
+
+    fn range(&mut self, branch: u32, range: &Range<'_>) {
         self.message.message(branch, |operation| {
             operation.message(1, |message| range.write(message));
         });
@@ -178,6 +191,34 @@ impl<'a> Found<'a> {
     pub(super) fn value(&self) -> Option<&'a [u8]> {
         self.entries.first().map(|entry| entry.value)
     }
+}
+
+/// The id of the answering etcd cluster, from the header that every response has.
+pub(super) fn cluster_id(response: &[u8]) -> Result<u64, Malformed> {
+    let mut id = 0;
+    read(response, |field, value| {
+        if let (1, Value::Bytes(header)) = (field, value) {
+            id = number(header, 1)?;
+        }
+        Ok(())
+    })?;
+    Ok(id)
+}
+
+/// The size of the member's database in bytes, from a `StatusResponse`.
+pub(super) fn database_size(response: &[u8]) -> Result<u64, Malformed> {
+    number(response, 3)
+}
+
+fn number(message: &[u8], wanted: u64) -> Result<u64, Malformed> {
+    let mut found = 0;
+    read(message, |field, value| {
+        if let (true, Value::Number(number)) = (field == wanted, value) {
+            found = number;
+        }
+        Ok(())
+    })?;
+    Ok(found)
 }
 
 impl<'a> Entry<'a> {

@@ -33,7 +33,7 @@ impl About {
 }
 
 /// A random id.
-pub(super) fn random_id() -> CommitId {
+pub(crate) fn random_id() -> CommitId {
     let mut bytes = [0; 16];
     // The device is there on every Linux, and reading so little from it does not fail.
     let read = File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut bytes));

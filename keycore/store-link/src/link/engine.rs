@@ -39,6 +39,10 @@ const PATIENCE: Duration = Duration::from_secs(5);
 pub(super) struct Engine {
     pub(super) about: EngineInfo,
     has: Cell<Option<Has>>,
+    /// The id of the cluster in its copy.
+    pub(super) cluster: Cell<Option<[u8; 16]>>,
+    /// The identity of the only store that may get its commits.
+    accepted: RefCell<Option<String>>,
     /// The commits that it was sent and has not taken yet.
     sent: RefCell<Option<Sent>>,
     /// Its copy has changed.
@@ -81,9 +85,20 @@ pub(super) struct Request {
 }
 
 impl Engine {
-    /// Up to where its memory has everything.
+    /// Up to where its memory has the cluster's commits; `None` while its store is no copy.
     pub(super) fn applied(&self) -> Option<Revision> {
-        self.has.get().map(|has| has.applied)
+        let has = self.has.get()?;
+        Some(has.applied.min(has.copy?.revision))
+    }
+
+    /// Whether it has reported its copy.
+    pub(super) fn is_introduced(&self) -> bool {
+        self.has.get().is_some()
+    }
+
+    /// Whether the store with this identity may get its commits.
+    pub(super) fn accepts(&self, identity: &str) -> bool {
+        self.accepted.borrow().as_deref().is_none_or(|accepted| accepted == identity)
     }
 
     /// Where the machine's copy ends.
@@ -143,6 +158,8 @@ impl<S: SharedStore + 'static> Link<S> {
         let engine = Rc::new(Engine {
             about,
             has: Cell::new(None),
+            cluster: Cell::new(None),
+            accepted: RefCell::default(),
             sent: RefCell::default(),
             progress: Notify::new(),
             refreshes: RefCell::default(),
@@ -173,6 +190,10 @@ impl<S: SharedStore + 'static> Link<S> {
             match message {
                 FromEngine::Hello { .. } => return Err(io::Error::other("a second Hello")),
                 FromEngine::Have { copy, applied } => engine.takes(copy, applied),
+                FromEngine::Expect { cluster, store } => {
+                    engine.cluster.set(cluster);
+                    engine.accepted.replace(store);
+                }
                 FromEngine::Refresh { request: number } => {
                     let request = request(number);
                     let shut = self.view.borrow().shut.clone();
@@ -194,8 +215,19 @@ impl<S: SharedStore + 'static> Link<S> {
     async fn tell(&self, engine: &Engine) -> io::Result<()> {
         let mut views = self.view.subscribe();
         let (mut look, mut machines, mut shut) = (0, 0, None);
+        let mut condition = None;
         loop {
             let view = views.borrow_and_update().clone();
+            // The engine judges the head by these two, so they come first.
+            if view.machines != machines {
+                let seen = self.machines.borrow().seen(clock::boot_millis());
+                engine.send(&FromLink::Machines(seen)).await?;
+                machines = view.machines;
+            }
+            if view.look > 0 && condition.as_ref() != Some(&view.condition) {
+                engine.send(&FromLink::Condition(view.condition.clone())).await?;
+                condition = Some(view.condition.clone());
+            }
             if let Some(why) = &view.shut {
                 if shut != view.shut {
                     engine.send(&why.message()).await?;
@@ -204,7 +236,7 @@ impl<S: SharedStore + 'static> Link<S> {
                     engine.answer(&request, Answer::Refused(why.reason())).await?;
                 }
             } else if view.look > look
-                && engine.has.get().is_some()
+                && engine.is_introduced()
                 && self.tell_news(engine, &view).await?
             {
                 look = view.look;
@@ -213,11 +245,6 @@ impl<S: SharedStore + 'static> Link<S> {
                 }
             }
             shut.clone_from(&view.shut);
-            if view.machines != machines {
-                let seen = self.machines.borrow().seen(clock::boot_millis());
-                engine.send(&FromLink::Machines(seen)).await?;
-                machines = view.machines;
-            }
             tokio::select! {
                 changed = views.changed() => if changed.is_err() { return Ok(()) },
                 () = engine.progress.notified() => {}

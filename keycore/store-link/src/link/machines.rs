@@ -15,6 +15,13 @@ const OBSERVATIONS: usize = 8;
 /// milliseconds.
 const PROMPT: u64 = 200;
 
+/// With slower looks than that, and up to this many milliseconds, an entry still reveals a clock
+/// that is off by more than the look took.
+const SLOW: u64 = 5_000;
+
+/// A machine is present for this long after it has written its entry, in milliseconds.
+const PRESENT: u64 = 10_000;
+
 #[derive(Debug, Default)]
 pub(super) struct Machines {
     known: BTreeMap<u16, Known>,
@@ -29,6 +36,8 @@ struct Known {
     machine: Machine,
     /// When its entry was new, by `CLOCK_BOOTTIME`.
     heard: u64,
+    /// Whether it was seen being written. Otherwise it may come from a snapshot of the store.
+    is_live: bool,
     /// How far its clock was ahead of this one when new entries were found. Each is too low by the
     /// time that the entry was on its way, so the highest is the nearest.
     ahead: VecDeque<i64>,
@@ -37,7 +46,7 @@ struct Known {
 impl Machines {
     /// Takes the machines of a look. `now` is of `CLOCK_BOOTTIME`, `wall` the time since 1970.
     pub(super) fn take(&mut self, machines: Vec<Machine>, now: u64, wall: u64) {
-        let is_prompt = self.looked.is_some_and(|looked| now.saturating_sub(looked) < PROMPT);
+        let gap = self.looked.map(|looked| now.saturating_sub(looked));
         self.looked = Some(now);
         let mut changed = machines.len() != self.known.len();
         let mut before = std::mem::take(&mut self.known);
@@ -46,17 +55,23 @@ impl Machines {
                 Some(known) if known.machine == machine => known,
                 Some(mut known) => {
                     changed |= !says_the_same(&known.machine, &machine);
-                    if is_prompt {
+                    let ahead = difference(machine.clock, wall);
+                    if gap.is_some_and(|gap| gap < SLOW) {
+                        let is_delay = gap >= Some(PROMPT) && ahead.unsigned_abs() < 2 * SLOW;
                         known.ahead.truncate(OBSERVATIONS - 1);
-                        known.ahead.push_front(difference(machine.clock, wall));
+                        known.ahead.push_front(match known.ahead.front() {
+                            _ if !is_delay => ahead,
+                            Some(&last) if last.unsigned_abs() < 2 * SLOW => last,
+                            _ => 0,
+                        });
                     }
-                    Known { machine, heard: now, ahead: known.ahead }
+                    Known { machine, heard: now, is_live: true, ahead: known.ahead }
                 }
                 // Its clock may be behind, and `hsm --wait` takes a long silence as proof that the
                 // machine has stopped. So only silence that was seen counts.
                 None => {
                     changed = true;
-                    Known { machine, heard: now, ahead: VecDeque::new() }
+                    Known { machine, heard: now, is_live: gap.is_some(), ahead: VecDeque::new() }
                 }
             };
             self.known.insert(known.machine.number, known);
@@ -70,6 +85,27 @@ impl Machines {
     /// Changes when engines should be told.
     pub(super) fn version(&self) -> u64 {
         self.version
+    }
+
+    /// The machines that were recently seen writing their entries.
+    pub(super) fn present(&self, now: u64) -> impl Iterator<Item = &Machine> {
+        let known = self.known.values().filter(move |known| known.is_present(now));
+        known.map(|known| &known.machine)
+    }
+
+    /// Whether every machine other than `own` is present or has left.
+    pub(super) fn are_all_present(&self, own: u16, now: u64) -> bool {
+        self.known.values().all(|known| {
+            known.machine.number == own || known.machine.has_left() || known.is_present(now)
+        })
+    }
+
+    /// The entries may come from a snapshot: they count once they are written again.
+    pub(super) fn forget_presence(&mut self) {
+        for known in self.known.values_mut() {
+            known.is_live = false;
+            known.ahead.clear();
+        }
     }
 
     /// The entry of a machine.
@@ -96,6 +132,12 @@ impl Machines {
             ahead_millis: known.ahead.iter().copied().max().unwrap_or(0),
         };
         self.known.values().map(seen).collect()
+    }
+}
+
+impl Known {
+    fn is_present(&self, now: u64) -> bool {
+        self.is_live && now.saturating_sub(self.heard) < PRESENT && !self.machine.has_left()
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::about::random_id;
 use super::engine::{Engine, Request};
-use super::{Link, Shut, clock};
+use super::{Link, Shut, View, clock};
 use crate::shared::{Decided, SharedStore, Unreachable};
 
 /// How long a commit may take in all.
@@ -26,6 +26,13 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// A machine that has been heard of within this time is there, in milliseconds.
 const THERE: u64 = 10_000;
+
+/// Whether a commit is made for the first time, or again after the store has lost it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    New,
+    Lost,
+}
 
 impl<S: SharedStore + 'static> Link<S> {
     /// Begins with a request.
@@ -45,8 +52,10 @@ impl<S: SharedStore + 'static> Link<S> {
             | FromEngine::Publish { request, .. }
             | FromEngine::EndPublish { request, .. }
             | FromEngine::Forget { request, .. }
-            | FromEngine::Leave { request, .. } => *request,
-            FromEngine::Hello { .. } | FromEngine::Have { .. } => return,
+            | FromEngine::Leave { request, .. }
+            | FromEngine::Count { request }
+            | FromEngine::Clear { request, .. } => *request,
+            _ => return,
         };
         let request = request(number);
         tokio::task::spawn_local(async move {
@@ -76,10 +85,10 @@ impl<S: SharedStore + 'static> Link<S> {
             (None, _) => {}
         }
         Ok(Some(match message {
-            FromEngine::Commit { commit, .. } => self.commit(commit).await,
+            FromEngine::Commit { commit, .. } => self.commit(engine, commit, Origin::New).await,
             FromEngine::Restore { commits, .. } => {
                 for commit in commits {
-                    match self.commit(commit).await {
+                    match self.commit(engine, commit, Origin::Lost).await {
                         Answer::Done => {}
                         other => return Ok(Some(other)),
                     }
@@ -94,28 +103,39 @@ impl<S: SharedStore + 'static> Link<S> {
             FromEngine::EndPublish { commit, .. } => self.end_publish(engine, &commit).await,
             FromEngine::Forget { machine, .. } => self.forget(machine).await,
             FromEngine::Leave { last, .. } => self.leave(engine, last).await,
-            FromEngine::Hello { .. } | FromEngine::Have { .. } | FromEngine::Refresh { .. } => {
-                return Ok(None);
+            FromEngine::Count { .. } => match self.store.count().await {
+                Ok(Some((head, records))) => Answer::Count(head, records),
+                Ok(None) => Answer::Conflict(None),
+                Err(Unreachable(why)) => Answer::Refused(why),
+            },
+            FromEngine::Clear { head, .. } => {
+                answer(insist(Instant::now() + LONG_DEADLINE, || self.store.clear(head)).await)
             }
+            _ => return Ok(None),
         }))
     }
 
     /// Makes a commit. It is repeated as it is until the shared store answers: it can be made once
     /// at most.
-    async fn commit(&self, commit: Commit) -> Answer {
+    async fn commit(&self, engine: &Engine, commit: Commit, origin: Origin) -> Answer {
         let deadline = Instant::now() + DEADLINE;
-        // A machine whose number another one may use must not change anything yet.
         let mut views = self.view.subscribe();
-        let settled = views.wait_for(|view| view.settled || view.shut.is_some());
-        match timeout_at(deadline, settled).await {
-            Ok(Ok(view)) => {
-                if let Some(shut) = &view.shut {
-                    return Answer::Refused(shut.reason());
-                }
-            }
-            _ => return Answer::Refused("this machine's number is still being checked".to_owned()),
+        let is_decided = |view: &View| {
+            view.shut.is_some()
+                || view.condition.write_error.is_some()
+                || obstacle(view, origin).is_none()
+        };
+        drop(timeout_at(deadline, views.wait_for(is_decided)).await);
+        if let Some(why) = obstacle(&self.view.borrow(), origin) {
+            return Answer::Refused(why);
         }
-        let decided = insist(deadline, || self.store.commit(&commit)).await;
+        let attempt = || async {
+            if engine.accepts(&self.store.identity()) {
+                return self.store.commit(&commit).await;
+            }
+            Ok(Decided::Refused("the link now reaches a different shared store".to_owned()))
+        };
+        let decided = insist(deadline, attempt).await;
         if let Some(Decided::Made) = decided {
             self.recent.keep([Rc::new(commit)]);
         }
@@ -305,21 +325,40 @@ fn answer(decided: Option<Decided>) -> Answer {
     }
 }
 
-/// Repeats a call until it is answered; `None` if it is not in time.
+/// Why a commit can't be sent now.
+fn obstacle(view: &View, origin: Origin) -> Option<String> {
+    if let Some(shut) = &view.shut {
+        return Some(shut.reason());
+    }
+    if !view.owns_number || view.condition.is_settling {
+        let settling = || "the link is still checking which machines use the store".to_owned();
+        return Some(view.condition.write_error.clone().unwrap_or_else(settling));
+    }
+    // A new commit would fork the history.
+    (origin == Origin::New && view.condition.is_outdated)
+        .then(|| "the shared store lacks changes that another machine has".to_owned())
+}
+
+/// Repeats a call until it is answered. Returns `None` if its outcome is unknown, and logs why.
 async fn insist<F: Future<Output = Result<Decided, Unreachable>>>(
-    deadline: Instant,
+    mut deadline: Instant,
     call: impl Fn() -> F,
 ) -> Option<Decided> {
-    let mut is_first = true;
+    let mut reason = None;
     loop {
         match timeout_at(deadline, call()).await {
-            // An earlier try may have been made.
-            Ok(Ok(Decided::Refused(_))) if !is_first => {}
+            // An earlier attempt may have succeeded, so this is not a definite refusal.
+            Ok(Ok(Decided::Refused(why))) if reason.is_some() => {
+                deadline = deadline.min(Instant::now() + DEADLINE);
+                reason = Some(why);
+            }
             Ok(Ok(decided)) => return Some(decided),
-            Ok(Err(_)) | Err(_) => {}
+            Ok(Err(Unreachable(why))) => reason = Some(why),
+            Err(_) => {}
         }
-        is_first = false;
         if Instant::now() + PAUSE >= deadline {
+            let reason = reason.as_deref().unwrap_or("no answer in time");
+            tracing::warn!("the outcome of a write to the shared store is unknown: {reason}");
             return None;
         }
         sleep(PAUSE).await;

@@ -47,9 +47,12 @@ impl Failure {
 
     /// Whether nothing was changed, and another try would end the same way.
     pub(super) fn is_refusal(&self) -> bool {
-        [SqlState::DISK_FULL, SqlState::INSUFFICIENT_PRIVILEGE, SqlState::PROGRAM_LIMIT_EXCEEDED]
-            .iter()
-            .any(|reason| self.is(reason))
+        let Self::RolledBack { code, .. } = self else { return false };
+        // Classes 08, 40, 55 and 57: connections, conflicts, lock timeouts and shutdowns pass.
+        let is_transient = ["08", "40", "55", "57"].iter().any(|it| code.code().starts_with(it));
+        // Missing tables are created, and a read-only server is replaced by the primary.
+        !is_transient
+            && ![SqlState::UNDEFINED_TABLE, SqlState::READ_ONLY_SQL_TRANSACTION].contains(code)
     }
 }
 

@@ -11,6 +11,8 @@ use tokio::time::{Instant, timeout};
 use super::failure::Failure;
 use super::host::Host;
 use super::session::{Login, Session, Timeline};
+use super::stream::Server;
+use crate::resolver::Resolver;
 use crate::shared::Unreachable;
 
 /// A connection that was unused for so long is closed: a firewall may have forgotten it.
@@ -22,16 +24,49 @@ const GRACE: Duration = Duration::from_millis(200);
 /// The server that takes writes, whichever of the hosts that is.
 pub(super) struct Primary {
     pub(super) hosts: Vec<Host>,
+    /// One for each host; `None` for a Unix socket.
+    resolvers: Vec<Option<Resolver>>,
     pub(super) login: Arc<Login>,
     /// Connections without a call, and since when.
     idle: RefCell<Vec<(Session, Instant)>>,
     /// The newest timeline that a server has shown.
     newest: Cell<Option<Timeline>>,
+    /// The system identifier of the server that answered last, or 0.
+    pub(super) system: Cell<i64>,
 }
 
 impl Primary {
     pub(super) fn new(hosts: Vec<Host>, login: Login) -> Self {
-        Self { hosts, login: Arc::new(login), idle: RefCell::default(), newest: Cell::new(None) }
+        let resolver = |host: &Host| match host {
+            Host::Tcp { host, port } => Some(Resolver::new(host, *port)),
+            Host::Unix(_) => None,
+        };
+        Self {
+            resolvers: hosts.iter().map(resolver).collect(),
+            hosts,
+            login: Arc::new(login),
+            idle: RefCell::default(),
+            newest: Cell::new(None),
+            system: Cell::new(0),
+        }
+    }
+
+    /// Returns every address of every host, and the reasons why some hosts have none. With `wait`,
+    /// slow lookups are awaited.
+    pub(super) async fn servers(&self, wait: bool) -> (Vec<Server>, Vec<String>) {
+        let (mut servers, mut failures) = (Vec::new(), Vec::new());
+        for (host, resolver) in self.hosts.iter().zip(&self.resolvers) {
+            let server = |address| Server { host: host.clone(), address };
+            let Some(resolver) = resolver else {
+                servers.push(server(None));
+                continue;
+            };
+            match if wait { resolver.wait().await } else { resolver.addresses().await } {
+                Ok(addresses) => servers.extend(addresses.into_iter().map(Some).map(server)),
+                Err(error) => failures.push(format!("{host}: {error}")),
+            }
+        }
+        (servers, failures)
     }
 
     /// Lends `work` a connection that nobody else uses. If the work fails or is dropped, the
@@ -44,6 +79,7 @@ impl Primary {
             Some(session) => session,
             None => self.find().await?,
         };
+        self.system.set(session.timeline.map_or(0, |timeline| timeline.system));
         let outcome = work(&session).await;
         match outcome.and_then(|answer| self.check_not_old(&session).map(|()| answer)) {
             Ok(answer) => {
@@ -69,11 +105,12 @@ impl Primary {
     /// Asks all hosts at the same time, so that a dead one delays nothing for long.
     async fn find(&self) -> Result<Session, Unreachable> {
         let mut attempts = JoinSet::new();
-        for (index, host) in self.hosts.iter().cloned().enumerate() {
+        let (servers, mut reasons) = self.servers(false).await;
+        for (index, server) in servers.iter().cloned().enumerate() {
             let login = Arc::clone(&self.login);
-            attempts.spawn(async move { (index, Session::open(&host, &login).await) });
+            attempts.spawn(async move { (index, Session::open(&server, &login).await) });
         }
-        let (mut found, mut reasons) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
         loop {
             // Each attempt has its own time limit.
             let patience = if found.is_empty() { Duration::MAX } else { GRACE };
@@ -85,10 +122,11 @@ impl Primary {
                     self.newest.set(session.timeline.or(self.newest.get()));
                     found.push((index, session));
                 }
-                Err(failure) => reasons.push(format!("{}: {failure}", self.hosts[index])),
+                Err(failure) => reasons.push(format!("{}: {failure}", servers[index].host)),
             }
         }
         reasons.sort();
+        reasons.dedup();
         let best = found.into_iter().max_by_key(|(index, session)| {
             (session.timeline.map(|timeline| timeline.number), Reverse(*index))
         });

@@ -112,7 +112,7 @@ pub(super) fn record(row: &Row) -> Result<ArchivedRecord, Failure> {
     Ok(ArchivedRecord { kind: Kind(kind), id: RecordId(id), version, index, group, sealed })
 }
 
-fn key(kind: Kind, id: RecordId) -> Vec<u8> {
+pub(super) fn key(kind: Kind, id: RecordId) -> Vec<u8> {
     [&[kind.0][..], &id.0].concat()
 }
 

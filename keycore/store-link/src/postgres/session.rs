@@ -11,13 +11,13 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::error::Severity;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, NoTls, Row};
-use tokio_rustls::TlsConnector;
-use zeroize::Zeroizing;
 
 use super::failure::Failure;
 use super::host::Host;
-use super::stream::Stream;
+use super::stream::{Server, Stream};
+use crate::credentials::{Password, Tls};
 use crate::printable::printable;
+use crate::slowdown::Slowdown;
 
 /// Time limit for a connection with its TLS handshake and login.
 const CONNECT: Duration = Duration::from_millis(1500);
@@ -68,8 +68,9 @@ pub(super) struct Session {
 pub(super) struct Login {
     pub(super) database: String,
     pub(super) user: String,
-    pub(super) password: Option<Zeroizing<Vec<u8>>>,
-    pub(super) tls: Option<TlsConnector>,
+    pub(super) password: Option<Password>,
+    pub(super) tls: Option<Tls>,
+    pub(super) slowdown: Slowdown,
 }
 
 /// A server's place in the history of failovers.
@@ -83,9 +84,10 @@ pub(super) struct Timeline {
 
 impl Session {
     /// Connects, and fails unless the server takes writes.
-    pub(super) async fn open(host: &Host, login: &Login) -> Result<Self, Failure> {
+    pub(super) async fn open(server: &Server, login: &Login) -> Result<Self, Failure> {
+        let limit = login.slowdown.scale(CONNECT);
         let open = async {
-            let mut session = Self::log_in(host, login).await?;
+            let mut session = Self::log_in(server, login).await?;
             session.client.batch_execute(SETTINGS).await?;
             // Warnings at the login, of collations for example, are about no commit.
             session.warning.mark_unchanged();
@@ -99,15 +101,30 @@ impl Session {
             session.timeline = session.read_timeline().await?;
             Ok(session)
         };
-        timeout(CONNECT, open).await.map_err(|_| Failure::Silent(CONNECT))?
+        timeout(limit, open).await.map_err(|_| Failure::Silent(limit))?
     }
 
-    async fn log_in(host: &Host, login: &Login) -> Result<Self, Failure> {
-        let stream = Stream::connect(host, login.tls.as_ref()).await?;
+    /// Whether a pooler lets connections share server processes, as PgBouncer's transaction mode
+    /// does. Changes no setting, since other clients of the pool would inherit it.
+    pub(super) async fn is_multiplexed(server: &Server, login: &Login) -> Result<bool, Failure> {
+        let limit = login.slowdown.scale(CONNECT);
+        let open = async || {
+            timeout(limit, Self::log_in(server, login)).await.map_err(|_| Failure::Silent(limit))?
+        };
+        let sessions = [open().await?, open().await?];
+        let mut pids: Vec<i32> = Vec::new();
+        for session in sessions.iter().cycle().take(8) {
+            pids.push(session.row("SELECT pg_backend_pid()", &[], limit).await?.try_get(0)?);
+        }
+        Ok(pids[0] == pids[1] || pids.chunks(2).any(|pair| pair != &pids[..2]))
+    }
+
+    async fn log_in(server: &Server, login: &Login) -> Result<Self, Failure> {
+        let stream = Stream::connect(server, login.tls.as_ref()).await?;
         let mut config = tokio_postgres::Config::new();
         config.dbname(&login.database).user(&login.user).application_name("hsm-store-link");
         if let Some(password) = &login.password {
-            config.password(password.as_slice());
+            config.password(password.current().as_slice());
         }
         // The stream has its TLS already.
         config.ssl_mode(SslMode::Disable);
@@ -125,7 +142,14 @@ impl Session {
             }
         });
         let in_transaction = AtomicBool::new(false);
-        Ok(Self { host: host.clone(), timeline: None, client, in_transaction, warning, task })
+        Ok(Self {
+            host: server.host.clone(),
+            timeline: None,
+            client,
+            in_transaction,
+            warning,
+            task,
+        })
     }
 
     async fn read_timeline(&self) -> Result<Option<Timeline>, Failure> {

@@ -25,6 +25,15 @@ pub(super) const OUTCOME: &str = "
            EXISTS (SELECT FROM hsm_commits WHERE cluster = $1 AND revision = $2 AND id = $3)
     FROM pg_logical_emit_message(true, 'hsm', '') LEFT JOIN hsm_head ON cluster = $1";
 
+/// Revision and id of the head, and the number of records. Gives no row if there is no head.
+pub(super) const COUNT: &str = "
+    SELECT revision, id, (SELECT count(*) FROM hsm_records WHERE cluster = $1)
+    FROM hsm_head WHERE cluster = $1 AND revision IS NOT NULL";
+
+/// The record with the key `$2`.
+pub(super) const RECORD: &str = "
+    SELECT key, version, tags, sealed FROM hsm_records WHERE cluster = $1 AND key = $2";
+
 /// The commits after `$2` up to `$3` that begin within the first 4 MiB.
 pub(super) const COMMITS: &str = "
     SELECT content

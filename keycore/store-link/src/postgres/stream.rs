@@ -3,19 +3,27 @@
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use std::io;
+use std::net::SocketAddr;
 
-use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::{TcpStream, UnixStream};
-use tokio_rustls::TlsConnector;
+use tokio::net::UnixStream;
 
 use super::host::Host;
+use crate::credentials::Tls;
+use crate::resolver::connect_any;
 
 /// The message `SSLRequest` of PostgreSQL's protocol.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
 /// Longest answer in bytes. tokio-postgres has no limit of its own.
 const LONGEST: usize = 64 << 20;
+
+/// A configured host, and one of its addresses if it is reached by TCP.
+#[derive(Clone)]
+pub(super) struct Server {
+    pub(super) host: Host,
+    pub(super) address: Option<SocketAddr>,
+}
 
 /// A connection that fails if the server sends too much for one request.
 pub(super) struct Stream {
@@ -30,21 +38,19 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
 impl Stream {
     /// With `tls`, TCP is never used without it. PostgreSQL has no TLS on Unix sockets.
-    pub(super) async fn connect(host: &Host, tls: Option<&TlsConnector>) -> io::Result<Self> {
-        let (host, port) = match host {
+    pub(super) async fn connect(server: &Server, tls: Option<&Tls>) -> io::Result<Self> {
+        let host = match &server.host {
             Host::Unix(path) => return Ok(Self::over(UnixStream::connect(path).await?)),
-            Host::Tcp { host, port } => (host, *port),
+            Host::Tcp { host, .. } => host,
         };
-        let mut stream = TcpStream::connect((host.as_str(), port)).await?;
-        stream.set_nodelay(true)?;
+        let mut stream = connect_any(server.address.as_slice()).await?;
         let Some(tls) = tls else { return Ok(Self::over(stream)) };
         stream.write_all(&SSL_REQUEST).await?;
         // One byte and no buffer: nothing that came without TLS may pass for a later answer.
         if stream.read_u8().await? != b'S' {
             return Err(io::Error::other("it offers no TLS: set ssl = on in postgresql.conf"));
         }
-        let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
-        Ok(Self::over(tls.connect(name, stream).await?))
+        Ok(Self::over(tls.connect(host, &[], stream).await?))
     }
 
     fn over(transport: impl Transport + 'static) -> Self {

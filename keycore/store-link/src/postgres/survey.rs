@@ -4,6 +4,7 @@ use super::failure::Failure;
 use super::host::Host;
 use super::session::Session;
 use super::{PATIENCE, Postgres, rows, statements};
+use crate::credentials::{Tls, expiry_warning};
 use crate::printable::printable;
 use crate::shared::{Look, Survey, Surveyed};
 
@@ -19,18 +20,41 @@ const RIGHTS: &str = "
     FROM unnest(ARRAY['hsm_head', 'hsm_commits', 'hsm_records', 'hsm_machines']) AS name,
          unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege";
 
+/// When the user's password expires, in seconds since 1970. Gives no row if it never does.
+const PASSWORD_EXPIRY: &str = "
+    SELECT extract(epoch FROM rolvaliduntil)::bigint FROM pg_roles
+    WHERE rolname = session_user AND isfinite(rolvaliduntil)";
+
 impl Surveyed for Postgres {
     const NAME: &str = "PostgreSQL";
 
     /// Asks each host what it is, and the primary how it is set up.
     async fn survey(&self) -> Survey {
         let mut survey = Survey::default();
-        let (mut primaries, mut others) = (Vec::new(), Vec::new());
-        for host in &self.primary.hosts {
-            match Session::open(host, &self.primary.login).await {
-                Ok(session) => primaries.push(session),
+        let (servers, mut others) = self.primary.servers(true).await;
+        let mut primaries = Vec::new();
+        for server in &servers {
+            let (host, login) = (&server.host, &self.primary.login);
+            let mut probed = Session::is_multiplexed(server, login).await;
+            if let Err(Failure::Silent(took)) = probed {
+                // Once more, with longer timeouts.
+                login.slowdown.record(false, took);
+                probed = Session::is_multiplexed(server, login).await;
+            }
+            match probed {
+                Ok(true) => survey.problems.push(format!(
+                    "{host} is a pooler in transaction mode, where the link's settings reach \
+                     other clients: connect directly, or use session mode"
+                )),
+                Ok(false) => match Session::open(server, login).await {
+                    Ok(session) => primaries.push(session),
+                    Err(failure) => others.push(format!("{host}: {failure}")),
+                },
                 Err(failure) => others.push(format!("{host}: {failure}")),
             }
+        }
+        if primaries.is_empty() && !survey.problems.is_empty() {
+            return survey;
         }
         let Some(primary) = primaries.first() else {
             survey
@@ -57,6 +81,21 @@ impl Surveyed for Postgres {
             survey.problems.push(format!("{}: {failure}", primary.host));
         }
         survey
+    }
+
+    async fn expiring(&self) -> Vec<String> {
+        let login = &self.primary.login;
+        let mut warnings = login.tls.as_ref().map(Tls::warnings).unwrap_or_default();
+        let Some(password) = &login.password else { return warnings };
+        warnings.extend(password.warning());
+        let end = self.call(async |session| {
+            let rows = session.rows(PASSWORD_EXPIRY, &[], PATIENCE).await?;
+            Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+        });
+        if let Ok(Some(end)) = end.await {
+            warnings.extend(expiry_warning(&format!("the password of {}", login.user), end));
+        }
+        warnings
     }
 }
 

@@ -1,7 +1,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::algorithm::KeyAlgorithm;
-use crate::attribute::{AttributeTemplate, Attributes};
+use crate::attribute::{Attribute, AttributeTemplate, Attributes};
 use crate::ids::{IdempotencyKey, KeyId, SpkiSha256, UserId};
 use crate::names::{KeyLabel, UserName};
 use crate::ops::share_key::sharees;
@@ -129,4 +129,12 @@ pub struct KeyInfo {
     pub retired_until: Option<UnixMillis>,
     /// When it was made or imported.
     pub created_at: UnixMillis,
+}
+
+impl KeyInfo {
+    /// Whether the engines generated the key and it has never been extractable, so that nobody can
+    /// have a copy. Check this before trusting a key that was found by its label.
+    pub fn is_confined(&self) -> bool {
+        self.attributes.has(Attribute::Local) && self.attributes.has(Attribute::NeverExtractable)
+    }
 }

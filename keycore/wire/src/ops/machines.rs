@@ -81,6 +81,23 @@ impl MachineStatus {
     }
 }
 
+/// Asks for the engine's contact with the shared store. Needs a login.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct StoreHealth;
+
+/// An engine's contact with the shared store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StoreStatus {
+    /// Seconds until the engine stops using keys, unless it hears from the shared store. `None` if
+    /// the store is the machine's own.
+    pub signs_for_secs: Option<u32>,
+    /// Why the engine gets no updates or can't make changes.
+    pub problem: Option<String>,
+    /// A problem that will cause an outage later, such as a certificate that expires soon.
+    pub warning: Option<String>,
+}
+
 /// Forgets a machine that is gone for good: its entry, its uids of users, and the anchors of its
 /// audit logs. Needs the role admin. A machine that is in contact can't be forgotten.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -108,4 +125,5 @@ impl Approved for ForgetMachine {
 
 plain! {
     ListMachines => MachineList;
+    StoreHealth => StoreStatus;
 }

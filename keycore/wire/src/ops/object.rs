@@ -7,7 +7,7 @@ use crate::ids::{IdempotencyKey, ObjectId, UserId};
 use crate::list::at_most;
 use crate::request::Done;
 use crate::session::UnixMillis;
-use crate::words::{About, Described, Target, plain};
+use crate::words::{About, Described, Target, Words, plain};
 
 /// Largest value of an object together with its further attributes, in bytes.
 pub const MAX_OBJECT: usize = 16 * 1024;
@@ -147,14 +147,23 @@ impl ObjectContent {
     }
 
     fn about(&self, object: Option<ObjectId>) -> About<'_> {
-        let about = About::of(Target::Nothing);
-        // At the beginning, because the log cuts long details.
-        let about = match object {
-            Some(object) => about.saying(format_args!("object {object}, ")),
-            None => about,
+        let words = match object {
+            Some(object) => Words::default().text(format_args!("object {object}, ")),
+            None => Words::default(),
         };
-        let Self { class, id, label, .. } = self;
-        about.saying(format_args!("{} {label} with id {id}", class.name()))
+        About { target: Target::Nothing, details: self.describe_after(words) }
+    }
+
+    /// Describes it for the audit log: the SHA-256 of its value, its class, label and id.
+    pub fn describe(&self) -> Words<'_> {
+        self.describe_after(Words::default())
+    }
+
+    fn describe_after<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        let Self { class, id, label, value, .. } = self;
+        // The names come last, because the log cuts long details.
+        let words = words.text("sha256 ").sha256(value);
+        words.text(format_args!(", {} {label} with id {id}", class.name()))
     }
 }
 

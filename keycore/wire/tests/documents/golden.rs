@@ -178,6 +178,7 @@ operations! {
     ListKeyVersions (ListKeyVersions { key: KeySelector::Id(KeyId([0xaa; 16])) }) => KeyVersions (versions(KeyState::Disabled).into());
     SelfTest (SelfTest) => SelfTestReport (self_test_report());
     ListMachines (ListMachines) => MachineList (machine_list());
+    StoreHealth (StoreHealth) => StoreStatus (store_status());
     ForgetMachine (ForgetMachine { machine: 2 }) => Done (Done);
     AuditAnchors (AuditAnchors) => AuditAnchorList (anchors());
     ListAnchors (ListAnchors { after: Some(0), limit: 512 }) => AnchorPage (AnchorPage { list: anchors(), more: false });
@@ -329,6 +330,13 @@ fn status(state: ClusterState) -> ClusterStatus {
             trust_anchor_sha256: [0xc2; 32],
         })),
     }
+}
+
+fn store_status() -> StoreStatus {
+    let mut status = StoreStatus::default();
+    status.signs_for_secs = Some(3540);
+    status.problem = Some("etcd is full".to_owned());
+    status
 }
 
 fn machine_list() -> MachineList {

@@ -97,6 +97,7 @@ impl Engine {
     ) {
         let Some(identity) = options.identity.as_ref().filter(|_| self.ready) else { return };
         self.ready = false;
+        self.ended_sessions += 1;
         if let Some(serial) = self.token_serial.take() {
             identity.token_refused(serial, refusal, now.into_std());
         }

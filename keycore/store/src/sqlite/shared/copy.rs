@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use keycore_link::{Commit, CommitId, Head, Revision};
+use keycore_link::{CLUSTER_RECORD, Commit, CommitId, Head, Revision, cluster_id};
 use rusqlite::{Connection, TransactionBehavior};
 
 use crate::error::StoreError;
@@ -11,7 +11,7 @@ use crate::sharing::Sharing;
 use crate::sqlite::error::{Error, without_changes};
 use crate::sqlite::shared::replacement::Replacement;
 use crate::sqlite::shared::tables::{self, Stage};
-use crate::sqlite::{SqliteStore, commit, read, schema};
+use crate::sqlite::{SqliteStore, archive, commit, read, schema};
 
 /// A machine's copy of the shared store, for what publishes it and brings it up to date. It takes a
 /// handle of its own; all replicas of the machine may have one.
@@ -118,6 +118,31 @@ impl SharedCopy {
                 }
             }
         })
+    }
+
+    /// Returns the id of the cluster in the copy; `None` if it is not initialized.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`] if the store can't be read.
+    pub fn cluster_id(&mut self) -> Result<Option<[u8; 16]>, StoreError> {
+        let (kind, id) = CLUSTER_RECORD;
+        let record = archive::one(&self.store.db, kind, id).map_err(|error| self.store.fail(error));
+        Ok(record?.and_then(|record| cluster_id(&record.sealed)))
+    }
+
+    /// Returns the number of records, if the copy ends at `head`.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`] if the store can't be read.
+    pub fn count_at(&mut self, head: Head) -> Result<Option<u64>, StoreError> {
+        let read = || {
+            let snapshot = self.store.db.unchecked_transaction()?;
+            let is_at_head = read::last(&snapshot)? == (head.revision, Some(head.id));
+            is_at_head.then(|| read::total(&snapshot)).transpose()
+        };
+        read().map_err(|error| self.store.fail(error))
     }
 
     /// Notes when the shared store last answered, in milliseconds since 1970-01-01T00:00:00Z. A

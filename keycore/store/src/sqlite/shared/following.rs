@@ -38,6 +38,22 @@ impl SharedCopy {
         lost_by(&self.store.db, head).map_err(|error| self.store.fail(error))
     }
 
+    /// Whether `head` is older than all commits that the copy keeps. [`SharedCopy::lost_by`] can't
+    /// tell then whether it belongs to the copy's history.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`] if the copy can't be read.
+    pub fn is_too_far_ahead_of(&mut self, head: Head) -> Result<bool, StoreError> {
+        let db = &self.store.db;
+        let check = || {
+            Ok(shared(db)?.is_some()
+                && head.revision < read::revision(db)?
+                && tables::id(db, head.revision)?.is_none())
+        };
+        check().map_err(|error| self.store.fail(error))
+    }
+
     /// The commits after `after`, in order, as far as they are kept.
     ///
     /// # Errors

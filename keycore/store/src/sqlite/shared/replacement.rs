@@ -5,6 +5,7 @@ use rusqlite::{Connection, TransactionBehavior};
 
 use crate::authentication::{Authenticator, Sum, digest};
 use crate::error::StoreError;
+use crate::sharing::CommitKey;
 use crate::sqlite::error::Error;
 use crate::sqlite::shared::copy::SharedCopy;
 use crate::sqlite::shared::tables::{self, Copy, Proof, Stage};
@@ -40,6 +41,14 @@ impl SharedCopy {
         let sum = key.map(|key| (Authenticator::new(&key), Sum::EMPTY));
         self.replacement = Some(Replacement { machine, mark, sum });
         Ok(())
+    }
+
+    /// Verifies the replacement with `key`, for an engine that is still sealed. Must be called
+    /// before the first records are added.
+    pub fn verify_replacement_with(&mut self, key: &CommitKey) {
+        if let Some(replacement) = &mut self.replacement {
+            replacement.sum = Some((Authenticator::new(key), Sum::EMPTY));
+        }
     }
 
     /// Adds records.

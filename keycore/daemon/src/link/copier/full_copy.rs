@@ -1,0 +1,137 @@
+//! Replaces the machine's copy by all records of the shared store.
+
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use keycore_link::{
+    Answer, ArchivedRecord, CLUSTER_RECORD, Commit, CommitId, Content, FromEngine, Revision,
+    cluster_id,
+};
+use keycore_store::{CommitKey, StoreError};
+
+use super::{Copier, CopyError, refused};
+use crate::directory::Lock;
+use crate::link::{OutOfReach, Reply};
+use crate::replica::read_unseal_secret;
+
+/// Pages of records that wait while one is written.
+const PAGES: usize = 4;
+/// Longest wait for the next page.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
+
+const INCOMPLETE: &str = "records in the shared store are missing or altered, so none were \
+                          copied: run `hsm-engine store publish --replace` on a machine that is \
+                          in contact";
+const SEALED: &str = "this machine has to copy all records, and keeps its old ones until it can \
+                      verify the new ones: unseal it, or run `hsm-engine store follow`";
+
+/// Why all records are copied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The copy ends at this revision, and the store no longer has the commits that follow it.
+    CatchUp(Revision),
+    /// An operator asked for it, by `join` or `follow`.
+    Requested,
+}
+
+/// Some records, and after the last ones the commit that they belong to.
+type Page = (Vec<ArchivedRecord>, Option<Commit>);
+
+impl Copier {
+    /// Replaces all records, and returns their number. `progress` gets the number so far. After an
+    /// error the old records remain.
+    pub(super) fn copy_all(
+        &mut self,
+        machine: (u16, CommitId),
+        purpose: Purpose,
+        _alone: &Lock,
+        progress: impl Fn(usize),
+    ) -> Result<usize, CopyError> {
+        // The reader delivers the pages, so it must not wait for the store's write lock meanwhile.
+        let shared = Arc::clone(&self.link.0);
+        let _writing = shared.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let copied = self.receive_all(machine, purpose, progress);
+        match &copied {
+            Ok(records) => tracing::info!(records, "this machine's copy is complete"),
+            Err(_) => self.copy.abort_replacement(),
+        }
+        copied.map_err(|error| match error {
+            CopyError::Store(StoreError::Forged { .. }) => refused(INCOMPLETE),
+            error => error,
+        })
+    }
+
+    fn receive_all(
+        &mut self,
+        (machine, mark): (u16, CommitId),
+        purpose: Purpose,
+        progress: impl Fn(usize),
+    ) -> Result<usize, CopyError> {
+        let asked = self.link.ask(PAGES, |request| FromEngine::SendAll { request });
+        let replies = asked.map_err(|OutOfReach| self.out_of_reach())?;
+        tracing::info!("copying all records from the shared store");
+        let mut page = self.next_page(&replies)?;
+        let key = self.check_first_page(&page, purpose)?;
+        self.copy.begin_replacement(machine, mark)?;
+        if let Some(key) = key {
+            self.copy.verify_replacement_with(&key);
+        }
+        let mut count = 0;
+        loop {
+            let (records, last) = page;
+            count += records.len();
+            progress(count);
+            self.copy.replace(&records)?;
+            if let Some(last) = last {
+                // Older records are authentic, and would bring deleted keys back.
+                if matches!(purpose, Purpose::CatchUp(own) if last.head.revision < own) {
+                    return Err(refused("the shared store sent older records than this machine's"));
+                }
+                self.copy.end_replacement(&last)?;
+                return Ok(count);
+            }
+            page = self.next_page(&replies)?;
+        }
+    }
+
+    fn next_page(&self, replies: &Receiver<Reply>) -> Result<Page, CopyError> {
+        match replies.recv_timeout(PAGE_TIMEOUT) {
+            Ok(Reply::Records { records, last }) => Ok((records, last)),
+            Ok(Reply::Answer(Answer::Refused(why))) => Err(CopyError::Refused(why)),
+            _ => Err(self.out_of_reach()),
+        }
+    }
+
+    /// Checks the cluster's record, which comes first. Returns the key that verifies the records,
+    /// if the engine is sealed and the configured secret opens the new ones.
+    fn check_first_page(
+        &mut self,
+        (records, last): &Page,
+        purpose: Purpose,
+    ) -> Result<Option<CommitKey>, CopyError> {
+        let record = records.first().filter(|record| (record.kind, record.id) == CLUSTER_RECORD);
+        let is_empty = last.as_ref().is_some_and(|last| last.content == Content::Erasure);
+        if record.is_none() && !is_empty {
+            return Err(refused(INCOMPLETE));
+        }
+        let own = self.copy.cluster_id()?;
+        let theirs = record.and_then(|record| cluster_id(&record.sealed));
+        if own.zip(theirs).is_some_and(|(own, theirs)| own != theirs) {
+            return Err(refused(
+                "the shared store holds a different cluster than this machine, so nothing was \
+                 copied: check link.toml",
+            ));
+        }
+        if self.sharing.key().is_some() {
+            return Ok(None);
+        }
+        let secret = read_unseal_secret(&self.config).ok().flatten();
+        let key =
+            record.zip(secret).and_then(|(it, secret)| keycore_engine::commit_key(it, &secret));
+        if key.is_none() && own.is_some() && purpose != Purpose::Requested {
+            return Err(refused(SEALED));
+        }
+        Ok(key)
+    }
+}

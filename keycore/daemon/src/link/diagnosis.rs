@@ -1,0 +1,51 @@
+//! Explains why a machine can't use a shared store that answers, and names a safe next step.
+//!
+//! Refusals carry these texts too, and are cut at 256 bytes.
+
+use keycore_link::Condition;
+
+use super::news::Finding;
+use super::peers::Peers;
+
+/// Returns the problem, if there is one.
+pub(super) fn diagnose(finding: Finding, peers: &Peers, condition: &Condition) -> Option<String> {
+    let problem = match finding {
+        Finding::NotShared => return None,
+        Finding::Emptied => "the shared store has lost this cluster",
+        Finding::Older => "the shared store is older than this machine",
+        _ if peers.is_other_store => "the link reaches a different shared store than before",
+        Finding::Parted => {
+            return Some(
+                "this machine and the shared store have diverged, and each has changes that the \
+                 other lacks; `hsm-engine store follow` lists this machine's and asks before \
+                 discarding them"
+                    .to_owned(),
+            );
+        }
+        Finding::Forged => {
+            return Some(
+                "the shared store has a change that no engine of this cluster made; find out who \
+                 writes to it"
+                    .to_owned(),
+            );
+        }
+        Finding::Complete if condition.is_outdated && peers.newer.is_some() => {
+            "the shared store is outdated"
+        }
+        _ => return None,
+    };
+    let is_refilled = matches!(finding, Finding::Emptied | Finding::Older);
+    let absent = peers.describe_absent().filter(|_| is_refilled || peers.is_other_store);
+    let advice = if condition.is_settling {
+        "waiting for the other machines".to_owned()
+    } else if let Some(absent) = absent {
+        format!("{absent}: check link.toml here, and that the link runs there")
+    } else if let Some(newer) = &peers.newer {
+        format!("{newer} has the latest changes: see `hsm-engine store status` there")
+    } else if finding == Finding::Older {
+        "`hsm-engine store publish --replace` overwrites it with this machine's records".to_owned()
+    } else {
+        "`hsm-engine store publish` fills it again from this machine".to_owned()
+    };
+    Some(format!("{problem}; {advice}"))
+}

@@ -1,0 +1,64 @@
+//! The start of a replica whose copy may be old, for example after a disk snapshot was restored.
+
+use std::time::{Duration, Instant};
+
+use super::news::Finding;
+use super::{State, StoreLink};
+
+/// How long a replica waits for `hsm-store-link` to connect.
+pub(crate) const LINK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long it waits for its copy to catch up.
+pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl StoreLink {
+    /// Lets updates in, and waits until the copy is current or can't become so. Until this is
+    /// called, no commit is applied: the engine needs its key first, to verify them.
+    pub(crate) fn await_first_update(&self, link_timeout: Duration) {
+        let began = Instant::now();
+        let mut state = self.state();
+        state.accepts_updates = true;
+        self.0.changed.notify_all();
+        while state.copy.is_some() && state.contact.is_none() && !state.is_stuck() {
+            let limit = if state.connection.is_some() { CATCH_UP_TIMEOUT } else { link_timeout };
+            let left = limit.saturating_sub(began.elapsed());
+            if left.is_zero() {
+                break;
+            }
+            state = self.wait(state, left);
+        }
+    }
+
+    /// Continues the previous process's `stale-for`, unless the copy is known to lack changes.
+    pub(crate) fn resume_last_contact(&self) {
+        let mut state = self.state();
+        let is_behind = matches!(state.finding, Some(Finding::TooOld | Finding::Incomplete))
+            || state.peers.newer.is_some();
+        if state.contact.is_some() {
+            return;
+        }
+        if is_behind || state.is_excluded {
+            tracing::warn!("this machine's copy is out of date: no key is used until it is not");
+        } else {
+            state.contact = state.saved_contact;
+        }
+    }
+
+    /// Blocks the reader until [`Self::await_first_update`] is called.
+    pub(super) fn await_engine(&self) {
+        let mut state = self.state();
+        while !state.accepts_updates {
+            state = self.wait(state, CATCH_UP_TIMEOUT);
+        }
+    }
+}
+
+impl State {
+    /// Whether waiting longer would not bring the copy up to date.
+    fn is_stuck(&self) -> bool {
+        self.unreachable.is_some()
+            || self.is_excluded
+            || self.copy_error.is_some()
+            || self.trouble.is_some() && !self.condition.is_settling
+    }
+}

@@ -1,0 +1,161 @@
+//! Keeps the waiting period before a key's deletion, even if a wall clock is wrong.
+//!
+//! A deletion date is only as good as the clock that set it. So each date has a [`Countdown`] with
+//! the length of the period. An engine that was running when it was written measures the period on
+//! its monotonic clock, and stores a corrected date for the engines that were not.
+
+use core::time::Duration;
+use std::sync::Mutex;
+
+use keycore_store::{Kind, RecordId, Revision};
+use keycore_wire::UnixMillis;
+use serde::{Deserialize, Serialize};
+
+use crate::denial::Denial;
+use crate::lock::locked;
+use crate::options::Now;
+use crate::state::Engine;
+use crate::store::ledger::Transaction;
+use crate::store::records::Content;
+
+/// A date that is off by less than this stays.
+const TOLERANCE: Duration = Duration::from_mins(1);
+
+/// Countdowns that one call checks; the next continues behind them.
+const PAGE: usize = 512;
+
+/// Accompanies a `Retirement`.
+pub(crate) type GraceCountdown = Countdown<29>;
+
+/// Accompanies a `ScheduledDeletion`.
+pub(crate) type DeletionCountdown = Countdown<30>;
+
+/// The time left until a key is deleted; the record's id is the key's.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Countdown<const KIND: u8> {
+    /// Milliseconds that were left at `revision`.
+    left: u64,
+    /// The commit that wrote this. The record's version changes with the cluster key, too.
+    revision: Revision,
+    /// The machine that wrote this, and the end by its clock.
+    machine: u16,
+    ends_at: UnixMillis,
+}
+
+impl<const KIND: u8> Content for Countdown<KIND> {
+    const KIND: Kind = Kind(KIND);
+}
+
+impl<const KIND: u8> Countdown<KIND> {
+    /// Adds a change: starts the countdown. Refuses if this machine's clock is known to be wrong.
+    pub(crate) fn start(
+        engine: &Engine,
+        records: &mut Transaction<'_>,
+        id: RecordId,
+        period: Duration,
+        now: Now,
+    ) -> Result<(), Denial> {
+        engine.clock.trouble().map_or(Ok(()), Err)?;
+        engine.clock.note_revision(records.revision(), now);
+        Self::write(engine, records, id, period, now)
+    }
+
+    /// Adds a change: deletes the countdown, if there is one.
+    pub(crate) fn cancel(records: &mut Transaction<'_>, id: RecordId) -> Result<(), Denial> {
+        if let Some(found) = records.load::<Self>(id)? {
+            records.delete::<Self>(id, found.version);
+        }
+        Ok(())
+    }
+
+    /// Whether the whole period has passed. Dates that an earlier release set have no countdown.
+    pub(crate) fn has_run_out(
+        engine: &Engine,
+        records: &mut Transaction<'_>,
+        id: RecordId,
+        now: Now,
+    ) -> Result<bool, Denial> {
+        let Some(found) = records.load::<Self>(id)? else { return Ok(true) };
+        let countdown = found.content;
+        let has_elapsed = match engine.clock.written_between(countdown.revision, now) {
+            Some((earliest, _)) => now.mono >= earliest + countdown.period(),
+            None => engine.clock.is_trusted(now),
+        };
+        let is_right = countdown.correction(engine, now).is_none();
+        Ok(has_elapsed && is_right && now.wall >= countdown.ends_at)
+    }
+
+    /// Corrects the dates of one page of countdowns. `cursor` is where the last call ended.
+    pub(crate) fn correct_page(
+        engine: &Engine,
+        cursor: &Mutex<Option<RecordId>>,
+        now: Now,
+    ) -> Result<(), Denial> {
+        let after = *locked(cursor);
+        let next = engine.transact(|records| {
+            let page = records.scan::<Self>(None, after, PAGE)?;
+            for found in &page {
+                if let Some(left) = found.content.correction(engine, now) {
+                    Self::write(engine, records, found.id, left, now)?;
+                }
+            }
+            Ok(page.last().filter(|_| page.len() == PAGE).map(|last| last.id))
+        })?;
+        *locked(cursor) = next;
+        Ok(())
+    }
+
+    /// Returns the time that is really left, if the date says otherwise.
+    fn correction(&self, engine: &Engine, now: Now) -> Option<Duration> {
+        let by_date = |shift: Duration| {
+            Duration::from_millis(self.ends_at.plus(shift).0.saturating_sub(now.wall.0))
+        };
+        let left = by_date(Duration::ZERO);
+        if let Some((earliest, latest)) = engine.clock.written_between(self.revision, now) {
+            let least = (earliest + self.period()).saturating_sub(now.mono);
+            let most = (latest + self.period()).saturating_sub(now.mono);
+            if left + TOLERANCE < least || left > most + TOLERANCE {
+                return Some(most);
+            }
+        }
+        let shifted = by_date(engine.clock.lag_of(self.machine)?).min(self.period());
+        (shifted > left + TOLERANCE).then_some(shifted)
+    }
+
+    fn period(&self) -> Duration {
+        Duration::from_millis(self.left)
+    }
+
+    fn write(
+        engine: &Engine,
+        records: &mut Transaction<'_>,
+        id: RecordId,
+        left: Duration,
+        now: Now,
+    ) -> Result<(), Denial> {
+        let before = records.load::<Self>(id)?.map(|found| found.version);
+        let countdown = Self {
+            left: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
+            revision: records.revision().next(),
+            machine: engine.options.machine(),
+            ends_at: now.wall.plus(left),
+        };
+        records.put(id, before, &countdown, Vec::new(), None)
+    }
+}
+
+impl Engine {
+    /// Notes how far the store is, and corrects deletion dates that a wrong clock has set.
+    pub(crate) fn correct_deletion_dates(&self, now: Now) -> Result<(), Denial> {
+        if self.contact_trouble(now).is_some() {
+            return Ok(());
+        }
+        self.clock.note_revision(self.transact(|records| Ok(records.revision()))?, now);
+        if self.clock.trouble().is_some() {
+            return Ok(());
+        }
+        let [grace, deletion] = &self.countdowns_seen;
+        GraceCountdown::correct_page(self, grace, now)?;
+        DeletionCountdown::correct_page(self, deletion, now)
+    }
+}
