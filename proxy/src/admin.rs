@@ -237,16 +237,25 @@ fn readiness(ready: bool, draining: bool, view: &View, health: &Health, shown: u
         .iter()
         .map(|signer| {
             let (name, state) = (quoted(&signer.name), quoted(&signer.state));
-            format!("{{\"engine\":{name},\"up\":{},\"state\":{state}}}", signer.up)
+            let store = view.stores.iter().find(|(engine, _)| *engine == signer.name);
+            let left = store.and_then(|(_, status)| status.signs_for_secs);
+            let left = left.map(|secs| format!(",\"signs-for-secs\":{secs}")).unwrap_or_default();
+            format!("{{\"engine\":{name},\"up\":{},\"state\":{state}{left}}}", signer.up)
         })
         .collect();
+    // These concern all sites.
+    let of_engines = view.engine_problems().into_iter().map(|it| {
+        let (engine, kind, text) = (quoted(it.engine), it.problem, quoted(&it.text));
+        format!("{{\"site\":\"*\",\"engine\":{engine},\"problem\":\"{kind}\",\"text\":{text}}}")
+    });
     let problems: Vec<String> = health
         .errors()
-        .take(shown)
         .map(|SiteProblem { site, problem, .. }| {
             let (kind, text) = (problem.kind(), quoted(&problem.to_string()));
             format!("{{\"site\":{},\"problem\":\"{kind}\",\"text\":{text}}}", quoted(site))
         })
+        .take(shown)
+        .chain(of_engines.take(shown))
         .collect();
     format!(
         "{{\"ready\":{ready},\"draining\":{draining},\"silent-workers\":{},\"engines\":[{}],\"failing-sites\":{},\

@@ -6,6 +6,7 @@ mod metrics;
 use std::sync::Arc;
 use std::time::Duration;
 
+use keycore_wire::StoreStatus;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -21,7 +22,7 @@ pub(crate) struct Views {
 }
 
 /// A question to a worker, which contains the channel for the answer.
-type Question = oneshot::Sender<(Vec<SignerStatus>, SigningCounts)>;
+type Question = oneshot::Sender<(Vec<SignerStatus>, SigningCounts, Vec<(String, StoreStatus)>)>;
 
 /// The questions that a worker must answer.
 pub(crate) struct Questions(mpsc::UnboundedReceiver<Question>);
@@ -37,6 +38,17 @@ pub(crate) struct View {
     pub(crate) signers: Vec<SignerStatus>,
     /// The sums of all workers' counters.
     pub(crate) counts: SigningCounts,
+    /// Each engine's report on its store, by the engine's name.
+    pub(crate) stores: Vec<(String, StoreStatus)>,
+}
+
+/// A problem of an engine that does not stop handshakes yet.
+#[derive(serde::Serialize)]
+pub(crate) struct EngineProblem<'a> {
+    pub(crate) engine: &'a str,
+    /// `store` if the shared store fails now, `engine-warning` if something will fail later.
+    pub(crate) problem: &'static str,
+    pub(crate) text: String,
 }
 
 impl Views {
@@ -68,7 +80,8 @@ impl Views {
         let mut all = View { ready: true, ..View::default() };
         for view in asked {
             match timeout_at(deadline, view).await {
-                Ok(Ok((signers, counts))) => {
+                Ok(Ok((signers, counts, stores))) => {
+                    all.stores = stores;
                     all.add(signers);
                     all.counts += counts;
                 }
@@ -88,12 +101,31 @@ impl Questions {
     pub(crate) async fn answer(mut self, keys: Arc<dyn KeySource>) {
         while let Some(question) = self.0.recv().await {
             // An error means that the answer is no longer needed.
-            let _ = question.send((keys.signers(), keys.counts()));
+            let _ = question.send((keys.signers(), keys.counts(), keys.stores()));
         }
     }
 }
 
 impl View {
+    pub(crate) fn engine_problems(&self) -> Vec<EngineProblem<'_>> {
+        let mut problems = Vec::new();
+        for (engine, status) in &self.stores {
+            problems.extend(status.problem.as_ref().map(|why| {
+                let text = match status.signs_for_secs {
+                    Some(0) => format!("signing has stopped: {why}"),
+                    Some(secs) if !status.is_in_contact => {
+                        format!("signing stops in {secs} s: {why}")
+                    }
+                    _ => why.clone(),
+                };
+                EngineProblem { engine, problem: "store", text }
+            }));
+            let warning = |text| EngineProblem { engine, problem: "engine-warning", text };
+            problems.extend(status.warning.clone().map(warning));
+        }
+        problems
+    }
+
     fn add(&mut self, signers: Vec<SignerStatus>) {
         self.ready &= is_ready(&signers);
         for signer in signers {
@@ -179,6 +211,7 @@ mod tests {
                 .send((
                     vec![engine("0", true)],
                     SigningCounts { hedges: 2, ..SigningCounts::default() },
+                    Vec::new(),
                 ))
                 .unwrap();
         };
@@ -186,7 +219,13 @@ mod tests {
         let counts = SigningCounts { hedges: 2, ..SigningCounts::default() };
         assert_eq!(
             view,
-            View { ready: false, silent: 1, signers: vec![engine("0", true)], counts }
+            View {
+                ready: false,
+                silent: 1,
+                signers: vec![engine("0", true)],
+                counts,
+                ..View::default()
+            }
         );
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_client::{Endpoint, Error, Identity};
-use keycore_wire::{KeyAlgorithm, MAX_SITE, SpkiSha256, TlsSign};
+use keycore_wire::{KeyAlgorithm, MAX_SITE, SpkiSha256, StoreStatus, TlsSign};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
@@ -126,6 +126,10 @@ impl KeySource for EngineKeys {
 
     fn counts(&self) -> SigningCounts {
         Engines::counts()
+    }
+
+    fn stores(&self) -> Vec<(String, StoreStatus)> {
+        self.engines.stores()
     }
 }
 

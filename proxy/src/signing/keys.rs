@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keycore_wire::SpkiSha256;
+use keycore_wire::{SpkiSha256, StoreStatus};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::SigningKey;
 use time::OffsetDateTime;
@@ -99,6 +99,11 @@ pub trait KeySource: Send + Sync {
     /// Counts the results of the signatures that the calling worker requested.
     fn counts(&self) -> SigningCounts {
         SigningCounts::default()
+    }
+
+    /// Returns each engine's last report on its store, with the engine's name.
+    fn stores(&self) -> Vec<(String, StoreStatus)> {
+        Vec::new()
     }
 }
 

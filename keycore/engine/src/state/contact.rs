@@ -194,10 +194,9 @@ impl Engine {
         };
         let left = self.options.stale_for.saturating_sub(age).as_secs();
         status.signs_for_secs = Some(u32::try_from(left).unwrap_or(u32::MAX));
-        status.problem = match self.contact(now) {
-            Contact::Alone | Contact::InTouch => self.link_failure(),
-            _ => Some(self.why_without_news()),
-        };
+        status.is_in_contact = self.contact(now) == Contact::InTouch;
+        status.problem =
+            if status.is_in_contact { self.link_failure() } else { Some(self.why_without_news()) };
         status.warning = sharing.link().warning();
         status
     }

@@ -92,6 +92,8 @@ pub struct StoreStatus {
     /// Seconds until the engine stops using keys, unless it hears from the shared store. `None` if
     /// the store is the machine's own.
     pub signs_for_secs: Option<u32>,
+    /// Whether the engine gets updates, so that `signs_for_secs` does not run out.
+    pub is_in_contact: bool,
     /// Why the engine gets no updates or can't make changes.
     pub problem: Option<String>,
     /// A problem that will cause an outage later, such as a certificate that expires soon.

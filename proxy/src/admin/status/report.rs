@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 
 use super::history::{Event, History, Sample};
 use super::{INTERVAL, WINDOW, millis};
-use crate::admin::views::View;
+use crate::admin::views::{EngineProblem, View};
 use crate::certs::health::{Health, Problem, SiteProblem};
 use crate::config::HostPattern;
 use crate::generation::Generation;
@@ -63,6 +63,7 @@ pub(super) struct Report<'a> {
     connections: u64,
     totals: Totals,
     engines: Vec<Engine<'a>>,
+    engine_problems: Vec<EngineProblem<'a>>,
     /// The number of all sites; the list may be shorter.
     site_count: usize,
     sites: Vec<SiteRow<'a>>,
@@ -155,6 +156,7 @@ impl<'a> Report<'a> {
             connections: metrics.connections.open(),
             totals: Totals::new(metrics, view),
             engines: view.signers.iter().map(Engine::of).collect(),
+            engine_problems: view.engine_problems(),
             site_count: generation.site_count(),
             sites: sites(generation, &health, now),
             server_count,

@@ -1,8 +1,41 @@
 //! The metrics of the engines, as all workers together see them.
 
+use keycore_wire::StoreStatus;
+
 use super::View;
 use crate::metrics::{Area, Page};
 use crate::signing::keys::SignerStatus;
+
+impl View {
+    fn write_stores(&self, page: &mut Page) {
+        type Value = fn(&StoreStatus) -> Option<u32>;
+        let gauges: [(&str, &str, Value); 3] = [
+            (
+                "hsm_proxy_engine_signs_for_seconds",
+                "Time until the engine stops signing unless it hears from the shared store.",
+                |status| status.signs_for_secs,
+            ),
+            (
+                "hsm_proxy_engine_store_up",
+                "Whether the engine can read from and write to the shared store.",
+                |status| status.signs_for_secs.map(|_| status.problem.is_none().into()),
+            ),
+            (
+                "hsm_proxy_engine_warning",
+                "Whether the engine warns of a future outage; /readyz has the text.",
+                |status| Some(status.warning.is_some().into()),
+            ),
+        ];
+        for (name, help, value) in gauges {
+            let mut family = page.gauge(name, help);
+            for (engine, status) in &self.stores {
+                if let Some(value) = value(status) {
+                    family.series(&[("engine", engine)], value);
+                }
+            }
+        }
+    }
+}
 
 impl Area for View {
     fn write(&self, page: &mut Page) {
@@ -68,6 +101,7 @@ impl Area for View {
         for signer in &self.signers {
             times.series(&[("engine", &signer.name)], signer.answer_time.as_secs_f64());
         }
+        self.write_stores(page);
     }
 }
 

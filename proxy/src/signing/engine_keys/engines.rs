@@ -12,7 +12,9 @@ use keycore_client::blocking::Client;
 use keycore_client::{
     Distance, Endpoint, EngineFailure, Error, Identity, Pool, PoolEngine, PoolOptions, sockets_in,
 };
-use keycore_wire::{Operation, RefusalCode, Signature, SpkiSha256, TlsSign, TlsSignTimed};
+use keycore_wire::{
+    Operation, RefusalCode, Signature, SpkiSha256, StoreStatus, TlsSign, TlsSignTimed,
+};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
@@ -46,6 +48,10 @@ pub(super) struct Engines {
     blocking: Mutex<Option<Client>>,
     failures: Throttle,
     refusals: AtomicU64,
+    /// Each engine's last report on its store.
+    stores: Mutex<Vec<(String, StoreStatus)>>,
+    /// Held by the worker that collects the reports.
+    store_watcher: tokio::sync::Mutex<()>,
 }
 
 /// Where engines are.
@@ -78,6 +84,8 @@ impl Engines {
             blocking: Mutex::new(None),
             failures: Throttle::new(),
             refusals: AtomicU64::new(0),
+            stores: Mutex::default(),
+            store_watcher: tokio::sync::Mutex::default(),
         }
     }
 
@@ -91,6 +99,7 @@ impl Engines {
         let configured = self.location.endpoints();
         let used = self.with_members(&configured);
         self.use_engines(&used);
+        spawn_local(Arc::clone(self).watch_stores());
         if let Some(membership) = &self.membership {
             spawn_local(Arc::clone(membership).follow(|| Self::pool().ok()));
         }
@@ -114,6 +123,22 @@ impl Engines {
         match worker() {
             Some(worker) => worker.pool.status().into_iter().map(settings::signer_status).collect(),
             None => self.location.missing().map(settings::missing_signer).into_iter().collect(),
+        }
+    }
+
+    /// Returns each engine's last report on its store.
+    pub(super) fn stores(&self) -> Vec<(String, StoreStatus)> {
+        self.stores.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Collects the engines' reports on one worker, for all.
+    async fn watch_stores(self: Arc<Self>) {
+        let _only_one = self.store_watcher.lock().await;
+        loop {
+            sleep(LOOK_AGAIN).await;
+            let reports = worker().map(|worker| worker.pool.store_statuses()).unwrap_or_default();
+            *self.stores.lock().unwrap_or_else(PoisonError::into_inner) =
+                reports.into_iter().map(|(engine, status)| (engine.to_string(), status)).collect();
         }
     }
 
