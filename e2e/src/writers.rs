@@ -347,7 +347,7 @@ pub fn fresh(chance: &mut Chance) -> IdempotencyKey {
     IdempotencyKey(key)
 }
 
-/// Random numbers seeded by the clock, so that every run differs.
+/// Random numbers.
 #[derive(Debug)]
 pub struct Chance(u64);
 
@@ -358,12 +358,17 @@ impl Default for Chance {
 }
 
 impl Chance {
-    /// Another series.
+    /// A series that is seeded by the clock, so that every run differs.
     pub fn new() -> Self {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("a clock");
         let here = Instant::now();
         let nanos = u64::try_from(now.as_nanos() % u128::from(u64::MAX)).expect("a remainder");
         Self(nanos ^ (&raw const here as u64) << 32)
+    }
+
+    /// The series that belongs to `seed`.
+    pub const fn seeded(seed: u64) -> Self {
+        Self(seed)
     }
 
     fn next(&mut self) -> u64 {

@@ -97,6 +97,30 @@ fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     first.start_proxy();
     make(second, "made-before");
+    let page = |path| first.curl(first, path).stdout;
+    let seconds_left = || {
+        let metrics = page("/metrics");
+        let mut series = metrics.lines().filter(|it| it.starts_with("hsm_proxy_engine_signs_for"));
+        series.next()?.rsplit(' ').next()?.parse::<u32>().ok()
+    };
+    wait::patiently("the gauge is full", || seconds_left() >= Some(3598));
+    // The test's certificates are valid for 30 days.
+    wait::patiently("only the certificates are reported", || {
+        let ready = page("/readyz");
+        ready.contains("expires within 30 days") && !ready.contains("\"problem\":\"store\"")
+    });
+    cluster.stop_etcd();
+    wait::patiently("the gauge counts down", || seconds_left().is_some_and(|left| left < 3597));
+    for path in ["/readyz", "/status.json"] {
+        wait::patiently(path, || page(path).contains("signing stops in 3"));
+    }
+    assert!(
+        page("/metrics")
+            .lines()
+            .any(|line| { line.starts_with("hsm_proxy_engine_store_up") && line.ends_with(" 0") })
+    );
+    assert_eq!(first.store("status").code, Some(69));
+
     with_etcd_stopped(&cluster, "rm -r etcd");
     await_trouble(first, "has lost this cluster");
     await_trouble(second, "has lost this cluster");
@@ -136,7 +160,7 @@ fn a_shared_store_that_went_back_in_time_is_mended_or_a_person_chooses() {
     first.start_link();
     make(first, "in-its-place");
     second.start_link();
-    await_trouble(second, "gone another way");
+    await_trouble(second, "have diverged");
     wait::patiently("clients are told what to do", || {
         second.hsm_as("web", "key list").stderr.contains("hsm-engine store follow")
     });

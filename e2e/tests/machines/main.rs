@@ -6,9 +6,12 @@
 mod fixture;
 mod hosts;
 mod lifecycle;
+mod loopback;
 mod members;
+mod operators;
 mod outages;
 mod page;
 mod postgres;
+mod recovery;
 mod setup;
 mod sites;

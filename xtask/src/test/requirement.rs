@@ -86,6 +86,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("nss", &["libnss3-tools"], &["certutil", "modutil"]),
     programs("opensc", &["opensc"], &["pkcs11-tool"]),
     programs("pebble", &["pebble"], &["pebble", "pebble-challtestsrv"]),
+    programs("pgbouncer", &["pgbouncer"], &["pgbouncer"]),
     programs("pkcs11-engine", &["libengine-pkcs11-openssl"], &["engines-3/pkcs11.so"]),
     programs("pkcs11-provider", &["pkcs11-provider"], &["ossl-modules/pkcs11.so"]),
     programs("postgresql", &["postgresql"], &["pg_createcluster"]),

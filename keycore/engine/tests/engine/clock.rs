@@ -5,7 +5,7 @@ use core::time::Duration;
 use keycore_wire::{
     Attribute, AttributeChange, Attributes, ChangeUnseal, KeyAlgorithm, KeyId, ListKeys,
     ListSessionKeys, Logout, Random, RefusalCode, Resume, RotateClusterKey, RotateKey,
-    SessionToken, SetAttribute, UnsealMethod,
+    SessionToken, SetAttribute, SetKeyState, StateChange, UnsealMethod,
 };
 
 use crate::harness::{Client, PASSWORD, Replica, World, generate, random_key, secret};
@@ -79,6 +79,31 @@ fn a_time_that_lasts_for_an_hour_is_believed() {
     assert!(tidied(&fresh, &mut web).contains(&soon));
     world.pass(Duration::from_secs(8));
     assert!(!tidied(&fresh, &mut web).contains(&soon));
+}
+
+#[test]
+fn a_waiting_period_survives_the_correction_of_a_slow_clock_and_a_restart() {
+    let (world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let old = rotate(&mut web, "key", DAY);
+    let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "scheduled").id;
+    let change = StateChange::ScheduleDeletion { after_secs: 86_400 };
+    web.call(&SetKeyState { key, change, seen: 0 }).unwrap();
+    let count = |replica: &Replica| {
+        let keys = tidied(replica, &mut replica.client_of("web"));
+        [old, key].iter().filter(|key| keys.contains(key)).count()
+    };
+    // The clock was two days behind.
+    world.set_ahead(2 * DAY);
+    assert_eq!(count(&replica), 2);
+    drop((web, replica));
+    let restarted = world.replica(1);
+    for _ in 0..23 {
+        world.pass(HOUR);
+        assert_eq!(count(&restarted), 2);
+    }
+    world.pass(HOUR);
+    assert_eq!(count(&restarted), 0);
 }
 
 #[test]

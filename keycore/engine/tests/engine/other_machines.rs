@@ -13,7 +13,7 @@ use keycore_store::{
 use keycore_wire::{
     Attributes, ChangeUnseal, EngineHealth, ForgetMachine, GivenNames, KeyAlgorithm, KeyId,
     ListKeys, MAX_OBJECT, Random, RefusalCode, Role, RotateClusterKey, RotateKey, SetGivenNames,
-    UnixMillis, UnsealMethod, UserList, UserSetPeerUid, ZeroizeKeys,
+    SetKeyState, StateChange, UnixMillis, UnsealMethod, UserList, UserSetPeerUid, ZeroizeKeys,
 };
 
 use crate::harness::{Replica, World, generate, name, random_key, secret};
@@ -241,6 +241,55 @@ fn a_machine_whose_clock_is_off_deletes_nothing_by_time_and_says_so() {
     second.engine.tidy(second.now()).unwrap();
     assert!(!is_there(old));
     assert_eq!(troubles(), []);
+}
+
+#[test]
+fn a_machine_whose_clock_is_off_sets_no_deletion_date() {
+    let (_world, _first, second, others) = two();
+    let mut web = second.client_of("web");
+    let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "key").id;
+    others.set(0, 172_800_000, Revision(0), 0);
+    let rotation = RotateKey { idempotency_key: random_key(), key, grace_secs: 86_400 };
+    assert_eq!(web.refused(&rotation), RefusalCode::ClockOff);
+    let change = StateChange::ScheduleDeletion { after_secs: 86_400 };
+    assert_eq!(web.refused(&SetKeyState { key, change, seen: 0 }), RefusalCode::ClockOff);
+    web.call(&SetKeyState { key, change: StateChange::Disable, seen: 0 }).unwrap();
+}
+
+#[test]
+fn a_date_from_a_machine_that_turns_out_to_be_behind_is_postponed() {
+    let (world, first) = World::active();
+    let mut web = first.client_of("web");
+    let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "key").id;
+    web.call(&RotateKey { idempotency_key: random_key(), key, grace_secs: 86_400 }).unwrap();
+    // Machine 1 starts later, and has the right time.
+    world.set_ahead(Duration::from_hours(48));
+    let others = Others::default();
+    others.set(0, -172_800_000, Revision(0), 0);
+    others.set(2, 0, Revision(0), 0);
+    let second = world.open(Box::new(Beside(world.store(), others.clone())), 64, 7).unwrap();
+    let exists_after = |hours| {
+        world.pass(Duration::from_hours(hours));
+        second.engine.tidy(second.now()).unwrap();
+        let keys = second.client_of("web").call(&ListKeys { after: None, limit: 9 }).unwrap().keys;
+        keys.iter().any(|info| info.id == key)
+    };
+    assert!(exists_after(0));
+    others.set(0, 0, Revision(0), 0);
+    assert!(exists_after(23));
+    assert!(!exists_after(1));
+}
+
+#[test]
+fn the_first_machine_is_forgotten_with_its_uids() {
+    let (_world, first, second, _others) = two();
+    let set = UserSetPeerUid { name: name("web"), peer_uid: Some(990) };
+    first.client_of("root").call(&set).unwrap();
+    second.follow();
+    second.client_of("root").call(&ForgetMachine { machine: 0 }).unwrap();
+    first.follow();
+    let page = first.client_of("root").call(&UserList { after: None, limit: 9 }).unwrap();
+    assert!(page.users.iter().all(|user| user.peer_uid.is_none()));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use hsm_e2e::{Program, address, run, tool};
 use hsm_store_link::{Decided, Endpoint, Etcd, LimitsError, SharedStore};
@@ -133,6 +134,20 @@ async fn etcd_is_killed_and_comes_back() {
     members.running.push(again);
     assert_eq!(store.look().await.unwrap().head, Some(commit.head));
     assert_eq!(store.commit(&next).await, Ok(Decided::Made));
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn an_etcd_that_answers_slowly_is_used() {
+    let members = Members::start::<1>(&FLAGS);
+    let direct = members.open("web");
+    direct.look().await.unwrap();
+    let head = publish(&direct, &[]).await;
+    let relay = Relay::delayed(members.addresses[0][0], Duration::from_millis(350)).await;
+    let slow =
+        Patient(Etcd::new(&"web".parse().unwrap(), &[endpoint(relay.address)], None).unwrap());
+    assert_eq!(slow.look().await.unwrap().head, Some(head));
+    assert_eq!(slow.commit(&commit_on(head, vec![])).await, Ok(Decided::Made));
 }
 
 /// A frozen member accepts connections and never answers.

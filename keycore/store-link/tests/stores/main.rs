@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "the whole crate is tests")]
 
 mod conformance;
+mod credentials;
 mod etcd;
 mod patient;
 mod postgres;

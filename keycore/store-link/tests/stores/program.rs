@@ -57,17 +57,17 @@ impl Etcd {
     }
 }
 
-const FLAGS: [&str; 2] = ["--max-txn-ops=10000", "--max-request-bytes=8388608"];
+pub(crate) const FLAGS: [&str; 2] = ["--max-txn-ops=10000", "--max-request-bytes=8388608"];
 
 /// A machine: the program, and a directory for engines.
-struct Machine {
+pub(crate) struct Machine {
     directory: TempDir,
     config: PathBuf,
-    link: Program,
+    pub(crate) link: Program,
 }
 
 impl Machine {
-    fn start(store: &str) -> Self {
+    pub(crate) fn start(store: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let config = config(directory.path(), store);
         let link = Program::start(program().args(["run", "--config"]).arg(&config));
@@ -75,7 +75,7 @@ impl Machine {
     }
 
     /// An engine whose copy ends at `copy`.
-    fn engine(&self, machine: Option<u16>, copy: Option<Head>) -> Engine {
+    pub(crate) fn engine(&self, machine: Option<u16>, copy: Option<Head>) -> Engine {
         // As systemd does at each start of the engines.
         let sockets = self.directory.path().join("engines");
         let _first_start = std::fs::remove_dir_all(&sockets);
@@ -110,14 +110,14 @@ fn etcd_table(endpoint: &str) -> String {
     format!("[etcd]\nendpoints = [{endpoint:?}]")
 }
 
-fn postgres_table(hosts: &[String]) -> String {
+pub(crate) fn postgres_table(hosts: &[String]) -> String {
     format!("[postgres]\nhosts = {hosts:?}")
 }
 
 /// Runs `check` until it ends with this code and says this, since a busy store may miss a time
 /// limit. Returns all that it has said.
 #[track_caller]
-fn check(store: &str, code: i32, expected: &str) -> String {
+pub(crate) fn check(store: &str, code: i32, expected: &str) -> String {
     let directory = tempfile::tempdir().unwrap();
     let config = config(directory.path(), store);
     let end = Instant::now() + LIMIT;
@@ -131,7 +131,7 @@ fn check(store: &str, code: i32, expected: &str) -> String {
     }
 }
 
-struct Engine {
+pub(crate) struct Engine {
     stream: UnixStream,
     copy: Option<Head>,
     /// News never stop, so waiting for a certain message needs a limit of its own.
@@ -139,7 +139,7 @@ struct Engine {
 }
 
 impl Engine {
-    fn send(&mut self, message: &FromEngine) {
+    pub(crate) fn send(&mut self, message: &FromEngine) {
         self.stream.write_all(&frame(message).unwrap()).unwrap();
     }
 
@@ -148,7 +148,7 @@ impl Engine {
         self.send(&FromEngine::Have { copy: self.copy, applied });
     }
 
-    fn receive(&mut self) -> FromLink {
+    pub(crate) fn receive(&mut self) -> FromLink {
         assert!(Instant::now() < self.end, "the awaited message does not come");
         let mut length = [0; 4];
         self.stream.read_exact(&mut length).unwrap();
@@ -157,7 +157,7 @@ impl Engine {
         decode(&message).unwrap()
     }
 
-    fn answer(&mut self, wanted: u64) -> Answer {
+    pub(crate) fn answer(&mut self, wanted: u64) -> Answer {
         loop {
             match self.receive() {
                 FromLink::Answer { request, answer } if request == wanted => return answer,
@@ -271,6 +271,9 @@ fn check_says_what_has_to_be_corrected() {
     let etcd = Etcd::start(&FLAGS);
     let said = check(&etcd.table, 0, "no cluster");
     assert!(said.ends_with("link.toml: ok\n") && said.contains("engines is not there"), "{said}");
+    let stray = Etcd::start(&FLAGS);
+    let both = format!("{}, {}", etcd.table.trim_end_matches(']'), &stray.table[20..]);
+    check(&both, 70, "not members of one etcd cluster");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
@@ -15,6 +16,11 @@ pub(crate) struct Relay {
 
 impl Relay {
     pub(crate) async fn to(server: SocketAddr) -> Self {
+        Self::delayed(server, Duration::ZERO).await
+    }
+
+    /// Each answer arrives `delay` later.
+    pub(crate) async fn delayed(server: SocketAddr, delay: Duration) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let is_mute = Arc::new(AtomicBool::new(false));
@@ -22,7 +28,7 @@ impl Relay {
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let server = TcpStream::connect(server).await.unwrap();
-                tokio::spawn(pass(client, server, Arc::clone(&withhold)));
+                tokio::spawn(pass(client, server, Arc::clone(&withhold), delay));
             }
         });
         Self { address, is_mute }
@@ -34,7 +40,7 @@ impl Relay {
     }
 }
 
-async fn pass(client: TcpStream, server: TcpStream, withhold: Arc<AtomicBool>) {
+async fn pass(client: TcpStream, server: TcpStream, withhold: Arc<AtomicBool>, delay: Duration) {
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_server, mut to_server) = server.into_split();
     let requests = async {
@@ -45,6 +51,9 @@ async fn pass(client: TcpStream, server: TcpStream, withhold: Arc<AtomicBool>) {
         let mut buffer = vec![0; 1 << 16];
         let mut is_lost = false;
         while let Ok(length @ 1..) = from_server.read(&mut buffer).await {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
             // What follows a lost answer would make no sense.
             is_lost |= withhold.load(Ordering::Relaxed);
             if !is_lost && to_client.write_all(&buffer[..length]).await.is_err() {

@@ -97,6 +97,7 @@ impl SimulatedStore {
                     self.locked().machines.extend(machine);
                 }
                 Ok(FromEngine::Have { copy, .. }) => has = Some(copy),
+                Ok(FromEngine::Expect { .. }) => {}
                 Ok(FromEngine::Refresh { request }) => {
                     self.tell(engine, has)?;
                     engine.try_send(&FromLink::Answer { request, answer: Answer::Done })?;
@@ -173,6 +174,10 @@ impl Shared {
                         Self { requests: std::mem::take(&mut self.requests), ..Self::default() };
                 }
                 ("leave", request, Answer::Done)
+            }
+            FromEngine::Count { request } => {
+                let count = self.head.map(|head| Answer::Count(head, self.records.len() as u64));
+                ("count", request, count.unwrap_or(Answer::Conflict(None)))
             }
             other => panic!("nobody asked for {other:?}"),
         };

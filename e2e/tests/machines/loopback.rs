@@ -1,0 +1,384 @@
+//! Real engines, links and etcd on the loopback interface, for tests that restore or exchange
+//! their files. Needs no privileges, but can't cut the network.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use hsm_e2e::writers::{Chance, fresh};
+use hsm_e2e::{Finished, Program, address, binary, run, tool, wait, write_private};
+use hsm_hosts::PASSWORD;
+use keycore_client::blocking::Client;
+use keycore_client::{Endpoint, Error, Identity};
+use keycore_wire::{
+    Attributes, DeleteKey, GenerateKey, KeyAlgorithm, KeyId, KeyTemplate, Operation, Sign,
+    SignatureScheme,
+};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tempfile::TempDir;
+
+/// An etcd of one member.
+pub(crate) struct Etcd {
+    program: Option<Program>,
+    directory: TempDir,
+    addresses: [SocketAddr; 2],
+    flags: Vec<&'static str>,
+}
+
+impl Etcd {
+    pub(crate) fn start(flags: &[&'static str]) -> Self {
+        let (directory, addresses) = (tempfile::tempdir().unwrap(), address::free());
+        let mut etcd = Self { program: None, directory, addresses, flags: flags.to_vec() };
+        etcd.restart();
+        etcd
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("http://{}", self.addresses[0])
+    }
+
+    fn data(&self) -> PathBuf {
+        self.directory.path().join("data")
+    }
+
+    fn member_flags(&self) -> [String; 3] {
+        let peer = format!("http://{}", self.addresses[1]);
+        [
+            format!("--data-dir={}", self.data().display()),
+            format!("--initial-advertise-peer-urls={peer}"),
+            format!("--initial-cluster=default={peer}"),
+        ]
+    }
+
+    pub(crate) fn stop(&mut self) {
+        self.program = None;
+    }
+
+    pub(crate) fn restart(&mut self) {
+        self.stop();
+        let url = self.url();
+        let mut command = Command::new(tool::require("etcd"));
+        command
+            .args(self.member_flags())
+            .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
+            .arg(format!("--listen-peer-urls=http://{}", self.addresses[1]))
+            .args(["--max-txn-ops=10000", "--max-request-bytes=8388608"])
+            .args(["--heartbeat-interval=40", "--election-timeout=200"])
+            .args(&self.flags)
+            .stderr(File::create(self.directory.path().join("log")).unwrap());
+        self.program = Some(Program::start(&mut command));
+        address::await_port("etcd", self.addresses[0]);
+        wait::patiently("etcd answers", || self.control(&["get", "/"]).code == Some(0));
+    }
+
+    pub(crate) fn control(&self, arguments: &[&str]) -> Finished {
+        let mut command = Command::new(tool::require("etcdctl"));
+        run(command.env("ETCDCTL_API", "3").args(["--endpoints", &self.url()]).args(arguments))
+    }
+
+    pub(crate) fn save(&self, snapshot: &Path) {
+        self.control(&["snapshot", "save", snapshot.to_str().unwrap()]).success();
+    }
+
+    /// Replaces all data by a snapshot, or by nothing.
+    pub(crate) fn restore(&mut self, snapshot: Option<&Path>) {
+        self.stop();
+        fs::remove_dir_all(self.data()).unwrap();
+        if let Some(snapshot) = snapshot {
+            let flags = self.member_flags();
+            let mut arguments = vec!["snapshot", "restore", snapshot.to_str().unwrap()];
+            arguments.extend(flags.iter().map(String::as_str));
+            self.control(&arguments).success();
+        }
+        self.restart();
+    }
+}
+
+/// A machine with one engine and its link. The user `web` logs in there by this process's uid.
+pub(crate) struct Node {
+    engines: Option<Program>,
+    link: Option<Program>,
+    directory: TempDir,
+    /// The offset of its clock in faketime's notation, from the next start on.
+    pub(crate) clock: Option<&'static str>,
+}
+
+impl Node {
+    /// Writes the files, and starts nothing.
+    pub(crate) fn new(etcd: &Etcd) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let node = Self { engines: None, link: None, directory, clock: None };
+        node.write("password", PASSWORD);
+        node.write("unseal", &unseal_secret(1));
+        node.configure_engines("");
+        node.configure_link("hsm", &[etcd.url()]);
+        node
+    }
+
+    /// Starts a machine with a new cluster in its own store.
+    pub(crate) fn found(etcd: &Etcd) -> Self {
+        let mut node = Self::new(etcd);
+        node.start_engines();
+        node.await_engines();
+        node.hsm("cluster init").success();
+        node.hsm("cluster activate --admin alice --new-password-file password").success();
+        node.admin("user create web --role crypto-user --new-password-file password");
+        node.allow_this_uid();
+        node
+    }
+
+    /// Starts a cluster of `COUNT` machines that are in contact.
+    pub(crate) fn cluster<const COUNT: usize>(etcd: &Etcd) -> [Self; COUNT] {
+        let nodes = std::array::from_fn(|index| {
+            let mut node = if index == 0 { Self::found(etcd) } else { Self::new(etcd) };
+            node.start();
+            node.await_engines();
+            node.insist(if index == 0 { "publish" } else { "join" });
+            if index > 0 {
+                node.allow_this_uid();
+            }
+            node
+        });
+        // Each machine has to have seen all the others.
+        for node in &nodes {
+            wait::patiently("all machines are known", || {
+                let known = fs::read(node.path("state/membership.json")).unwrap_or_default();
+                let known: Value = serde_json::from_slice(&known).unwrap_or_default();
+                known["machines"].as_array().is_some_and(|machines| machines.len() == COUNT)
+            });
+        }
+        nodes
+    }
+
+    fn allow_this_uid(&self) {
+        let uid = rustix::process::geteuid().as_raw();
+        self.admin(&format!("user set-peer-uid web --peer-uid {uid}"));
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Writes or replaces a file that only its owner can read.
+    pub(crate) fn write(&self, name: &str, text: &str) {
+        let _may_be_missing = fs::remove_file(self.path(name));
+        write_private(&self.path(name), text);
+    }
+
+    /// `settings` go above the table `[cluster]`.
+    pub(crate) fn configure_engines(&self, settings: &str) {
+        let [state, run, unseal] = ["state", "run", "unseal"].map(|name| self.path(name));
+        let unseal = if settings.contains("custodians") {
+            String::new()
+        } else {
+            format!("unseal-file = {unseal:?}")
+        };
+        let text = format!(
+            "state-dir = {state:?}\nsocket-dir = {run:?}\n{unseal}\nreplicas = 1\n\
+             worker-threads = 2\n{settings}\n[cluster]\n"
+        );
+        self.write("engine.toml", &text);
+    }
+
+    pub(crate) fn configure_link(&self, cluster: &str, endpoints: &[String]) {
+        let run = self.path("run");
+        let text = format!(
+            "cluster = {cluster:?}\nsocket-dir = {run:?}\n[etcd]\nendpoints = {endpoints:?}"
+        );
+        self.write("link.toml", &text);
+    }
+
+    fn spawn(&self, program: &str, name: &str) -> Program {
+        let log = File::options().create(true).append(true).open(self.path(&format!("{name}.log")));
+        let mut command = Command::new(binary(program));
+        command.args(["run", "--config"]).arg(self.path(&format!("{name}.toml")));
+        if let Some(offset) = self.clock {
+            // The wrapper itself would fork, and keep signals from the program.
+            let mut wrapper = Command::new(tool::require("faketime"));
+            let library = run(wrapper.args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"])).success();
+            command.env("LD_PRELOAD", library.trim()).env("FAKETIME", offset);
+            command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        }
+        Program::start(command.stderr(log.unwrap()))
+    }
+
+    pub(crate) fn start(&mut self) {
+        self.start_link();
+        self.start_engines();
+    }
+
+    pub(crate) fn stop(&mut self) {
+        self.stop_engines();
+        self.stop_link();
+    }
+
+    pub(crate) fn start_link(&mut self) {
+        if self.link.is_none() {
+            self.link = Some(self.spawn("hsm-store-link", "link"));
+        }
+    }
+
+    pub(crate) fn stop_link(&mut self) {
+        self.link = None;
+    }
+
+    /// Does not wait for them.
+    pub(crate) fn start_engines(&mut self) {
+        if !self.engines_run() {
+            self.engines = Some(self.spawn("hsm-engine", "engine"));
+        }
+    }
+
+    pub(crate) fn stop_engines(&mut self) {
+        if self.engines_run()
+            && let Some(mut engines) = self.engines.take()
+        {
+            engines.signal(Signal::TERM);
+            engines.wait(wait::PATIENCE);
+        }
+    }
+
+    pub(crate) fn engines_run(&mut self) -> bool {
+        self.engines.as_mut().is_some_and(|engines| engines.child().try_wait().unwrap().is_none())
+    }
+
+    pub(crate) fn await_engines(&self) {
+        wait::patiently("the engine listens", || self.connect().is_ok());
+    }
+
+    /// The log of `engine` or `link`.
+    pub(crate) fn log(&self, name: &str) -> String {
+        fs::read_to_string(self.path(&format!("{name}.log"))).unwrap_or_default()
+    }
+
+    /// Copies the state directory of the paused engine, as a snapshot of a disk does.
+    pub(crate) fn save(&self, snapshot: &Path) {
+        let pid = fs::read_to_string(self.path("run/engine-0.pid")).unwrap();
+        let pid = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
+        kill_process(pid, Signal::STOP).unwrap();
+        let copied = run(Command::new("cp").arg("-a").arg(self.path("state")).arg(snapshot));
+        kill_process(pid, Signal::CONT).unwrap();
+        copied.success();
+    }
+
+    /// Replaces the state directory of a stopped machine.
+    pub(crate) fn restore(&self, snapshot: &Path) {
+        let _may_be_missing = fs::remove_dir_all(self.path("state"));
+        run(Command::new("cp").arg("-a").arg(snapshot).arg(self.path("state"))).success();
+    }
+
+    pub(crate) fn sql(&self, statements: &str) {
+        let mut sqlite = Command::new(tool::require("sqlite3"));
+        run(sqlite
+            .args(["-cmd", ".timeout 20000"])
+            .arg(self.path("state/store.db"))
+            .arg(statements))
+        .success();
+    }
+
+    /// Leaves the copy as 4,096 later changes would: without any earlier commit.
+    pub(crate) fn forget_old_commits(&self) {
+        self.sql("DELETE FROM commits WHERE revision < (SELECT max(revision) FROM commits)");
+    }
+
+    /// Runs one of the programs in the machine's directory.
+    pub(crate) fn run(&self, program: &str, line: &str) -> Finished {
+        let mut command = Command::new(binary(program));
+        command.current_dir(self.path("")).env("XDG_RUNTIME_DIR", self.path(""));
+        run(command.env("HSM_ENGINES", self.path("run")).args(line.split_whitespace()))
+    }
+
+    pub(crate) fn hsm(&self, line: &str) -> Finished {
+        self.run("hsm", line)
+    }
+
+    /// Repeats a command of the admin until it succeeds.
+    #[track_caller]
+    pub(crate) fn admin(&self, line: &str) -> String {
+        until_success(|| self.hsm(&format!("--user alice --password-file password {line}")))
+    }
+
+    /// Runs `hsm-engine store`.
+    pub(crate) fn store(&self, line: &str) -> Finished {
+        self.run("hsm-engine", &format!("store {line} --config engine.toml"))
+    }
+
+    /// Repeats `hsm-engine store` until it succeeds: on a busy machine etcd may miss a timeout.
+    #[track_caller]
+    pub(crate) fn insist(&self, line: &str) -> String {
+        until_success(|| self.store(line))
+    }
+
+    /// Waits until `store status` has these words, and returns how it has ended.
+    #[track_caller]
+    pub(crate) fn await_status(&self, words: &str) -> Finished {
+        wait::until(words, wait::PATIENCE, || {
+            Some(self.store("status")).filter(|status| status.stdout.contains(words))
+        })
+    }
+
+    fn connect(&self) -> Result<Client, Error> {
+        Client::connect(&[Endpoint::Unix(self.path("run/engine-0.sock"))], Duration::from_secs(20))
+    }
+
+    /// Sends a request as `web`.
+    pub(crate) fn call<T: Operation>(&self, request: &T) -> Result<T::Reply, Error> {
+        let mut client = self.connect()?;
+        client.login(&Identity::of_this_process("web".parse().unwrap()))?;
+        client.call(request)
+    }
+
+    pub(crate) fn try_generate(&self) -> Result<KeyId, Error> {
+        let idempotency_key = fresh(&mut Chance::new());
+        let label = format!("key-{:x}", u128::from_le_bytes(idempotency_key.0));
+        let template = KeyTemplate::new(label.parse().unwrap(), Attributes::SIGN);
+        let request = GenerateKey { idempotency_key, algorithm: KeyAlgorithm::P256, template };
+        self.call(&request).map(|key| key.id)
+    }
+
+    #[track_caller]
+    pub(crate) fn generate(&self) -> KeyId {
+        wait::until("a key is generated", wait::PATIENCE, || self.try_generate().ok())
+    }
+
+    #[track_caller]
+    pub(crate) fn delete(&self, key: KeyId) {
+        wait::patiently("the key is deleted", || match self.call(&DeleteKey { key }) {
+            Err(Error::Refused(refusal)) => refusal.code == keycore_wire::RefusalCode::NotFound,
+            deleted => deleted.is_ok(),
+        });
+    }
+
+    pub(crate) fn signs(&self, key: KeyId) -> bool {
+        self.call(&Sign { key, scheme: SignatureScheme::EcdsaP256Sha256, message: b"m" }).is_ok()
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        for name in ["engine", "link"].into_iter().filter(|_| std::thread::panicking()) {
+            let log = self.log(name);
+            for line in log.lines().skip(log.lines().count().saturating_sub(15)) {
+                eprintln!("{} {name}: {line}", self.path("").display());
+            }
+        }
+    }
+}
+
+/// 32 bytes in hexadecimal that the engine accepts as a random key.
+pub(crate) fn unseal_secret(seed: u64) -> String {
+    let mut chance = Chance::seeded(seed);
+    [(); 4].map(|()| format!("{:016x}", chance.below(u64::MAX))).concat()
+}
+
+#[track_caller]
+fn until_success(command: impl Fn() -> Finished) -> String {
+    wait::until("the command succeeds", wait::PATIENCE, || {
+        let ended = command();
+        eprint!("{}", ended.stderr);
+        (ended.code == Some(0)).then_some(ended.stdout)
+    })
+}

@@ -1,0 +1,303 @@
+//! An operator makes mistakes in a seeded random order, and follows whatever advice is printed.
+//! No deleted key may sign, no key may be lost, and no two halves may accept changes.
+//!
+//! `HSM_TEST_SEED` selects another order.
+
+use std::path::PathBuf;
+
+use hsm_e2e::wait;
+use hsm_e2e::writers::{Chance, fresh};
+use keycore_wire::{FindKey, KeyId, KeySelector, RotateKey};
+use tempfile::TempDir;
+
+use crate::loopback::{Etcd, Node};
+
+#[derive(Debug, Clone, Copy)]
+enum Action {
+    RestoreStore,
+    /// The snapshot is older than the commits that machines keep.
+    RestoreOldStore,
+    LoseStore,
+    RestoreMachine,
+    /// A machine and the store go back to the same moment, so they agree with each other.
+    RestoreBoth,
+    CloneMachine,
+    SkewClock,
+    PointAtEmptyStore,
+    PointAtCopyOfStore,
+    AddStrayEndpoint,
+}
+
+use Action::{
+    AddStrayEndpoint, CloneMachine, LoseStore, PointAtCopyOfStore, PointAtEmptyStore, RestoreBoth,
+    RestoreMachine, RestoreOldStore, RestoreStore, SkewClock,
+};
+
+struct World {
+    nodes: [Node; 3],
+    etcd: Etcd,
+    /// An etcd that the cluster must never write its records to.
+    stray: Etcd,
+    snapshots: TempDir,
+    chance: Chance,
+    /// Acknowledged keys that must sign on all machines.
+    live: Vec<KeyId>,
+    /// Rotated keys whose grace period has not ended.
+    retired: Vec<KeyId>,
+    deleted: Vec<KeyId>,
+    /// How often an engine has reported that its audit log went back in time.
+    reported_rollbacks: usize,
+}
+
+#[test]
+#[ignore = "needs etcd, sqlite3"]
+fn restores_lose_no_key_and_revive_none() {
+    simulate(vec![RestoreStore, RestoreOldStore, LoseStore, RestoreMachine, RestoreBoth]);
+}
+
+#[test]
+#[ignore = "needs etcd, sqlite3, faketime"]
+fn clones_clocks_and_wrong_addresses_do_not_split_the_cluster() {
+    simulate(vec![
+        CloneMachine,
+        SkewClock,
+        PointAtEmptyStore,
+        PointAtCopyOfStore,
+        AddStrayEndpoint,
+    ]);
+}
+
+#[test]
+#[ignore = "manual: a longer run, for other values of HSM_TEST_SEED"]
+fn any_sequence_of_mistakes_is_survived() {
+    let all = [
+        RestoreStore,
+        RestoreOldStore,
+        LoseStore,
+        RestoreMachine,
+        RestoreBoth,
+        CloneMachine,
+        SkewClock,
+        PointAtEmptyStore,
+        PointAtCopyOfStore,
+        AddStrayEndpoint,
+    ];
+    simulate(all.repeat(2));
+}
+
+fn simulate(mut actions: Vec<Action>) {
+    let seed = std::env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let etcd = Etcd::start(&[]);
+    let mut world = World {
+        nodes: Node::cluster(&etcd),
+        etcd,
+        stray: Etcd::start(&[]),
+        snapshots: tempfile::tempdir().unwrap(),
+        chance: Chance::seeded(seed),
+        live: Vec::new(),
+        retired: Vec::new(),
+        deleted: Vec::new(),
+        reported_rollbacks: 0,
+    };
+    world.converge();
+    while !actions.is_empty() {
+        let action = actions.swap_remove(world.below(actions.len()));
+        let machine = world.below(3);
+        eprintln!("seed {seed}: {action:?}, machine {machine}");
+        world.take_snapshots(machine);
+        world.work();
+        world.apply(action, machine);
+        world.converge();
+    }
+}
+
+impl World {
+    fn below(&mut self, bound: usize) -> usize {
+        usize::try_from(self.chance.below(bound as u64)).unwrap()
+    }
+
+    fn snapshot(&self, name: &str) -> PathBuf {
+        self.snapshots.path().join(name)
+    }
+
+    fn take_snapshots(&mut self, machine: usize) {
+        self.snapshots = tempfile::tempdir().unwrap();
+        self.nodes[machine].save(&self.snapshot("machine"));
+        self.etcd.save(&self.snapshot("store"));
+    }
+
+    /// Deletes a key that the snapshots have, and makes one that they lack.
+    fn work(&mut self) {
+        let (deleter, maker, victim) = (self.below(3), self.below(3), self.below(self.live.len()));
+        let victim = self.live.swap_remove(victim);
+        self.nodes[deleter].delete(victim);
+        let made = self.nodes[maker].generate();
+        wait::patiently("all machines know", || self.nodes.iter().all(|node| node.signs(made)));
+        self.live.push(made);
+        self.deleted.push(victim);
+    }
+
+    fn apply(&mut self, action: Action, machine: usize) {
+        let (store, state) = (self.snapshot("store"), self.snapshot("machine"));
+        match action {
+            RestoreStore => self.etcd.restore(Some(&store)),
+            RestoreOldStore => {
+                self.etcd.stop();
+                self.nodes.iter().for_each(Node::forget_old_commits);
+                self.etcd.restore(Some(&store));
+            }
+            LoseStore => self.etcd.restore(None),
+            RestoreMachine | RestoreBoth => {
+                let reported = self.reported_rollbacks;
+                self.nodes[machine].stop();
+                if let RestoreBoth = action {
+                    // The others learn of the anchor that the engine wrote when it stopped.
+                    self.await_equal_copies(machine);
+                    self.etcd.stop();
+                    if self.below(2) == 0 {
+                        let others = (0..3).filter(|other| *other != machine);
+                        others.for_each(|other| self.nodes[other].forget_old_commits());
+                    }
+                    self.etcd.restore(Some(&store));
+                }
+                self.nodes[machine].restore(&state);
+                self.nodes[machine].start();
+                self.converge();
+                assert!(self.reported_rollbacks > reported, "the audit anchor was rewritten");
+            }
+            CloneMachine => self.clone_machine(&state),
+            SkewClock => self.skew_clock(machine),
+            PointAtEmptyStore => {
+                self.stray.restore(None);
+                self.misdirect(machine);
+            }
+            PointAtCopyOfStore => {
+                self.stray.restore(Some(&store));
+                self.misdirect(machine);
+            }
+            AddStrayEndpoint => {
+                self.stray.restore(None);
+                self.relink(machine, &[self.stray.url(), self.etcd.url()]);
+                self.converge();
+                self.relink(machine, &[self.etcd.url()]);
+            }
+        }
+    }
+
+    fn await_equal_copies(&mut self, stopped: usize) {
+        let made = self.nodes[(stopped + 1) % 3].generate();
+        wait::patiently("both know the key", || self.nodes[(stopped + 2) % 3].signs(made));
+        self.live.push(made);
+    }
+
+    /// Starts a second machine from a snapshot, with the original's host name and boot id.
+    fn clone_machine(&mut self, state: &std::path::Path) {
+        let mut clone = Node::new(&self.etcd);
+        clone.restore(state);
+        clone.start();
+        wait::patiently("the clone is shut out", || {
+            self.assert_no_deleted_key_signs(&clone);
+            assert!(clone.try_generate().is_err(), "the clone accepts changes");
+            clone.log("link").contains("is in use by")
+        });
+        self.converge();
+        self.assert_no_deleted_key_signs(&clone);
+        assert!(clone.try_generate().is_err(), "the clone accepts changes");
+    }
+
+    /// Rotates a key with a day's grace on a machine that is two days behind.
+    fn skew_clock(&mut self, machine: usize) {
+        let node = &mut self.nodes[machine];
+        node.stop();
+        node.clock = Some("-2d");
+        node.start();
+        let key = node.generate();
+        let idempotency_key = fresh(&mut self.chance);
+        let _refused = node.call(&RotateKey { idempotency_key, key, grace_secs: 86_400 });
+        self.retired.push(key);
+        // The others delete a key that is due, so they have also considered the first one.
+        let other = &self.nodes[(machine + 1) % 3];
+        let due = other.generate();
+        let rotation =
+            RotateKey { idempotency_key: fresh(&mut self.chance), key: due, grace_secs: 1 };
+        wait::patiently("the key is rotated", || other.call(&rotation).is_ok());
+        wait::patiently("the key is deleted", || !exists(other, due));
+        let node = &mut self.nodes[machine];
+        node.stop();
+        node.clock = None;
+        node.start();
+    }
+
+    fn relink(&mut self, machine: usize, endpoints: &[String]) {
+        self.nodes[machine].stop_link();
+        self.nodes[machine].configure_link("hsm", endpoints);
+        self.nodes[machine].start_link();
+    }
+
+    /// Points one link at the stray etcd until the advice is to check the link's settings.
+    fn misdirect(&mut self, machine: usize) {
+        self.relink(machine, &[self.stray.url()]);
+        wait::patiently("the operator is sent to link.toml", || {
+            let advice = self.follow_advice(machine);
+            assert!(self.nodes[machine].try_generate().is_err(), "two halves accept changes");
+            advice.contains("check link.toml")
+        });
+        assert_ne!(self.nodes[machine].store("publish --replace").code, Some(0));
+        self.relink(machine, &[self.etcd.url()]);
+    }
+
+    /// Does what a machine's status and log tell the operator to do. Returns the status's advice.
+    fn follow_advice(&mut self, machine: usize) -> String {
+        let node = &mut self.nodes[machine];
+        let log = node.log("engine");
+        let setting = log.rfind("accept-audit-loss = [").map(|at| log[at..].replace('\\', ""));
+        if let Some((setting, _)) = setting.as_ref().and_then(|text| text.split_once(']')) {
+            eprintln!("machine {machine}: {setting}]");
+            self.reported_rollbacks += 1;
+            node.stop_engines();
+            std::fs::remove_file(node.path("engine.log")).unwrap();
+            node.configure_engines(&format!("{setting}]"));
+            node.start_engines();
+        }
+        let status = node.store("status --json").json();
+        let advice = status["trouble"].as_str().unwrap_or_default().to_owned();
+        let commands = advice.split('`').filter_map(|it| it.strip_prefix("hsm-engine store "));
+        for command in commands.filter(|command| *command != "status") {
+            let ended = node.store(if command == "follow" { "follow --yes" } else { command });
+            eprintln!("machine {machine}: {advice}: {}{}", ended.stdout, ended.stderr);
+        }
+        advice
+    }
+
+    /// Follows advice until each machine has made a change, and all have every key.
+    fn converge(&mut self) {
+        let mut has_changed = [false; 3];
+        wait::patiently("all machines accept changes and have all keys", || {
+            for (machine, has_changed) in has_changed.iter_mut().enumerate() {
+                self.follow_advice(machine);
+                self.assert_no_deleted_key_signs(&self.nodes[machine]);
+                if !*has_changed && let Ok(key) = self.nodes[machine].try_generate() {
+                    self.live.push(key);
+                    *has_changed = true;
+                }
+            }
+            let has_all = |node: &Node| {
+                self.live.iter().all(|key| node.signs(*key))
+                    && self.retired.iter().all(|key| exists(node, *key))
+            };
+            has_changed == [true; 3] && self.nodes.iter().all(has_all)
+        });
+        self.nodes.iter().for_each(|node| self.assert_no_deleted_key_signs(node));
+        // Each round makes three keys, and each is checked in every later round.
+        self.live.drain(..self.live.len().saturating_sub(8));
+    }
+
+    fn assert_no_deleted_key_signs(&self, node: &Node) {
+        // Without contact, each refusal may take a second. Older deletions were checked before.
+        assert!(!self.deleted.last().is_some_and(|key| node.signs(*key)), "a deleted key signs");
+    }
+}
+
+fn exists(node: &Node, key: KeyId) -> bool {
+    node.call(&FindKey { key: KeySelector::Id(key) }).is_ok()
+}

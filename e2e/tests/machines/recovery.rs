@@ -1,0 +1,194 @@
+//! Damaged, foreign and failing shared stores, and what the commands say about them.
+
+use hsm_e2e::wait;
+
+use crate::loopback::{Etcd, Node, unseal_secret};
+
+#[test]
+#[ignore = "needs etcd, sqlite3"]
+fn an_old_snapshot_is_overwritten_by_the_newest_machine_only() {
+    let mut etcd = Etcd::start(&[]);
+    let [first, mut second] = Node::cluster(&etcd);
+    let (deleted, snapshot) = (first.generate(), first.path("snapshot"));
+    etcd.save(&snapshot);
+    first.delete(deleted);
+    let seen = first.generate();
+    wait::patiently("both machines have the key", || second.signs(seen));
+    second.stop_link();
+    let newest = [first.generate(), first.generate()];
+    etcd.stop();
+    [&first, &second].into_iter().for_each(Node::forget_old_commits);
+    etcd.restore(Some(&snapshot));
+
+    let status = first.await_status("older than this machine; machine 1");
+    assert_eq!(status.code, Some(69));
+    assert!(first.store("publish --replace").stderr.contains("does not use it"));
+    second.start_link();
+    second.await_status("has the latest changes");
+    assert!(second.store("publish --replace").stderr.contains("has more changes"));
+    first.await_status("`hsm-engine store publish --replace`");
+    assert!(first.store("publish").stderr.contains("--replace"));
+    let offer = first.store("follow").stdout;
+    let count: u64 =
+        offer.strip_prefix("At least ").unwrap().split(' ').next().unwrap().parse().unwrap();
+    assert!(count >= 4 && offer.contains("would work again"), "{offer}");
+
+    first.insist("publish --replace");
+    wait::patiently("the other machine catches up", || newest.iter().all(|key| second.signs(*key)));
+    assert!(!first.signs(deleted) && !second.signs(deleted));
+    second.generate();
+    // One copy when it joined, and one now. A third would wait for its own lock.
+    assert_eq!(second.log("engine").matches("copying all records").count(), 2);
+    assert_eq!(second.await_status("It is in contact").code, Some(0));
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn a_lost_store_is_filled_without_a_dead_machine_once_the_operator_accepts_that() {
+    let mut etcd = Etcd::start(&[]);
+    let [first, mut second] = Node::cluster(&etcd);
+    let key = first.generate();
+    second.stop();
+    etcd.restore(None);
+    first.await_status("has lost this cluster; machine 1");
+    assert!(first.store("publish").stderr.contains("store accept --help"));
+    assert!(first.insist("accept").contains("no longer waits for machine 1"));
+    first.insist("publish");
+    first.generate();
+    second.start();
+    wait::patiently("the machine returns", || second.signs(key));
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn a_store_with_missing_records_is_not_joined_and_is_filled_again() {
+    let etcd = Etcd::start(&[]);
+    let [first] = Node::cluster(&etcd);
+    let key = first.generate();
+    let mut second = Node::new(&etcd);
+    second.start();
+    second.await_engines();
+    let join_fails = || {
+        wait::patiently("the join fails", || {
+            let joined = second.store("join");
+            assert_ne!(joined.code, Some(0), "{joined:?}");
+            joined.stderr.contains("missing or altered")
+        });
+    };
+    // Only the keys are missing.
+    etcd.control(&["del", "--prefix", "/hsm/hsm/record/004"]).success();
+    join_fails();
+    etcd.control(&["del", "--prefix", "/hsm/hsm/record/"]).success();
+    join_fails();
+    let checked = first.run("hsm-store-link", "check --config link.toml");
+    assert!(checked.code == Some(70) && checked.stderr.contains("lost records"), "{checked:?}");
+
+    wait::patiently("the store is filled", || first.store("publish").stdout.contains("has all"));
+    second.insist("join");
+    second.admin("user list");
+    let info = second.hsm(&format!("--user web --password-file password key info id:{key}"));
+    assert_eq!(info.code, Some(0), "{info:?}");
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn a_machine_stays_out_of_another_cluster_and_keeps_its_records() {
+    let etcd = Etcd::start(&[]);
+    let [mut first, mut second] = Node::cluster(&etcd);
+    let key = second.generate();
+    let mut foreign = Node::found(&etcd);
+    foreign.configure_link("other", &[etcd.url()]);
+    foreign.start_link();
+    (0..60).for_each(|_| drop(foreign.try_generate()));
+    foreign.insist("publish");
+    // Machine 0 exists in both clusters, machine 1 in one only.
+    for node in [&mut first, &mut second] {
+        node.stop();
+        node.configure_link("other", &[etcd.url()]);
+        node.configure_engines("unseal = 'custodians'");
+        node.start();
+    }
+    for node in [&mut first, &mut second] {
+        node.await_status("holds a different cluster");
+        node.stop();
+        node.configure_link("hsm", &[etcd.url()]);
+        node.configure_engines("");
+        node.start();
+    }
+    wait::patiently("both have their records", || first.signs(key) && second.signs(key));
+    let entries = etcd.control(&["get", "--prefix", "--keys-only", "/hsm/other/machine/"]);
+    assert_eq!(entries.success().trim(), "/hsm/other/machine/0");
+
+    let remove = |more| first.run("hsm-store-link", &format!("remove --config link.toml {more}"));
+    assert!(remove("--cluster other --yes").stderr.contains("still uses it"));
+    foreign.stop();
+    assert!(remove("--cluster other").stderr.contains("without --yes"));
+    remove("--cluster other --yes").success();
+    assert_eq!(etcd.control(&["get", "--prefix", "--keys-only", "/hsm/other/"]).success(), "");
+    first.generate();
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn a_machine_that_missed_a_new_unseal_secret_catches_up_first() {
+    let etcd = Etcd::start(&[]);
+    let [first, mut second] = Node::cluster(&etcd);
+    second.stop();
+    for node in [&first, &second] {
+        node.write("unseal", &unseal_secret(2));
+    }
+    first.admin("cluster change-unseal --unseal secret --new-secret-file unseal");
+    let key = first.generate();
+    let checked = second.run("hsm-engine", "check --config engine.toml");
+    assert!(checked.stderr.contains("the copy is older than the change"), "{checked:?}");
+    // Without the commits in between, the machine has to copy all records.
+    first.insist("publish --replace");
+
+    // Sealed, it can't verify them.
+    second.configure_engines("unseal = 'custodians'");
+    second.start();
+    second.await_status("keeps its old ones until it can verify");
+    second.stop();
+    second.configure_engines("");
+    second.start_engines();
+    hsm_e2e::address::await_socket("the link's socket", &second.path("run/link-0.sock"));
+    second.start_link();
+    wait::patiently("the machine serves", || second.signs(key));
+}
+
+#[test]
+#[ignore = "needs etcd, sqlite3"]
+fn a_full_etcd_and_an_unwritable_copy_are_named() {
+    let etcd = Etcd::start(&["--quota-backend-bytes=3000000"]);
+    let [first, mut second] = Node::cluster(&etcd);
+    let key = first.generate();
+    let refusal = |node: &Node, words: &str| {
+        wait::patiently(words, || {
+            node.try_generate().is_err_and(|it| it.to_string().contains(words))
+        });
+    };
+
+    second.sql("ALTER TABLE commits RENAME TO hidden");
+    first.generate();
+    assert_eq!(second.await_status("this machine's copy can't be updated").code, Some(69));
+    refusal(&second, "this machine's copy can't be updated");
+    second.sql("ALTER TABLE hidden RENAME TO commits");
+    second.generate();
+
+    let filler = "x".repeat(120_000);
+    wait::patiently("etcd is full", || etcd.control(&["put", "filler", &filler]).code != Some(0));
+    refusal(&first, "etcd is full");
+    assert_eq!(first.await_status("etcd is full").code, Some(69));
+    let checked = first.run("hsm-store-link", "check --config link.toml");
+    assert!(checked.code == Some(70) && checked.stderr.contains("etcd is full"), "{checked:?}");
+    second.stop_link();
+    second.start_link();
+    wait::patiently("the link says why", || second.log("link").matches("etcd is full").count() > 1);
+    second.await_status("It is in contact");
+    refusal(&second, "etcd is full");
+    assert!(second.signs(key));
+    wait::patiently("nobody is called gone", || {
+        let info = first.hsm("--user web --peer cluster info").stdout;
+        info.contains("but not write to it") && !info.contains("cluster forget")
+    });
+}

@@ -1,0 +1,204 @@
+//! Certificates and passwords that are renewed, expire, or can't be used.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use hsm_e2e::{PostgresServer, Program, address, run, tool, wait, write_private};
+use keycore_link::{Answer, FromEngine, FromLink};
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::program::{FLAGS, Machine, check, postgres_table};
+
+const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+const LEAF: &str = "-CA ca.pem -CAkey ca.key -addext basicConstraints=critical,CA:FALSE";
+const ADDRESS: &str = "-addext subjectAltName=IP:127.0.0.1";
+
+/// A CA, and the certificates `server` and `link`.
+struct Files(TempDir);
+
+impl Files {
+    fn new() -> Self {
+        let files = Self(tempfile::tempdir().unwrap());
+        files.issue("ca", "-subj /CN=ca -days 999");
+        files.issue("server", &format!("-subj /CN=etcd -days 99 {LEAF} {ADDRESS}"));
+        files.issue("link", &format!("-subj /CN=link -days 99 {LEAF}"));
+        files
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn openssl(&self, line: &str) {
+        let mut openssl = Command::new(tool::require("openssl"));
+        run(openssl.current_dir(self.0.path()).args(line.split(' '))).success();
+    }
+
+    /// Replaces the files by new ones, as a renewal does.
+    fn issue(&self, name: &str, options: &str) {
+        self.openssl(&format!("req -x509 {NEW_KEY} {options} -keyout new.key -out new.pem"));
+        for kind in ["key", "pem"] {
+            let [new, path] = ["new", name].map(|name| self.path(&format!("{name}.{kind}")));
+            fs::rename(new, path).unwrap();
+        }
+    }
+
+    fn table(&self, server: SocketAddr) -> String {
+        let [ca, certificate, key] = ["ca.pem", "link.pem", "link.key"].map(|it| self.path(it));
+        format!(
+            "[etcd]\nendpoints = ['https://{server}']\nca = {ca:?}\ncertificate = {certificate:?}\n\
+             key = {key:?}"
+        )
+    }
+
+    /// Starts etcd, which demands a client certificate.
+    fn etcd(&self, [client, peer]: [SocketAddr; 2]) -> Program {
+        let line = format!(
+            "--data-dir=data --listen-client-urls=https://{client} --client-cert-auth \
+             --advertise-client-urls=https://{client} --listen-peer-urls=http://{peer} \
+             --initial-advertise-peer-urls=http://{peer} --initial-cluster=default=http://{peer} \
+             --trusted-ca-file=ca.pem --cert-file=server.pem --key-file=server.key"
+        );
+        let mut etcd = Command::new(tool::require("etcd"));
+        etcd.current_dir(self.0.path()).args(line.split(' ')).args(FLAGS);
+        Program::start(etcd.stderr(Stdio::null()))
+    }
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn a_certificate_is_announced_before_it_expires_and_renewed_without_a_restart() {
+    let (files, addresses) = (Files::new(), address::free());
+    let _etcd = files.etcd(addresses);
+    let table = files.table(addresses[0]);
+    assert!(!check(&table, 0, "no cluster").contains("warning"));
+    files.issue("link", &format!("-subj /CN=link -days 20 {LEAF}"));
+    check(&table, 0, "link.pem expires within 20 days");
+
+    // etcd does not know the issuer of this one.
+    files.issue("link", "-subj /CN=link -days 99");
+    let machine = Machine::start(&table);
+    let mut engine = machine.engine(None, None);
+    while !matches!(engine.receive(), FromLink::Unreachable(_)) {}
+    files.issue("link", &format!("-subj /CN=link -days 10 {LEAF}"));
+    machine.link.signal(Signal::HUP);
+    while !matches!(engine.receive(), FromLink::Condition(condition)
+        if condition.warnings.iter().any(|it| it.contains("expires within 10 days")))
+    {}
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn a_role_that_may_only_read_is_refused_at_once_with_the_reason() {
+    let (files, addresses) = (Files::new(), address::free());
+    let _etcd = files.etcd(addresses);
+    let table = files.table(addresses[0]);
+    check(&table, 0, "no cluster");
+    for line in [
+        "role add reader",
+        "role grant-permission reader --prefix read /hsm/",
+        "user add link:unused",
+        "user grant-role link reader",
+        "user add root:unused",
+        "auth enable",
+    ] {
+        let mut control = Command::new(tool::require("etcdctl"));
+        control.current_dir(files.path("")).env("ETCDCTL_API", "3");
+        control.args(["--cacert=ca.pem", "--cert=link.pem", "--key=link.key"]);
+        run(control.arg(format!("--endpoints={}", addresses[0])).args(line.split(' '))).success();
+    }
+    check(&table, 70, "permission denied: grant");
+    let machine = Machine::start(&table);
+    let mut engine = machine.engine(Some(0), None);
+    while !matches!(engine.receive(), FromLink::Condition(it) if it.write_error.is_some()) {}
+    engine.send(&FromEngine::Publish { request: 1, first: true, records: Vec::new() });
+    let answer = engine.answer(1);
+    assert!(matches!(&answer, Answer::Refused(why) if why.contains("permission")), "{answer:?}");
+}
+
+#[test]
+fn unusable_certificates_are_explained() {
+    let files = Files::new();
+    let version_1 = |name: &str| {
+        files.openssl(&format!("req {NEW_KEY} -subj /CN=x -keyout {name}.key -out request"));
+        files.openssl(&format!("x509 -req -in request -CA ca.pem -CAkey ca.key -out {name}.pem"));
+        // Since 3.2, OpenSSL adds extensions by itself.
+        let mut show = Command::new(tool::require("openssl"));
+        let text = run(show.args(["x509", "-text", "-in"]).arg(files.path(&format!("{name}.pem"))));
+        if text.stdout.contains("Version: 1") { "X.509 version 1" } else { "" }
+    };
+    let fails_with = |words: &str| {
+        let [server] = address::free();
+        let line = format!("s_server -quiet -accept {server} -cert server.pem -key server.key");
+        let mut openssl = Command::new(tool::require("openssl"));
+        openssl.current_dir(files.path("")).args(line.split(' ')).stdin(Stdio::piped());
+        let _server = Program::start(openssl.stdout(Stdio::null()).stderr(Stdio::null()));
+        check(&files.table(server), 70, words);
+    };
+    files.issue("server", &format!("-subj /CN=127.0.0.1 {ADDRESS}"));
+    fails_with("a CA certificate, such as a self-signed one");
+    files.issue("server", &format!("-subj /CN=127.0.0.1 {LEAF}"));
+    fails_with("a common name is not enough");
+    fails_with(version_1("server"));
+    fails_with(version_1("link"));
+}
+
+#[test]
+#[ignore = "needs postgresql"]
+fn a_password_is_announced_before_it_expires_and_changed_without_a_restart() {
+    let server = PostgresServer::primary();
+    server.write("pg_hba.conf", "local all all trust\nhost hsm hsm 127.0.0.1/32 scram-sha-256\n");
+    server.sql(
+        "SELECT pg_reload_conf(); DO $$ BEGIN EXECUTE format('ALTER ROLE hsm PASSWORD %L \
+         VALID UNTIL %L', 'first', now() + interval '5 days'); END $$",
+    );
+    let directory = tempfile::tempdir().unwrap();
+    let [file, new] = ["password", "new"].map(|name| directory.path().join(name));
+    write_private(&file, "first");
+    let table = postgres_table(&[server.address().to_string()]);
+    let table = format!("{table}\npassword-file = {file:?}");
+    check(&table, 0, "the password of hsm expires within 5 days");
+
+    let machine = Machine::start(&table);
+    let mut engine = machine.engine(None, None);
+    while !matches!(engine.receive(), FromLink::News { .. }) {}
+    server.sql("ALTER ROLE hsm PASSWORD 'second'");
+    server.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'hsm'");
+    while !matches!(engine.receive(), FromLink::Unreachable(why) if why.contains("password")) {}
+    write_private(&new, "second");
+    fs::rename(new, file).unwrap();
+    while !matches!(engine.receive(), FromLink::News { .. }) {}
+}
+
+#[test]
+#[ignore = "needs postgresql, pgbouncer"]
+fn check_rejects_a_pooler_in_transaction_mode() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let server = PostgresServer::primary();
+    let directory = tempfile::tempdir().unwrap();
+    fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let [users, config] = ["users", "pgbouncer.ini"].map(|name| directory.path().join(name));
+    fs::write(&users, "\"hsm\" \"\"\n").unwrap();
+    for (mode, code, words) in [("transaction", 70, "transaction mode"), ("session", 0, ": ok")] {
+        let [pooler] = address::free();
+        let text = format!(
+            "[databases]\nhsm = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
+             listen_port = {}\nunix_socket_dir =\nauth_type = trust\nauth_file = {}\n\
+             pool_mode = {mode}\n",
+            server.address().port(),
+            pooler.port(),
+            users.display()
+        );
+        fs::write(&config, text).unwrap();
+        let mut command = Command::new(tool::require("pgbouncer"));
+        // It refuses to run as root.
+        command.args(rustix::process::geteuid().is_root().then_some("--user=nobody"));
+        let _pooler = Program::start(command.arg(&config).stderr(Stdio::null()));
+        wait::patiently("PgBouncer listens", || std::net::TcpStream::connect(pooler).is_ok());
+        check(&postgres_table(&[pooler.to_string()]), code, words);
+    }
+}
