@@ -1,9 +1,10 @@
 //! From the programs of an early build of 0.1.0 to today's and back, under load, by the steps of
-//! docs/upgrade.md. That page also has the command that runs this test. To build the old programs:
+//! docs/upgrade.md. To build the old programs and run it, as root:
 //!
 //! ```text
 //! git worktree add ../old 1ea21bd
 //! cargo build --workspace --bins --manifest-path ../old/Cargo.toml
+//! HSM_OLD_BIN_DIR=$PWD/../old/target/debug cargo xtask test --manual earlier_release
 //! ```
 
 use std::fs;

@@ -152,7 +152,7 @@ impl World {
                 self.nodes[machine].stop();
                 if let RestoreBoth = action {
                     // The others learn of the anchor that the engine wrote when it stopped.
-                    self.await_equal_copies(machine);
+                    self.commit_without(machine);
                     self.etcd.stop();
                     if self.below(2) == 0 {
                         let others = (0..3).filter(|other| *other != machine);
@@ -162,8 +162,11 @@ impl World {
                 }
                 self.nodes[machine].restore(&state);
                 self.nodes[machine].start();
-                self.converge();
-                assert!(self.reported_rollbacks > reported, "the audit anchor was rewritten");
+                wait::patiently("the engine reports that its audit log is older", || {
+                    self.assert_no_deleted_key_signs(&self.nodes[machine]);
+                    (0..3).for_each(|machine| drop(self.follow_advice(machine)));
+                    self.reported_rollbacks > reported
+                });
             }
             CloneMachine => self.clone_machine(&state),
             SkewClock => self.skew_clock(machine),
@@ -184,7 +187,7 @@ impl World {
         }
     }
 
-    fn await_equal_copies(&mut self, stopped: usize) {
+    fn commit_without(&mut self, stopped: usize) {
         let made = self.nodes[(stopped + 1) % 3].generate();
         wait::patiently("both know the key", || self.nodes[(stopped + 2) % 3].signs(made));
         self.live.push(made);
