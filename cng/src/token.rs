@@ -3,7 +3,6 @@
 //! Nothing is read and no engine is asked until a key is needed: dialogs of Windows open every
 //! provider to list it.
 
-use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -63,7 +62,7 @@ impl Token {
 /// threads may act for others: LSASS opens keys for every user of the machine.
 pub(crate) fn check_caller() -> Result<()> {
     for path in Token::with(|token| Ok(token.secrets.clone()))? {
-        File::open(&path).map_err(|error| {
+        keycore_files::open(&path).map_err(|error| {
             let reason = format!("the calling account can't read {}: {error}", path.display());
             match error.kind() {
                 ErrorKind::PermissionDenied => Failure::new(NTE_PERM, reason),

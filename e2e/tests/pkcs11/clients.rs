@@ -3,6 +3,7 @@
 mod command_lines;
 mod directory;
 mod disks;
+mod gcm;
 mod java;
 mod knot;
 mod nss;

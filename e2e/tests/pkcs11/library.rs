@@ -3,6 +3,7 @@
 
 mod attacks;
 mod check;
+mod gcm;
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
@@ -63,11 +64,15 @@ impl Host {
     }
 
     fn with(token: Token) -> Self {
+        Self::compile(token, "host.c")
+    }
+
+    fn compile(token: Token, file: &str) -> Self {
         let compiler = tool::require("cc");
         let directory = tempfile::tempdir().expect("a directory");
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/pkcs11/library/host.c");
+        let source = format!("{}/tests/pkcs11/library/{file}", env!("CARGO_MANIFEST_DIR"));
         let mut compile = Command::new(compiler);
-        compile.args(["-Wall", "-Werror", "-pthread", "-rdynamic", source, "-ldl", "-o"]);
+        compile.args(["-Wall", "-Werror", "-pthread", "-rdynamic", &source, "-ldl", "-o"]);
         run(compile.arg(directory.path().join("host"))).success();
         Self { token, directory }
     }
@@ -96,6 +101,20 @@ fn functions_fail_before_and_after_their_time() {
 fn no_combination_of_null_and_addresses_ends_the_host() {
     let host = Host::build();
     host.succeeds("combinations");
+}
+
+#[test]
+#[ignore = "needs valgrind"]
+fn valgrind_finds_no_access_to_arguments_after_a_call() {
+    let valgrind = tool::require("valgrind");
+    let host = Host::compile(Token::start(), "heap_host.c");
+    for (slot, scenario) in [("", "all-functions"), ("gcm-iv = \"caller\"", "own-iv")] {
+        host.token.write_settings("timeout = \"60s\"", slot);
+        let plain = host.command(scenario);
+        let mut command = host.token.command(&valgrind, &["--quiet", "--error-exitcode=99"]);
+        let mut program = Program::start(command.arg(plain.get_program()).args(plain.get_args()));
+        assert_eq!(program.wait(LIMIT), Some(0), "{scenario}");
+    }
 }
 
 #[test]

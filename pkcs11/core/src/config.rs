@@ -1,7 +1,6 @@
 //! Settings: `/etc/hsm/pkcs11.toml`, the environment, and what works without either.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -25,6 +24,9 @@ use environment::Environment;
 
 /// The file with the settings, unless the caller or a variable names another one.
 const DEFAULT_FILE: &str = "/etc/hsm/pkcs11.toml";
+
+/// Size limit of a settings file, in bytes.
+const MAX_FILE: usize = 1 << 20;
 
 /// Settings of the library. All keys have a default.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
@@ -82,6 +84,20 @@ pub(crate) struct SlotConfig {
     pub(crate) password_file: Option<PathBuf>,
     /// Whether programs find the keys that other users share with this one.
     pub(crate) shared_keys: bool,
+    /// The source of the IV of an AES-GCM encryption.
+    pub(crate) gcm_iv: GcmIv,
+}
+
+/// The source of the IV of an AES-GCM encryption.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum GcmIv {
+    /// Like `Token`, but refuses language bindings that are known to lose a generated IV.
+    Auto,
+    /// The caller passes 12 zero bytes, and `C_EncryptInit` overwrites them with a random IV.
+    Token,
+    /// The caller passes a unique IV, and the library never writes to it.
+    Caller,
 }
 
 /// How a slot logs in.
@@ -121,6 +137,7 @@ impl Default for SlotConfig {
             login: Way::Pin,
             password_file: None,
             shared_keys: true,
+            gcm_iv: GcmIv::Auto,
         }
     }
 }
@@ -221,7 +238,7 @@ impl Config {
 
 /// Reads a file of settings in any encoding that editors use. Returns `None` if there is none.
 fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    let mut file = match File::open(path) {
+    let file = match keycore_files::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened.map_err(|error| unreadable(path, &error))?,
     };
@@ -233,8 +250,8 @@ fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
             path.display()
         )));
     }
-    let mut bytes = Vec::new();
-    file.read_to_end(&mut bytes).map_err(|error| unreadable(path, &error))?;
+    // `file` stays open meanwhile, so that a pipe keeps its content.
+    let bytes = keycore_files::read(path, MAX_FILE).map_err(|error| unreadable(path, &error))?;
     let wrong = |what: String| invalid(format!("{}: {what}", path.display()));
     let text = keycore_files::text(&bytes).map_err(|error| wrong(error.to_string()))?;
     toml::from_str(&text).map(Some).map_err(|error| wrong(mistake::describe::<T>(&text, &error)))
@@ -305,6 +322,7 @@ mod tests {
             login = "file"
             password-file = "/etc/hsm/mail.password"
             shared-keys = false
+            gcm-iv = "caller"
         "#;
         let config = read(text, &[("HSM_ENGINES", "/other"), ("HSM_TLS_CA", "other")]).unwrap();
         assert_eq!(config.engines.len(), 2);
@@ -317,6 +335,7 @@ mod tests {
         );
         assert_eq!((config.slots[0].login, config.slots[1].login), (Way::Peer, Way::File));
         assert!(config.slots[0].shared_keys && !config.slots[1].shared_keys);
+        assert_eq!((config.slots[0].gcm_iv, config.slots[1].gcm_iv), (GcmIv::Auto, GcmIv::Caller));
         let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
         assert_eq!(read(&windows, &[]).unwrap(), config);
     }
@@ -374,6 +393,25 @@ mod tests {
         let named = Config::read_in(&Environment::with(&[]), Some("config=/nonexistent/p.toml"));
         let reason = named.unwrap_err().reason;
         assert!(reason.contains("/nonexistent/p.toml: "), "{reason}");
+    }
+
+    #[test]
+    fn devices_fifos_and_oversized_files_are_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let fifo = directory.path().join("fifo");
+        let large = directory.path().join("large");
+        rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
+        std::fs::write(&large, "\n".repeat(MAX_FILE + 1)).unwrap();
+        for (path, expected) in [
+            (Path::new("/dev/zero"), "/dev/zero: it is a device"),
+            (&fifo, "fifo: it is a FIFO"),
+            (&large, "large: it is longer than 1048576 bytes"),
+        ] {
+            let reason = Config::load(path).unwrap_err().reason;
+            assert!(reason.contains(expected), "{reason}");
+        }
+        let reason = one_user::read(Path::new("/dev/zero")).unwrap_err().reason;
+        assert!(reason.contains("it is a device"), "{reason}");
     }
 
     #[test]

@@ -6,8 +6,9 @@
 use cryptoki_sys::{
     CK_FLAGS, CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKF_DECRYPT, CKF_DIGEST, CKF_ENCRYPT,
     CKF_FIND_OBJECTS, CKF_MESSAGE_DECRYPT, CKF_MESSAGE_ENCRYPT, CKF_MESSAGE_SIGN,
-    CKF_MESSAGE_VERIFY, CKF_SIGN, CKF_VERIFY, CKR_ENCRYPTED_DATA_INVALID, CKR_KEY_HANDLE_INVALID,
-    CKR_MECHANISM_INVALID, CKR_OBJECT_HANDLE_INVALID, CKR_OPERATION_NOT_INITIALIZED,
+    CKF_MESSAGE_VERIFY, CKF_SIGN, CKF_VERIFY, CKG_NO_GENERATE, CKR_ENCRYPTED_DATA_INVALID,
+    CKR_KEY_HANDLE_INVALID, CKR_MECHANISM_INVALID, CKR_OBJECT_HANDLE_INVALID,
+    CKR_OPERATION_NOT_INITIALIZED,
 };
 use keycore_wire::{MAX_RANDOM, Random};
 use zeroize::Zeroizing;
@@ -30,6 +31,8 @@ mod active;
 mod cipher;
 mod data;
 mod engine;
+mod gcm;
+mod iv_policy;
 mod messages;
 mod public_key;
 mod saved;
@@ -201,6 +204,9 @@ fn not_this_way() -> Fault {
 impl Module {
     /// `C_EncryptInit`, `C_SignInit` and so on. A digest has no key.
     ///
+    /// An AES-GCM encryption requires a zero IV, and [`Module::made_iv`] returns the engine's
+    /// afterwards. [`Module::begin_encryption`] determines the IV up front instead.
+    ///
     /// # Errors
     ///
     /// `CKR_OPERATION_ACTIVE`, `CKR_MECHANISM_INVALID`, `CKR_KEY_FUNCTION_NOT_PERMITTED`.
@@ -350,10 +356,13 @@ impl Module {
         room: Room,
     ) -> Result<Output> {
         let (engine, messages) = self.messages(session, purpose)?;
-        if purpose == Purpose::MessageEncrypt {
-            messages.encrypt(&engine, parameter, additional, data, room)
-        } else {
+        if purpose != Purpose::MessageEncrypt {
             messages.decrypt(&engine, parameter, additional, data, room)
+        } else if parameter.generator == CKG_NO_GENERATE {
+            iv_policy::check_callers_iv(self.gcm_iv(session)?, &parameter.iv)?;
+            messages.encrypt_with_given_iv(&engine, parameter, additional, data, room)
+        } else {
+            messages.encrypt(&engine, parameter, additional, data, room)
         }
     }
 

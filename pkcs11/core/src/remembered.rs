@@ -8,7 +8,7 @@ use crate::module::Module;
 /// What is remembered of one session.
 #[derive(Default)]
 pub struct Remembered {
-    /// Address in the caller's memory of the initialization vector that an engine chooses.
+    /// Unused, and kept for compatibility: the library stores no address of its caller.
     pub place_for_iv: Option<usize>,
     /// The signature that `C_VerifySignatureInit` was called with.
     pub signature: Vec<u8>,

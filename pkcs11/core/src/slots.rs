@@ -11,7 +11,7 @@ use cryptoki_sys::{
 };
 
 use crate::batch::Batching;
-use crate::config::{Config, SlotConfig};
+use crate::config::{Config, GcmIv, SlotConfig};
 use crate::connections::Connection;
 use crate::fault::{Fault, Result};
 use crate::login::Login;
@@ -34,6 +34,7 @@ pub(crate) struct Slot {
     pub(crate) known: Known,
     /// Whether programs find the keys that other users share with this one.
     pub(crate) has_shared_keys: bool,
+    pub(crate) gcm_iv: GcmIv,
 }
 
 impl Slot {
@@ -52,6 +53,7 @@ impl Slot {
             tie: Tie::default(),
             known: Known::default(),
             has_shared_keys: config.shared_keys,
+            gcm_iv: config.gcm_iv,
         }
     }
 }

@@ -4,6 +4,8 @@
 //! These are read as they are, or refused. An address that leads nowhere ends the process, as with
 //! every library of C.
 //!
+//! No pointer outlives the call that received it: the caller may free every argument afterwards.
+//!
 //! Input and output of a function may be the same memory. So a function writes only after it has
 //! used its input.
 
@@ -24,7 +26,7 @@ use zeroize::Zeroizing;
 
 pub(crate) use attributes::Attributes;
 pub(crate) use initialization::Initialization;
-pub(crate) use mechanism::{MechanismArgument, tell_iv};
+pub(crate) use mechanism::MechanismArgument;
 pub(crate) use message::MessageArgument;
 
 /// Greatest length that can be true. A greater one was a negative number, or was never set.

@@ -6,9 +6,11 @@
 //! * `functions`: the functions, by subject; they contain no `unsafe`
 //! * `arguments`: what the pointers of callers lead to
 //! * `interfaces`: the lists of functions that callers fetch first
+//! * `bindings`: detects language bindings that would lose a generated AES-GCM IV
 //! * `fork`: keeps the tables whole in forked processes
 
 mod arguments;
+mod bindings;
 mod export;
 mod fork;
 mod functions;

@@ -55,6 +55,7 @@ static SECOND_TIER: &[Requirement] = &[
     Requirement { name: "ptrace", kind: Kind::Ptrace },
     Requirement { name: "pypi", kind: Kind::Pypi },
     Requirement { name: "kms-clients", kind: Kind::KmsClients },
+    modules("pykcs11", &["python3-pykcs11"], &["PyKCS11"]),
     modules("python-grpc", &["python3-grpcio"], &["grpc"]),
     modules(
         "python-http",
@@ -66,6 +67,11 @@ static SECOND_TIER: &[Requirement] = &[
     programs("apache2", &["apache2"], &["apache2"]),
     programs("aws-cli", &["awscli"], &["/usr/bin/aws"]),
     programs("chromium", &["chromium"], &["chromium"]),
+    programs(
+        "crypto11",
+        &["golang-go", "golang-github-thalesignite-crypto11-dev"],
+        &["go", "/usr/share/gocode/src/github.com/ThalesIgnite/crypto11/aead.go"],
+    ),
     programs("cryptsetup", &["cryptsetup-bin"], &["cryptsetup"]),
     programs("etcd", &["etcd-server", "etcd-client"], &["etcd", "etcdctl"]),
     programs("faketime", &["faketime"], &["faketime"]),
@@ -74,7 +80,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("h2load", &["nghttp2-client"], &["h2load"]),
     programs("haproxy", &["haproxy"], &["haproxy"]),
     programs("iproute2", &["iproute2"], &["ip", "ss"]),
-    programs("java", &["openjdk-17-jdk-headless"], &["keytool", "jarsigner"]),
+    programs("java", &["openjdk-17-jdk-headless"], &["java", "keytool", "jarsigner"]),
     programs(
         "knot",
         &["knot", "knot-dnsutils", "knot-dnssecutils"],
@@ -103,6 +109,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("strace", &["strace"], &["strace"]),
     programs("systemd", &["systemd"], &["systemd-analyze", "systemd-cryptenroll"]),
     programs("tomcat", &["tomcat10"], &["/usr/share/tomcat10/bin/catalina.sh"]),
+    programs("valgrind", &["valgrind"], &["valgrind"]),
     programs("wrk", &["wrk"], &["wrk"]),
 ];
 

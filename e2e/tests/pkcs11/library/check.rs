@@ -20,6 +20,34 @@ fn names(token: &Token, options: &str, expected: &[&str]) {
 }
 
 #[test]
+fn a_fifo_or_device_in_place_of_a_file_is_an_error() {
+    let token = Token::start_remote();
+    write_private(&token.site().path("pin"), Token::PIN);
+    let fifo = token.site().path("fifo");
+    rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
+    let settings = fs::read_to_string(token.settings()).unwrap();
+    for path in [fifo.to_str().unwrap(), "/dev/zero"] {
+        let with_tls_file = |name| {
+            let file = token.site().path(name);
+            settings.replace(file.to_str().unwrap(), path)
+        };
+        let with_password = format!("{settings}login = \"file\"\npassword-file = {path:?}");
+        let texts = ["ca.crt", "client.crt", "client.key"].map(with_tls_file);
+        for text in texts.into_iter().chain([with_password]) {
+            fs::write(token.settings(), text).unwrap();
+            names(&token, "--token web --key ec", &[path, "regular file"]);
+        }
+    }
+    // The log falls back to standard error.
+    fs::write(token.settings(), format!("log = {fifo:?}\n{settings}")).unwrap();
+    fs::write(token.site().path("pin"), "a wrong password").unwrap();
+    names(&token, "--token web --key ec", &["can't log in"]);
+
+    fs::rename(fifo, token.settings()).unwrap();
+    names(&token, "--token web --key ec", &["pkcs11.toml: it is a FIFO"]);
+}
+
+#[test]
 fn the_first_thing_that_is_wrong_is_named() {
     let mut token = Token::start();
     let pin = token.site().path("pin");

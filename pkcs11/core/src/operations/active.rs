@@ -135,9 +135,15 @@ impl Active {
     }
 
     /// Ends what other threads were doing when this process was forked: they are the parent's.
+    /// So is an AES-GCM encryption: if both processes finished it, they would use its IV twice.
     pub(crate) fn become_a_childs(&mut self) {
         for place in &mut self.places {
-            if let Place::Away(_) = place {
+            let is_parents = match place {
+                Place::Here(Operation::Cipher(cipher)) => cipher.holds_nonce(),
+                Place::Away(_) => true,
+                _ => false,
+            };
+            if is_parents {
                 *place = Place::Empty;
             }
         }

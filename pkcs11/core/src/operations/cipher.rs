@@ -16,6 +16,7 @@ use zeroize::Zeroizing;
 
 use super::data::{Collected, check_length, in_parts};
 use super::engine::Engine;
+use super::gcm::{Gcm, NONCE, TAG};
 use super::public_key::PublicKey;
 use super::signature::signature_len;
 use super::table::{self, Use, invalid_parameter};
@@ -26,14 +27,8 @@ use crate::objects::Object;
 /// Length of an AES block, in bytes.
 const BLOCK: usize = 16;
 
-/// Length of the tag of AES-GCM, in bytes.
-pub(super) const TAG: usize = 16;
-
-/// The same, as PKCS#11 counts it.
+/// Length of a full AES-GCM tag, in bits.
 pub(super) const TAG_BITS: CK_ULONG = 128;
-
-/// Length of the nonce of AES-GCM, in bytes.
-pub(super) const NONCE: usize = 12;
 
 /// Longest data of one request, in bytes: whole blocks, with room for the one that CTR repeats.
 const LONGEST_REQUEST: usize = MAX_CRYPTO_INPUT - BLOCK;
@@ -78,11 +73,14 @@ enum Mode {
         /// Bytes of the current block that were used.
         used: usize,
     },
+    /// The engine's AES-GCM.
     Gcm {
         /// Empty if the engine makes it.
         nonce: Vec<u8>,
         additional: Vec<u8>,
     },
+    /// AES-GCM with parameters that the engine's does not support.
+    GcmOverCtr(Gcm),
     /// OAEP with this hash, or the padding of PKCS#1 v1.5.
     Rsa {
         hash: Option<Hash>,
@@ -105,13 +103,32 @@ pub(crate) struct Made {
 }
 
 impl Cipher {
-    /// Begins.
+    /// Begins. An AES-GCM encryption requires a zero IV, and returns the engine's at its end.
     ///
     /// # Errors
     ///
     /// `CKR_MECHANISM_INVALID`, `CKR_MECHANISM_PARAM_INVALID`, `CKR_KEY_TYPE_INCONSISTENT`,
     /// `CKR_KEY_FUNCTION_NOT_PERMITTED`.
     pub(crate) fn new(direction: Direction, mechanism: &Mechanism, key: &Object) -> Result<Self> {
+        let mut cipher = Self::with_given_iv(direction, mechanism, key)?;
+        if let (Direction::Encrypt, Mode::GcmOverCtr(gcm)) = (direction, &cipher.mode) {
+            if gcm.iv != [0; NONCE] || gcm.tag_len != TAG {
+                return Err(invalid_parameter(
+                    "the engine generates the AES-GCM IV: pass 12 zero bytes, and a 128-bit tag",
+                ));
+            }
+            cipher.mode = Mode::Gcm { nonce: Vec::new(), additional: gcm.aad.clone() };
+        }
+        Ok(cipher)
+    }
+
+    /// Like [`new`](Self::new), but AES-GCM encrypts with the IV in `mechanism`. The caller must
+    /// have applied the slot's `gcm-iv` setting.
+    pub(super) fn with_given_iv(
+        direction: Direction,
+        mechanism: &Mechanism,
+        key: &Object,
+    ) -> Result<Self> {
         let ciphers = table::uses(mechanism.kind)?.iter().find_map(|a_use| match a_use {
             Use::Encrypt(mechanism) => Some(*mechanism),
             _ => None,
@@ -129,6 +146,11 @@ impl Cipher {
         Ok(Self { direction, key, mode, has_begun: false, waiting: Collected::default() })
     }
 
+    /// Whether this is an AES-GCM encryption whose IV is already fixed, and so must run only once.
+    pub(super) fn holds_nonce(&self) -> bool {
+        self.direction == Direction::Encrypt && matches!(self.mode, Mode::GcmOverCtr(_))
+    }
+
     /// Length of what the next part gives.
     pub(crate) fn length_of_part(&self, part: usize) -> usize {
         let there = self.waiting.len() + part;
@@ -139,7 +161,7 @@ impl Cipher {
                 there.saturating_sub(1) / BLOCK * BLOCK
             }
             (Mode::Ecb | Mode::Cbc { .. }, _) => there / BLOCK * BLOCK,
-            (Mode::Gcm { .. } | Mode::Rsa { .. }, _) => 0,
+            (Mode::Gcm { .. } | Mode::GcmOverCtr(_) | Mode::Rsa { .. }, _) => 0,
         }
     }
 
@@ -171,9 +193,11 @@ impl Cipher {
             (Mode::Ecb | Mode::Cbc { is_padded: false, .. }, _) if there.is_multiple_of(BLOCK) => {
                 Ok(Length::Exactly(there))
             }
-            (Mode::Gcm { .. }, Direction::Encrypt) => Ok(Length::Exactly(there + TAG)),
-            (Mode::Gcm { .. }, Direction::Decrypt) => {
-                there.checked_sub(TAG).map(Length::Exactly).ok_or_else(wrong)
+            (Mode::Gcm { .. } | Mode::GcmOverCtr(_), Direction::Encrypt) => {
+                Ok(Length::Exactly(there + self.tag_len()))
+            }
+            (Mode::Gcm { .. } | Mode::GcmOverCtr(_), Direction::Decrypt) => {
+                there.checked_sub(self.tag_len()).map(Length::Exactly).ok_or_else(wrong)
             }
             (Mode::Rsa { .. }, Direction::Encrypt) => Ok(Length::Exactly(self.key.modulus())),
             (Mode::Rsa { .. }, Direction::Decrypt) if there == self.key.modulus() => {
@@ -289,7 +313,7 @@ impl Cipher {
                 *blocks_left -= blocks;
                 *used = length % BLOCK;
             }
-            Mode::Ecb | Mode::Gcm { .. } | Mode::Rsa { .. } => {
+            Mode::Ecb | Mode::Gcm { .. } | Mode::GcmOverCtr(_) | Mode::Rsa { .. } => {
                 ask(engine, direction, key, CipherMechanism::AesEcb, &[], data, out)?;
             }
         }
@@ -298,7 +322,9 @@ impl Cipher {
 
     /// Sends the only request of a mechanism that needs all data.
     fn at_once(&self, engine: &impl Engine, data: &[u8]) -> Result<Made> {
+        check_length(data.len(), self.most())?;
         let (mechanism, iv, additional) = match &self.mode {
+            Mode::GcmOverCtr(gcm) => return self.gcm_over_ctr(engine, gcm, data),
             Mode::Gcm { nonce, additional } => {
                 (CipherMechanism::AesGcm { aad: additional }, &nonce[..], additional.len())
             }
@@ -307,7 +333,6 @@ impl Cipher {
             }
             _ => (CipherMechanism::RsaPkcs1, &[][..], 0),
         };
-        check_length(data.len(), self.most())?;
         check_length(additional, LONGEST_ADDITIONAL)?;
         if let CipherKey::Public { key, .. } = &self.key {
             return Ok(Made { bytes: key.encrypt(mechanism, data)?.into(), iv: None });
@@ -318,15 +343,36 @@ impl Cipher {
         Ok(Made { bytes, iv: made.filter(|iv| !iv.is_empty()) })
     }
 
+    fn gcm_over_ctr(&self, engine: &impl Engine, gcm: &Gcm, data: &[u8]) -> Result<Made> {
+        check_length(gcm.aad.len(), LONGEST_ADDITIONAL)?;
+        let key = self.key.engines()?;
+        // CTR is its own inverse. The direction selects the usage that the key must have.
+        let ctr = |counter: &[u8; BLOCK], data: &[u8], out: &mut Vec<u8>| {
+            ask(engine, self.direction, key, CipherMechanism::AesCtr, counter, data, out).map(drop)
+        };
+        let bytes = match self.direction {
+            Direction::Encrypt => gcm.seal(&ctr, data)?,
+            Direction::Decrypt => gcm.open(&ctr, data)?,
+        };
+        Ok(Made { bytes, iv: None })
+    }
+
     fn is_at_once(&self) -> bool {
-        matches!(self.mode, Mode::Gcm { .. } | Mode::Rsa { .. })
+        matches!(self.mode, Mode::Gcm { .. } | Mode::GcmOverCtr(_) | Mode::Rsa { .. })
+    }
+
+    fn tag_len(&self) -> usize {
+        match &self.mode {
+            Mode::GcmOverCtr(gcm) => gcm.tag_len,
+            _ => TAG,
+        }
     }
 
     /// Most data that an engine takes at once.
     fn most(&self) -> usize {
         match self.direction {
             Direction::Encrypt => MAX_CRYPTO_INPUT,
-            Direction::Decrypt => MAX_CRYPTO_INPUT + TAG,
+            Direction::Decrypt => MAX_CRYPTO_INPUT + self.tag_len(),
         }
     }
 }
@@ -357,23 +403,11 @@ impl Mode {
                 Ok(Self::Ctr { counter, blocks_left, used: 0 })
             }
             (CipherMechanism::AesGcm { .. }, Parameter::Gcm { iv, additional, tag_bits }) => {
-                if *tag_bits != TAG_BITS {
-                    return Err(invalid_parameter("the tag of AES-GCM has 128 bits"));
+                let gcm = Gcm::new(iv, additional, *tag_bits)?;
+                if direction == Direction::Decrypt && iv.len() == NONCE && gcm.tag_len == TAG {
+                    return Ok(Self::Gcm { nonce: gcm.iv, additional: gcm.aad });
                 }
-                let nonce = match direction {
-                    Direction::Encrypt if *iv == [0; NONCE] => Vec::new(),
-                    Direction::Encrypt => {
-                        return Err(invalid_parameter(
-                            "the engine makes the IV of AES-GCM: pass 12 zero bytes, and it is \
-                             written there",
-                        ));
-                    }
-                    Direction::Decrypt if iv.len() == NONCE => iv.clone(),
-                    Direction::Decrypt => {
-                        return Err(invalid_parameter("the IV of AES-GCM has 12 bytes"));
-                    }
-                };
-                Ok(Self::Gcm { nonce, additional: additional.clone() })
+                Ok(Self::GcmOverCtr(gcm))
             }
             (CipherMechanism::RsaOaep { .. }, Parameter::Oaep { hash, mask, label }) => {
                 let hash = table::hash_with_mask(*hash, *mask)?;

@@ -1,11 +1,14 @@
 //! Operations on many messages with one key (PKCS#11 3.0). Each message stands alone, so nothing is
 //! kept between them but the mechanism and the key.
 
-use cryptoki_sys::{CKG_GENERATE, CKG_GENERATE_RANDOM, CKM_AES_GCM, CKR_MECHANISM_INVALID};
+use cryptoki_sys::{
+    CK_ULONG, CKG_GENERATE, CKG_GENERATE_RANDOM, CKM_AES_GCM, CKR_MECHANISM_INVALID,
+};
 
 use super::Purpose;
-use super::cipher::{Cipher, Direction, NONCE, TAG, TAG_BITS};
+use super::cipher::{Cipher, Direction, TAG_BITS};
 use super::engine::Engine;
+use super::gcm::{NONCE, TAG};
 use super::signature::{Signing, Verifying};
 use super::table::invalid_parameter;
 use crate::fault::{Fault, Result};
@@ -40,10 +43,10 @@ impl Messages {
                 return Err(Fault::new(CKR_MECHANISM_INVALID, reason));
             }
             Purpose::MessageEncrypt => {
-                messages.cipher(Direction::Encrypt, &[0; NONCE], &[])?;
+                messages.cipher(Direction::Encrypt, &[])?;
             }
             _ => {
-                messages.cipher(Direction::Decrypt, &[0; NONCE], &[])?;
+                messages.cipher(Direction::Decrypt, &[])?;
             }
         }
         Ok(messages)
@@ -59,7 +62,9 @@ impl Messages {
         data: &[u8],
         room: Room,
     ) -> Result<Output> {
-        check_lengths(parameter)?;
+        if parameter.iv.len() != NONCE || parameter.tag.len() != TAG {
+            return Err(invalid_parameter("a generated AES-GCM IV has 12 bytes, its tag 128 bits"));
+        }
         let is_engines = matches!(parameter.generator, CKG_GENERATE | CKG_GENERATE_RANDOM);
         if !is_engines || parameter.fixed_bits != 0 {
             return Err(invalid_parameter(
@@ -69,10 +74,29 @@ impl Messages {
         if room.is_none_or(|room| room < data.len()) {
             return Ok(Output::Needs(data.len()));
         }
-        let cipher = self.cipher(Direction::Encrypt, &[0; NONCE], additional)?;
+        let cipher = self.cipher(Direction::Encrypt, additional)?;
         let made = cipher.end(engine, Some(data))?;
         let (ciphertext, tag) = made.bytes.split_at(made.bytes.len().saturating_sub(TAG));
         parameter.iv = made.iv.unwrap_or_default();
+        parameter.tag = tag.to_vec();
+        Ok(Output::Bytes(ciphertext.to_vec()))
+    }
+
+    /// Encrypts a message with the IV in `parameter`, and stores the tag there.
+    pub(super) fn encrypt_with_given_iv(
+        &self,
+        engine: &impl Engine,
+        parameter: &mut MessageParameter,
+        additional: &[u8],
+        data: &[u8],
+        room: Room,
+    ) -> Result<Output> {
+        let cipher = self.cipher_with(Direction::Encrypt, parameter, additional)?;
+        if room.is_none_or(|room| room < data.len()) {
+            return Ok(Output::Needs(data.len()));
+        }
+        let made = cipher.end(engine, Some(data))?;
+        let (ciphertext, tag) = made.bytes.split_at(data.len());
         parameter.tag = tag.to_vec();
         Ok(Output::Bytes(ciphertext.to_vec()))
     }
@@ -86,11 +110,10 @@ impl Messages {
         data: &[u8],
         room: Room,
     ) -> Result<Output> {
-        check_lengths(parameter)?;
+        let cipher = self.cipher_with(Direction::Decrypt, parameter, additional)?;
         if room.is_none_or(|room| room < data.len()) {
             return Ok(Output::Needs(data.len()));
         }
-        let cipher = self.cipher(Direction::Decrypt, &parameter.iv, additional)?;
         let made = cipher.end(engine, Some(&[data, &parameter.tag].concat()))?;
         Ok(Output::Bytes(made.bytes.to_vec()))
     }
@@ -109,17 +132,21 @@ impl Messages {
         Verifying::new(&self.mechanism, &self.key)?.verify(engine, Some(data), signature)
     }
 
-    fn cipher(&self, direction: Direction, iv: &[u8], additional: &[u8]) -> Result<Cipher> {
-        let parameter =
-            Parameter::Gcm { iv: iv.to_vec(), additional: additional.to_vec(), tag_bits: TAG_BITS };
+    fn cipher(&self, direction: Direction, additional: &[u8]) -> Result<Cipher> {
+        let iv = vec![0; NONCE];
+        let parameter = Parameter::Gcm { iv, additional: additional.to_vec(), tag_bits: TAG_BITS };
         Cipher::new(direction, &Mechanism { kind: CKM_AES_GCM, parameter }, &self.key)
     }
-}
 
-fn check_lengths(parameter: &MessageParameter) -> Result<()> {
-    if parameter.iv.len() == NONCE && parameter.tag.len() == TAG {
-        Ok(())
-    } else {
-        Err(invalid_parameter("AES-GCM has an IV of 12 bytes and a tag of 128 bits"))
+    fn cipher_with(
+        &self,
+        direction: Direction,
+        message: &MessageParameter,
+        additional: &[u8],
+    ) -> Result<Cipher> {
+        let tag_bits = CK_ULONG::try_from(message.tag.len() * 8).unwrap_or(0);
+        let parameter =
+            Parameter::Gcm { iv: message.iv.clone(), additional: additional.to_vec(), tag_bits };
+        Cipher::with_given_iv(direction, &Mechanism { kind: CKM_AES_GCM, parameter }, &self.key)
     }
 }

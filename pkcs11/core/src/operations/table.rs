@@ -1,5 +1,7 @@
 //! The one table of mechanisms: what the token lists, what each does, and with which keys.
 
+use std::borrow::Cow;
+
 use cryptoki_sys::{
     CK_FLAGS, CK_MECHANISM_TYPE, CK_ULONG, CKF_DECRYPT, CKF_DERIVE, CKF_DIGEST, CKF_EC_F_P,
     CKF_EC_OID, CKF_EC_UNCOMPRESS, CKF_ENCRYPT, CKF_GENERATE, CKF_GENERATE_KEY_PAIR,
@@ -242,7 +244,7 @@ pub(crate) fn hmac_hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
     }
 }
 
-pub(crate) fn invalid_parameter(reason: &'static str) -> Fault {
+pub(crate) fn invalid_parameter(reason: impl Into<Cow<'static, str>>) -> Fault {
     Fault::new(CKR_MECHANISM_PARAM_INVALID, reason)
 }
 

@@ -17,7 +17,7 @@ use cryptoki_sys::{
 use keycore_wire::{Attributes, KeyAlgorithm};
 
 use self::fake_engine::{FakeEngine, NONCE, sha256};
-use super::cipher::Length;
+use super::cipher::{Cipher, Direction, Length};
 use super::data::Data;
 use super::messages::Messages;
 use super::saved::STATE;
@@ -382,6 +382,23 @@ fn gcm_has_the_engines_nonce() {
         assert!(run(engine, decryption, &[&ciphertext]).unwrap() == longest);
         let encryption = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
         assert_eq!(code(run(engine, encryption, &[&longest, &[0]])), CKR_DATA_LEN_RANGE);
+    });
+}
+
+#[test]
+fn gcm_with_a_given_iv_matches_the_engines() {
+    with_engine(|engine| {
+        let key = engine.object(KeyAlgorithm::Aes256, Attributes::ENCRYPT);
+        let given = || Cipher::with_given_iv(Direction::Encrypt, &gcm(&NONCE), &key).unwrap();
+        for length in [0, 1, 16, 1000, 65_519, 65_520, 65_521, 65_536] {
+            let message = vec![3; length];
+            let engines = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
+            let expected = run(engine, engines, &[&message]).unwrap();
+            let found = run(engine, Operation::Cipher(given()), &cuts(&message, 3)).unwrap();
+            assert!(found == expected, "{length} bytes");
+        }
+        let too_long = given().end(engine, Some(&vec![0; 65_537]));
+        assert_eq!(code(too_long), CKR_DATA_LEN_RANGE);
     });
 }
 

@@ -37,7 +37,9 @@ pub(crate) fn to_standard_error(line: &str) -> io::Result<()> {
 }
 
 pub(crate) fn open_log(path: &Path) -> io::Result<File> {
-    File::options().append(true).create(true).mode(0o600).open(path)
+    // Without O_NONBLOCK, a FIFO that nobody reads would hang the program.
+    let flags = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
+    File::options().append(true).create(true).mode(0o600).custom_flags(flags).open(path)
 }
 
 /// The uid that engines on this machine know this process by.

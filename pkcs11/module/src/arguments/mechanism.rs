@@ -5,7 +5,7 @@ use core::ffi::c_void;
 use cryptoki_sys::{
     CK_AES_CTR_PARAMS, CK_BYTE, CK_ECDH1_DERIVE_PARAMS, CK_EDDSA_PARAMS, CK_GCM_PARAMS,
     CK_HKDF_PARAMS, CK_MECHANISM, CK_PRF_DATA_PARAM, CK_RSA_AES_KEY_WRAP_PARAMS,
-    CK_RSA_PKCS_OAEP_PARAMS, CK_RSA_PKCS_PSS_PARAMS, CK_SESSION_HANDLE, CK_SIGN_ADDITIONAL_CONTEXT,
+    CK_RSA_PKCS_OAEP_PARAMS, CK_RSA_PKCS_PSS_PARAMS, CK_SIGN_ADDITIONAL_CONTEXT,
     CK_SP800_108_BYTE_ARRAY, CK_SP800_108_COUNTER_FORMAT, CK_SP800_108_ITERATION_VARIABLE,
     CK_SP800_108_KDF_PARAMS, CK_ULONG, CKF_HKDF_SALT_DATA, CKF_HKDF_SALT_NULL,
     CKH_DETERMINISTIC_REQUIRED, CKM_AES_CMAC_GENERAL, CKM_AES_CTR, CKM_AES_GCM,
@@ -22,13 +22,9 @@ use cryptoki_sys::{
 use hsm_pkcs11_core::{Fault, Mechanism, Parameter, Result};
 
 use super::{Argument, In, copy, null};
-use crate::MODULE;
 
 /// Longest text that a parameter leads to. The engines take up to 64 KiB.
 const LONGEST: usize = 1 << 20;
-
-/// Length of the initialization vectors of the engines.
-const IV_LENGTH: usize = 12;
 
 /// A mechanism with its parameter, or NULL.
 pub(crate) struct MechanismArgument(In<CK_MECHANISM>);
@@ -57,53 +53,42 @@ impl MechanismArgument {
         self.optional().ok_or_else(null)
     }
 
-    /// Notes where `CK_GCM_PARAMS` has its initialization vector, if that is 12 zero bytes: by
-    /// CloudHSM's rule, the caller wants the token to choose it, and finds it there after the
-    /// encryption.
-    pub(crate) fn expect_iv(&self, session: CK_SESSION_HANDLE) -> Result<()> {
-        let given = self.0.read().filter(|given| given.mechanism == CKM_AES_GCM);
+    /// Overwrites the IV in `CK_GCM_PARAMS` with a generated one of the same length.
+    pub(crate) fn write_iv(&self, iv: &[u8]) -> Result<()> {
+        let invalid = |reason| Fault::new(CKR_MECHANISM_PARAM_INVALID, reason);
         // SAFETY: as `Argument::received`.
-        let place =
-            given.and_then(|given| unsafe { gcm(&given) }).and_then(|(place, parameter)| {
-                matches!(&parameter, Parameter::Gcm { iv, .. } if *iv == [0; IV_LENGTH])
-                    .then(|| place.expose_provenance())
-            });
-        MODULE.remember(session, |session| session.place_for_iv = place)
+        let buffer = match self.0.read().and_then(|given| unsafe { gcm(&given) }) {
+            Some((buffer, Parameter::Gcm { iv: old, .. })) if old.len() == iv.len() => buffer,
+            _ => return Err(invalid("CK_GCM_PARAMS changed during the call")),
+        };
+        // SAFETY: the caller's buffer has this length, and nothing else refers to it.
+        unsafe {
+            if !probe_writable(buffer, iv.len()) {
+                return Err(invalid(
+                    "the zero AES-GCM IV is in read-only memory: pass a writable buffer, and \
+                     store the IV that the token writes there",
+                ));
+            }
+            copy(iv, buffer);
+        }
+        Ok(())
     }
 }
 
-/// Writes the initialization vector that an engine has chosen to where the caller expects it.
-pub(crate) fn tell_iv(session: CK_SESSION_HANDLE) -> Result<()> {
-    let place = MODULE.remember(session, |session| session.place_for_iv.take())?;
-    if let Some(place) = place
-        && let Some(iv) = MODULE.made_iv(session)?.filter(|iv| iv.len() == IV_LENGTH)
-    {
-        // SAFETY: `expect_iv` has read as many bytes there, and by the rule the caller keeps them
-        // until the encryption ends.
-        unsafe { write_iv(core::ptr::with_exposed_provenance_mut(place), &iv) }?;
-    }
-    Ok(())
-}
-
-/// Writes an initialization vector in the place of one that is zero.
-///
-/// A caller that does not know CloudHSM's rule may have the memory in use for something else. Then
-/// the encryption fails, because nobody could decrypt its result.
+/// Has the kernel overwrite a buffer, so that a `const` array is an error instead of a SIGSEGV.
 ///
 /// # Safety
 ///
-/// There is room for it.
-unsafe fn write_iv(place: *mut u8, iv: &[u8]) -> Result<()> {
-    // SAFETY: as this function's.
-    unsafe {
-        if place.cast::<[u8; IV_LENGTH]>().read_unaligned() != [0; IV_LENGTH] {
-            let reason = "the place for the initialization vector is no longer zero: keep \
-                          CK_GCM_PARAMS until the encryption ends, or use C_EncryptMessage";
-            return Err(Fault::new(CKR_MECHANISM_PARAM_INVALID, reason));
-        }
-        copy(iv, place);
+/// The `length` bytes at `buffer` may be overwritten. `length` is at most 256, up to which
+/// getrandom(2) writes less than requested only at a fault.
+unsafe fn probe_writable(buffer: *mut u8, length: usize) -> bool {
+    // SAFETY: as this function's. glibc's wrapper may use the vDSO, which would not catch a fault.
+    let written =
+        unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, libc::GRND_NONBLOCK) };
+    match usize::try_from(written) {
+        Ok(written) => written == length,
+        Err(_) => std::io::Error::last_os_error().raw_os_error() != Some(libc::EFAULT),
     }
-    Ok(())
 }
 
 /// Reads the parameter that this mechanism has.

@@ -2,7 +2,7 @@
 
 use core::ffi::c_void;
 
-use cryptoki_sys::{CK_GCM_MESSAGE_PARAMS, CK_ULONG, CKR_MECHANISM_PARAM_INVALID};
+use cryptoki_sys::{CK_GCM_MESSAGE_PARAMS, CK_ULONG, CKG_NO_GENERATE, CKR_MECHANISM_PARAM_INVALID};
 use hsm_pkcs11_core::{Fault, MessageParameter, Result};
 
 use super::{Argument, In, copy};
@@ -39,7 +39,7 @@ impl MessageArgument {
         })
     }
 
-    /// Writes the initialization vector and the tag that the token has made.
+    /// Writes the tag, and the IV if the token has generated it.
     pub(crate) fn write(&self, made: &MessageParameter) -> Result<()> {
         let given = self.structure()?;
         let fits = made.iv.len() as CK_ULONG == given.ulIvLen
@@ -49,7 +49,9 @@ impl MessageArgument {
         }
         // SAFETY: as `Argument::received`, and the lengths are the caller's.
         unsafe {
-            copy(&made.iv, given.pIv);
+            if made.generator != CKG_NO_GENERATE {
+                copy(&made.iv, given.pIv);
+            }
             copy(&made.tag, given.pTag);
         }
         Ok(())

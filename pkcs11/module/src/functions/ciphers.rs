@@ -4,7 +4,9 @@ use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE};
 use hsm_pkcs11_core::Purpose;
 
 use super::{begin, finish, process, update};
-use crate::arguments::{Buffer, Bytes, MechanismArgument, tell_iv};
+use crate::MODULE;
+use crate::arguments::{Buffer, Bytes, MechanismArgument};
+use crate::bindings::copying_binding;
 use crate::export::exported;
 
 exported! {
@@ -14,14 +16,18 @@ exported! {
         mechanism: MechanismArgument,
         key: CK_OBJECT_HANDLE,
     ) {
-        begin(session, Purpose::Encrypt, &mechanism, Some(key))?;
-        mechanism.expect_iv(session)
+        let cancel = || MODULE.cancel(session, Purpose::Encrypt.flag());
+        let Some(given) = mechanism.optional() else { return cancel() };
+        match MODULE.begin_encryption(session, &given, key, copying_binding)? {
+            // Without its IV, nobody could decrypt the result.
+            Some(iv) => mechanism.write_iv(&iv).or_else(|fault| cancel().and(Err(fault))),
+            None => Ok(()),
+        }
     }
 
     /// Encrypts.
     fn C_Encrypt(session: CK_SESSION_HANDLE, data[length]: Bytes, result[room]: Buffer<u8>) {
-        let is_done = process(session, Purpose::Encrypt, &data, &result)?;
-        if is_done { tell_iv(session) } else { Ok(()) }
+        process(session, Purpose::Encrypt, &data, &result)
     }
 
     /// Encrypts one part.
@@ -31,8 +37,7 @@ exported! {
 
     /// Ends an encryption in parts.
     fn C_EncryptFinal(session: CK_SESSION_HANDLE, result[room]: Buffer<u8>) {
-        let is_done = finish(session, Purpose::Encrypt, &result)?;
-        if is_done { tell_iv(session) } else { Ok(()) }
+        finish(session, Purpose::Encrypt, &result)
     }
 
     /// Begins a decryption.

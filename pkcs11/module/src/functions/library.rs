@@ -6,7 +6,7 @@ use cryptoki_sys::{CK_FLAGS, CK_FUNCTION_LIST, CK_INFO, CK_INTERFACE, CK_VERSION
 
 use crate::arguments::{Buffer, In, Initialization, Out, Text};
 use crate::export::exported;
-use crate::{MODULE, fork, interfaces, rights};
+use crate::{MODULE, bindings, fork, interfaces, rights};
 
 /// Who has made the library and the tokens.
 pub(super) const MANUFACTURER: &str = "hsm-proxy";
@@ -33,6 +33,7 @@ exported! {
     fn C_Initialize(arguments: Initialization) {
         let settings = arguments.read()?;
         fork::guard()?;
+        bindings::clear_cache();
         MODULE.initialize(settings, !rights::has_more_than_caller())
     }
 

@@ -239,11 +239,19 @@ fn other_forms_of_key_derivation_are_unreadable() {
 }
 
 #[test]
-fn memory_that_a_caller_uses_for_something_else_is_left_alone() {
-    let (iv, mut place) = ([7; IV_LENGTH], [0; IV_LENGTH]);
-    // SAFETY: memory of this test.
-    let mut write = || unsafe { write_iv(place.as_mut_ptr(), &iv) }.map_err(|fault| fault.code);
-    assert_eq!(write(), Ok(()));
-    assert_eq!(write(), Err(CKR_MECHANISM_PARAM_INVALID));
-    assert_eq!(place, iv);
+fn a_constant_is_not_overwritten() {
+    static CONSTANT: [u8; 12] = [0; 12];
+    let write = |iv: *mut u8| {
+        let mut parameter = CK_GCM_PARAMS { pIv: iv, ulIvLen: 12, ..CK_GCM_PARAMS::default() };
+        let mechanism = CK_MECHANISM {
+            mechanism: CKM_AES_GCM,
+            pParameter: (&raw mut parameter).cast(),
+            ulParameterLen: size_of::<CK_GCM_PARAMS>() as CK_ULONG,
+        };
+        MechanismArgument(In(&raw const mechanism)).write_iv(&[7; 12]).map_err(|fault| fault.code)
+    };
+    let mut variable = [0; 12];
+    assert_eq!(write(variable.as_mut_ptr()), Ok(()));
+    assert_eq!(variable, [7; 12]);
+    assert_eq!(write(CONSTANT.as_ptr().cast_mut()), Err(CKR_MECHANISM_PARAM_INVALID));
 }

@@ -1,0 +1,139 @@
+//! The `gcm-iv` setting of a slot: who chooses the IV of an AES-GCM encryption.
+//!
+//! Under CloudHSM's convention, a caller passes 12 zero bytes and the token overwrites them. The
+//! library does that during `C_EncryptInit`, because the buffer may be freed afterwards.
+
+use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKR_GENERAL_ERROR};
+
+use super::cipher::{Cipher, Direction};
+use super::gcm::NONCE;
+use super::table::invalid_parameter;
+use super::{Operation, Purpose};
+use crate::config::GcmIv;
+use crate::fault::{Fault, Result};
+use crate::log::Level;
+use crate::mechanism::{Mechanism, Parameter};
+use crate::module::Module;
+
+const USE_CALLER: &str = "set gcm-iv = \"caller\" in the [[slot]] of pkcs11.toml, and pass a new \
+                          random IV for each message";
+
+impl Module {
+    /// `C_EncryptInit`, with the slot's `gcm-iv` setting applied.
+    ///
+    /// Returns the IV if the library has generated one. The caller must store it in the program's
+    /// `CK_GCM_PARAMS`, or cancel the operation. `copying_binding` names a language binding in this
+    /// process that can't return a generated IV to its program.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Module::begin`], and `CKR_MECHANISM_PARAM_INVALID` for an IV that the setting
+    /// does not allow.
+    pub fn begin_encryption(
+        &self,
+        session: CK_SESSION_HANDLE,
+        mechanism: &Mechanism,
+        key: CK_OBJECT_HANDLE,
+        copying_binding: impl FnOnce() -> Option<&'static str>,
+    ) -> Result<Option<[u8; NONCE]>> {
+        let Parameter::Gcm { iv, additional, tag_bits } = &mechanism.parameter else {
+            return self.begin(session, Purpose::Encrypt, mechanism, Some(key)).map(|()| None);
+        };
+        let key = self.key(session, key)?;
+        let setting = self.gcm_iv(session)?;
+        let generated = choose(setting, iv, copying_binding)?;
+        let iv = generated.map_or_else(|| iv.clone(), Vec::from);
+        let parameter = Parameter::Gcm { iv, additional: additional.clone(), tag_bits: *tag_bits };
+        let mechanism = Mechanism { kind: mechanism.kind, parameter };
+        let cipher = Cipher::with_given_iv(Direction::Encrypt, &mechanism, &key)?;
+        self.with(|library| {
+            library.session(session)?.active.begin(Purpose::Encrypt, Operation::Cipher(cipher))
+        })?;
+        if setting == GcmIv::Auto {
+            self.note(
+                Level::Warn,
+                "C_EncryptInit: this token replaces a zero AES-GCM IV with a random one, which the \
+                 program must store to decrypt. If it does, set gcm-iv = \"token\" in the [[slot]] \
+                 of pkcs11.toml to silence this warning",
+            );
+        }
+        Ok(generated)
+    }
+
+    pub(super) fn gcm_iv(&self, session: CK_SESSION_HANDLE) -> Result<GcmIv> {
+        let slot = self.slot_of(session)?;
+        self.with(|library| Ok(library.slot(slot)?.gcm_iv))
+    }
+}
+
+/// Checks an IV that the caller wants to encrypt with.
+pub(super) fn check_callers_iv(setting: GcmIv, iv: &[u8]) -> Result<()> {
+    if setting != GcmIv::Caller {
+        return Err(invalid_parameter(format!(
+            "this token generates AES-GCM IVs. To use your own, {USE_CALLER}"
+        )));
+    }
+    if iv.len() < NONCE {
+        return Err(invalid_parameter("an AES-GCM IV for encryption has at least 12 bytes"));
+    }
+    // A program written for CloudHSM would encrypt every message with this IV.
+    if iv.iter().all(|&byte| byte == 0) {
+        return Err(invalid_parameter(
+            "an all-zero AES-GCM IV is refused with gcm-iv = \"caller\": pass a new random IV for \
+             each message, or use a [[slot]] with gcm-iv = \"token\" to have one generated",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns a random IV, or `None` if the caller's is to be used.
+fn choose(
+    setting: GcmIv,
+    iv: &[u8],
+    copying_binding: impl FnOnce() -> Option<&'static str>,
+) -> Result<Option<[u8; NONCE]>> {
+    if setting == GcmIv::Caller || iv != [0; NONCE] {
+        return check_callers_iv(setting, iv).map(|()| None);
+    }
+    if setting == GcmIv::Auto
+        && let Some(binding) = copying_binding()
+    {
+        return Err(invalid_parameter(format!(
+            "a zero AES-GCM IV asks the token to generate one, but {binding} can't return that \
+             to the program: {USE_CALLER}"
+        )));
+    }
+    // 96 random bits (SP 800-38D, section 8.2.2), as in the engine. aws-lc reseeds after a fork.
+    let mut iv = [0; NONCE];
+    aws_lc_rs::rand::fill(&mut iv)
+        .map_err(|_| Fault::new(CKR_GENERAL_ERROR, "the random number generator has failed"))?;
+    Ok(Some(iv))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_setting_decides_who_chooses_the_iv() {
+        let generated = Some(true);
+        let given = Some(false);
+        let refused = None;
+        for (setting, iv, binding, expected) in [
+            (GcmIv::Auto, &[0; 12][..], None, generated),
+            (GcmIv::Auto, &[0; 12], Some("a binding"), refused),
+            (GcmIv::Auto, &[0; 16], None, refused),
+            (GcmIv::Auto, &[1; 12], None, refused),
+            (GcmIv::Token, &[0; 12], Some("a binding"), generated),
+            (GcmIv::Token, &[1; 12], None, refused),
+            (GcmIv::Caller, &[1; 12], Some("a binding"), given),
+            (GcmIv::Caller, &[1; 16], None, given),
+            (GcmIv::Caller, &[1; 11], None, refused),
+            (GcmIv::Caller, &[0; 12], None, refused),
+            (GcmIv::Caller, &[0; 16], None, refused),
+        ] {
+            let chosen = choose(setting, iv, || binding).ok().map(|iv| iv.is_some());
+            assert_eq!(chosen, expected, "{setting:?}, {iv:?}, {binding:?}");
+        }
+    }
+}
