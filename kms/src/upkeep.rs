@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use hsm_kms_records::{KeyRecord, Record, Stored};
+use hsm_kms_records::{KeyRecord, Policy, Record, Stored};
 use keycore_wire::KeyState;
 
 use crate::clock;
@@ -44,6 +44,11 @@ async fn round(gateway: &Gateway, looks_at_all: bool) -> Result<()> {
             cluster.page::<KeyRecord>(KeyRecord::in_group(""), after, 1000).await?;
         for stored in records {
             let key = stored.record.id;
+            let defect = stored.record.policy.as_ref().and_then(Policy::defect);
+            if let Some(defect) = defect.filter(|_| looks_at_all) {
+                let problem = defect.to_string();
+                tracing::warn!(%key, problem, "invalid key policy; replace it with PutKeyPolicy");
+            }
             if let Err(error) = look_after(gateway, stored, looks_at_all).await {
                 let problem = error.for_operators();
                 tracing::warn!(%key, problem, "a key could not be rotated, or not be removed");

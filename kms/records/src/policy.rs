@@ -1,14 +1,17 @@
-//! Key policies in the language of IAM. What is parsed is enforced, and the rest is refused.
+//! Key policies in the language of IAM. A policy means what it means at AWS, or it is refused.
+//!
+//! Earlier releases accepted some policies that are refused now. Such a policy still loads from
+//! its record, because its key would be unusable otherwise; see [`Policy::defect`].
 
 use core::fmt;
 use core::str::FromStr;
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
 use crate::action::Action;
-use crate::names::{Account, Invalid, PrincipalName, as_text};
+use crate::names::{Account, Invalid, PrincipalName};
 use crate::pattern::{ActionPattern, Pattern};
 
 mod condition;
@@ -25,14 +28,26 @@ pub type EncryptionContext<'a> = BTreeMap<&'a str, &'a str>;
 /// Most [`Condition::cost`] of a policy, so that no request holds up the others for long.
 const MAX_COST: usize = 512;
 
+/// `arn:PARTITION:SERVICE:REGION:ACCOUNT:RESOURCE`. The last component may contain colons.
+const ARN_COMPONENTS: usize = 6;
+
 /// A key policy. It is displayed as it was written.
 #[derive(Debug, Clone)]
 pub struct Policy {
     text: Box<str>,
     statements: Vec<Statement>,
+    defect: Option<MalformedPolicy>,
 }
 
 impl Policy {
+    /// Returns the reason why this stored policy would be refused as a new one.
+    ///
+    /// Only a deserialized policy can have a defect. Where the defect leaves the meaning of a
+    /// condition open, an `Allow` gets the narrower meaning and a `Deny` the wider one.
+    pub fn defect(&self) -> Option<&MalformedPolicy> {
+        self.defect.as_ref()
+    }
+
     /// Decides a request.
     pub fn decide(&self, question: &Question<'_>) -> Verdict {
         if self.conditions().any(|condition| condition.is_ambiguous(question)) {
@@ -77,6 +92,31 @@ impl Policy {
         format!(r#"{{"Version":"2012-10-17","Id":"key-default-1","Statement":[{statement}]}}"#)
     }
 
+    /// Parses a policy that may have a [defect](Self::defect).
+    fn parse(text: &str) -> Result<Self, MalformedPolicy> {
+        let document = json::parse(text)?;
+        let [version, id, listed] = elements(&document, ["Version", "Id", "Statement"])?;
+        if version.is_some_and(|it| it != "2012-10-17" && it != "2008-10-17") {
+            return Err(malformed("Version must be 2012-10-17"));
+        }
+        let mut defect = id.filter(|id| !id.is_string()).map(|_| malformed("Id must be a string"));
+        let mut statements = Vec::new();
+        for (at, statement) in (1..).zip(each("Statement", listed)?) {
+            let located = |why: MalformedPolicy| malformed(format!("statement {at}: {why}"));
+            let mut defects = Defects::default();
+            statements.push(Statement::parse(statement, &mut defects).map_err(located)?);
+            defect = defect.or(defects.first.map(located));
+        }
+        let policy = Self { text: text.into(), statements, defect };
+        if policy.conditions().map(Condition::cost).sum::<usize>() > MAX_COST {
+            return Err(malformed(format!(
+                "patterns for the encryption context have at most {MAX_COST} bytes together, each \
+                 counted from its first *"
+            )));
+        }
+        Ok(policy)
+    }
+
     fn conditions(&self) -> impl Iterator<Item = &Condition> {
         self.statements.iter().flat_map(|statement| &statement.conditions)
     }
@@ -92,23 +132,8 @@ impl FromStr for Policy {
     type Err = MalformedPolicy;
 
     fn from_str(text: &str) -> Result<Self, MalformedPolicy> {
-        let document = json::parse(text)?;
-        let [version, _, statements] = elements(&document, ["Version", "Id", "Statement"])?;
-        if version.is_some_and(|it| it != "2012-10-17" && it != "2008-10-17") {
-            return Err(malformed("Version must be 2012-10-17"));
-        }
-        let parse = |(at, statement)| {
-            Statement::parse(statement).map_err(|why| malformed(format!("statement {at}: {why}")))
-        };
-        let statements = (1..).zip(each("Statement", statements)?).map(parse);
-        let policy = Self { text: text.into(), statements: statements.collect::<Result<_, _>>()? };
-        if policy.conditions().map(Condition::cost).sum::<usize>() > MAX_COST {
-            return Err(malformed(format!(
-                "patterns for the encryption context have at most {MAX_COST} bytes together, each \
-                 counted from its first *"
-            )));
-        }
-        Ok(policy)
+        let mut policy = Self::parse(text)?;
+        policy.defect.take().map_or(Ok(policy), Err)
     }
 }
 
@@ -118,7 +143,17 @@ impl fmt::Display for Policy {
     }
 }
 
-as_text!(Policy);
+impl Serialize for Policy {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_str(&self.text)
+    }
+}
+
+impl<'de> Deserialize<'de> for Policy {
+    fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+        Self::parse(&String::deserialize(source)?).map_err(serde::de::Error::custom)
+    }
+}
 
 /// A request, as far as policies can look at it.
 #[derive(Debug, Clone, Copy)]
@@ -159,6 +194,20 @@ impl From<Invalid> for MalformedPolicy {
     }
 }
 
+/// Mistakes in a statement that are errors in a new policy, and tolerated in a stored one.
+///
+/// A new restriction must be reported here and not as an `Err`, or stored keys become unreadable.
+#[derive(Default)]
+struct Defects {
+    first: Option<MalformedPolicy>,
+}
+
+impl Defects {
+    fn report(&mut self, why: impl Into<String>) {
+        self.first.get_or_insert_with(|| malformed(why));
+    }
+}
+
 #[derive(Debug, Clone)]
 struct Statement {
     denies: bool,
@@ -171,9 +220,9 @@ struct Statement {
 }
 
 impl Statement {
-    fn parse(statement: &Value) -> Result<Self, MalformedPolicy> {
+    fn parse(statement: &Value, defects: &mut Defects) -> Result<Self, MalformedPolicy> {
         let names = ["Sid", "Effect", "Principal", "Action", "NotAction", "Resource", "Condition"];
-        let [_, effect, principal, action, not_action, resource, condition] =
+        let [sid, effect, principal, action, not_action, resource, condition] =
             elements(statement, names)?;
         let denies = match effect.and_then(Value::as_str) {
             Some("Allow") => false,
@@ -189,13 +238,28 @@ impl Statement {
         if let Some(other) = resources.iter().find(|it| !is_key(it)) {
             return Err(malformed(format!("the Resource {other:?} is no key; write \"*\"")));
         }
+        if let Some(other) = resources.iter().find(|it| !has_valid_wildcards(it)) {
+            defects.report(format!(
+                "a wildcard in the Resource {other:?} is misplaced; write \"*\" or \
+                 arn:aws:kms:REGION:ACCOUNT:key/ID"
+            ));
+        }
+        let actions = texts("Action", action.or(not_action))?;
+        if let Some(other) = actions.iter().find(|it| !is_qualified_action(it)) {
+            defects
+                .report(format!("the action {other:?} must be \"*\" or kms:NAME, without spaces"));
+        }
+        if sid.is_some_and(|sid| !sid.is_string()) {
+            defects.report("Sid must be a string");
+        }
+        let conditions = condition.map(|block| Condition::all_in(block, denies, defects));
         Ok(Self {
             denies,
-            principals: Who::all_in(principal)?,
-            actions: parse_all(&texts("Action", action.or(not_action))?)?,
+            principals: Who::all_in(principal, defects)?,
+            actions: parse_all(&actions)?,
             excepts_actions: not_action.is_some(),
             resources: parse_all(&resources)?,
-            conditions: condition.map(Condition::all_in).transpose()?.unwrap_or_default(),
+            conditions: conditions.transpose()?.unwrap_or_default(),
         })
     }
 
@@ -226,15 +290,24 @@ enum Who {
 
 impl Who {
     /// Services of AWS never call the gateway, so a statement about one is about nobody.
-    fn all_in(principal: Option<&Value>) -> Result<Vec<Self>, MalformedPolicy> {
+    fn all_in(
+        principal: Option<&Value>,
+        defects: &mut Defects,
+    ) -> Result<Vec<Self>, MalformedPolicy> {
         let principal = principal.ok_or_else(|| malformed("Principal is missing"))?;
         if principal == "*" {
             return Ok(vec![Self::Anyone]);
         }
-        match elements(principal, ["AWS", "Service"])? {
-            [None, Some(_service)] => Ok(Vec::new()),
-            [aws, _] => texts("AWS", aws)?.iter().map(|text| Self::parse(text)).collect(),
+        let [aws, service] = elements(principal, ["AWS", "Service"])?;
+        let is_host = |name: &String| name.contains('.') && !name.contains(['*', '?', ':', ' ']);
+        if service.is_some() && !texts("Service", service).is_ok_and(|it| it.iter().all(is_host)) {
+            defects
+                .report("a Service must be a name such as logs.amazonaws.com, without wildcards");
         }
+        if aws.is_none() && service.is_some() {
+            return Ok(Vec::new());
+        }
+        texts("AWS", aws)?.iter().map(|text| Self::parse(text)).collect()
     }
 
     fn parse(text: &str) -> Result<Self, MalformedPolicy> {
@@ -265,6 +338,25 @@ impl Who {
                 .then_some(Verdict::Allowed),
         }
     }
+}
+
+/// Returns whether `text` has the form that IAM requires: `*` or `kms:NAME`.
+fn is_qualified_action(text: &str) -> bool {
+    let service = text.split_once(':').map(|(service, _)| service);
+    text == "*" || text == text.trim() && service.is_some_and(|it| it.eq_ignore_ascii_case("kms"))
+}
+
+/// Returns whether IAM matches this `Resource` against a key's ARN as a plain [`Pattern`] does.
+///
+/// IAM allows no wildcard in the service, and only a `*` at the end of a component matches colons.
+/// In a pattern with all six components, no wildcard can match a colon.
+fn has_valid_wildcards(resource: &str) -> bool {
+    let components: Vec<_> = resource.split(':').collect();
+    let is_literal = |text: &str| !text.contains(['*', '?']);
+    let is_complete = components.len() >= ARN_COMPONENTS;
+    resource == "*"
+        || components.get(2).is_some_and(|service| is_literal(service))
+            && (is_complete || components.iter().all(|it| is_literal(it.trim_end_matches('*'))))
 }
 
 fn parse_all<T: FromStr<Err = Invalid>>(texts: &[String]) -> Result<Vec<T>, Invalid> {

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use clap::Subcommand;
 use hsm_kms_records::{
-    AccessKey, Alias, AliasName, Credential, KeyRecord, KeySpec, Principal, Record, Stored, Uuid,
+    AccessKey, Alias, AliasName, Credential, KeyRecord, KeySpec, Policy, Principal, Record, Stored,
+    Uuid,
 };
 use keycore_wire::{
     AttributeChange, FindKey, KEPT_FOR_EVER, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector,
@@ -15,7 +16,7 @@ use serde_json::json;
 use super::records::{self, declined, unless};
 use crate::connection::LoggedIn;
 use crate::failure::Failure;
-use crate::output::{Answer, table, timestamp};
+use crate::output::{Answer, printable, table, timestamp};
 
 #[derive(Subcommand)]
 pub(crate) enum KmsKeyCommand {
@@ -62,20 +63,31 @@ fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
         aliases.entry(alias.key.to_string()).or_default().push(alias.name.to_string());
     }
     let (mut rows, mut views) = (Vec::new(), Vec::new());
+    let mut warnings = Vec::new();
     for Stored { record: key, .. } in records::list::<KeyRecord>(engine, &KeyRecord::in_group(""))?
     {
         let (label, created_at) = (key.id.label().to_string(), timestamp(key.created_at));
         let aliases = aliases.remove(&key.id.to_string()).unwrap_or_default();
+        let defect = key.policy.as_ref().and_then(Policy::defect).map(ToString::to_string);
+        if let Some(defect) = &defect {
+            warnings.push(format!(
+                "The policy of {label} is invalid; replace it with PutKeyPolicy: {}",
+                printable(defect)
+            ));
+        }
         views.push(json!({
             "key_id": key.id,
             "label": label,
             "created_at": created_at,
             "aliases": aliases,
             "description": key.description,
+            "policy_defect": defect,
         }));
         rows.push([label, created_at, aliases.join(",")]);
     }
-    Ok(Answer::new(table(["LABEL", "CREATED", "ALIASES"], &rows), json!({ "keys": views })))
+    let answer =
+        Answer::new(table(["LABEL", "CREATED", "ALIASES"], &rows), json!({ "keys": views }));
+    Ok(warnings.into_iter().fold(answer, Answer::note))
 }
 
 /// Refuses a rotation with a grace period for a key whose clients rely on all its versions.

@@ -1,11 +1,12 @@
 //! The conditions of a statement.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::json::{object, texts};
-use super::{MalformedPolicy, Question, malformed, parse_all};
+use super::json::{each, object, texts};
+use super::{ARN_COMPONENTS, Defects, MalformedPolicy, Question, malformed, parse_all};
 use crate::pattern::Pattern;
 
 /// One operator with one condition key.
@@ -21,17 +22,41 @@ pub(super) struct Condition {
 }
 
 impl Condition {
-    pub(super) fn all_in(block: &Value) -> Result<Vec<Self>, MalformedPolicy> {
+    /// Parses the `Condition` element of an `Allow` statement, or of one that `denies`.
+    pub(super) fn all_in(
+        block: &Value,
+        denies: bool,
+        defects: &mut Defects,
+    ) -> Result<Vec<Self>, MalformedPolicy> {
         let mut all = Vec::new();
         for (operator, keys) in object(block)? {
-            for (key, values) in object(keys)? {
-                all.push(Self::parse(operator, Key::parse(key)?, texts(key, Some(values))?)?);
+            let keys = object(keys)?;
+            if keys.is_empty() {
+                defects.report(format!("the operator {operator:?} has no condition key"));
+            }
+            let mut seen = BTreeSet::new();
+            for (name, values) in keys {
+                if !seen.insert(lowercase(name).collect::<String>()) {
+                    defects.report(format!("{operator} has {name:?} twice, ignoring case"));
+                }
+                // The parser does not keep the spelling: 1.10 would be compared as "1.1".
+                if each(name, Some(values))?.iter().any(Value::is_f64) {
+                    defects.report(format!("put the number for {name:?} in quotes"));
+                }
+                let key = Key::parse(name, defects)?;
+                all.push(Self::parse(operator, key, texts(name, Some(values))?, denies, defects)?);
             }
         }
         Ok(all)
     }
 
-    fn parse(operator: &str, key: Key, values: Vec<String>) -> Result<Self, MalformedPolicy> {
+    fn parse(
+        operator: &str,
+        key: Key,
+        values: Vec<String>,
+        denies: bool,
+        defects: &mut Defects,
+    ) -> Result<Self, MalformedPolicy> {
         if operator == "Null" {
             let Some(Ok(if_absent)) = (values.len() == 1).then(|| values[0].parse()) else {
                 return Err(malformed("Null takes true or false"));
@@ -39,34 +64,60 @@ impl Condition {
             let (test, is_negated) = (Test::Exists, if_absent);
             return Ok(Self { key, test, is_negated, needs_all: false, if_absent });
         }
-        let unknown = || malformed(format!("the condition operator {operator:?} is not offered"));
+        let unknown = || format!("the condition operator {operator:?} is not offered");
         let (set, name) = operator.split_once(':').unwrap_or(("", operator));
-        let without_suffix = name.strip_suffix("IfExists");
-        let test = match without_suffix.unwrap_or(name) {
+        if operator.starts_with(':') {
+            defects.report(unknown());
+        }
+        let if_exists = name.ends_with("IfExists");
+        let test = match name.strip_suffix("IfExists").unwrap_or(name) {
             "StringEquals" | "StringNotEquals" => Test::Equals(values),
-            "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" | "Bool" => {
-                Test::EqualsInLowerCase(values.iter().map(|it| it.to_lowercase()).collect())
+            "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" => Test::ignoring_case(&values),
+            "StringLike" | "StringNotLike" => Test::Like(parse_all(&values)?),
+            "ArnEquals" | "ArnNotEquals" | "ArnLike" | "ArnNotLike" => {
+                Test::from_arns(&key, &values, defects)?
             }
-            "StringLike" | "StringNotLike" | "ArnEquals" | "ArnNotEquals" | "ArnLike"
-            | "ArnNotLike" => Test::Like(parse_all(&values)?),
-            _ => return Err(unknown()),
+            "Bool" => Test::from_booleans(&key, &values, defects),
+            _ => return Err(malformed(unknown())),
         };
         let is_negated = name.contains("Not");
-        let needs_all = match set {
-            "" => is_negated,
-            "ForAllValues" => true,
-            "ForAnyValue" => false,
-            _ => return Err(unknown()),
+        let (needs_all, if_absent) = match (set, &key) {
+            ("", Key::ContextKeys) => {
+                defects.report(format!(
+                    "kms:EncryptionContextKeys has several values; write ForAnyValue:{name} or \
+                     ForAllValues:{name}"
+                ));
+                (!denies, is_negated || if_exists)
+            }
+            ("", _) => (is_negated, is_negated || if_exists),
+            ("ForAllValues", Key::Context(_)) => {
+                defects.report(format!(
+                    "OverlyPermissiveCondition: {operator} with kms:EncryptionContext:NAME matches \
+                     every request without NAME; remove ForAllValues"
+                ));
+                (true, denies || is_negated || if_exists)
+            }
+            ("ForAllValues", _) => (true, true),
+            // For a missing key, AWS defines ForAnyValue as false and IfExists as true.
+            ("ForAnyValue", _) if if_exists => {
+                defects.report(format!(
+                    "{operator} is ambiguous for a request without the key; remove IfExists, and \
+                     use Null in another statement for such requests"
+                ));
+                (false, denies)
+            }
+            ("ForAnyValue", _) => (false, false),
+            _ => return Err(malformed(unknown())),
         };
-        let if_absent = needs_all || without_suffix.is_some();
         Ok(Self { key, test, is_negated, needs_all, if_absent })
     }
 
     /// Most steps that it takes for each byte of an encryption context.
     pub(super) fn cost(&self) -> usize {
-        let (Key::Context(_) | Key::ContextKeys, Test::Like(patterns)) = (&self.key, &self.test)
-        else {
-            return 0;
+        let patterns = match (&self.key, &self.test) {
+            (Key::Context(_) | Key::ContextKeys, Test::Like(patterns)) => patterns.as_slice(),
+            (Key::Context(_) | Key::ContextKeys, Test::ArnLike(parts)) => parts.as_flattened(),
+            _ => return 0,
         };
         patterns.iter().map(|it| it.to_string().trim_start_matches(|c| c != '*').len()).sum()
     }
@@ -94,15 +145,59 @@ enum Test {
     Equals(Vec<String>),
     EqualsInLowerCase(Vec<String>),
     Like(Vec<Pattern>),
+    /// Patterns for both parts of [`split_arn`].
+    ArnLike(Vec<[Pattern; 2]>),
 }
 
 impl Test {
+    fn ignoring_case(values: &[String]) -> Self {
+        Self::EqualsInLowerCase(values.iter().map(|it| it.to_lowercase()).collect())
+    }
+
+    fn from_booleans(key: &Key, values: &[String], defects: &mut Defects) -> Self {
+        if !matches!(key, Key::GrantIsForResource) {
+            defects.report("Bool requires a Boolean condition key; use StringEquals");
+        }
+        if !values.iter().all(|it| matches!(&*it.to_ascii_lowercase(), "true" | "false")) {
+            defects.report("Bool requires true or false");
+        }
+        Self::ignoring_case(values)
+    }
+
+    fn from_arns(
+        key: &Key,
+        values: &[String],
+        defects: &mut Defects,
+    ) -> Result<Self, MalformedPolicy> {
+        if matches!(key, Key::Account | Key::UserName | Key::ViaService | Key::GrantIsForResource) {
+            defects.report("an Arn operator requires a condition key that is an ARN");
+        }
+        let Some(arns) = values.iter().map(|it| split_arn(it)).collect::<Option<Vec<_>>>() else {
+            // `*` is unambiguous where every value of the key is an ARN.
+            if values != ["*"] || !matches!(key, Key::PrincipalArn | Key::SourceArn) {
+                defects.report(
+                    "an Arn operator requires all six components, as in \
+                     arn:aws:iam::*:user/NAME; StringLike matches any text",
+                );
+            }
+            return Ok(Self::Like(parse_all(values)?));
+        };
+        let mut patterns = Vec::new();
+        for [prefix, resource] in arns {
+            patterns.push([prefix.parse()?, resource.parse()?]);
+        }
+        Ok(Self::ArnLike(patterns))
+    }
+
     fn passes(&self, value: &str) -> bool {
         match self {
             Self::Exists => true,
             Self::Equals(texts) => texts.iter().any(|text| text == value),
             Self::EqualsInLowerCase(texts) => texts.contains(&value.to_lowercase()),
             Self::Like(patterns) => patterns.iter().any(|pattern| pattern.matches(value)),
+            Self::ArnLike(patterns) => split_arn(value).is_some_and(|[prefix, resource]| {
+                patterns.iter().any(|[head, tail]| head.matches(prefix) && tail.matches(resource))
+            }),
         }
     }
 }
@@ -110,30 +205,37 @@ impl Test {
 /// What a condition looks at. In the names of condition keys, case does not count.
 #[derive(Debug, Clone)]
 enum Key {
+    /// The name is in [`lowercase`].
     Context(String),
     ContextKeys,
     Account,
     PrincipalArn,
     UserName,
-    /// Only requests by services of AWS have a value.
-    OfServices,
+    // Only requests by AWS services have a value for the following keys.
+    ViaService,
+    GrantIsForResource,
+    SourceArn,
+    SourceAccount,
 }
 
 impl Key {
-    fn parse(name: &str) -> Result<Self, MalformedPolicy> {
+    fn parse(name: &str, defects: &mut Defects) -> Result<Self, MalformedPolicy> {
         let lower = name.to_ascii_lowercase();
         if let Some(key) = lower.strip_prefix("kms:encryptioncontext:") {
-            return Ok(Self::Context(key.to_owned()));
+            if key.is_empty() || key.contains("${") {
+                defects.report(format!("{name:?} must end in a name, without policy variables"));
+            }
+            return Ok(Self::Context(lowercase(key).collect()));
         }
         match lower.as_str() {
             "kms:encryptioncontextkeys" => Ok(Self::ContextKeys),
             "kms:calleraccount" | "aws:principalaccount" => Ok(Self::Account),
             "aws:principalarn" => Ok(Self::PrincipalArn),
             "aws:username" => Ok(Self::UserName),
-            "kms:viaservice"
-            | "kms:grantisforawsresource"
-            | "aws:sourcearn"
-            | "aws:sourceaccount" => Ok(Self::OfServices),
+            "kms:viaservice" => Ok(Self::ViaService),
+            "kms:grantisforawsresource" => Ok(Self::GrantIsForResource),
+            "aws:sourcearn" => Ok(Self::SourceArn),
+            "aws:sourceaccount" => Ok(Self::SourceAccount),
             _ => Err(malformed(format!("the condition key {name:?} is not offered"))),
         }
     }
@@ -142,14 +244,28 @@ impl Key {
         let pairs = question.context.iter();
         match self {
             Self::Context(wanted) => pairs
-                .filter(|(key, _)| key.eq_ignore_ascii_case(wanted))
+                .filter(|(key, _)| lowercase(key).eq(wanted.chars()))
                 .map(|(_, value)| Cow::from(*value))
                 .collect(),
             Self::ContextKeys => pairs.map(|(key, _)| Cow::from(*key)).collect(),
             Self::Account => vec![question.account.as_str().into()],
             Self::PrincipalArn => vec![question.principal.arn(question.account).into()],
             Self::UserName => vec![question.principal.as_str().into()],
-            Self::OfServices => Vec::new(),
+            Self::ViaService | Self::GrantIsForResource | Self::SourceArn | Self::SourceAccount => {
+                Vec::new()
+            }
         }
     }
+}
+
+/// Splits an ARN before its last component, or returns `None` if it has too few.
+///
+/// The first part always has four colons, so a wildcard in it cannot match across components.
+fn split_arn(arn: &str) -> Option<[&str; 2]> {
+    let (at, _) = arn.match_indices(':').nth(ARN_COMPONENTS - 2)?;
+    Some([&arn[..at], &arn[at + 1..]])
+}
+
+fn lowercase(text: &str) -> impl Iterator<Item = char> {
+    text.chars().flat_map(char::to_lowercase)
 }
