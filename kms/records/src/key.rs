@@ -31,7 +31,7 @@ pub struct KeyRecord {
     pub rotation: Option<Rotation>,
     /// The numbers of the versions that were made automatically.
     pub automatic_versions: BTreeSet<u32>,
-    /// What only the Transit API looks at.
+    /// The settings that the Transit API configures.
     pub transit: TransitSettings,
 }
 
@@ -96,9 +96,9 @@ pub struct TransitSettings {
     pub is_origin: bool,
     /// Whether that API may delete it.
     pub deletion_allowed: bool,
-    /// Older versions neither decrypt nor verify.
+    /// Older versions neither decrypt nor verify, in any API.
     pub min_decryption_version: u32,
-    /// Older versions make no HMACs.
+    /// Older versions neither encrypt, sign nor make HMACs, in any API.
     pub min_encryption_version: u32,
     /// No later version has a secret for HMACs, which is made at its first use.
     pub last_hmac_version: u32,

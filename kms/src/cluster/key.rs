@@ -38,10 +38,44 @@ impl Key {
         self.material.ready(attribute)
     }
 
+    /// The number of the oldest version that may decrypt and verify, in any API.
+    pub(crate) fn oldest_readable(&self) -> u32 {
+        self.record().transit.min_decryption_version.max(1)
+    }
+
     /// The versions that may decrypt and verify, the newest first.
     pub(crate) fn readable_versions(&self) -> impl Iterator<Item = KeyId> {
-        let retired = self.record().transit.min_decryption_version.saturating_sub(1) as usize;
-        self.material.key.versions.iter().skip(retired).rev().map(|version| version.id)
+        let numbers = self.oldest_readable()..=self.material.latest();
+        numbers.rev().filter_map(|number| self.material.numbered(number))
+    }
+
+    /// Returns the version with this number if it may decrypt and verify. A version below
+    /// `min_decryption_version` is an error of the kind `too_old`.
+    pub(crate) fn readable_version(&self, number: u32, too_old: Kind) -> Result<KeyId> {
+        let version = self.version(number)?;
+        let oldest = self.oldest_readable();
+        if number < oldest {
+            let why = format!("Version {number} is too old: min_decryption_version is {oldest}.");
+            return Err(too_old.because(why));
+        }
+        Ok(version)
+    }
+
+    /// Checks that the settings let a version encrypt, sign and make HMACs. The newest version
+    /// always may, and an unreadable one never: nobody could decrypt or verify its output.
+    pub(crate) fn check_writable(&self, number: u32) -> Result<()> {
+        self.readable_version(number, Kind::Invalid)?;
+        let oldest = self.record().transit.min_encryption_version;
+        if number < oldest {
+            let why = format!("Version {number} is too old: min_encryption_version is {oldest}.");
+            return Err(Kind::Invalid.because(why));
+        }
+        Ok(())
+    }
+
+    fn version(&self, number: u32) -> Result<KeyId> {
+        let unknown = || Kind::WrongCiphertext.because(format!("The key has no version {number}."));
+        self.material.numbered(number).ok_or_else(unknown)
     }
 
     /// As at AWS, the KMS API rotates symmetric keys only: its clients keep a key's public half.
@@ -97,12 +131,11 @@ impl Material {
         }
     }
 
-    /// A ciphertext names its version. Without this check it could name any key of the user.
-    pub(crate) fn check_version(&self, version: KeyId) -> Result<KeyId> {
-        match self.key.versions.iter().any(|known| known.id == version) {
-            true => Ok(version),
-            false => Err(self.foreign_ciphertext()),
-        }
+    /// Returns the number of the version that a ciphertext names. Without this check, a ciphertext
+    /// could name any key of the user.
+    pub(crate) fn number_of(&self, version: KeyId) -> Result<u32> {
+        let found = (1..).zip(&self.key.versions).find(|(_, known)| known.id == version);
+        found.map(|(number, _)| number).ok_or_else(|| self.foreign_ciphertext())
     }
 
     pub(crate) fn foreign_ciphertext(&self) -> Error {
@@ -114,7 +147,7 @@ impl Material {
         self.key.versions.len().try_into().unwrap_or(u32::MAX)
     }
 
-    pub(crate) fn numbered(&self, number: u32) -> Option<KeyId> {
+    fn numbered(&self, number: u32) -> Option<KeyId> {
         Some(self.key.versions.get(number.checked_sub(1)? as usize)?.id)
     }
 }

@@ -110,7 +110,8 @@ impl<'a> Cipher<'a> {
             )
         })?;
         key.ready(KeyUsage::Encrypt, Attribute::Decrypt)?;
-        let version = key.material.check_version(header.version)?;
+        let number = key.material.number_of(header.version)?;
+        let version = key.readable_version(number, Kind::WrongCiphertext)?;
         Self::new(key, version, &asked)
     }
 

@@ -86,7 +86,7 @@ pub(super) async fn read(call: &Call<'_>, name: &str) -> Result<Reply> {
         call.permit_with(Action::GetPublicKey, key.record(), NO_CONTEXT).await?;
         key.material.check_enabled()?;
     }
-    let oldest = transit.min_decryption_version.max(1);
+    let oldest = key.oldest_readable();
     let mut versions = Map::new();
     for (number, version) in (1..).zip(&material.versions).filter(|(number, _)| *number >= oldest) {
         versions.insert(u32::to_string(&number), describe_version(call, &key, version).await?);
@@ -186,10 +186,27 @@ pub(super) async fn delete(call: &Call<'_>, name: &str) -> Result<Reply> {
             let why = "deletion is not allowed for this key: set deletion_allowed in its config";
             return Err(Kind::WrongState.because(why));
         }
+        check_is_last_alias(call, &key, &alias.record).await?;
         let change = StateChange::ScheduleDeletion { after_secs: 7 * DAY_SECS };
         call.cluster.set_state(&key, change).await?;
     }
     call.cluster.delete(&alias).await.map(|()| NO_CONTENT)
+}
+
+/// A key in Vault has one name, so a client that deletes it does not expect others to break.
+async fn check_is_last_alias(call: &Call<'_>, key: &Key, alias: &Alias) -> Result<()> {
+    let aliases = call.cluster.group::<Alias>(&key.id().to_string()).await?;
+    let is_shared = aliases.keys().any(|name| name != alias.name.as_str());
+    // The other aliases of a key that is pending deletion have stopped working already.
+    if is_shared && key.material.check_not_pending().is_ok() {
+        return Err(Kind::WrongState.because(format!(
+            "{} has other aliases, which would stop working. To remove only {}, call DeleteAlias \
+             of the KMS API; ListAliases shows the others.",
+            key.arn(),
+            alias.name
+        )));
+    }
+    Ok(())
 }
 
 /// The key as it is now, if the caller may read that.

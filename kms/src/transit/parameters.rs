@@ -38,11 +38,11 @@ pub(super) async fn key(call: &Call<'_>, action: Action, name: &str) -> Result<K
     Err(Kind::NotFound.because(format!("encryption key not found: {name}")))
 }
 
-/// `key_version`, or else the number of the newest.
+/// The number of the version that is to encrypt or sign: `key_version`, or else the newest.
 pub(super) fn asked_version(key: &Key, fields: Fields<'_>) -> Result<u32> {
     match fields.number("key_version", 0..=u32::MAX)? {
         None | Some(0) => Ok(key.material.latest()),
-        Some(number) => version(key, number).map(|_| number),
+        Some(number) => key.check_writable(number).map(|()| number),
     }
 }
 
@@ -73,20 +73,10 @@ impl Versioned {
             Some((number.parse().ok()?, base64.decode(bytes.as_bytes()).ok()?))
         });
         let (number, bytes) = parts.ok_or_else(|| must_be(name, "like vault:v1:BASE64"))?;
-        let oldest = key.record().transit.min_decryption_version;
-        if number < oldest {
-            let why = format!("{name} is too old: min_decryption_version is {oldest}.");
-            return Err(Kind::Invalid.because(why));
-        }
-        Ok(Self { number, version: version(key, number)?, bytes })
+        Ok(Self { number, version: key.readable_version(number, Kind::Invalid)?, bytes })
     }
 
     pub(super) fn text(number: u32, bytes: &[u8], base64: &Encoding) -> String {
         format!("vault:v{number}:{}", base64.encode(bytes))
     }
-}
-
-fn version(key: &Key, number: u32) -> Result<KeyId> {
-    let unknown = || Kind::WrongCiphertext.because(format!("The key has no version {number}."));
-    key.material.numbered(number).ok_or_else(unknown)
 }

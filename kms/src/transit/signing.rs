@@ -50,9 +50,6 @@ pub(super) async fn hmac(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Res
     let batch = Batch::of(fields, &["input"], &["algorithm", "key_version"])?;
     let key = key_for_hmac(call, Action::GenerateMac, name).await?;
     let (number, scheme) = (asked_version(&key, fields)?, Scheme::of_hmac(fields)?);
-    if number < key.record().transit.min_encryption_version {
-        return Err(must_be("key_version", "at least min_encryption_version"));
-    }
     let secret = match key.usage {
         KeyUsage::Mac => check_is_latest(&key, number).and(key.material.ready(Attribute::Sign))?,
         _ => provide_hmac_secret(call, &key, number).await?,

@@ -63,9 +63,10 @@ pub(super) async fn decrypt(call: &Call<'_>, key: &Material, fields: Fields<'_>)
     }
     ready(key, Attribute::Decrypt)?;
     let version = match metadata.strip_prefix(&[FORMAT]).map(TryInto::try_into) {
-        Some(Ok(version)) if iv.len() == 12 => key.check_version(KeyId(version))?,
+        Some(Ok(version)) if iv.len() == 12 => KeyId(version),
         _ => return Err(Kind::WrongCiphertext.because("The ciphertext was not made here.")),
     };
+    key.number_of(version)?;
     let mechanism = CipherMechanism::AesGcm { aad: &aad(&theirs, &metadata) };
     let data = &[ciphertext, tag].concat();
     let plaintext = call.decrypt(Decrypt { key: version, mechanism, iv: &iv, data }).await?;

@@ -61,6 +61,28 @@ class Encryption(Table):
             self.row(expected, transit.rewrap_data, name, old)
         self.row(BAD, configure, name, min_decryption_version=3)
 
+    def test_min_decryption_version_holds_in_the_kms_api(self):
+        name, other = transit.create(), kms.create()
+        key = key_id(name)
+        old = [kms.seal(key), kms.GenerateDataKey(KeyId=key, NumberOfBytes=4)["CiphertextBlob"]]
+        transit.rotate_key(name)
+        new = kms.seal(key)
+        for expected, oldest in [("InvalidCiphertext", 2), ("ok", 1)]:
+            configure(name, min_decryption_version=oldest)
+            self.row("ok", kms.open, new)
+            for blob in old:
+                self.row(expected, kms.open, blob)
+                self.row(expected, kms.ReEncrypt, CiphertextBlob=blob, DestinationKeyId=other)
+
+    def test_minimum_versions_hold_for_hmacs(self):
+        for setting in ["min_decryption_version", "min_encryption_version"]:
+            name = transit.create()
+            transit.rotate_key(name)
+            self.row("ok", transit.generate_hmac, name, TEXT, key_version=1)
+            configure(name, **{setting: 2})
+            self.row(BAD, transit.generate_hmac, name, TEXT, key_version=1)
+            self.row("ok", transit.generate_hmac, name, TEXT, key_version=2)
+
     def test_data_keys(self):
         name = transit.create()
         for bits in [128, 256, 512]:
@@ -187,6 +209,17 @@ class Keys(Table):
         kms.CancelKeyDeletion(KeyId=key)
         kms.EnableKey(KeyId=key)
         self.assertEqual(transit.open(kms.name(key), sealed), b"text")
+
+    def test_a_key_with_other_names_is_not_deleted(self):
+        for prefix in ["", "not/for/transit/"]:
+            name = transit.create()
+            other = "alias/" + kms.name(key_id(name), prefix)
+            configure(name, deletion_allowed=True)
+            self.assertRaisesRegex(Exception, "has other aliases", transit.delete_key, name)
+            self.row("ok", transit.seal, name, key_version=1)
+            self.row("ok", kms.seal, other)
+            kms.DeleteAlias(AliasName=other)
+            self.row("ok", transit.delete_key, name)
 
     def test_states(self):
         for change, of_rules in [("DisableKey", "ok"), ("ScheduleKeyDeletion", BAD)]:
