@@ -138,12 +138,16 @@ async fn key_for(
     }
     call.note("externalKeyId", id);
     metadata.text("awsPrincipalArn")?;
-    if action != Action::DescribeKey {
+    // GetKeyMetadata has neither kmsKeyArn nor kmsViaService: AWS KMS sends it for CreateKey.
+    let uses_key = action != Action::DescribeKey;
+    if uses_key {
         metadata.text("kmsKeyArn")?;
     }
     call.permit_on(action, &format!("xks/{id}"))?;
     permit_value(metadata, "awsPrincipalArn", &call.caller.principal().aws_principals)?;
-    permit_value(metadata, "kmsViaService", &call.caller.principal().via_services)?;
+    if uses_key {
+        permit_value(metadata, "kmsViaService", &call.caller.principal().via_services)?;
+    }
     let not_found = || Kind::NotFound.because(format!("No key has the label {id}."));
     let label = id.parse().map_err(|_| not_found())?;
     let key = call.cluster.versions(&label, call.may_be_cached()).await?.ok_or_else(not_found)?;

@@ -21,7 +21,7 @@ pub struct Principal {
     pub keys: Vec<KeyPattern>,
     /// XKS: the callers for whom AWS KMS may ask; any if it is empty.
     pub aws_principals: Vec<Pattern>,
-    /// XKS: the services through which they may call; any, or none, if it is empty.
+    /// XKS: the services through which they may encrypt and decrypt; any, or none, if it is empty.
     pub via_services: Vec<Pattern>,
 }
 

@@ -175,3 +175,16 @@ class Access(Table):
         self.row(denied, narrow.seal, external_key(), requestMetadata=good)
         for other in [METADATA, good | {"kmsViaService": "rds"}, good | {"awsPrincipalArn": "x"}]:
             self.row(denied, narrow.seal, key, requestMetadata=other)
+
+    def test_via_services_apply_to_encrypt_and_decrypt_only(self):
+        narrow = Xks(gateway, more="--aws-principals *:user/ann --via-services s3*")
+        creation = METADATA | {"kmsOperation": "CreateKey"}
+        del creation["kmsKeyArn"]
+        path, denied = f"keys/{key}/metadata", "403 AccessDenied"
+        self.row("ok", narrow, path, requestMetadata=creation)
+        self.row(denied, narrow, path, requestMetadata=creation | {"awsPrincipalArn": "x"})
+        sealed = narrow.seal(key, requestMetadata=METADATA | {"kmsViaService": "s3"})
+        self.row(denied, narrow.seal, key)
+        self.row(denied, narrow.open, key, sealed)
+        for patterns in ["*", "s3*,"]:
+            self.row("ok", Xks(gateway, more=f"--via-services {patterns}").open, key, sealed)

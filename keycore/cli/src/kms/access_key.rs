@@ -87,6 +87,13 @@ impl NewAccessKey {
         if self.prefix.is_some() && self.api != Api::Xks {
             return Err(Failure::Usage("--prefix needs --for xks".to_owned()));
         }
+        if self.rights.has_xks_filter() && self.api != Api::Xks {
+            return Err(Failure::Usage(
+                "--aws-principals and --via-services need --for xks: they would not restrict this \
+                 access key"
+                    .to_owned(),
+            ));
+        }
         if self.api == Api::Xks && self.rights.names_no_external_key() {
             return Err(Failure::Usage(
                 "--for xks needs --keys like 'xks/LABEL', or '*'".to_owned(),

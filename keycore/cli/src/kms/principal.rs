@@ -38,7 +38,7 @@ pub(crate) struct Rights {
     /// XKS: the ARNs of the callers for whom AWS KMS may ask [default: all]
     #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
     aws_principals: Vec<Pattern>,
-    /// XKS: the AWS services through which they must call [default: any or none]
+    /// XKS: the AWS services through which they must encrypt and decrypt [default: any or none]
     #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
     via_services: Vec<Pattern>,
 }
@@ -65,6 +65,11 @@ impl Rights {
     pub(super) fn names_no_external_key(&self) -> bool {
         let is_external = |keys: String| keys == "*" || keys.starts_with("xks/");
         !self.keys.is_empty() && !self.keys.iter().map(ToString::to_string).any(is_external)
+    }
+
+    /// Returns whether a filter is given that only the XKS API applies.
+    pub(super) fn has_xks_filter(&self) -> bool {
+        !self.aws_principals.is_empty() || !self.via_services.is_empty()
     }
 
     /// Makes the principal if there is none. One that exists is changed only if `may_replace`.
