@@ -12,6 +12,7 @@ gateway = Gateway()
 admin = Kms(gateway)
 DENIED, MALFORMED = "AccessDenied", "MalformedPolicyDocument"
 TENANT = "kms:EncryptionContext:tenant"
+OVERLY_PERMISSIVE = {"ForAllValues:StringEquals": {TENANT: "a"}}
 
 
 def allow(who, action="kms:*", **more):
@@ -94,9 +95,38 @@ class Policies(Table):
             (MALFORMED, policy(allow("*", Condition={"StringLike": {TENANT: ["*a" * 99] * 3}}))),
             ("ok", policy(allow("*", Condition={"StringLike": {TENANT: ["a" * 99 + "*"] * 30}}))),
             ("LimitExceeded", "{" * 20_000),
+            (MALFORMED, policy(allow("*", Condition=OVERLY_PERMISSIVE))),
+            (MALFORMED, policy(allow("*", "Decrypt"))),
         ]:
             self.row(expected, admin.PutKeyPolicy, KeyId=key, Policy=text)
             self.row(expected, admin.create, Policy=text)
+
+    def test_a_stored_policy_that_is_now_refused(self):
+        app, key = Kms(gateway, actions="ListKeys", keys="own"), admin.create()
+        text = policy(allow(app.arn, "kms:Decrypt", Condition=OVERLY_PERMISSIVE))
+        # Writes the record as an earlier release did.
+        label, file = f"kms-key:{key}", Path(unique())
+        hsm(f"object show {label} --out {file}")
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"policy": text}))
+        hsm(f"object delete --yes {label}")
+        hsm(f"object create --class data --label {label} --id {b'kms-key:'.hex()} --file {file}")
+        await_replicas()
+
+        self.assertEqual(admin.GetKeyPolicy(KeyId=key)["Policy"], text)
+        admin.UpdateKeyDescription(KeyId=key, Description="the record can be changed")
+        self.row("ok", app.open, admin.seal(key, tenant="a"), tenant="a")
+        for context in [{}, {"other": "b"}, {"tenant": "b"}]:
+            self.row(DENIED, app.open, admin.seal(key, **context), **context)
+
+        def defect():
+            listed = hsm("kms key list")["keys"]
+            return next(it["policy_defect"] for it in listed if it["key_id"] == key)
+
+        self.assertIn("OverlyPermissiveCondition", defect())
+        self.assertIn(f"The policy of kms/{key} is invalid", run("hsm kms key list").stderr)
+        Gateway().says(f"invalid key policy.*{key}.*OverlyPermissiveCondition")
+        admin.PutKeyPolicy(KeyId=key, Policy=policy())
+        until(lambda: defect() is None)
 
     def test_a_lockout_and_its_rescue(self):
         key, nobody = admin.create(), policy(allow("*", Effect="Deny"))
@@ -171,6 +201,8 @@ class Commands(Table):
         for line, words in [
             ("access-key create --name new", "say what it may do"),
             ("access-key create --name new --prefix /p", "--for xks"),
+            ("access-key create --name new --actions * --keys * --via-services s3*", "--for xks"),
+            ("access-key create --name new --for transit --aws-principals a", "--for xks"),
             ("principal set new --actions Decrpyt --keys *", "did you mean kms:Decrypt?"),
             ("principal set new --actions * --keys orders", "alias/NAME"),
             ("principal set new --actions * --keys key/billing", "alias/NAME"),
