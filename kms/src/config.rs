@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hsm_kms_records::{Account, Region};
 use keycore_client::{EngineAddress, SOCKET_DIRECTORY, TlsName};
-use keycore_files::{key_on_line, nearest, unknown_key, whole_number};
+use keycore_files::{MAX_CONFIG_FILE, key_on_line, nearest, unknown_key, whole_number};
 use keycore_wire::{UserName, ZoneName};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
@@ -40,7 +40,7 @@ impl Config {
     /// Reads a file in any encoding that editors use. Paths in it are relative to its directory.
     pub(crate) fn load(path: &Path) -> Result<Self, ConfigError> {
         let failed = |problem: String| ConfigError { path: path.to_owned(), problem };
-        let bytes = std::fs::read(path).map_err(|error| {
+        let bytes = keycore_files::read(path, MAX_CONFIG_FILE).map_err(|error| {
             failed(format!("{error}; an empty file gives the defaults, --config names another"))
         })?;
         let text = keycore_files::text(&bytes).map_err(|error| failed(error.to_string()))?;
