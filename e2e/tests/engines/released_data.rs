@@ -1,7 +1,8 @@
-//! Data of the first release (store 1, audit log 2, backup 1) can be opened and used.
+//! Data of earlier releases can be opened and used.
 //!
-//! The programs of that release have made `released/store-1.tar.gz`. It contains a cluster with
+//! Each archive in `released/` was made by the programs of its release. It contains a cluster with
 //! keys of every type, an audit log, backups, ciphertexts, signatures, and a proxy's configuration.
+//! The tests of `hsm-kms` open the archive of a cluster with etcd.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,6 +14,32 @@ use std::time::Duration;
 use hsm_e2e::{Finished, Program, Upstream, address, binary, run, wait};
 use rustix::process::Signal;
 
+/// Defines a module with all tests for one archive.
+macro_rules! tests_of {
+    ($release:ident, $archive:literal) => {
+        mod $release {
+            #[test]
+            fn keys_and_what_they_made_are_as_they_were() {
+                super::check_keys($archive);
+            }
+
+            #[test]
+            fn a_proxy_serves_by_its_old_configuration() {
+                super::check_proxy($archive);
+            }
+
+            #[test]
+            fn a_backup_comes_back_in_an_empty_cluster() {
+                super::check_backup($archive);
+            }
+        }
+    };
+}
+
+// An early build of 0.1.0: store 1, audit log 2, backup 1.
+tests_of!(early_build, "store-1.tar.gz");
+tests_of!(release_0_1_0, "store-0.1.0.tar.gz");
+
 /// Engines in a directory with the release's data.
 struct Cluster {
     engines: Program,
@@ -20,9 +47,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn open() -> Self {
+    fn open(archive: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let released = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/store-1.tar.gz");
+        let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(archive);
         run(Command::new("tar").arg("-xzf").arg(released).arg("-C").arg(directory.path()))
             .success();
         for file in ["engine.toml", "proxy.toml"] {
@@ -83,9 +110,8 @@ fn engines(directory: &Path, configuration: &str) -> Program {
     engines
 }
 
-#[test]
-fn keys_and_what_they_made_are_as_they_were() {
-    let cluster = Cluster::open();
+fn check_keys(archive: &str) {
+    let cluster = Cluster::open(archive);
     for (user, least) in [("app", 10), ("web", 2)] {
         let keys = cluster.keys(user);
         assert_eq!(keys, cluster.released_keys(user));
@@ -93,6 +119,12 @@ fn keys_and_what_they_made_are_as_they_were() {
     }
     cluster.as_user("app", "crypto decrypt --key aes --data-file cipher --out back").success();
     assert_eq!(fs::read(cluster.path("back")).unwrap(), fs::read(cluster.path("plain")).unwrap());
+    let shared = cluster.as_user("app", "--output json key info aes").json();
+    let id = shared["data"]["id"].as_str().unwrap();
+    let decrypt = format!("crypto decrypt --key id:{id} --data-file cipher --out shared");
+    cluster.as_user("web", &decrypt).success();
+    cluster.as_user("app", "crypto mac --key mac --data-file plain --out mac").success();
+    assert_eq!(fs::read(cluster.path("mac")).unwrap(), fs::read(cluster.path("sig-mac")).unwrap());
     for key in ["rsa", "ec-p256", "ec-p521", "ed", "ml"] {
         let verify =
             format!("crypto verify --key {key} --data-file plain --signature-file sig-{key}");
@@ -105,9 +137,8 @@ fn keys_and_what_they_made_are_as_they_were() {
     cluster.hsm("audit verify --dir state/audit").success();
 }
 
-#[test]
-fn a_proxy_serves_by_its_old_configuration() {
-    let cluster = Cluster::open();
+fn check_proxy(archive: &str) {
+    let cluster = Cluster::open(archive);
     let upstream = Upstream::start();
     let [address] = address::free();
     let file = cluster.path("proxy.toml");
@@ -125,9 +156,8 @@ fn a_proxy_serves_by_its_old_configuration() {
     assert!(run(&mut get).success().starts_with("GET /released"));
 }
 
-#[test]
-fn a_backup_comes_back_in_an_empty_cluster() {
-    let mut cluster = Cluster::open();
+fn check_backup(archive: &str) {
+    let mut cluster = Cluster::open(archive);
     cluster.engines.signal(Signal::TERM);
     cluster.engines.wait(Duration::from_secs(60));
     fs::DirBuilder::new().mode(0o700).create(cluster.path("again")).unwrap();

@@ -6,5 +6,6 @@ mod clients;
 mod files;
 mod fixture;
 mod front;
+mod released_cluster;
 mod smoke;
 mod tables;
