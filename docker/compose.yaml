@@ -31,6 +31,9 @@ services:
     security_opt: ["no-new-privileges:true"]
     ulimits: { memlock: -1, core: 0 }
     stop_grace_period: 15s
+    logging: &logging           # by default, Docker never rotates a container's log
+      driver: json-file
+      options: { max-size: 10m, max-file: "5" }
     restart: unless-stopped
     volumes:
       - ./engine.toml:/etc/hsm/engine.toml:ro
@@ -51,6 +54,7 @@ services:
     ports: ["443:8443"]
     stop_grace_period: 45s      # longer than timeouts.drain
     restart: unless-stopped
+    logging: *logging
     depends_on: [engine, backend]
     volumes:
       - ./proxy.toml:/etc/hsm/proxy.toml:ro
@@ -59,6 +63,7 @@ services:
 
   backend:                      # your own web server in its place
     image: docker.io/library/nginx:stable
+    logging: *logging
     restart: unless-stopped
 
 secrets:

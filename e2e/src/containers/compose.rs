@@ -47,6 +47,8 @@ struct Service {
     _stop_grace_period: Option<String>,
     #[serde(rename = "restart")]
     _restart: Option<String>,
+    #[serde(rename = "logging")]
+    _logging: Option<serde::de::IgnoredAny>,
     ports: Vec<String>,
     #[serde(rename = "depends_on")]
     _depends_on: Vec<String>,

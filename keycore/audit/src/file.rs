@@ -10,15 +10,18 @@ mod segment;
 #[cfg(test)]
 mod tests;
 
-use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
+use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rustix::fs::{Mode, OFlags};
+
 use crate::chain::{self, Chain, Head};
 use crate::log::{Past, Sink};
+use crate::space::DiskSpace;
 
 pub(crate) use retention::late_start;
 pub use retention::{Outlived, Retention};
@@ -153,7 +156,6 @@ pub struct FileSink {
     /// Head after the last record that was written.
     head: Head,
     /// Locked for as long as it is open.
-    #[expect(dead_code, reason = "held for its lock")]
     lock: File,
 }
 
@@ -228,7 +230,7 @@ impl Sink for FileSink {
         let segments = list(&self.directory)?;
         let holding = segments.iter().rev().find(|(first, _)| *first <= sequence + 1);
         let Some((_, path)) = holding else { return Ok(Past::Unknown) };
-        let bytes = fs::read(path)?;
+        let bytes = read_segment(&open_regular(path)?)?;
         let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
         let header = Header::decode(&bytes)
             .map_err(|error| damaged(format!("{}: {error:?}", path.display())))?;
@@ -253,6 +255,18 @@ impl Sink for FileSink {
 
     fn remove_before(&mut self, first: u64) -> io::Result<()> {
         retention::remove_before(&self.directory, first)
+    }
+
+    fn size(&self) -> Option<u64> {
+        let segments = list(&self.directory).ok()?;
+        // An operator may be moving old segments away.
+        Some(segments.iter().filter_map(|(_, path)| Some(path.metadata().ok()?.len())).sum())
+    }
+
+    fn disk_space(&self) -> Option<DiskSpace> {
+        let disk = rustix::fs::fstatvfs(&self.lock).ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        Some(DiskSpace::new(bytes(disk.f_blocks), bytes(disk.f_bavail)))
     }
 }
 
@@ -318,16 +332,36 @@ fn private() -> OpenOptions {
     options
 }
 
-/// Reads a whole file, which may be growing.
-pub(crate) fn read_whole(file: &mut File) -> io::Result<Vec<u8>> {
-    file.seek(SeekFrom::Start(0))?;
+/// Opens a regular file for reading. A FIFO or a device in its place is an error.
+pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    regular_size(&file)?;
+    Ok(file)
+}
+
+/// Reads a whole segment from a newly opened file.
+fn read_segment(file: &File) -> io::Result<Vec<u8>> {
+    if regular_size(file)? > MAX_SEGMENT {
+        let message = format!("it is longer than {MAX_SEGMENT} bytes, the limit of a segment");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
     let mut bytes = Vec::new();
-    file.read_to_end(&mut bytes)?;
+    file.take(MAX_SEGMENT).read_to_end(&mut bytes)?;
     Ok(bytes)
+}
+
+fn regular_size(file: &File) -> io::Result<u64> {
+    let metadata = file.metadata()?;
+    if metadata.is_file() {
+        Ok(metadata.len())
+    } else {
+        Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"))
+    }
 }
 
 /// Whether a process is writing the log of this replica now.
 pub(crate) fn is_being_written(directory: &Path) -> bool {
-    File::open(directory.join("lock"))
+    open_regular(&directory.join("lock"))
         .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }

@@ -22,6 +22,7 @@ mod merged;
 mod pairing;
 mod peer;
 mod reader;
+mod space;
 mod verify;
 
 pub use chain::{Chain, Head};
@@ -35,6 +36,7 @@ pub use merged::Merged;
 pub use pairing::{Changes, Unfinished};
 pub use peer::{CertificateSha256, Peer, network_of};
 pub use reader::Reader;
+pub use space::{DiskSpace, SpaceWarning};
 pub use verify::{
     Record, ReplicaReport, Report, Trust, VerifyError, Wrong, read, replicas_in, verify, verify_own,
 };

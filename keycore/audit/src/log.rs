@@ -8,6 +8,7 @@ use crate::chain::{Chain, Head};
 use crate::checkpoint;
 use crate::entry::{Entry, Subject};
 use crate::file::{Outlived, Retention};
+use crate::space::{DiskSpace, SpaceMonitor, SpaceWarning};
 
 /// Most bytes that are buffered before they are given to the sink.
 const BUFFER: usize = 1 << 20;
@@ -69,6 +70,16 @@ pub trait Sink: Send {
     /// Errors of the operating system. Some records may be deleted then, the oldest first.
     fn remove_before(&mut self, _first: u64) -> io::Result<()> {
         Ok(())
+    }
+
+    /// Returns the size of all stored records in bytes, if it can be determined.
+    fn size(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns the size and free space of the sink's file system, if they can be determined.
+    fn disk_space(&self) -> Option<DiskSpace> {
+        None
     }
 }
 
@@ -132,6 +143,7 @@ pub struct Log {
     failed: Option<io::ErrorKind>,
     /// Number of the last checkpoint's record.
     checkpoint: u64,
+    space: SpaceMonitor,
 }
 
 impl Log {
@@ -147,6 +159,7 @@ impl Log {
             unsynced: false,
             sync_failed: false,
             failed: None,
+            space: SpaceMonitor::default(),
         }
     }
 
@@ -289,8 +302,15 @@ impl Log {
         let Some(outlived) = outlived else { return Ok(None) };
         self.append(&Entry::by_engine(now_micros, PRUNE, Subject::None, &outlived.to_string()))?;
         self.sync()?;
+        self.space.note_pruned(keep, self.sink.size());
         self.sink.remove_before(outlived.first_kept).map_err(AuditError::Sink)?;
         Ok(Some(outlived))
+    }
+
+    /// Measures the log and its disk, and returns the warnings that apply, the most urgent first.
+    pub fn space_warnings(&mut self, keep: &Retention) -> Vec<SpaceWarning> {
+        let size = keep.bytes.and_then(|_| self.sink.size());
+        self.space.warnings(keep, size, self.sink.disk_space())
     }
 
     fn sync_written(&mut self) -> Result<(), AuditError> {

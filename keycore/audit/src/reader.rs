@@ -2,7 +2,6 @@
 
 mod window;
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -186,7 +185,7 @@ impl<'a> Reader<'a> {
         let Some(path) = later.first() else { return Ok(false) };
         let is_last = later.len() == 1;
         let failed = |source| VerifyError::Io { path: path.clone(), source };
-        let mut window = Window::new(File::open(path).map_err(failed)?);
+        let mut window = Window::new(file::open_regular(path).map_err(failed)?);
         window.fill().map_err(failed)?;
         let header = self.header(window.rest(), behind.is_none(), is_last && live);
         let header = header.map_err(|(offset, wrong)| VerifyError::Broken {

@@ -347,7 +347,7 @@ mod tests {
         let mut config = Config::parse(&every_key).unwrap();
         // Keys without a fixed default.
         assert_eq!(config.audit_retention.age.take(), Some(Duration::from_hours(24 * 400)));
-        assert_eq!(config.audit_retention.mib.take().map(NonZeroUsize::get), Some(10_240));
+        assert_eq!(config.audit_retention.mib.take().map(NonZeroUsize::get), Some(1024));
         assert_eq!(config.backup.directory.take(), Some("/var/backups/hsm-engine".into()));
         assert_eq!(config.backup.recipients.drain(..).len(), 1);
         assert_eq!(config.unseal_file.take(), Some("/etc/hsm-engine/unseal".into()));
@@ -357,7 +357,9 @@ mod tests {
         assert_eq!((cluster.advertise.len(), cluster.link_uid), (2, Some(991)));
         config.worker_threads = Config::default().worker_threads;
         assert_eq!(config, Config::default());
-        assert_eq!(Config::parse(sample).unwrap(), Config::default());
+        let mut config = Config::parse(sample).unwrap();
+        assert!(config.audit_retention.mib.take().is_some(), "the sample bounds the audit log");
+        assert_eq!(config, Config::default());
         let keys =
             every_key.lines().filter(|line| line.contains(" = ") && !line.starts_with('#')).count();
         assert_eq!(keys, 37, "a key of the configuration is missing in the sample");
@@ -365,7 +367,8 @@ mod tests {
 
     #[test]
     fn the_containers_configuration_is_valid() {
-        Config::parse(include_str!("../../../docker/engine.toml")).unwrap();
+        let config = Config::parse(include_str!("../../../docker/engine.toml")).unwrap();
+        assert!(config.audit_retention.mib.is_some());
     }
 
     #[test]

@@ -289,6 +289,13 @@ impl Engine {
         self.audit.flush()
     }
 
+    /// Measures the audit log and its disk. Returns warnings if records will be deleted or the disk
+    /// will be full soon, and reports them to clients until the next call. The daemon calls it
+    /// every second.
+    pub fn check_audit_space(&self) -> Vec<keycore_audit::SpaceWarning> {
+        self.audit.check_space(&self.options.audit_retention)
+    }
+
     /// Waits until the audit log is on the disk. The daemon calls it at shutdown.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crate::chain::{self, Broken, Chain};
 use crate::file::segment::{self, HEADER, Header, HeaderError};
-use crate::file::{Current, Cut, OpenError, Recovery, private, read_whole};
+use crate::file::{Current, Cut, OpenError, Recovery, private, read_segment};
 
 /// Returns the chain at the end of the last segment, and that segment, ready for the next record.
 pub(super) fn recover(
@@ -21,8 +21,8 @@ pub(super) fn recover(
     let mut recovery = Recovery::default();
     let mut segments = segment::list(directory).map_err(failed(directory))?;
     while let Some((first, path)) = segments.pop() {
-        let mut file = private().open(&path).map_err(failed(&path))?;
-        let bytes = read_whole(&mut file).map_err(failed(&path))?;
+        let file = private().open(&path).map_err(failed(&path))?;
+        let bytes = read_segment(&file).map_err(failed(&path))?;
         let damaged =
             |offset, detail: String| Err(OpenError::Damaged { path: path.clone(), offset, detail });
         let header = match Header::decode(&bytes) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::chain::{self, Head};
 use crate::entry::Subject;
+use crate::file::open_regular;
 use crate::file::segment::{self, HEADER, Header};
 
 /// How much of a log is kept. Only whole segments are deleted, so somewhat more is kept.
@@ -110,7 +111,7 @@ pub(crate) fn late_start(directory: &Path, segments: usize) -> io::Result<Option
 fn checkpoint_at_start(path: &Path) -> io::Result<Option<(Head, u64)>> {
     let longest = HEADER as usize + chain::MAX_BODY + chain::OVERHEAD;
     let mut bytes = Vec::with_capacity(longest);
-    File::open(path)?.take(longest as u64).read_to_end(&mut bytes)?;
+    open_regular(path)?.take(longest as u64).read_to_end(&mut bytes)?;
     let Ok(header) = Header::decode(&bytes) else { return Ok(None) };
     let mut chain = header.chain();
     let Ok((entry, _)) = chain.follow(&bytes[HEADER as usize..]) else { return Ok(None) };

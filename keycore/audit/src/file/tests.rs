@@ -179,3 +179,32 @@ fn a_directory_that_vanishes_fails_the_log_until_it_is_back() {
     assert!(log.healthy());
     assert_eq!(verify(dir.path(), Trust::default()).unwrap().records(), 1);
 }
+
+#[test]
+fn a_fifo_a_device_or_a_huge_file_in_place_of_a_segment_is_an_error() {
+    let fifo = |path: &Path| rustix::fs::mkfifoat(rustix::fs::CWD, path, Mode::RWXU).unwrap();
+    let device = |path: &Path| std::os::unix::fs::symlink("/dev/zero", path).unwrap();
+    for replace in [&fifo as &dyn Fn(&Path), &device] {
+        let dir = written(30);
+        let last = segments(dir.path()).pop().unwrap();
+        fs::remove_file(&last).unwrap();
+        replace(&last);
+        let errors = [
+            open(dir.path(), 0).err().unwrap().to_string(),
+            verify(dir.path(), Trust::default()).unwrap_err().to_string(),
+            late_start(last.parent().unwrap(), 1).unwrap_err().to_string(),
+        ];
+        assert!(errors.iter().all(|error| error.contains("not a regular file")), "{errors:?}");
+    }
+
+    let dir = written(1);
+    let lock = replica_directory(dir.path(), 0).join("lock");
+    fs::remove_file(&lock).unwrap();
+    fifo(&lock);
+    verify(dir.path(), Trust::default()).unwrap();
+
+    let dir = written(1);
+    private().open(&segments(dir.path())[0]).unwrap().set_len(MAX_SEGMENT + 1).unwrap();
+    let error = open(dir.path(), 0).err().unwrap().to_string();
+    assert!(error.contains("longer than 268435456 bytes"), "{error}");
+}

@@ -7,6 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use keycore_audit::SpaceWarning;
 use keycore_engine::{Engine, LeftBehind, Resealed};
 use keycore_store::Store;
 
@@ -181,7 +182,11 @@ fn record(engine: &Engine, stopped: &mpsc::Receiver<()>) {
     let mut audit = FailureLog::new("audit records wait in memory");
     let mut periods = 0;
     let mut stopped_by = None;
+    let mut warnings = Vec::new();
     while stopped.recv_timeout(PeriodicTasks::PERIOD) == Err(RecvTimeoutError::Timeout) {
+        if periods == 0 {
+            warnings = check_audit_space(engine, &warnings);
+        }
         periods = (periods + 1) % PeriodicTasks::SYNC_EVERY;
         let written = if periods == 0 { engine.sync_audit() } else { engine.flush_audit() };
         audit.note(written.as_ref().err());
@@ -195,6 +200,19 @@ fn record(engine: &Engine, stopped: &mpsc::Receiver<()>) {
             }
         }
     }
+}
+
+/// Returns the current warnings about space, and logs how they differ from the `previous` ones.
+fn check_audit_space(engine: &Engine, previous: &[SpaceWarning]) -> Vec<SpaceWarning> {
+    let current = engine.check_audit_space();
+    for warning in current.iter().filter(|warning| !previous.contains(warning)) {
+        tracing::warn!("audit space: {warning}");
+    }
+    let is_disk_low = |warning: &SpaceWarning| matches!(warning, SpaceWarning::DiskLow { .. });
+    if previous.iter().any(is_disk_low) && !current.iter().any(is_disk_low) {
+        tracing::info!("over: {}", "the disk of the audit log is nearly full");
+    }
+    current
 }
 
 fn sign(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mpsc::Receiver<()>) {

@@ -6,7 +6,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use keycore_wire::{
     ActivateCluster, ClusterInfo, IdempotencyKey, InitializeCluster, Login, Operation, RefusalCode,
-    ReplyError, Role, Secret, UserCreate,
+    ReplyError, Role, Secret, StoreHealth, UserCreate,
 };
 
 use crate::fixture::{Site, await_some};
@@ -23,6 +23,9 @@ trap 'kill $engine 2>/dev/null; wait $engine || true' EXIT
 while read -r what; do
     case $what in
         fill) dd if=/dev/zero of="$1/ballast" bs=4096 2>/dev/null || true ;;
+        reduce) dd if=/dev/zero of="$1/ballast" bs=4096 count=54 2>/dev/null ;;
+        # A sparse segment counts towards the size limit without filling the disk.
+        grow) truncate -s 110M "$1/engine-0/00000000000000000000.log" ;;
         free) rm "$1/ballast" ;;
         save) cp -R "$1" "$4" ;;
     esac
@@ -47,7 +50,7 @@ impl SmallDisk {
             let output = Command::new("unshare").args(**flags).args(try_it).output();
             output.is_ok_and(|output| output.status.success())
         })?;
-        let site = Site::new("replicas = 1");
+        let site = Site::new("replicas = 1\naudit-retention.mib = 128");
         let audit = site.path("state/audit");
         std::fs::create_dir_all(&audit).unwrap();
         for directory in [site.path("state"), audit.clone()] {
@@ -101,6 +104,16 @@ impl Drop for SmallDisk {
     }
 }
 
+/// Creates a cluster, and returns a connection of its admin.
+fn active_cluster(engine: &SmallDisk) -> Peer {
+    let mut admin = engine.connect();
+    admin.call(&InitializeCluster).unwrap();
+    let password = || Secret::new(b"a password of a test".to_vec());
+    admin.call(&ActivateCluster { admin: "admin".parse().unwrap(), password: password() }).unwrap();
+    admin.call(&Login { user: "admin".parse().unwrap(), password: password() }).unwrap();
+    admin
+}
+
 fn user(number: u8) -> UserCreate {
     UserCreate {
         name: format!("user-{number}").parse().unwrap(),
@@ -132,11 +145,7 @@ fn kept_in_memory_messages(engine: &SmallDisk) -> usize {
 #[ignore = "needs namespaces"]
 fn a_full_disk_refuses_changes_says_why_and_is_over_when_there_is_room() {
     let mut engine = SmallDisk::start().expect("permission to create a mount namespace");
-    let mut admin = engine.connect();
-    admin.call(&InitializeCluster).unwrap();
-    let password = || Secret::new(b"a password of a test".to_vec());
-    admin.call(&ActivateCluster { admin: "admin".parse().unwrap(), password: password() }).unwrap();
-    admin.call(&Login { user: "admin".parse().unwrap(), password: password() }).unwrap();
+    let mut admin = active_cluster(&engine);
     admin.call(&user(0)).unwrap();
 
     engine.command("fill");
@@ -169,4 +178,36 @@ fn a_full_disk_refuses_changes_says_why_and_is_over_when_there_is_room() {
     let trust = keycore_audit::Trust::default();
     let report = keycore_audit::verify(&saved, trust).expect("no gap");
     assert!(report.records() >= u64::from(first) * 2, "{} records", report.records());
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn a_low_disk_is_logged_and_reported_while_requests_still_succeed() {
+    let mut engine = SmallDisk::start().expect("permission to create a mount namespace");
+    let mut admin = active_cluster(&engine);
+    assert_eq!(admin.call(&StoreHealth).unwrap().warning, None);
+
+    engine.command("reduce");
+    let warning = await_some("the warning", || admin.call(&StoreHealth).unwrap().warning);
+    assert!(warning.contains("signing stops when it is full"), "{warning}");
+    admin.call(&user(0)).unwrap();
+
+    engine.command("free");
+    await_some("the end of the warning", || {
+        engine.site.log().contains("over: the disk of the audit log is nearly full").then_some(())
+    });
+    assert_eq!(admin.call(&StoreHealth).unwrap().warning, None);
+    assert_eq!(engine.site.log().matches(&format!("WARN audit space: {warning}")).count(), 1);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn a_log_near_its_limit_is_logged_and_reported() {
+    let mut engine = SmallDisk::start().expect("permission to create a mount namespace");
+    let mut admin = active_cluster(&engine);
+    engine.command("grow");
+    let warning = await_some("the warning", || admin.call(&StoreHealth).unwrap().warning);
+    assert!(warning.contains("80% of its limit of 128 MiB"), "{warning}");
+    let line = format!("WARN audit space: {warning}");
+    await_some("the line in the log", || engine.site.log().contains(&line).then_some(()));
 }

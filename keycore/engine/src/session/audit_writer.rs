@@ -4,7 +4,9 @@ use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::{Mutex, OnceLock, TryLockError};
 
-use keycore_audit::{AuditError, Command, Entry, Log, Outcome, Past, Retention, Subject};
+use keycore_audit::{
+    AuditError, Command, Entry, Log, Outcome, Past, Retention, SpaceWarning, Subject,
+};
 use keycore_wire::{AuditAnchor, ClusterId, Refusal, RefusalCode, SessionHandle};
 
 use crate::denial::Denial;
@@ -27,6 +29,8 @@ pub(crate) struct AuditWriter {
     refusals: Mutex<Budget>,
     /// Why no entries are accepted until the process is restarted.
     closed: OnceLock<String>,
+    /// Result of the last [`AuditWriter::check_space`], so that the event loop needs no disk.
+    space_warnings: Mutex<Vec<SpaceWarning>>,
 }
 
 impl AuditWriter {
@@ -36,6 +40,7 @@ impl AuditWriter {
             waiting: Mutex::default(),
             refusals: Mutex::default(),
             closed: OnceLock::new(),
+            space_warnings: Mutex::default(),
         }
     }
 
@@ -171,6 +176,19 @@ impl AuditWriter {
         log.flush()?;
         self.drain(&mut log)?;
         log.prune(keep, now_micros, anchored).map(drop)
+    }
+
+    /// Measures the log and its disk; see [`Log::space_warnings`].
+    pub(crate) fn check_space(&self, keep: &Retention) -> Vec<SpaceWarning> {
+        let warnings = locked(&self.log).space_warnings(keep);
+        locked(&self.space_warnings).clone_from(&warnings);
+        warnings
+    }
+
+    /// Returns the warnings of the last check that need an operator's attention.
+    pub(crate) fn space_alerts(&self) -> Vec<String> {
+        let warnings = locked(&self.space_warnings);
+        warnings.iter().filter(|it| it.needs_attention()).map(ToString::to_string).collect()
     }
 
     /// Passes buffered records to the operating system, so that they survive the end of this

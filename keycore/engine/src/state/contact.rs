@@ -189,15 +189,16 @@ impl Engine {
     /// How long this engine can still use keys without the shared store, and what is wrong.
     pub(crate) fn store_status(&self, now: Now) -> StoreStatus {
         let mut status = StoreStatus::default();
-        let (Some(age), Some(sharing)) = (self.freshness.age(now), &self.sharing) else {
-            return status;
-        };
+        let mut warnings = self.audit.space_alerts();
+        let sharing = self.sharing.as_ref().filter(|_| self.is_shared());
+        warnings.extend(sharing.and_then(|sharing| sharing.link().warning()));
+        status.warning = (!warnings.is_empty()).then(|| warnings.join("; "));
+        let Some(age) = sharing.and(self.freshness.age(now)) else { return status };
         let left = self.options.stale_for.saturating_sub(age).as_secs();
         status.signs_for_secs = Some(u32::try_from(left).unwrap_or(u32::MAX));
         status.is_in_contact = self.contact(now) == Contact::InTouch;
         status.problem =
             if status.is_in_contact { self.link_failure() } else { Some(self.why_without_news()) };
-        status.warning = sharing.link().warning();
         status
     }
 

@@ -131,7 +131,10 @@ fn configuration(state: &StateDir, replicas: u16) -> String {
          state-dir = {}\n\
          socket-dir = {}\n\
          unseal-file = {}\n\
-         replicas = {replicas}\n",
+         replicas = {replicas}\n\
+         \n\
+         [audit-retention]\n\
+         mib = 256\n",
         quote(state.engine()),
         quote(state.run()),
         quote(state.unseal_file()),

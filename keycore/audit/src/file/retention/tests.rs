@@ -6,7 +6,7 @@ use keycore_wire::{AuditAnchor, ClusterId};
 use super::*;
 use crate::entry::Entry;
 use crate::file::{Sizes, open_with, replica_directory};
-use crate::{Log, Trust, verify};
+use crate::{Log, SpaceWarning, Trust, verify};
 
 const MINUTE: u64 = 60_000_000;
 
@@ -96,4 +96,28 @@ fn nothing_goes_that_is_not_anchored_or_does_not_end_at_a_checkpoint() {
     let kept = log.prune(&all, u64::MAX, anchors[2].sequence).unwrap();
     assert_eq!(kept, None);
     assert_eq!(segments(dir.path()), before[2..]);
+}
+
+#[test]
+fn a_warning_precedes_the_first_deletion() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut log, anchors) = log(dir.path(), 20);
+    let size: u64 = segments(dir.path()).iter().map(|path| path.metadata().unwrap().len()).sum();
+    let keep = |limit| Retention { age: None, bytes: Some(limit) };
+    // The disk of the test may be nearly full; that warning comes first.
+    let warning = |log: &mut Log, limit| {
+        let last = log.space_warnings(&keep(limit)).pop();
+        last.filter(|warning| !matches!(warning, SpaceWarning::DiskLow { .. }))
+    };
+    assert_eq!(warning(&mut log, size * 100 / 75), None);
+    let limit = size * 100 / 85;
+    assert_eq!(warning(&mut log, limit), Some(SpaceWarning::NearLimit { limit }));
+    assert_eq!(log.prune(&keep(limit), 0, anchors[19].sequence).unwrap(), None);
+
+    let limit = size - 1;
+    log.prune(&keep(limit), 0, anchors[19].sequence).unwrap().unwrap();
+    assert_eq!(warning(&mut log, limit), Some(SpaceWarning::Pruning { limit }));
+    // Once the log has been well below its limit, the warning is given again.
+    assert_eq!(warning(&mut log, 2 * limit), None);
+    assert_eq!(warning(&mut log, limit), Some(SpaceWarning::NearLimit { limit }));
 }
