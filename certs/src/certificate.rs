@@ -3,6 +3,7 @@
 use keycore_files::{Foreign, Kind, PemError, pem_of_kind};
 use x509_parser::certificate::X509Certificate;
 
+use crate::issuer::require_ca;
 use crate::key::{RemoteKey, SubjectKey};
 use crate::verify::verify;
 use crate::{Error, in_order, to_pem};
@@ -91,6 +92,21 @@ impl Certificate {
     /// [`Error::UnsupportedAlgorithm`].
     pub fn public_key(&self) -> Result<SubjectKey, Error> {
         SubjectKey::from_spki(parse(&self.der)?.public_key().raw)
+    }
+
+    /// Verifies that `ca` is a CA and has issued this certificate. Validity periods and name
+    /// constraints are not checked.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotACa`], [`Error::WrongIssuer`], [`Error::UnsupportedAlgorithm`].
+    pub fn verify_issuer(&self, ca: &Self) -> Result<(), Error> {
+        let ca = parse(&ca.der)?;
+        require_ca(&ca)?;
+        self.require_issued_by(&ca).map_err(|error| match error {
+            Error::SelfCheck => Error::WrongIssuer,
+            other => other,
+        })
     }
 
     /// Verifies a new certificate with that of its issuer: the name, byte by byte, and the

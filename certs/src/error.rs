@@ -69,6 +69,11 @@ pub enum Error {
         /// Which key.
         label: KeyLabel,
     },
+    /// The certificate was not issued by the given CA.
+    #[error(
+        "the certificate was not issued by this CA: the issuer's name or the signature differs"
+    )]
+    WrongIssuer,
     /// The certificate does not allow issuing others.
     #[error("the issuer's certificate can't sign certificates: {reason}")]
     NotACa {

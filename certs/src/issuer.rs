@@ -169,7 +169,7 @@ pub(crate) fn sign_self(
 }
 
 /// Checks that a certificate allows issuing others; returns its path length.
-fn require_ca(certificate: &X509Certificate<'_>) -> Result<Option<u32>, Error> {
+pub(crate) fn require_ca(certificate: &X509Certificate<'_>) -> Result<Option<u32>, Error> {
     let not_a_ca = |reason| Err(Error::NotACa { reason });
     let mut path_length = None;
     for extension in certificate.extensions() {

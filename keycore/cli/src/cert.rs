@@ -17,12 +17,14 @@ use crate::key_argument::KeyArgument;
 use crate::output::Answer;
 
 mod arguments;
+mod check;
 mod client;
 mod placeholder;
 mod trust_anchor;
 
 pub(crate) use arguments::CertCommand;
 use arguments::{SubjectArguments, alternatives, server_names};
+pub(crate) use check::require_confined;
 
 /// Longest certificate chain or request that is read, in bytes.
 const LONGEST: usize = 256 * 1024;
@@ -39,7 +41,8 @@ impl CertCommand {
             | Self::SelfSigned { out, .. }
             | Self::CaInit { out, .. }
             | Self::Issue { out, .. } => out.check()?,
-            Self::TrustAnchor(_)
+            Self::Check(_)
+            | Self::TrustAnchor(_)
             | Self::ClientRequest(_)
             | Self::IssueClient(_)
             | Self::Placeholder(_) => {}
@@ -96,6 +99,7 @@ impl CertCommand {
                     answer(out, &issuer.issue(&subject_key, &profile)?)
                 })
             }
+            Self::Check(check) => check.run(connection),
             Self::TrustAnchor(anchor) => anchor.run(connection),
             Self::ClientRequest(request) => request.run(),
             Self::IssueClient(client) => client.run(connection),

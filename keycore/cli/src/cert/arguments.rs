@@ -10,6 +10,7 @@ use crate::failure::Failure;
 use crate::file::OutputFile;
 use crate::key_argument::KeyArgument;
 
+use super::check::Check;
 use super::client::{ClientRequest, IssueClient};
 use super::placeholder::Placeholder;
 use super::trust_anchor::TrustAnchor;
@@ -103,6 +104,8 @@ pub(crate) enum CertCommand {
         #[command(flatten)]
         out: OutputFile,
     },
+    /// Check a certificate's key, issuer and names, or the origin of a key; not its expiry
+    Check(Check),
     /// Make a cluster's trust anchor: a new CA key in the engine, and its certificate
     TrustAnchor(TrustAnchor),
     /// Make a key for a client of engines at tcp://, in a file, and the request for its
