@@ -195,6 +195,52 @@ fn without_systemd_runs_that_are_killed_after_each_step_add_up_to_a_site() {
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, python3"]
+fn files_and_keys_that_others_control_are_refused() {
+    let machine = machine_without_systemd();
+    let answers = answers_of_the_page().replace("/root/hsm-admin.password", "/media/admin");
+    write(&machine, ANSWERS, &answers);
+    machine.run("mkdir /etc/hsm-engine; echo kept >/etc/other").success();
+    let nobodys = "install -o nobody -m 600 /etc/other";
+    let link = "ln -s /etc/other";
+    let owned = "belongs to uid";
+    let linked = "is a symbolic or hard link";
+    // In the order of the steps.
+    for (create, path, expected) in [
+        (link, "/run/hsm-setup.lock", linked),
+        (nobodys, ENGINE, owned),
+        ("install -d -o nobody", "/run/hsm-engine", owned),
+        ("install -d -m 777", "/var/lib/hsm-engine", "writable by other users"),
+        (nobodys, "/etc/hsm-engine/unseal", owned),
+        ("mkfifo", "/var/log/hsm-engine.log", "not a regular file"),
+        (nobodys, "/media/admin", owned),
+        ("install -D -o nobody /etc/other", OWN_CA, owned),
+        ("runuser -u nobody -- ln -s /etc", "/var/lib/hsm-proxy", owned),
+        (link, "/var/log/hsm-proxy.log", linked),
+    ] {
+        machine.run(&format!("{create} {path}")).success();
+        let done = machine.run(SETUP);
+        assert_stops(&done, 77, &format!("refusing to use {path}: it "));
+        assert_stops(&done, 77, expected);
+        machine.run(&format!("rm -r {path}")).success();
+    }
+    assert_eq!(read(&machine, "/etc/other"), "kept\n");
+    set_up(&machine);
+    assert_served(&machine, OWN_CA, "www.example.org:443");
+    assert!(read(&machine, ENGINE).contains("audit-retention.mib = "));
+    assert!(read(&machine, "/etc/logrotate.d/hsm-proxy-setup").contains("size 10M"));
+
+    self_signed(&machine, "shop", "shop.example.org");
+    let import = "install -o hsm-proxy -m 600 /etc/shop.key /media/shop.key && \
+                  runuser -u hsm-proxy -- hsm --user web --peer key import --usage tls-server \
+                  --label shop.example.org --file /media/shop.key";
+    machine.run(import).success();
+    write(&machine, ANSWERS, &answers.replace("www.", "shop."));
+    assert_stops(&machine.run(SETUP), 65, "a copy may exist");
+    assert_eq!(machine.read(Path::new("/etc/hsm-proxy/shop.example.org.pem")), None);
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
 fn answers_at_a_terminal_bring_in_the_files_of_a_server_that_still_has_the_port() {
     let machine = machine();
     self_signed(&machine, "site", "www.example.org");
@@ -313,4 +359,5 @@ fn installed_programs_are_tried_out_without_root_and_without_a_checkout() {
     serve(&machine, &format!("{dev} --to http://127.0.0.1:3000"), 8443);
     wait::until("it is ready", TIMEOUT, || machine.log().contains("\nready").then_some(()));
     assert_served(&machine, "/media/empty/.hsm-dev/ca.pem", "localhost:8443");
+    machine.run("grep -A1 audit-retention /media/empty/.hsm-dev/engine.toml | grep mib").success();
 }

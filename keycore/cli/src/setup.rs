@@ -4,7 +4,6 @@
 //! a run can follow an interrupted one, or an operator who began by hand.
 
 use std::fs::File;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -26,6 +25,7 @@ mod program;
 mod proxy;
 mod report;
 mod service;
+mod trust;
 
 use account::Account;
 use answers::Answers;
@@ -33,6 +33,7 @@ use cluster::Cluster;
 use proxy::Proxy;
 use report::Report;
 use service::Service;
+use trust::Owners;
 
 /// Where answers that were typed are kept for the next run.
 const KEPT_ANSWERS: &str = "/etc/hsm-proxy/setup.toml";
@@ -113,8 +114,7 @@ fn lock() -> Result<File, Failure> {
             "run it by sudo; hsm-proxy dev tries everything out without root",
         ));
     }
-    let opened = File::options().create(true).append(true).mode(files::PRIVATE).open(LOCK);
-    let file = opened.map_err(files::unwritable(Path::new(LOCK)))?;
+    let file = Owners::operators().open_append(Path::new(LOCK), files::PRIVATE)?;
     file.try_lock().map_err(|error| {
         Failure::setup(
             Failure::LATER,

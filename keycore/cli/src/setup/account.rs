@@ -1,7 +1,7 @@
 //! The users of the system that the services run as.
 
 use std::fs::{self, DirBuilder};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use rustix::process::{Gid, Uid};
@@ -10,6 +10,7 @@ use rustix::thread::{set_thread_groups, set_thread_res_uid};
 use super::files;
 use super::program::{command, query, run};
 use super::report::Report;
+use super::trust::{Kind, Owners};
 use crate::failure::Failure;
 
 const BY_HAND: &str = "make the user as in section 1 of docs/operations.md";
@@ -61,23 +62,29 @@ impl Account {
         })
     }
 
+    /// Returns the users who may own the state of this user's service.
+    pub(super) fn owners(&self) -> Owners {
+        Owners::operators().with_service(self.uid)
+    }
+
     /// Makes a directory of this user. One that has content stays as it is.
     pub(super) fn ensure_directory(&self, path: &Path, mode: u32) -> Result<(), Failure> {
-        if !files::exists(path) {
+        if self.owners().check(path, Kind::Directory)?.is_none() && !files::exists(path) {
             fs::create_dir_all(path.parent().unwrap_or(path))
                 .and_then(|()| DirBuilder::new().mode(mode).create(path))
                 .map_err(files::unwritable(path))?;
         }
         let is_empty = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
-        if is_empty { self.take_from_root(path) } else { Ok(()) }
+        if is_empty {
+            self.take_from_root(path, Kind::Directory)
+        } else {
+            self.owners().check(path, Kind::Directory).map(drop)
+        }
     }
 
     /// Makes this user the owner of a file, if root is.
-    pub(super) fn take_from_root(&self, path: &Path) -> Result<(), Failure> {
-        if path.symlink_metadata().is_ok_and(|found| found.uid() == 0) {
-            lchown(path, Some(self.uid), Some(self.gid)).map_err(files::unwritable(path))?;
-        }
-        Ok(())
+    pub(super) fn take_from_root(&self, path: &Path, kind: Kind) -> Result<(), Failure> {
+        self.owners().chown_from_root(path, kind, (self.uid, self.gid))
     }
 
     /// Runs `work` on a thread whose connections the engines see as this user's.

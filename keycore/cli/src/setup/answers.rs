@@ -13,6 +13,9 @@ use crate::failure::Failure;
 
 pub(super) const DEFAULT_ADMIN: &str = "admin";
 
+/// The certificate of the private CA.
+pub(super) const CA_FILE: &str = "/etc/hsm-proxy/ca.pem";
+
 /// Answers that fit together.
 pub(super) struct Answers {
     /// The file that they are from.
@@ -113,7 +116,9 @@ impl Answers {
 
     /// Where the proxy finds a certificate that does not come by ACME.
     pub(super) fn certificate_path(&self) -> PathBuf {
-        format!("/etc/hsm-proxy/{}.pem", self.site_name()).into()
+        let path = PathBuf::from(format!("/etc/hsm-proxy/{}.pem", self.site_name()));
+        // No DNS name contains `+`, so this is not the file of another site.
+        if path == Path::new(CA_FILE) { path.with_file_name("ca+site.pem") } else { path }
     }
 }
 
@@ -184,7 +189,7 @@ mod tests {
     const GOOD: &str = "host = '*.Example.org'\nto = 'unix:/a'\ncertificate = 'own-ca'\n";
 
     fn read(content: impl AsRef<[u8]>) -> Result<Answers, Failure> {
-        let file = tempfile::NamedTempFile::new().unwrap();
+        let file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
         std::fs::write(&file, content).unwrap();
         Answers::read(file.path())
     }
@@ -196,6 +201,14 @@ mod tests {
         let answers = read(bytes).unwrap();
         assert_eq!(answers.certificate_path(), Path::new("/etc/hsm-proxy/_.example.org.pem"));
         assert_eq!(answers.admin_password_file, Some(answers.path.parent().unwrap().join("a/b")));
+    }
+
+    #[test]
+    fn a_site_named_ca_does_not_use_the_file_of_the_ca() {
+        for host in ["ca", "CA"] {
+            let answers = read(GOOD.replace("*.Example.org", host)).unwrap();
+            assert_eq!(answers.certificate_path(), Path::new("/etc/hsm-proxy/ca+site.pem"));
+        }
     }
 
     #[test]

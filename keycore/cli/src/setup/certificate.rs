@@ -15,15 +15,15 @@ use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::PrivateKeyDer;
 use time::OffsetDateTime;
 
-use super::answers::{Answers, Source};
+use super::answers::{Answers, CA_FILE, Source};
 use super::cluster::{Cluster, Person, Session};
 use super::report::Report;
+use super::trust::Kind;
 use super::{files, handshake};
 use crate::failure::Failure;
 use crate::key::idempotency_key;
 use crate::{cert, file, private_key};
 
-const CA_FILE: &str = "/etc/hsm-proxy/ca.pem";
 const CA_KEY: &str = "site-ca";
 const CA_DAYS: u32 = 3650;
 const SITE_DAYS: u32 = 365;
@@ -55,6 +55,21 @@ pub(super) fn ensure(
         files::ensure(&path, files::PUBLIC, report, || {
             issue(cluster, answers, &ca, ca_password.map_or_else(|| ca.password(), Ok)?)
         })?;
+        warn_unless_confined(cluster, &path)?;
+    }
+    Ok(())
+}
+
+/// Warns if a kept certificate is for a key that may have a copy outside the engines.
+fn warn_unless_confined(cluster: &Cluster<'_>, path: &Path) -> Result<(), Failure> {
+    // `hsm-proxy check` reports a file that can't be used.
+    let Some(public) = read_chain(path).ok().and_then(|chain| chain.public_key().ok()) else {
+        return Ok(());
+    };
+    let selector = KeySelector::SpkiSha256(SpkiSha256(sha256(&public.spki())));
+    let key = cluster.as_proxy(|session| find(session, selector))?;
+    if let Some(Err(failure)) = key.as_ref().map(cert::require_confined) {
+        cluster.report.warn(format_args!("{}: {failure}", path.display()));
     }
     Ok(())
 }
@@ -68,7 +83,10 @@ fn issue(
 ) -> Result<String, Failure> {
     let report = cluster.report;
     let site_key = cluster.as_proxy(|session| {
-        Ok(ensure_key(session, &answers.site_name(), Attributes::TLS_SERVER, report)?.subject())
+        let key = ensure_key(session, &answers.site_name(), Attributes::TLS_SERVER, report)?;
+        // Anybody who had the proxy's login could have put a key under this label.
+        cert::require_confined(key.info())?;
+        Ok(key.subject())
     })?;
     let names = ServerNames::new(answers.hosts.iter().cloned().map(AlternativeName::Dns));
     let profile = ServerProfile::new(names.map_err(hsm_certs::Error::from)?, valid_for(SITE_DAYS)?);
@@ -77,7 +95,7 @@ fn issue(
         let path = Path::new(CA_FILE);
         files::ensure(path, files::PUBLIC, report, || Ok(make_ca(&key)?.pem()))?;
         report.warn(format_args!("clients need {CA_FILE} to trust the site"));
-        let issuer = cert::read(path, |pem| Issuer::new(pem, &key))?;
+        let issuer = cert::read(files::trusted(path, Kind::File)?, |pem| Issuer::new(pem, &key))?;
         Ok(issuer.issue(&site_key, &profile)?.chain_pem())
     })
 }
@@ -135,7 +153,7 @@ fn import(
         cluster.report.kept(format_args!("key {}", found.label));
         return Ok(chain);
     }
-    let pkcs8 = private_key::read(key)?;
+    let pkcs8 = private_key::read(files::trusted(key, Kind::File)?)?;
     // If rustls can't read the key, the engine says what is wrong with it.
     if let Ok(parsed) = any_supported_type(&PrivateKeyDer::Pkcs8(pkcs8.expose().into()))
         && parsed.public_key().is_some_and(|public| *public != *spki)
@@ -157,7 +175,8 @@ fn import(
 
 /// Reads the certificates of a file that may hold the private key, too.
 fn read_chain(path: &Path) -> Result<Certificate, Failure> {
-    Certificate::from_pem(&file::read_secret(path, LONGEST)?).map_err(|error| Failure::Content {
+    let content = file::read_secret(files::trusted(path, Kind::File)?, LONGEST)?;
+    Certificate::from_pem(&content).map_err(|error| Failure::Content {
         path: path.to_owned(),
         problem: error.to_string(),
         advice: None,

@@ -15,6 +15,7 @@ use keycore_wire::{
 use super::account::Account;
 use super::answers::{Answers, Source};
 use super::report::Report;
+use super::trust::Kind;
 use super::{engines, files};
 use crate::failure::Failure;
 use crate::key::idempotency_key;
@@ -186,7 +187,7 @@ impl<'a> Person<'a> {
     }
 
     pub(super) fn password(&self) -> Result<Secret, Failure> {
-        match password::given(self.file, None)? {
+        match password::given(self.trusted_file()?, None)? {
             Some(password) => Ok(password),
             None => password::ask(&format!("Password of {}: ", self.name))
                 .map_err(|failure| self.with_advice(failure)),
@@ -198,8 +199,12 @@ impl<'a> Person<'a> {
         if let Some(path) = self.file {
             files::ensure(path, files::PRIVATE, report, files::random_secret)?;
         }
-        let read = NewPassword::in_file(self.file).read(self.name.as_str());
+        let read = NewPassword::in_file(self.trusted_file()?).read(self.name.as_str());
         read.map_err(|failure| self.with_advice(failure))
+    }
+
+    fn trusted_file(&self) -> Result<Option<&'a Path>, Failure> {
+        self.file.map(|path| files::trusted(path, Kind::Secret)).transpose()
     }
 
     /// Replaces the advice for a missing terminal, which names options of other commands.

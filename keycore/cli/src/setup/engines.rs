@@ -13,12 +13,17 @@ use super::files;
 use super::program::{command, has_credentials, query, run};
 use super::report::Report;
 use super::service::Service;
+use super::trust::Kind;
 use crate::failure::Failure;
 
 /// Where the unit takes the unseal secret from.
 const UNSEAL: &str = "/etc/hsm-engine/unseal";
 
 const STATE_DIRECTORY: &str = "/var/lib/hsm-engine";
+
+/// Bounds of the size limit of each replica's audit log in a new configuration, in MiB.
+const MIN_AUDIT_MIB: u64 = 256;
+const MAX_AUDIT_MIB: u64 = 10_240;
 
 /// Leaves engines that run and have a cluster key. Returns the directory of their sockets.
 pub(super) fn ensure(
@@ -30,7 +35,13 @@ pub(super) fn ensure(
     let path = service.configuration;
     files::ensure(path, files::PUBLIC, report, || {
         let lines = Settings::default().missing_lines(proxy);
-        Ok(format!("# Every setting and its default: engine.sample.toml\n{lines}"))
+        let mib = audit_limit(Path::new(STATE_DIRECTORY));
+        // A dotted key, because a table would capture the keys that operators append.
+        Ok(format!(
+            "# Every setting and its default: engine.sample.toml\n{lines}\
+             # The oldest records are deleted when a replica's audit log exceeds this size.\n\
+             audit-retention.mib = {mib}\n"
+        ))
     })?;
     let settings: Settings = files::read_toml(path)?;
     let missing = settings.missing_lines(proxy);
@@ -39,9 +50,21 @@ pub(super) fn ensure(
         return Err(files::lacks(path, "lacks settings", &lines));
     }
     let sockets = settings.socket_dir.clone().unwrap_or_else(|| SOCKET_DIRECTORY.into());
-    let is_running = connect(&sockets, timeout).is_ok();
+    let state = settings.state_dir.as_deref().unwrap_or(Path::new(STATE_DIRECTORY));
+    if !settings.audit_retention.contains_key("mib") {
+        report.warn(format_args!(
+            "the audit log has no size limit, and signing stops when the disk is full: add mib = \
+             {} to [audit-retention] in {}",
+            audit_limit(state),
+            path.display()
+        ));
+    }
+    // Passwords are sent to whoever listens in the directory of the sockets.
+    let owners = service.account.owners();
+    let has_sockets = owners.check(&sockets, Kind::Directory)?.is_some();
+    owners.check(state, Kind::Directory)?;
+    let is_running = has_sockets && connect(&sockets, timeout).is_ok();
     if !is_running {
-        let state = settings.state_dir.as_deref().unwrap_or(Path::new(STATE_DIRECTORY));
         settings.ensure_secret(state, service.account, report)?;
         service.account.ensure_directory(state, 0o700)?;
         service.account.ensure_directory(&sockets, 0o750)?;
@@ -56,6 +79,13 @@ pub(super) fn ensure(
     })?;
     settings.ensure_cluster_key(&mut engine, report)?;
     Ok(sockets)
+}
+
+/// Returns a limit in MiB at which the logs of two replicas take a quarter of the free space.
+fn audit_limit(state: &Path) -> u64 {
+    let disk = state.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
+    let free_mib = disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize) >> 20);
+    (free_mib / 8).clamp(MIN_AUDIT_MIB, MAX_AUDIT_MIB)
 }
 
 /// Connects to the first engine in a directory that answers.
@@ -92,6 +122,7 @@ struct Settings {
     unseal: String,
     unseal_file: Option<PathBuf>,
     cluster: Option<toml::Table>,
+    audit_retention: toml::Table,
 }
 
 impl Settings {
@@ -128,7 +159,7 @@ impl Settings {
         }
         let path = self.unseal_file.as_deref().unwrap_or(Path::new(UNSEAL));
         let is_new = !files::exists(path);
-        files::ensure(path, files::PRIVATE, report, || {
+        files::ensure_owned_by(owner.owners(), path, files::PRIVATE, report, || {
             if files::exists(&state.join("store.db")) {
                 return Err(Failure::setup(
                     Failure::READ,
@@ -144,7 +175,7 @@ impl Settings {
             report.warn(format_args!("copy {path} to a safe place: without it every key is lost"));
         }
         // Otherwise systemd reads it, as root.
-        if self.unseal_file.is_some() { owner.take_from_root(path) } else { Ok(()) }
+        if self.unseal_file.is_some() { owner.take_from_root(path, Kind::Secret) } else { Ok(()) }
     }
 
     fn ensure_cluster_key(&self, engine: &mut Client, report: &Report) -> Result<(), Failure> {

@@ -1,4 +1,4 @@
-//! Makes files that are missing, and reads those in TOML.
+//! Creates missing files and reads existing ones, after checking who controls them.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
 use super::report::Report;
+use super::trust::{Kind, Owners};
 use crate::failure::Failure;
 use crate::file;
 
@@ -26,17 +27,53 @@ pub(super) fn ensure<T: AsRef<[u8]>>(
     report: &Report,
     content: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<(), Failure> {
-    if exists(path) {
+    ensure_owned_by(Owners::operators(), path, mode, report, content)
+}
+
+/// Like [`ensure`], for a file that may belong to one of `owners`.
+pub(super) fn ensure_owned_by<T: AsRef<[u8]>>(
+    owners: Owners,
+    path: &Path,
+    mode: u32,
+    report: &Report,
+    content: impl FnOnce() -> Result<T, Failure>,
+) -> Result<(), Failure> {
+    let kind = if mode == PRIVATE { Kind::Secret } else { Kind::File };
+    // The file must be checked after it is seen: another user may create it at any moment.
+    let is_kept = exists(path);
+    if !is_inherited(path) {
+        owners.check(path, kind)?;
+    }
+    if is_kept {
         report.kept(path.display());
         return Ok(());
     }
     let content = content()?;
     let directory = path.parent().unwrap_or(path);
     fs::create_dir_all(directory).map_err(unwritable(directory))?;
+    // Another user may have created a missing directory first.
+    owners.check(path, kind)?;
     file::write(path, content.as_ref(), mode, false).map_err(Failure::never_replaced)?;
+    owners.check(path, kind)?;
     File::open(directory).and_then(|it| it.sync_all()).map_err(unwritable(directory))?;
     report.made(path.display());
     Ok(())
+}
+
+/// Checks an existing file before it is read, and returns `path`.
+pub(super) fn trusted(path: &Path, kind: Kind) -> Result<&Path, Failure> {
+    if is_inherited(path) || Owners::operators().check(path, kind)?.is_some() {
+        return Ok(path);
+    }
+    Err(Failure::Read { path: path.to_owned(), source: rustix::io::Errno::NOENT.into() })
+}
+
+/// Whether the path names a descriptor that the operator's shell has opened, as `<(…)` does.
+fn is_inherited(path: &Path) -> bool {
+    let directories = ["/dev/fd", "/proc/self/fd"].map(Path::new);
+    file::is_standard_input(path)
+        || path == Path::new("/dev/stdin")
+        || path.parent().is_some_and(|parent| directories.contains(&parent))
 }
 
 /// Whether the name is taken. A link to a volume that is not mounted takes it, too.
@@ -57,7 +94,7 @@ pub(super) fn random_secret() -> Result<Zeroizing<String>, Failure> {
 /// Reads a file in TOML. An error does not quote its line, where a password may have been written.
 pub(super) fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
     let invalid = |problem, advice| Failure::Content { path: path.to_owned(), problem, advice };
-    let bytes = file::read(path, LONGEST)?;
+    let bytes = file::read(trusted(path, Kind::File)?, LONGEST)?;
     let text = keycore_files::text(&bytes).map_err(|error| invalid(error.to_string(), None))?;
     toml::from_str(&text).map_err(|error| {
         let message = error.message();

@@ -5,6 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use super::files;
+use super::trust::Kind;
 use crate::failure::Failure;
 
 /// After `su` without a dash, root's own `$PATH` lacks the directory of `useradd`.
@@ -35,7 +37,8 @@ pub(super) fn find(name: &str) -> Result<PathBuf, Failure> {
     let candidates = beside.into_iter().chain(directories.map(|directory| directory.join(name)));
     let found: Vec<_> = candidates.filter(|path| path.is_absolute() && path.is_file()).collect();
     match (found.iter().find(|path| services_can_run(path)), found.first()) {
-        (Some(path), _) => Ok(path.clone()),
+        // Root runs its `check` command.
+        (Some(path), _) => files::trusted(path, Kind::File).map(Path::to_owned),
         (None, Some(path)) => Err(Failure::setup(
             Failure::PERMISSION,
             format!("a service can't run {}", path.display()),

@@ -14,6 +14,7 @@ use super::answers::{Answers, Hosts, Source};
 use super::program::{command, has_systemd, run};
 use super::report::Report;
 use super::service::{Service, is_active};
+use super::trust::{Kind, Owners};
 use super::{files, handshake, ports};
 use crate::failure::Failure;
 use crate::file;
@@ -69,6 +70,7 @@ impl<'a> Proxy<'a> {
         account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
         files::ensure(configuration, files::PUBLIC, report, || {
             let (text, draft) = (self.configuration(sockets), Path::new(DRAFT));
+            Owners::operators().check(draft, Kind::File)?;
             file::write(draft, text.as_bytes(), files::PUBLIC, true)?;
             let checked = self.check(draft, &self.answers.path, report);
             // A draft that stays does no harm: the next run replaces it.

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use std::fs::{File, TryLockError};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::{Duration, Instant};
@@ -24,6 +24,11 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// How many lines of its log are shown when a service fails.
 const LOG_LINES: usize = 10;
+
+/// How much of the end of a log file is searched for those lines, in bytes.
+const MAX_LOG_TAIL: u64 = 256 * 1024;
+
+const LOGROTATE_DIRECTORY: &str = "/etc/logrotate.d";
 
 /// A service. Its program, its unit and its user have the same name.
 pub(super) struct Service<'a> {
@@ -63,6 +68,8 @@ impl<'a> Service<'a> {
             self.enable_unit(report)?;
         } else if !is_running && has_systemd() {
             self.start_unit(report)?;
+        } else if !has_systemd() {
+            self.ensure_log_rotation(report)?;
         }
         let deadline = Instant::now() + timeout;
         let mut pause = FIRST_PAUSE;
@@ -125,8 +132,7 @@ impl<'a> Service<'a> {
     fn start_process(&self) -> Result<Option<Child>, Failure> {
         let name = self.account.name;
         let path = PathBuf::from(self.log_place());
-        let opened = File::options().create(true).append(true).mode(0o640).open(&path);
-        let log = opened.map_err(files::unwritable(&path))?;
+        let log = self.open_log()?;
         if matches!(log.try_lock(), Err(TryLockError::WouldBlock)) {
             return Ok(None);
         }
@@ -155,6 +161,32 @@ impl<'a> Service<'a> {
         })
     }
 
+    /// Has logrotate bound the log file. The service never reopens it, hence `copytruncate`.
+    fn ensure_log_rotation(&self, report: &Report) -> Result<(), Failure> {
+        let log = self.log_place();
+        if query("logrotate", &["--version"]).is_none() {
+            report.warn(format_args!("{log} grows without limit until logrotate is installed"));
+        }
+        let path = Path::new(LOGROTATE_DIRECTORY).join(format!("{}-setup", self.account.name));
+        files::ensure(&path, files::PUBLIC, report, || {
+            let rules = "su root root\nsize 10M\nrotate 5\ncopytruncate\ncompress\nmissingok";
+            Ok(format!("{log} {{\n    {}\n}}\n", rules.replace('\n', "\n    ")))
+        })
+    }
+
+    fn open_log(&self) -> Result<File, Failure> {
+        self.account.owners().open_append(Path::new(&self.log_place()), 0o640)
+    }
+
+    fn log_tail(&self) -> Option<String> {
+        let mut log = self.open_log().ok()?;
+        let start = log.metadata().ok()?.len().saturating_sub(MAX_LOG_TAIL);
+        log.seek(SeekFrom::Start(start)).ok()?;
+        let mut bytes = Vec::new();
+        log.take(MAX_LOG_TAIL).read_to_end(&mut bytes).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
     fn log_place(&self) -> String {
         let name = self.account.name;
         if has_systemd() { format!("journalctl -u {name}") } else { format!("/var/log/{name}.log") }
@@ -165,7 +197,7 @@ impl<'a> Service<'a> {
         let log = if has_systemd() {
             query("journalctl", &["--unit", self.account.name, "--output=cat", "--lines=1000"])
         } else {
-            query("tail", &["--lines=1000", &self.log_place()])
+            self.log_tail()
         };
         // The handshakes that this command has tried would hide the reason why they failed.
         let lines = log.iter().flat_map(|log| log.lines());
