@@ -122,6 +122,12 @@ ETCD_INITIAL_CLUSTER_STATE=$state
 END
 }
 
+# Limits each of the two audit logs to a fifth of the 40 GiB disk, unless more-engine.toml has its
+# own [audit-retention].
+limit_audit_log() {
+    grep -q '^[^#]*audit-retention' "$1" || printf '\n[audit-retention]\nmib = 8192\n' >>"$1"
+}
+
 start_engines() {
     write /etc/hsm-store-link/link.toml <<END
 [etcd]
@@ -141,6 +147,7 @@ listen-tcp = ["0.0.0.0:2223", "0.0.0.0:2224"]
 advertise = ["tcp://$own:2223", "tcp://$own:2224"]
 link-uid = $(id -u hsm-store-link)
 END
+    limit_audit_log /etc/hsm-engine/next.toml
     hsm-engine check --config /etc/hsm-engine/next.toml
     # A reload does not say if it is refused. Meanwhile the proxy uses other machines' engines.
     cmp -s /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml || engine_verb=restart
@@ -173,7 +180,10 @@ start_proxy() {
     *)
         object=$CERTIFICATE-$(echo "$HOST" | sha256sum | cut -c-8)
         cert=/etc/hsm-proxy/$object.pem
-        if [ "$number" = 1 ]; then sh deploy/chart/scripts/sites.sh issue www "$object" "$HOST"; fi
+        if [ "$number" = 1 ]; then
+            sh deploy/chart/scripts/sites.sh issue www "$object" "$HOST"
+            sh deploy/chart/scripts/sites.sh fetch site-ca /etc/hsm-proxy/site-ca.pem
+        fi
         sh deploy/chart/scripts/sites.sh fetch "$object" "$cert"
         ;;
     esac

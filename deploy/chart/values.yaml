@@ -50,7 +50,8 @@ engine:
   unseal: secret
   # Waits for `hsm backup restore` instead of making a new cluster.
   restore: false
-  # Keys and tables of engine.sample.toml, like {cluster: {stale-for: 4h}}.
+  # Keys and tables of engine.sample.toml, like {cluster: {stale-for: 4h}}. By default,
+  # audit-retention.mib limits each of a pod's two audit logs to a quarter of storage.size.
   settings:
     worker-threads: 2
   # A block device or a local disk: the store does not work on NFS.
@@ -74,6 +75,9 @@ kms:
   # Names in place of its Service's, and a chain in place of the private CA's certificate.
   hosts: []
   chain: ""
+  # The crypto user of its proxies: "kmsproxy", or "web", which the public proxies use too.
+  # If empty, it is kmsproxy, unless these proxies already run as web.
+  proxyUser: ""
   # Keys and tables of hsm-kms.sample.toml.
   settings: {}
   service: {type: ClusterIP, annotations: {}}

@@ -3,7 +3,8 @@
 # their user. It goes on where it was interrupted, and changes nothing once it has succeeded.
 #
 #   CONFIG, STATE  engine.toml, and its state-dir
-#   SECRETS        a folder with ca.crt, ca.key, and the passwords admin, ca, web, perhaps kmsuser
+#   SECRETS        a folder with ca.crt, ca.key, and the passwords admin, ca, web, and optionally
+#                  kmsuser and kmsproxy
 #   TLS_NAME       the name in the cluster's certificate
 #   FIRST          true on the one machine that may found the cluster
 #   SHARED         true if there is a shared store
@@ -66,7 +67,7 @@ found() {
         hsm cluster activate --admin admin --new-password-file "$SECRETS/admin"
     fi
     [ -e "$unfinished" ] || return 0
-    for name in ca web kmsuser; do
+    for name in ca web kmsuser kmsproxy; do
         if [ -e "$SECRETS/$name" ] && lacks admin user name $name; then
             hsm_as admin user create $name --role crypto-user --new-password-file "$SECRETS/$name"
         fi

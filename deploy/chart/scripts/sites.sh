@@ -1,44 +1,134 @@
 #!/bin/sh
-# Keys of sites, and their certificates from a CA whose key is in the engines. Certificates are
-# stored there as objects of the user web, so they reach every proxy without a shared disk.
+# Keys of sites, and their certificates from a CA whose key is in the engines. A site's key and
+# certificate belong to the proxy's user, $SITE_USER (default: web), so they reach every proxy
+# without a shared disk. The CA's key and certificate, both labeled site-ca, belong to the user ca.
+#
+# An intruder in a proxy can create keys and objects under any label. Whatever is found under the
+# proxy's user is therefore checked before it is used.
 #
 #   sites.sh issue KEY OBJECT HOST...   makes what is missing; run it in one place at a time
-#   sites.sh fetch OBJECT FILE          waits for a certificate; the CA's own is site-ca
+#   sites.sh fetch OBJECT FILE          waits for a certificate; site-ca needs the password of ca
 set -eu
 # shellcheck source-path=SCRIPTDIR
 . "$(dirname "$0")/steps.sh"
 
-make_authority() {
-    lacks web object given_label site-ca || return 0
-    if lacks ca key label site-ca; then
-        hsm_as ca key generate-asymmetric-pair ec --curve p384 --label site-ca
+owner=${SITE_USER:-web}
+
+# succeeds COMMAND... Fails if hsm refuses (1) or finds invalid data (65). Any other error, such as
+# an engine that does not answer, ends the attempt.
+succeeds() {
+    reason=$("$@" 2>&1) && return
+    code=$?
+    case $code in 1 | 65) return 1 ;; esac
+    echo "$reason"
+    exit $code
+}
+
+# find_objects USER LABEL. Sets $ids, since a label may be on several objects.
+find_objects() {
+    hsm_as "$1" --output json object list >"$scratch/list" || {
+        code=$?
+        cat "$scratch/list"
+        exit $code
+    }
+    ids=$(sed 's/{/\n/g' "$scratch/list" | grep -F "\"given_label\":\"$2\"" |
+        sed 's/.*"id":"\([0-9a-f]*\)".*/\1/')
+}
+
+# is_valid USER OBJECT FILE CHECKER OPTION... Writes USER's object to FILE, and has the user CHECKER
+# run `hsm cert check` on it.
+is_valid() {
+    from=$1 name=$2 file=$3 checker=$4
+    shift 4
+    succeeds hsm_as "$from" object show "$name" --out "$file" --force &&
+        succeeds hsm_as "$checker" cert check --file "$file" "$@"
+}
+
+# reject USER OBJECT
+reject() {
+    echo "$reason"
+    echo "The object $2 of the user $1 failed its check. If you did not create it, treat this as a"
+    echo "break-in (docs/threat-model.md). Then delete the object and run this again:"
+    echo "  hsm --user $1 object delete $2"
+    exit 65
+}
+
+# ensure_key USER LABEL OPTION... `hsm key list` would also show keys that others have shared.
+ensure_key() {
+    whose=$1 label=$2
+    shift 2
+    succeeds hsm_as "$whose" key info "$label" ||
+        hsm_as "$whose" key generate-asymmetric-pair ec --label "$label" "$@"
+}
+
+# Earlier versions stored the CA's certificate under the user web. It is moved only if the CA's key
+# has signed it, and deleted last, so that an interrupted run can be repeated.
+migrate_authority() {
+    find_objects web site-ca
+    for id in $ids; do
+        if is_valid web "$id" "$scratch/old" ca --key site-ca --issuer "$scratch/old"; then
+            if lacks ca object given_label site-ca; then
+                hsm_as ca object create --label site-ca --file "$scratch/old"
+            fi
+            hsm_as web object delete "$id" --yes
+        elif lacks ca object given_label site-ca; then
+            reject web "$id"
+        else
+            echo "warning: ignoring the object site-ca ($id) of the user web, which is not the"
+            echo "CA's certificate. If you did not create it, treat this as a break-in."
+        fi
+    done
+}
+
+# Writes the CA's certificate to $scratch/ca.
+ensure_authority() {
+    if [ -e "$SECRETS/web" ]; then migrate_authority; fi
+    if lacks ca object given_label site-ca; then
+        ensure_key ca site-ca --curve p384
+        hsm_as ca cert ca-init --key site-ca --cn "hsm-proxy sites" --days 7300 >"$scratch/ca"
+        hsm_as ca object create --label site-ca --file "$scratch/ca"
     fi
-    hsm_as ca cert ca-init --key site-ca --cn "hsm-proxy sites" --days 7300 >"$scratch/ca"
-    hsm_as web object create --label site-ca --file "$scratch/ca"
+    hsm_as ca object show site-ca >"$scratch/ca"
 }
 
 issue() {
     key=$1 object=$2
     shift 2
-    lacks web object given_label "$object" || return 0
-    make_authority
-    if lacks web key label "$key"; then
-        hsm_as web key generate-asymmetric-pair ec --curve p256 --label "$key" --usage tls-server
-    fi
     for host; do
         shift
         set -- "$@" --dns "$host"
     done
-    hsm_as web cert csr --key "$key" "$@" >"$scratch/csr"
-    hsm_as web object show site-ca >"$scratch/ca"
+    ensure_authority
+    if lacks ca user name "$owner"; then
+        wait_for "an admin to create the user $owner: see docs/deploy.md"
+    fi
+    find_objects "$owner" "$object"
+    for id in $ids; do
+        is_valid "$owner" "$id" "$scratch/crt" "$owner" --confined --issuer "$scratch/ca" "$@" ||
+            reject "$owner" "$id"
+    done
+    [ -z "$ids" ] || return 0
+    ensure_key "$owner" "$key" --curve p256 --usage tls-server
+    hsm_as "$owner" cert check --key "$key" --confined
+    hsm_as "$owner" cert csr --key "$key" "$@" >"$scratch/csr"
     # Apple's systems refuse more than 825 days, also from a private CA.
     hsm_as ca cert issue --csr "$scratch/csr" --days 820 \
         --issuer "$scratch/ca" --issuer-key site-ca >"$scratch/crt"
-    hsm_as web object create --label "$object" --file "$scratch/crt"
+    # The label may have been moved to another key since the first check.
+    hsm_as "$owner" cert check --file "$scratch/crt" --confined >/dev/null
+    hsm_as "$owner" object create --label "$object" --file "$scratch/crt"
 }
 
 fetch() {
-    hsm_as web object show "$1" --out "$2" --force
+    if [ "$1" = site-ca ]; then
+        hsm_as ca object show site-ca --out "$2" --force
+        return
+    fi
+    hsm_as "$owner" object show "$1" --out "$scratch/crt" --force >/dev/null
+    succeeds hsm_as "$owner" cert check --file "$scratch/crt" --confined || reject "$owner" "$1"
+    # A running proxy may read the file at any moment.
+    cat "$scratch/crt" >"$2.new"
+    mv "$2.new" "$2"
 }
 
 case ${1-} in

@@ -44,12 +44,22 @@ projected:
           {{- range list "ca.crt" "client.crt" "client.key" }}
           - {key: {{ . }}, path: {{ . }}}
           {{- end }}
+    {{- range $user := rest . }}
     - secret:
-        name: {{ (first .).Release.Name }}-passwords
+        name: {{ (first $).Release.Name }}-{{ eq $user "kmsproxy" | ternary $user "passwords" }}
         items:
-          {{- range rest . }}
-          - {key: {{ . }}, path: {{ . }}}
-          {{- end }}
+          - {key: {{ $user }}, path: {{ $user }}}
+    {{- end }}
+{{- end }}
+
+{{/*
+The crypto user of the proxies in front of hsm-kms. Proxies that already run as web keep that user
+until kms.proxyUser is set, because only an admin can create kmsproxy in an existing cluster.
+*/}}
+{{- define "hsm.kmsProxyUser" -}}
+{{- $before := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-kms" .Release.Name) }}
+{{- $isWeb := dig "data" "proxy.toml" "" $before | contains "\nuser = \"web\"" }}
+{{- .Values.kms.proxyUser | default (ternary "web" "kmsproxy" $isWeb) }}
 {{- end }}
 
 {{/*

@@ -1,6 +1,6 @@
 {{/*
 The parts of a pod with a proxy. Each takes a map: root, component, values (of the component),
-sites, settings.
+sites, settings, user.
 */}}
 
 {{- define "hsm.proxy.files" -}}
@@ -23,7 +23,7 @@ sites, settings.
 {{- if eq .component "proxy" }}
 {{- $ports = set $ports "redirect-listen" (list "0.0.0.0:8080") }}
 {{- end }}
-{{- $login := include "hsm.login" (list .root "web") | fromYaml }}
+{{- $login := include "hsm.login" (list .root .user) | fromYaml }}
 {{- $config = mergeOverwrite $config (dict "proxy" $ports "hsm" $login "site" $sites) }}
 proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
 {{- end }}
@@ -39,7 +39,7 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
       {{- range $name, $site := .sites }}
       {{- if not (or $site.acme $site.chain) }}
       {{- $object := include "hsm.object" (list $.root $name $site) }}
-      sh /scripts/sites.sh fetch {{ $object }} /tmp/{{ $name }}.pem
+      SITE_USER={{ $.user }} sh /scripts/sites.sh fetch {{ $object }} /tmp/{{ $name }}.pem
       {{- end }}
       {{- end }}
   env: {{- include "hsm.environment" .root | nindent 4 }}
@@ -87,7 +87,7 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
 - {name: scripts, configMap: {name: {{ .root.Release.Name }}-scripts}}
 - {name: prepared, emptyDir: {medium: Memory}}
 - name: secrets
-  {{- include "hsm.credentials" (list .root "web") | nindent 2 }}
+  {{- include "hsm.credentials" (list .root .user) | nindent 2 }}
 {{- end }}
 
 {{- define "hsm.proxy.service" -}}

@@ -12,11 +12,23 @@ cluster:
 {{- end }}
 {{- end }}
 
+{{/* The limit of each replica's audit log in MiB: a quarter of the given volume size. */}}
+{{- define "hsm.auditLimit" -}}
+{{- $units := dict "M" 1000000 "G" 1000000000 "T" 1000000000000
+  "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $bytes := mul (regexFind "^[0-9]+" . | atoi) (regexFind "[MGT]i?" . | get $units) }}
+{{- max 128 (div $bytes (mul 4 $units.Mi)) }}
+{{- end }}
+
 {{- $it := list . "engine" }}
 {{- $engine := .Values.engine }}
 {{- $shared := eq $engine.store "etcd" }}
 {{- $own := include "hsm.engineSettings" . | fromYaml }}
-{{- $config := include "hsm.toml" (mergeOverwrite (deepCopy $engine.settings) $own) | trim }}
+{{- /* Not in values.yaml, whose new defaults `helm upgrade --reuse-values` would ignore. */}}
+{{- $limit := include "hsm.auditLimit" $engine.storage.size | atoi }}
+{{- $defaults := dict "audit-retention" (dict "mib" $limit) }}
+{{- $settings := mergeOverwrite $defaults (deepCopy $engine.settings) $own }}
+{{- $config := include "hsm.toml" $settings | trim }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "hsm.metadata" $it | nindent 2 }}
@@ -179,6 +191,7 @@ spec:
             defaultMode: 0440
             sources:
               - secret: {name: {{ .Release.Name }}-passwords}
+              - secret: {name: {{ .Release.Name }}-kmsproxy, optional: true}
               - secret: {name: {{ .Release.Name }}-tls}
         {{- if eq $engine.unseal "secret" }}
         - {name: unseal, secret: {secretName: {{ .Release.Name }}-unseal, defaultMode: 0440}}

@@ -2,7 +2,7 @@
 {{- $it := list . "kms" }}
 {{- $gateway := dict "name" "kms" "servers" (list "http://127.0.0.1:4599") "keep-header-case" true }}
 {{- $proxy := dict "root" . "component" "kms" "values" .Values.kms
-  "sites" (include "hsm.kmsSites" . | fromYaml)
+  "sites" (include "hsm.kmsSites" . | fromYaml) "user" (include "hsm.kmsProxyUser" .)
   "settings" (dict "proxy" (dict "workers" 2) "upstream" (list $gateway)) }}
 {{- $files := include "hsm.proxy.files" $proxy | trim }}
 {{- $login := include "hsm.login" (list . "kmsuser") | fromYaml }}

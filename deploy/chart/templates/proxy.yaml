@@ -1,7 +1,7 @@
 {{- if .Values.sites }}
 {{- $it := list . "proxy" }}
 {{- $proxy := dict "root" . "component" "proxy" "values" .Values.proxy
-  "sites" .Values.sites "settings" .Values.proxy.settings }}
+  "sites" .Values.sites "settings" .Values.proxy.settings "user" "web" }}
 {{- $files := include "hsm.proxy.files" $proxy | trim }}
 apiVersion: v1
 kind: ConfigMap

@@ -33,6 +33,8 @@ data:
 {{- $passwords = set $passwords . (randAlphaNum 32) }}
 {{- end }}
 {{- include "hsm.secret" (list . "passwords" $passwords) }}
+{{- /* A separate Secret, because nothing can be added to the one above in an existing release. */}}
+{{- include "hsm.secret" (list . "kmsproxy" (dict "kmsproxy" (randAlphaNum 32))) }}
 
 {{- $ca := genCAWithKey "hsm-engines" 7300 (genPrivateKey "ecdsa") }}
 {{- $client := genSignedCertWithKey "hsm-client" nil nil 3650 $ca (genPrivateKey "ecdsa") }}

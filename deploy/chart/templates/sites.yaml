@@ -1,7 +1,11 @@
 {{- define "hsm.sitesPod" -}}
-{{- $sites := deepCopy .Values.sites }}
+{{- /* Pairs of user and sites. hsm-kms is last, because its user may not exist yet. */}}
+{{- $groups := list (list "web" .Values.sites) }}
+{{- $users := list "web" "ca" }}
 {{- if .Values.kms.enabled }}
-{{- $sites = merge $sites (include "hsm.kmsSites" . | fromYaml) }}
+{{- $user := include "hsm.kmsProxyUser" . }}
+{{- $groups = append $groups (list $user (include "hsm.kmsSites" . | fromYaml)) }}
+{{- $users = append $users $user | uniq }}
 {{- end -}}
 metadata:
   labels: {{- include "hsm.selector" (list . "sites") | nindent 4 }}
@@ -16,10 +20,13 @@ spec:
         - -euc
         - |
           {{ include "hsm.copySecrets" . }}
-          {{- range $name, $site := $sites }}
+          {{- range $groups }}
+          export SITE_USER={{ first . }}
+          {{- range $name, $site := last . }}
           {{- if not (or $site.acme $site.chain) }}
           sh /scripts/sites.sh issue {{ $name }} {{ include "hsm.object" (list $ $name $site) }}
           {{- range $site.hosts }} {{ squote . }}{{ end }}
+          {{- end }}
           {{- end }}
           {{- end }}
       env: {{- include "hsm.environment" . | nindent 8 }}
@@ -32,7 +39,7 @@ spec:
     - {name: scripts, configMap: {name: {{ .Release.Name }}-scripts}}
     - {name: tmp, emptyDir: {medium: Memory}}
     - name: secrets
-      {{- include "hsm.credentials" (list . "web" "ca") | nindent 6 }}
+      {{- include "hsm.credentials" (prepend $users .) | nindent 6 }}
 {{- end }}
 
 {{- $pod := include "hsm.sitesPod" . }}

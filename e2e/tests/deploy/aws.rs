@@ -38,9 +38,9 @@ fn three_machines_serve_the_site_and_the_first_can_be_replaced() {
 
     let mut machines = [1, 2, 3].map(launch);
     machines.iter().for_each(Instance::await_signal);
-    machines[2].run(&commands("### On a machine")).success();
+    machines[0].run(&commands("### On a machine")).success();
     for file in ["ca.pem", "www.csr"] {
-        fs::write(operator.path(file), machines[2].run(&format!("cat {file}")).success()).unwrap();
+        fs::write(operator.path(file), machines[0].run(&format!("cat {file}")).success()).unwrap();
     }
     machines.iter().for_each(await_site);
     let second = machines[1].address.clone();

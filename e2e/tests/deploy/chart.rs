@@ -7,6 +7,7 @@ const INSTALL: &str = "helm install hsm deploy/chart --values deploy/site.yaml";
 const UPGRADE: &str = "helm upgrade hsm deploy/chart --reuse-values --wait --timeout 10m";
 const FIRST: &str = "kubectl exec hsm-engine-0 --";
 const WEB: &str = "hsm --user web --password-file /tmp/web";
+const CA: &str = "hsm --user ca --password-file /tmp/ca";
 
 /// The pause between pods is for a DNS with caches, and there is none here.
 fn shorten_pause(operator: &Workstation) {
@@ -23,7 +24,7 @@ fn await_site(operator: &Workstation) {
 
 fn trust_private_ca(operator: &Workstation) {
     await_log(operator, 0, "part of the cluster");
-    operator.until(&format!("{FIRST} {WEB} object show site-ca >ca.pem"));
+    operator.until(&format!("{FIRST} {CA} object show site-ca >ca.pem"));
 }
 
 #[test]
@@ -169,5 +170,8 @@ fn the_kms_answers_behind_its_proxy() {
         std::fs::write(operator.path("access-key"), access_key).unwrap();
         operator.until("curl --fail -m5 --cacert ca.pem https://hsm-kms.default.svc/healthz");
         assert!(operator.sh("kms CreateKey '{}'").contains("KeyMetadata"));
+        assert!(!operator.sh(&format!("{FIRST} {WEB} key list")).contains("hsm-kms"));
+        let config = operator.sh("kubectl get configmap hsm-engine -o jsonpath='{.data}'");
+        assert!(config.contains("mib = 2560"), "{config}");
     });
 }

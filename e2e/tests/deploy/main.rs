@@ -12,5 +12,6 @@ mod json;
 mod kubernetes;
 mod operations_page;
 mod setup;
+mod sites_script;
 mod systemd;
 mod workstation;

@@ -46,7 +46,10 @@ fn fill(operator: &Workstation, kind: &str, source: &Value, folder: &Path) -> Op
         return sources.try_for_each(|(kind, source)| fill(operator, kind, source, folder));
     }
     let name = source.get("secretName").unwrap_or(&source["name"]);
-    let data = find(operator, &format!("{}s", kind.to_lowercase()), name)?["data"].take();
+    let Some(mut object) = find(operator, &format!("{}s", kind.to_lowercase()), name) else {
+        return (source["optional"] == true).then_some(());
+    };
+    let data = object["data"].take();
     let files: Vec<_> = match items(&source["items"]) {
         [] => entries(&data).map(|(key, _)| (key.as_str(), key.as_str())).collect(),
         some => some.iter().map(|item| (text(&item["key"]), text(&item["path"]))).collect(),
