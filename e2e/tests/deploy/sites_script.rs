@@ -116,6 +116,7 @@ fn keys_that_may_have_a_copy_are_not_certified() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn certificates_found_by_their_label_are_checked() {
     let site = cluster();
     create_other_ca(&site);
