@@ -64,7 +64,7 @@ pub use process::reload::Reloader;
 pub use shutdown::{Shutdown, ShutdownHandle};
 pub use signing::engine_keys::{EngineKeys, EngineSigningKey, SettingsError};
 pub use signing::keys::{
-    Asked, KeyError, KeyFate, KeySource, SignerStatus, SigningCounts, TicketSecret,
+    Asked, KeyError, KeyFate, KeySource, LoginState, SignerStatus, SigningCounts, TicketSecret,
     TicketSecretError,
 };
 pub use signing::{CertificateKeys, End, ProofError, SharedObjects};

@@ -28,7 +28,8 @@ use certificate_keys::EngineCertificateKeys;
 use engines::{Engines, Location};
 
 use crate::signing::keys::{
-    Asked, KeyError, KeyFate, KeySource, SignerStatus, SigningCounts, TicketSecret, spki_sha256,
+    Asked, KeyError, KeyFate, KeySource, LoginState, SignerStatus, SigningCounts, TicketSecret,
+    spki_sha256,
 };
 use crate::signing::upstream_handshake::asked_server;
 use crate::signing::{CertificateKeys, End, ProofError, SharedObjects, in_progress};
@@ -93,6 +94,10 @@ impl KeySource for EngineKeys {
 
     fn forget_ticket_secret(&self, period: u64) -> Asked<'_, ()> {
         Box::pin(async move { tickets::forget(&Engines::pool()?, period).await })
+    }
+
+    fn login_state(&self) -> LoginState {
+        Engines::pool().map(|pool| tickets::login_state(&pool)).unwrap_or_default()
     }
 
     fn certificate_keys(&self) -> Option<Arc<dyn CertificateKeys>> {

@@ -13,6 +13,10 @@ use zeroize::Zeroizing;
 
 use crate::signing::{CertificateKeys, End, ProofError, SharedObjects};
 
+/// The length of a period of session tickets, in seconds. Period N begins at N times this value in
+/// Unix time.
+pub(crate) const TICKET_PERIOD: u64 = 6 * 60 * 60;
+
 /// The holder of the sites' private keys. The product uses [`EngineKeys`](crate::EngineKeys).
 pub trait KeySource: Send + Sync {
     /// Returns a signer with the private key of this public key.
@@ -46,6 +50,12 @@ pub trait KeySource: Send + Sync {
     /// Destroys the secret of a period for all proxies. Called like [`KeySource::ticket_secret`].
     fn forget_ticket_secret(&self, _period: u64) -> Asked<'_, ()> {
         Box::pin(std::future::ready(Err(TicketSecretError::NotOffered)))
+    }
+
+    /// Returns the state of the calling worker's login. Ticket secrets are fetched again when it
+    /// changes. Called about once a second on a worker's thread, and must not block.
+    fn login_state(&self) -> LoginState {
+        LoginState::default()
     }
 
     /// Returns what makes the keys for certificates that are ordered; `None` if that is not
@@ -146,6 +156,18 @@ impl std::ops::AddAssign for SigningCounts {
     }
 }
 
+/// The state of a worker's login at the engines.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LoginState {
+    /// How often an engine has ended the session, for example after `hsm user recover`.
+    pub ended_sessions: u64,
+    /// How often a connection was established and logged in.
+    pub connects: u64,
+    /// Whether no engine is usable and at least one has refused the login.
+    pub is_refused: bool,
+}
+
 /// The future of a request that runs on a worker's thread.
 pub type Asked<'a, T> = Pin<Box<dyn Future<Output = Result<T, TicketSecretError>> + 'a>>;
 
@@ -165,6 +187,10 @@ pub enum TicketSecretError {
     /// The engines refuse the secret to this user.
     #[error("{0}")]
     Refused(String),
+    /// The engines no longer accept the credentials. Secrets that were fetched earlier may have
+    /// been revoked.
+    #[error("{0}")]
+    LoggedOut(String),
 }
 
 /// The state of an engine.

@@ -4,6 +4,9 @@
 //! because its key comes from the engines. Each period has a key of its own, which is deleted when
 //! no ticket needs it any more. So somebody who takes over a proxy later can't decrypt sessions
 //! that were recorded before.
+//!
+//! When the engines end the proxy's session, it drops their keys and fetches them again. This is
+//! how `hsm user recover` replaces the keys of running proxies.
 
 mod reset_key;
 mod ring;
@@ -15,15 +18,15 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use rustls::server::ProducesTickets;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::config::TicketKeySource;
-use crate::signing::keys::{KeySource, TicketSecret, TicketSecretError};
+use crate::signing::keys::{KeySource, LoginState, TICKET_PERIOD, TicketSecret, TicketSecretError};
 use crate::sites::policy::TlsPolicy;
 use crate::throttle::Throttle;
 use crate::unix_time;
 use reset_key::ResetKey;
-use ring::{Origin, Ring};
+use ring::Ring;
 use ticketer::Ticketer;
 
 /// How long tickets are made with the same key, in seconds; they are good for as long again. So a
@@ -31,13 +34,16 @@ use ticketer::Ticketer;
 ///
 /// Periods are numbered by their length. If the length changes, no proxy finds the keys that were
 /// made before. They stay in the engines until somebody deletes them (`hsm-proxy-tickets-N`).
-pub(crate) const PERIOD: u64 = 6 * 60 * 60;
+pub(crate) const PERIOD: u64 = TICKET_PERIOD;
 
 /// How soon to ask again for a key that no engine gave.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
 
 /// The longest time after which the clock is read again, which may have been set meanwhile.
 const LOOK: Duration = Duration::from_secs(60);
+
+/// How often the state of the login is polled.
+const LOGIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many old periods are searched for keys that no proxy has deleted: ten days.
 const LEFTOVERS: u64 = 40;
@@ -85,17 +91,15 @@ impl TicketKeys {
         keys: Arc<dyn KeySource>,
     ) {
         let mut cleaned = 0;
+        let mut login = keys.login_state();
         loop {
             let (now, source) = (period_now(), source());
             let complete = match source {
                 TicketKeySource::Engines => self.fetch(&*keys, now).await,
                 TicketKeySource::Process => {
-                    self.update(|ring| {
-                        // Other proxies have the shared keys, too, and their tickets are no longer
-                        // meant for this process.
-                        ring.drop_shared();
-                        ring.make_own(now)
-                    });
+                    // Other proxies have the shared keys, too, and their tickets are no longer
+                    // meant for this process.
+                    self.drop_shared(now);
                     true
                 }
             };
@@ -111,38 +115,68 @@ impl TicketKeys {
                 }
                 cleaned = now;
             }
-            sleep(if complete { LOOK.min(until_next_period()) } else { ASK_AGAIN }).await;
+            let pause = if complete { LOOK.min(until_next_period()) } else { ASK_AGAIN };
+            login = self.watch_login(&*keys, login, pause).await;
         }
+    }
+
+    /// Waits for `pause`, or until the login differs from `known`. Returns its state.
+    async fn watch_login(
+        &self,
+        keys: &dyn KeySource,
+        known: LoginState,
+        pause: Duration,
+    ) -> LoginState {
+        let end = Instant::now() + pause;
+        let mut login = known;
+        while login == known && Instant::now() < end {
+            sleep(LOGIN_POLL_INTERVAL.min(end.saturating_duration_since(Instant::now()))).await;
+            login = keys.login_state();
+        }
+        if login.ended_sessions != known.ended_sessions {
+            // The keys may be revoked, and the next login may not succeed for a long time.
+            self.drop_shared(period_now());
+        } else if login != known {
+            // The proxy may have missed a revocation while it was disconnected.
+            self.update(|ring| {
+                ring.mark_stale();
+                Ok(())
+            });
+        }
+        login
     }
 
     /// Fetches the keys of the last, this and the next period. Returns false if that has to be
     /// tried again soon.
     async fn fetch(&self, keys: &dyn KeySource, now: u64) -> bool {
         for (period, make) in [(now, true), (now.saturating_sub(1), false), (now + 1, true)] {
-            if self.ring().has(period, Origin::Engines) {
+            if self.ring().is_fresh(period) {
                 continue;
             }
             match keys.ticket_secret(period, make).await {
-                Ok(Some(secret)) => self.update(|ring| {
-                    ring.insert(period, &secret);
+                Ok(secret) => self.update(|ring| {
+                    match &secret {
+                        Some(secret) => ring.insert(period, secret),
+                        None => ring.remove(period),
+                    }
+                    ring.advance(now);
                     Ok(())
                 }),
-                Ok(None) => {}
                 Err(TicketSecretError::NotOffered) => {
                     self.update(|ring| ring.make_own(now));
                     return true;
                 }
                 Err(TicketSecretError::Refused(reason)) => {
-                    if let Some(held_back) = self.log_throttle.pass() {
-                        tracing::warn!(
-                            reason,
-                            held_back,
-                            "no ticket keys of the engines: sessions resume on this process only, \
-                             and not after a restart"
-                        );
-                    }
-                    self.update(|ring| ring.make_own(now));
-                    return true;
+                    self.warn_of_missing_key(period, &reason);
+                    self.update(|ring| {
+                        ring.remove(period);
+                        ring.make_own(now)
+                    });
+                }
+                Err(TicketSecretError::LoggedOut(reason)) => {
+                    tracing::debug!(reason, "no ticket keys without a login");
+                    self.drop_shared(now);
+                    return false;
                 }
                 // The existing keys stay in use.
                 Err(TicketSecretError::Unreachable(reason)) => {
@@ -160,6 +194,26 @@ impl TicketKeys {
             Ok(())
         });
         true
+    }
+
+    fn warn_of_missing_key(&self, period: u64, reason: &str) {
+        if let Some(held_back) = self.log_throttle.pass() {
+            tracing::warn!(
+                reason,
+                period,
+                held_back,
+                "no ticket keys of the engines: sessions resume on this process only, and not \
+                 after a restart"
+            );
+        }
+    }
+
+    /// Drops the keys from the engines, and continues with a key of this process.
+    fn drop_shared(&self, now: u64) {
+        self.update(|ring| {
+            ring.drop_shared();
+            ring.make_own(now)
+        });
     }
 
     fn ring(&self) -> Arc<Ring> {

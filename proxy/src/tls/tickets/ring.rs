@@ -10,6 +10,8 @@ use crate::tls::sha256::{Code, HmacKey};
 pub(super) struct Ring {
     keys: Vec<Arc<TicketKey>>,
     current: Option<Arc<TicketKey>>,
+    /// The periods whose keys have to be fetched again. These keys stay in use until then.
+    stale: Vec<u64>,
 }
 
 /// Where a key comes from.
@@ -53,11 +55,26 @@ impl Ring {
         self.keys.iter().any(|key| key.period == period && key.origin == origin)
     }
 
-    /// Adds a key from the engines.
+    /// Whether the engines' key of this period is present and need not be fetched again.
+    pub(super) fn is_fresh(&self, period: u64) -> bool {
+        self.has(period, Origin::Engines) && !self.stale.contains(&period)
+    }
+
+    /// Marks all keys from the engines to be fetched again.
+    pub(super) fn mark_stale(&mut self) {
+        self.stale = self.keys.iter().map(|key| key.period).collect();
+    }
+
+    /// Adds or replaces a key from the engines. Call [`Ring::advance`] afterwards.
     pub(super) fn insert(&mut self, period: u64, secret: &TicketSecret) {
-        if !self.has(period, Origin::Engines) {
-            self.keys.push(Arc::new(TicketKey::new(period, Origin::Engines, secret)));
-        }
+        self.remove(period);
+        self.keys.push(Arc::new(TicketKey::new(period, Origin::Engines, secret)));
+    }
+
+    /// Drops the engines' key of this period. Call [`Ring::advance`] afterwards.
+    pub(super) fn remove(&mut self, period: u64) {
+        self.keys.retain(|key| key.period != period || key.origin == Origin::Own);
+        self.stale.retain(|stale| *stale != period);
     }
 
     /// Makes a random key for this period if there is none, and uses it unless there is a newer

@@ -135,3 +135,55 @@ async fn whoever_gets_no_keys_has_his_own() {
         assert_eq!(ticketer.decrypt(&ticket).as_deref(), Some(SESSION));
     }
 }
+
+/// Returns keys with a secret from the engines, and a ticket that was made with it.
+async fn with_shared_ticket() -> (Arc<TicketKeys>, Vec<u8>) {
+    let keys = TicketKeys::new().unwrap();
+    assert!(keys.fetch(&Source(|_, _| Ok(Some(TicketSecret::new([7; 32])))), period_now()).await);
+    let ticket = ticketer(1).seal(&keys.ring(), SESSION).unwrap();
+    (keys, ticket)
+}
+
+#[tokio::test]
+async fn shared_keys_are_dropped_when_the_session_ends() {
+    let (keys, ticket) = with_shared_ticket().await;
+    let known = LoginState { ended_sessions: 1, ..LoginState::default() };
+    keys.watch_login(&Source(|_, _| Ok(None)), known, Duration::from_secs(3600)).await;
+    assert_eq!(ticketer(1).open(&keys.ring(), &ticket), None);
+    assert!(ticketer(1).seal(&keys.ring(), SESSION).is_some(), "a process key takes over");
+}
+
+#[tokio::test]
+async fn shared_keys_are_fetched_again_after_a_reconnect() {
+    let cases = [
+        ("the same key", Source(|_, _| Ok(Some(TicketSecret::new([7; 32])))), true),
+        ("no answer", Source(|_, _| Err(TicketSecretError::Unreachable(String::new()))), true),
+        ("another key", Source(|_, _| Ok(Some(TicketSecret::new([8; 32])))), false),
+        ("untrusted", Source(|_, _| Err(TicketSecretError::Refused(String::new()))), false),
+        ("logged out", Source(|_, _| Err(TicketSecretError::LoggedOut(String::new()))), false),
+    ];
+    let mut tasks = tokio::task::JoinSet::new();
+    let local = tokio::task::LocalSet::new();
+    for (case, source, resumes) in cases {
+        let test = async move {
+            let (keys, ticket) = with_shared_ticket().await;
+            let known = LoginState { connects: 1, ..LoginState::default() };
+            keys.watch_login(&source, known, Duration::from_secs(3600)).await;
+            keys.fetch(&source, period_now()).await;
+            assert_eq!(ticketer(1).open(&keys.ring(), &ticket).is_some(), resumes, "{case}");
+        };
+        tasks.spawn_local_on(test, &local);
+    }
+    local.run_until(tasks.join_all()).await;
+}
+
+#[tokio::test]
+async fn a_refused_key_does_not_affect_other_periods() {
+    let keys = TicketKeys::new().unwrap();
+    let source = Source(|period, _| match period {
+        9 => Err(TicketSecretError::Refused("untrusted".to_owned())),
+        _ => Ok(Some(TicketSecret::new([7; 32]))),
+    });
+    assert!(keys.fetch(&source, 10).await);
+    assert!(keys.ring().has(11, Origin::Engines));
+}
