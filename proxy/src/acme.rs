@@ -28,7 +28,7 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
-pub(crate) use doubts::doubts;
+pub(crate) use doubts::{doubts, key_warnings};
 pub(crate) use site::AcmeSite;
 
 use directory::KnownDirectory;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use http::Method;
 use http::header::{HeaderName, LOCATION};
 use keycore_wire::{
-    Attribute, Attributes, KeyAlgorithm, KeyId, KeyTemplate, PublicKeyReply, SignatureScheme,
+    Attribute, Attributes, KeyAlgorithm, KeyId, KeyLabel, KeyTemplate, PublicKeyReply,
+    SignatureScheme,
 };
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -46,7 +47,7 @@ impl AccountKey {
         keys: &Arc<dyn CertificateKeys>,
     ) -> Result<Self, Failure> {
         let (keys, label) = (Arc::clone(keys), settings.account_key.clone());
-        on_blocking_thread(move || {
+        let (key, is_confined) = on_blocking_thread(move || {
             let key = match keys.find(&label)? {
                 Some(key) => key,
                 None => {
@@ -54,9 +55,24 @@ impl AccountKey {
                     keys.make(KeyAlgorithm::P256, KeyTemplate::new(label.clone(), usage))?
                 }
             };
-            Self::of(&key).ok_or_else(|| Failure::WrongKey(label.to_string()))
+            let account = Self::of(&key).ok_or_else(|| Failure::WrongKey(label.to_string()))?;
+            Ok((account, key.info.is_confined()))
         })
-        .await
+        .await?;
+        // Not an error: importing its key is how an existing account is migrated.
+        if !is_confined {
+            tracing::warn!("{}", Self::unconfined_warning(&settings.account_key));
+        }
+        Ok(key)
+    }
+
+    /// Returns the warning about an account key that may exist outside the engines.
+    pub(super) fn unconfined_warning(label: &KeyLabel) -> String {
+        format!(
+            "acme.account-key: the key {label} was imported or is extractable. Anyone with a copy \
+             can use the account and pass http-01 challenges without an audit record. If you did \
+             not create it, run hsm user recover and set another account-key"
+        )
     }
 
     fn of(key: &PublicKeyReply) -> Option<Self> {

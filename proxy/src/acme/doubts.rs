@@ -5,9 +5,14 @@ use std::path::Path;
 
 use rustix::fs::{Access, access};
 
+use super::account::AccountKey;
 use super::directory::Directory;
+use super::failure::Failure;
 use super::https::Https;
+use super::site::AcmeSite;
+use crate::certs::chain::Chain;
 use crate::config::{AcmeSettings, Config};
+use crate::signing::CertificateKeys;
 
 /// Returns what may keep certificates from being issued, one line each: missing settings, or an
 /// authority that can't be reached. Blocks.
@@ -61,6 +66,48 @@ pub(crate) fn doubts(config: &Config) -> Vec<String> {
         Err(reason) => doubts.push(format!("acme.directory: {reason}")),
     }
     doubts
+}
+
+/// Returns warnings about account and site keys that may exist outside the engines. Blocks.
+pub(crate) fn key_warnings(config: &Config, keys: &dyn CertificateKeys) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if config.sites.iter().any(|site| config.may_order(site))
+        && let Err(error) = check_keys(config, keys, &mut warnings)
+    {
+        warnings.push(format!("acme: the origin of the keys was not checked: {error}"));
+    }
+    warnings
+}
+
+fn check_keys(
+    config: &Config,
+    keys: &dyn CertificateKeys,
+    warnings: &mut Vec<String>,
+) -> Result<(), Failure> {
+    let settings = &config.acme;
+    if keys.find(&settings.account_key)?.is_some_and(|key| !key.info.is_confined()) {
+        warnings.push(AccountKey::unconfined_warning(&settings.account_key));
+    }
+    for site in config.sites.iter().filter(|site| site.cert.is_acme()) {
+        let file = settings.certificate_file(site);
+        let Some(site) = AcmeSite::new(&site.host, &file) else { continue };
+        if let Some(key) = keys.find(&site.key_label(settings)?)?
+            && !key.info.is_confined()
+        {
+            let failure = Failure::UnconfinedKey { label: key.info.label, id: key.info.id };
+            warnings.push(format!("acme: {}: {failure}", site.name));
+        }
+        if let Ok(chain) = Chain::load(&file)
+            && !keys.has_confined_key(chain.spki_sha256())?
+        {
+            warnings.push(format!(
+                "acme: the key of {} is missing, imported or extractable, so the proxy renews the \
+                 certificate early. Revoke it if someone else may have the key",
+                file.display()
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Whether a public authority may certify the name. None certifies names with underscores, single

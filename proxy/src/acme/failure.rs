@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
+use keycore_wire::{KeyId, KeyLabel};
 use serde::Deserialize;
 use time::OffsetDateTime;
 
@@ -25,6 +26,12 @@ pub(super) enum Failure {
          if it is only disabled, enable it"
     )]
     WrongKey(String),
+    #[error(
+        "the key {label} was imported or is extractable, so no certificate is ordered for it. \
+         Rename it (hsm key set-attribute id:{id} --label NEW), and the proxy generates a new key. \
+         If you did not create it, run hsm user recover and revoke its certificates"
+    )]
+    UnconfinedKey { label: KeyLabel, id: KeyId },
     #[error(transparent)]
     TooLarge(#[from] hsm_certs::SiteTooLarge),
     #[error("another proxy has taken the order over, or the site was changed")]

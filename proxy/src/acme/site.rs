@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use hsm_certs::ServerNames;
-use keycore_wire::{Attribute, Attributes, KeyLabel, KeyTemplate, PublicKeyReply};
+use keycore_wire::{Attribute, Attributes, KeyLabel, KeyTemplate, PublicKeyReply, SpkiSha256};
 use time::OffsetDateTime;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -175,13 +175,27 @@ impl Shared {
         }
     }
 
-    /// How long until the certificate is to be renewed; `None` if there is no certificate.
+    /// How long until the certificate is to be renewed; `None` if there is no certificate, or
+    /// if its key is missing or may exist outside the engines.
     pub(super) async fn until_due(
         &self,
         site: &AcmeSite,
         schedule: &mut Schedule,
     ) -> Option<Duration> {
         let chain = site.certificate().await?;
+        let keys = Arc::clone(&self.keys);
+        let key = chain.spki_sha256();
+        // If no engine answers, the next call checks again.
+        if let Ok(false) = on_blocking_thread(move || Ok(keys.has_confined_key(key)?)).await {
+            if schedule.reported_key.replace(key) != Some(key) {
+                tracing::warn!(
+                    site = &*site.name,
+                    %key,
+                    "the certificate's key is missing, imported or extractable: renewing early"
+                );
+            }
+            return None;
+        }
         let at = match schedule.advice(self, site, &chain).await {
             Some(window) => window.at(schedule.fraction, renewal::latest(&chain)),
             None => renewal::without_advice(&chain, schedule.fraction),
@@ -395,6 +409,10 @@ impl Shared {
                     keys.make(algorithm, KeyTemplate::new(label.clone(), Attributes::TLS_SERVER))?
                 }
             };
+            // Anyone with the user's credentials can create a key with this label.
+            if !key.info.is_confined() {
+                return Err(Failure::UnconfinedKey { label, id: key.info.id });
+            }
             if key.info.algorithm != algorithm || !key.info.attributes.has(Attribute::TlsServer) {
                 return Err(Failure::WrongKey(label.to_string()));
             }
@@ -442,11 +460,19 @@ pub(super) struct Schedule {
     explanation: Option<String>,
     /// Whether the last request for advice failed.
     unheard: bool,
+    /// The last key that was logged as the reason for an early renewal.
+    reported_key: Option<SpkiSha256>,
 }
 
 impl Schedule {
     pub(super) fn new() -> Self {
-        Self { fraction: random_fraction(), window: None, explanation: None, unheard: false }
+        Self {
+            fraction: random_fraction(),
+            window: None,
+            explanation: None,
+            unheard: false,
+            reported_key: None,
+        }
     }
 
     /// A schedule by which all proxies find the same time for this name.

@@ -4,6 +4,7 @@
 mod authority;
 mod customs;
 mod hostile;
+mod key_origin;
 mod keys;
 mod stage;
 mod wishes;

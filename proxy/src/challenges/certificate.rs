@@ -2,7 +2,9 @@
 //! functions block.
 
 use hsm_certs::{DnsName, RemoteKey};
-use keycore_wire::{Attribute, Attributes, KeyAlgorithm, KeyTemplate, PublicKeyReply};
+use keycore_wire::{
+    Attribute, Attributes, KeyAlgorithm, KeyTemplate, PublicKeyReply, Refusal, RefusalCode,
+};
 use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
@@ -17,7 +19,14 @@ pub(crate) fn make_key(
     let label = format!("hsm-proxy-acme-challenge-{}", data_encoding::HEXLOWER.encode(&random));
     let mut template = KeyTemplate::new(label.parse().ok()?, Attributes::SIGN);
     template.attributes = template.attributes.set(Attribute::Token, false);
-    Some(keys.make(KeyAlgorithm::P256, template))
+    // `make` returns an existing key if the label is taken.
+    Some(keys.make(KeyAlgorithm::P256, template).and_then(|key| {
+        if key.info.is_confined() {
+            return Ok(key);
+        }
+        let detail = format!("the challenge key {label} was imported or is extractable");
+        Err(keycore_client::Error::Refused(Refusal::new(RefusalCode::KeyNotSuitable, detail)))
+    }))
 }
 
 /// `digest` is the SHA-256 of the key authorization.

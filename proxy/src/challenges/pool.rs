@@ -6,6 +6,7 @@ use std::sync::Arc;
 use keycore_client::Error;
 use keycore_wire::{
     DeleteObject, GivenId, GivenLabel, ObjectClass, ObjectContent, ObjectId, PublicKeyReply,
+    RefusalCode, UnixMillis,
 };
 use rustls::sign::CertifiedKey;
 use tokio::sync::Mutex;
@@ -16,9 +17,17 @@ use crate::config::Rate;
 use crate::signing::keys::KeySource;
 use crate::signing::{CertificateKeys, SharedObjects};
 use crate::throttle::SharedBucket;
+use crate::unix_time;
 
 /// How many clients in a second make the proxy ask the engines. Anybody can pose as an authority.
 const MOST: Rate = Rate::per_second(1_000);
+
+/// The age in seconds after which a published answer is ignored. Otherwise an intruder could leave
+/// an answer behind, and use it to obtain a certificate after being locked out.
+const MAX_ANSWER_AGE: u64 = 3600;
+
+/// How many leftover answers for one name are deleted before a new one is published.
+const MAX_LEFTOVERS: usize = 16;
 
 /// The answers of all proxies with the same crypto user.
 pub(super) struct PoolAnswers {
@@ -44,6 +53,14 @@ impl PoolAnswers {
     /// Stores the digest of a key authorization. Blocks. `None` if the name is too long.
     pub(super) fn publish(&self, name: &str, digest: [u8; 32]) -> Result<Option<Published>, Error> {
         let Some(label) = label(name) else { return Ok(None) };
+        // An object that is replaced keeps its creation time, and would be ignored as too old.
+        for _ in 0..MAX_LEFTOVERS {
+            let Some(leftover) = self.objects.labelled(&label)? else { break };
+            match self.objects.delete(DeleteObject { object: leftover.id }) {
+                Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => {}
+                deleted => deleted?,
+            }
+        }
         let (id, value, attributes) = (GivenId::default(), digest.to_vec(), Vec::new());
         let content = ObjectContent { class: ObjectClass::Data, id, label, value, attributes };
         let object = self.objects.put(&content)?.id;
@@ -53,8 +70,12 @@ impl PoolAnswers {
     /// The answer that any proxy has published for this name. For a worker's thread.
     pub(super) async fn find(&self, name: &str) -> Option<CertifiedKey> {
         self.budget.take().ok()?;
-        let answer = self.objects.look_up(label(name)?).await.ok()?.objects.pop()?.content;
-        let (digest, name) = (answer.value.try_into().ok()?, name.parse().ok()?);
+        let answer = self.objects.look_up(label(name)?).await.ok()?.objects.pop()?;
+        if is_expired(answer.created_at, unix_time::now()) {
+            return None;
+        }
+        let digest = answer.content.value.try_into().ok()?;
+        let name = name.parse().ok()?;
         let (keys, mut own) = (Arc::clone(&self.keys), Arc::clone(&self.key).lock_owned().await);
         let make = move || {
             let with = |key: &PublicKeyReply| certificate::make(&*keys, key, &name, digest).ok();
@@ -67,6 +88,10 @@ impl PoolAnswers {
     }
 }
 
+fn is_expired(created_at: UnixMillis, now: u64) -> bool {
+    now.saturating_sub(created_at.0 / 1000) > MAX_ANSWER_AGE
+}
+
 fn label(name: &str) -> Option<GivenLabel> {
     format!("acme-tls:{name}").try_into().ok()
 }
@@ -75,8 +100,21 @@ impl Drop for Published {
     fn drop(&mut self) {
         let (objects, object) = (Arc::clone(&self.objects), self.object);
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            // An object that stays proves nothing new, and the next order replaces it.
+            // An object that stays expires, and the next order replaces it.
             drop(runtime.spawn_blocking(move || objects.delete(DeleteObject { object })));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_published_answer_expires_after_an_hour() {
+        let created_at = UnixMillis(10_000_000);
+        assert!(!is_expired(created_at, 9_000), "the engine's clock may be ahead");
+        assert!(!is_expired(created_at, 13_600));
+        assert!(is_expired(created_at, 13_601));
     }
 }

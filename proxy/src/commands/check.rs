@@ -98,6 +98,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .chain(surroundings::unreachable_upstreams(config))
         .chain(Exporter::doubt(&config.traces))
         .chain(acme::doubts(config))
+        .chain(keys.certificate_keys().iter().flat_map(|keys| acme::key_warnings(config, &**keys)))
         .chain(config.warnings())
         .collect();
     Report { sites, warnings }

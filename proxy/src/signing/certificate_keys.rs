@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use keycore_client::Error;
 use keycore_wire::{
-    Hash, KeyAlgorithm, KeyId, KeyLabel, KeyTemplate, PublicKeyReply, SignatureScheme,
+    Hash, KeyAlgorithm, KeyId, KeyLabel, KeyTemplate, PublicKeyReply, SignatureScheme, SpkiSha256,
 };
 use rustls::sign::SigningKey;
 
@@ -16,6 +16,12 @@ pub trait CertificateKeys: Send + Sync {
     ///
     /// The refusal of the engines, or why they were not reached. This holds for all methods.
     fn find(&self, label: &KeyLabel) -> Result<Option<PublicKeyReply>, Error>;
+
+    /// Whether the user owns the key with this public key, and no copy of it can exist outside the
+    /// engines. The default is `true`, for implementations that can't tell.
+    fn has_confined_key(&self, _key: SpkiSha256) -> Result<bool, Error> {
+        Ok(true)
+    }
 
     /// Makes a key. If there is one with that label already, returns that one: another proxy was
     /// quicker.

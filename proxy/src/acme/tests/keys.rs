@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use keycore_client::Error;
 use keycore_wire::{
-    Attribute, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeyTemplate, PublicKeyReply,
+    Attribute, Attributes, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeyTemplate, PublicKeyReply,
     SignatureScheme, SpkiSha256, UnixMillis, UserId,
 };
 use rcgen::{KeyPair, PublicKeyData, SigningKey as _};
@@ -17,6 +17,8 @@ use crate::signing::CertificateKeys;
 
 /// Old enough for a rotation at any time.
 const LONG_AGO: UnixMillis = UnixMillis(1);
+
+const CONFINED: Attributes = Attributes::of(&[Attribute::Local, Attribute::NeverExtractable]);
 
 /// Holds P-256 keys only.
 #[derive(Default)]
@@ -34,6 +36,18 @@ impl MemoryKeys {
     /// Returns the labels of all keys.
     pub(super) fn labels(&self) -> Vec<String> {
         self.keys().iter().map(|(_, reply)| reply.info.label.to_string()).collect()
+    }
+
+    /// Removes an attribute from the key with this label.
+    pub(super) fn remove_attribute(&self, label: &KeyLabel, attribute: Attribute) {
+        let mut keys = self.keys();
+        let (_, key) = keys.iter_mut().find(|(_, key)| key.info.label == *label).unwrap();
+        key.info.attributes = key.info.attributes.set(attribute, false);
+    }
+
+    /// Deletes the key with this label, as an operator would.
+    pub(super) fn remove(&self, label: &KeyLabel) {
+        self.keys().retain(|(_, key)| key.info.label != *label);
     }
 
     /// Returns the number of signatures so far.
@@ -56,6 +70,12 @@ impl CertificateKeys for MemoryKeys {
             .map(|(_, reply)| reply.clone()))
     }
 
+    fn has_confined_key(&self, key: SpkiSha256) -> Result<bool, Error> {
+        let keys = self.keys();
+        let mut keys = keys.iter().map(|(_, reply)| &reply.info);
+        Ok(keys.any(|info| info.spki_sha256 == Some(key) && info.is_confined()))
+    }
+
     fn make(
         &self,
         algorithm: KeyAlgorithm,
@@ -71,7 +91,7 @@ impl CertificateKeys for MemoryKeys {
             owner: UserId([1; 16]),
             label: template.label,
             algorithm,
-            attributes: template.attributes,
+            attributes: template.attributes.with(CONFINED),
             spki_sha256: Some(SpkiSha256(hash.as_ref().try_into().unwrap())),
             check_value: [0; 3],
             quorum_management: 0,

@@ -74,6 +74,12 @@ pub(crate) enum DevError {
         /// The client's error.
         source: keycore_client::Error,
     },
+    /// A key that was found by its label may exist outside the engines.
+    #[error(
+        "the key {0} was imported or is extractable, so it is not certified: choose another \
+             --state-dir"
+    )]
+    UnconfinedKey(keycore_wire::KeyLabel),
     /// A certificate could not be made.
     #[error("making the certificate: {0}")]
     Certificate(#[from] hsm_certs::Error),

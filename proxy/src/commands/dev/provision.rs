@@ -93,7 +93,8 @@ fn make_key(client: &RefCell<Client>, label: &str, usage: Attributes) -> Result<
     let label: KeyLabel = label.parse().map_err(DevError::proxy)?;
     let mut client = client.borrow_mut();
     match client.call(&FindKey { key: KeySelector::Label(label.clone()) }) {
-        Ok(key) => return Ok(key),
+        Ok(key) if key.is_confined() => return Ok(key),
+        Ok(_) => return Err(DevError::UnconfinedKey(label)),
         Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => {}
         Err(error) => return Err(DevError::engine("looking for the key")(error)),
     }

@@ -9,7 +9,7 @@ use keycore_client::blocking::Client;
 use keycore_wire::{
     DeleteKey, FindKey, GenerateKey, Hash, IdempotencyKey, KeyAlgorithm, KeyId, KeyLabel,
     KeySelector, KeyTemplate, Operation, PublicKey, PublicKeyReply, RefusalCode, RotateKey, Sign,
-    SignData, SignMechanism,
+    SignData, SignMechanism, SpkiSha256,
 };
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
@@ -60,6 +60,13 @@ impl CertificateKeys for EngineCertificateKeys {
             Ok(found) => Ok(Some(found)),
             Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(None),
             Err(error) => Err(error),
+        }
+    }
+
+    fn has_confined_key(&self, key: SpkiSha256) -> Result<bool, Error> {
+        match self.ask(&FindKey { key: KeySelector::SpkiSha256(key) }) {
+            Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(false),
+            found => Ok(found?.is_confined()),
         }
     }
 
