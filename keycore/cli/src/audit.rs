@@ -20,6 +20,7 @@ mod verify;
 
 use anchors::TrustArguments;
 use export::{ExportFormat, export};
+pub(crate) use filter::Moment;
 use filter::{Filter, FilterArguments};
 use syslog::{Host, Syslog};
 use tail::tail;

@@ -21,6 +21,7 @@ mod password;
 mod pkcs11;
 mod private_key;
 mod quorum;
+mod recovery;
 mod session;
 mod sessions;
 mod setup;

@@ -90,6 +90,13 @@ impl Answer {
         self
     }
 
+    /// Sets the exit code of a command that has a result but is incomplete.
+    #[must_use]
+    pub(crate) fn incomplete(mut self, exit: u8) -> Self {
+        self.exit = exit;
+        self
+    }
+
     /// Marks the command as failed, because a file could not be written.
     #[must_use]
     pub(crate) fn partly_failed(mut self) -> Self {

@@ -13,6 +13,7 @@ use crate::failure::Failure;
 use crate::key::idempotency_key;
 use crate::output::{Answer, table, timestamp};
 use crate::password::NewPassword;
+use crate::recovery::Recovery;
 use crate::user_key::Registration;
 use crate::wait::{Wait, Waiting};
 
@@ -77,6 +78,12 @@ pub(crate) enum UserCommand {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Recover a crypto user after a break-in (admins only)
+    ///
+    /// Sets a new password, ends all sessions, and deletes the session ticket keys. Then lists the
+    /// keys, shares and objects that an intruder may have added or changed, with the commands that
+    /// remove them. Nothing else is deleted.
+    Recover(Recovery),
 }
 
 #[derive(Subcommand)]
@@ -145,6 +152,7 @@ impl UserCommand {
                     json!({ "name": name }),
                 ))
             }
+            Self::Recover(recovery) => recovery.run(connection, engine),
             Self::ChangePassword { name, password, wait } => {
                 change_password(engine, name.as_ref(), password, wait.prepare(connection, engine)?)
             }

@@ -34,6 +34,9 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
+    /// For a command that always waits.
+    pub(crate) const ALWAYS: Self = Self { wait: true };
+
     /// Makes a change as [`Connection::as_user`] does, and waits if the option was given.
     pub(crate) fn as_user(
         self,

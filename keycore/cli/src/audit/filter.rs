@@ -73,6 +73,12 @@ pub(crate) struct Moment {
     micros: u64,
 }
 
+impl From<Moment> for keycore_wire::UnixMillis {
+    fn from(moment: Moment) -> Self {
+        Self(moment.micros / 1000)
+    }
+}
+
 impl FromStr for Moment {
     type Err = &'static str;
 

@@ -1,0 +1,134 @@
+//! `hsm user recover`: locks an intruder out of a crypto user's account, replaces the session
+//! ticket keys, and lists everything else that the intruder may have left behind.
+
+mod inventory;
+mod report;
+mod tickets;
+
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use clap::Args;
+use keycore_client::blocking::Client;
+use keycore_client::{Error, Identity};
+use keycore_wire::{
+    KeyInfo, ListKeys, MAX_PAGE, Role, UnixMillis, UserChangePassword, UserInfo, UserLogout,
+    UserName,
+};
+
+use crate::audit::Moment;
+use crate::connection::{Connection, LoggedIn};
+use crate::failure::Failure;
+use crate::output::{Answer, timestamp};
+use crate::password::NewPassword;
+use crate::wait::{Wait, Waiting};
+use report::Report;
+use tickets::TicketKeys;
+
+#[derive(Args)]
+pub(crate) struct Recovery {
+    /// Name of the crypto user
+    name: UserName,
+    /// Earliest possible start of the break-in: 2026-11-25T09:30:00Z, 2026-11-25 (UTC), or a
+    /// duration before now: 15m, 12h, 30d
+    #[arg(long, value_name = "TIME")]
+    since: Moment,
+    #[command(flatten)]
+    password: NewPassword,
+}
+
+impl Recovery {
+    pub(crate) fn run(&self, connection: &Connection, admin: &LoggedIn) -> Result<Answer, Failure> {
+        self.check_since()?;
+        let user = self.user(admin)?;
+        let waiting = Wait::ALWAYS.prepare(connection, admin)?;
+        // An admin can't see keys or objects, so the command logs in with the new password. This
+        // is the first change, and the only one that can require a quorum.
+        let new = self.password.read(self.name.as_str())?;
+        let identity = Identity::with_password(self.name.clone(), new.duplicate());
+        admin.call(&UserChangePassword { name: Some(self.name.clone()), current: None, new })?;
+        self.clean_up(connection, admin, &identity, &user, &waiting).map_err(|failure| {
+            let Failure::Engine(error) = failure else { return failure };
+            let advice = format!(
+                "{} has the new password, but the recovery is incomplete: run the command again",
+                self.name
+            );
+            Failure::Advised { error, advice: advice.into() }
+        })
+    }
+
+    fn check_since(&self) -> Result<(), Failure> {
+        let since = UnixMillis::from(self.since);
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        if u128::from(since.0) > now.as_millis() {
+            return Err(Failure::Usage(format!("--since {} is in the future", timestamp(since))));
+        }
+        Ok(())
+    }
+
+    fn user(&self, admin: &LoggedIn) -> Result<UserInfo, Failure> {
+        let users = crate::user::all(|page| admin.call(page))?;
+        match users.into_iter().find(|user| user.name == self.name) {
+            Some(user) if user.role == Role::CryptoUser => Ok(user),
+            Some(_) => Err(Failure::Declined {
+                what: "this user is not a crypto user, and owns no keys or objects",
+                advice: Some("set a new password instead: hsm user change-password NAME"),
+            }),
+            None => Err(Failure::Declined {
+                what: "there is no such user",
+                advice: Some("see hsm user list"),
+            }),
+        }
+    }
+
+    /// Runs the steps that follow the password change.
+    fn clean_up(
+        &self,
+        connection: &Connection,
+        admin: &LoggedIn,
+        identity: &Arc<Identity>,
+        user: &UserInfo,
+        waiting: &Waiting<'_>,
+    ) -> Result<Answer, Failure> {
+        // Only the admin's engine is certain to know the new password already.
+        let log_in = || {
+            let mut client = Client::connect(&[admin.endpoint()], connection.timeout())?;
+            client.login(identity).map(|()| client)
+        };
+        // Proxies drop their ticket keys and fetch them again when their sessions end.
+        let log_out = || admin.call(&UserLogout { name: self.name.clone() });
+
+        // The wait can take an hour if a machine is cut off, so the keys are deleted before it.
+        let mut tickets = TicketKeys::default();
+        tickets.delete_all(&mut log_in()?)?;
+        log_out()?;
+        let confirmed = waiting.finish(Answer::streamed());
+
+        // Until now, the intruder's session may still have been valid on another engine.
+        let mut client = log_in()?;
+        let other_keys = tickets.delete_all(&mut client)?;
+        let since = self.since.into();
+        let findings = inventory::take(client, &self.user(admin)?, &other_keys, since);
+        log_out()?;
+
+        let report = Report { user, since, tickets, findings: findings? };
+        Ok(confirmed.and_then(|_| waiting.finish(report.answer())).unwrap_or_else(|failure| {
+            let note = format!("{failure}\nRun the command again when all engines are reachable.");
+            report.answer().note(note).incomplete(Failure::LATER)
+        }))
+    }
+}
+
+/// Lists all versions of all keys that the user owns.
+fn own_keys(client: &mut Client) -> Result<Vec<KeyInfo>, Error> {
+    let mut keys: Vec<KeyInfo> = Vec::new();
+    loop {
+        let after = keys.last().map(|key| key.id);
+        let page = client.call(&ListKeys { after, limit: MAX_PAGE })?;
+        let more = page.more && !page.keys.is_empty();
+        keys.extend(page.keys);
+        if !more {
+            return Ok(keys);
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Formats the result of a recovery.
+
+use keycore_wire::{KeyInfo, UnixMillis, UserInfo};
+use serde_json::{Value, json};
+
+use super::inventory::Finding;
+use super::tickets::TicketKeys;
+use crate::failure::Failure;
+use crate::output::{Answer, printable, timestamp};
+
+/// The operations by which a crypto user changes or deletes existing keys and objects.
+const CHANGES: [&str; 10] = [
+    "SetAttribute",
+    "SetGivenNames",
+    "SetKeyState",
+    "ShareKey",
+    "UnshareKey",
+    "KeepKey",
+    "DeleteKey",
+    "ReplaceObject",
+    "DeleteObject",
+    "UserRegisterKey",
+];
+
+pub(super) struct Report<'a> {
+    /// The user as it was before the recovery.
+    pub(super) user: &'a UserInfo,
+    pub(super) since: UnixMillis,
+    pub(super) tickets: TicketKeys,
+    pub(super) findings: Vec<Finding>,
+}
+
+impl Report<'_> {
+    pub(super) fn answer(&self) -> Answer {
+        let name = &self.user.name;
+        let mut answer = Answer::new(self.text(), self.json());
+        if self.user.peer_uid.is_some() || !self.user.password {
+            answer = answer.note(format!(
+                "{name} can still log in by uid. If the intruder can run a process with that uid, \
+                 remove it on that machine (hsm user set-peer-uid NAME --none) and run this \
+                 command again."
+            ));
+        }
+        if self.tickets.remaining.is_empty() {
+            return answer;
+        }
+        let note = "Some ticket keys could not be deleted. Proxies of this release do not use \
+                    them: in those periods, each proxy has its own key.";
+        answer.note(note).incomplete(Failure::REFUSED)
+    }
+
+    fn text(&self) -> String {
+        let TicketKeys { deleted, scheduled, remaining } = &self.tickets;
+        let since = timestamp(self.since);
+        let mut lines = vec![
+            format!("{} has a new password, and all its sessions are ended", self.user.name),
+            format!("ticket keys deleted: {}", deleted.len()),
+        ];
+        lines.extend(scheduled.iter().map(|key| {
+            format!("ticket key disabled, deletion pending: {} ({})", key.label, key.id)
+        }));
+        lines.extend(remaining.iter().map(|(key, reason)| {
+            format!("ticket key NOT deleted: {} ({}): {}", key.label, key.id, printable(reason))
+        }));
+        for (is_recent, heading) in [
+            (true, format!("Added or changed since {since}, by the intruder or in normal use:")),
+            (false, "Older or undated, but may have been renamed, replaced or shared:".to_owned()),
+        ] {
+            lines.extend([String::new(), heading]);
+            let before = lines.len();
+            lines.extend(self.group(is_recent).flat_map(describe));
+            if lines.len() == before {
+                lines.push("  none".to_owned());
+            }
+        }
+        lines.extend([
+            String::new(),
+            "Remove only what you do not recognize: a site whose key is deleted stops working."
+                .to_owned(),
+            "To see what was changed or deleted, run this on each machine:".to_owned(),
+            format!("  {}", self.audit_command()),
+        ]);
+        lines.join("\n")
+    }
+
+    fn json(&self) -> Value {
+        let TicketKeys { deleted, scheduled, remaining } = &self.tickets;
+        let key = |key: &KeyInfo| json!({ "id": key.id.to_string(), "label": key.label });
+        let remaining = remaining.iter().map(|(info, reason)| {
+            let mut entry = key(info);
+            entry["reason"] = reason.as_str().into();
+            entry
+        });
+        json!({
+            "name": self.user.name,
+            "since": timestamp(self.since),
+            "ticket_keys": {
+                "deleted": deleted.iter().map(key).collect::<Value>(),
+                "scheduled": scheduled.iter().map(key).collect::<Value>(),
+                "remaining": remaining.collect::<Value>(),
+            },
+            "recent": self.group(true).map(view).collect::<Value>(),
+            "undetermined": self.group(false).map(view).collect::<Value>(),
+            "audit_command": self.audit_command(),
+        })
+    }
+
+    fn group(&self, is_recent: bool) -> impl Iterator<Item = &Finding> {
+        self.findings.iter().filter(move |finding| finding.is_recent == is_recent)
+    }
+
+    fn audit_command(&self) -> String {
+        format!(
+            "hsm --user={} audit export --format jsonl --since {} --operation {}",
+            self.user.name,
+            timestamp(self.since),
+            CHANGES.join(" --operation ")
+        )
+    }
+}
+
+fn describe(finding: &Finding) -> Vec<String> {
+    let Finding { kind, id, label, created_at, details, remove, restore, .. } = finding;
+    let created = created_at.map(|at| format!("; created {}", timestamp(at))).unwrap_or_default();
+    let mut lines = vec![
+        format!("  {kind} {} ({id})", printable(label)),
+        format!("      {}{created}", details.join("; ")),
+    ];
+    for (action, commands) in [("restore", restore), ("remove", remove)] {
+        if !commands.is_empty() {
+            lines.push(format!("      {action}: {}", commands.join(" && ")));
+        }
+    }
+    lines
+}
+
+fn view(finding: &Finding) -> Value {
+    json!({
+        "kind": finding.kind,
+        "id": finding.id,
+        "label": finding.label,
+        "created_at": finding.created_at.map(timestamp),
+        "details": finding.details,
+        "remove": finding.remove,
+        "restore": finding.restore,
+    })
+}
