@@ -1,5 +1,7 @@
 //! What a thief can do with a stolen proxy: with its credentials, its socket and its memory.
 
+mod recovery;
+
 use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
