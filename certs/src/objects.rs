@@ -1,4 +1,7 @@
-//! A user's objects in the engines, of which each has a label of its own.
+//! A user's objects in the engines, addressed by label.
+//!
+//! The engines don't enforce unique labels. A method that takes a label therefore applies to all
+//! objects with that label, or fails if there are several.
 
 use core::cell::RefCell;
 
@@ -48,9 +51,36 @@ pub trait ObjectStore {
         }
     }
 
-    /// The object with this label.
+    /// Returns all objects with this label. The first is the one that [`with_label`] finds.
+    fn all_labelled(&self, label: &GivenLabel) -> Result<Vec<ObjectInfo>, Error> {
+        let mut objects = Vec::new();
+        let which = ObjectsWanted::WithLabel(label.clone());
+        self.each_page(&which, &mut |page| objects.extend(page.objects))?;
+        Ok(objects)
+    }
+
+    /// Returns the only object with this label.
+    ///
+    /// # Errors
+    ///
+    /// Also [`RefusalCode::AlreadyExists`] if several objects have the label.
     fn labelled(&self, label: &GivenLabel) -> Result<Option<ObjectInfo>, Error> {
-        Ok(self.list(&with_label(label.clone()))?.objects.pop())
+        let mut objects = self.all_labelled(label)?;
+        if objects.len() > 1 {
+            let detail = format!("{} objects have the label {label}", objects.len());
+            return Err(Error::Refused(Refusal::new(RefusalCode::AlreadyExists, detail)));
+        }
+        Ok(objects.pop())
+    }
+
+    /// Deletes these objects. One that is already gone is not an error.
+    fn delete_all(&self, objects: &[ObjectInfo]) -> Result<(), Error> {
+        objects.iter().try_for_each(|object| {
+            match self.delete(DeleteObject { object: object.id }) {
+                Err(Error::Refused(Refusal { code: RefusalCode::NotFound, .. })) => Ok(()),
+                deleted => deleted,
+            }
+        })
     }
 
     /// Stores an object with a new label. Returns `None` if an earlier call has taken the label.
@@ -81,14 +111,25 @@ pub trait ObjectStore {
         }
     }
 
-    /// Stores an object, in place of the one with its label if there is one.
+    /// Stores one object in place of `old`, the result of [`Self::all_labelled`]. Returns `None` if
+    /// another client has written the label since then.
+    fn replace_all(
+        &self,
+        old: &[ObjectInfo],
+        content: &ObjectContent,
+    ) -> Result<Option<ObjectInfo>, Error> {
+        let Some((first, duplicates)) = old.split_first() else { return self.add(content) };
+        let written = self.replace_unchanged(first, content.clone())?;
+        if written.is_some() {
+            self.delete_all(duplicates)?;
+        }
+        Ok(written)
+    }
+
+    /// Stores an object in place of all those with its label.
     fn put(&self, content: &ObjectContent) -> Result<ObjectInfo, Error> {
         for _ in 0..ATTEMPTS {
-            let written = match self.labelled(&content.label)? {
-                Some(old) => self.replace_unchanged(&old, content.clone())?,
-                None => self.add(content)?,
-            };
-            if let Some(written) = written {
+            if let Some(written) = self.replace_all(&self.all_labelled(&content.label)?, content)? {
                 return Ok(written);
             }
         }
@@ -97,7 +138,7 @@ pub trait ObjectStore {
     }
 }
 
-/// The request for the object with this label.
+/// The request for the first object with this label.
 pub fn with_label(label: GivenLabel) -> ListObjects {
     ListObjects { which: ObjectsWanted::WithLabel(label), after: None, limit: 1 }
 }

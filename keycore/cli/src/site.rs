@@ -1,10 +1,11 @@
 //! `hsm site`: sites that the cluster holds, which every proxy with `cert = "cluster"` serves.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
 use hsm_certs::{Certificate, DnsName, ObjectStore, Renewal, StoredSite, dns_names, to_pem};
-use keycore_wire::{Attribute, DeleteObject, ObjectContent, ObjectInfo, ObjectsWanted, UnixMillis};
+use keycore_wire::{Attribute, ObjectContent, ObjectInfo, ObjectsWanted, UnixMillis};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
@@ -70,28 +71,24 @@ const EXISTS: Failure = Failure::Declined {
     advice: Some("see hsm site list, and give --replace to change it"),
 };
 
+const AMBIGUOUS: Failure = Failure::Declined {
+    what: "several objects have the label of this site",
+    advice: Some(DUPLICATE_ADVICE),
+};
+
+const DUPLICATE_ADVICE: &str = "find them with hsm object list, and delete the unwanted ones by \
+                                id; hsm site add --replace and hsm site remove apply to all";
+
 impl SiteCommand {
     pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
         match self {
             Self::Add(new) => new.add(connection),
             Self::List => connection.as_user(list),
-            Self::Show { name } => connection.as_user(|engine| Ok(show(&known(engine, name)?.1))),
+            Self::Show { name } => connection.as_user(|engine| Ok(show(&unique(engine, name)?))),
             Self::Renew { names } => connection.as_user(|engine| renew(engine, names)),
-            Self::Remove { names, yes } => connection.as_user(|engine| {
-                let sites = all_known(engine, names)?;
-                let names: Vec<_> = sites.iter().map(|(_, site)| site.name.as_str()).collect();
-                let names = names.join(", ");
-                connection.confirm(*yes, &format!("Stop serving {names}? Type yes: "))?;
-                let delete = |(object, _): &(ObjectInfo, _)| {
-                    engine.client.delete(DeleteObject { object: object.id })
-                };
-                let deleted = sites.iter().try_for_each(delete);
-                // Also after a failure, for those that are gone.
-                engine.client.put(&StoredSite::removal())?;
-                deleted?;
-                let sites: Vec<_> = sites.iter().map(|(_, site)| view(site)).collect();
-                Ok(Answer::new(format!("removed {names}"), json!({ "sites": sites })))
-            }),
+            Self::Remove { names, yes } => {
+                connection.as_user(|engine| remove(connection, engine, names, *yes))
+            }
         }
     }
 }
@@ -116,13 +113,13 @@ impl NewSites {
             let mut sites = wanted.clone();
             for site in &sites {
                 content(site)?;
-                if !self.replace && find(engine, &site.name)?.is_some() {
+                if !self.replace && !objects_of(engine, &site.name)?.is_empty() {
                     return Err(EXISTS);
                 }
             }
             for site in &mut sites {
-                *site = update(engine, &site.name, |old| match old {
-                    Some(_) if !self.replace => Err(EXISTS),
+                *site = update(engine, &site.name, |old| match first_site(old) {
+                    _ if !self.replace && !old.is_empty() => Err(EXISTS),
                     Some(old) if self.acme => Ok(StoredSite { chain: old.chain, ..site.clone() }),
                     _ => Ok(site.clone()),
                 })?;
@@ -188,30 +185,34 @@ fn content(site: &StoredSite) -> Result<ObjectContent, Failure> {
     site.content().map_err(|error| Failure::Usage(format!("{}: {error}", site.name)))
 }
 
-fn find(engine: &LoggedIn, name: &DnsName) -> Result<Option<(ObjectInfo, StoredSite)>, Failure> {
-    let Some(label) = StoredSite::label(name.as_str()) else { return Ok(None) };
-    let with_site = |object: ObjectInfo| StoredSite::of(&object.content).map(|site| (object, site));
-    Ok(engine.client.labelled(&label)?.and_then(with_site))
+/// Returns all objects with the label of a site. Proxies serve the first.
+fn objects_of(engine: &LoggedIn, name: &DnsName) -> Result<Vec<ObjectInfo>, Failure> {
+    let Some(label) = StoredSite::label(name.as_str()) else { return Ok(Vec::new()) };
+    Ok(engine.client.all_labelled(&label)?)
 }
 
-fn known(engine: &LoggedIn, name: &DnsName) -> Result<(ObjectInfo, StoredSite), Failure> {
-    find(engine, name)?.ok_or(UNKNOWN)
+fn first_site(objects: &[ObjectInfo]) -> Option<StoredSite> {
+    objects.iter().find_map(|object| StoredSite::of(&object.content))
+}
+
+fn only_site(objects: &[ObjectInfo]) -> Result<StoredSite, Failure> {
+    if objects.len() > 1 { Err(AMBIGUOUS) } else { first_site(objects).ok_or(UNKNOWN) }
+}
+
+fn unique(engine: &LoggedIn, name: &DnsName) -> Result<StoredSite, Failure> {
+    only_site(&objects_of(engine, name)?)
 }
 
 /// Stores what `change` makes of a site. A certificate that a proxy brings meanwhile is not lost.
 fn update(
     engine: &LoggedIn,
     name: &DnsName,
-    change: impl Fn(Option<StoredSite>) -> Result<StoredSite, Failure>,
+    change: impl Fn(&[ObjectInfo]) -> Result<StoredSite, Failure>,
 ) -> Result<StoredSite, Failure> {
     for _ in 0..ATTEMPTS {
-        let (object, old) = find(engine, name)?.unzip();
-        let site = change(old)?;
-        let written = match object {
-            Some(object) => engine.client.replace_unchanged(&object, content(&site)?)?,
-            None => engine.client.add(&content(&site)?)?,
-        };
-        if written.is_some() {
+        let old = objects_of(engine, name)?;
+        let site = change(&old)?;
+        if engine.client.replace_all(&old, &content(&site)?)?.is_some() {
             return Ok(site);
         }
     }
@@ -221,17 +222,34 @@ fn update(
     })
 }
 
-/// Each of these sites, once.
-fn all_known(
+fn remove(
+    connection: &Connection,
     engine: &LoggedIn,
     names: &[DnsName],
-) -> Result<Vec<(ObjectInfo, StoredSite)>, Failure> {
-    let names: std::collections::BTreeSet<_> = names.iter().collect();
-    names.into_iter().map(|name| known(engine, name)).collect()
+    yes: bool,
+) -> Result<Answer, Failure> {
+    let names = names.iter().collect::<BTreeSet<_>>();
+    let mut sites = Vec::new();
+    let mut objects = Vec::new();
+    for name in &names {
+        let found = objects_of(engine, name)?;
+        sites.push(view(&first_site(&found).ok_or(UNKNOWN)?));
+        // The served object is deleted last, so that no proxy switches to a duplicate.
+        objects.extend(found.into_iter().rev());
+    }
+    let names = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
+    connection.confirm(yes, &format!("Stop serving {names}? Type yes: "))?;
+    let deleted = engine.client.delete_all(&objects);
+    // Also after a failure, for those that are gone.
+    engine.client.put(&StoredSite::removal())?;
+    deleted?;
+    Ok(Answer::new(format!("removed {names}"), json!({ "sites": sites })))
 }
 
 fn renew(engine: &LoggedIn, names: &[DnsName]) -> Result<Answer, Failure> {
-    let mut sites: Vec<_> = all_known(engine, names)?.into_iter().map(|(_, site)| site).collect();
+    let names: BTreeSet<_> = names.iter().collect();
+    let sites = names.into_iter().map(|name| unique(engine, name));
+    let mut sites = sites.collect::<Result<Vec<_>, _>>()?;
     if sites.iter().any(|site| site.renewal.is_none()) {
         return Err(Failure::Declined {
             what: "the site's certificate came from a file",
@@ -241,7 +259,7 @@ fn renew(engine: &LoggedIn, names: &[DnsName]) -> Result<Answer, Failure> {
     for site in &mut sites {
         let renewal = Some(Renewal { is_forced: true, ..Renewal::default() });
         let forced =
-            |old: Option<_>| Ok(StoredSite { renewal: renewal.clone(), ..old.ok_or(UNKNOWN)? });
+            |old: &[ObjectInfo]| Ok(StoredSite { renewal: renewal.clone(), ..only_site(old)? });
         *site = update(engine, &site.name, forced)?;
     }
     Ok(listed(&sites))
@@ -250,12 +268,28 @@ fn renew(engine: &LoggedIn, names: &[DnsName]) -> Result<Answer, Failure> {
 fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
     // Certificates are not kept: there may be a million.
     let mut entries = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut duplicates = BTreeSet::new();
     engine.client.each_page(&ObjectsWanted::All, &mut |page| {
+        let labels = page.objects.iter().map(|object| &object.content.label);
+        for name in labels.filter_map(StoredSite::name_in) {
+            if !seen.insert(name.to_owned()) {
+                duplicates.insert(name.to_owned());
+            }
+        }
         let sites = page.objects.iter().filter_map(|object| StoredSite::of(&object.content));
         entries.extend(sites.map(|site| (row(&site), view(&site))));
     })?;
     entries.sort_by(|a, b| a.0.cmp(&b.0));
-    Ok(tabled(entries.into_iter()))
+    let mut answer = tabled(entries.into_iter()).with("duplicates", json!(duplicates));
+    for name in duplicates {
+        answer = answer.note(format!(
+            "Several objects have the label site:{}, and proxies serve only one: \
+             {DUPLICATE_ADVICE}.",
+            printable(&name)
+        ));
+    }
+    Ok(answer)
 }
 
 fn listed(sites: &[StoredSite]) -> Answer {

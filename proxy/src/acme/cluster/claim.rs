@@ -26,11 +26,21 @@ impl Claim {
         lease: Duration,
     ) -> Result<Option<(Arc<Self>, bool)>, Failure> {
         let Some(label) = StoredSite::label(name) else { return Ok(None) };
-        let Some(object) = objects.labelled(&label)? else { return Ok(None) };
+        // Proxies serve the first object. A duplicate must not let its certificate expire.
+        let mut labelled = objects.all_labelled(&label)?.into_iter();
+        let Some(object) = labelled.next() else { return Ok(None) };
         let claim = Self { objects, written: Mutex::new(object) };
         let Some((_, renewal)) = claim.read().filter(|(_, renewal)| renewal.due <= now) else {
             return Ok(None);
         };
+        if labelled.len() > 0 {
+            tracing::warn!(
+                site = name,
+                ignored = labelled.len(),
+                "several objects have the label of this site, and only the first is served and \
+                 renewed; see hsm object list"
+            );
+        }
         match claim.change(|_, renewal| renewal.due = now + lease.as_secs()) {
             Err(Failure::ClaimLost) => Ok(None),
             taken => taken.map(|()| Some((Arc::new(claim), renewal.is_forced))),
