@@ -45,6 +45,37 @@ fn keygen(directory: &Path, backups: &Path) -> (Vec<String>, String) {
 }
 
 #[test]
+fn a_restore_names_the_uids_that_log_in_without_a_password() {
+    let safe = tempfile::tempdir().unwrap();
+    let (shares, backup) = keygen(safe.path(), &safe.path().join("backups"));
+    let old = start("the unseal secret of the old engines\n", &backup);
+    initialize(&old);
+    old.as_user("alice", "user set-peer-uid web --peer-uid 4242").success();
+    let made = old.json("alice", "backup create");
+    let file = safe.path().join("backups").join(made["name"].as_str().unwrap());
+    drop(old);
+
+    let restore = format!(
+        "--output json backup restore {} --share {} --share {}",
+        file.display(),
+        shares[0],
+        shares[1]
+    );
+    for method in ["", "--unseal passphrase"] {
+        let new = start("the unseal secret of the new engines\n", "");
+        let restored = new.hsm(&format!("{restore} {method}"));
+        assert!(restored.stderr.contains("uid 4242 as web (crypto-user)"), "{}", restored.stderr);
+        let expected = serde_json::json!([{ "user": "web", "role": "crypto-user", "uid": 4242 }]);
+        assert_eq!(restored.json()["data"]["peer_logins"], expected);
+    }
+    // A sealed engine can't list its users.
+    let new = Site::start(SiteOptions { unseal: None, ..SiteOptions::default() });
+    let restored = new.hsm(&format!("{restore} --custodians 2/3"));
+    assert_eq!(restored.code, Some(0), "{}", restored.stdout);
+    assert!(restored.stderr.contains("PEER UID of hsm user list"), "{}", restored.stderr);
+}
+
+#[test]
 fn a_cluster_comes_back_in_another_directory_under_another_secret() {
     let openssl = tool::require("openssl");
     let safe = tempfile::tempdir().unwrap();

@@ -1,6 +1,6 @@
 //! `hsm backup`: makes, lists, verifies and restores backups.
 
-use std::fs::File;
+use std::cell::RefCell;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,8 @@ use crate::connection::Connection;
 use crate::failure::Failure;
 use crate::file;
 use crate::machines::NotAsked;
-use crate::output::{Answer, table, timestamp};
+use crate::output::{Answer, shell_path, table, timestamp};
+use crate::user;
 
 mod keygen;
 
@@ -120,7 +121,7 @@ fn read_key_text(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
         let advice = format!(
             "decrypt it in memory, not on a disk: (umask 077; age -d -o /dev/shm/identity {}), \
              then name /dev/shm/identity",
-            path.display()
+            shell_path(&path)
         );
         return Err(Failure::Content {
             path,
@@ -162,7 +163,7 @@ fn restore(
             describe(&content),
             timestamp(content.made_at)
         );
-        return Ok(Answer::new(text, content_view(&content)));
+        return Ok(with_peer_logins(Answer::new(text, content_view(&content)), client));
     };
     send_chunks(&mut client, file)?;
     let made = client.call(&BackupEndBy { method }).map_err(|error| {
@@ -173,7 +174,41 @@ fn restore(
         }
     })?;
     let head = format!("restored {}\nSessions from before are over: hsm login.", file.display());
-    Ok(unseal.answer(head, &made, files, LOST))
+    Ok(with_peer_logins(unseal.answer(head, &made, files, LOST), client))
+}
+
+/// Adds the uids that can log in without a password. They come from another machine, where the
+/// same number may have belonged to another program.
+fn with_peer_logins(answer: Answer, client: Client) -> Answer {
+    const ADVICE: &str = "To remove one, as an admin: hsm user set-peer-uid NAME --none";
+    let client = RefCell::new(client);
+    let users = match user::all(|request| Ok(client.borrow_mut().call(request)?)) {
+        Ok(users) => users,
+        // The restore has succeeded. An engine that is sealed now can't list its users.
+        Err(failure) => {
+            return answer.with("peer_logins", Value::Null).note(format!(
+                "The backup may let uids of this machine log in without a password. They can't be \
+                 listed now ({failure}).\n\
+                 Check the column PEER UID of hsm user list as soon as the engine is unsealed. \
+                 {ADVICE}"
+            ));
+        }
+    };
+    let mut lines = String::new();
+    let mut views = Vec::new();
+    for user in &users {
+        let Some(uid) = user.peer_uid else { continue };
+        lines.push_str(&format!("  uid {uid} as {} ({})\n", user.name, user.role));
+        views.push(json!({ "user": user.name, "role": user.role.to_string(), "uid": uid }));
+    }
+    let answer = answer.with("peer_logins", views.into());
+    if lines.is_empty() {
+        return answer;
+    }
+    answer.note(format!(
+        "On this machine, these uids can now log in without a password:\n{lines}\
+         Check that each belongs to the intended program here. {ADVICE}"
+    ))
 }
 
 /// Advice if the engine already has a cluster.
@@ -215,7 +250,7 @@ fn send_backup(client: &mut Client, path: &Path) -> Result<BackupContent, Failur
 /// Sends the file in pieces.
 fn send_chunks(client: &mut Client, path: &Path) -> Result<(), Failure> {
     let failed = |source| Failure::Read { path: path.to_owned(), source };
-    let mut file = File::open(path).map_err(failed)?;
+    let mut file = keycore_files::open(path).map_err(failed)?;
     let (mut piece, mut offset) = (vec![0; MAX_BACKUP_CHUNK], 0);
     loop {
         let length = match file.read(&mut piece) {

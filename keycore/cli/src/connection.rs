@@ -1,7 +1,6 @@
 //! The connection to the engines: which of them, and as which user.
 
 use std::cell::{Cell, RefCell};
-use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +20,7 @@ use zeroize::Zeroizing;
 use crate::failure::{Failure, one_hung_up};
 use crate::key::confirm;
 use crate::key_argument::KeyArgument;
-use crate::output::timestamp;
+use crate::output::{eprint, timestamp};
 use crate::password;
 use crate::session::{Location, Session, Sessions};
 
@@ -341,7 +340,7 @@ impl Connection {
             // The session remains valid without this, but expires earlier.
             if let Err(failure) = session.renew(&renewed) {
                 let what = "the session ends as if it was not used now";
-                let _ = writeln!(io::stderr(), "hsm: warning: {failure}; {what}");
+                eprint(&format!("hsm: warning: {failure}; {what}\n"));
             }
         }
         let is_temporary = session.is_none();

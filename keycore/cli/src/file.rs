@@ -58,13 +58,13 @@ pub(crate) fn read_checked(
     if bytes.len() > limit { Err(too_long(path, limit)) } else { Ok(bytes) }
 }
 
-/// Opens a file for reading; `-` is standard input.
+/// Opens a file for reading; `-` is standard input. Rejects devices, and FIFOs without a writer.
 pub(crate) fn open(path: &Path) -> Result<File, Failure> {
     let opened = if is_standard_input(path) {
         // A duplicate, because the standard library's own handle has a buffer.
         io::stdin().as_fd().try_clone_to_owned().map(File::from)
     } else {
-        File::open(path)
+        keycore_files::open(path)
     };
     opened.map_err(|source| Failure::Read { path: path.to_owned(), source })
 }

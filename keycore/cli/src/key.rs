@@ -1,13 +1,13 @@
 //! `hsm key`: makes, imports, lists, changes and deletes keys.
 
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::io::{self, BufRead, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use hsm_certs::to_pem;
 use keycore_wire::{
     Attributes, DeleteKey, GenerateKey, IdempotencyKey, ImportKey, KeyAlgorithm, KeyId, KeyInfo,
-    KeyPage, KeySelector, ListKeys, ListSessionKeys, ListSharedKeys, MAX_PAGE, PublicKey, UserName,
+    KeyPage, ListKeys, ListSessionKeys, ListSharedKeys, MAX_PAGE, PublicKey, UserName,
 };
 use serde_json::json;
 
@@ -15,7 +15,7 @@ use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
 use crate::file::{OutputFile, is_standard_input};
 use crate::key_argument::KeyArgument;
-use crate::output::Answer;
+use crate::output::{Answer, eprint, shell_path, shell_quote};
 use crate::wait::Wait;
 
 mod manage;
@@ -30,7 +30,7 @@ use names::{Names, add_to, describe, set_names};
 pub(crate) use names::{given_id, given_label, names_of};
 pub(crate) use new::NewKey;
 use new::{Form, Pair, SecretKey};
-use versions::{States, VersionsCommand, rotate_and_keep, with_state};
+use versions::{OlderVersions, States, VersionsCommand, rotate_and_keep, with_state};
 pub(crate) use view::{details, view};
 use view::{details_in, listing, view_in};
 use wrap::{Wrapped, Wrapping, unwrap, wrap};
@@ -244,8 +244,8 @@ pub(crate) fn made(key: &KeyInfo) -> Answer {
     match KeyArgument::of_label(&key.label) {
         plain if plain == key.label.as_str() => answer,
         clear => answer.note(format!(
-            "Use {clear} for this key in commands: its label alone would be read as \
-             something else."
+            "Use {} for this key in commands: its label alone would be read as something else.",
+            shell_quote(clear)
         )),
     }
 }
@@ -286,7 +286,7 @@ fn import(
          the file and all its copies and backups:  shred -u {0}\n\
          (shred does little on SSDs and copy-on-write file systems; a key that an engine made was \
          never in a file.)",
-        file.display()
+        shell_path(file)
     )))
 }
 
@@ -334,16 +334,21 @@ fn delete(
 ) -> Result<Answer, Failure> {
     let key = engine.find(key)?;
     // After a rotation two keys have the same label.
-    let old =
-        key.predecessor.filter(|old| engine.find(&KeyArgument(KeySelector::Id(*old))).is_ok());
-    let old = old.map(|old| format!("; the key before it, id:{old}, stays")).unwrap_or_default();
+    let older = OlderVersions::find(engine, &key);
+    let old = older
+        .newest()
+        .map(|old| format!("; the key before it, id:{old}, stays"))
+        .unwrap_or_default();
     let question = format!(
         "Delete {} key {} ({}) for good? No copy is kept{old}. Type yes: ",
         key.algorithm, key.label, key.id
     );
     connection.confirm(yes, &question)?;
     engine.call(&DeleteKey { key: key.id })?;
-    Ok(Answer::new(format!("deleted key {} ({}){old}", key.label, key.id), view(&key)))
+    let answer = Answer::new(format!("deleted key {} ({}){old}", key.label, key.id), view(&key));
+    let advice = "They can still be used. Beginning with the first in this list, block them with \
+                  hsm key disable id:ID, or delete each with hsm key delete id:ID.";
+    Ok(older.report(answer, "were not deleted", advice))
 }
 
 /// Asks for a "yes" on the terminal.
@@ -355,9 +360,8 @@ pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
         });
     }
     let mut answer = String::new();
-    let asked =
-        write!(io::stderr(), "{question}").and_then(|()| io::stdin().lock().read_line(&mut answer));
-    match asked {
+    eprint(question);
+    match io::stdin().lock().read_line(&mut answer) {
         Ok(_) if answer.trim() == "yes" => Ok(()),
         _ => Err(Failure::Declined { what: "the answer was not yes", advice: None }),
     }

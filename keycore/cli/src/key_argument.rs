@@ -37,7 +37,11 @@ impl KeyArgument {
     /// The unambiguous name of a key with this label.
     pub(crate) fn of_label(wanted: &KeyLabel) -> String {
         match wanted.as_str().parse() {
-            Ok(Self(KeySelector::Label(label))) if label == *wanted => wanted.to_string(),
+            Ok(Self(KeySelector::Label(label)))
+                if label == *wanted && !label.as_str().starts_with('-') =>
+            {
+                wanted.to_string()
+            }
             _ => format!("label:{wanted}"),
         }
     }
@@ -105,6 +109,7 @@ mod tests {
             ("www", "www".to_owned()),
             ("id:web", "id:web".to_owned()),
             (id, format!("label:{id}")),
+            ("--yes", "label:--yes".to_owned()),
             ("id:00", "label:id:00".to_owned()),
             ("label:www", "label:label:www".to_owned()),
         ] {

@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::connection::{Connection, kept};
 use crate::failure::Failure;
 use crate::file;
-use crate::output::{Answer, timestamp};
+use crate::output::{Answer, shell_path, timestamp};
 use crate::own_key::SignedBy;
 use crate::session::{Location, Session, Sessions};
 
@@ -92,7 +92,7 @@ fn challenge(connection: &Connection, path: &Path) -> Result<Answer, Failure> {
         return Ok(Answer::bytes(text.into_bytes().into(), data));
     }
     file::write(path, text.as_bytes(), 0o600, is_older).map_err(Failure::never_replaced)?;
-    let path = path.display();
+    let path = shell_path(path);
     Ok(Answer::new(
         format!(
             "wrote the challenge for {user} to {path}, good for five minutes and one login. Sign \

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
-use crate::output::{Answer, printable};
+use crate::output::{Answer, printable, shell_quote};
 
 /// A machine reports every second. After this many seconds without a report it counts as silent.
 const SILENT_SECS: u32 = 5;
@@ -23,7 +23,9 @@ impl NotAsked {
         };
         let advised = |machine: MachineStatus| {
             let advice = match Member::from(&machine).addresses().first() {
-                Some(address) => format!("run this there, or with --engine {address}"),
+                Some(address) => {
+                    format!("run this there, or with --engine {}", shell_quote(address.to_string()))
+                }
                 None => "run this there".to_owned(),
             };
             (machine, advice)

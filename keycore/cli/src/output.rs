@@ -1,6 +1,10 @@
 //! Prints the result of a command, for people or for programs.
 
+use std::ffi::OsStr;
+use std::fmt::Write as _;
 use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::ValueEnum;
@@ -35,9 +39,9 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// `text` is for people, `data` for programs.
+    /// `text` is for people, `data` for programs. Both are made safe for a terminal.
     pub(crate) fn new(text: impl Into<String>, data: impl Serialize) -> Self {
-        let mut text = text.into();
+        let mut text = printable_lines(&Zeroizing::new(text.into()));
         if !text.is_empty() && !text.ends_with('\n') {
             text.push('\n');
         }
@@ -111,24 +115,20 @@ impl Format {
         match outcome {
             Ok(Answer { printed, data, notes, if_lost, exit }) => {
                 for note in notes {
-                    // If standard error is closed, there is no way to report that.
-                    let _ = writeln!(io::stderr(), "{note}");
+                    eprint(&format!("{note}\n"));
                 }
                 let written = match (self, data) {
                     (_, None) => Ok(()),
                     (Self::Table, Some(_)) => print(&printed),
-                    (Self::Json, Some(data)) => print(
-                        format!("{}\n", json!({ "error_code": exit, "data": data })).as_bytes(),
-                    ),
+                    (Self::Json, Some(data)) => {
+                        print_json(&json!({ "error_code": exit, "data": data }))
+                    }
                 };
                 match written {
                     Ok(()) => ExitCode::from(exit),
                     Err(error) if if_lost.is_some() => {
                         let meaning = if_lost.unwrap_or_default();
-                        let _ = writeln!(
-                            io::stderr(),
-                            "hsm: can't print the answer: {error}\n     {meaning}"
-                        );
+                        eprint(&format!("hsm: can't print the answer: {error}\n     {meaning}\n"));
                         ExitCode::from(Failure::WRITE)
                     }
                     // `hsm key list | head` is no failure.
@@ -137,14 +137,23 @@ impl Format {
                 }
             }
             Err(failure) => {
-                let _ = match self {
-                    Self::Table => write!(io::stderr(), "{}", failure.text()),
-                    Self::Json => print(format!("{}\n", failure.json()).as_bytes()),
-                };
+                match self {
+                    Self::Table => eprint(&failure.text()),
+                    Self::Json => drop(print_json(&failure.json())),
+                }
                 ExitCode::from(failure.exit_code())
             }
         }
     }
+}
+
+/// Writes to standard error. If that is closed, there is no way to report the failure.
+pub(crate) fn eprint(text: &str) {
+    let _ = io::stderr().write_all(printable_lines(text).as_bytes());
+}
+
+fn print_json(value: &Value) -> io::Result<()> {
+    print(format!("{}\n", json_text(value)).as_bytes())
 }
 
 fn print(bytes: &[u8]) -> io::Result<()> {
@@ -165,7 +174,7 @@ pub(crate) fn table<const N: usize>(head: [&str; N], rows: &[[String; N]]) -> St
     for row in core::iter::once(&head.map(str::to_owned)).chain(rows) {
         let mut line = String::new();
         for (&width, cell) in widths.iter().zip(row) {
-            line.push_str(&format!("{cell:width$}  "));
+            line.push_str(&format!("{:width$}  ", printable(cell)));
         }
         text.push_str(line.trim_end());
         text.push('\n');
@@ -179,10 +188,87 @@ pub(crate) fn fields(fields: &[(&str, String)]) -> String {
     fields.iter().map(|(name, value)| format!("{name:width$}  {value}\n")).collect()
 }
 
-/// Text that others have sent. Control characters are replaced, because they could manipulate the
-/// reader's terminal.
+/// Whether a character can control a terminal, break a line, or reorder or hide text.
+fn is_unsafe(c: char) -> bool {
+    c.is_control()
+        || matches!(
+            c,
+            // Bidirectional controls (UAX #9), and the line and paragraph separators.
+            '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}'
+            // Invisible characters, and the bidirectional isolates. The joiners U+200C and U+200D
+            // are allowed, because several scripts need them.
+            | '\u{ad}' | '\u{180e}' | '\u{200b}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
+            | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}'
+        )
+}
+
+/// Makes one line of untrusted text safe for a terminal: unsafe characters become U+FFFD.
 pub(crate) fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+    replace_unsafe(text, &[])
+}
+
+/// Like [`printable`], but keeps newlines and tabs. Every message passes through it.
+fn printable_lines(text: &str) -> String {
+    replace_unsafe(text, &['\n', '\t'])
+}
+
+fn replace_unsafe(text: &str, allowed: &[char]) -> String {
+    // With room for a final newline: the text may be a secret, and a reallocation leaves a copy.
+    let mut safe = String::with_capacity(text.len() + 1);
+    let is_kept = |c| !is_unsafe(c) || allowed.contains(&c);
+    safe.extend(text.chars().map(|c| if is_kept(c) { c } else { '\u{fffd}' }));
+    safe
+}
+
+/// Serializes JSON on one line, with `\uXXXX` for every character that is unsafe for a terminal.
+pub(crate) fn json_text(value: &Value) -> String {
+    let compact = value.to_string();
+    let mut text = String::with_capacity(compact.len());
+    // In compact JSON, these characters can occur only inside strings.
+    for c in compact.chars() {
+        if is_unsafe(c) {
+            for unit in c.encode_utf16(&mut [0; 2]) {
+                let _ = write!(text, "\\u{unit:04x}");
+            }
+        } else {
+            text.push(c);
+        }
+    }
+    text
+}
+
+/// Quotes one word of a suggested command, so that a shell passes it on unchanged.
+pub(crate) fn shell_quote(word: impl AsRef<OsStr>) -> String {
+    let word = word.as_ref();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:@+,".contains(c);
+    match word.to_str() {
+        Some(text) if !text.is_empty() && text.chars().all(is_plain) => text.to_owned(),
+        // fish interprets backslashes inside single quotes.
+        Some(text) if !text.contains(is_unsafe) => {
+            let quote = |part: &str| part.replace('\'', r"'\''");
+            format!("'{}'", text.split('\\').map(quote).collect::<Vec<_>>().join(r"'\\'"))
+        }
+        // POSIX.1-2024 quoting, for bytes that can't be printed.
+        _ => {
+            let mut quoted = "$'".to_owned();
+            for &byte in word.as_bytes() {
+                if is_plain(byte.into()) {
+                    quoted.push(byte.into());
+                } else {
+                    let _ = write!(quoted, "\\{byte:03o}");
+                }
+            }
+            quoted + "'"
+        }
+    }
+}
+
+/// Like [`shell_quote`], and keeps a program from reading the path as an option.
+pub(crate) fn shell_path(path: &Path) -> String {
+    match path.as_os_str().as_bytes() {
+        [b'-', _, ..] => shell_quote(Path::new(".").join(path)),
+        _ => shell_quote(path),
+    }
 }
 
 /// A time in RFC 3339 and UTC, to the second.
@@ -206,6 +292,35 @@ mod tests {
             fields(&[("id", "1".to_owned()), ("label", "2".to_owned())]),
             "id     1\nlabel  2\n"
         );
+    }
+
+    #[test]
+    fn unsafe_characters_are_replaced_in_text_and_escaped_in_json() {
+        for c in "\x1b\r\x7f\u{85}\u{9b}\u{61c}\u{200f}\u{2028}\u{202e}\u{2066}\u{e0041}".chars() {
+            let text = format!("é{c}\\");
+            assert_eq!(printable(&text), "é\u{fffd}\\");
+            assert_eq!(Answer::new(&text, ()).printed(), "é\u{fffd}\\\n".as_bytes());
+            let value = json!({ &text: [&text] });
+            let printed = json_text(&value);
+            assert!(!printed.contains(c) && printed.contains('é'), "{printed:?}");
+            assert_eq!(serde_json::from_str::<Value>(&printed).unwrap(), value);
+        }
+        assert_eq!(table(["A"], &[["x\ny".to_owned()]]), "A\nx\u{fffd}y\n");
+    }
+
+    #[test]
+    fn a_shell_reads_a_quoted_word_unchanged() {
+        assert_eq!(shell_quote("tls/www.example.org"), "tls/www.example.org");
+        assert_eq!(shell_path(Path::new("-rf")), "./-rf");
+        let words: [&[u8]; 8] =
+            [b"", b"$(id);<b>", b"it's", b"a b*", b"~", b"\\'\\\\", b"a\n\x1b7'", b"\xff"];
+        for word in words {
+            let quoted = shell_quote(OsStr::from_bytes(word));
+            assert_eq!(printable(&quoted), quoted);
+            let mut shell = std::process::Command::new("bash");
+            let output = shell.arg("-c").arg(format!("printf %s {quoted}")).output().unwrap();
+            assert_eq!(output.stdout, word, "{quoted}");
+        }
     }
 
     #[test]

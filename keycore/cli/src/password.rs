@@ -12,6 +12,7 @@ use keycore_wire::{MAX_PASSWORD, MAX_UNSEAL_PART, MIN_PASSWORD, Secret};
 
 use crate::failure::Failure;
 use crate::file;
+use crate::output::shell_path;
 
 /// Options for a new password.
 #[derive(Debug, Args)]
@@ -70,7 +71,7 @@ pub(crate) fn new_unseal_secret(file: Option<&Path>) -> Result<Secret, Failure> 
                     "holds an unseal secret and has mode {:04o}",
                     found.mode() & 0o7777
                 ),
-                advice: format!("only its owner may read it: chmod 600 {}", path.display()),
+                advice: format!("only its owner may read it: chmod 600 {}", shell_path(path)),
                 path: path.to_owned(),
             }),
         };
@@ -162,7 +163,7 @@ fn from_file(path: &Path) -> Result<Secret, Failure> {
     read_password_file(path).map_err(|error| match error {
         IdentityError::TooOpen { path, mode } => Failure::Exposed {
             problem: format!("holds a password and has mode {mode:04o}"),
-            advice: format!("only its owner may read it: chmod 600 {}", path.display()),
+            advice: format!("only its owner may read it: chmod 600 {}", shell_path(&path)),
             path,
         },
         IdentityError::Unreadable { path, source } => Failure::Read { path, source },
@@ -177,7 +178,7 @@ fn from_file(path: &Path) -> Result<Secret, Failure> {
 /// Reads the file descriptor `fd` to its end.
 fn from_fd(fd: u32) -> Result<Secret, Failure> {
     let path = PathBuf::from(format!("/proc/self/fd/{fd}"));
-    let opened = File::open(&path).or_else(|error| match error.kind() {
+    let opened = keycore_files::open(&path).or_else(|error| match error.kind() {
         // A pipe of another user, as under sudo, can be read but not opened again.
         io::ErrorKind::PermissionDenied => duplicate(fd).map_err(|_| error),
         _ => Err(error),

@@ -114,6 +114,12 @@ impl Check {
 
     fn library(&self) -> Result<PathBuf, Failure> {
         if let Some(path) = &self.library {
+            // The dynamic loader would block on a FIFO. It searches for a name without a slash.
+            let is_path = path.components().count() > 1;
+            if is_path && path.metadata().is_ok_and(|found| !found.is_file()) {
+                let problem = format!("{} is not a regular file", path.display());
+                return Err(failure(problem, "name the library's file with --library"));
+            }
             return Ok(path.clone());
         }
         let here = std::env::current_exe().ok();

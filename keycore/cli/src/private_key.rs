@@ -12,6 +12,7 @@ use zeroize::Zeroizing;
 
 use crate::failure::Failure;
 use crate::file;
+use crate::output::shell_path;
 
 mod openssh;
 
@@ -29,7 +30,7 @@ pub(crate) fn read(path: &Path) -> Result<Secret, Failure> {
     convert(&content).map_err(|Unusable { problem, advice }| Failure::Content {
         path: path.to_owned(),
         problem,
-        advice: advice.map(|advice| advice.replace("FILE", &path.display().to_string())),
+        advice: advice.map(|advice| advice.replace("FILE", &shell_path(path))),
     })
 }
 

@@ -11,7 +11,7 @@ use crate::arguments::Cli;
 use crate::connection::Connection;
 use crate::failure::Failure;
 use crate::file::OutputFile;
-use crate::output::{Answer, fields, table, timestamp};
+use crate::output::{Answer, eprint, fields, table, timestamp};
 use crate::own_key::SignedBy;
 
 #[derive(Subcommand)]
@@ -94,7 +94,7 @@ impl QuorumCommand {
                     Failure::Usage(format!("no token {token} waits for approval"))
                 })?;
                 // Shows what is being approved, on standard error and before anything is signed.
-                eprint!("{}", found.text);
+                eprint(&found.text);
                 let approver = approver.clone().unwrap_or_else(|| engine.user.clone());
                 let signature = by.sign(&found.text)?;
                 let token = engine.call(&QuorumApprove {

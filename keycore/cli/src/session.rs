@@ -22,6 +22,7 @@ use zeroize::{Zeroize, Zeroizing};
 
 use crate::failure::Failure;
 use crate::file;
+use crate::output::shell_path;
 
 /// Longest session file that is read, in bytes.
 const LONGEST: u64 = 4096;
@@ -183,7 +184,7 @@ impl Sessions {
         Err(Failure::Exposed {
             path: path.clone(),
             problem: "keeps sessions and must be a directory of yours with mode 0700".to_owned(),
-            advice: format!("chmod 700 {}", path.display()),
+            advice: format!("chmod 700 {}", shell_path(&path)),
         })
     }
 }
@@ -305,7 +306,7 @@ fn parse_file(path: &Path) -> Result<Option<Session>, Failure> {
         return Err(Failure::Exposed {
             path: path.to_owned(),
             problem: "holds a session and must be a file of yours with mode 0600".to_owned(),
-            advice: format!("the session may be stolen: hsm logout, then rm {}", path.display()),
+            advice: format!("the session may be stolen: hsm logout, then rm {}", shell_path(path)),
         });
     }
     let mut content = Zeroizing::new(Vec::with_capacity(LONGEST as usize + 1));

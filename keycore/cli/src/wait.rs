@@ -1,7 +1,6 @@
 //! `--wait`: a command that revokes something returns when no engine honours it any more.
 
 use core::slice;
-use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +12,7 @@ use serde_json::json;
 
 use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
-use crate::output::Answer;
+use crate::output::{Answer, eprint};
 
 mod machines;
 mod replicas;
@@ -174,7 +173,7 @@ fn poll(
         let news: Vec<_> = pending.into_iter().map(|it| (it.who, it.stops_in.is_some())).collect();
         if began.elapsed() >= QUIET && (news != told || told_at.elapsed() >= REMINDER) {
             for line in lines {
-                let _ = writeln!(io::stderr(), "the change is made; waiting for {line}");
+                eprint(&format!("the change is made; waiting for {line}\n"));
             }
             (told, told_at) = (news, Instant::now());
         }

@@ -85,7 +85,7 @@ pub enum TlsError {
     },
     /// The private key is protected by a password.
     #[error(
-        "the private key in {path} is encrypted: (umask 077; openssl pkey -in {path} -out new.pem) \
+        "the private key in {path} is encrypted: (umask 077; openssl pkey -in FILE -out new.pem) \
          makes one that is not",
         path = .0.display()
     )]

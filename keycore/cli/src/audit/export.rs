@@ -11,7 +11,7 @@ use super::filter::Filter;
 use super::record::line;
 use super::syslog::Syslog;
 use crate::failure::Failure;
-use crate::output::Answer;
+use crate::output::{Answer, json_text};
 
 /// The format of the exported records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -29,8 +29,8 @@ pub(crate) enum ExportFormat {
 impl ExportFormat {
     fn text(self, record: &Record<'_>, syslog: &Syslog<'_>) -> String {
         match self {
-            Self::Jsonl => line(record).view.to_string(),
-            Self::Cloudtrail | Self::CloudtrailFile => cloudtrail::event(record).to_string(),
+            Self::Jsonl => json_text(&line(record).view),
+            Self::Cloudtrail | Self::CloudtrailFile => json_text(&cloudtrail::event(record)),
             Self::Syslog => syslog.line(record),
         }
     }

@@ -15,7 +15,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use super::filter::Filter;
 use super::record::{HEAD, Line, line};
 use crate::failure::Failure;
-use crate::output::{Answer, Format, table};
+use crate::output::{Answer, Format, json_text, table};
 
 /// How often to check the logs for new records.
 const PERIOD: Duration = Duration::from_millis(200);
@@ -39,7 +39,7 @@ pub(super) fn tail(
     let mut out = io::stdout().lock();
     let shown = match output {
         Format::Table => write!(out, "{}", table(HEAD, &rows)),
-        Format::Json => views.iter().try_for_each(|view| writeln!(out, "{view}")),
+        Format::Json => views.iter().try_for_each(|view| writeln!(out, "{}", json_text(view))),
     };
     let mut widths = HEAD.map(str::len);
     rows.iter().for_each(|row| widen(&mut widths, row));
@@ -63,7 +63,7 @@ pub(super) fn tail(
                 widen(&mut widths, &row);
                 shown = match output {
                     Format::Table => writeln!(out, "{}", aligned(&widths, &row)),
-                    Format::Json => writeln!(out, "{view}"),
+                    Format::Json => writeln!(out, "{}", json_text(&view)),
                 };
             }
         }

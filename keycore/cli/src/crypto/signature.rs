@@ -13,7 +13,7 @@ use crate::connection::LoggedIn;
 use crate::failure::Failure;
 use crate::file::{self, CryptoResult};
 use crate::key_argument::{KeyArgument, SchemeArgument};
-use crate::output::Answer;
+use crate::output::{Answer, shell_path};
 use crate::own_key;
 
 /// Longest signature, in bytes: that of ML-DSA-87 has 4,627.
@@ -69,7 +69,7 @@ fn by_its_digest(failure: Failure) -> Failure {
                 "RSA and ECDSA sign its digest: hsm crypto digest --hash sha256 --data-file {} \
                  --out digest, then give --prehashed \
                  --data-file digest and a --mechanism of that hash",
-                path.display()
+                shell_path(&path)
             );
             Failure::Content { path, problem, advice: Some(advice) }
         }

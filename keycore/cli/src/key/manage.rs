@@ -12,6 +12,7 @@ use keycore_wire::{
 use serde_json::json;
 
 use super::idempotency_key;
+use super::versions::OlderVersions;
 use super::view::{details, view};
 use crate::connection::LoggedIn;
 use crate::failure::Failure;
@@ -51,8 +52,13 @@ pub(super) fn set_attribute(
     let Some(change) = change.change() else {
         return Err(Failure::Declined { what: "nothing is to be changed", advice: None });
     };
+    let advice = match change {
+        AttributeChange::Label(_) => "They keep the old label, and commands find them by id.",
+        AttributeChange::Set(..) => "Repeat the command with id:ID for each of them.",
+    };
     let changed = engine.call(&SetAttribute { key, change })?;
-    Ok(Answer::new(details(&changed), view(&changed)))
+    let answer = Answer::new(details(&changed), view(&changed));
+    Ok(OlderVersions::find(engine, &changed).report(answer, "were not changed", advice))
 }
 
 pub(super) fn share(

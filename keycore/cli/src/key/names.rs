@@ -9,7 +9,7 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
-use super::manage::id_of;
+use super::versions::OlderVersions;
 use crate::connection::LoggedIn;
 use crate::failure::Failure;
 use crate::key_argument::KeyArgument;
@@ -38,7 +38,8 @@ pub(super) fn set_names(
     key: &KeyArgument,
     change: &Names,
 ) -> Result<Answer, Failure> {
-    let key = id_of(engine, key)?;
+    let found = engine.find(key)?;
+    let key = found.id;
     let before = names_of(engine, key)?;
     let names = GivenNames {
         id: change.id.clone().or(before.id.filter(|_| !change.own_id)),
@@ -48,7 +49,9 @@ pub(super) fn set_names(
     let mut data = json!({ "id": key.to_string() });
     add_to(&mut data, &names);
     let text = format!("PKCS#11 programs find key {key} by {names}");
-    Ok(Answer::new(text, data))
+    let advice = "Repeat the command with id:ID for each that programs should find by these names.";
+    let older = OlderVersions::find(engine, &found);
+    Ok(older.report(Answer::new(text, data), "were not changed", advice))
 }
 
 /// Asks for the names of a key. Engines of earlier versions know of none.

@@ -9,6 +9,7 @@ use keycore_wire::{
 };
 
 use crate::failure::Failure;
+use crate::output::shell_path;
 use crate::{file, private_key};
 
 #[derive(Subcommand)]
@@ -234,8 +235,7 @@ impl Form {
             return Ok((PlainKey::Pkcs8(private_key::read(path)?), None));
         }
         let bytes = file::read_secret(path, usize::from(MAX_GENERIC_SECRET))?;
-        let text = text_of_a_key(&bytes)
-            .map(|command| command.replace("FILE", &path.display().to_string()));
+        let text = text_of_a_key(&bytes).map(|command| command.replace("FILE", &shell_path(path)));
         match self {
             Self::Aes if !matches!(bytes.len(), 16 | 24 | 32) => Err(Failure::Content {
                 path: path.to_owned(),

@@ -16,7 +16,7 @@ use super::view::{describe_state, details_in, view_in};
 use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
 use crate::key_argument::KeyArgument;
-use crate::output::{Answer, table, timestamp};
+use crate::output::{Answer, shell_quote, table, timestamp};
 use crate::wait::Wait;
 
 #[derive(Subcommand)]
@@ -114,6 +114,45 @@ impl States {
     }
 }
 
+/// The older versions of a key, which a command that applies to one version leaves out.
+pub(super) struct OlderVersions(Vec<KeyId>);
+
+impl OlderVersions {
+    /// The number of ids that a message lists.
+    const MAX_NAMED: usize = 8;
+
+    /// Never fails, because the command may already have changed the key. If the versions can't be
+    /// listed, as by an admin, only the predecessor is known.
+    pub(super) fn find(engine: &LoggedIn, key: &KeyInfo) -> Self {
+        let Some(predecessor) = key.predecessor else { return Self(Vec::new()) };
+        if let Ok(Some(found)) = versions_of(engine, key.id) {
+            let ids = found.versions.iter().map(|version| version.id);
+            return Self(ids.take_while(|id| *id != key.id).collect());
+        }
+        match engine.find(&KeyArgument(KeySelector::Id(predecessor))) {
+            Err(failure) if failure.is_refusal(RefusalCode::NotFound) => Self(Vec::new()),
+            _ => Self(vec![predecessor]),
+        }
+    }
+
+    pub(super) fn newest(&self) -> Option<KeyId> {
+        self.0.last().copied()
+    }
+
+    /// Adds the versions to an answer. `outcome` completes "Older versions of the key".
+    pub(super) fn report(&self, answer: Answer, outcome: &str, advice: &str) -> Answer {
+        let ids: Vec<_> = self.0.iter().map(KeyId::to_string).collect();
+        let answer = answer.with("versions_left_out", json!(ids));
+        let Some(newest) = self.newest() else { return answer };
+        let named = ids.iter().rev().take(Self::MAX_NAMED).map(|id| format!("id:{id}"));
+        let mut named = named.collect::<Vec<_>>().join(", ");
+        if ids.len() > Self::MAX_NAMED {
+            named = format!("{named} and more (hsm key versions id:{newest})");
+        }
+        answer.note(format!("Older versions of the key {outcome}: {named}.\n{advice}"))
+    }
+}
+
 /// Returns a key with its state. A newest version has the attributes that it has when enabled.
 pub(super) fn with_state(engine: &LoggedIn, key: KeyInfo) -> Result<(KeyInfo, KeyState), Failure> {
     Ok(match versions_of(engine, key.id)? {
@@ -152,7 +191,7 @@ fn set(engine: &LoggedIn, key: &KeyArgument, change: StateChange) -> Result<Answ
     let seen = engine.call(&ListKeyVersions { key: KeySelector::Id(key) })?.revision;
     let key = engine.call(&SetKeyState { key, change, seen })?;
     let answer = Answer::new(summary(&key), view(&key));
-    let name = KeyArgument::of_label(&key.current.label);
+    let name = shell_quote(KeyArgument::of_label(&key.current.label));
     Ok(match (change, key.state) {
         (_, KeyState::PendingDeletion { .. }) => answer.note(format!(
             "What it encrypted or wrapped is lost with it. To keep it, or to set another date:\n\

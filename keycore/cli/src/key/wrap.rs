@@ -8,6 +8,7 @@ use keycore_wire::{KeyForm, MAX_WRAPPED, UnwrapKey, WrapKey, WrapMechanism};
 use serde_json::json;
 
 use super::new::{Form, NewKey};
+use super::versions::OlderVersions;
 use super::{idempotency_key, made};
 use crate::connection::LoggedIn;
 use crate::failure::Failure;
@@ -60,7 +61,10 @@ pub(super) fn wrap(
         "wrapped": text,
     });
     let what = format!("key {}, wrapped,", key.label);
-    out.write_bytes(&CryptoResult { what: &what, bytes: &wrapped, text, is_secret: true }, data)
+    let result = CryptoResult { what: &what, bytes: &wrapped, text, is_secret: true };
+    let answer = out.write_bytes(&result, data)?;
+    let advice = "What they encrypted needs them. Repeat the command with id:ID for each.";
+    Ok(OlderVersions::find(engine, &key).report(answer, "were not exported", advice))
 }
 
 /// Imports a wrapped key.

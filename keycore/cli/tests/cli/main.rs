@@ -3,4 +3,5 @@
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 mod audit_tail;
+mod terminal;
 mod without_an_engine;

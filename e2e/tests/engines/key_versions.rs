@@ -1,0 +1,105 @@
+//! A command on a key applies to all its versions, or names those that it leaves out.
+
+use hsm_e2e::{Site, SiteOptions};
+use keycore_client::Error;
+use keycore_wire::{RefusalCode, SignatureScheme, TlsSign};
+use serde_json::{Value, json};
+
+const GENERATE: &str = "key generate-asymmetric-pair ec --curve p256 --usage tls-server --label s";
+
+fn cluster() -> Site {
+    let cluster = Site::start(SiteOptions::default());
+    cluster.hsm("cluster init").success();
+    cluster.activate();
+    cluster
+}
+
+fn id(key: &Value) -> &str {
+    key["id"].as_str().unwrap()
+}
+
+/// Signs a TLS 1.3 handshake as the user web. Returns the code of the refusal, if there is one.
+fn handshake(cluster: &Site, key: &Value) -> Option<RefusalCode> {
+    let message = [&[b' '; 64][..], b"TLS 1.3, server CertificateVerify\0", &[7; 32]].concat();
+    let request = TlsSign {
+        key: key["spki_sha256"].as_str().unwrap().parse().unwrap(),
+        scheme: SignatureScheme::EcdsaP256Sha256,
+        site: "",
+        message: &message,
+    };
+    match cluster.client(&cluster.endpoints()[..1]).call(&request) {
+        Ok(_) => None,
+        Err(Error::Refused(refusal)) => Some(refusal.code),
+        Err(error) => panic!("{error}"),
+    }
+}
+
+#[test]
+fn shares_apply_to_versions_in_their_grace_period() {
+    let cluster = cluster();
+    let old = cluster.json("ca", GENERATE);
+    cluster.json("ca", "key share s --with web");
+    cluster.json("ca", "key rotate s --grace 30d");
+    assert_eq!(handshake(&cluster, &old), None);
+
+    cluster.json("ca", "key unshare s --with web --wait");
+    assert_eq!(handshake(&cluster, &old), Some(RefusalCode::NotFound));
+    assert_eq!(cluster.json("ca", "key shares s")["with"], json!([]));
+
+    cluster.json("ca", &format!("key share id:{} --with web", id(&old)));
+    assert_eq!(cluster.json("ca", "key shares s")["with"], json!(["web"]));
+}
+
+#[test]
+fn the_version_that_a_deletion_leaves_is_named_and_can_be_disabled() {
+    let cluster = cluster();
+    let first = cluster.json("web", GENERATE);
+    let second = cluster.json("web", "key rotate s --grace 30d");
+    cluster.json("web", "key rotate s --grace 30d");
+
+    let deleted = cluster.as_user("web", "--output json key delete s --yes");
+    let named = format!("were not deleted: id:{}, id:{}.", id(&second), id(&first));
+    assert!(deleted.stderr.contains(&named), "{}", deleted.stderr);
+    assert_eq!(deleted.json()["data"]["versions_left_out"], json!([id(&first), id(&second)]));
+    assert_eq!([handshake(&cluster, &first), handshake(&cluster, &second)], [None, None]);
+
+    cluster.json("web", &format!("key disable id:{} --wait", id(&second)));
+    assert!(handshake(&cluster, &first).is_some() && handshake(&cluster, &second).is_some());
+}
+
+#[test]
+fn commands_on_one_version_name_the_older_ones() {
+    let cluster = cluster();
+    cluster.json("web", "key generate-symmetric aes --label w --usage wrap");
+    let old = cluster
+        .json("web", "key generate-symmetric aes --label a --usage encrypt --with extractable");
+    let alone = cluster.json("web", "key set-names a --label before");
+    assert_eq!(alone["versions_left_out"], json!([]));
+    cluster.json("web", "key rotate a --keep");
+    for command in [
+        "key wrap a --wrapping-key w --mechanism aes-kwp",
+        "key set-names a --label after",
+        "key set-attribute a --off decrypt",
+        "key set-attribute a --label b",
+    ] {
+        let done = cluster.as_user("web", &format!("--output json {command}"));
+        assert!(done.stderr.contains(id(&old)), "{command}: {}{}", done.stdout, done.stderr);
+        assert_eq!(done.json()["data"]["versions_left_out"], json!([id(&old)]), "{command}");
+    }
+    // The advice works.
+    cluster.json("web", &format!("key set-attribute id:{} --off decrypt", id(&old)));
+}
+
+#[test]
+fn advice_quotes_labels_and_paths_for_the_shell() {
+    let cluster = cluster();
+    let advice = |line: &str, expected: &str| {
+        let done = cluster.as_user("web", line);
+        assert!(done.stderr.contains(expected), "{line}: {}", done.stderr);
+    };
+    std::fs::write(cluster.path("a;b"), [0xfe; 32]).unwrap();
+    advice("key import --form aes --label $(id);<b> --file a;b", "shred -u 'a;b'");
+    advice("key schedule-deletion $(id);<b>", "hsm key cancel-deletion '$(id);<b>'");
+    advice("key cancel-deletion $(id);<b>", "hsm key enable '$(id);<b>'");
+    advice("key generate-symmetric aes --label=--yes", "Use label:--yes for this key");
+}
