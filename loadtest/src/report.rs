@@ -11,6 +11,8 @@ use crate::tally::Tally;
 use crate::time::{human, millis, thousands};
 
 /// The result of a load.
+///
+/// Gains fields over time: construct it with `..Report::new(…)`.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub struct Report {

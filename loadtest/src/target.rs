@@ -12,7 +12,7 @@ use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, SupportedKxGroup, aws_lc_rs};
 use rustls::{ClientConfig, SupportedProtocolVersion};
 use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::pem::{self, PemObject};
 use tokio_rustls::TlsConnector;
 
 use crate::names::{Numbers, ServerNames};
@@ -182,8 +182,10 @@ fn trusted(
     verify_one_in: NonZeroU32,
 ) -> Result<Trust, TargetError> {
     let failed = |source| TargetError::Ca { path: ca.to_owned(), source };
+    let text = keycore_files::read(ca, keycore_files::MAX_CERTIFICATE_FILE)
+        .map_err(|error| failed(pem::Error::Io(error)))?;
     let mut certificates = Vec::new();
-    for certificate in CertificateDer::pem_file_iter(ca).map_err(failed)? {
+    for certificate in CertificateDer::pem_slice_iter(&text) {
         certificates.push(certificate.map_err(failed)?);
     }
     if certificates.is_empty() {
@@ -249,7 +251,7 @@ pub enum TargetError {
         /// The file.
         path: PathBuf,
         /// Why.
-        source: rustls_pki_types::pem::Error,
+        source: pem::Error,
     },
     /// The CA file holds a certificate that can't be a trust anchor.
     #[error("--ca {}: {source}", path.display())]

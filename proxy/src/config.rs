@@ -73,6 +73,7 @@ pub use upstream_url::{InvalidUpstream, UpstreamPlace, UpstreamScheme, UpstreamU
 
 /// A whole configuration, valid by itself: what it names (files, sockets, addresses) has not been
 /// looked at.
+#[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Config {
@@ -139,7 +140,8 @@ impl Config {
     ///
     /// [`ConfigError`] with the file, the line, and what to write instead.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let bytes = std::fs::read(path).map_err(|error| ConfigError::unreadable(path, &error))?;
+        let bytes = keycore_files::read(path, keycore_files::MAX_CONFIG_FILE)
+            .map_err(|error| ConfigError::unreadable(path, &error))?;
         let text =
             keycore_files::text(&bytes).map_err(|error| ConfigError::encoding(path, &error))?;
         Self::parse(&text).map_err(|error| error.in_file(path))

@@ -122,7 +122,7 @@ impl Replica {
 }
 
 fn pid_in(path: &Path) -> Result<Pid, ReplicaError> {
-    let text = std::fs::read_to_string(path)
+    let text = keycore_files::read_to_string(path, keycore_files::MAX_STATE_FILE)
         .map_err(|source| ReplicaError::PidFile { path: path.to_owned(), source })?;
     let pid = text.trim().parse().ok().filter(|pid| *pid > 1).and_then(Pid::from_raw);
     pid.ok_or_else(|| ReplicaError::NoPid { path: path.to_owned() })

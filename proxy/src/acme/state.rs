@@ -115,7 +115,8 @@ impl SiteFiles {
     /// Reads the progress for the purpose `of`. Begins anew if the file can't be read or has
     /// another purpose.
     pub(super) fn read(&self, of: &str) -> Progress {
-        Progress::parse(&fs::read(self.progress()).unwrap_or_default(), of)
+        let stored = keycore_files::read(self.progress(), keycore_files::MAX_STATE_FILE);
+        Progress::parse(&stored.unwrap_or_default(), of)
     }
 
     pub(super) fn write(&self, progress: &Progress) -> Result<(), Failure> {

@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use keycore_files::{Kind, PemBlock, PemError, pem_blocks, pem_of_kind};
+use keycore_files::{
+    Foreign, Kind, MAX_CERTIFICATE_FILE, PemBlock, PemError, pem_blocks, pem_of_kind,
+};
 use keycore_wire::SpkiSha256;
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
-use zeroize::Zeroizing;
 
 use crate::certs::health::Validity;
 use crate::config::HostPattern;
@@ -45,6 +46,12 @@ pub enum ChainError {
         /// What is in the file instead, and how to convert it.
         source: PemError,
     },
+    /// The file is empty.
+    #[error("{}: it holds no certificate: it is empty", .path.display())]
+    Empty {
+        /// The file.
+        path: PathBuf,
+    },
     /// There is a private key in it, where none must be.
     #[error(
         "{} holds a private key: give the proxy the certificates only, import the key into the \
@@ -75,10 +82,8 @@ impl Chain {
     /// [`ChainError`], with the file.
     pub fn load(path: &Path) -> Result<Self, ChainError> {
         // Wiped when dropped, in case there is a key in it after all.
-        let pem = Zeroizing::new(
-            std::fs::read(path)
-                .map_err(|source| ChainError::Unreadable { path: path.to_owned(), source })?,
-        );
+        let pem = keycore_files::read_secret(path, MAX_CERTIFICATE_FILE)
+            .map_err(|source| ChainError::Unreadable { path: path.to_owned(), source })?;
         Self::of(certificates_in(&pem, path)?, path)
     }
 
@@ -158,6 +163,9 @@ impl Chain {
 /// [`ChainError`]; also if a private key is among them, in whatever form.
 fn certificates_in(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, ChainError> {
     let refused = |source: PemError| match &source {
+        PemError::Foreign { found: Foreign::Empty, .. } => {
+            ChainError::Empty { path: path.to_owned() }
+        }
         // This error says what the file is, and how to convert it.
         PemError::Foreign { .. } => ChainError::NotPem { path: path.to_owned(), source },
         _ if source.is_private_key() => ChainError::PrivateKey { path: path.to_owned() },

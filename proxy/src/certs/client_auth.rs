@@ -119,10 +119,14 @@ impl ClientCertificates {
     }
 }
 
+/// Size limit of a file of revocation lists, in bytes: about five million entries.
+const MAX_CRL_FILE: usize = 256 << 20;
+
 /// All blocks of one kind in a PEM file; there is at least one.
 fn read(path: &Path, kind: Kind) -> Result<Vec<Zeroizing<Vec<u8>>>, ClientAuthError> {
     let failed = |reason: String| ClientAuthError::File { path: path.to_owned(), reason };
-    let pem = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
+    let limit = if kind == Kind::Crl { MAX_CRL_FILE } else { keycore_files::MAX_CERTIFICATE_FILE };
+    let pem = keycore_files::read(path, limit).map_err(|error| failed(error.to_string()))?;
     pem_of_kind(&pem, kind).map_err(|error| failed(error.to_string()))
 }
 

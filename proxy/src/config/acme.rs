@@ -16,6 +16,7 @@ use super::{Config, units};
 pub use dns::{InvalidNameServer, NameServer, TsigAlgorithm};
 
 /// `[acme]`: certificates of sites with `cert = "acme"` come from an authority by ACME (RFC 8555).
+#[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct AcmeSettings {
@@ -71,6 +72,7 @@ pub struct AcmeSettings {
 
 /// How the authority verifies that a name belongs to this proxy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
+#[non_exhaustive]
 pub enum ChallengeKind {
     /// It asks over plain HTTP (RFC 8555, section 8.3).
     #[serde(rename = "http-01")]

@@ -9,6 +9,7 @@ use super::{files, host};
 /// Where a site's certificates come from.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "host::OneOrMore")]
+#[non_exhaustive]
 pub enum CertificateSource {
     /// From these PEM files, one for each kind of key.
     Files(Vec<PathBuf>),

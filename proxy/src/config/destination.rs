@@ -11,6 +11,7 @@ use super::upstream_url::{InvalidUpstream, UpstreamUrl};
 /// address.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
+#[non_exhaustive]
 pub enum Destination {
     /// To this server.
     Server(UpstreamUrl),

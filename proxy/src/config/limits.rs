@@ -10,6 +10,7 @@ use super::rate::Rate;
 use super::{Config, TicketKeySource, units};
 
 /// `[limits]`: how many and how large things may be.
+#[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Limits {

@@ -10,6 +10,7 @@ use super::host::HostPattern;
 use super::network::{self, Network};
 
 /// `[proxy]`: sockets and threads.
+#[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct ProxySettings {

@@ -17,6 +17,7 @@ use super::units;
 use super::upgrade::UpgradeProtocol;
 
 /// `[[site]]`: what is served under some host names.
+#[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..SiteSettings::new(…)`.")]
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct SiteSettings {

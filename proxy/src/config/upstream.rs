@@ -23,6 +23,7 @@ const MAX_SERVERS: usize = 256;
 const MAX_WEIGHT: u32 = 1000;
 
 /// `[[upstream]]`: servers that share the requests of the sites that name it.
+#[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..UpstreamSettings::new(…)`.")]
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct UpstreamSettings {

@@ -3,7 +3,7 @@
 mod variables;
 
 use std::collections::HashMap;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(crate) use variables::RequestFacts;
 use variables::Value;
 
 /// The largest error page in bytes. All error pages are held in memory.
-const MAX_PAGE: u64 = 256 * 1024;
+const MAX_PAGE: usize = 256 * 1024;
 
 /// A site's rules for HTTP.
 #[derive(Default)]
@@ -195,13 +195,12 @@ fn read_pages(directory: &Path) -> Result<HashMap<u16, Bytes>, ErrorPageError> {
     for entry in std::fs::read_dir(directory).map_err(unreadable)? {
         let path = entry.map_err(unreadable)?.path();
         let Some(status) = status_of(&path) else { continue };
-        let mut page = Vec::new();
-        std::fs::File::open(&path)
-            .and_then(|file| file.take(MAX_PAGE + 1).read_to_end(&mut page))
-            .map_err(|error| failed(&path, error.to_string()))?;
-        if page.len() as u64 > MAX_PAGE {
-            return Err(failed(&path, format!("an error page may have {} KiB", MAX_PAGE / 1024)));
-        }
+        let page = keycore_files::read(&path, MAX_PAGE).map_err(|error| match error.kind() {
+            io::ErrorKind::FileTooLarge => {
+                failed(&path, format!("an error page may have {} KiB", MAX_PAGE / 1024))
+            }
+            _ => failed(&path, error.to_string()),
+        })?;
         pages.insert(status.as_u16(), page.into());
     }
     if pages.is_empty() {

@@ -14,7 +14,7 @@ use rustls::{
     ClientConfig, DigitallySignedStruct, Error, ExtendedKeyPurpose, RootCertStore, SignatureScheme,
 };
 
-use keycore_files::{Kind, pem_of_kind};
+use keycore_files::{Kind, MAX_CERTIFICATE_FILE, pem_of_kind};
 
 use crate::certs::chain::ChainError;
 use crate::certs::pinned::{self, PinnedCertificates};
@@ -22,6 +22,7 @@ use crate::signing::keys::KeyError;
 
 /// Why servers' certificates can't be verified, or why the proxy's own can't be shown to them.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum TrustError {
     /// The file of trust anchors can't be read.
     #[error("can't read {}: {source}", .path.display())]
@@ -166,12 +167,28 @@ impl ServerCertVerifier for ServerVerifier {
 
 /// Reads the anchors in the file `ca`, or the system's.
 pub(crate) fn anchors(ca: Option<&Path>) -> Result<Vec<CertificateDer<'static>>, TrustError> {
-    let Some(path) = ca else { return Ok(rustls_native_certs::load_native_certs().certs) };
-    let text =
-        std::fs::read(path).map_err(|source| TrustError::File { path: path.to_owned(), source })?;
+    let Some(path) = ca else { return system_anchors() };
+    let text = keycore_files::read(path, MAX_CERTIFICATE_FILE)
+        .map_err(|source| TrustError::File { path: path.to_owned(), source })?;
     let anchors = pem_of_kind(&text, Kind::Certificate)
         .map_err(|source| TrustError::Pem { path: path.to_owned(), source })?;
     Ok(anchors.into_iter().map(|der| CertificateDer::from(der.to_vec())).collect())
+}
+
+fn system_anchors() -> Result<Vec<CertificateDer<'static>>, TrustError> {
+    // rustls-native-certs reads this file without a size limit, and blocks on a FIFO.
+    if let Some(path) = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from)
+        && path != Path::new("/dev/null")
+        && let Ok(file) = path.metadata()
+        && !file.is_dir()
+        && (!file.is_file() || file.len() > MAX_CERTIFICATE_FILE as u64)
+    {
+        let source = io::Error::other(format!(
+            "$SSL_CERT_FILE is not a regular file of at most {MAX_CERTIFICATE_FILE} bytes"
+        ));
+        return Err(TrustError::File { path, source });
+    }
+    Ok(rustls_native_certs::load_native_certs().certs)
 }
 
 pub(crate) fn none(ca: Option<&Path>) -> TrustError {

@@ -194,6 +194,8 @@ pub enum TicketSecretError {
 }
 
 /// The state of an engine.
+///
+/// Gains fields over time: construct it with `..Default::default()`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SignerStatus {
     /// The engine's name: its socket.

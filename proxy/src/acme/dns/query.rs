@@ -54,8 +54,9 @@ impl Resolvers {
             addresses.extend(Server::named(named).await?.addresses);
         }
         if configured.is_empty() {
-            addresses =
-                in_resolv_conf(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
+            let text =
+                keycore_files::read_to_string("/etc/resolv.conf", keycore_files::MAX_STATE_FILE);
+            addresses = in_resolv_conf(&text.unwrap_or_default());
         }
         Ok(Self(addresses))
     }

@@ -30,6 +30,7 @@ fn certificates_are_read_and_a_private_key_is_refused() {
 #[test]
 fn files_that_hold_no_chain_say_why() {
     assert!(load("").unwrap_err().to_string().ends_with("it holds no certificate: it is empty"));
+    assert!(matches!(load("\n").unwrap_err(), ChainError::Empty { .. }));
     let broken = "-----BEGIN CERTIFICATE-----\n!!!!\n-----END CERTIFICATE-----\n";
     assert!(matches!(load(broken).unwrap_err(), ChainError::NotPem { .. }));
     let nonsense = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";

@@ -55,7 +55,9 @@ impl Greeting<'_> {
             writeln!(text, "  status      http://{admin}/   (engines, handshakes, failovers)")?;
         }
         for (number, socket) in self.engines.sockets().iter().enumerate() {
-            let pid = std::fs::read_to_string(socket.with_extension("pid")).unwrap_or_default();
+            let path = socket.with_extension("pid");
+            let pid = keycore_files::read_to_string(path, keycore_files::MAX_STATE_FILE)
+                .unwrap_or_default();
             let pid = pid.trim();
             writeln!(
                 text,

@@ -63,8 +63,9 @@ fn facts(connection: &ClientConnection, replicas: u16, run: &std::path::Path) ->
         Fact { name: "proxy", value: format!("pid {}, no private key", std::process::id()) },
     ];
     facts.extend((0..replicas).map(|number| {
+        let path = run.join(format!("engine-{number}.pid"));
         let pid =
-            std::fs::read_to_string(run.join(format!("engine-{number}.pid"))).unwrap_or_default();
+            keycore_files::read_to_string(path, keycore_files::MAX_STATE_FILE).unwrap_or_default();
         let value = match pid.trim() {
             "" => format!("engine {number}: down"),
             pid => format!("engine {number}: pid {pid}    (kill -9 {pid} and reload)"),

@@ -131,8 +131,8 @@ fn certify(
         let names = names.into_iter().collect::<Result<Vec<_>, _>>().map_err(DevError::proxy)?;
         let profile =
             ServerProfile::new(ServerNames::new(names).map_err(DevError::proxy)?, validity);
-        let ca_pem =
-            std::fs::read(state.ca()).map_err(|source| DevError::io(&state.ca(), source))?;
+        let ca_pem = keycore_files::read(state.ca(), keycore_files::MAX_CERTIFICATE_FILE)
+            .map_err(|source| DevError::io(&state.ca(), source))?;
         let chain = Issuer::new(&ca_pem, &ca_remote)?.issue(&site_remote.subject(), &profile)?;
         state.write(&state.certificate(), chain.chain_pem().as_bytes(), 0o644)?;
     }

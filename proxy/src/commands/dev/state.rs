@@ -1,11 +1,12 @@
 //! The state directory: which file is where, and which process uses it.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use keycore_files::MAX_STATE_FILE;
 use rustix::fs::{FlockOperation, flock};
 use zeroize::Zeroizing;
 
@@ -77,10 +78,8 @@ impl StateDir {
     /// Reads a secret, or makes one: 256 random bits as hexadecimal, in a file of mode 0600.
     pub(super) fn secret(&self, path: &Path) -> Result<Zeroizing<String>, DevError> {
         let mut text = Zeroizing::new(String::new());
-        match File::open(path) {
-            Ok(mut file) => {
-                file.read_to_string(&mut text).map_err(|source| DevError::io(path, source))?;
-            }
+        match keycore_files::read_to_string(path, MAX_STATE_FILE) {
+            Ok(stored) => *text = stored,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let mut random = Zeroizing::new([0; 32]);
                 rustls::crypto::aws_lc_rs::default_provider()
@@ -141,8 +140,8 @@ fn lock(path: &Path) -> Result<File, DevError> {
         .open(path)
         .map_err(|source| DevError::io(path, source))?;
     if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-        let mut holder = String::new();
-        file.read_to_string(&mut holder).map_err(|source| DevError::io(path, source))?;
+        let holder = keycore_files::read_to_string(path, MAX_STATE_FILE)
+            .map_err(|source| DevError::io(path, source))?;
         return Err(DevError::InUse { lock: path.to_owned(), pid: holder.trim().to_owned() });
     }
     file.set_len(0)

@@ -10,7 +10,7 @@ use http::header::{HeaderName, HeaderValue};
 use super::exporter::TracesError;
 
 /// The length of the longest file, in bytes.
-const LONGEST: u64 = 64 * 1024;
+const MAX_FILE: usize = 64 * 1024;
 
 /// Reads the fields: a line `Name: value` for each. Empty lines, and those that begin with `#`, are
 /// skipped.
@@ -21,7 +21,7 @@ const LONGEST: u64 = 64 * 1024;
 pub(super) fn read(path: &Path) -> Result<HeaderMap, TracesError> {
     let unreadable = |source| TracesError::Unreadable { path: path.to_owned(), source };
     let metadata = std::fs::metadata(path).map_err(unreadable)?;
-    if !metadata.is_file() || metadata.len() > LONGEST {
+    if !metadata.is_file() || metadata.len() > MAX_FILE as u64 {
         return Err(unreadable(io::Error::other("it is no file, or longer than 64 KiB")));
     }
     if metadata.mode() & 0o007 != 0 {
@@ -29,7 +29,7 @@ pub(super) fn read(path: &Path) -> Result<HeaderMap, TracesError> {
             "everybody may read it, or change it: chmod o= it",
         )));
     }
-    let text = std::fs::read(path).map_err(unreadable)?;
+    let text = keycore_files::read_secret(path, MAX_FILE).map_err(unreadable)?;
     let text = keycore_files::text(&text).map_err(|error| unreadable(io::Error::other(error)))?;
     let mut headers = HeaderMap::new();
     for (at, line) in text.lines().enumerate() {

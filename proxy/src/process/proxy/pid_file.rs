@@ -20,7 +20,8 @@ impl PidFile {
     /// Removes the file if it still has this id.
     pub(super) fn remove(&self) {
         // It does no harm if the file or its directory is gone already.
-        if std::fs::read_to_string(&self.0).is_ok_and(|content| content == Self::content()) {
+        let stored = keycore_files::read_to_string(&self.0, keycore_files::MAX_STATE_FILE);
+        if stored.is_ok_and(|content| content == Self::content()) {
             let _ = std::fs::remove_file(&self.0);
         }
     }

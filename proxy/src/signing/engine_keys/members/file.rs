@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::HsmSettings;
 
 /// Longest file, in bytes: room for the most engines with the longest names.
-const LONGEST: u64 = 2 << 20;
+const MAX_FILE: usize = 2 << 20;
 
 /// The file, and the configuration that it belongs to.
 pub(in crate::signing::engine_keys) struct MembersFile {
@@ -81,9 +81,10 @@ impl MembersFile {
         match fs::metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
-            Ok(file) if !file.is_file() || file.len() > LONGEST => Err(foreign()),
+            Ok(file) if !file.is_file() || file.len() > MAX_FILE as u64 => Err(foreign()),
             Ok(file) if file.len() == 0 => Ok(None),
-            Ok(_) => serde_json::from_slice(&fs::read(&self.path)?).map_err(|_| foreign()),
+            Ok(_) => serde_json::from_slice(&keycore_files::read(&self.path, MAX_FILE)?)
+                .map_err(|_| foreign()),
         }
     }
 
