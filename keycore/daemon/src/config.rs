@@ -24,6 +24,8 @@ pub use cluster::ClusterConfig;
 pub use error::ConfigError;
 
 /// The content of the file, with defaults for missing keys. Each value is within its bounds.
+///
+/// Gains fields over time: construct it with `..Default::default()`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Config {

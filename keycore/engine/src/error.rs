@@ -24,6 +24,7 @@ pub enum OpenError {
 /// Changes by other replicas could not be taken over. Those that could be are; the next call tries
 /// the rest.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum FollowError {
     /// The store can't be read. The engine continues with what it knows.
     #[error(transparent)]

@@ -21,6 +21,8 @@ pub struct Now {
 }
 
 /// The engine's settings, from the daemon's configuration.
+///
+/// Gains fields over time: construct it with `..Options::new(…)`.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// This replica's number in the cluster: 0, 1, 2… on machine 0, 64, 65… on machine 1

@@ -205,6 +205,7 @@ enum Executed {
     Deferred(Cost),
 }
 
+#[deny(clippy::wildcard_enum_match_arm, reason = "every operation needs its own arm")]
 fn execute(
     context: &Context<'_>,
     permission: &Permission,
@@ -473,6 +474,7 @@ fn execute(
             facts.answer(end, backup::end(engine, permission, connection, now))
         }
         Request::BackupEndBy(by) => end_backup_by(context, permission, *by, facts),
+        _ => Err(Denial::new(RefusalCode::UnknownOperation, "the operation is not implemented")),
     }
 }
 

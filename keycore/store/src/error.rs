@@ -7,6 +7,7 @@ use keycore_link::{Kind, RecordId};
 
 /// Why the store can't be opened, read or written.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum StoreError {
     /// The operating system refused.
     #[error("can't open the store {}: {source}", path.display())]

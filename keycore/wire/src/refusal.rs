@@ -22,6 +22,7 @@ macro_rules! codes {
         /// Reason of a refusal, with a stable code.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
         #[serde(from = "u8", into = "u8")]
+        #[non_exhaustive]
         pub enum RefusalCode {
             $($(#[doc = $doc])* $name,)*
             /// A code that this version does not know, from a newer engine.

@@ -24,6 +24,7 @@ macro_rules! replies {
         /// What an engine answers, before it is encoded.
         #[derive(Debug)]
         #[expect(missing_docs, reason = "each is named after its content")]
+        #[non_exhaustive]
         pub enum Reply {
             $($name(replies!(@type $content $(, $boxed)?)),)*
         }

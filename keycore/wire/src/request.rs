@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::operations::{Request, Row};
+use crate::operations::{Effect, Health, Recorded, Request, Row};
 use crate::ops::tls_sign::TlsSignTimed;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::reply::{ReplyContent, ReplyError};
@@ -17,9 +17,22 @@ pub enum Repeat {
 }
 
 /// One operation of the engine: the request's content, and what answers it.
+///
+/// An implementation defines either `ROW`, or all of `OPCODE`, `NAME` and `REPEAT`.
 pub trait Operation: Serialize {
-    /// Its row in the table of operations.
-    const ROW: &'static Row;
+    /// Its row in the table of operations. The default describes a change that contains secrets,
+    /// so clients never hedge it and wipe its buffers.
+    const ROW: &'static Row = &Row {
+        opcode: Self::OPCODE,
+        name: Self::NAME,
+        repeat: Self::REPEAT,
+        secret: true,
+        quick: false,
+        effect: Effect::Change,
+        recorded: Recorded::Twice,
+        health: Health::Healthy,
+        actions: &[],
+    };
     /// First byte of the request's body.
     const OPCODE: u8 = Self::ROW.opcode;
     /// The name in logs and audit records.
@@ -71,6 +84,7 @@ macro_rules! operations {
         /// What a request is about, as far as permissions tell cases apart.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[expect(missing_docs, reason = "each is an operation, or a case of one")]
+        #[non_exhaustive]
         pub enum Action {
             $($name, $($case,)*)*
         }
@@ -89,6 +103,7 @@ macro_rules! operations {
 
         /// A request as an engine sees it, borrowed from its frame.
         #[derive(Debug)]
+        #[non_exhaustive]
         pub enum Request<'a> {
             $(#[doc = concat!("See [`", stringify!($name), "`](crate::", stringify!($name), ").")]
               $name($crate::$name $(<$life>)?),)*

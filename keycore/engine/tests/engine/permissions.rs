@@ -130,7 +130,12 @@ fn may(client: &mut Client, body: &[u8]) -> bool {
     ];
     match client.send(body).body[..] {
         [0, ..] => true,
-        [1, code, ..] => !NO.contains(&code),
+        [1, code, ..] => {
+            // `Request` is non-exhaustive, so the compiler does not check this.
+            let unknown = RefusalCode::UnknownOperation.code();
+            assert_ne!(code, unknown, "opcode {:#04x} has no arm in `execute`", body[0]);
+            !NO.contains(&code)
+        }
         ref other => panic!("{other:?} is no reply"),
     }
 }

@@ -69,6 +69,7 @@ macro_rules! operations {
             let request = Request::decode(body(bytes)).unwrap();
             let again = framed(|out| match &request {
                 $(Request::$name(operation) => encode_request(operation, out).unwrap(),)*
+                other => panic!("{} has no sample", other.name()),
             });
             (request.name(), again)
         }
