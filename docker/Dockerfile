@@ -1,6 +1,6 @@
-# One image with all programs; compose.yaml runs two containers of it, because the wall between the proxy and the
-# engines is worth more when it is also one between containers.
-# Built without a profile of hsm-proxy (docs/performance.md): making one runs engines, which a container's build may not permit.
+# One image with hsm-proxy, hsm-engine, hsm-store-link, hsm and hsm-loadtest, but without hsm-kms
+# or the PKCS#11 library. compose.yaml isolates the proxy and the engines in separate containers.
+# The proxy is not profile-optimized: profiling runs engines, which a container build may forbid.
 FROM docker.io/library/rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
