@@ -68,6 +68,19 @@ fn the_version_that_a_deletion_leaves_is_named_and_can_be_disabled() {
 }
 
 #[test]
+fn disabling_reaches_the_versions_before_a_deleted_one() {
+    let cluster = cluster();
+    let first = cluster.json("web", GENERATE);
+    let [second, third, _] = [(); 3].map(|()| cluster.json("web", "key rotate s --grace 30d"));
+    cluster.json("web", &format!("key delete id:{} --yes", id(&second)));
+    cluster.json("web", "key delete s --yes");
+    assert_eq!(handshake(&cluster, &first), None);
+
+    cluster.json("web", &format!("key disable id:{} --wait", id(&third)));
+    assert!(handshake(&cluster, &first).is_some());
+}
+
+#[test]
 fn commands_on_one_version_name_the_older_ones() {
     let cluster = cluster();
     cluster.json("web", "key generate-symmetric aes --label w --usage wrap");

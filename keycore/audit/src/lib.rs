@@ -2,7 +2,7 @@
 //!
 //! Each engine replica writes a log of its own. Its records are numbered without a gap, and each
 //! carries a SHA-256 over the record before it and itself. Whoever changes, removes or reorders a
-//! record has to change all that follow. `docs/audit-log.md` describes the bytes, and what the
+//! record has to change all that follow. `docs/audit-format.md` describes the bytes, and what the
 //! chain can't prove.
 //!
 //! * [`Entry`]: the content of a record

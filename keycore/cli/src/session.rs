@@ -184,7 +184,7 @@ impl Sessions {
         Err(Failure::Exposed {
             path: path.clone(),
             problem: "keeps sessions and must be a directory of yours with mode 0700".to_owned(),
-            advice: format!("chmod 700 {}", shell_path(&path)),
+            advice: format!("chmod 700 {}", shell_path(path)),
         })
     }
 }

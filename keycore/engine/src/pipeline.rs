@@ -308,12 +308,12 @@ fn execute(
         Request::UserDelete(delete) => {
             facts.answer(delete, users::delete(engine, permission, delete))
         }
-        Request::UserChangePassword(change) => match action {
-            Action::ChangeOthersPassword => {
-                facts.answer(change, users::change_others_password(engine, permission, change))
-            }
-            _ => logins::change_own_password(context, permission, change),
-        },
+        Request::UserChangePassword(change) if action == Action::ChangeOthersPassword => {
+            facts.answer(change, users::change_others_password(engine, permission, change))
+        }
+        Request::UserChangePassword(change) => {
+            logins::change_own_password(context, permission, change)
+        }
         Request::UserSetPeerUid(set) => {
             facts.answer(set, users::set_peer_uid(engine, permission, set))
         }
@@ -368,10 +368,12 @@ fn execute(
         Request::DeleteKey(delete) => {
             facts.answer_done(keys::delete(engine, permission, delete.key, asked))
         }
-        Request::SetAttribute(set) => match action {
-            Action::SetTrusted => facts.answer(set, changes::set_trusted(engine, permission, set)),
-            _ => facts.answer(set, changes::set_attribute(engine, permission, set, asked)),
-        },
+        Request::SetAttribute(set) if action == Action::SetTrusted => {
+            facts.answer(set, changes::set_trusted(engine, permission, set))
+        }
+        Request::SetAttribute(set) => {
+            facts.answer(set, changes::set_attribute(engine, permission, set, asked))
+        }
         Request::ShareKey(share) => {
             facts.answer_done(sharing::share(engine, permission, share, asked))
         }

@@ -51,7 +51,8 @@ pub(crate) struct Tls {
 
 impl Tls {
     pub(crate) fn from_files(files: TlsFiles) -> Result<Self, TlsError> {
-        Ok(Self { files: Some(files.clone()), ..Self::fixed(files.load()?) })
+        let loaded = Self::fixed(files.load()?);
+        Ok(Self { files: Some(files), ..loaded })
     }
 
     pub(crate) fn fixed(config: Arc<ClientConfig>) -> Self {

@@ -6,7 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use hsm_certs::ServerNames;
-use keycore_wire::{Attribute, Attributes, KeyLabel, KeyTemplate, PublicKeyReply, SpkiSha256};
+use keycore_client::Error;
+use keycore_wire::{
+    Attribute, Attributes, KeyLabel, KeyTemplate, PublicKeyReply, RefusalCode, SpkiSha256,
+};
 use time::OffsetDateTime;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -422,7 +425,14 @@ impl Shared {
                         && spki.as_ref() == key.spki
                         && renewal::old_enough(age(key.info.created_at.0), life) =>
                 {
-                    Ok(keys.rotate(key.info.id, life + KEY_MARGIN)?)
+                    match keys.rotate(key.info.id, life + KEY_MARGIN) {
+                        // A certificate for the old key is better than an expired one.
+                        Err(Error::Refused(refusal)) if refusal.code == RefusalCode::ClockOff => {
+                            tracing::warn!(%label, %refusal, "renewing with the old key");
+                            Ok(key)
+                        }
+                        rotated => Ok(rotated?),
+                    }
                 }
                 _ => Ok(key),
             }

@@ -15,7 +15,7 @@ use keycore_wire::{
     UserInfo,
 };
 
-use crate::output::timestamp;
+use crate::output::{shell_quote, timestamp};
 
 /// One item for the operator to review.
 pub(super) struct Finding {
@@ -278,11 +278,7 @@ fn certified_key(der: &[u8]) -> Option<SpkiSha256> {
 /// Formats the last argument of a command, so that neither the shell nor `hsm` interprets it.
 fn operand(text: &str) -> String {
     let separator = if text.starts_with('-') { "-- " } else { "" };
-    if text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte)) {
-        format!("{separator}{text}")
-    } else {
-        format!("{separator}'{}'", text.replace('\'', r"'\''"))
-    }
+    format!("{separator}{}", shell_quote(text))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use super::files;
 use super::trust::Kind;
 use crate::failure::Failure;
+use crate::output::shell_path;
 
 /// After `su` without a dash, root's own `$PATH` lacks the directory of `useradd`.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -42,7 +43,7 @@ pub(super) fn find(name: &str) -> Result<PathBuf, Failure> {
         (None, Some(path)) => Err(Failure::setup(
             Failure::PERMISSION,
             format!("a service can't run {}", path.display()),
-            format!("put it where all users can: install -t /usr/local/bin {}", path.display()),
+            format!("put it where all users can: install -t /usr/local/bin {}", shell_path(path)),
         )),
         (None, None) => Err(Failure::setup(
             Failure::READ,

@@ -1,7 +1,6 @@
 //! Tells the operator what each step has made or found.
 
 use std::fmt::Display;
-use std::io::{self, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use keycore_wire::RefusalCode;
@@ -57,8 +56,7 @@ impl Report {
     }
 
     fn add(&self, kind: &'static str, text: String) {
-        // A closed standard error is no reason to stop half way.
-        let _ = io::stderr().write_all(format!("{kind:8}{text}\n").as_bytes());
+        crate::output::eprint(&format!("{kind:8}{text}\n"));
         self.lines().push((kind, text));
     }
 

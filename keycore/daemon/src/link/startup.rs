@@ -38,7 +38,9 @@ impl StoreLink {
             return;
         }
         if is_behind || state.is_excluded {
-            tracing::warn!("this machine's copy is out of date: no key is used until it has caught up");
+            tracing::warn!(
+                "this machine's copy is out of date: no key is used until it has caught up"
+            );
         } else {
             state.contact = state.saved_contact;
         }

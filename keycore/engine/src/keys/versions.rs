@@ -209,10 +209,18 @@ pub(crate) fn forget(records: &mut Transaction<'_>, key: KeyId) -> Result<(), De
         records.delete::<ScheduledDeletion>(deletion.id, deletion.version);
         DeletionCountdown::cancel(records, deletion.id)?;
     }
-    if let Some(list) = standing.content.list
-        && let Some(list) = records.load::<VersionList>(key_record(list))?
-        && list.content.versions.last().is_some_and(|newest| newest.id == key)
-    {
+    let Some(list) = standing.content.list else { return Ok(()) };
+    let Some(list) = records.load::<VersionList>(key_record(list))? else { return Ok(()) };
+    // The remaining versions need the list to find each other across deleted ones.
+    for other in list.content.versions.iter().rev().filter(|other| other.id != key) {
+        let other = key_record(other.id);
+        if records.load_sealed(PublicKeyPart::KIND, other)?.is_some()
+            && !records.deletes::<PublicKeyPart>(other)
+        {
+            return Ok(());
+        }
+    }
+    if !records.deletes::<VersionList>(list.id) {
         records.delete::<VersionList>(list.id, list.version);
     }
     Ok(())

@@ -319,6 +319,13 @@ impl Transaction<'_> {
     pub(crate) fn delete<T: Content>(&mut self, id: RecordId, expect: Revision) {
         self.changes.push(Change::Delete { kind: T::KIND, id, expect });
     }
+
+    /// Whether this transaction deletes the record. Loads don't see its changes.
+    pub(crate) fn deletes<T: Content>(&self, record: RecordId) -> bool {
+        self.changes.iter().any(|change| {
+            matches!(change, Change::Delete { kind, id, .. } if *kind == T::KIND && *id == record)
+        })
+    }
 }
 
 #[cfg(test)]

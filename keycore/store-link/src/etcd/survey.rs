@@ -37,7 +37,7 @@ impl Surveyed for Etcd {
     }
 
     async fn expiring(&self) -> Vec<String> {
-        self.quick.tls().map(|tls| tls.warnings()).unwrap_or_default()
+        self.quick.tls().map(crate::credentials::Tls::warnings).unwrap_or_default()
     }
 }
 
