@@ -82,5 +82,8 @@ fn a_fifo_in_place_of_a_segment_is_an_error() {
     }
     let output = hsm("audit verify", directory.path()).output().unwrap();
     let message = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(66) && message.contains("FIFO"), "{message}");
+    assert!(
+        output.status.code() == Some(66) && message.contains("not a regular file"),
+        "{message}"
+    );
 }

@@ -1,5 +1,7 @@
 //! Keys that have the expected label, but may exist outside the engines.
 
+use std::sync::atomic::Ordering;
+
 use keycore_wire::{Attribute, Attributes, KeyAlgorithm, KeyTemplate};
 
 use super::stage::Stage;
@@ -17,6 +19,18 @@ async fn no_certificate_is_ordered_for_an_imported_or_extractable_key() {
         stage.keys.remove(&label);
         stage.attempt().await;
         assert_ne!(stage.certificate(), stage.before);
+    }
+}
+
+#[tokio::test]
+async fn the_old_key_is_certified_while_a_wrong_clock_prevents_its_rotation() {
+    for clock_off in [false, true] {
+        let mut stage = Stage::new(|_, _| None).await;
+        stage.keys.clock_off.store(clock_off, Ordering::Relaxed);
+        stage.attempt().await;
+        assert_ne!(stage.certificate(), stage.before);
+        let rotated = stage.keys.labels().iter().any(|label| label.starts_with("retired-"));
+        assert_eq!(rotated, !clock_off);
     }
 }
 

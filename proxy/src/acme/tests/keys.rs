@@ -1,13 +1,13 @@
 //! Keys in memory instead of the engines, with counts of what was done with them.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use keycore_client::Error;
 use keycore_wire::{
     Attribute, Attributes, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeyTemplate, PublicKeyReply,
-    SignatureScheme, SpkiSha256, UnixMillis, UserId,
+    Refusal, RefusalCode, SignatureScheme, SpkiSha256, UnixMillis, UserId,
 };
 use rcgen::{KeyPair, PublicKeyData, SigningKey as _};
 use rustls::pki_types::PrivateKeyDer;
@@ -26,6 +26,8 @@ pub(super) struct MemoryKeys {
     keys: Mutex<Vec<(KeyPair, PublicKeyReply)>>,
     signatures: AtomicUsize,
     made: AtomicUsize,
+    /// Whether rotations are refused, as by an engine whose clock is off.
+    pub(super) clock_off: AtomicBool,
 }
 
 impl MemoryKeys {
@@ -108,6 +110,9 @@ impl CertificateKeys for MemoryKeys {
     }
 
     fn rotate(&self, key: KeyId, _: Duration) -> Result<PublicKeyReply, Error> {
+        if self.clock_off.load(Ordering::Relaxed) {
+            return Err(Error::Refused(Refusal::new(RefusalCode::ClockOff, "the clock is off")));
+        }
         let template = {
             let mut keys = self.keys();
             let (_, old) = keys.iter_mut().find(|(_, reply)| reply.info.id == key).unwrap();
