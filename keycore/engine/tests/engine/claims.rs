@@ -1,6 +1,6 @@
 //! Checks what documents claim of the code and of each other: that the tests, files and headings
 //! that they name exist, that every page is found from `docs/README.md`, and that
-//! `docs/threat-model.md` leaves no cell out.
+//! `docs/security-claims.md` leaves no cell out.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -62,7 +62,7 @@ fn what_documents_name_exists() {
     for document in pages() {
         let least = match &*document {
             "docs/past-cves.md" => 15,
-            "docs/threat-model.md" => 60,
+            "docs/security-claims.md" => 60,
             _ => 0,
         };
         let mut named = 0;
@@ -119,7 +119,7 @@ fn every_page_is_found_from_the_index() {
 
 #[test]
 fn every_actor_is_held_against_every_asset() {
-    let document = read("docs/threat-model.md");
+    let document = read("docs/security-claims.md");
     let mut sections = document.split("\n## ");
     let overview = sections.next().unwrap();
     let actors: Vec<_> = overview
