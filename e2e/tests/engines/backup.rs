@@ -277,7 +277,7 @@ fn a_backup_that_is_due_is_made_by_itself() {
     assert_eq!((&health["failures"], &health["failure"]), (&Value::from(0), &Value::from("")));
 }
 
-/// `docs/backup.md` has the command.
+/// Run it with `cargo xtask test --manual what_a_backup_of_many_keys_costs`.
 #[test]
 #[ignore = "manual: a measurement that takes minutes"]
 fn what_a_backup_of_many_keys_costs() {

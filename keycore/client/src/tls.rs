@@ -342,7 +342,7 @@ mod tests {
         write(pem.replace("PRIVATE", "ENCRYPTED PRIVATE").as_bytes());
         let error = private_key(&path).unwrap_err().to_string();
         assert!(
-            error.contains("is encrypted") && error.contains("key.pem -out new.pem"),
+            error.contains("key.pem is encrypted") && error.contains("-in FILE -out new.pem"),
             "{error}"
         );
         // The certificate, where its key should be.

@@ -248,8 +248,8 @@ mod tests {
     use super::*;
 
     /// Programs that every system has, or that this workspace builds.
-    const ASSUMED: [&str; 13] = [
-        "sh", "cp", "tar", "id", "sleep", "true", "false", "timeout", "unshare", "nsenter",
+    const ASSUMED: [&str; 14] = [
+        "sh", "bash", "cp", "tar", "id", "sleep", "true", "false", "timeout", "unshare", "nsenter",
         "cargo", "cc", "install",
     ];
 
