@@ -110,5 +110,6 @@ fn describe(config: &Config, as_json: bool) -> Result<(String, bool), StartError
     lines.extend(trouble.map(|why| format!("Nothing can be changed: {why}.")));
     lines.extend(failure.map(|why| format!("Changes fail, because {why}.")));
     lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
-    Ok((lines.join("\n"), is_healthy))
+    // Stopped engines are no outage of the store.
+    Ok((lines.join("\n"), is_healthy || replicas.is_empty()))
 }
