@@ -71,8 +71,8 @@ pub use upstream::{
 };
 pub use upstream_url::{InvalidUpstream, UpstreamPlace, UpstreamScheme, UpstreamUrl};
 
-/// A whole configuration, valid by itself: what it names (files, sockets, addresses) has not been
-/// looked at.
+/// A complete, validated configuration. The files, sockets and addresses that it refers to have not
+/// been checked.
 #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
@@ -81,21 +81,21 @@ pub struct Config {
     pub proxy: ProxySettings,
     /// The engines that hold the keys.
     pub hsm: HsmSettings,
-    /// How TLS is spoken.
+    /// TLS settings.
     pub tls: TlsSettings,
-    /// The authority that certificates are ordered from.
+    /// The CA that certificates are ordered from.
     pub acme: AcmeSettings,
-    /// How long things may take.
+    /// Time limits.
     pub timeouts: Timeouts,
-    /// How many and how large things may be.
+    /// Connection, rate and size limits.
     pub limits: Limits,
-    /// A line for each request.
+    /// The access log.
     pub log: LogSettings,
     /// Traces of requests, for a collector.
     pub traces: TraceSettings,
-    /// What holds for each site that says nothing else. [`Config::parse`] has given it to them.
+    /// Defaults for every site, already applied by [`Config::parse`].
     pub site_defaults: SiteDefaults,
-    /// What is served.
+    /// The sites to serve.
     #[serde(rename = "site")]
     pub sites: Vec<SiteSettings>,
     /// Other upstreams for parts of sites.
@@ -104,7 +104,7 @@ pub struct Config {
     /// Servers that share the requests of sites.
     #[serde(rename = "upstream")]
     pub upstreams: Vec<UpstreamSettings>,
-    /// Connections that are passed on as they are.
+    /// Connections forwarded without TLS termination.
     #[serde(rename = "passthrough")]
     pub passthroughs: Vec<PassthroughSettings>,
 }

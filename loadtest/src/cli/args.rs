@@ -13,7 +13,7 @@ use crate::schedule::Extent;
 use crate::target::{KeyExchange, Target, TargetError, TargetOptions, TlsVersion};
 use crate::time::parse_duration;
 
-/// Makes thousands of full TLS handshakes, and can kill engines meanwhile.
+/// Runs thousands of full TLS handshakes, and can kill engines during the load.
 ///
 /// Every handshake is a new TCP connection. It resumes no session and verifies the server's chain,
 /// name and signature, unless options change that. Exit code: 0 if all went well, 1 if handshakes
@@ -27,7 +27,7 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Makes handshakes, full ones by default, and reports their rate, latencies and failures.
+    /// Runs handshakes, full ones by default, and reports their rate, latencies and failures.
     Handshakes(HandshakesArgs),
     /// Kills or freezes an engine of `hsm-proxy dev` during a load, and fails if a client notices
     /// it.
@@ -41,9 +41,9 @@ pub(super) struct HandshakesArgs {
     /// The server: host:port.
     #[arg(long, value_name = "ADDR")]
     pub(super) connect: String,
-    /// Another address of the server; may be repeated. Handshakes begin at all addresses in turn.
-    /// One that gets no answer within a second, or loses its connection, goes on to the next
-    /// address.
+    /// Additional server address; may be repeated. Handshakes use the addresses in round-robin
+    /// order. A handshake that gets no response within a second, or loses its connection, tries the
+    /// next address.
     #[arg(long, value_name = "ADDR")]
     pub(super) fallback: Vec<String>,
     /// PEM file of the certificates to trust.
@@ -65,11 +65,11 @@ pub(super) struct DrillArgs {
     /// Kill engine N with SIGKILL.
     #[arg(long, value_name = "N", group = "disturbance")]
     pub(super) kill: Option<u16>,
-    /// Freeze engine N with SIGSTOP, and let it continue.
+    /// Freeze engine N with SIGSTOP, then resume it.
     #[arg(long, value_name = "N", group = "disturbance")]
     pub(super) stop: Option<u16>,
-    /// When to do it: a time after the beginning of the load (3s), or a part of the load (50%)
-    /// [default: 50%]
+    /// When to kill or freeze the engine: a time after the start of the load (3s), or a percentage
+    /// of the load (50%) [default: 50%]
     #[arg(long, value_name = "TIME|PERCENT", value_parser = At::parse)]
     pub(super) at: Option<At>,
     /// How long the engine stays frozen. It continues earlier if the load ends earlier.
@@ -81,14 +81,14 @@ pub(super) struct DrillArgs {
     /// Pause between two rounds.
     #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse_duration)]
     pub(super) pause: Duration,
-    /// The longest that a handshake may take.
+    /// Maximum allowed handshake latency.
     #[arg(long, value_name = "TIME", default_value = "250ms", value_parser = parse_duration)]
     pub(super) max_latency: Duration,
-    /// Make a round without a disturbance first. Then ten times its p99 is allowed, if that is more
-    /// than --max-latency.
+    /// Run a baseline round first. The latency limit becomes ten times its p99, if that exceeds
+    /// --max-latency.
     #[arg(long)]
     pub(super) baseline: bool,
-    /// The longest that a killed engine may take to serve again.
+    /// Maximum time for a killed engine to serve again.
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     pub(super) max_restart: Duration,
     /// The server: host:port.
@@ -119,7 +119,7 @@ pub(super) struct LoadArgs {
     /// Number of handshakes, instead of --duration.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Highest number of handshakes at the same time.
+    /// Maximum number of concurrent handshakes.
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=20_000))]
     pub(super) concurrency: u16,
     /// Start this many handshakes per second, however slow the server is. Latencies then count from

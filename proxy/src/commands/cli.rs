@@ -33,30 +33,32 @@ struct Arguments {
 enum Command {
     /// Serve until SIGTERM or SIGINT.
     ///
-    /// Exits with 64 if the configuration can't be used, before any port is bound; with 1 if
+    /// Exits with 64, before binding any port, if the configuration is invalid, and with 1 if
     /// serving fails.
     Run(ConfigFile),
-    /// Check the configuration, and prove the key of each site: an engine signs, the certificate
-    /// verifies.
+    /// Check the configuration, and verify each site's key against its certificate with a test
+    /// signature.
     ///
-    /// Changes nothing, and may run beside the proxy. Warns of upstreams that can't be reached now,
-    /// certificates that end soon, and files that others may change. Exits with 64 if the
-    /// configuration can't be used, with 1 if a site would not work or the proxy would not start,
-    /// and with 0 after warnings.
+    /// Changes nothing, and can run while the proxy is running. Warns about unreachable upstreams,
+    /// certificates that expire soon, and files that other users can modify. Exits with 64 if the
+    /// configuration is invalid, with 1 if a site would not work or the proxy would not start, and
+    /// with 0 if there are only warnings.
     Check(Check),
     /// Print the JSON Schema of the configuration, for editors.
     Schema,
-    /// Kill or freeze an engine of a proxy that runs, and see what clients see: full handshakes
-    /// before, during and after.
+    /// Kill or freeze an engine of a running proxy, and measure full handshakes before, during and
+    /// after the failure.
     ///
-    /// Asks before it does. A frozen engine continues however this command ends, but by SIGKILL. It
-    /// needs the right to signal the engine: run it as root, or as the engine's user. Exits with 64
-    /// if it is asked for something that can't be, and with 1 if a client noticed or the drill
-    /// could not be made.
+    /// Asks for confirmation first. A frozen engine is resumed when this command exits, unless the
+    /// command is killed with SIGKILL. Requires permission to signal the engine: run it as root or
+    /// as the engine's user. Exits with 64 on a usage error, and with 1 if clients were affected or
+    /// the drill could not run.
     Drill(drill::Options),
-    /// Try it out: engines, cluster, users, keys, certificates and the proxy, all in one directory.
+    /// Run a local demo, with engines, cluster, users, keys, certificates and proxy in one
+    /// directory.
     ///
-    /// The first run makes them, later runs reuse them. Everything stops when this process does.
+    /// The first run creates them and later runs reuse them. Everything stops when this process
+    /// exits.
     Dev(Dev),
     #[command(flatten)]
     Manual(keycore_manual::Manual),
@@ -64,7 +66,7 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct ConfigFile {
-    /// The configuration; see docs/configuration.md.
+    /// Configuration file; see docs/configuration.md.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }
@@ -73,28 +75,28 @@ struct ConfigFile {
 struct Check {
     #[command(flatten)]
     file: ConfigFile,
-    /// Look with the rights of this user, the service's: root may read what the service may not.
-    /// Only root can.
+    /// Run the checks as this user, normally the service's, because root can read files that the
+    /// service cannot. Requires root.
     #[arg(long = "as", value_name = "USER")]
     user: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
 struct Dev {
-    /// Where requests go, as http://host:port; without it, to a page that shows who signed the
-    /// handshake.
+    /// Upstream, as http://host:port. By default, the proxy serves a page that shows which engine
+    /// signed the handshake.
     #[arg(long, value_name = "URL")]
     to: Option<UpstreamUrl>,
-    /// Where to listen; port 0 takes a free one.
+    /// Address to listen on; port 0 selects a free port.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8443", value_parser = address)]
     listen: SocketAddr,
-    /// Where everything is kept: nothing is written elsewhere.
+    /// State directory. Nothing is written outside it.
     #[arg(long, value_name = "DIRECTORY", default_value = ".hsm-dev")]
     state_dir: PathBuf,
     /// How many engines to run.
     #[arg(long, value_name = "NUMBER", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=16))]
     replicas: u16,
-    /// Keep the upper and lower case of header names, for a server or a client that depends on it.
+    /// Preserve the case of header names, for a server or client that depends on it.
     #[arg(long, requires = "to")]
     keep_header_case: bool,
 }

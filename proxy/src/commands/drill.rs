@@ -35,31 +35,31 @@ const RESTART: Duration = Duration::from_secs(10);
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("disturbance").required(true))]
 pub(crate) struct Options {
-    /// The configuration of the running proxy.
+    /// Configuration file of the running proxy.
     #[arg(long, value_name = "FILE")]
     pub(crate) config: PathBuf,
-    /// Kill engine N by SIGKILL: its place in [hsm] engines, from 0.
+    /// Kill engine N with SIGKILL. N is its zero-based index in [hsm] engines.
     #[arg(long, value_name = "N", group = "disturbance")]
     kill: Option<u16>,
-    /// Freeze engine N by SIGSTOP, and let it continue.
+    /// Freeze engine N with SIGSTOP, then resume it.
     #[arg(long, value_name = "N", group = "disturbance")]
     freeze: Option<u16>,
-    /// How long it stands still; or for how long clients go on after it was killed.
+    /// How long the engine stays frozen, or how long the load continues after it is killed.
     #[arg(long = "for", value_name = "TIME", default_value = "10s", value_parser = hsm_loadtest::parse_duration)]
     time: Duration,
-    /// How long clients come before, and after.
+    /// Duration of the load before and after the failure.
     #[arg(long, value_name = "TIME", default_value = "3s", value_parser = hsm_loadtest::parse_duration)]
     around: Duration,
-    /// Handshakes that are begun each second.
+    /// Handshakes started per second.
     #[arg(long, value_name = "NUMBER", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     rate: u32,
-    /// The longest that a handshake may take.
+    /// Maximum allowed handshake latency.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = hsm_loadtest::parse_duration)]
     max_latency: Duration,
-    /// The host that is asked for [default: the first of the configuration that is no wildcard].
+    /// Server name to request [default: the first configured host that is not a wildcard].
     #[arg(long, value_name = "HOST")]
     site: Option<String>,
-    /// Ask for no confirmation.
+    /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
     /// Report as JSON.

@@ -15,73 +15,74 @@ use super::site::SiteSettings;
 use super::{Config, units};
 pub use dns::{InvalidNameServer, NameServer, TsigAlgorithm};
 
-/// `[acme]`: certificates of sites with `cert = "acme"` come from an authority by ACME (RFC 8555).
+/// `[acme]`: ACME (RFC 8555) settings for sites with `cert = "acme"`.
 #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct AcmeSettings {
-    /// The authority's directory.
+    /// The CA's ACME directory URL.
     #[schemars(with = "String")]
     pub directory: AcmeUrl,
-    /// Whether its terms of service are agreed to.
+    /// Whether you agree to the CA's terms of service.
     pub terms_agreed: bool,
-    /// Addresses for its messages, as "mailto:".
+    /// Contact addresses for the CA, as "mailto:" URIs.
     pub contact: Vec<Contact>,
-    /// Where certificates are kept.
+    /// Directory in which certificates are stored.
     pub state_dir: PathBuf,
-    /// PEM file of trust anchors for the authority's own server; the system's if absent.
+    /// PEM file of trust anchors for the ACME server. Defaults to the system trust store.
     pub ca: Option<PathBuf>,
-    /// How names are proven; wildcards always by "dns-01".
+    /// The challenge type. Wildcards always use "dns-01".
     pub challenge: ChallengeKind,
     /// The type of sites' keys.
     pub key_type: AcmeKeyType,
-    /// Whether each renewal is for a new key.
+    /// Whether each renewal generates a new key.
     pub renew_key: bool,
     /// The label of the account's key in the engines.
     #[schemars(with = "String")]
     pub account_key: KeyLabel,
-    /// The account's name at an authority that binds accounts to its own customers.
+    /// The key identifier for external account binding (EAB).
     pub eab_kid: Option<String>,
-    /// The file of the MAC key that goes with it, in base64url.
+    /// File with the external account binding's MAC key, in base64url.
     pub eab_key_file: Option<PathBuf>,
-    /// The first pause after a failure; doubled each time, up to six hours.
+    /// Initial retry delay after a failure. Doubles each time, up to six hours.
     #[serde(with = "units::duration")]
     #[schemars(with = "units::Duration")]
     pub retry: Duration,
     /// For "dns-01" by RFC 2136: the label of the TSIG key in the engines.
     #[schemars(with = "Option<String>")]
     pub dns_tsig_key: Option<KeyLabel>,
-    /// The name server's name for that key; the label if absent.
+    /// The TSIG key's name on the name server. Defaults to the label.
     pub dns_tsig_name: Option<String>,
-    /// The key's algorithm there.
+    /// The TSIG key's algorithm on the name server.
     pub dns_tsig_algorithm: TsigAlgorithm,
-    /// Where updates are sent; to the primary server in the zone's SOA record if absent.
+    /// The server that receives DNS updates. Defaults to the primary in the zone's SOA record.
     pub dns_server: Option<NameServer>,
-    /// For "dns-01" by a provider's API: a program that is given "present" or "cleanup", the
+    /// For "dns-01" through a provider's API: a program called with "present" or "cleanup", the
     /// record's name, and its value.
     pub dns_program: Option<PathBuf>,
-    /// Who is asked for CNAME records, zones and their servers; the system's resolvers if empty.
+    /// Resolvers for CNAME, zone and name server lookups. If empty, the system's resolvers.
     pub dns_resolvers: Vec<NameServer>,
-    /// Who must have a record before the authority is told; all servers of the zone if empty.
+    /// Name servers that must serve the record before validation is requested. If empty, all of the
+    /// zone's name servers.
     pub dns_name_servers: Vec<NameServer>,
-    /// How long they may take.
+    /// Timeout for a record to propagate to the name servers.
     #[serde(with = "units::duration")]
     #[schemars(with = "units::Duration")]
     pub dns_timeout: Duration,
 }
 
-/// How the authority verifies that a name belongs to this proxy.
+/// The challenge with which the CA validates control of a name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub enum ChallengeKind {
-    /// It asks over plain HTTP (RFC 8555, section 8.3).
+    /// A plain HTTP request (RFC 8555, section 8.3).
     #[serde(rename = "http-01")]
     Http01,
-    /// It makes a TLS handshake for the protocol `acme-tls/1` (RFC 8737).
+    /// A TLS handshake with the protocol `acme-tls/1` (RFC 8737).
     #[default]
     #[serde(rename = "tls-alpn-01")]
     TlsAlpn01,
-    /// It looks for a TXT record (RFC 8555, section 8.4).
+    /// A TXT record lookup (RFC 8555, section 8.4).
     #[serde(rename = "dns-01")]
     Dns01,
 }

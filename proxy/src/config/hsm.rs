@@ -12,31 +12,31 @@ use super::TlsName;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct HsmSettings {
-    /// Sockets of the engines, or `tcp://host:port`; if empty, every
-    /// `/run/hsm-engine/engine-*.sock`, also those that come later.
+    /// Engine sockets, or `tcp://host:port`. If empty, every `/run/hsm-engine/engine-*.sock`,
+    /// including sockets created later.
     #[serde(deserialize_with = "engine_addresses")]
     #[schemars(with = "Vec<String>")]
     pub engines: Vec<EngineAddress>,
     /// The crypto user that owns the sites' keys.
     #[schemars(with = "String")]
     pub user: UserName,
-    /// Its password; `$CREDENTIALS_DIRECTORY/hsm-password` if absent. Without either the proxy logs
-    /// in by its uid.
+    /// File with the user's password. Defaults to `$CREDENTIALS_DIRECTORY/hsm-password`. Without
+    /// either, the proxy logs in by its uid.
     pub password_file: Option<PathBuf>,
     /// Trust anchor of the cluster, in PEM: for engines at `tcp://`.
     pub tls_ca: Option<PathBuf>,
-    /// The certificate that the proxy shows to engines at `tcp://`, in PEM.
+    /// The client certificate for engines at `tcp://`, in PEM.
     pub tls_certificate: Option<PathBuf>,
     /// Its private key, in PEM, readable by its owner only.
     pub tls_key: Option<PathBuf>,
     /// The name that the certificate of engines at `tcp://` must have; the host in their address if
     /// absent.
     pub tls_name: Option<TlsName>,
-    /// The zone whose engines are asked first; that of the engines on this machine if absent.
+    /// The zone whose engines are preferred. Defaults to the zone of the local engines.
     #[schemars(with = "Option<String>")]
     pub zone: Option<ZoneName>,
-    /// Where the machines of the cluster are kept for the next start;
-    /// `$STATE_DIRECTORY/members.json` if absent.
+    /// File that stores the cluster's members for the next start. Defaults to
+    /// `$STATE_DIRECTORY/members.json`.
     pub members_file: Option<PathBuf>,
 }
 

@@ -9,49 +9,51 @@ use super::network::{self, Network};
 use super::rate::Rate;
 use super::{Config, TicketKeySource, units};
 
-/// `[limits]`: how many and how large things may be.
+/// `[limits]`: connection, rate and size limits.
 #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Limits {
-    /// Client connections of the process.
+    /// Maximum client connections per process.
     #[serde(deserialize_with = "whole_number::<1, 10_000_000, _, _>")]
     pub connections: usize,
-    /// Connections of one client: an IPv4 address or an IPv6 /64; 0 means no limit.
+    /// Maximum connections per client (an IPv4 address or an IPv6 /64); 0 means no limit.
     pub connections_per_ip: usize,
-    /// New connections of one client, like "50/s"; no limit if absent.
+    /// Maximum rate of new connections per client, like "50/s". Unlimited by default.
     pub new_connections_per_ip: Option<Rate>,
-    /// Requests of one client, like "100/s"; no limit if absent.
+    /// Maximum request rate per client, like "100/s". Unlimited by default.
     pub requests_per_ip: Option<Rate>,
-    /// Addresses and networks without limits for each client: load balancers, monitoring.
+    /// Addresses and networks exempt from per-client limits, such as load balancers and monitoring.
     #[serde(deserialize_with = "network::list")]
     pub exempt: Vec<Network>,
-    /// The UDP address at which other proxies tell this one what its clients do there.
+    /// The UDP address on which this proxy receives client usage from other proxies.
     #[schemars(with = "Option<String>")]
     pub share_listen: Option<SocketAddr>,
-    /// The `share-listen` of the proxies that this one tells; its own may be among them.
+    /// The `share-listen` addresses of the proxies to send client usage to. May include this
+    /// proxy's own.
     #[schemars(with = "Vec<String>")]
     pub share_with: Vec<SocketAddr>,
-    /// Handshakes of the process that are computed or signed now; those that wait for their clients
+    /// Maximum handshakes being computed or signed per process. Handshakes waiting for the client
     /// don't count.
     // Each suspended handshake has a stack, which is two mappings of the 65,530 that Linux allows
     // by default.
     #[serde(deserialize_with = "whole_number::<1, 30_000, _, _>")]
     pub handshakes: usize,
-    /// Handshakes of QUIC in progress from which on new clients must first prove their addresses.
+    /// Number of QUIC handshakes in progress at which new clients must first validate their
+    /// addresses.
     #[serde(deserialize_with = "whole_number::<0, 30_000, _, _>")]
     pub quic_retry_above: usize,
-    /// Full handshakes of the process from their key exchange to their signature; resumed ones
+    /// Maximum full handshakes per process between key exchange and signature. Resumed handshakes
     /// don't count.
     #[serde(deserialize_with = "whole_number::<1, 30_000, _, _>")]
     pub signatures: usize,
-    /// The same of one site.
+    /// The same limit per site.
     #[serde(deserialize_with = "whole_number::<1, 30_000, _, _>")]
     pub signatures_per_site: usize,
-    /// Full handshakes of one site that wait for one of those to end.
+    /// Maximum full handshakes per site that wait for a signing slot.
     #[serde(deserialize_with = "whole_number::<0, 1_000_000, _, _>")]
     pub signature_queue: usize,
-    /// A request's head, in bytes.
+    /// Maximum size of a request head, in bytes.
     // The least is that of hyper's buffer.
     #[serde(
         serialize_with = "units::size::serialize",
@@ -59,23 +61,23 @@ pub struct Limits {
     )]
     #[schemars(with = "units::Size")]
     pub header_bytes: usize,
-    /// A request's body, in bytes, on sites that say nothing else; no limit if absent.
+    /// Maximum request body size in bytes, unless a site overrides it. Unlimited by default.
     #[serde(with = "units::optional_size")]
     #[schemars(with = "Option<units::Size>")]
     pub body_bytes: Option<usize>,
-    /// Header fields of a request.
+    /// Maximum number of request headers.
     #[serde(deserialize_with = "whole_number::<10, 10_000, _, _>")]
     pub headers: usize,
-    /// Concurrent streams of a connection of HTTP/2 or HTTP/3.
+    /// Maximum concurrent streams per HTTP/2 or HTTP/3 connection.
     #[serde(deserialize_with = "whole_number::<1, 100_000, _, _>")]
     pub http2_streams: u32,
-    /// Streams that a client of HTTP/2 or HTTP/3 may reset in a second, on one connection and
-    /// before they were answered; twice as many at once.
+    /// Maximum unanswered streams that an HTTP/2 or HTTP/3 client may reset per second on one
+    /// connection. Bursts may be twice as large.
     #[serde(deserialize_with = "whole_number::<1, 1_000_000, _, _>")]
     pub http2_resets: u32,
-    /// Connections that each worker keeps to each upstream without a request.
+    /// Maximum idle connections per worker to each upstream.
     pub upstream_idle_connections: usize,
-    /// Connections that each worker has to each upstream, idle or not.
+    /// Maximum connections per worker to each upstream, idle or active.
     #[serde(deserialize_with = "whole_number::<1, 10_000_000, _, _>")]
     pub upstream_connections: usize,
 }

@@ -4,20 +4,20 @@ use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
-/// `[log]`: a line for each request.
+/// `[log]`: the access log.
 #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct LogSettings {
-    /// The file of the access log, `stdout` or `stderr`; there is none if absent. It is opened anew
-    /// after it was renamed, and on SIGUSR1.
+    /// The access log's file, `stdout` or `stderr`. Disabled by default. The file is reopened after
+    /// a rename and on SIGUSR1.
     #[serde(deserialize_with = "access")]
     pub access: Option<PathBuf>,
-    /// How a request is written down.
+    /// The access log format.
     pub format: LogFormat,
-    /// Whether queries are written, too, which often carry secrets.
+    /// Whether to log query strings, which often contain secrets.
     pub query: bool,
-    /// Whether times are those of the system's time zone, or of `TZ`, in place of UTC.
+    /// Whether to log times in the system's time zone, or `TZ`, instead of UTC.
     pub local_time: bool,
 }
 

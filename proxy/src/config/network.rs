@@ -4,7 +4,7 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-/// Addresses with a common beginning: `10.0.0.0/8`, `2001:db8::/32`, or one address.
+/// A network in CIDR notation (`10.0.0.0/8`, `2001:db8::/32`), or one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct Network {

@@ -12,8 +12,7 @@ use super::host::{self, HostPattern};
 use super::upstream::ProxyProtocol;
 use super::upstream_url::{UpstreamPlace, UpstreamUrl};
 
-/// `[[passthrough]]`: connections that are passed on as they are, by the name that their clients
-/// ask for.
+/// `[[passthrough]]`: connections forwarded without TLS termination, selected by server name (SNI).
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct PassthroughSettings {
@@ -21,9 +20,10 @@ pub struct PassthroughSettings {
     #[serde(deserialize_with = "host::one_or_more")]
     #[schemars(with = "host::OneOrMore")]
     pub host: Vec<HostPattern>,
-    /// The server that makes the TLS handshake: `tcp://host:port` or `unix:/path`.
+    /// The server that terminates TLS: `tcp://host:port` or `unix:/path`.
     pub to: PassthroughTarget,
-    /// How each connection tells the server the client's address; not at all if absent.
+    /// The PROXY protocol version that sends the client's address to the server. Disabled by
+    /// default.
     pub proxy_protocol: Option<ProxyProtocol>,
 }
 

@@ -14,41 +14,41 @@ use super::network::{self, Network};
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct ProxySettings {
-    /// Addresses to accept TLS connections on. Port 0 takes any free one, for tests.
+    /// Addresses to accept TLS connections on. Port 0 selects a free port, for tests.
     #[schemars(with = "Vec<String>")]
     pub listen: Vec<SocketAddr>,
-    /// Whether to serve HTTP/3, too: by UDP, on the addresses of `listen`.
+    /// Whether to also serve HTTP/3, over UDP on the `listen` addresses.
     pub http3: bool,
-    /// The UDP port that clients are told, if they reach the proxy at another than they do by TCP.
+    /// The UDP port advertised to clients, if it differs from the TCP port that they use.
     #[serde(deserialize_with = "optional_port")]
     #[schemars(range(min = 1))]
     pub http3_port: Option<u16>,
-    /// Addresses to accept plain HTTP on, only to send clients to HTTPS.
+    /// Addresses to accept plain HTTP on, only to redirect clients to HTTPS.
     #[schemars(with = "Vec<String>")]
     pub redirect_listen: Vec<SocketAddr>,
-    /// The port that they are sent to.
+    /// The HTTPS port that clients are redirected to.
     #[serde(deserialize_with = "whole_number::<1, 65_535, _, _>")]
     pub redirect_port: u16,
-    /// Addresses and networks of load balancers whose connections begin with a PROXY header, and
-    /// are believed.
+    /// Addresses and networks of trusted load balancers whose connections begin with a PROXY
+    /// header.
     #[serde(deserialize_with = "network::list")]
     pub accept_proxy_protocol_from: Vec<Network>,
-    /// Addresses and networks of load balancers and CDNs that speak HTTP, and are believed whose
-    /// requests they pass on.
+    /// Addresses and networks of HTTP load balancers and CDNs that are trusted to report the
+    /// client's address.
     #[serde(deserialize_with = "network::list")]
     pub accept_forwarded_from: Vec<Network>,
-    /// The field in which they say it.
+    /// The header in which trusted load balancers report the client's address.
     pub forwarded_header: ForwardedHeader,
     /// Worker threads; 0 means one for each core.
     #[serde(deserialize_with = "whole_number::<0, 1_024, _, _>")]
     pub workers: usize,
-    /// Where to write the process id; not at all if absent.
+    /// The PID file. None is written by default.
     pub pid_file: Option<PathBuf>,
-    /// Where to serve the status page, `/healthz`, `/readyz` and `/metrics` in plain HTTP; not at
-    /// all if absent.
+    /// Address that serves the status page, `/healthz`, `/readyz` and `/metrics` over plain HTTP.
+    /// Disabled by default.
     #[schemars(with = "Option<String>")]
     pub admin_listen: Option<SocketAddr>,
-    /// Names that the admin listener shows itself under, besides IP addresses and `localhost`.
+    /// Host names that the admin listener accepts, besides IP addresses and `localhost`.
     #[schemars(with = "Vec<String>")]
     pub admin_hosts: Vec<HostPattern>,
 }

@@ -16,14 +16,14 @@ pub struct RouteSettings {
     /// One of the site's hosts, as it is written there.
     #[schemars(with = "String")]
     pub site: HostPattern,
-    /// The beginning of the paths that it takes, up to the end or to a slash.
+    /// The path prefix to match. It must be followed by a slash or the end of the path.
     pub path: RoutePath,
     /// Where these requests go.
     pub to: Destination,
-    /// Whether the upstream sees paths without that beginning.
+    /// Whether to remove the prefix from the upstream request.
     #[serde(default)]
     pub strip_prefix: bool,
-    /// What the upstream sees in place of that beginning.
+    /// The replacement for the prefix in the upstream request.
     pub rewrite: Option<RoutePath>,
 }
 

@@ -16,7 +16,7 @@ use super::tls::{ClientAuth, MinTls};
 use super::units;
 use super::upgrade::UpgradeProtocol;
 
-/// `[[site]]`: what is served under some host names.
+/// `[[site]]`: a virtual host with one or more host names.
 #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..SiteSettings::new(…)`.")]
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -34,23 +34,24 @@ pub struct SiteSettings {
     pub ocsp: Vec<PathBuf>,
     /// Where requests go: a server, or the name of an `[[upstream]]`.
     pub to: Destination,
-    /// The lowest version of TLS; the preset's if absent.
+    /// The minimum TLS version. Defaults to the preset's.
     pub min_tls: Option<MinTls>,
     /// Whether clients need a certificate.
     pub client_auth: Option<ClientAuth>,
-    /// PEM file of the authorities whose certificates are accepted.
+    /// PEM file of the CAs trusted for client certificates.
     pub client_ca: Option<PathBuf>,
-    /// PEM files of the authorities' revocation lists.
+    /// PEM files of the CAs' revocation lists.
     #[serde(default, deserialize_with = "files::one_or_more")]
     #[schemars(with = "host::OneOrMore")]
     pub client_crl: Vec<PathBuf>,
-    /// Common names or DNS names, of which a client's certificate needs one; any if absent.
+    /// Common names or DNS names, one of which a client certificate must have. By default, any name
+    /// is accepted.
     #[serde(default, deserialize_with = "client_names")]
     #[schemars(length(min = 1))]
     pub client_names: Vec<String>,
-    /// Requests of all clients together, like "500/s"; no limit if absent.
+    /// Maximum request rate of all clients combined, like "500/s". Unlimited by default.
     pub max_requests: Option<Rate>,
-    /// A request's body, in bytes; `limits.body-bytes` if absent.
+    /// Maximum request body size in bytes. Defaults to `limits.body-bytes`.
     #[serde(default, with = "units::optional_size")]
     #[schemars(with = "Option<units::Size>")]
     pub body_bytes: Option<usize>,
@@ -61,25 +62,25 @@ pub struct SiteSettings {
     /// The value of `Strict-Transport-Security` on every response, or "off".
     #[serde(default, deserialize_with = "hsts")]
     pub hsts: Option<Hsts>,
-    /// Fields of every response, as "Name: value", in place of those of that name from the
-    /// upstream.
+    /// Headers added to every response, as "Name: value". They replace upstream headers of the same
+    /// name.
     #[serde(default)]
     pub add_headers: Vec<AddedField>,
-    /// Names of fields that no response has.
+    /// Headers removed from every response.
     #[serde(default)]
     pub remove_headers: Vec<RemovedField>,
-    /// Fields of every request to the upstream, as "Name: value", in place of those of that name
-    /// from the client. The value may have variables, like `$remote_addr`.
+    /// Headers added to every upstream request, as "Name: value". They replace client headers of
+    /// the same name. Values may contain variables, like `$remote_addr`.
     #[serde(default)]
     pub add_request_headers: Vec<AddedField>,
-    /// Names of fields that no request to the upstream has.
+    /// Headers removed from every upstream request.
     #[serde(default)]
     pub remove_request_headers: Vec<RemovedField>,
-    /// Whether a response that names the upstream's own address, or the site's without HTTPS, names
-    /// the site instead.
+    /// Whether to rewrite references to the upstream's address, or to the site without HTTPS, in
+    /// response headers so that they point to the site.
     #[serde(default = "yes")]
     pub rewrite_location: bool,
-    /// Whether the `Destination` of WebDAV has the scheme that the upstream is spoken to by.
+    /// Whether to rewrite WebDAV's `Destination` header to the upstream's scheme.
     #[serde(default)]
     pub rewrite_destination: bool,
     /// Directory with pages like `502.html` for errors of this proxy.
@@ -90,7 +91,7 @@ pub struct SiteSettings {
     /// The codings for responses, the preferred one first; nothing is compressed if empty.
     #[serde(default)]
     pub compress: Vec<Coding>,
-    /// The least length of a response that is compressed, in bytes.
+    /// Minimum size of a response to compress, in bytes.
     // Shorter responses fit into one packet: compressing costs more than it saves.
     #[serde(default = "units::number::<1024, usize>", with = "units::size")]
     #[schemars(with = "units::Size")]

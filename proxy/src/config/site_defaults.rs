@@ -17,23 +17,23 @@ pub struct SiteDefaults {
     /// The value of `Strict-Transport-Security` on every response.
     #[serde(deserialize_with = "site::hsts")]
     pub hsts: Option<Hsts>,
-    /// Fields of every response. A site's own ones are added; they take the place of those of the
-    /// same name.
+    /// Headers added to every response. A site's own headers are also added, and override those of
+    /// the same name.
     pub add_headers: Vec<AddedField>,
-    /// Names of fields that no response has, besides those that a site names.
+    /// Headers removed from every response, in addition to those that a site lists.
     pub remove_headers: Vec<RemovedField>,
-    /// Fields of every request to an upstream. A site's own ones are added, as for responses.
+    /// Headers added to every upstream request. A site's own headers are merged as for responses.
     pub add_request_headers: Vec<AddedField>,
-    /// Names of fields that no request to an upstream has, besides those that a site names.
+    /// Headers removed from every upstream request, in addition to those that a site lists.
     pub remove_request_headers: Vec<RemovedField>,
-    /// Whether a response that names the upstream's own address, or the site's without HTTPS, names
-    /// the site instead.
+    /// Whether to rewrite references to the upstream's address, or to the site without HTTPS, in
+    /// response headers so that they point to the site.
     pub rewrite_location: Option<bool>,
     /// Directory with pages like `502.html` for errors of this proxy.
     pub error_pages: Option<PathBuf>,
     /// The codings for responses, the preferred one first.
     pub compress: Option<Vec<Coding>>,
-    /// The least length of a response that is compressed, in bytes.
+    /// Minimum size of a response to compress, in bytes.
     #[serde(with = "units::optional_size")]
     #[schemars(with = "Option<units::Size>")]
     pub compress_min_size: Option<usize>,

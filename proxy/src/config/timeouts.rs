@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use super::units;
 
-/// `[timeouts]`: how long things may take.
+/// `[timeouts]`: time limits.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Timeouts {
@@ -13,7 +13,7 @@ pub struct Timeouts {
     #[serde(with = "units::some_duration")]
     #[schemars(with = "units::Duration")]
     pub handshake: Duration,
-    /// One signature, over all engines that are tried for it.
+    /// Timeout for one signature, across all engines tried.
     #[serde(with = "units::some_duration")]
     #[schemars(with = "units::Duration")]
     pub sign: Duration,
@@ -22,11 +22,11 @@ pub struct Timeouts {
     #[serde(with = "units::some_duration")]
     #[schemars(with = "units::Duration")]
     pub header: Duration,
-    /// A client's connection without a request.
+    /// Idle timeout of a client connection.
     #[serde(with = "units::some_duration")]
     #[schemars(with = "units::Duration")]
     pub idle: Duration,
-    /// A request's or response's body without progress.
+    /// How long a request or response body may make no progress.
     #[serde(with = "units::some_duration")]
     #[schemars(with = "units::Duration")]
     pub stall: Duration,
@@ -38,7 +38,7 @@ pub struct Timeouts {
     #[serde(with = "units::some_duration")]
     #[schemars(with = "units::Duration")]
     pub upstream_response: Duration,
-    /// An upstream connection kept without a request.
+    /// Idle timeout of an upstream connection.
     #[serde(with = "units::duration")]
     #[schemars(with = "units::Duration")]
     pub upstream_idle: Duration,

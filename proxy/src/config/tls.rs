@@ -3,14 +3,14 @@ use serde::Deserialize;
 
 use super::host::HostPattern;
 
-/// `[tls]`: how TLS is spoken.
+/// `[tls]`: TLS settings.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct TlsSettings {
-    /// After Mozilla's guidelines for servers.
+    /// A preset from Mozilla's Server Side TLS guidelines.
     pub preset: TlsPreset,
-    /// A host of the site for clients that ask for no name, or for one that no site has; without it
-    /// they are refused.
+    /// A host of the site that serves clients with a missing or unknown server name (SNI). By
+    /// default, they are rejected.
     #[schemars(with = "Option<String>")]
     pub default_site: Option<HostPattern>,
     /// Where the keys of session tickets come from.
@@ -28,8 +28,8 @@ pub enum TlsPreset {
     Modern,
 }
 
-/// The lowest version of TLS that a site speaks. 1.3 is always spoken: see "The engine parses what
-/// it signs" in ARCHITECTURE.md.
+/// A site's minimum TLS version. TLS 1.3 is always enabled: see "The engine parses what it signs"
+/// in ARCHITECTURE.md.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, JsonSchema,
 )]
@@ -49,8 +49,8 @@ pub enum MinTls {
 pub enum ClientAuth {
     /// Without an accepted certificate the handshake fails.
     Require,
-    /// Clients are asked for a certificate and may have none. With one that is not accepted the
-    /// handshake fails.
+    /// A client certificate is optional. The handshake fails if the client sends one that is not
+    /// accepted.
     Request,
 }
 

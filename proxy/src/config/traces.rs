@@ -16,16 +16,15 @@ pub struct TraceSettings {
     /// `/traces`. Nothing is traced if absent.
     #[schemars(with = "Option<String>")]
     pub endpoint: Option<CollectorUrl>,
-    /// The share of traces that are sent, of those that begin here: from 0.0 to 1.0.
+    /// The sampling ratio for traces that start at this proxy, from 0.0 to 1.0.
     #[schemars(with = "f64")]
     pub sample: Share,
-    /// Whether a client's `traceparent` is continued, with its decision whether the trace is sent.
-    /// Else a new trace begins here.
+    /// Whether to continue a client's `traceparent`, including its sampling decision. Otherwise the
+    /// proxy starts a new trace.
     pub trust_clients: bool,
-    /// What the proxy is called in traces.
+    /// The proxy's service name in traces.
     pub service_name: String,
-    /// A file of header fields for the collector, one `Name: value` on a line: that is where a
-    /// token belongs.
+    /// File of headers for the collector, one `Name: value` per line. Put tokens here.
     pub headers_file: Option<PathBuf>,
     /// PEM file of trust anchors for an `https` collector; the system's if absent.
     pub ca: Option<PathBuf>,

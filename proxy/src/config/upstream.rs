@@ -27,41 +27,41 @@ const MAX_WEIGHT: u32 = 1000;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct UpstreamSettings {
-    /// What sites call it.
+    /// The name by which sites refer to this upstream.
     pub name: UpstreamName,
     /// The servers.
     #[schemars(length(min = 1, max = 256))]
     pub servers: Vec<UpstreamUrl>,
-    /// How much each server gets, in the same order; 1 for each if absent.
+    /// The servers' weights, in the same order. Each defaults to 1.
     #[serde(default)]
     pub weights: Vec<u32>,
-    /// Which server gets the next request.
+    /// The load balancing method.
     #[serde(default)]
     pub balance: Balance,
     /// What `balance = "hash"` hashes: `client-address`, `header:NAME` or `cookie:NAME`.
     #[serde(default)]
     #[schemars(with = "String")]
     pub hash_by: HashBy,
-    /// A cookie that brings a client back to the server that it had; none if absent.
+    /// A cookie that routes a client to the same server as before. Disabled by default.
     pub sticky_cookie: Option<CookieName>,
     /// How many more servers a request may be sent to.
     #[serde(default = "units::number::<2, usize>")]
     pub retries: usize,
-    /// So many failures in a row eject a server; 0 ejects none.
+    /// Consecutive failures that eject a server; 0 disables ejection.
     #[serde(default = "units::number::<5, u32>")]
     pub max_failures: u32,
-    /// For how long, the first time; twice as long each further time, up to 5 minutes.
+    /// Duration of a server's first ejection. Doubles with each further ejection, up to 5 minutes.
     #[serde(with = "units::duration", default = "units::seconds::<10>")]
     #[schemars(with = "units::Duration")]
     pub eject: Duration,
-    /// How long a server that came back takes to its full share.
+    /// Time for a recovered server to ramp up to its full share of requests.
     #[serde(with = "units::duration", default)]
     #[schemars(with = "units::Duration")]
     pub slow_start: Duration,
-    /// Connections that each worker has to each server; `limits.upstream-connections` if absent.
+    /// Maximum connections per worker to each server. Defaults to `limits.upstream-connections`.
     #[serde(default, deserialize_with = "max_connections")]
     pub max_connections: Option<usize>,
-    /// Requests of each worker that wait for a connection to a server.
+    /// Maximum requests per worker that wait for a connection to a server.
     #[serde(
         default = "units::number::<1000, usize>",
         deserialize_with = "whole_number::<0, 10_000_000, _, _>"
@@ -75,9 +75,9 @@ pub struct UpstreamSettings {
     /// absent.
     #[schemars(with = "Option<String>")]
     pub health_check: Option<HealthCheck>,
-    /// The status that an HTTP check wants; any 2xx or 3xx if absent.
+    /// The status that an HTTP check expects. Defaults to any 2xx or 3xx.
     pub health_status: Option<HealthStatus>,
-    /// From one check to the next.
+    /// Interval between health checks.
     #[serde(with = "units::some_duration", default = "units::seconds::<5>")]
     #[schemars(with = "units::Duration")]
     pub health_interval: Duration,
@@ -85,39 +85,40 @@ pub struct UpstreamSettings {
     #[serde(with = "units::some_duration", default = "units::seconds::<2>")]
     #[schemars(with = "units::Duration")]
     pub health_timeout: Duration,
-    /// So many good checks in a row bring a server back.
+    /// Consecutive successful checks that mark a server as up.
     #[serde(
         default = "units::number::<2, u32>",
         deserialize_with = "whole_number::<1, { usize::MAX }, _, _>"
     )]
     pub health_rise: u32,
-    /// So many bad checks in a row take a server out.
+    /// Consecutive failed checks that mark a server as down.
     #[serde(
         default = "units::number::<3, u32>",
         deserialize_with = "whole_number::<1, { usize::MAX }, _, _>"
     )]
     pub health_fall: u32,
-    /// The `Host` that the servers get; what the client asked for if absent.
+    /// The `Host` header sent to the servers. Defaults to the host that the client requested.
     pub host_header: Option<HostHeader>,
     /// PEM file of the trust anchors of `https://` servers; the system's if absent.
     pub tls_ca: Option<PathBuf>,
     /// The name that certificates of `https://` servers must have; the URL's host if absent.
     pub tls_name: Option<TlsName>,
-    /// How each connection tells the server the client's address; not at all if absent.
+    /// The PROXY protocol version that sends the client's address to the server. Disabled by
+    /// default.
     pub proxy_protocol: Option<ProxyProtocol>,
-    /// Whether names of header fields keep their letters in HTTP/1.1, as in `SOAPAction`, in both
-    /// directions. Else they are in lower case.
+    /// Whether to preserve the case of HTTP/1.1 header names, as in `SOAPAction`, in both
+    /// directions. Otherwise they are lowercased.
     #[serde(default)]
     pub keep_header_case: bool,
-    /// PEM file of the certificate, and those above it, that `https://` servers are shown; its key
-    /// is in the engines. TLS 1.3 only then.
+    /// PEM file of the client certificate chain for `https://` servers. Its key is in the engines.
+    /// Requires TLS 1.3.
     pub client_cert: Option<PathBuf>,
 }
 
 /// The version of the PROXY protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 pub enum ProxyProtocol {
-    /// The binary one.
+    /// The binary format.
     #[serde(rename = "v2")]
     V2,
 }
@@ -141,18 +142,18 @@ pub struct HealthStatus(pub(crate) StatusCode);
 #[schemars(inline, with = "String")]
 pub struct TlsName(pub(crate) ServerName<'static>);
 
-/// Which server gets the next request.
+/// The load balancing method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Balance {
-    /// The less busy one of two that are drawn by weight.
+    /// The less busy of two servers chosen at random by weight.
     #[default]
     PowerOfTwo,
-    /// One after the other.
+    /// Each server in turn.
     RoundRobin,
-    /// The least busy one.
+    /// The least busy server.
     LeastConnections,
-    /// The same one for the same client, header or cookie.
+    /// The same server for the same client, header or cookie.
     Hash,
 }
 

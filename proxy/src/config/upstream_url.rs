@@ -7,8 +7,8 @@ use http::uri::Authority;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-/// A server behind the proxy: `http://host[:port]`, `https://…`, `h2c://…` (HTTP/2 without TLS) or
-/// `unix:/path` of a socket. There is no path of requests: they keep theirs.
+/// An upstream server: `http://host[:port]`, `https://…`, `h2c://…` (HTTP/2 without TLS) or
+/// `unix:/path` of a socket. The URL has no request path: requests keep their own.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct UpstreamUrl {

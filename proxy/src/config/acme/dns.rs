@@ -9,7 +9,7 @@ use keycore_wire::Hash;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// A name server: a host or an address, and a port that is 53 unless it is given.
+/// A name server: a host or an address, with an optional port (default 53).
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct NameServer {
