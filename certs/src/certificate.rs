@@ -131,7 +131,7 @@ pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
     let unreadable = |reason: String| Error::Unreadable { what: "certificate", reason };
     match x509_parser::parse_x509_certificate(der) {
         Ok(([], certificate)) => Ok(certificate),
-        Ok(_) => Err(unreadable("bytes follow its end".to_owned())),
+        Ok(_) => Err(unreadable("trailing bytes after the DER data".to_owned())),
         Err(error) => Err(unreadable(error.to_string())),
     }
 }

@@ -21,8 +21,8 @@ pub enum Error {
     },
     /// Certificates are not made with keys of this algorithm.
     #[error(
-        "key {label} is of type {algorithm}; certificates are made with RSA, P-256, P-384, P-521 \
-         and Ed25519 keys"
+        "key {label} is of type {algorithm}; certificates support RSA, P-256, P-384, P-521 and \
+         Ed25519 keys"
     )]
     NotForCertificates {
         /// Which key.
@@ -32,9 +32,9 @@ pub enum Error {
     },
     /// The key signs TLS handshakes and its own request, never a certificate.
     #[error(
-        "key {label} is bound to TLS (usage tls-server or tls-client): it signs handshakes and its \
-         own certificate request, \
-         but no certificate; let a CA issue its certificate, or make a key with usage sign"
+        "key {label} is bound to TLS (usage tls-server or tls-client): it signs handshakes and \
+         its own certificate request, but no certificate; let a CA issue its certificate, or \
+         generate a key with usage sign"
     )]
     TlsBound {
         /// Which key.
@@ -81,15 +81,17 @@ pub enum Error {
         reason: &'static str,
     },
     /// The certificate would be valid for longer than its issuer's.
-    #[error("the issuer's certificate ends on {}, before the new one would; ask for fewer \
-             days", .issuer_ends.date())]
+    #[error(
+        "the issuer's certificate expires on {}, before the new one would; request fewer days",
+        .issuer_ends.date()
+    )]
     OutlivesIssuer {
         /// When the issuer's certificate ends.
         issuer_ends: OffsetDateTime,
     },
     /// The issuer's certificate has expired.
-    #[error("the issuer's certificate expired on {}: make a new one first, for example with hsm \
-             cert ca-init", .ended.date())]
+    #[error("the issuer's certificate expired on {}: create a new one first, for example with hsm \
+         cert ca-init", .ended.date())]
     IssuerExpired {
         /// When it ended.
         ended: OffsetDateTime,
@@ -133,9 +135,8 @@ pub enum Error {
     /// An algorithm that is not accepted: SHA-1, DSA, RSA below 2048 bits, curves other than
     /// NIST's, …
     #[error(
-        "{what} is of an algorithm or size that is not supported: take P-256, P-384, P-521, \
-         Ed25519, or RSA of 2048 \
-         bits or more with PKCS#1 v1.5, and SHA-256 or longer"
+        "{what} is of an algorithm or size that is not supported: use P-256, P-384, P-521, \
+         Ed25519, or RSA of 2048 bits or more with PKCS#1 v1.5, and SHA-256 or longer"
     )]
     UnsupportedAlgorithm {
         /// The key or the signature.
@@ -148,7 +149,7 @@ pub enum Error {
     )]
     SelfCheck,
     /// No key could be generated.
-    #[error("the system gives no random numbers for a key")]
+    #[error("the system random number generator failed while generating a key")]
     NoKey,
     /// The encoder failed.
     #[error("the certificate can't be encoded: {0}")]

@@ -187,9 +187,9 @@ pub(crate) fn require_ca(certificate: &X509Certificate<'_>) -> Result<Option<u32
         Some(_) if certificate.subject().iter_rdn().next().is_none() => not_a_ca("it has no name"),
         Some(path_length) => Ok(path_length),
         None if certificate.version() == X509Version::V1 => not_a_ca(
-            "it is of version 1, which can't mark a CA; make a new one with \
+            "it is a version 1 certificate, which can't be a CA; create a new one with \
              basicConstraints=CA:TRUE",
         ),
-        None => not_a_ca("it is no CA's certificate (basic constraints)"),
+        None => not_a_ca("it is not a CA certificate (basic constraints)"),
     }
 }

@@ -8,7 +8,7 @@ use rcgen::SanType;
 
 /// The text is not a valid name for a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no valid {kind}: {rule}")]
+#[error("{text:?} is not a valid {kind}: {rule}")]
 pub struct InvalidCertificateName {
     kind: &'static str,
     text: String,

@@ -133,7 +133,7 @@ pub trait ObjectStore {
                 return Ok(written);
             }
         }
-        let detail = "others change the object all the time; try again";
+        let detail = "the object keeps being modified concurrently; try again";
         Err(Error::Refused(Refusal::new(RefusalCode::ChangedMeanwhile, detail)))
     }
 }

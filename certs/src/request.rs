@@ -99,7 +99,7 @@ impl CertificateRequest {
         let unreadable = |reason: String| Error::Unreadable { what: "certificate request", reason };
         let request = match X509CertificationRequest::from_der(der) {
             Ok(([], request)) => request,
-            Ok(_) => return Err(unreadable("bytes follow its end".to_owned())),
+            Ok(_) => return Err(unreadable("trailing bytes after the DER data".to_owned())),
             Err(error) => return Err(unreadable(error.to_string())),
         };
         let info = &request.certification_request_info;
@@ -123,8 +123,8 @@ impl CertificateRequest {
                 }
                 ParsedExtension::BasicConstraints(constraints) if constraints.ca => {
                     return Err(Error::RequestRefused {
-                        reason: "it asks for a CA's certificate; those are made of keys of this \
-                                 cluster only",
+                        reason: "it requests a CA certificate, which is issued only for keys in this \
+                             cluster",
                     });
                 }
                 _ => {}

@@ -46,7 +46,7 @@ enum Error {
     Load(#[from] LoadError),
     #[error(transparent)]
     Drill(#[from] DrillError),
-    #[error("a runtime can't be started: {0}")]
+    #[error("can't start the async runtime: {0}")]
     Runtime(io::Error),
     #[error("--json {}: {source}", path.display())]
     Json { path: PathBuf, source: io::Error },

@@ -75,13 +75,13 @@ pub enum DrillError {
              an earlier --at", human(*.0))]
     EndedEarly(Duration),
     /// The undisturbed round failed, so there is nothing to compare with.
-    #[error("{0} handshakes failed in the undisturbed round, {1}; put that right first")]
+    #[error("{0} handshakes failed in the undisturbed round, {1}; fix that first")]
     Baseline(u64, String),
     /// Ctrl-C was pressed during the undisturbed round.
-    #[error("broken off before the first round")]
+    #[error("interrupted before the first round")]
     Interrupted,
     /// Signals can't be caught.
-    #[error("signals can't be caught: {0}")]
+    #[error("can't install signal handlers: {0}")]
     Signals(#[from] std::io::Error),
 }
 

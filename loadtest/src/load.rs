@@ -57,7 +57,7 @@ struct Shared {
 #[non_exhaustive]
 pub enum LoadError {
     /// The system refused a thread or an event queue.
-    #[error("a thread for the load can't be started: {0}")]
+    #[error("can't start a load thread: {0}")]
     Thread(#[from] io::Error),
     /// A thread of the load died: a bug.
     #[error("a thread of the load died; its result is lost")]

@@ -268,9 +268,9 @@ pub enum TargetError {
     #[error("--server-name {0}: not a host name or an IP address")]
     ServerName(String),
     /// Numbers need one place in the name.
-    #[error("--server-name {0}: with --numbers, write {{}} once where each number shall stand")]
+    #[error("--server-name {0}: with --numbers, the name must contain {{}} exactly once")]
     Pattern(String),
     /// The TLS client refuses this combination.
-    #[error("TLS can't be set up so: {0}")]
+    #[error("invalid TLS settings: {0}")]
     Tls(rustls::Error),
 }

@@ -157,7 +157,7 @@ fn start(
     metrics: &Arc<AcmeMetrics>,
 ) -> Option<Arc<Shared>> {
     let Some(keys) = keys.certificate_keys() else {
-        tracing::error!("no certificates by ACME: keys can't be made where they are");
+        tracing::error!("ACME is disabled: the key store can't generate keys");
         return None;
     };
     let https = match Https::new(settings.ca.as_deref(), &settings.directory) {

@@ -23,9 +23,9 @@ use rustix::thread::{
 pub(crate) enum BecomeError {
     #[error("there is no user {0}")]
     Unknown(String),
-    #[error("can't run id(1), which knows the system's users: {0}")]
+    #[error("can't run id(1) to look up the user: {0}")]
     Id(io::Error),
-    #[error("can't go on as {0}, which only root can: {1}")]
+    #[error("can't switch to user {0}, which requires root: {1}")]
     Denied(String, io::Error),
 }
 
@@ -69,8 +69,10 @@ pub(crate) fn become_user(name: &str) -> Result<(), BecomeError> {
 pub(crate) fn lock_down() {
     let core = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable).and(core) {
-        tracing::warn!(%error, "core dumps and debuggers can't be kept away from the secrets of \
-                                this process");
+        tracing::warn!(
+            %error,
+            "can't disable core dumps and debugger access to protect this process's secrets"
+        );
     }
 }
 

@@ -399,7 +399,7 @@ impl Worker {
         // The drain begins here.
         let drain = self.serving().generation.timeouts.drain;
         if timeout(drain, all_gone.recv()).await.is_err() {
-            tracing::warn!("connections that did not end within timeouts.drain are cut off");
+            tracing::warn!("closing connections that did not finish within timeouts.drain");
         }
         Ok(())
     }

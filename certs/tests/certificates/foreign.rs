@@ -64,7 +64,7 @@ fn a_ca_of_version_1_is_refused_as_such() {
     ca.distinguished_name.push(rcgen::DnType::CommonName, "Old CA");
     let made = ca.self_signed(&key).unwrap();
     let error = Issuer::new(made.der(), &key).err().unwrap();
-    assert!(error.to_string().contains("it is no CA's certificate"), "{error}");
+    assert!(error.to_string().contains("it is not a CA certificate"), "{error}");
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("key.pem"), engine.private_key("ca")).unwrap();
     let mut openssl = Command::new("openssl");
@@ -76,7 +76,7 @@ fn a_ca_of_version_1_is_refused_as_such() {
     let error =
         Issuer::new(&std::fs::read(directory.path().join("ca.pem")).unwrap(), &key).err().unwrap();
     // Newer versions of openssl make a certificate of version 3.
-    let because = ["it is of version 1", "it is no CA's certificate"];
+    let because = ["it is a version 1", "it is not a CA certificate"];
     assert!(because.iter().any(|because| error.to_string().contains(because)), "{error}");
 }
 

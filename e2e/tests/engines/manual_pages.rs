@@ -11,7 +11,7 @@ fn each_program_describes_its_own_commands() {
         ("hsm-proxy", "dev", "Terminates TLS"),
         ("hsm-engine", "store", "The HSM engine"),
         ("hsm-store-link", "check", "Connects the HSM engines"),
-        ("hsm-loadtest", "drill", "Makes thousands"),
+        ("hsm-loadtest", "drill", "Runs thousands"),
     ] {
         let directory = tempfile::tempdir().unwrap();
         let pages = directory.path().join("man1");

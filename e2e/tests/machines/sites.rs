@@ -130,6 +130,6 @@ fn any_proxy_answers_the_authority_and_finishes_the_renewal_of_a_machine_that_di
     assert_eq!(served(survivor, "x.wild.hsm.test", &root).as_ref(), Some(&first));
     await_served(survivor, "x.wild.hsm.test", Some(&first));
     let log = survivor.log("proxy");
-    assert!(log.contains("an order from before is followed") && !log.contains("given up"), "{log}");
+    assert!(log.contains("resuming an earlier order") && !log.contains("given up"), "{log}");
     assert_eq!(site(survivor, "*.wild.hsm.test")["state"], "valid");
 }

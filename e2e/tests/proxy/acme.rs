@@ -260,5 +260,5 @@ fn an_order_outlives_a_killed_engine_and_a_killed_proxy() {
     front.start();
     front.await_served(&authority.root());
     assert!(under_way, "the authority takes its time");
-    assert!(front.log().contains("an order from before is followed"), "{}", front.log());
+    assert!(front.log().contains("resuming an earlier order"), "{}", front.log());
 }

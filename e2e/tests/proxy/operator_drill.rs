@@ -122,7 +122,7 @@ fn nothing_is_done_without_a_yes_or_to_an_engine_that_is_none() {
     let file = configuration(&stack, directory.path());
     let engines = [stack.engine_pid(0), stack.engine_pid(1)];
     for (arguments, code, expected) in [
-        (&["--kill", "0"][..], 64, "--yes makes the drill without a question"),
+        (&["--kill", "0"][..], 64, "pass --yes to run the drill"),
         (&["--yes", "--kill", "2"], 64, "there is no engine 2"),
         (
             &["--yes", "--kill", "0", "--site", "other.example"],

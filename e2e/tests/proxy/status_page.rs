@@ -224,7 +224,7 @@ fn a_page_that_loses_its_proxy_says_so_and_names_are_only_ever_text() {
     ]);
     let document = browser.document(PHONE, &pretend(page.clone(), report.to_string()));
     assert_eq!(text_of(&document, "headline"), "The proxy does not answer");
-    assert!(document.contains("Below is what it said last"), "{document}");
+    assert!(document.contains("Showing the last known state"), "{document}");
     assert!(document.contains("&lt;img src=x onerror="), "{document}");
     assert!(!document.contains("<img") && !document.contains("<b>x</b>"), "{document}");
     assert!(!document.contains("<title>taken"), "{document}");

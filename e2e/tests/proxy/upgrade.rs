@@ -54,7 +54,7 @@ fn a_certificate_that_is_better_than_its_file_is_handed_on() {
     let (_key, renewed) = self_signed(&openssl, directory.path(), "renewed");
     replace(&front.certificate, std::fs::read(renewed).unwrap());
     let message = front.reloaded();
-    assert!(message.contains("but for a certificate"), "{message}");
+    assert!(message.contains("except for a certificate"), "{message}");
 
     front.program().signal(Signal::USR2);
     let second = Orphan(front.successor());
@@ -91,8 +91,7 @@ fn whoever_ends_the_proxy_ends_the_one_that_is_about_to_take_over() {
     }
     front.program().signal(Signal::USR2);
     let pid = front.program().pid().as_raw_nonzero().get();
-    let second =
-        wait::until("another process is started", Duration::from_secs(30), || child_of(pid));
+    let second = wait::until("starting a new process", Duration::from_secs(30), || child_of(pid));
     let second = Orphan(second);
     front.program().signal(Signal::TERM);
     assert_eq!(front.next_message(), "STOPPING=1");

@@ -211,8 +211,8 @@ fn read_mac_key(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
     let key = data_encoding::BASE64URL_NOPAD.decode(&text[..digits]).map(Zeroizing::new);
     key.ok().filter(|key| !key.is_empty()).ok_or_else(|| {
         Failure::MacKey(format!(
-            "{} holds no key in base64url: put the key there as the authority shows it, and \
-             nothing else",
+            "{} does not contain a base64url key: it must contain only the key, as provided by \
+             the CA",
             path.display()
         ))
     })
@@ -230,7 +230,7 @@ fn nonce_of(reply: &Reply) -> Option<String> {
 /// Returns the URL of the resource that a request has created.
 pub(super) fn located(reply: &Reply) -> Result<AcmeUrl, Failure> {
     let url = reply.field(&LOCATION).and_then(|url| url.parse().ok());
-    url.ok_or(Failure::Malformed("there is no Location where there must be one"))
+    url.ok_or(Failure::Malformed("a required Location header is missing"))
 }
 
 #[cfg(test)]
@@ -263,7 +263,7 @@ mod tests {
         }
         for bad in ["==", "not a key", "{\"kid\": 1}"] {
             let error = read(bad.as_bytes()).unwrap_err().to_string();
-            assert!(error.contains("holds no key in base64url"), "{error}");
+            assert!(error.contains("does not contain a base64url key"), "{error}");
         }
     }
 }

@@ -49,7 +49,7 @@ pub(super) async fn follow(
     loop {
         let updated = spawn_blocking(move || {
             if let Err(error) = agenda.update(unix_time::now()) {
-                tracing::debug!(%error, "no news of the cluster's sites");
+                tracing::debug!(%error, "can't get updates of the cluster's sites");
             }
             agenda
         });
@@ -64,7 +64,7 @@ pub(super) async fn follow(
         }
         tokio::select! {
             Some(ended) = orders.join_next() => if let Ok((Err(error), name)) = ended {
-                tracing::warn!(site = &*name, %error, "a site of the cluster is put off");
+                tracing::warn!(site = &*name, %error, "postponed a site of the cluster");
                 agenda.add(unix_time::now() + LEASE.as_secs(), &name);
             },
             () = sleep(POLL) => {}

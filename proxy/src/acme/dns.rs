@@ -50,7 +50,7 @@ impl Published {
         digest: [u8; 32],
     ) -> Result<Self, Failure> {
         if !settings.changes_dns() {
-            let reason = "set acme.dns-tsig-key or acme.dns-program, or no record can be made";
+            let reason = "set acme.dns-tsig-key or acme.dns-program, or no record can be created";
             return Err(Failure::Dns(reason.to_owned()));
         }
         let resolvers = Resolvers::of(&settings.dns_resolvers).await?;
@@ -94,7 +94,10 @@ impl Published {
                 let lack = match silence {
                     // The authority asks another server if it gets no answer either.
                     Some(error) if lacking.len() < all => {
-                        tracing::warn!(record = %name, %server, %error, "a name server is silent");
+                        tracing::warn!(
+                            record = %name, %server, %error,
+                            "a name server is not responding"
+                        );
                         return Ok(());
                     }
                     Some(error) => format!("{server} does not answer ({error})"),

@@ -33,14 +33,14 @@ pub(crate) fn doubts(config: &Config) -> Vec<String> {
         && let Some(host) = hosts.find(|host| !host.is_any() && !is_public(host.as_str()))
     {
         doubts.push(format!(
-            "acme: public authorities do not certify {host}: it is no name of the public DNS"
+            "acme: public CAs do not issue certificates for {host}: it is not a public DNS name"
         ));
     }
     if settings.eab_kid.is_some() && settings.contact.is_empty() {
         doubts.push(
-            "acme.contact is empty: some authorities that bind accounts refuse one without a \
-             contact, and the key \
-             of the binding is used up then; write contact = [\"mailto:operator@example.org\"]"
+            "acme.contact is empty: some CAs with external account binding reject an account \
+             without a contact, which uses up the EAB key; set contact = \
+             [\"mailto:operator@example.org\"]"
                 .to_owned(),
         );
     }
@@ -58,8 +58,8 @@ pub(crate) fn doubts(config: &Config) -> Vec<String> {
         Ok(directory) if directory.meta.external_account_required && settings.eab_kid.is_none() => {
             let host = settings.directory.host();
             doubts.push(format!(
-                "acme.eab-kid is missing: {host} opens accounts for its customers only, who get an \
-                 eab-kid and a key from it"
+                "acme.eab-kid is missing: {host} requires external account binding; get an \
+                 eab-kid and a key from the CA"
             ));
         }
         Ok(_) => {}

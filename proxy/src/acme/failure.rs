@@ -22,8 +22,8 @@ pub(super) enum Failure {
     #[error(transparent)]
     Encoding(#[from] hsm_certs::Error),
     #[error(
-        "the key labelled {0} is not of the type that it should be: delete it, or name another; \
-         if it is only disabled, enable it"
+        "the key labelled {0} has the wrong type: delete it or configure another label; if it is \
+         only disabled, enable it"
     )]
     WrongKey(String),
     #[error(
@@ -54,7 +54,7 @@ pub(super) enum Failure {
     #[error("{host} did not answer within {after:?}")]
     Silent { host: String, after: Duration },
     #[error(
-        "the authority's address {}:{port} is not asked: it is not at the host and port of \
+        "refusing to contact the CA's address {}:{port}: it is not at the host and port of \
          acme.directory",
         plain(host)
     )]
@@ -68,32 +68,34 @@ pub(super) enum Failure {
     Refused { status: StatusCode, problem: Problem, retry_after: Option<Duration> },
     /// A response without a problem document. It may come from a server in front of the authority,
     /// which knows nothing of orders.
-    #[error("the authority says: status {status}")]
+    #[error("the CA returned status {status}")]
     Unexplained { status: StatusCode, retry_after: Option<Duration> },
     /// A final state (RFC 8555, section 7.1.6).
-    #[error("the authority ended the order: {0}")]
+    #[error("the CA ended the order: {0}")]
     Ended(Problem),
     #[error("the authority could not see that {name} is ours: {problem}", name = plain(name))]
     NotProven { name: String, problem: Problem },
-    #[error("the authority offers no {kind} challenge for \
-             {name}{}", other_challenge(*.other), name = plain(name))]
+    #[error(
+        "the CA offers no {kind} challenge for {name}{}",
+        other_challenge(*.other), name = plain(name)
+    )]
     NoSuchChallenge { name: String, kind: &'static str, other: Option<&'static str> },
-    #[error("the authority's answer does not hold together: {0}")]
+    #[error("invalid response from the CA: {0}")]
     Malformed(&'static str),
     #[error("the authority's certificate: {0}")]
     Chain(#[from] ChainError),
     #[error("the authority's certificate: {0}")]
     Certificates(hsm_certs::Error),
-    #[error("the authority's certificate is of another key")]
+    #[error("the CA issued a certificate for a different key")]
     OtherKey,
-    #[error("the authority's certificate is not for {0}")]
+    #[error("the issued certificate is not for {0}")]
     OtherName(String),
     #[error(
-        "the authority's certificate is not valid now, but from {from} to {until}: look at the \
-         clock of this machine"
+        "the issued certificate is not valid now, but from {from} to {until}: check this \
+         machine's clock"
     )]
     NotNow { from: OffsetDateTime, until: OffsetDateTime },
-    #[error("the authority wants something proven that was not ordered: {}", plain(.0))]
+    #[error("the CA requires authorization for an identifier that was not ordered: {}", plain(.0))]
     NotOrdered(String),
 }
 

@@ -128,7 +128,7 @@ impl Reply {
     pub(super) fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, Failure> {
         serde_json::from_slice(&self.body).map_err(|error| {
             tracing::debug!(%error, "the authority's JSON");
-            Failure::Malformed("its JSON is not what RFC 8555 says")
+            Failure::Malformed("its JSON does not conform to RFC 8555")
         })
     }
 }

@@ -211,7 +211,7 @@ impl Orderer<'_> {
         key: &PublicKeyReply,
         common_name: Option<SubjectText>,
     ) -> Result<(), Failure> {
-        let missing = Failure::Malformed("the order has no address to ask for the certificate at");
+        let missing = Failure::Malformed("the order has no finalize URL");
         let url = order.finalize.as_ref().ok_or(missing)?;
         let request = self.request_of(key, common_name).await?;
         let request = json!({ "csr": BASE64URL_NOPAD.encode(&request) });
@@ -400,7 +400,7 @@ impl Drop for KeyEnds {
         let delete = move || {
             if let Err(error) = keys.delete(key) {
                 // The key is deleted with its session anyway.
-                tracing::debug!(%error, "the key of a challenge is not deleted");
+                tracing::debug!(%error, "can't delete a challenge key");
             }
         };
         match tokio::runtime::Handle::try_current() {

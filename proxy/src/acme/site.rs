@@ -271,7 +271,7 @@ impl Shared {
             Ok(chain) => tracing::info!(
                 site = &*site.name,
                 not_after = %chain.not_after(),
-                "a new certificate is there"
+                "obtained a new certificate"
             ),
             Err(error) => {
                 let retry_in = progress.pause(SystemTime::now()).as_secs();
@@ -307,7 +307,7 @@ impl Shared {
             }
         }
         if let Err(error) = self.write(site, progress).await {
-            tracing::warn!(site = &*site.name, %error, "the state of an order can't be kept");
+            tracing::warn!(site = &*site.name, %error, "can't save the state of an order");
         }
     }
 
@@ -338,7 +338,7 @@ impl Shared {
             names: &site.names,
         };
         if let Some(begun) = progress.order() {
-            tracing::info!(site = &*site.name, order = %begun, "an order from before is followed");
+            tracing::info!(site = &*site.name, order = %begun, "resuming an earlier order");
             match self.install(site, orderer.fulfil(&begun, &key).await, &key).await {
                 Ok(chain) => return Ok(chain),
                 // The order has failed for good. A new one may succeed, unless the authority can't
@@ -519,8 +519,10 @@ impl Schedule {
             Err(error) => {
                 // Logged once, since the authority is asked again every hour.
                 if !was_unheard {
-                    tracing::warn!(site = &*site.name, %error, "the authority does not say when to \
-                        renew");
+                    tracing::warn!(
+                        site = &*site.name, %error,
+                        "the CA provides no renewal information"
+                    );
                 }
                 let asked = error.retry_after().unwrap_or_default();
                 (last, asked.clamp(renewal::ASK_AGAIN / 6, renewal::ASK_AGAIN * 4))
@@ -537,7 +539,11 @@ impl Schedule {
         if let Some(page) = &explanation
             && self.explanation != explanation
         {
-            tracing::warn!(site = &*site.name, page, "the authority explains when to renew");
+            tracing::warn!(
+                site = &*site.name,
+                page,
+                "the CA provides an explanation of the renewal window"
+            );
         }
         self.explanation = explanation;
     }

@@ -174,8 +174,10 @@ impl Served {
         }
         if !stapled.complained.swap(true, Relaxed) {
             let file = stapled.file.display();
-            tracing::warn!(%file, "an OCSP response has ended and is stapled no more: a new one is \
-                                   needed");
+            tracing::warn!(
+                %file,
+                "an OCSP response has expired and is no longer stapled: provide a new one"
+            );
         }
         &self.certificate
     }

@@ -144,10 +144,11 @@ fn numbers_in(list: &[u8]) -> Result<Vec<Number>, String> {
     let (_, parsed) =
         CertificateRevocationList::from_der(list).map_err(|error| unusable(&error))?;
     if parsed.version().is_none() {
-        return Err("the revocation list has version 1: set `crlnumber` in the [ca] section of \
-                    OpenSSL's configuration, which \
-                    makes it version 2, and issue it anew"
-            .to_owned());
+        return Err(
+            "the revocation list has version 1: set `crlnumber` in the [ca] section of OpenSSL's \
+             configuration, which makes it version 2, and reissue it"
+                .to_owned(),
+        );
     }
     BorrowedCertRevocationList::from_der(list).map_err(|error| unusable(&error))?;
     let issuer = parsed.issuer().as_raw();

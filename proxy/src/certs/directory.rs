@@ -271,8 +271,10 @@ impl CertificateDirectory {
                 if error != LookupError::Busy
                     && let Some(held_back) = self.log_throttle.pass()
                 {
-                    tracing::error!(site = host.as_str(), %error, held_back, "the certificate from \
-                        before is kept");
+                    tracing::error!(
+                        site = host.as_str(), %error, held_back,
+                        "keeping the previous certificate"
+                    );
                 }
                 Ok(Some(previous))
             }

@@ -52,12 +52,14 @@ pub(crate) enum CertificateError {
 pub(crate) enum HostCertificateError {
     #[error(transparent)]
     Certificate(#[from] CertificateError),
-    #[error("{} is no file, or longer than {} KiB", .0.display(), .1 / 1024)]
+    #[error("{} is not a regular file, or is larger than {} KiB", .0.display(), .1 / 1024)]
     NoFile(PathBuf, u64),
     #[error("the certificate in {} is not for {host}; its names: {names}", .path.display())]
     AnotherName { path: PathBuf, host: HostPattern, names: String },
-    #[error("the certificate in {} expired on {}, and the one from before is \
-             valid", .0.display(), .1.date())]
+    #[error(
+        "the certificate in {} expired on {}, and the previous one is valid",
+        .0.display(), .1.date()
+    )]
     Expired(PathBuf, OffsetDateTime),
     #[error("{}: {source}", .path.display())]
     Unproven { path: PathBuf, source: ProofError },

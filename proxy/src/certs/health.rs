@@ -104,16 +104,12 @@ impl fmt::Display for Problem {
             }
             Self::Pending(reason) => write!(f, "there is no certificate yet: {reason}"),
             Self::Stale { reason, .. } => {
-                write!(
-                    f,
-                    "the certificate from before is served, not the one in the file: {reason}"
-                )
+                write!(f, "the previous certificate is served, not the one in the file: {reason}")
             }
             Self::KeyEnds(at) => write!(
                 f,
                 "the certificate's key was rotated and is deleted on {}, before the certificate \
-                 ends: get a certificate \
-                 for the new key before that",
+                 expires: get a certificate for the new key before that",
                 minute(*at)
             ),
             Self::ExpiresSoon(at) => write!(f, "the certificate expires on {}", at.date()),

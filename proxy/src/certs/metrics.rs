@@ -14,7 +14,7 @@ impl Area for Health {
     fn write(&self, page: &mut Page) {
         page.gauge(
             "hsm_proxy_stale_certificates",
-            "Certificates whose files have others that clients could not use: older ones are \
+            "Certificates whose files contain an unusable replacement, so the previous ones are \
              served.",
         )
         .value(self.stale);
@@ -23,9 +23,7 @@ impl Area for Health {
             "Sites that clients can't use because of their certificates.",
         )
         .value(self.failing);
-        let help = format!(
-            "1 for each thing that is wrong with the site's certificate; {LISTED} at most."
-        );
+        let help = format!("1 for each problem with the site's certificate; {LISTED} at most.");
         let mut problems = page.gauge("hsm_proxy_site_problem", &help);
         // A site of several certificates may have the same problem twice: a series is written once.
         let found: BTreeSet<_> = self
@@ -44,8 +42,8 @@ impl Area for Health {
 impl Area for [Expiry] {
     fn write(&self, page: &mut Page) {
         let help = format!(
-            "When the site's certificate ends, or its key if that is deleted before, in Unix \
-             time; the {LISTED} that end first."
+            "Unix time at which the site's certificate expires or, if earlier, its key is \
+             deleted; the {LISTED} earliest only."
         );
         let mut ends = page.gauge("hsm_proxy_certificate_expiry_timestamp_seconds", &help);
         for Expiry { site, not_after } in self {
@@ -59,7 +57,7 @@ impl Area for [Staple] {
     fn write(&self, page: &mut Page) {
         let mut ends = page.gauge(
             "hsm_proxy_ocsp_expiry_timestamp_seconds",
-            "When the site's stapled OCSP response ends, in Unix time; 0 if one is not stapled.",
+            "When the site's stapled OCSP response expires, in Unix time; 0 if one is not stapled.",
         );
         for Staple { site, until, .. } in self.iter().take(LISTED) {
             ends.series(&[("site", site)], until.map_or(0, unix_time::of));

@@ -68,14 +68,16 @@ enum Status {
 pub(crate) enum OcspError {
     #[error("{}: {source}", .path.display())]
     File { path: PathBuf, source: io::Error },
-    #[error("{} is longer than {LONGEST} bytes: it is no OCSP response", .0.display())]
+    #[error("{} is longer than {LONGEST} bytes: it is not an OCSP response", .0.display())]
     TooLong(PathBuf),
-    #[error("{} is no OCSP response in DER (RFC 6960)", .0.display())]
+    #[error("{} is not an OCSP response in DER (RFC 6960)", .0.display())]
     Malformed(PathBuf),
-    #[error("{}: the responder had an error ({status}) and said nothing of the \
-             certificate", .path.display())]
+    #[error(
+        "{}: the responder returned an error ({status}) and no certificate status",
+        .path.display()
+    )]
     Unsuccessful { path: PathBuf, status: u8 },
-    #[error("{} is of another certificate, or of another issuer's", .0.display())]
+    #[error("{} is for another certificate or another issuer", .0.display())]
     OtherCertificate(PathBuf),
     #[error("{} says that the certificate is {status}", .path.display())]
     NotGood { path: PathBuf, status: &'static str },
@@ -83,7 +85,7 @@ pub(crate) enum OcspError {
     TooEarly { path: PathBuf, from: OffsetDateTime },
     #[error("{} was valid until {until}", .path.display())]
     Expired { path: PathBuf, until: OffsetDateTime },
-    #[error("{} does not say until when it is valid", .0.display())]
+    #[error("{} has no expiry time (nextUpdate)", .0.display())]
     NoEnd(PathBuf),
 }
 

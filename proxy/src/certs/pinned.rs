@@ -173,14 +173,12 @@ pub(crate) fn verify_tls13_signature(
 pub(crate) fn advice(refusal: &Error) -> Option<&'static str> {
     match webpki_reason(refusal)? {
         webpki::Error::CaUsedAsEndEntity => Some(
-            "the certificate is a CA's (basicConstraints CA:TRUE): put this very certificate into \
-             the file of \
-             trust anchors, or make one without that",
+            "the certificate is a CA certificate (basicConstraints CA:TRUE): add this exact \
+             certificate to the trust anchor file, or issue one without CA:TRUE",
         ),
         webpki::Error::UnsupportedCertVersion => Some(
-            "the certificate has version 1, without extensions: put this very certificate into the \
-             file of \
-             trust anchors, or make one with a subjectAltName",
+            "the certificate has version 1, without extensions: add this exact certificate to the \
+             trust anchor file, or issue one with a subjectAltName",
         ),
         _ => None,
     }

@@ -75,17 +75,17 @@ pub(crate) enum Error {
     NoEngine { wanted: u16, known: Vec<String> },
     #[error("there is no engine: no socket engine-*.sock in {}", .0.display())]
     NoSockets(PathBuf),
-    #[error("engine {0} is on another machine ({1}): make the drill there")]
+    #[error("engine {0} is on another machine ({1}): run the drill there")]
     Elsewhere(u16, String),
     #[error("no [[site]] of the configuration is for {0}")]
     NoSite(String),
-    #[error("no [[site]] has a host that is no wildcard: name one by --site")]
+    #[error("every [[site]] host is a wildcard: specify a name with --site")]
     OnlyWildcards,
-    #[error("site {0} has no certificate file by which clients could know it")]
+    #[error("site {0} has no certificate file for clients to verify it with")]
     NoCertificate(String),
     #[error("[proxy] listen has no address with a port that is known")]
     NoAddress,
-    #[error("nobody is here to be asked; --yes makes the drill without a question")]
+    #[error("can't ask for confirmation; pass --yes to run the drill without it")]
     NobodyToAsk,
     #[error("not confirmed; nothing was done")]
     NotConfirmed,
@@ -94,7 +94,7 @@ pub(crate) enum Error {
     #[error(transparent)]
     Engine(#[from] ReplicaError),
     #[error(
-        "before the drill, {failed} of {all} handshakes failed ({reasons}); put that right first, \
+        "before the drill, {failed} of {all} handshakes failed ({reasons}); fix that first, \
          nothing was done"
     )]
     Ill { failed: u64, all: u64, reasons: String },
@@ -102,7 +102,7 @@ pub(crate) enum Error {
     Load(#[from] LoadError),
     #[error(transparent)]
     Drill(#[from] DrillError),
-    #[error("a runtime can't be started: {0}")]
+    #[error("can't start the async runtime: {0}")]
     Runtime(io::Error),
 }
 

@@ -218,7 +218,8 @@ impl<'de> Deserialize<'de> for Contact {
                 Ok(Self(text))
             }
             _ => Err(serde::de::Error::custom(format_args!(
-                "{text:?} is no contact: write one address as \"mailto:operator@example.org\""
+                "{text:?} is not a valid contact: write one address as \
+                 \"mailto:operator@example.org\""
             ))),
         }
     }
@@ -285,11 +286,11 @@ impl AcmeSettings {
             ),
             (
                 self.dns_program.as_ref().is_some_and(|path| path.is_relative()),
-                ("dns-program", "acme.dns-program is a path that begins with /, without arguments"),
+                ("dns-program", "acme.dns-program must be an absolute path, without arguments"),
             ),
             (
                 has_key && self.tsig().is_none(),
-                ("dns-tsig-key", "the key's name is no name of the DNS: set acme.dns-tsig-name"),
+                ("dns-tsig-key", "the key's name is not a valid DNS name: set acme.dns-tsig-name"),
             ),
             (
                 !has_key && self.dns_server.is_some(),
@@ -314,7 +315,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
         _ => {}
     }
     if settings.retry < Duration::from_secs(1) {
-        return of_acme("retry", "acme.retry is less than a second: authorities limit failures");
+        return of_acme("retry", "acme.retry is less than a second: CAs rate-limit failures");
     }
     if let Some((key, message)) = settings.dns_fault() {
         return of_acme(key, message);

@@ -63,20 +63,20 @@ impl<'de> Deserialize<'de> for CertificateSource {
             [only] if is_cluster(only) => Ok(Self::Cluster),
             several if several.iter().any(|path| is_cluster(path)) => {
                 Err(serde::de::Error::custom(
-                    "\"cluster\" stands alone: it has the certificates of all names of the site \
-                     (a file of that name is \"./cluster\")",
+                    "\"cluster\" must be the only value: it provides the certificates for all of \
+                     the site's names (for a file of that name, use \"./cluster\")",
                 ))
             }
             [only] if is_directory(only) => Ok(Self::Directory(only.clone())),
             several if several.iter().any(|path| is_directory(path)) => {
                 Err(serde::de::Error::custom(
-                    "a directory (a path that ends with \"/\") stands alone: it has the \
-                     certificates of all names of the site",
+                    "a directory (a path that ends with \"/\") must be the only value: it \
+                     provides the certificates for all of the site's names",
                 ))
             }
             several if several.iter().any(|path| is_acme(path)) => Err(serde::de::Error::custom(
-                "\"acme\" stands alone: a site's certificate comes by ACME or from files (a file \
-                 of that name is \"./acme\")",
+                "\"acme\" must be the only value: a site's certificate comes from either ACME or \
+                 files (for a file of that name, use \"./acme\")",
             )),
             _ => Ok(Self::Files(files)),
         }

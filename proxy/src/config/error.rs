@@ -94,7 +94,7 @@ impl std::error::Error for ConfigError {}
 fn meant(message: &str) -> Option<String> {
     let (unknown, known) = unknown_key(message)?;
     let advice = foreign_words::advice(unknown, &known)
-        .or_else(|| table_with(unknown).map(|table| format!("it belongs into {table}")))
+        .or_else(|| table_with(unknown).map(|table| format!("it belongs in {table}")))
         .or_else(|| nearest(unknown, known).map(|known| format!("did you mean `{known}`?")))
         .or_else(|| {
             let meant = foreign_words::elsewhere(unknown)?;

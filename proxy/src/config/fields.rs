@@ -57,8 +57,9 @@ impl FromStr for AddedField {
         let (name, value) =
             text.split_once(':').ok_or_else(|| invalid("write it as \"Name: value\""))?;
         let RemovedField(name) = name.parse()?;
-        let value = HeaderValue::from_str(value.trim())
-            .map_err(|_| invalid("the value has characters that a header field can't have"))?;
+        let value = HeaderValue::from_str(value.trim()).map_err(|_| {
+            invalid("the value contains characters that are not allowed in a header")
+        })?;
         Ok(Self { name, value })
     }
 }
@@ -69,12 +70,12 @@ impl FromStr for RemovedField {
     fn from_str(text: &str) -> Result<Self, InvalidField> {
         let invalid = |reason| InvalidField { text: text.to_owned(), reason };
         let name = HeaderName::from_bytes(text.as_bytes())
-            .map_err(|_| invalid("it is not the name of a header field, like X-Frame-Options"))?;
+            .map_err(|_| invalid("expected a header name, like X-Frame-Options"))?;
         match name.as_str() {
             "connection" | "content-length" | "expect" | "host" | "keep-alive"
-            | "proxy-connection" | "te" | "trailer" | "transfer-encoding" | "upgrade" => {
-                Err(invalid("this field frames or routes the message: it is the proxy's own"))
-            }
+            | "proxy-connection" | "te" | "trailer" | "transfer-encoding" | "upgrade" => Err(
+                invalid("this header frames or routes the message, so only the proxy may set it"),
+            ),
             _ => Ok(Self(name)),
         }
     }
@@ -84,8 +85,8 @@ impl FromStr for Hsts {
     type Err = InvalidField;
 
     fn from_str(text: &str) -> Result<Self, InvalidField> {
-        const FORM: &str = "write it as \"max-age=31536000; includeSubDomains\", in seconds, with \
-                            `preload` behind if you mean it";
+        const FORM: &str = "write it as \"max-age=31536000; includeSubDomains\", in seconds, optionally followed \
+             by `preload`";
         let invalid = || InvalidField { text: text.to_owned(), reason: FORM };
         let mut directives = text.split(';').map(str::trim);
         let age = directives
@@ -127,11 +128,11 @@ mod tests {
         );
         for (text, reason) in [
             ("X-Frame-Options DENY", "write it as"),
-            ("X Y: z", "not the name"),
+            ("X Y: z", "expected a header name"),
             ("X: a\nb", "characters"),
-            ("Content-Length: 5", "the proxy's own"),
-            ("connection: close", "the proxy's own"),
-            (": x", "not the name"),
+            ("Content-Length: 5", "only the proxy"),
+            ("connection: close", "only the proxy"),
+            (": x", "expected a header name"),
         ] {
             let error = text.parse::<AddedField>().unwrap_err().to_string();
             assert!(error.contains(reason), "{text}: {error}");

@@ -19,9 +19,8 @@ pub struct InvalidHost {
 }
 
 /// Clients that connect by IP address send no name (RFC 6066, section 3).
-const BY_ADDRESS: &str = "an IP address can't be asked for in SNI. Give the site any name, and \
-                          name that in \
-                          tls.default-site: clients without a name get its certificate";
+const BY_ADDRESS: &str = "SNI can't carry an IP address. Give the site any name and set tls.default-site to it: \
+     clients that send no name get its certificate";
 
 impl HostPattern {
     /// The pattern as text, with its `*.` if it has one.
@@ -52,7 +51,7 @@ impl FromStr for HostPattern {
         }
         let name = text.strip_prefix("*.").unwrap_or(text);
         if !text.is_ascii() {
-            return Err(invalid("write names in other letters than ASCII in their xn-- form"));
+            return Err(invalid("write non-ASCII names in their xn-- form"));
         }
         if name.contains('*') {
             return Err(invalid("a '*' may only be the whole first label, as in *.example.org"));
@@ -61,7 +60,7 @@ impl FromStr for HostPattern {
             return Err(invalid(BY_ADDRESS));
         }
         if name.contains(':') {
-            return Err(invalid("it takes no port and no scheme"));
+            return Err(invalid("it must not include a port or a scheme"));
         }
         if text.len() > 253 {
             return Err(invalid("it is longer than 253 bytes"));
@@ -73,7 +72,7 @@ impl FromStr for HostPattern {
         if name.split('.').any(|label| {
             label.starts_with('-') || label.ends_with('-') || !label.bytes().all(allowed)
         }) {
-            return Err(invalid("labels have letters, digits and inner hyphens"));
+            return Err(invalid("labels may contain only letters, digits and inner hyphens"));
         }
         if name
             .rsplit('.')

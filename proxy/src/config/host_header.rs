@@ -32,8 +32,8 @@ impl<'de> Deserialize<'de> for HostHeader {
         let text = String::deserialize(deserializer)?;
         Self::parse(&text).ok_or_else(|| {
             serde::de::Error::custom(format_args!(
-                "{text:?} is no host: write the name that the servers know, like \"app.internal\" \
-                 or \"app.internal:8080\""
+                "{text:?} is not a valid host: write the name that the servers know, like \
+                 \"app.internal\" or \"app.internal:8080\""
             ))
         })
     }

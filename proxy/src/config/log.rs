@@ -35,8 +35,8 @@ fn access<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>,
         }
         "false" | "no" => Ok(None),
         _ if word == "syslog" || word.starts_with("syslog:") => Err(D::Error::custom(
-            "there is no syslog here: write \"stdout\", which systemd passes on to its journal, or \
-             a file",
+            "syslog is not supported: use \"stdout\", which systemd forwards to its journal, or a \
+             file",
         )),
         _ => Ok(Some(text.into())),
     }

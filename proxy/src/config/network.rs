@@ -67,7 +67,10 @@ impl FromStr for Network {
             }
         };
         if has_more_bits {
-            return Err(invalid("the address has bits beyond the prefix: one of the two is wrong"));
+            return Err(invalid(
+                "the address has bits set beyond the prefix: correct the address or the prefix \
+                 length",
+            ));
         }
         Ok(Self { address, length })
     }

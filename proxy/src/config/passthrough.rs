@@ -35,7 +35,7 @@ pub struct PassthroughTarget(UpstreamPlace);
 /// Text that is no such server.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} is no server for a passthrough: write it as tcp://10.0.0.5:443 or unix:/run/app.sock"
+    "{0:?} is not a valid passthrough server: write it as tcp://10.0.0.5:443 or unix:/run/app.sock"
 )]
 pub struct InvalidPassthroughTarget(String);
 
@@ -91,8 +91,10 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
     for (at, passthrough) in config.passthroughs.iter().enumerate() {
         for host in &passthrough.host {
             if let Some(of) = taken.insert(host, format!("passthrough {}", at + 1)) {
-                let message =
-                    format!("host {host} belongs to {of} already: it is passed on, or served here");
+                let message = format!(
+                    "host {host} belongs to {of} already: a host can be passed through or \
+                         served, not both"
+                );
                 return Err(Fault::of_table("passthrough", at, message));
             }
         }

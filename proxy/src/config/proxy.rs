@@ -97,9 +97,8 @@ impl<'de> Deserialize<'de> for ForwardedHeader {
         let text = String::deserialize(deserializer)?;
         HeaderName::from_bytes(text.as_bytes()).map(Self).map_err(|_| {
             serde::de::Error::custom(format_args!(
-                "{text:?} is not the name of a header field: \
-                 write \"X-Forwarded-For\", \"Forwarded\" or the one that your \
-                 load balancer sets, like \"CF-Connecting-IP\""
+                "{text:?} is not a header name: write \"X-Forwarded-For\", \"Forwarded\" or the \
+                 one that your load balancer sets, like \"CF-Connecting-IP\""
             ))
         })
     }

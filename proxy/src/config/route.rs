@@ -46,7 +46,7 @@ impl FromStr for RoutePath {
     fn from_str(text: &str) -> Result<Self, InvalidRoutePath> {
         let invalid = |reason| Err(InvalidRoutePath { text: text.to_owned(), reason });
         if !text.starts_with('/') {
-            return invalid("it begins with a slash");
+            return invalid("it must begin with a slash");
         }
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,=:@".contains(&byte);
         if !text.bytes().all(plain) {
@@ -59,7 +59,7 @@ impl FromStr for RoutePath {
         while let Some(segment) = segments.next() {
             let is_last = segments.peek().is_none();
             if segment == "." || segment == ".." || (segment.is_empty() && !is_last) {
-                return invalid("it has no empty segment, no . and no ..");
+                return invalid("it must not contain an empty, . or .. segment");
             }
         }
         Ok(Self(text.into()))

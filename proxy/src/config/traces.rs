@@ -146,7 +146,7 @@ impl<'de> Deserialize<'de> for Share {
         let share = f64::deserialize(deserializer)?;
         Self::new(share).ok_or_else(|| {
             serde::de::Error::custom(format_args!(
-                "{share} is no share: write a number from 0.0 to 1.0"
+                "{share} is not a ratio: write a number from 0.0 to 1.0"
             ))
         })
     }

@@ -27,18 +27,18 @@ impl FromStr for UpgradeProtocol {
         let is_token = |text: &str| HeaderName::from_bytes(text.as_bytes()).is_ok();
         if !is_token(name) || !is_token(version) {
             return Err(invalid(
-                "write a protocol as the Upgrade field names it, like \"tcp\" or \"SPDY/3.1\"",
+                "write a protocol as the Upgrade header names it, like \"tcp\" or \"SPDY/3.1\"",
             ));
         }
         match name.to_ascii_lowercase().as_str() {
             "websocket" => Err(invalid("WebSockets pass without being listed")),
             "h2c" | "http" | "tls" => Err(invalid(
-                "it would carry requests past the rules of this proxy: clients speak HTTP/2 by \
+                "it would let requests bypass this proxy's rules: clients negotiate HTTP/2 with \
                  ALPN",
             )),
-            _ => {
-                HeaderValue::from_str(text).map(Self).map_err(|_| invalid("it is no header value"))
-            }
+            _ => HeaderValue::from_str(text)
+                .map(Self)
+                .map_err(|_| invalid("it is not a valid header value")),
         }
     }
 }
@@ -59,9 +59,9 @@ mod tests {
             assert!(good.parse::<UpgradeProtocol>().is_ok(), "{good}");
         }
         for (bad, reason) in [
-            ("h2c", "past the rules"),
-            ("HTTP/2.0", "past the rules"),
-            ("TLS/1.2", "past the rules"),
+            ("h2c", "bypass"),
+            ("HTTP/2.0", "bypass"),
+            ("TLS/1.2", "bypass"),
             ("WebSocket", "without being listed"),
             ("tcp, h2c", "write a protocol"),
             ("", "write a protocol"),

@@ -306,7 +306,7 @@ impl<'de> Deserialize<'de> for HealthCheck {
         };
         check.ok_or_else(|| {
             serde::de::Error::custom(format_args!(
-                "{text:?} is no check: write \"tcp\" or \"http:/path\""
+                "{text:?} is not a check: write \"tcp\" or \"http:/path\""
             ))
         })
     }
@@ -318,7 +318,7 @@ impl<'de> Deserialize<'de> for HealthStatus {
         let status = StatusCode::from_u16(code).ok().filter(|_| code < 600).map(Self);
         status.ok_or_else(|| {
             serde::de::Error::custom(format_args!(
-                "{code} is no status: write a number from 100 to 599"
+                "{code} is not a status: write a number from 100 to 599"
             ))
         })
     }

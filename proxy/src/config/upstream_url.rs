@@ -73,10 +73,10 @@ impl UpstreamUrl {
 
     pub(super) fn unix(path: &str) -> Result<UpstreamPlace, &'static str> {
         if !Path::new(path).is_absolute() {
-            return Err("the path of a socket is absolute, as in unix:/run/app.sock");
+            return Err("the socket path must be absolute, as in unix:/run/app.sock");
         }
         if path.len() >= UNIX_PATH {
-            return Err("the path of a socket has at most 107 bytes");
+            return Err("the socket path must be at most 107 bytes");
         }
         Ok(UpstreamPlace::Unix(path.into()))
     }

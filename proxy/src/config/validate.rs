@@ -19,7 +19,7 @@ fn client_certificates(config: &Config) -> Result<(), Fault> {
     for (at, site) in config.sites.iter().enumerate() {
         let reason = match (site.client_auth, &site.client_ca) {
             (Some(_), None) => {
-                "client-auth needs client-ca: which authorities' certificates are accepted?"
+                "client-auth needs client-ca: the CAs whose certificates are accepted"
             }
             (None, Some(_)) => "client-ca needs client-auth: \"require\" or \"request\"",
             (None, None) if !site.client_crl.is_empty() => {
@@ -62,7 +62,7 @@ fn listeners(config: &Config) -> Result<(), Fault> {
     if let Some(wildcard) = proxy.admin_hosts.iter().find(|host| host.wildcard_suffix().is_some()) {
         return of_proxy(
             "admin-hosts",
-            format!("proxy.admin-hosts has {}: write each name out", wildcard.as_str()),
+            format!("proxy.admin-hosts has {}: wildcards are not allowed", wildcard.as_str()),
         );
     }
     Ok(())
@@ -104,7 +104,7 @@ fn redirects(config: &Config) -> Result<(), Fault> {
                 && (routes.is_empty() || redirect.keeps_whole_path())
             {
                 let message = format!(
-                    "{redirect} leads to this site again: clients would go round in circles"
+                    "{redirect} leads to this site again, which would cause a redirect loop"
                 );
                 return Err(Fault::of_table("site", at, message));
             }
@@ -123,8 +123,8 @@ fn directories(config: &Config) -> Result<(), Fault> {
                  for all names"
             }
             true if !site.ocsp.is_empty() => {
-                "ocsp is for certificates that are named: those of a directory have no stapled \
-                 responses, nor have those of the cluster"
+                "ocsp requires explicit certificate files: certificates from a directory or the \
+                 cluster have no stapled responses"
             }
             _ => continue,
         };
@@ -148,7 +148,7 @@ fn default_site(config: &Config) -> Result<(), Fault> {
             "whose certificates are in a directory or in the cluster: which one is meant?"
         }
         Some(_) => return Ok(()),
-        None => "which is no [[site]]'s host: name one of its hosts as it stands there",
+        None => "which is no [[site]]'s host: use a host exactly as it is written in the site",
     };
     let message = format!("tls.default-site is {name}, {reason}");
     Err(Fault::of_key("tls", "default-site", message))

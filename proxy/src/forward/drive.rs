@@ -54,7 +54,7 @@ impl Commands<(), ()> {
 pub(super) enum Ended {
     #[error("the client did not send a whole request head in time")]
     SlowHead,
-    #[error("neither side moved a byte in time")]
+    #[error("no data was transferred before the timeout")]
     Stalled,
     #[error("the client did not close after it was asked to")]
     Lingering,
@@ -66,7 +66,7 @@ pub(super) enum Ended {
     Http2(#[from] h2::Error),
     #[error(transparent)]
     Http3(#[from] super::http3::Error),
-    #[error("the HTTP/2 library could not go on with the connection after its rest")]
+    #[error("h2 could not resume the idle HTTP/2 connection")]
     NotResumed,
     #[error(transparent)]
     Connection(#[from] io::Error),

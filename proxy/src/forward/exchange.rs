@@ -342,9 +342,9 @@ fn from_upstream(
         .is_some_and(|upgrade| headers::has_switched_to(response.headers(), &upgrade.protocol));
     let length = response.body().size_hint().exact();
     let prepared = if switched && !is_wanted {
-        Err(Failure::UpstreamBroken("it switched to a protocol that nobody asked for"))
+        Err(Failure::UpstreamBroken("it switched to a protocol that was not requested"))
     } else if switched && client.activity.is_within_request() {
-        Err(Failure::UpstreamBroken("it switched protocols before the request's body was there"))
+        Err(Failure::UpstreamBroken("it switched protocols before the request body was complete"))
     } else {
         headers::prepare_response(response.headers_mut(), length, switched)
     };

@@ -111,7 +111,7 @@ fn fault_of(read: &[u8]) -> Option<&'static str> {
         return Some("the request line has a space too many: in a URL it is written %20");
     }
     if !matches!(version, Some(b"HTTP/1.1" | b"HTTP/1.0")) {
-        return Some("the request line does not end in a version of HTTP that is spoken here");
+        return Some("the request line does not end in a supported HTTP version");
     }
     lines.take_while(|line| !matches!(line, [] | [b'\r'])).find_map(|line| {
         let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -120,9 +120,7 @@ fn fault_of(read: &[u8]) -> Option<&'static str> {
         };
         let (name, value) = line.split_at(colon);
         if http::HeaderName::from_bytes(name).is_err() {
-            return Some(
-                "a header field's name has a character that none may have, such as a space",
-            );
+            return Some("a header name contains an invalid character, such as a space");
         }
         let is_bad = |byte: &u8| byte.is_ascii_control() && *byte != b'\t';
         value.iter().any(is_bad).then_some("a header field has a control character")
@@ -187,8 +185,8 @@ mod tests {
             ("\x16\x03\x01", "is it HTTP"),
             ("GET /a b HTTP/1.1\r\n\r\n", "%20"),
             ("GET  / HTTP/1.1\r\n\r\n", "%20"),
-            ("GET /\r\n\r\n", "a version of HTTP"),
-            ("GET / HTTP/1.2\r\n\r\n", "a version of HTTP"),
+            ("GET /\r\n\r\n", "HTTP version"),
+            ("GET / HTTP/1.2\r\n\r\n", "HTTP version"),
             ("GET /\u{1} HTTP/1.1\r\n\r\n", "control characters"),
             ("\r\nGET / HTTP/1.1\r\nHost: a\r\nX\r\n\r\n", "no colon"),
             ("GET / HTTP/1.1\r\nX : y\r\n\r\n", "a space"),

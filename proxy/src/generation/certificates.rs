@@ -251,7 +251,7 @@ impl<'a> Loading<'a> {
 
 fn awaited(path: &Path, error: &CertificateError) -> Problem {
     Problem::Pending(if path.exists() {
-        format!("another one is ordered, for {error}").into()
+        format!("ordering another one because of: {error}").into()
     } else {
         "it is ordered".into()
     })

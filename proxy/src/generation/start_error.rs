@@ -119,7 +119,7 @@ fn way_to_listen(error: &io::Error) -> &'static str {
             ": this machine has no such address, `ip address` shows those that it has"
         }
         io::ErrorKind::PermissionDenied => {
-            ": the service needs the right to (systemd: AmbientCapabilities=CAP_NET_BIND_SERVICE)"
+            ": the service lacks permission (systemd: AmbientCapabilities=CAP_NET_BIND_SERVICE)"
         }
         _ => "",
     }

@@ -17,11 +17,11 @@ use crate::labels::labels;
 /// body that looks complete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BodyError {
-    #[error("no part of the body came in time")]
+    #[error("timed out waiting for body data")]
     Stalled,
     #[error("the body is longer than body-bytes")]
     TooLarge,
-    #[error("the body was not wanted any more")]
+    #[error("the body is no longer needed")]
     Unwanted,
     #[error("the response was broken off")]
     Broken { breach: Breach, is_grpc: bool, source: Option<hyper::Error> },

@@ -197,7 +197,7 @@ fn read_pages(directory: &Path) -> Result<HashMap<u16, Bytes>, ErrorPageError> {
         let Some(status) = status_of(&path) else { continue };
         let page = keycore_files::read(&path, MAX_PAGE).map_err(|error| match error.kind() {
             io::ErrorKind::FileTooLarge => {
-                failed(&path, format!("an error page may have {} KiB", MAX_PAGE / 1024))
+                failed(&path, format!("an error page may be at most {} KiB", MAX_PAGE / 1024))
             }
             _ => failed(&path, error.to_string()),
         })?;

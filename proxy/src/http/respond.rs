@@ -67,7 +67,7 @@ pub(crate) enum Failure {
     BodyTooLarge,
     #[error("the request's body did not come in time")]
     BodyTimeout,
-    #[error("the client broke its request off")]
+    #[error("the client aborted its request")]
     ClientGone,
     // The upstream is to blame.
     #[error("the upstream could not be reached: {0}")]
@@ -76,7 +76,7 @@ pub(crate) enum Failure {
     NoAddress(std::io::Error),
     #[error("the TLS handshake with the upstream failed: {0}")]
     UpstreamTls(std::io::Error),
-    #[error("the upstream took no connection within {0:?}")]
+    #[error("the upstream did not accept a connection within {0:?}")]
     ConnectTimeout(Duration),
     #[error("limits.upstream-connections is reached, and no connection became free within {0:?}")]
     NoRoom(Duration),
@@ -86,9 +86,9 @@ pub(crate) enum Failure {
     TooManyWait,
     #[error("the upstream did not answer within {0:?}")]
     ResponseTimeout(Duration),
-    #[error("the upstream broke HTTP: {0}")]
+    #[error("the upstream violated HTTP: {0}")]
     UpstreamBroken(&'static str),
-    #[error("a WebSocket was asked for, and the upstream speaks HTTP/2 only")]
+    #[error("a WebSocket was requested, but the upstream supports only HTTP/2")]
     NoUpgrade,
     #[error("the upstream's connection failed: {0}")]
     UpstreamLost(hyper::Error),

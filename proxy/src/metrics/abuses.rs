@@ -35,7 +35,7 @@ impl Area for Abuses {
     fn write(&self, page: &mut Page) {
         let family = page.counter(
             "hsm_proxy_http2_abuse_total",
-            "HTTP/2 connections that were ended for what their clients sent.",
+            "HTTP/2 connections closed because of client abuse.",
         );
         self.write_series("kind", family);
     }

@@ -69,12 +69,12 @@ impl Area for AcmeMetrics {
         );
         gauge(
             "hsm_proxy_acme_last_attempt_success",
-            "Whether the last attempt brought a certificate.",
+            "Whether the last attempt obtained a certificate.",
             |orders| orders.last.map(|(_, succeeded)| u64::from(succeeded)),
         );
         gauge(
             "hsm_proxy_acme_next_attempt_timestamp_seconds",
-            "When the next one is due, in Unix time.",
+            "When the next attempt is due, in Unix time.",
             |orders| orders.next.map(unix_time::of),
         );
     }

@@ -24,7 +24,7 @@ impl Area for Lookups {
     fn write(&self, page: &mut Page) {
         let family = page.counter(
             "hsm_proxy_certificate_lookups_total",
-            "Lookups of certificates in directories, by what became of them.",
+            "Certificate lookups in directories, by result.",
         );
         self.write_series("result", family);
     }

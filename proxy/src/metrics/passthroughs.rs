@@ -35,12 +35,12 @@ impl Area for PassedConnections {
     fn write(&self, page: &mut Page) {
         let family = page.counter(
             "hsm_proxy_passthrough_connections_total",
-            "Connections that were passed on, by how they ended.",
+            "Passthrough connections, by how they ended.",
         );
         self.ended.write_series("result", family);
         let mut bytes = page.counter(
             "hsm_proxy_passthrough_bytes_total",
-            "Bytes of connections that were passed on and have ended.",
+            "Bytes transferred by closed passthrough connections.",
         );
         bytes.series(&[("direction", "received")], self.from_clients.load(Relaxed));
         bytes.series(&[("direction", "sent")], self.to_clients.load(Relaxed));

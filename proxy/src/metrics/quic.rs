@@ -39,12 +39,14 @@ impl Quic {
 
 impl Area for Quic {
     fn write(&self, page: &mut Page) {
-        let family =
-            page.counter("hsm_proxy_quic_events_total", "What happened to clients of QUIC.");
+        let family = page.counter("hsm_proxy_quic_events_total", "QUIC client events.");
         self.events.write_series("event", family);
-        page.counter("hsm_proxy_quic_sent_packets_total", "Packets of ended QUIC connections.")
+        page.counter("hsm_proxy_quic_sent_packets_total", "Packets of closed QUIC connections.")
             .value(self.sent.load(Relaxed));
-        page.counter("hsm_proxy_quic_lost_packets_total", "Those that their clients did not get.")
-            .value(self.lost.load(Relaxed));
+        page.counter(
+            "hsm_proxy_quic_lost_packets_total",
+            "Lost packets of closed QUIC connections.",
+        )
+        .value(self.lost.load(Relaxed));
     }
 }

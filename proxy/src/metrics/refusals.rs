@@ -62,12 +62,12 @@ impl Area for Refusals {
     fn write(&self, page: &mut Page) {
         let family = page.counter(
             "hsm_proxy_refused_connections_total",
-            "Connections that were closed because there were too many of their kind.",
+            "Connections closed because a limit was reached.",
         );
         self.connections.write_series("reason", family);
         let family = page.counter(
             "hsm_proxy_refused_requests_total",
-            "Requests that were refused for what their clients sent.",
+            "Requests rejected because of client errors.",
         );
         self.requests.write_series("status", family);
     }

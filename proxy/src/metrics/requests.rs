@@ -94,7 +94,7 @@ impl Area for Requests {
         );
         let mut times = page.histogram(
             "hsm_proxy_request_seconds",
-            "From a request's head to the last byte of its response.",
+            "Time from a request's head to the last byte of its response.",
         );
         for (site, counts) in rows.iter().filter(|(_, counts)| !counts.times.is_empty()) {
             counts.times.write(&[("site", site)], &mut times);

@@ -46,14 +46,14 @@ impl Area for Timings {
     fn write(&self, page: &mut Page) {
         let mut handshakes = page.histogram(
             "hsm_proxy_handshake_seconds",
-            "From a connection's acceptance to the end of its handshake.",
+            "Time from accepting a connection to the end of its handshake.",
         );
         self.full.write(&[("result", "full")], &mut handshakes);
         self.resumed.write(&[("result", "resumed")], &mut handshakes);
         let mut signatures = page.histogram(
             "hsm_proxy_signature_seconds",
-            "What signatures wait for: a place in the proxy (queue), then the engine's answer \
-             (answer), which is the sum of socket, engine-queue and engine.",
+            "Signature latency by stage: waiting for a slot in the proxy (queue), then for the \
+             engine's response (answer), which is the sum of socket, engine-queue and engine.",
         );
         for (stage, times) in [
             ("queue", &self.queue),

@@ -172,7 +172,7 @@ fn ask(resources: &SharedResources, generation: &Generation) -> (usize, bool) {
             Ok(_) => {}
             Err(error) => {
                 // No engine can be asked for the others either.
-                tracing::debug!(%error, "the keys of certificates can't be proven yet");
+                tracing::debug!(%error, "the keys of certificates can't be verified yet");
                 return (certificates.len(), false);
             }
         }

@@ -59,7 +59,7 @@ pub enum RunError {
     #[error("can't start a worker: {0}")]
     Start(io::Error),
     /// The sockets of the previous process can't be taken over.
-    #[error("can't take over from the process before: {0}")]
+    #[error("can't take over from the previous process: {0}")]
     TakeOver(String),
     /// A worker ended by itself.
     #[error("worker {worker} failed: {reason}")]

@@ -50,7 +50,7 @@ pub(super) async fn follow(
         let sharing = async {
             let Some(address) = listen else { return std::future::pending().await };
             let Err(error) = share(address, &mut messages, &current, &metrics).await;
-            tracing::error!(%address, %error, "limits are not shared: look at limits.share-listen");
+            tracing::error!(%address, %error, "limits are not shared: check limits.share-listen");
             sleep(RETRY).await;
         };
         let moved = async {

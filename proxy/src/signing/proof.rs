@@ -24,24 +24,23 @@ pub enum ProofError {
     /// The engines don't have the key.
     #[error(
         "the engines have no key of this user for the certificate: see `hsm key list` as that \
-         user, make the \
-         certificate anew for a key that is there, or bring the key in by `hsm key import`"
+         user, reissue the certificate for an existing key, or import the key with `hsm key \
+         import`"
     )]
     NoKey,
     /// The key is there, but it is for something else.
     #[error(
-        "the certificate's key in the engines is not of usage {0}, and never will be: make one \
-         (`hsm key \
-         generate-asymmetric-pair ec --usage {0} …`) and a certificate for it (`hsm cert csr`); if \
-         it was \
-         imported, delete it and import it again with --usage {0}"
+        "the certificate's key in the engines is not of usage {0}, and its usage can't be \
+         changed: generate one (`hsm key generate-asymmetric-pair ec --usage {0} …`) and a \
+         certificate for it (`hsm cert csr`); if it was imported, delete it and import it again \
+         with --usage {0}"
     )]
     WrongUsage(&'static str),
     /// The key may not sign handshakes, or not by itself.
     #[error("the engines do not sign with the certificate's key: {0}")]
     Refused(Arc<str>),
     /// The signature that came back is not by this key.
-    #[error("the engine's signature is not the certificate's: {0}")]
+    #[error("the engine's signature does not verify with the certificate: {0}")]
     WrongSignature(Arc<str>),
     /// No engine could be asked, which says nothing about the key.
     #[error("no engine signed with the certificate's key: {0}")]
@@ -124,7 +123,7 @@ fn advice(error: &keycore_client::Error) -> Option<&'static str> {
 pub(crate) fn certificate_verify(end: End) -> Result<Vec<u8>, ProofError> {
     let mut transcript_hash = [0; 32];
     rand::fill(&mut transcript_hash)
-        .map_err(|_| ProofError::NobodyAsked("the system gives no random bytes".into()))?;
+        .map_err(|_| ProofError::NobodyAsked("the system random number generator failed".into()))?;
     let mut message = vec![b' '; 64];
     message.extend_from_slice(match end {
         End::Server => b"TLS 1.3, server CertificateVerify\0",

@@ -55,7 +55,7 @@ impl Routes {
         }
         let literal = path::literal(raw);
         let route = self.of(&literal);
-        let in_two_ways = Failure::BadRequest("the path can be read in two ways");
+        let in_two_ways = Failure::BadRequest("the path is ambiguous");
         if path::depends_on_order(&literal) {
             return Err(in_two_ways);
         }

@@ -28,8 +28,7 @@ pub(super) fn fault(head: &[u8]) -> &'static str {
         let is_token =
             |byte: &u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte);
         if colon == 0 || !line[..colon].iter().all(is_token) {
-            return "its response has a header name with a character that none may have, like a \
-                    blank";
+            return "its response has a header name with an invalid character, such as a space";
         }
     }
     NOT_HTTP

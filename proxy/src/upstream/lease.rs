@@ -84,7 +84,7 @@ impl Lease {
         }
         let (breach, reason) = match how {
             Broken::Silent(stall) => {
-                (Breach::Stalled, format!("the upstream sent nothing of the rest for {stall:?}"))
+                (Breach::Stalled, format!("the upstream sent no more data for {stall:?}"))
             }
             Broken::Closed(error) => {
                 let without_notice = self.end != End::Framed && is_unclean_end(error);
@@ -94,7 +94,7 @@ impl Lease {
                 let missing = missing.map(|missing| format!(", {missing} bytes before the end"));
                 let missing = missing.unwrap_or_default();
                 let hint = if without_notice {
-                    "; without TLS's close_notify nobody knows whether that was the end (RFC 9112, \
+                    "; without TLS's close_notify the response may be truncated (RFC 9112, \
                      section 9.8)"
                 } else {
                     ""

@@ -46,7 +46,7 @@ impl Area for ServerGroups {
         }
         let mut times = page.histogram(
             "hsm_proxy_upstream_seconds",
-            "From sending a request to a server to the head of its response.",
+            "Time from sending a request to a server to receiving the head of its response.",
         );
         for (upstream, url, server) in &servers {
             if !server.times.is_empty() {

@@ -132,7 +132,7 @@ fn requests_that_nobody_could_read_are_counted_and_written_down() {
     let ask = |text: &str| request(&mut Client::new(&proxy).connect(A).unwrap(), text);
     let answer = ask("GET /page HTTP/1.1\r\nHost : a.example\r\n\r\n");
     assert!(
-        answer.starts_with("HTTP/1.1 400 Bad Request") && answer.contains("header field's name"),
+        answer.starts_with("HTTP/1.1 400 Bad Request") && answer.contains("header name"),
         "{answer}"
     );
     let long = format!(

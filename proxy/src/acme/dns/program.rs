@@ -58,7 +58,9 @@ fn finish(mut command: Command, may_run: impl Fn() -> bool) -> io::Result<()> {
         if !may_run() {
             kill_process_group(Pid::from_child(&child), Signal::KILL)?;
             child.wait()?;
-            return Err(io::Error::other(format!("it was killed: it may take {TIMEOUT:?}")));
+            return Err(io::Error::other(format!(
+                "it was killed after the timeout of {TIMEOUT:?}"
+            )));
         }
         std::thread::sleep(LOOK_AGAIN);
     };

@@ -89,14 +89,14 @@ fn refusal(response: &[u8]) -> Option<&'static str> {
     // A TSIG record ends with its error and its other data, which only BADTIME has.
     Some(match (response[3] & 0x0f, response) {
         (0, _) => return None,
-        (9, [.., 0, 16, 0, 0]) => "BADSIG: it has another secret than that of acme.dns-tsig-key",
+        (9, [.., 0, 16, 0, 0]) => "BADSIG: the server's secret differs from acme.dns-tsig-key",
         (9, [.., 0, 17, 0, 0]) => {
             "BADKEY: it allows this to no key of acme.dns-tsig-name and dns-tsig-algorithm"
         }
         (9, [.., 0, 18, 0, 6, _, _, _, _, _, _]) => "BADTIME: its clock differs from this one",
         (9 | 10, _) => "NOTAUTH: it does not have the zone, or the key may not change the name",
         (5, _) => "REFUSED: allow the key to update TXT records of this name",
-        (4, _) => "NOTIMP: it takes no updates; set acme.dns-server to the zone's primary",
+        (4, _) => "NOTIMP: it does not accept updates; set acme.dns-server to the zone's primary",
         _ => "it has failed; see its log",
     })
 }

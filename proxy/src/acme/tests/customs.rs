@@ -19,7 +19,7 @@ use crate::acme::site::Shared;
 use crate::certs::chain::{Chain, parse};
 
 fn brought_a_certificate(lines: &[String]) -> bool {
-    lines.iter().any(|line| line.contains("a new certificate is there"))
+    lines.iter().any(|line| line.contains("obtained a new certificate"))
 }
 
 #[tokio::test]
@@ -36,7 +36,7 @@ async fn an_order_that_died_is_begun_anew_whatever_it_died_of() {
             })
         };
         let mut stage = Stage::new(died).await;
-        stage.fails("the authority ended the order: oh").await;
+        stage.fails("the CA ended the order: oh").await;
         assert_eq!(stage.progress.order, None, "a final state is final");
         assert!(brought_a_certificate(&stage.attempt().await));
         assert_eq!(stage.authority.times("POST /order"), 2);

@@ -28,7 +28,7 @@ async fn an_honest_authority_brings_a_certificate_and_a_pause() {
     }))
     .await;
     let lines = stage.attempt().await;
-    assert!(lines.len() == 1 && lines[0].contains("a new certificate is there"), "{lines:#?}");
+    assert!(lines.len() == 1 && lines[0].contains("obtained a new certificate"), "{lines:#?}");
     assert_ne!(stage.certificate(), stage.before);
     let pause = stage.progress.pause(SystemTime::now());
     assert!(
@@ -118,18 +118,18 @@ async fn certificates_that_are_not_what_was_ordered_are_not_installed() {
                 let key = honest.request().public_key;
                 honest.chain(&key, |certificate| certificate.subject_alt_names = names).into()
             },
-            "the authority's certificate is not for a.example",
+            "the issued certificate is not for a.example",
         ),
         (
             |honest| {
                 let key = honest.request().public_key;
                 honest.chain(&key, |certificate| drop(certificate.subject_alt_names.pop())).into()
             },
-            "the authority's certificate is not for b.example",
+            "the issued certificate is not for b.example",
         ),
         (
             |honest| honest.chain(&KeyPair::generate().unwrap(), |_| {}).into(),
-            "the authority's certificate is of another key",
+            "the CA issued a certificate for a different key",
         ),
         (
             |honest| honest.chain(&honest.request().public_key, |_| {}).repeat(600).into(),
@@ -150,7 +150,7 @@ async fn certificates_that_are_not_what_was_ordered_are_not_installed() {
                 let expired = OffsetDateTime::now_utc() - time::Duration::minutes(1);
                 honest.chain(&key, |certificate| certificate.not_after = expired).into()
             },
-            "the authority's certificate is not valid now",
+            "the issued certificate is not valid now",
         ),
         (
             |honest| {
@@ -162,7 +162,7 @@ async fn certificates_that_are_not_what_was_ordered_are_not_installed() {
                     })
                     .into()
             },
-            "the authority's certificate is not valid now",
+            "the issued certificate is not valid now",
         ),
         (|_| KeyPair::generate().unwrap().serialize_pem().into(), "the authority's certificate: "),
         (|_| vec![0xff; 1000], "the authority's certificate: no valid PEM block"),
@@ -185,7 +185,7 @@ async fn a_certificate_to_the_end_of_the_calendar_is_renewed() {
             Answer::new(200, chain)
         }))
         .await;
-        assert!(stage.attempt().await[0].contains("a new certificate is there"));
+        assert!(stage.attempt().await[0].contains("obtained a new certificate"));
         let due = stage.shared.until_due(&stage.site, &mut stage.schedule).await.unwrap();
         assert!(due < DAY * 400, "{due:?}");
         // A certificate that is due when it is issued is not renewed at once.
@@ -246,8 +246,8 @@ impl Door {
 async fn addresses_that_point_elsewhere_are_not_asked() {
     let door = Door::new();
     let port = door.0.local_addr().unwrap().port();
-    let elsewhere = "is not asked: it is not at the host and port of acme.directory";
-    let malformed = "the authority's answer does not hold together";
+    let elsewhere = ": it is not at the host and port of acme.directory";
+    let malformed = "invalid response from the CA";
     let urls = [
         (format!("https://localhost:{port}/x"), elsewhere),
         (format!("https://127.0.0.1:{port}/x"), elsewhere),
@@ -330,7 +330,7 @@ async fn nonces_that_are_junk_are_not_signed() {
         };
         // The proxy can get a good nonce at `/nonce`.
         let mut stage = Stage::new(twist).await;
-        assert!(stage.attempt().await[0].contains("a new certificate is there"), "{junk}");
+        assert!(stage.attempt().await[0].contains("obtained a new certificate"), "{junk}");
         let nonce = junk.to_owned();
         let twist =
             at("/nonce", move |_, _| Answer::new(200, "").with("replay-nonce", nonce.clone()));
@@ -391,10 +391,7 @@ async fn problems_forge_no_lines_and_flood_no_log() {
     let twist = at("/authorization/0", move |_, asked| {
         Answer::json(&Honest::authorization(asked, &long, "pending"))
     });
-    Stage::new(twist)
-        .await
-        .in_vain("something proven that was not ordered: dns it began well")
-        .await;
+    Stage::new(twist).await.in_vain("an identifier that was not ordered: dns it began well").await;
 }
 
 #[tokio::test]
@@ -460,7 +457,7 @@ async fn challenges_of_types_that_nobody_knows_are_passed_over() {
     };
     let mut stage = Stage::new(twist).await;
     let lines = stage.attempt().await;
-    assert!(lines[0].contains("a new certificate is there"), "{lines:#?}");
+    assert!(lines[0].contains("obtained a new certificate"), "{lines:#?}");
 }
 
 #[tokio::test]
@@ -517,7 +514,7 @@ async fn absurd_advice_neither_hurries_nor_holds_up_a_renewal() {
         // The log says once that the advice makes no sense.
         assert!(lines.len() <= 2 && !lines[0].contains("javascript"), "{start}: {lines:#?}");
         assert!(
-            lines.last().unwrap().contains("a new certificate is there"),
+            lines.last().unwrap().contains("obtained a new certificate"),
             "{start}: {lines:#?}"
         );
         let due = stage.shared.until_due(&stage.site, &mut stage.schedule).await.unwrap();

@@ -12,11 +12,7 @@ async fn check_says_what_an_authority_wants_that_is_not_configured() {
     let binding = "eab-kid = \"1\"\neab-key-file = \"/key\"\n";
     for (external, keys, doubt) in [
         (false, "", None),
-        (
-            true,
-            "",
-            Some("acme.eab-kid is missing: localhost opens accounts for its customers only"),
-        ),
+        (true, "", Some("acme.eab-kid is missing: localhost requires external account binding")),
         (true, binding, Some("acme.contact is empty")),
     ] {
         let authority = Authority::start(move |asked| {

@@ -44,16 +44,16 @@ impl Area for View {
         }
         let counts = &self.counts;
         for (name, help, count) in [
-            ("hsm_proxy_signatures_total", "Signatures that engines were asked for.", counts.calls),
+            ("hsm_proxy_signatures_total", "Signatures requested from engines.", counts.calls),
             (
                 "hsm_proxy_signature_failures_total",
-                "Signatures that no engine made in time, or that engines refused.",
+                "Signatures that timed out or that engines refused.",
                 counts.failures,
             ),
             (
                 "hsm_proxy_failovers_total",
-                "Requests sent to another engine: a connection was lost, or an engine silent, or \
-                 refused for reasons of its own.",
+                "Requests retried on another engine after a lost connection, no response, or an \
+                 engine-specific refusal.",
                 counts.failovers,
             ),
             (
@@ -65,7 +65,7 @@ impl Area for View {
         ] {
             page.counter(name, help).value(count);
         }
-        let mut up = page.gauge("hsm_proxy_engine_up", "Whether all workers ask the engine.");
+        let mut up = page.gauge("hsm_proxy_engine_up", "Whether all workers use the engine.");
         for signer in &self.signers {
             up.series(&[("engine", &signer.name)], u8::from(signer.up));
         }
@@ -79,12 +79,13 @@ impl Area for View {
             ),
             (
                 "hsm_proxy_engine_silences_total",
-                "Times that the engine was taken for frozen.",
+                "Times that the engine was considered frozen.",
                 |signer| signer.silences,
             ),
             (
                 "hsm_proxy_engine_timed_answers_total",
-                "Answers to signatures and the like that came first of all that were asked.",
+                "Responses to signing and similar requests that arrived first among the engines \
+                 asked.",
                 |signer| signer.timed_answers,
             ),
         ];
@@ -96,7 +97,7 @@ impl Area for View {
         }
         let mut times = page.counter(
             "hsm_proxy_engine_answer_seconds_total",
-            "How long the timed answers took together, from sending to receiving.",
+            "Total round-trip time of the timed responses.",
         );
         for signer in &self.signers {
             times.series(&[("engine", &signer.name)], signer.answer_time.as_secs_f64());

@@ -77,7 +77,7 @@ impl Cluster {
         let follow = move || {
             while let Some(directory) = directory.upgrade() {
                 if let Err(error) = changes.poll(|change| outdate(&directory, &change)) {
-                    tracing::debug!(%error, "no news of the cluster's sites");
+                    tracing::debug!(%error, "can't get updates of the cluster's sites");
                 }
                 drop(directory);
                 std::thread::sleep(POLL);
@@ -108,7 +108,7 @@ async fn load(
     keys: &Arc<dyn KeySource>,
     previous: Option<Arc<LoadedCertificate>>,
 ) -> Found<Arc<LoadedCertificate>> {
-    let damaged = || unusable(format_args!("the object {} is no site", content.label));
+    let damaged = || unusable(format_args!("the object {} is not a site", content.label));
     let certificates: Vec<_> =
         StoredSite::of(content).ok_or_else(damaged)?.chain.into_iter().map(Into::into).collect();
     if certificates.is_empty() {

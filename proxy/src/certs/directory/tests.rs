@@ -154,8 +154,8 @@ async fn files_that_cant_be_served_say_why() {
     std::fs::write(lookups.files.path().join("l.example.pem"), vec![b' '; 300 * 1024]).unwrap();
     for (name, reason) in [
         ("a.example", "is not for a.example; its names: b.example"),
-        ("d.example", "is no file, or longer than 256 KiB"),
-        ("l.example", "is no file, or longer than 256 KiB"),
+        ("d.example", "is not a regular file, or is larger than 256 KiB"),
+        ("l.example", "is not a regular file, or is larger than 256 KiB"),
     ] {
         let error = lookups.find(name).await.err().unwrap().to_string();
         assert!(error.contains(reason), "{error}");
@@ -245,15 +245,10 @@ async fn a_rollout_that_spoils_all_files_does_not_fill_the_log() {
     }
     lookups.age();
     for host in &hosts {
-        assert!(
-            lookups.find(host).await.unwrap().is_some(),
-            "the certificate from before is served"
-        );
+        assert!(lookups.find(host).await.unwrap().is_some(), "the previous certificate is served");
     }
-    let told = std::fs::read_to_string(&log)
-        .unwrap()
-        .matches("the certificate from before is kept")
-        .count();
+    let told =
+        std::fs::read_to_string(&log).unwrap().matches("keeping the previous certificate").count();
     // A slow machine has time for some lines more.
     assert!((16..40).contains(&told), "{told} lines");
 }

@@ -110,21 +110,25 @@ impl LoggedProblems {
             let site = &**site;
             match problem {
                 Problem::Stale { reason, .. } => {
-                    tracing::error!(site, %reason, "the certificate from before is kept");
+                    tracing::error!(site, %reason, "keeping the previous certificate");
                 }
                 Problem::Pending(reason) => {
-                    tracing::warn!(site, %reason, "no certificate yet: clients are refused until \
-                        it is there");
+                    tracing::warn!(
+                        site, %reason,
+                        "no certificate yet: clients are refused until one is available"
+                    );
                 }
                 problem if problem.is_error() => {
-                    tracing::error!(site, reason = %problem, "the certificate is of no use: \
-                        handshakes fail");
+                    tracing::error!(
+                        site, reason = %problem,
+                        "the certificate is unusable: handshakes fail"
+                    );
                 }
                 problem => tracing::warn!(site, reason = %problem, "the certificate will not last"),
             }
         }
         if let Some(more) = new.len().checked_sub(LINES).filter(|more| *more > 0) {
-            tracing::error!(more, "certificates of more sites are not good: see /status.json");
+            tracing::error!(more, "more sites have certificate problems: see /status.json");
         }
         let now: HashSet<_> = health.problems.iter().map(known).collect();
         let ill: HashSet<&str> = now.iter().map(|(site, _)| &**site).collect();

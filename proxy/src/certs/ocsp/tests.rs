@@ -93,11 +93,11 @@ fn a_response_is_good_for_its_certificate_and_time_only() {
     let unknown = response(&made_one, 7, &[0x82, 0], next);
     assert!(says(&unknown, &made_one, now).contains("unknown to the responder"));
     let endless = response(&made_one, 7, GOOD, None);
-    assert!(says(&endless, &made_one, now).contains("until when"));
+    assert!(says(&endless, &made_one, now).contains("no expiry time"));
     let other_serial = response(&made_one, 8, GOOD, next);
     assert!(says(&other_serial, &made_one, now).contains("another certificate"));
     assert!(
-        says(&good, &made(7, Vec::new()), now).contains("another issuer's"),
+        says(&good, &made(7, Vec::new()), now).contains("another issuer"),
         "same name, another key"
     );
     assert!(says(&element(tag::SEQUENCE, &[10, 1, 6]), &made_one, now).contains("(6)"));

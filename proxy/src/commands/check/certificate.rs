@@ -136,8 +136,8 @@ fn path(
             report.errors.push(format!("{problem}, and issued certificate 1"));
         } else {
             report.warnings.push(format!(
-                "{problem}: clients that know another way to their CA do not mind; leave it out if \
-                 the authority does"
+                "{problem}: clients with another path to their CA are unaffected; remove it if \
+                 the CA no longer includes it"
             ));
         }
     }
@@ -145,14 +145,14 @@ fn path(
     let all: Vec<_> = [leaf].into_iter().chain(others).collect();
     if !issuers.is_empty() && !all.windows(2).all(in_order) {
         report.warnings.push(
-            "the certificates are not in order, each before the one that issued it: some old \
-             clients want that"
+            "the certificates are not in order (each must precede its issuer): some old clients \
+             require that"
                 .to_owned(),
         );
     }
     if others.is_empty() {
         report.warnings.push(if is_self_signed {
-            "self-signed: clients trust it only if they are told to".to_owned()
+            "self-signed: clients trust it only if configured to".to_owned()
         } else {
             let issuer = leaf.certificate.issuer();
             format!("the file ends here; clients must know its issuer, \"{issuer}\", already")

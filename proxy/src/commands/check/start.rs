@@ -45,7 +45,8 @@ pub(super) fn check(config: &Config, file: &Path, keys: &EngineKeys) -> (Vec<Str
         };
         if is_made {
             warnings.push(format!(
-                "{error}: well, if systemd makes the directory (LogsDirectory=, RuntimeDirectory=)"
+                "{error}: this is fine if systemd creates the directory (LogsDirectory=, \
+                 RuntimeDirectory=)"
             ));
         } else {
             errors.push(error.to_string());
@@ -114,8 +115,8 @@ fn addresses(config: &Config, errors: &mut Vec<String>, warnings: &mut Vec<Strin
     }
     if !in_use.is_empty() {
         warnings.push(format!(
-            "in use now: {}. That is well if this proxy runs already; another program has to let \
-             go before it starts",
+            "in use now: {}. That is expected if this proxy is already running; any other program \
+             must release the port before the proxy starts",
             in_use.join(", ")
         ));
     }

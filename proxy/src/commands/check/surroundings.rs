@@ -191,8 +191,8 @@ pub(super) fn open_files(config: &Config, file: &Path) -> Vec<String> {
         && let Some(mode) = mode(log).filter(|mode| mode & 0o004 != 0)
     {
         warnings.push(format!(
-            "the access log {} can be read by everybody (mode {mode:04o}): it tells who asked for \
-             what; chmod o-r it",
+            "the access log {} can be read by everybody (mode {mode:04o}): it reveals clients and \
+             their requests; chmod o-r it",
             log.display()
         ));
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DevError {
     /// The state directory can't be made or entered.
-    #[error("can't keep anything in {}: {source}; choose another --state-dir", .path.display())]
+    #[error("can't store state in {}: {source}; choose another --state-dir", .path.display())]
     StateDir {
         /// Which directory.
         path: PathBuf,
@@ -40,7 +40,7 @@ pub(crate) enum DevError {
     },
     /// The address is taken, or not this machine's.
     #[error(
-        "can't listen on {address}: {source}; choose another --listen, port 0 takes a free one"
+        "can't listen on {address}: {source}; choose another --listen, port 0 selects a free one"
     )]
     Listen {
         /// The address.
@@ -49,7 +49,7 @@ pub(crate) enum DevError {
         source: std::io::Error,
     },
     /// The system's random generator failed.
-    #[error("the system gives no random bytes")]
+    #[error("the system random number generator failed")]
     NoRandomness,
     /// There is no engine program.
     #[error("hsm-engine is neither beside {} nor on PATH: put it there; in a clone of the source \

@@ -19,7 +19,9 @@ pub struct NameServer {
 
 /// Text that names no name server.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no name server: write \"ns1.example.org\", \"192.0.2.1\" or \"[::1]:5353\"")]
+#[error(
+    "{0:?} is not a valid name server: write \"ns1.example.org\", \"192.0.2.1\" or \"[::1]:5353\""
+)]
 pub struct InvalidNameServer(String);
 
 /// How updates of the DNS are signed (RFC 8945, section 6).

@@ -59,7 +59,7 @@ impl Received {
     }
 
     fn begin(&mut self, kind: Option<u64>) -> Result<State, Error> {
-        const OTHER_LENGTH: Error = Error::Malformed("its body is not as long as it says");
+        const OTHER_LENGTH: Error = Error::Malformed("its body does not match its Content-Length");
         match kind {
             None if self.left.is_some_and(|left| left > 0) => Err(OTHER_LENGTH),
             None => Ok(State::Ended),

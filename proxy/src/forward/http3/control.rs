@@ -21,8 +21,7 @@ const MAX_FIELD_SECTION_SIZE: u64 = 6;
 /// The longest `SETTINGS` frame. Those of browsers have some 30 bytes.
 const LONGEST_SETTINGS: usize = 4096;
 
-const CLOSED: Error =
-    Error::Connection(Code::ClosedCriticalStream, "a stream has ended that must stay open");
+const CLOSED: Error = Error::Connection(Code::ClosedCriticalStream, "a critical stream was closed");
 
 /// Opens the proxy's control stream, and sends its settings.
 pub(super) async fn open(shared: &Shared) -> Result<Writer, Error> {
@@ -68,7 +67,12 @@ async fn read_control(shared: &Shared, frames: &mut Reader) -> Result<(), Error>
         Some(frames::SETTINGS) => {
             return Err(Error::Connection(Code::ExcessiveLoad, "too many settings"));
         }
-        Some(_) => return Err(Error::Connection(Code::MissingSettings, "no settings come first")),
+        Some(_) => {
+            return Err(Error::Connection(
+                Code::MissingSettings,
+                "the first frame is not SETTINGS",
+            ));
+        }
         None => return Ok(()),
     }
     let settings = poll_fn(|cx| frames.poll_payload(cx, LONGEST_SETTINGS)).await?;

@@ -34,7 +34,7 @@ pub(in crate::forward) enum Error {
     TooLarge,
     #[error("the client did not send a whole request head")]
     Incomplete,
-    #[error("the client took nothing of the response in time")]
+    #[error("the client did not read the response in time")]
     Stalled,
     #[error("the response broke off")]
     Broken,

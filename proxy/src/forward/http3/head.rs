@@ -14,7 +14,9 @@ use crate::http::headers::is_of_http1;
 pub(super) fn request(section: &[u8], most: usize) -> Result<Request<()>, Error> {
     let (mut method, mut target, mut fields) = (None, Parts::default(), HeaderMap::new());
     qpack::decode(section, most, |name, value| match name {
-        [b':', ..] if !fields.is_empty() => Err(Error::Malformed("a pseudo-header field is late")),
+        [b':', ..] if !fields.is_empty() => {
+            Err(Error::Malformed("a pseudo-header follows a regular header"))
+        }
         b":method" => set(&mut method, Method::from_bytes(value).ok()),
         b":scheme" => set(&mut target.scheme, Scheme::try_from(value).ok()),
         b":authority" => set(&mut target.authority, Authority::try_from(value).ok()),
@@ -62,10 +64,10 @@ fn path(text: &[u8]) -> Option<PathAndQuery> {
 fn add(fields: &mut HeaderMap, name: &[u8], value: &[u8]) -> Result<(), Error> {
     let name = HeaderName::from_lowercase(name).ok().filter(|_| !name.contains(&b'"'));
     let (Some(name), Ok(value)) = (name, HeaderValue::from_bytes(value)) else {
-        return Err(Error::Malformed("a header field has a character that none may have"));
+        return Err(Error::Malformed("a header contains an invalid character"));
     };
     if is_of_http1(&name) && !(name == TE && value == "trailers") {
-        return Err(Error::Malformed("it has a header field that only HTTP/1 may have"));
+        return Err(Error::Malformed("it has a header that is only allowed in HTTP/1"));
     }
     fields.try_append(name, value).map(drop).map_err(|_| Error::TooLarge)
 }

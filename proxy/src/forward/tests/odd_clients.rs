@@ -89,7 +89,7 @@ fn a_refused_head_is_answered_with_the_reason() {
         let good = "GET / HTTP/1.1\r\nHost: example.org\r\n";
         for (request, status, reason) in [
             ("GET /a b HTTP/1.1\r\nHost: example.org\r\n\r\n".to_owned(), "400 Bad Request", "%20"),
-            (format!("{good}X : y\r\n\r\n"), "400 Bad Request", "a header field's name"),
+            (format!("{good}X : y\r\n\r\n"), "400 Bad Request", "a header name"),
             (format!("{good}X: y\n\r\n"), "400 Bad Request", "a line ends without CR"),
             (
                 format!("{good}Content-Length: 1\r\nContent-Length: 1\r\n\r\nx"),

@@ -108,8 +108,10 @@ impl Writer {
         if let Err(error) = self.destination.reopen()
             && let Some(held_back) = self.log_throttle.pass()
         {
-            tracing::error!(%error, held_back, "can't open the access log anew: the old file is \
-                written to");
+            tracing::error!(
+                %error, held_back,
+                "can't reopen the access log: still writing to the old file"
+            );
         }
     }
 }

@@ -155,8 +155,8 @@ impl Exporter {
             address.map_or(host == "localhost", |address| address.to_canonical().is_loopback());
         (settings.headers_file.is_some() && !is_here).then(|| {
             format!(
-                "traces.headers-file: everybody on the way to {host} can read it: use an https \
-                     endpoint"
+                "traces.headers-file: anyone on the network path to {host} can read it: use an \
+                 https endpoint"
             )
         })
     }

@@ -22,7 +22,9 @@ pub(super) fn read(path: &Path) -> Result<HeaderMap, TracesError> {
     let unreadable = |source| TracesError::Unreadable { path: path.to_owned(), source };
     let metadata = std::fs::metadata(path).map_err(unreadable)?;
     if !metadata.is_file() || metadata.len() > MAX_FILE as u64 {
-        return Err(unreadable(io::Error::other("it is no file, or longer than 64 KiB")));
+        return Err(unreadable(io::Error::other(
+            "it is not a regular file, or is larger than 64 KiB",
+        )));
     }
     if metadata.mode() & 0o007 != 0 {
         return Err(unreadable(io::Error::other(
@@ -79,6 +81,6 @@ mod tests {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
         assert!(read(&path).unwrap_err().to_string().contains("chmod o="));
         let error = read(directory.path()).unwrap_err().to_string();
-        assert!(error.contains("no file"), "{error}");
+        assert!(error.contains("not a regular file"), "{error}");
     }
 }

@@ -161,7 +161,7 @@ impl Sender {
                     self.counts.add(SpanResult::Exported, count - rejected);
                     self.counts.add(SpanResult::Failed, rejected);
                     if self.refused.take() {
-                        tracing::info!(collector, "the collector of traces takes spans again");
+                        tracing::info!(collector, "the trace collector accepts spans again");
                     }
                     return;
                 }
@@ -172,8 +172,10 @@ impl Sender {
                 && let Some(held_back) = self.log_throttle.pass()
             {
                 self.refused.set(true);
-                tracing::warn!(collector, reason = %refusal, held_back, "the collector of traces \
-                    takes no spans");
+                tracing::warn!(
+                    collector, reason = %refusal, held_back,
+                    "the trace collector is not accepting spans"
+                );
             }
             // The exporter was replaced, or the process ends: this attempt was the last.
             let is_late = queue.is_closed() || *self.stopped.borrow();

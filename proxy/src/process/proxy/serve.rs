@@ -246,7 +246,7 @@ impl MainThread {
         tokio::select! {
             () = drained(ended) => {}
             () = self.signals.next() => {
-                tracing::warn!("a second signal: connections are cut off");
+                tracing::warn!("received a second signal: closing all connections");
                 if let Some(file) = &workers.pid_file {
                     file.remove();
                 }
@@ -308,7 +308,7 @@ async fn reopen_log(
         let access_log = generation.borrow().access_log.clone();
         if let Some(access_log) = access_log {
             access_log.reopen().await;
-            tracing::info!("SIGUSR1: the access log is opened anew");
+            tracing::info!("SIGUSR1: reopening the access log");
         }
     }
 }
@@ -323,7 +323,7 @@ async fn hand_over(
 ) -> u32 {
     loop {
         asked.recv().await;
-        tracing::info!("SIGUSR2: another process is started");
+        tracing::info!("SIGUSR2: starting a new process");
         let Ok(sockets) = timeout(SHARE_TIMEOUT, reloader.sockets()).await else {
             tracing::error!("no other process takes over: a worker does not answer");
             continue;

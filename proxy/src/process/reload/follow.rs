@@ -152,21 +152,22 @@ fn reload(reloader: &Reloader, watched: &mut Watched, why: &str) -> Outcome {
             tracing::info!(why, "reloaded");
             match reloader.generation().health().stale {
                 0 => "reloaded".to_owned(),
-                1 => {
-                    "reloaded, but for a certificate: the one from before is served, the log says \
-                      why"
-                    .to_owned()
-                }
+                1 => "reloaded, except for a certificate: the previous one is served; see the log"
+                    .to_owned(),
                 many => format!(
-                    "reloaded, but for {many} certificates: those from before are served, the log \
-                     says why"
+                    "reloaded, except for {many} certificates: the previous ones are served; see \
+                     the log"
                 ),
             }
         }
         Ok(restart) => {
             let keys = restart.join(", ");
-            tracing::warn!(why, keys, "reloaded, but for these keys: their change takes a restart");
-            format!("reloaded; the change of {keys} takes a restart")
+            tracing::warn!(
+                why,
+                keys,
+                "reloaded, except for these keys: changing them requires a restart"
+            );
+            format!("reloaded; the change of {keys} requires a restart")
         }
         Err(error) => {
             if why != AGAIN {
@@ -179,10 +180,13 @@ fn reload(reloader: &Reloader, watched: &mut Watched, why: &str) -> Outcome {
                 }
             }
             if is_temporary && why != AGAIN {
-                tracing::error!(why, %error, "not reloaded yet: the configuration from before is \
-                    kept, and this one is tried again");
+                tracing::error!(
+                    why, %error,
+                    "not reloaded yet: keeping the previous configuration and retrying the new \
+                     one"
+                );
             } else if !is_temporary {
-                tracing::error!(why, %error, "not reloaded: the configuration from before is kept");
+                tracing::error!(why, %error, "not reloaded: keeping the previous configuration");
             }
             format!("the last reload failed: {error}")
         }

@@ -21,10 +21,7 @@ impl Attempt {
     /// other process is started any more.
     pub(crate) fn call_off(&self) {
         if let State::Started(pid) = std::mem::replace(&mut *self.state(), State::CalledOff) {
-            tracing::info!(
-                pid = pid.as_raw_nonzero(),
-                "the process that was to take over is ended as well"
-            );
+            tracing::info!(pid = pid.as_raw_nonzero(), "terminating the new process as well");
             // It may have ended by itself.
             let _ = kill_process(pid, Signal::TERM);
         }

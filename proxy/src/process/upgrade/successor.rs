@@ -34,11 +34,11 @@ pub(crate) struct Program {
 pub(crate) enum UpgradeError {
     #[error("can't start {}: {source}", .path.display())]
     Start { path: PathBuf, source: io::Error },
-    #[error("the new process took no sockets: {0}")]
+    #[error("the new process did not accept the sockets: {0}")]
     Sockets(io::Error),
     #[error("the new process did not become ready: {0}")]
     NotReady(String),
-    #[error("this process is told to end")]
+    #[error("this process is shutting down")]
     CalledOff,
 }
 

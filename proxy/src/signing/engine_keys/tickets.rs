@@ -163,8 +163,9 @@ async fn find(pool: &Pool, period: u64) -> Result<Option<KeyInfo>, TicketSecretE
 async fn generate(pool: &Pool, period: u64) -> Result<Option<KeyId>, TicketSecretError> {
     let mut idempotency_key = IdempotencyKey([0; 16]);
     let random = default_provider().secure_random.fill(&mut idempotency_key.0);
-    random
-        .map_err(|_| TicketSecretError::Refused("the system gives no random bytes".to_owned()))?;
+    random.map_err(|_| {
+        TicketSecretError::Refused("the system random number generator failed".to_owned())
+    })?;
     let template = KeyTemplate::new(label(period)?, Attributes::of(&[Attribute::Sign]));
     let request = GenerateKey { idempotency_key, algorithm: ALGORITHM, template };
     match pool.call(&request, deadline()).await {

@@ -49,7 +49,7 @@ pub(crate) enum HandshakeError {
     #[error("it is plain HTTP, which this port does not speak")]
     PlainHttp,
     /// The client's TLS is too old.
-    #[error("the client offers {0} at most, and TLS 1.2 is the least here")]
+    #[error("the client offers {0} at most, but the minimum is TLS 1.2")]
     OldVersion(&'static str),
     /// No memory for a stack.
     #[error("no stack for another handshake: {0}")]

@@ -77,7 +77,9 @@ impl MembersFile {
 
     /// `None` if the file is missing or empty.
     fn read(&self) -> io::Result<Option<Content>> {
-        let foreign = || io::Error::other("it is no list of machines: remove it, or name another");
+        let foreign = || {
+            io::Error::other("it is not a list of machines: remove it, or configure another file")
+        };
         match fs::metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
