@@ -123,8 +123,8 @@ impl CertificateRequest {
                 }
                 ParsedExtension::BasicConstraints(constraints) if constraints.ca => {
                     return Err(Error::RequestRefused {
-                        reason: "it requests a CA certificate, which is issued only for keys in this \
-                             cluster",
+                        reason: "it requests a CA certificate, which is issued only for keys in \
+                             this cluster",
                     });
                 }
                 _ => {}

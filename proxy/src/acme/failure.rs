@@ -68,7 +68,7 @@ pub(super) enum Failure {
     Refused { status: StatusCode, problem: Problem, retry_after: Option<Duration> },
     /// A response without a problem document. It may come from a server in front of the authority,
     /// which knows nothing of orders.
-    #[error("the CA returned status {status}")]
+    #[error("the authority says: status {status}")]
     Unexplained { status: StatusCode, retry_after: Option<Duration> },
     /// A final state (RFC 8555, section 7.1.6).
     #[error("the CA ended the order: {0}")]

@@ -85,8 +85,8 @@ impl FromStr for Hsts {
     type Err = InvalidField;
 
     fn from_str(text: &str) -> Result<Self, InvalidField> {
-        const FORM: &str = "write it as \"max-age=31536000; includeSubDomains\", in seconds, optionally followed \
-             by `preload`";
+        const FORM: &str = "write it as \"max-age=31536000; includeSubDomains\", in seconds, \
+             optionally followed by `preload`";
         let invalid = || InvalidField { text: text.to_owned(), reason: FORM };
         let mut directives = text.split(';').map(str::trim);
         let age = directives

@@ -19,8 +19,8 @@ pub struct InvalidHost {
 }
 
 /// Clients that connect by IP address send no name (RFC 6066, section 3).
-const BY_ADDRESS: &str = "SNI can't carry an IP address. Give the site any name and set tls.default-site to it: \
-     clients that send no name get its certificate";
+const BY_ADDRESS: &str = "SNI can't carry an IP address. Give the site any name and set \
+     tls.default-site to it: clients that send no name get its certificate";
 
 impl HostPattern {
     /// The pattern as text, with its `*.` if it has one.

@@ -89,6 +89,9 @@ mod tests {
         let error = outcome("seq 1000 >&2; echo no token >&2; exit 3", true).unwrap_err();
         assert!(error.starts_with("exit status: 3") && error.ends_with("no token"), "{error}");
         assert!(error.len() < 250, "{error}");
-        assert_eq!(outcome("sleep 1000", false).unwrap_err(), "it was killed: it may take 120s");
+        assert_eq!(
+            outcome("sleep 1000", false).unwrap_err(),
+            "it was killed after the timeout of 120s"
+        );
     }
 }

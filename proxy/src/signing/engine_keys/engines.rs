@@ -343,8 +343,8 @@ impl Location {
 }
 
 /// What to do if the proxy's user may not open an engine's socket, or its directory.
-pub(crate) const NOT_FOR_ALL: &str = "access to the engine's socket is restricted: see socket-access in its configuration, and the \
-     groups of the proxy's user";
+pub(crate) const NOT_FOR_ALL: &str = "access to the engine's socket is restricted: see \
+     socket-access in its configuration, and the groups of the proxy's user";
 
 fn why_no_socket(error: Option<&io::Error>) -> &'static str {
     match error.map(io::Error::kind) {
