@@ -249,7 +249,7 @@ fn answers_at_a_terminal_bring_in_the_files_of_a_server_that_still_has_the_port(
     let (password, wrong) = ("correct horse", "nothing/of use");
     let dialogue = [
         ("Names of the site", wrong),
-        ("no valid DNS name", "www.example.org"),
+        ("not a valid DNS name", "www.example.org"),
         ("Your web server", ""),
         ("Port 443 is in use", ""),
         ("Where does the certificate come from?", "files"),

@@ -72,7 +72,7 @@ fn hsm_site_says_what_is_wrong_and_a_proxy_serves_what_is_right() {
     refused(&site("add --cert foreign.pem"), "web has no key for it");
     refused(&site("add --cert foreign.key"), "foreign.key");
     refused(&site("add other.example --cert localhost.pem"), "not for other.example");
-    refused(&site("add https://a.example --acme"), "no valid DNS name");
+    refused(&site("add https://a.example --acme"), "not a valid DNS name");
     refused(&site("add a.example"), "--acme");
     refused(&site("show localhost"), "no such site");
     site("add LOCALHOST --cert localhost.pem").success();

@@ -220,7 +220,7 @@ mod tests {
             (format!("{GOOD}listen = []"), "needs an address"),
             (format!("{GOOD}key-file = 'k'"), "`key-file` does not go with"),
             (format!("{GOOD}admin = 'a b'"), "`admin`: a user name"),
-            (GOOD.replace("*.", "../"), "no valid DNS name"),
+            (GOOD.replace("*.", "../"), "not a valid DNS name"),
             (GOOD.replace("'*.Example.org'", "[]"), "1 to 100 names"),
             (GOOD.replace("own-ca", "files"), "needs `certificate-file`"),
             (GOOD.replace("own-ca", "acme"), "wildcard"),
