@@ -94,7 +94,7 @@ fn self_signed(machine: &Machine, file: &str, host: &str) {
 fn the_page_leads_to_a_site_and_later_runs_keep_what_the_operator_wrote() {
     let machine = machine();
     assert_stops(&machine.run("hsm setup"), 2, "give --answers FILE");
-    assert_stops(&machine.run("runuser -u nobody hsm setup"), 77, "only root");
+    assert_stops(&machine.run("runuser -u nobody hsm setup"), 77, "requires root");
     assert_stops(&machine.run("flock /run/hsm-setup.lock hsm setup"), 75, "the other hsm setup");
 
     assert!(machine.follow(&[PAGE], BY_FILE, &[]).ends_with("a page\n"));
@@ -130,7 +130,7 @@ fn the_page_leads_to_a_site_and_later_runs_keep_what_the_operator_wrote() {
     assert_served(&machine, OWN_CA, "www.example.org:443");
 
     machine.run("systemctl stop hsm-engine; rm /etc/hsm-engine/unseal").success();
-    assert_stops(&machine.run(SETUP), 66, "a new secret would not open it");
+    assert_stops(&machine.run(SETUP), 66, "a new secret would not unseal it");
     machine.run("test ! -e /etc/hsm-engine/unseal").success();
     machine.run("! systemctl start hsm-engine").success();
     let is_said = || machine.log().contains("/etc/hsm-engine/unseal, is missing or empty");

@@ -109,7 +109,7 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     let cluster = fixture::start(options);
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     let anonymous = first.hsm("cluster info");
-    assert!(anonymous.stderr.contains("takes a login"), "{}", anonymous.stderr);
+    assert!(anonymous.stderr.contains("requires a login"), "{}", anonymous.stderr);
     anonymous.success();
     wait::patiently("both are in touch", || {
         let other = &data(first, "alice", "cluster info")["machines"][1];

@@ -32,8 +32,8 @@ pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) connection: Connection,
 
-    /// table for people; json for programs: {"error_code":0,"data":…} on standard output, also for
-    /// errors
+    /// table is human-readable; json is machine-readable: {"error_code":0,"data":…} on standard
+    /// output, also for errors
     #[arg(long, global = true, value_enum, default_value_t, value_name = "FORMAT")]
     pub(crate) output: Format,
 
@@ -43,7 +43,8 @@ pub(crate) struct Cli {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Make this machine serve its first site: engines, users, key, certificate and proxy; as root
+    /// Set up the first site on this machine: engines, users, key, certificate and proxy; requires
+    /// root
     Setup(Setup),
     /// Set up the cluster, or show the state of its engines
     #[command(subcommand)]
@@ -61,22 +62,22 @@ pub(crate) enum Command {
     /// Collect approvals of other users, and set which operations need them
     #[command(subcommand)]
     Quorum(QuorumCommand),
-    /// Make, import, find and delete keys
+    /// Generate, import, find and delete keys
     #[command(subcommand)]
     Key(KeyCommand),
-    /// Keep certificates, public keys and data beside the keys
+    /// Store certificates, public keys and data alongside the keys
     #[command(subcommand)]
     Object(ObjectCommand),
-    /// Keep sites in the cluster, where every proxy finds them
+    /// Manage the sites that the cluster stores for all proxies
     #[command(subcommand)]
     Site(SiteCommand),
     /// Use keys
     #[command(subcommand)]
     Crypto(CryptoCommand),
-    /// Make certificates and requests for keys in the engine
+    /// Create certificates and requests for keys in the engine
     #[command(subcommand)]
     Cert(CertCommand),
-    /// Find out why programs can't use keys through the PKCS#11 library
+    /// Diagnose why programs can't use keys through the PKCS#11 library
     #[command(subcommand)]
     Pkcs11(Pkcs11Command),
     /// Manage the clients of hsm-kms, as its crypto user

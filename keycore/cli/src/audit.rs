@@ -42,7 +42,7 @@ pub(crate) enum AuditCommand {
         trust: TrustArguments,
     },
     /// Write the signed end of each replica's log; kept elsewhere, it proves later whether records
-    /// were cut off
+    /// were truncated
     Anchors {
         /// File for these anchors, to be used with `hsm audit verify --anchors`, or - for standard
         /// output; older anchors in it are replaced
@@ -70,13 +70,13 @@ pub(crate) enum AuditCommand {
     },
     /// Write records of all replicas for other programs, one per line
     ///
-    /// The hash chain is checked meanwhile, so only unchanged records are written. A damaged record
-    /// is reported, and ends the command with a failure.
+    /// The hash chain is verified during the export, so only unchanged records are written. A
+    /// damaged record is reported, and the command fails.
     #[command(after_help = FILTERS)]
     Export {
         #[command(flatten)]
         log: LogDirectory,
-        /// Format of the records
+        /// Output format
         #[arg(long, value_enum)]
         format: ExportFormat,
         /// Host name in syslog lines

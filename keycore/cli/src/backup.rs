@@ -31,7 +31,7 @@ use keygen::Keygen;
 
 #[derive(Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Make a backup now, in the directory that the engine's configuration names; admins only
+    /// Create a backup now, in the directory set in the engine's configuration; admins only
     Create,
     /// List the backups that the engine has; admins only
     List,
@@ -52,8 +52,8 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         unseal: Box<Method>,
     },
-    /// Make an identity that decrypts backups, and the recipient for the engine's configuration;
-    /// needs no engine
+    /// Generate an identity that decrypts backups, and the recipient for the engine's
+    /// configuration; needs no engine
     Keygen(Keygen),
 }
 
@@ -93,7 +93,7 @@ impl IdentityFiles {
         let bad = |path: &Path, problem: String| Failure::Content {
             path: path.to_owned(),
             problem,
-            advice: Some("hsm backup keygen makes identities and shares".to_owned()),
+            advice: Some("hsm backup keygen generates identities and shares".to_owned()),
         };
         if let Some(path) = &self.identity {
             return Identity::parse(&read_key_text(path)?)
@@ -158,8 +158,8 @@ fn restore(
     let Some(method) = unseal.chosen() else {
         let content = send_backup(&mut client, file)?;
         let text = format!(
-            "restored {}\nSessions from before are over: hsm login. Anything changed after {} is \
-             lost.",
+            "restored {}\nSessions from before have ended: hsm login. Anything changed after {} \
+             is lost.",
             describe(&content),
             timestamp(content.made_at)
         );
@@ -173,7 +173,7 @@ fn restore(
             with_path(file, error)
         }
     })?;
-    let head = format!("restored {}\nSessions from before are over: hsm login.", file.display());
+    let head = format!("restored {}\nSessions from before have ended: hsm login.", file.display());
     Ok(with_peer_logins(unseal.answer(head, &made, files, LOST), client))
 }
 
@@ -237,7 +237,8 @@ fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<A
             send_backup(&mut user.client.borrow_mut(), file)
         })?
     };
-    let text = format!("{} is whole, every record opens: {}", file.display(), describe(&content));
+    let text =
+        format!("{} is intact, every record decrypts: {}", file.display(), describe(&content));
     Ok(Answer::new(text, content_view(&content)))
 }
 

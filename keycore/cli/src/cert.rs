@@ -30,7 +30,7 @@ pub(crate) use check::require_confined;
 const LONGEST: usize = 256 * 1024;
 
 const NAMES_ARE_REPLACED: &str =
-    "say what to certify: --dns and --ip replace the names of the request";
+    "specify what to certify: --dns and --ip replace the names of the request";
 const CN_IS_REPLACED: &str = "--cn replaces the common name";
 const ORGANIZATION_IS_REPLACED: &str = "--organization replaces it";
 
@@ -117,12 +117,14 @@ fn csr(
     let usage = |problem: &str| Err(Failure::Usage(problem.to_owned()));
     match (key.is_of_a_client(), names.is_empty()) {
         (true, false) => usage(
-            "this is the key of a TLS client, which has no --dns and no --ip: say who it is with \
+            "this is the key of a TLS client, which has no --dns and no --ip: identify it with \
              --cn",
         ),
-        (true, true) if subject.common_name.is_none() => usage("say who the client is: --cn NAME"),
+        (true, true) if subject.common_name.is_none() => {
+            usage("specify the client's name: --cn NAME")
+        }
         (true, true) => Ok(hsm_certs::client_request(key, subject)?),
-        (false, true) => usage("a server has names: give --dns or --ip"),
+        (false, true) => usage("a server certificate requires a name: give --dns or --ip"),
         (false, false) => {
             let (mut subject, names) = (subject.clone(), server_names(names)?);
             subject.common_name = subject.common_name.or_else(|| names.common_name());

@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) enum ClusterCommand {
     /// Create the key of a new cluster, and choose how it is unsealed; only once, without a login
     Init(Method),
-    /// Give a custodian's share, or the unseal secret, to every sealed engine; without a login
+    /// Submit a custodian's share, or the unseal secret, to every sealed engine; without a login
     Unseal(UnsealInput),
     /// Create the first admin of an initialized cluster; only once, without a login
     Activate {
@@ -48,19 +48,19 @@ pub(crate) enum ClusterCommand {
     },
     /// Change how the cluster is unsealed, while it keeps running; admins only
     ChangeUnseal(Change),
-    /// Replace the cluster key, and encrypt everything again with the new one in the background;
+    /// Replace the cluster key, and re-encrypt everything with the new one in the background;
     /// admins only
     RotateKey,
-    /// Make the request for the engines' network certificate; before activation without a login,
-    /// then admins only
+    /// Create the CSR for the engines' network certificate; before activation without a login, then
+    /// admins only
     Csr(identity::Csr),
-    /// Install the engines' network certificate, which a CA has made for the request; before
+    /// Install the engines' network certificate, which a CA has issued for the CSR; before
     /// activation without a login, then admins only
     SetCertificate(identity::SetCertificate),
     /// Show the state of every engine, waiting for at most 5 seconds; without a login. With one,
     /// also the machines that share the store
     Info,
-    /// Forget a machine that is gone for good; admins only
+    /// Forget a machine that is permanently gone; admins only
     Forget {
         /// The machine's number, as hsm cluster info shows it
         machine: u16,
@@ -68,7 +68,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Destroy the cluster for good, with its key, all users and all keys; admins only
+    /// Destroy the cluster permanently, with its key, all users and all keys; admins only
     Zeroize {
         /// The cluster's id, as hsm cluster info shows it
         #[arg(long, value_name = "ID")]
@@ -77,7 +77,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Let every engine test its cryptography, and show the results; without a login
+    /// Run the cryptographic self-tests on every engine, and show the results; without a login
     SelfTest,
 }
 
@@ -92,10 +92,9 @@ impl ClusterCommand {
                 let generation =
                     status.unseal.as_ref().and_then(|unseal| unseal.generation).unwrap_or_default();
                 let text = format!(
-                    "generation {generation} of the cluster key seals from now on; all records are \
-                     sealed anew in the \
-                     background, and hsm cluster info shows how far that is. Sessions from before \
-                     end with it."
+                    "generation {generation} of the cluster key seals from now on; all records \
+                     are re-encrypted in the background; hsm cluster info shows the progress. \
+                     Sessions from before end with it."
                 );
                 Ok(Answer::new(text, view(&status)))
             }
@@ -117,8 +116,8 @@ impl ClusterCommand {
             Self::Forget { machine, yes } => machines::forget(connection, *machine, *yes),
             Self::Zeroize { cluster, yes } => {
                 let question = format!(
-                    "Destroy cluster {cluster} with all users and keys for good? Only a backup \
-                     brings them back. Type yes: "
+                    "Destroy cluster {cluster} with all users and keys permanently? Only a \
+                     backup can restore them. Type yes: "
                 );
                 connection.confirm(*yes, &question)?;
                 connection.as_user(|engine| engine.call(&ZeroizeCluster { cluster: *cluster }))?;

@@ -32,10 +32,9 @@ const HANG_UP_PAUSES: [Duration; 3] =
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct Connection {
-    /// Socket of an engine, a directory of sockets, or tcp://HOST:PORT; may be given several times,
-    /// and the first that answers is used
-    /// [default: $HSM_ENGINES, separated by colons (by commas if one is tcp://), or
-    /// /run/hsm-engine]
+    /// Socket of an engine, a directory of sockets, or tcp://HOST:PORT; may be repeated, and the
+    /// first that answers is used [default: $HSM_ENGINES, separated by colons (by commas if one is
+    /// tcp://), or /run/hsm-engine]
     #[arg(long = "engine", global = true, value_name = "SOCKET")]
     engines: Vec<EngineAddress>,
 
@@ -77,7 +76,7 @@ pub(crate) struct Connection {
     #[arg(skip)]
     proposes: Cell<bool>,
 
-    /// Time limit for an answer
+    /// Timeout for a response
     #[arg(long, global = true, value_name = "SECONDS", default_value = "30",
           value_parser = clap::value_parser!(u64).range(1..=3600))]
     timeout: u64,
@@ -180,19 +179,17 @@ impl LoggedIn {
 fn before_rotation(old: KeyId, found: Option<&KeyInfo>) -> String {
     match found {
         Some(KeyInfo { retired_until: Some(end), .. }) if *end != KEPT_FOR_EVER => format!(
-            "this key replaced id:{old}: name that one for data and signatures that are older. It \
-             is deleted on {}",
+            "this key replaced id:{old}: use that key for older data and signatures. It is \
+             deleted on {}",
             timestamp(*end)
         ),
         Some(_) => {
-            format!(
-                "this key replaced id:{old}: name that one for data and signatures that are older"
-            )
+            format!("this key replaced id:{old}: use that key for older data and signatures")
         }
         None => {
             format!(
-                "this key replaced id:{old}, which is deleted: nothing opens or verifies what is \
-                 older"
+                "this key replaced id:{old}, which is deleted: older data can't be decrypted or \
+                 verified"
             )
         }
     }

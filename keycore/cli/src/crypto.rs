@@ -60,7 +60,7 @@ pub(crate) enum CryptoCommand {
         #[arg(long, value_name = "FILE")]
         signature_file: PathBuf,
     },
-    /// Make a message authentication code (MAC)
+    /// Compute a message authentication code (MAC)
     Mac {
         /// Label or id of a secret key; its usage must be sign
         #[arg(long)]

@@ -74,7 +74,7 @@ pub(crate) enum Failure {
     #[error("{problem}")]
     Setup { exit: u8, problem: String, advice: String },
     /// The system's random generator failed.
-    #[error("the system gives no random numbers")]
+    #[error("the system's random number generator failed")]
     NoRandom,
 }
 
@@ -189,7 +189,7 @@ impl Failure {
             Self::Setup { advice, .. } => Some(advice.clone()),
             Self::Content { advice, .. } => advice.clone(),
             Self::Tls(TlsError::Incomplete { .. }) => Some(
-                "name all three: --tls-ca, --tls-certificate and --tls-key, or $HSM_TLS_CA, \
+                "specify all three: --tls-ca, --tls-certificate and --tls-key, or $HSM_TLS_CA, \
                  $HSM_TLS_CERTIFICATE and $HSM_TLS_KEY"
                     .to_owned(),
             ),
@@ -197,8 +197,7 @@ impl Failure {
                 Some(SOCKET_ACCESS_ADVICE.to_owned())
             }
             Self::NoSocket { .. } => Some(
-                "start hsm-engine, or say where its sockets are: --engine SOCKET, or \
-                 $HSM_ENGINES".to_owned(),
+                "start hsm-engine, or give its sockets: --engine SOCKET, or $HSM_ENGINES".to_owned(),
             ),
             Self::Audit(VerifyError::Io { .. } | VerifyError::Empty(_)) => Some(
                 "the log is in audit/ of the engine's state-dir, which its user and root may read: \
@@ -206,16 +205,16 @@ impl Failure {
                     .to_owned(),
             ),
             Self::Audit(VerifyError::Broken { .. }) => Some(
-                "keep the files as they are; docs/audit-log.md says what this can mean".to_owned(),
+                "keep the files as they are; docs/audit-log.md lists the causes".to_owned(),
             ),
             Self::SelfTest(_) => Some(
-                "an engine whose self-test has failed does no more work: restart it, and replace \
-                 the machine if it fails again".to_owned(),
+                "an engine whose self-test has failed rejects all requests: restart it, and \
+                 replace the machine if it fails again".to_owned(),
             ),
             Self::Unconfirmed(_) => Some(
-                "don't repeat it: hsm cluster info shows how far each engine is".to_owned(),
+                "don't repeat it: hsm cluster info shows each engine's progress".to_owned(),
             ),
-            Self::Exists { .. } => Some("give --force to replace it".to_owned()),
+            Self::Exists { .. } => Some("pass --force to replace it".to_owned()),
             Self::KeyExists { .. } => Some("a file that may contain a secret is never replaced: \
                                             name another file".to_owned()),
             Self::Pkcs11 { advice, .. } => Some((*advice).to_owned()),
@@ -290,18 +289,19 @@ fn connection_advice(engines: &[EngineFailure]) -> &'static str {
         "is --tls-ca the trust anchor of this cluster, and is its certificate for the name in \
          --engine, or in --tls-name?"
     } else if any(&["received fatal alert"]) {
-        "the engine does not take this client's certificate: --tls-certificate is one that the \
-         cluster's trust anchor issued"
+        "the engine rejected the client certificate: --tls-certificate must be issued by the \
+         cluster's trust anchor"
     } else if any(&["may not connect"]) {
-        "run hsm as a user whom the engine lets in, or add this one's id (id -u) to allow-uids in \
-         its configuration"
+        "run hsm as a user that the engine allows, or add this user's id (id -u) to allow-uids \
+         in its configuration"
     } else if one_hung_up(engines) {
-        "an engine listens there and closed the connection: its log says why; it may not let in \
-         this uid (allow-uids)"
+        "an engine listens there and closed the connection: see its log; it may not allow this \
+         uid (allow-uids)"
     } else if any(&["Permission denied"]) {
         SOCKET_ACCESS_ADVICE
     } else {
-        "is hsm-engine running, and may you open its socket? Say where with --engine SOCKET"
+        "is hsm-engine running, and may you open its socket? Specify the socket with --engine \
+         SOCKET"
     }
 }
 
@@ -316,7 +316,7 @@ fn engine_advice(error: &ClientError) -> Option<&'static str> {
     };
     Some(match refusal.code {
         RefusalCode::BadCredentials => {
-            "check user name and password; too many wrong ones lock the account"
+            "check user name and password; too many failed attempts lock the account"
         }
         RefusalCode::AccountLocked => {
             "an admin unlocks it with a new password: hsm user change-password NAME; an admin's \
@@ -356,25 +356,29 @@ fn engine_advice(error: &ClientError) -> Option<&'static str> {
             "hsm cluster info shows its state: hsm cluster init and activate come first, in this \
              order, once each"
         }
-        RefusalCode::Sealed => "hsm cluster info says what it waits for; then hsm cluster unseal",
+        RefusalCode::Sealed => {
+            "hsm cluster info shows what it is waiting for; then hsm cluster \
+             unseal"
+        }
         RefusalCode::UnsealSecretUnfit => {
             "see unseal-file in the engine's configuration, or choose another method: hsm cluster \
              init --help"
         }
         RefusalCode::InvalidAttributes | RefusalCode::AttributeFixed => {
-            "docs/keys.md says which usages and attributes go together, and which can be changed"
+            "docs/keys.md lists which usages and attributes are compatible, and which can be \
+             changed"
         }
         RefusalCode::NotATlsHandshake => {
-            "a key of usage tls-server or tls-client signs TLS handshakes of its end and its own \
-             CSR; make one with --usage sign for this"
+            "a key of usage tls-server or tls-client signs TLS handshakes for its side and its \
+             own CSR; generate one with --usage sign for this"
         }
         RefusalCode::CutOff | RefusalCode::ReadOnly => SHARED_STORE_ADVICE,
         RefusalCode::StoreUnavailable if refusal.detail.contains("shared store") => {
             SHARED_STORE_ADVICE
         }
         RefusalCode::StoreUnavailable | RefusalCode::AuditUnavailable => {
-            "make room on the disk of the engine's state-dir if it is full; the engine's own log \
-             says more"
+            "free space on the disk of the engine's state-dir if it is full; see the engine's \
+             log for details"
         }
         RefusalCode::BackupsUnavailable => {
             "see [backup] in the engine's configuration, and its directory"
@@ -383,8 +387,8 @@ fn engine_advice(error: &ClientError) -> Option<&'static str> {
             "log in as that user and delete them: hsm key list, hsm key delete, hsm object list, \
              hsm object delete; or delete all: hsm key zeroize"
         }
-        RefusalCode::LastAdmin => "make another admin first: hsm user create NAME --role admin",
-        RefusalCode::Internal => "the engine's own log says more",
+        RefusalCode::LastAdmin => "create another admin first: hsm user create NAME --role admin",
+        RefusalCode::Internal => "see the engine's log for details",
         _ => return None,
     })
 }

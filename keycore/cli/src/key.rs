@@ -122,10 +122,10 @@ pub(crate) enum KeyCommand {
         /// Label, id or hash of the public key
         key: KeyArgument,
         /// How long the old key can still verify, decrypt and unwrap: 90s, 15m, 12h, 30d. Then it
-        /// is deleted for good
+        /// is deleted permanently
         #[arg(long, value_name = "TIME", default_value = "30d")]
         grace: Grace,
-        /// Keep the old key, and all before it, until the whole key is deleted
+        /// Keep the old key, and all earlier versions, until the whole key is deleted
         #[arg(long, conflicts_with = "grace")]
         keep: bool,
         /// Don't ask for confirmation if --grace 0s deletes the old key at once
@@ -134,7 +134,7 @@ pub(crate) enum KeyCommand {
     },
     #[command(flatten)]
     OfAllVersions(VersionsCommand),
-    /// Delete all keys and objects of a user for good; admins only
+    /// Delete all keys and objects of a user permanently; admins only
     Zeroize {
         /// Name of the user
         #[arg(long, value_name = "USER")]
@@ -145,7 +145,7 @@ pub(crate) enum KeyCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Delete a key for good
+    /// Delete a key permanently
     Delete {
         /// Label, id or hash of the public key
         key: KeyArgument,
@@ -211,9 +211,8 @@ impl KeyCommand {
                 if grace.is_none() {
                     connection.confirm(
                         *yes,
-                        "Without a grace period the old key is deleted for good within seconds, \
-                         and what it encrypted or \
-                         wrapped is lost. Type yes: ",
+                        "Without a grace period the old key is deleted permanently within \
+                         seconds, and what it encrypted or wrapped is lost. Type yes: ",
                     )?;
                 }
                 connection.as_user(|engine| rotate(engine, key, *grace))
@@ -221,7 +220,10 @@ impl KeyCommand {
             Self::Zeroize { owner, yes, wait } => {
                 connection.confirm(
                     *yes,
-                    &format!("Delete all keys and objects of {owner} for good? No copy is kept. Type yes: "),
+                    &format!(
+                        "Delete all keys and objects of {owner} permanently? No copy is \
+                         kept. Type yes: "
+                    ),
                 )?;
                 wait.as_user(connection, |engine| zeroize(engine, owner))
             }
@@ -268,24 +270,22 @@ fn import(
     }
     if matches!(form, Form::Pem) && !key.attributes.has_any(Attributes::TLS_BOUND) {
         answer = answer.note(
-            "This key is not for a site of hsm-proxy, which takes one of --usage tls-server: that \
-             can't be set later. If it is\n\
-             meant for one, delete it and import it again.",
+            "This key is not for a site of hsm-proxy, which requires --usage tls-server: that \
+             can't be set later. If it is\nmeant for one, delete it and import it again.",
         );
     }
     if is_standard_input(file) {
         return Ok(answer.note(
-            "If the key came from a file, it is still there, where whoever reads it can use it. \
-             When the imported key\n\
-             works, destroy the file and all its copies and backups.",
+            "If the key came from a file, it is still there, and anyone who can read the file \
+             can use the key. When the imported key\nworks, destroy the file and all its copies \
+             and backups.",
         ));
     }
     Ok(answer.note(format!(
-        "The key is still in {0}, where whoever reads it can use it. When the imported key works, \
-         destroy\n\
-         the file and all its copies and backups:  shred -u {0}\n\
-         (shred does little on SSDs and copy-on-write file systems; a key that an engine made was \
-         never in a file.)",
+        "The key is still in {0}, and anyone who can read the file can use the key. When the \
+         imported key works, destroy\nthe file and all its copies and backups:  shred -u {0}\n\
+         (shred does little on SSDs and copy-on-write file systems; a key generated in an engine \
+         was never in a file.)",
         shell_path(file)
     )))
 }
@@ -340,7 +340,7 @@ fn delete(
         .map(|old| format!("; the key before it, id:{old}, stays"))
         .unwrap_or_default();
     let question = format!(
-        "Delete {} key {} ({}) for good? No copy is kept{old}. Type yes: ",
+        "Delete {} key {} ({}) permanently? No copy is kept{old}. Type yes: ",
         key.algorithm, key.label, key.id
     );
     connection.confirm(yes, &question)?;
@@ -355,8 +355,8 @@ fn delete(
 pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         return Err(Failure::Declined {
-            what: "this needs a yes, and there is no terminal to ask on",
-            advice: Some("give --yes if you mean it"),
+            what: "this requires confirmation, and there is no terminal to prompt on",
+            advice: Some("pass --yes to confirm"),
         });
     }
     let mut answer = String::new();

@@ -15,13 +15,13 @@ pub(crate) use key::check_may_lose_version;
 
 #[derive(Subcommand)]
 pub(crate) enum KmsCommand {
-    /// Make, list and take back the credentials of clients
+    /// Create, list and revoke client credentials
     #[command(subcommand)]
     AccessKey(access_key::AccessKeyCommand),
-    /// Say what clients may do, and with which keys
+    /// Manage the actions and keys that clients may use
     #[command(subcommand)]
     Principal(principal::PrincipalCommand),
-    /// Offer one of your keys to clients, or rescue one from its policy
+    /// Make one of your keys available to clients, or reset a key's policy
     #[command(subcommand)]
     Key(key::KmsKeyCommand),
 }

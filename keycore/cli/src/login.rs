@@ -39,7 +39,7 @@ pub(crate) struct LogIn {
     #[arg(long, value_name = "FILE", requires = "mfa_signature", conflicts_with_all = ["mfa_key", "mfa_sign_with"])]
     mfa_challenge: Option<PathBuf>,
 
-    /// File with the signature of the challenge, made with openssl on the other machine
+    /// File with the signature of the challenge, created with openssl on the other machine
     #[arg(long, value_name = "FILE", requires = "mfa_challenge")]
     mfa_signature: Option<PathBuf>,
 }
@@ -95,11 +95,9 @@ fn challenge(connection: &Connection, path: &Path) -> Result<Answer, Failure> {
     let path = shell_path(path);
     Ok(Answer::new(
         format!(
-            "wrote the challenge for {user} to {path}, good for five minutes and one login. Sign \
-             it:\n  \
-             openssl dgst -sha256 -sign KEY -out SIGNATURE {path}\n  \
-             openssl pkeyutl -sign -rawin -inkey KEY -in {path} -out SIGNATURE    (if KEY is an \
-             Ed25519 key)\n\
+            "wrote the challenge for {user} to {path}, valid for five minutes and one login. \
+             Sign it:\n  openssl dgst -sha256 -sign KEY -out SIGNATURE {path}\n  openssl pkeyutl \
+             -sign -rawin -inkey KEY -in {path} -out SIGNATURE    (if KEY is an Ed25519 key)\n\
              Then: hsm login --user {user} --mfa-challenge {path} --mfa-signature SIGNATURE"
         ),
         data,
@@ -110,7 +108,7 @@ fn signed(challenge: &Path, signature: &Path) -> Result<SignedLogin, Failure> {
     let text = String::from_utf8(file::read(challenge, LONGEST_CHALLENGE)?).map_err(|_| {
         Failure::Content {
             path: challenge.to_owned(),
-            problem: "no challenge of a login".to_owned(),
+            problem: "not a login challenge".to_owned(),
             advice: Some("hsm login --mfa-challenge-out FILE".to_owned()),
         }
     })?;
@@ -206,9 +204,9 @@ pub(crate) fn log_out(connection: &Connection) -> Result<Answer, Failure> {
         ),
         Some((user, false)) => Answer::new(
             format!(
-                "the engine did not take the session of {user} any more, so it ended nothing; it \
-                 is forgotten here. \
-                 An admin ends all sessions of {user}: hsm user logout {user}"
+                "the engine no longer accepted the session of {user}, so no session was ended; \
+                 the local copy is removed. An admin ends all sessions of {user}: hsm user logout \
+                 {user}"
             ),
             json!({ "user": user, "ended_before": true }),
         ),

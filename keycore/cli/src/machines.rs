@@ -83,7 +83,7 @@ pub(crate) fn all_engines(
                 format!("it has been silent for {} s", machine.silent_secs)
             }
             Err(failure) => failure.to_string(),
-            Ok(found) if found.is_empty() => "it tells no address".to_owned(),
+            Ok(found) if found.is_empty() => "it advertises no address".to_owned(),
             Ok(mut found) => {
                 found.retain(|endpoint| !endpoints.contains(endpoint));
                 endpoints.extend(found);

@@ -27,7 +27,7 @@ use crate::own_key::read_public;
 pub(crate) enum ObjectCommand {
     /// List your certificates, public keys and data
     List,
-    /// Print one of them, or write it to a file
+    /// Print an object, or write it to a file
     Show {
         /// Id, or the label if no other object has it
         object: ObjectArgument,
@@ -36,7 +36,7 @@ pub(crate) enum ObjectCommand {
     },
     /// Store a certificate, a public key or data from a file
     Create(NewObject),
-    /// Delete one of them for good
+    /// Delete an object permanently
     Delete {
         /// Id, or the label if no other object has it
         object: ObjectArgument,
@@ -48,7 +48,7 @@ pub(crate) enum ObjectCommand {
 
 #[derive(Args)]
 pub(crate) struct NewObject {
-    /// What the file has: a certificate or a public key in PEM, or any data
+    /// Content of the file: a certificate or a public key in PEM, or any data
     #[arg(long, default_value = "certificate", value_enum)]
     class: Class,
     /// Label by which programs find it
@@ -102,7 +102,7 @@ impl ObjectCommand {
                 let (class, label) = (object.content.class.name(), &object.content.label);
                 connection.confirm(
                     *yes,
-                    &format!("Delete the {class} {label} ({}) for good? Type yes: ", object.id),
+                    &format!("Delete the {class} {label} ({}) permanently? Type yes: ", object.id),
                 )?;
                 engine.call(&DeleteObject { object: object.id })?;
                 Ok(Answer::new(format!("deleted {class} {label} ({})", object.id), view(&object)))

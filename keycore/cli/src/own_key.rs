@@ -33,7 +33,7 @@ pub(crate) struct SignedBy {
     #[arg(long, value_name = "COMMAND")]
     sign_with: Option<String>,
 
-    /// File with the signature that openssl has made, as bytes or Base64
+    /// File with the signature created by openssl, as bytes or Base64
     #[arg(long, value_name = "FILE")]
     signature: Option<PathBuf>,
 }
@@ -55,9 +55,9 @@ impl SignedBy {
             (Some(path), _, _) => OwnKey::read(path)?.sign(text),
             (_, Some(command), _) => ask_command(command, text),
             (_, _, Some(path)) => Ok(file::read_bytes_or_base64(path, MAX_OWN_KEY)?.to_vec()),
-            _ => {
-                Err(Failure::Usage("say what signs: --key, --sign-with or --signature".to_owned()))
-            }
+            _ => Err(Failure::Usage(
+                "specify how to sign: --key, --sign-with or --signature".to_owned(),
+            )),
         }
     }
 
@@ -126,7 +126,7 @@ pub(crate) fn read_public(path: &Path) -> Result<Vec<u8>, Failure> {
         problem,
         advice: Some(advice.to_owned()),
     };
-    let of_a_private_key = "openssl pkey -in KEY -pubout -out FILE makes one of a private key";
+    let of_a_private_key = "openssl pkey -in KEY -pubout -out FILE extracts one from a private key";
     let blocks = pem_blocks(&file::read(path, LONGEST_PEM)?)
         .map_err(|error| unfit(error.to_string(), of_a_private_key))?;
     match blocks.iter().find(|block| block.kind() == Kind::PublicKey) {

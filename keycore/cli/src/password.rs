@@ -17,7 +17,7 @@ use crate::output::shell_path;
 /// Options for a new password.
 #[derive(Debug, Args)]
 pub(crate) struct NewPassword {
-    /// File with the new password, readable by its owner only; without it, it is asked for twice
+    /// File with the new password, readable by its owner only; if omitted, hsm prompts for it twice
     #[arg(long = "new-password-file", value_name = "FILE", conflicts_with = "new_password_fd")]
     new_password_file: Option<PathBuf>,
 
@@ -59,7 +59,7 @@ impl NewPassword {
 pub(crate) fn new_unseal_secret(file: Option<&Path>) -> Result<Secret, Failure> {
     let nobody = |failure| match failure {
         Failure::NotLoggedIn { .. } => Failure::Usage(
-            "there is no terminal to ask for the new secret on: give --new-secret-file".to_owned(),
+            "there is no terminal to prompt for the new secret: give --new-secret-file".to_owned(),
         ),
         other => other,
     };
@@ -123,11 +123,10 @@ pub(crate) fn credential() -> Result<Option<Secret>, Failure> {
 /// Asks on the terminal. Fails if there is none.
 pub(crate) fn ask(question: &str) -> Result<Secret, Failure> {
     let nobody = || Failure::NotLoggedIn {
-        what: "no password is given, and there is no terminal to ask on".to_owned(),
+        what: "no password is given, and there is no terminal to prompt on".to_owned(),
         advice:
             "give one with --password-file or --password-fd, or log in first: hsm login --user \
-                 NAME. Who has a second \
-                 factor does both"
+             NAME. A user with a second factor must do both"
                 .to_owned(),
     };
     if !io::stderr().is_terminal() {

@@ -39,8 +39,8 @@ const LOG: &str = "HSM_PKCS11_LOG";
 
 #[derive(Subcommand)]
 pub(crate) enum Pkcs11Command {
-    /// Load the PKCS#11 library, log in, find keys and sign, as other programs do, and name the
-    /// first thing that is wrong
+    /// Load the PKCS#11 library, log in, find keys and sign, as other programs do, and report the
+    /// first problem
     Check(Check),
 }
 
@@ -78,7 +78,7 @@ impl Check {
         }
         if connection.user.is_some() {
             return Err(Failure::Usage(
-                "the PIN says who logs in: leave --user out; a token without a user takes \
+                "the PIN identifies the user: omit --user; a token without a user expects \
                  user:password"
                     .to_owned(),
             ));
@@ -91,8 +91,8 @@ impl Check {
         let library = Pkcs11::new(&path).map_err(|error| {
             failure(
                 format!("can't load {}: {error}", path.display()),
-                "is it of this machine's \
-                     processor, and may you read it? ldd names what it lacks",
+                "check that it is readable and built for this architecture; ldd lists missing \
+                 dependencies",
             )
         })?;
         report.push(("library", path.display().to_string()));
@@ -172,13 +172,14 @@ impl Check {
             self.key.as_ref().map_or(String::new(), |label| format!(" with label {label:?}"));
         Err(failure(
             format!("the token has no RSA or EC key{which} that signs"),
-            "make one: hsm key generate-asymmetric-pair ec --curve p256 --label NAME --usage sign",
+            "generate one: hsm key generate-asymmetric-pair ec --curve p256 --label NAME --usage \
+             sign",
         ))
     }
 }
 
-const SETTINGS: &str = "the library's log, above, says why; docs/pkcs11.md has its settings";
-const LOGGED: &str = "the library's log, above, says why";
+const SETTINGS: &str = "see the library's log above; docs/pkcs11.md has its settings";
+const LOGGED: &str = "see the library's log above";
 
 /// Becomes this command again, with the library's log on standard error. Returns only if that
 /// fails.
@@ -220,7 +221,7 @@ fn log_in(
         .map_err(|_| {
             failure(
                 format!(
-                    "the token {} takes a PIN, and there is no terminal to ask on",
+                    "the token {} requires a PIN, and there is no terminal to prompt on",
                     token.label()
                 ),
                 "give it by --password-file or --password-fd",

@@ -64,8 +64,8 @@ impl From<PemError> for Unusable {
             },
             PemError::NotPem { .. } | PemError::Others { .. } => Self::new(
                 error.to_string(),
-                "expected is a block that begins with -----BEGIN PRIVATE KEY-----, RSA PRIVATE \
-                 KEY, EC PRIVATE KEY or OPENSSH PRIVATE KEY",
+                "expected a block that begins with -----BEGIN PRIVATE KEY-----, RSA PRIVATE KEY, \
+                 EC PRIVATE KEY or OPENSSH PRIVATE KEY",
             ),
             _ => Self { problem: error.to_string(), advice: None },
         }

@@ -24,7 +24,7 @@ pub(crate) enum QuorumCommand {
     Approve {
         /// The token, as `hsm quorum token-sign list` shows it
         token: QuorumTokenId,
-        /// User whose signature it is [default: yourself]
+        /// User who signed [default: yourself]
         #[arg(long, value_name = "NAME")]
         approver: Option<UserName>,
         #[command(flatten)]
@@ -39,7 +39,7 @@ pub(crate) enum TokenSignCommand {
     Generate {
         #[command(flatten)]
         out: OutputFile,
-        /// The command behind `--`: -- user delete web
+        /// The command, after `--`: -- user delete web
         #[arg(last = true, required = true, value_name = "COMMAND")]
         command: Vec<String>,
     },

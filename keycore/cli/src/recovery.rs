@@ -29,7 +29,7 @@ use tickets::TicketKeys;
 pub(crate) struct Recovery {
     /// Name of the crypto user
     name: UserName,
-    /// Earliest possible start of the break-in: 2026-11-25T09:30:00Z, 2026-11-25 (UTC), or a
+    /// Earliest possible start of the compromise: 2026-11-25T09:30:00Z, 2026-11-25 (UTC), or a
     /// duration before now: 15m, 12h, 30d
     #[arg(long, value_name = "TIME")]
     since: Moment,

@@ -134,7 +134,7 @@ impl Sessions {
         if let [_, _, ..] = &users[..] {
             let users: Vec<_> = users.iter().map(UserName::as_str).collect();
             return Err(Failure::Usage(format!(
-                "several users are logged in: say --user {}",
+                "several users are logged in: specify --user {}",
                 users.join(" or ")
             )));
         }

@@ -42,8 +42,8 @@ const LOCK: &str = "/run/hsm-setup.lock";
 
 #[derive(Args)]
 pub(crate) struct Setup {
-    /// File with the answers, in TOML; see docs/setup.md
-    /// [default: /etc/hsm-proxy/setup.toml; if there is none, they are asked for]
+    /// File with the answers, in TOML; see docs/setup.md [default: /etc/hsm-proxy/setup.toml; if
+    /// there is none, hsm prompts for them]
     #[arg(long, value_name = "FILE")]
     answers: Option<PathBuf>,
 }
@@ -97,7 +97,7 @@ fn refuse_other_logins(connection: &Connection) -> Result<(), Failure> {
         || connection.given_password()?.is_some()
     {
         return Err(Failure::Usage(
-            "hsm setup takes no --engine, --user, --peer or password: it sets up this machine, \
+            "hsm setup accepts no --engine, --user, --peer or password: it sets up this machine, \
              and the admin is among its answers"
                 .to_owned(),
         ));
@@ -110,8 +110,8 @@ fn lock() -> Result<File, Failure> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::setup(
             Failure::PERMISSION,
-            "hsm setup makes users of the system and files in /etc, which only root can",
-            "run it by sudo; hsm-proxy dev tries everything out without root",
+            "hsm setup creates system users and files in /etc, which requires root",
+            "run it with sudo; hsm-proxy dev tries everything out without root",
         ));
     }
     let file = Owners::operators().open_append(Path::new(LOCK), files::PRIVATE)?;

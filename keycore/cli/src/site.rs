@@ -17,13 +17,13 @@ use crate::output::{Answer, fields, printable, table, timestamp};
 
 #[derive(Subcommand)]
 pub(crate) enum SiteCommand {
-    /// Have all proxies serve names, with a certificate from a file or by ACME
+    /// Serve host names on all proxies, with a certificate from a file or by ACME
     Add(NewSites),
     /// List your sites
     List,
     /// Print the state and the certificates of a site
     Show {
-        /// Its name
+        /// Name of the site
         name: DnsName,
     },
     /// Have a proxy order a new certificate now
@@ -32,9 +32,9 @@ pub(crate) enum SiteCommand {
         #[arg(required = true, value_name = "NAME")]
         names: Vec<DnsName>,
     },
-    /// Stop serving names; their keys stay
+    /// Stop serving names; their keys are kept
     Remove {
-        /// Their names
+        /// Names of the sites
         #[arg(required = true, value_name = "NAME")]
         names: Vec<DnsName>,
         /// Don't ask for confirmation

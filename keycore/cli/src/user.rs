@@ -61,7 +61,7 @@ pub(crate) enum UserCommand {
         /// Uid of the processes, on the machine of the engine that answers
         #[arg(long, value_name = "UID", required_unless_present = "none")]
         peer_uid: Option<u32>,
-        /// No longer let any process log in without the password
+        /// Disable passwordless login by uid
         #[arg(long, conflicts_with = "peer_uid")]
         none: bool,
     },
@@ -78,7 +78,7 @@ pub(crate) enum UserCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Recover a crypto user after a break-in (admins only)
+    /// Recover a crypto user after a compromise (admins only)
     ///
     /// Sets a new password, ends all sessions, and deletes the session ticket keys. Then lists the
     /// keys, shares and objects that an intruder may have added or changed, with the commands that

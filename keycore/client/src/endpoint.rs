@@ -66,7 +66,7 @@ pub enum EngineAddress {
 /// The text is not an address of an engine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{text:?} is no address of an engine: expected the path of a socket, tcp://name:port or \
+    "{text:?} is not an engine address: expected the path of a socket, tcp://name:port or \
      tcp://[IPv6 address]:port"
 )]
 pub struct AddressError {

@@ -32,15 +32,15 @@ pub enum Error {
     /// The connection was lost after a request was sent that may not be repeated. The engine may
     /// have carried it out.
     #[error(
-        "the connection was lost during {operation}: it may have taken effect, look before you \
-         repeat it"
+        "the connection was lost during {operation}: it may have taken effect, check before you \
+         retry"
     )]
     OutcomeUnknown {
         /// Name of the operation.
         operation: &'static str,
     },
     /// The request is longer than the engine accepts.
-    #[error("{operation} takes a frame of {length} bytes, the engine's limit is {limit}")]
+    #[error("{operation} needs a frame of {length} bytes, the engine's limit is {limit}")]
     TooLarge {
         /// Name of the operation.
         operation: &'static str,
@@ -50,7 +50,7 @@ pub enum Error {
         limit: usize,
     },
     /// More calls wait for an engine than `PoolOptions::max_waiting` allows.
-    #[error("too many calls wait for an engine already")]
+    #[error("too many calls are already waiting for an engine")]
     TooManyWaiting,
 }
 

@@ -65,7 +65,7 @@ pub(crate) enum Event<'a, T> {
 pub(crate) enum ProtocolError {
     #[error("it sent a {0}")]
     Frame(#[from] FrameError),
-    #[error("it answered request {0:#010x}, which was not asked")]
+    #[error("it answered request {0:#010x}, which was never sent")]
     UnknownRequest(u32),
     #[error("its reply to {0} can't be decoded")]
     Undecodable(&'static str),

@@ -64,7 +64,8 @@ pub enum TlsError {
     /// On Windows: a built-in group such as Everyone or Users may read the file.
     #[error(
         "the group {group} may read the key file: icacls \"{path}\" /inheritance:r /remove \
-         \"{group}\" /grant SYSTEM:R Administrators:F, and /grant ACCOUNT:R for whoever needs it",
+         \"{group}\" /grant SYSTEM:R Administrators:F, and /grant ACCOUNT:R for each account that \
+         needs it",
         path = .path.display()
     )]
     OpenToGroup {
@@ -86,7 +87,7 @@ pub enum TlsError {
     /// The private key is protected by a password.
     #[error(
         "the private key in {path} is encrypted: (umask 077; openssl pkey -in FILE -out new.pem) \
-         makes one that is not",
+         writes an unencrypted copy",
         path = .0.display()
     )]
     Encrypted(PathBuf),
@@ -255,7 +256,7 @@ fn read(what: &'static str, path: &Path, is_secret: bool) -> Result<Zeroizing<Ve
     let file = open_to_read(path).map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
     if !metadata.is_file() || metadata.len() > LONGEST {
-        return Err(unreadable(io::Error::other("it is no regular file of at most 256 KiB")));
+        return Err(unreadable(io::Error::other("it is not a regular file of at most 256 KiB")));
     }
     if is_secret && let Some(exposure) = other_readers(&file).map_err(unreadable)? {
         return Err(match exposure {

@@ -517,7 +517,7 @@ mod tests {
                 "[cluster] advertise: 1 addresses for 2 replicas; name one for each, replica n is \
                  reached at the n-th",
             ),
-            ("log = 'inof'", "line 1: \"inof\" is no log level: write \"info\" (key `log`)"),
+            ("log = 'inof'", "line 1: \"inof\" is not a log level: write \"info\" (key `log`)"),
             ("state-dir = ''", "line 1: expected a path, got an empty text (key `state-dir`)"),
         ] {
             assert_eq!(Config::parse(text).unwrap_err().to_string(), expected, "{text}");

@@ -122,7 +122,7 @@ impl fmt::Display for Foreign {
             Self::Age => "encrypted by age",
             Self::OtherDer => "DER, but neither key nor certificate",
             Self::Html => "a web page",
-            Self::EncodedPem => "PEM in Base64 once more, as Kubernetes keeps secrets",
+            Self::EncodedPem => "PEM encoded again in Base64, as in Kubernetes secrets",
             Self::BareBase64 => "Base64 without the lines -----BEGIN … and -----END … around it",
             Self::Zip => "a ZIP archive",
             Self::Gzip => "compressed by gzip",

@@ -42,13 +42,13 @@ pub fn password_doubt(given: &[u8]) -> Option<&'static str> {
     if text.is_empty() {
         Some("it is empty")
     } else if text.contains(['\n', '\r']) {
-        Some("it has several lines, which all belong to it")
+        Some("it has several lines, all of which are part of it")
     } else if text.trim() != text {
-        Some("it has a blank at its beginning or end, which belongs to it")
+        Some("it has a leading or trailing space, which is part of it")
     } else if quoted('"') || quoted('\'') || text.starts_with(['\u{201c}', '\u{201e}']) {
-        Some("it is in quotation marks, which belong to it")
+        Some("it is in quotation marks, which are part of it")
     } else if text.contains(invisible) {
-        Some("it has a no-break blank or another character in it that can't be seen")
+        Some("it contains a non-breaking space or another invisible character")
     } else {
         None
     }
@@ -84,7 +84,7 @@ mod tests {
             (&b"M\xfcller 1234\n"[..], "UTF-8"),
             (b"\xef\xbb\xbf\r\n", "empty"),
             (b"# of web\nAbcdefgh\n", "lines"),
-            (b"Abcdefgh \n", "blank at"),
+            (b"Abcdefgh \n", "trailing space"),
             (b"'Abcdefgh'\n", "quotation marks"),
             ("\u{201c}Abcdefgh\u{201d}".as_bytes(), "quotation marks"),
             ("Abcd\u{a0}efgh".as_bytes(), "no-break"),

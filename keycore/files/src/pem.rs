@@ -47,7 +47,7 @@ pub enum PemError {
         label: String,
     },
     /// The block has no end.
-    #[error("line {line}: the block has no line -----END {label}-----; the file may be cut off")]
+    #[error("line {line}: the block has no line -----END {label}-----; the file may be truncated")]
     NoEnd {
         /// The line on which the block begins, counted from 1.
         line: usize,
@@ -124,9 +124,7 @@ fn advice(found: Foreign) -> String {
 /// Returns the advice for PKCS#7, which contains certificates.
 fn advice_on_blocks(found: &str) -> &'static str {
     match found {
-        "PKCS7" | "CMS" => {
-            "; take them out of it: openssl pkcs7 -print_certs -in FILE -out new.pem"
-        }
+        "PKCS7" | "CMS" => "; extract them: openssl pkcs7 -print_certs -in FILE -out new.pem",
         _ => "",
     }
 }

@@ -369,7 +369,7 @@ mod tests {
             ),
             ("timeout = 10", "line 1: \"10\" is not a duration"),
             ("timeout = \"1ms\"", "is too short: write \"100ms\" or more (key `timeout`)"),
-            ("engines = [\"http://a\"]", "line 1: \"http://a\" is no address of an engine"),
+            ("engines = [\"http://a\"]", "line 1: \"http://a\" is not an engine address"),
             ("tls-name = \"a:1\"", "line 1: \"a:1\" is neither a DNS name nor an IP address"),
             ("[[slot]]\nlabel = \"\"", "line 2: a label has 1 to 32 bytes"),
             ("[[slot]]\nlogin = \"uid\"", "line 2: unknown variant `uid`"),

@@ -170,7 +170,7 @@ class Commands(Table):
         self.assertRegex(run("hsm kms principal list").stdout, r"life +kms:Decrypt +\*")
         self.assertRegex(run("hsm kms access-key list").stdout, f"{made['id']} +life +kms")
         self.assertNotIn(made["secret"], str(hsm("kms access-key list")))
-        self.refused("kms access-key create --name life --actions *", "other rights")
+        self.refused("kms access-key create --name life --actions *", "different permissions")
         self.refused("kms principal delete life", "has access keys")
         self.refused(f"kms access-key delete {made['id']}", "--yes")
         hsm(f"kms access-key delete {made['id']} --yes")
@@ -199,7 +199,7 @@ class Commands(Table):
 
     def test_mistakes(self):
         for line, words in [
-            ("access-key create --name new", "say what it may do"),
+            ("access-key create --name new", "specify its permissions"),
             ("access-key create --name new --prefix /p", "--for xks"),
             ("access-key create --name new --actions * --keys * --via-services s3*", "--for xks"),
             ("access-key create --name new --for transit --aws-principals a", "--for xks"),

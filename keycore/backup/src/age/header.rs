@@ -67,12 +67,12 @@ impl Header {
             if let Some(mac) = line.strip_prefix("--- ") {
                 let mac = BASE64_NOPAD
                     .decode(mac.as_bytes())
-                    .map_err(|_| bad("a MAC that is no base64"))?;
+                    .map_err(|_| bad("a MAC that is not base64"))?;
                 let signed = bytes[..start + 3].to_vec();
                 return Ok(Some((Self { stanzas, signed, mac }, lines.at)));
             }
             let arguments =
-                line.strip_prefix("-> ").ok_or_else(|| bad("a line that is no stanza"))?;
+                line.strip_prefix("-> ").ok_or_else(|| bad("a line that is not a stanza"))?;
             let arguments: Vec<_> = arguments.split(' ').map(str::to_owned).collect();
             if arguments.iter().any(|argument| !is_printable(argument)) {
                 return Err(bad("a stanza with an empty or unprintable argument"));
@@ -83,7 +83,7 @@ impl Header {
                 let decoded = BASE64_NOPAD.decode(line.as_bytes());
                 match decoded {
                     Ok(decoded) if line.len() <= COLUMNS => body.extend(decoded),
-                    _ => return Err(bad("a body that is no base64")),
+                    _ => return Err(bad("a body that is not base64")),
                 }
                 if line.len() < COLUMNS {
                     break;

@@ -87,7 +87,7 @@ impl FromStr for LogsOf {
         match text.parse() {
             _ if text == "all" => Ok(Self::All),
             Ok(number) if usize::from(number) < MAX_MACHINES => Ok(Self::Machine(number)),
-            _ => Err(format!("a machine's number is 0 to {}; or say all", MAX_MACHINES - 1)),
+            _ => Err(format!("a machine's number is 0 to {}; or specify all", MAX_MACHINES - 1)),
         }
     }
 }
@@ -172,8 +172,9 @@ fn logs_here(user: &LoggedIn) -> Result<LogsOf, Failure> {
     let is_elsewhere = matches!(user.client.borrow().endpoint(), Endpoint::Tcp(_));
     if is_elsewhere && list.machines.len() > 1 {
         return Err(Failure::Usage(
-            "the engine that answers may be on another machine than the logs: say whose logs they \
-             are, with --machine NUMBER or --machine all; or ask an engine of this machine"
+            "the engine that answers may be on another machine than the logs: specify which \
+             machine they belong to, with --machine NUMBER or --machine all; or ask an engine of \
+             this machine"
                 .to_owned(),
         ));
     }

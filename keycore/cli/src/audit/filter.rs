@@ -19,11 +19,11 @@ pub(crate) struct FilterArguments {
     /// Only records before this time
     #[arg(long, value_name = "TIME")]
     until: Option<Moment>,
-    /// Only this operation, such as TlsSign or DeleteKey, or this action of a gateway; may be given
-    /// several times
+    /// Only this operation, such as TlsSign or DeleteKey, or this action of a gateway; may be
+    /// repeated
     #[arg(long = "operation", value_name = "NAME")]
     operations: Vec<String>,
-    /// Only the log of this engine; may be given several times
+    /// Only the log of this engine; may be repeated
     #[arg(long = "replica", value_name = "N")]
     replicas: Vec<u16>,
     /// Only refused operations

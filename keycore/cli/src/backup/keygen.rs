@@ -49,7 +49,7 @@ impl Keygen {
         if file::is_standard_output(&self.out) {
             if self.shares.is_some() {
                 return Err(Failure::Usage(
-                    "each share goes to a file of its own: name one with --out".to_owned(),
+                    "each share is written to a separate file: specify one with --out".to_owned(),
                 ));
             }
             let mut data = data(&[]);

@@ -17,16 +17,15 @@ use super::trust_anchor::TrustAnchor;
 
 #[derive(Subcommand)]
 pub(crate) enum CertCommand {
-    /// Make a certificate signing request, for an external CA or for another user's CA
+    /// Create a certificate signing request, for an external CA or for another user's CA
     Csr {
         /// Key of the server, or of a client (usage tls-client)
         #[arg(long)]
         key: KeyArgument,
-        /// A DNS name of the server, such as www.example.org or *.example.org; may be given several
-        /// times
+        /// A DNS name of the server, such as www.example.org or *.example.org; may be repeated
         #[arg(long = "dns", value_name = "NAME", required_unless_present_any = ["ip", "cn"])]
         dns: Vec<DnsName>,
-        /// An IP address of the server; may be given several times
+        /// An IP address of the server; may be repeated
         #[arg(long = "ip", value_name = "ADDRESS")]
         ip: Vec<IpAddr>,
         #[command(flatten)]
@@ -34,7 +33,7 @@ pub(crate) enum CertCommand {
         #[command(flatten)]
         out: OutputFile,
     },
-    /// Make a server certificate signed with its own key (usage sign)
+    /// Create a server certificate signed with its own key (usage sign)
     SelfSigned {
         /// The server's key
         #[arg(long)]
@@ -49,7 +48,7 @@ pub(crate) enum CertCommand {
         #[command(flatten)]
         out: OutputFile,
     },
-    /// Make a CA's certificate: a root, or with --issuer an intermediate CA
+    /// Create a CA certificate: a root, or with --issuer an intermediate CA
     CaInit {
         /// The CA's key (usage sign)
         #[arg(long)]
@@ -57,7 +56,7 @@ pub(crate) enum CertCommand {
         /// The CA's name
         #[arg(long, value_name = "NAME")]
         cn: SubjectText,
-        /// The organization that runs it
+        /// The organization that operates the CA
         #[arg(long, value_name = "NAME")]
         organization: Option<SubjectText>,
         /// Lifetime of the certificate [default: 3650 for a root, 1825 otherwise]
@@ -75,7 +74,7 @@ pub(crate) enum CertCommand {
         #[command(flatten)]
         out: OutputFile,
     },
-    /// Make a server certificate signed by a CA of this cluster; the chain without the root is
+    /// Create a server certificate signed by a CA of this cluster; the chain without the root is
     /// included
     Issue {
         /// The certificate signing request
@@ -90,10 +89,10 @@ pub(crate) enum CertCommand {
         /// The CA's key
         #[arg(long, value_name = "KEY")]
         issuer_key: KeyArgument,
-        /// A DNS name, instead of those in the request; may be given several times
+        /// A DNS name, instead of those in the request; may be repeated
         #[arg(long = "dns", value_name = "NAME")]
         dns: Vec<DnsName>,
-        /// An IP address, instead of those in the request; may be given several times
+        /// An IP address, instead of those in the request; may be repeated
         #[arg(long = "ip", value_name = "ADDRESS")]
         ip: Vec<IpAddr>,
         #[command(flatten)]
@@ -106,16 +105,16 @@ pub(crate) enum CertCommand {
     },
     /// Check a certificate's key, issuer and names, or the origin of a key; not its expiry
     Check(Check),
-    /// Make a cluster's trust anchor: a new CA key in the engine, and its certificate
+    /// Create a cluster's trust anchor: a new CA key in the engine, and its certificate
     TrustAnchor(TrustAnchor),
-    /// Make a key for a client of engines at tcp://, in a file, and the request for its
+    /// Generate a key for a client of engines at tcp://, in a file, and the request for its
     /// certificate; without an engine
     ClientRequest(ClientRequest),
-    /// Make a client's certificate for engines at tcp://, signed by the CA of the cluster's trust
+    /// Issue a client certificate for engines at tcp://, signed by the CA of the cluster's trust
     /// anchor
     IssueClient(IssueClient),
-    /// Make a certificate that only names a key which can't sign: programs that decrypt find their
-    /// key by it. It proves nothing
+    /// Create a placeholder certificate for a key that can't sign, so that decrypting programs can
+    /// find the key. It proves nothing
     Placeholder(Placeholder),
 }
 
@@ -123,11 +122,10 @@ pub(crate) enum CertCommand {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct Names {
-    /// A DNS name of the server, such as www.example.org or *.example.org; may be given several
-    /// times
+    /// A DNS name of the server, such as www.example.org or *.example.org; may be repeated
     #[arg(long = "dns", value_name = "NAME")]
     dns: Vec<DnsName>,
-    /// An IP address of the server; may be given several times
+    /// An IP address of the server; may be repeated
     #[arg(long = "ip", value_name = "ADDRESS")]
     ip: Vec<IpAddr>,
 }

@@ -29,7 +29,7 @@ pub(crate) struct Check {
     /// Certificate of the CA that must have signed it; for a root, the same file
     #[arg(long, value_name = "FILE", requires = "file")]
     issuer: Option<PathBuf>,
-    /// A DNS name that the certificate must have; may be given several times
+    /// A DNS name that the certificate must have; may be repeated
     #[arg(long = "dns", value_name = "NAME", requires = "file")]
     dns: Vec<DnsName>,
 }

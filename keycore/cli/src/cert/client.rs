@@ -57,7 +57,8 @@ impl ClientRequest {
         self.out.check()?;
         if self.out.is(&self.key_out) {
             return Err(Failure::Usage(
-                "--key-out and --out are one file: the request would replace the key".to_owned(),
+                "--key-out and --out are the same file: the request would replace the key"
+                    .to_owned(),
             ));
         }
         let key = ClientKey::generate()?;
@@ -86,7 +87,7 @@ impl IssueClient {
             None => request.common_name().map_err(refused(&self.csr, CN_IS_REPLACED))?,
         };
         let Some(common_name) = common_name.cloned() else {
-            return Err(Failure::Usage("the request names nobody: give --cn".to_owned()));
+            return Err(Failure::Usage("the request has no common name: give --cn".to_owned()));
         };
         let organization = match &self.organization {
             Some(name) => Some(name),

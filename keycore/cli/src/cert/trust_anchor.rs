@@ -24,7 +24,7 @@ pub(crate) struct TrustAnchor {
     /// The CA's name
     #[arg(long, value_name = "NAME")]
     cn: SubjectText,
-    /// The organization that runs it
+    /// The organization that operates the CA
     #[arg(long, value_name = "NAME")]
     organization: Option<SubjectText>,
     /// Lifetime of the certificate

@@ -107,7 +107,7 @@ fn read(files: &[PathBuf], split: Split) -> Result<Vec<Secret>, Failure> {
             path: path.clone(),
             problem,
             advice: Some(format!(
-                "{} is there already, and would be confirmed: choose another --share-out, or \
+                "{} already exists, and would be confirmed: choose another --share-out, or \
                  remove the files",
                 path.display()
             )),
@@ -155,7 +155,7 @@ fn ask() -> Result<Vec<Secret>, Failure> {
             password::ask(&format!("Share {}{needed}: ", shares.len() + 1)).map_err(|failure| {
                 match failure {
                     Failure::NotLoggedIn { .. } => Failure::Usage(
-                        "there is no terminal to ask for the shares on: give --share-file"
+                        "there is no terminal to prompt for the shares: give --share-file"
                             .to_owned(),
                     ),
                     other => other,
@@ -192,9 +192,8 @@ fn send_shares(
 
 fn confirmed(status: &ClusterStatus) -> String {
     format!(
-        "custodians unseal {}; set unseal = \"custodians\" in every engine's configuration. Those \
-         that run go on. Without enough \
-         of the shares every key is lost.",
+        "custodians unseal {}; set unseal = \"custodians\" in every engine's configuration. \
+         Running engines keep running. Without enough of the shares every key is lost.",
         name_of(status)
     )
 }

@@ -24,10 +24,10 @@ const LONGEST: usize = 256 * 1024;
 /// The names by which clients reach the engines.
 #[derive(Args)]
 pub(crate) struct Names {
-    /// DNS name by which clients reach the engines; may be given several times
+    /// DNS name by which clients reach the engines; may be repeated
     #[arg(long, value_name = "NAME", required_unless_present = "ip")]
     dns: Vec<DnsName>,
-    /// IP address by which clients reach the engines; may be given several times
+    /// IP address by which clients reach the engines; may be repeated
     #[arg(long, value_name = "ADDRESS")]
     ip: Vec<IpAddr>,
 }
@@ -75,7 +75,9 @@ impl SetCertificate {
                 path: self.signed_certificate.clone(),
                 problem: "holds the trust anchor and no other certificate".to_owned(),
                 advice: Some(
-                    "give what the CA made of the request of `hsm cluster csr`".to_owned(),
+                    "provide the certificate that the CA issued for the request from `hsm \
+                     cluster csr`"
+                        .to_owned(),
                 ),
             });
         }

@@ -26,7 +26,7 @@ pub(super) fn info(
             .with("machines", list.machines.iter().map(|it| view(&list, it)).collect()),
         Err(failure) => Answer::new(text, data)
             .with("machines_error", failure.to_string().into())
-            .note(format!("the machines are not shown, which takes a login: {failure}")),
+            .note(format!("the machines are not shown, because that requires a login: {failure}")),
     }
 }
 
@@ -37,7 +37,7 @@ pub(super) fn forget(connection: &Connection, machine: u16, yes: bool) -> Result
         let found = all.iter().find(|it| it.machine == machine);
         let name = found.map_or_else(|| format!("machine {machine}"), describe);
         let question = format!(
-            "Forget {name} for good? Its audit logs can't be verified against the cluster \
+            "Forget {name} permanently? Its audit logs can't be verified against the cluster \
              afterwards. Type yes: "
         );
         connection.confirm(yes, &question)?;
@@ -45,7 +45,7 @@ pub(super) fn forget(connection: &Connection, machine: u16, yes: bool) -> Result
             let advice = match failure.refusal().map(|refusal| refusal.code) {
                 Some(RefusalCode::NotFound) => "hsm cluster info shows the machines' numbers",
                 Some(RefusalCode::WrongClusterState) => {
-                    "a machine that works leaves by hsm-engine store leave; one that is gone can \
+                    "a working machine leaves with hsm-engine store leave; one that is gone can \
                      be forgotten after 10 seconds"
                 }
                 _ => return failure,
@@ -93,8 +93,8 @@ fn lines(list: &MachineList) -> String {
     }
     if rejects_writes(list) {
         lines.push(format!(
-            "machine {own} can read the shared store but not write to it: hsm-engine store status \
-             there says why"
+            "machine {own} can read the shared store but not write to it: hsm-engine store \
+             status on that machine shows the cause"
         ));
     }
     for machine in &list.machines {
@@ -106,7 +106,7 @@ fn lines(list: &MachineList) -> String {
         }
         if list.contact == Contact::InTouch && is_silent(machine) && !rejects_writes(list) {
             lines.push(format!(
-                "{name} has been silent for {} s. If it is gone for good: hsm cluster forget {}",
+                "{name} has been silent for {} s. If it is permanently gone: hsm cluster forget {}",
                 machine.silent_secs, machine.machine
             ));
         }

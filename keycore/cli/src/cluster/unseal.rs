@@ -162,7 +162,7 @@ pub(crate) struct Change {
     #[command(flatten)]
     method: Method,
 
-    /// File with the new unseal secret, readable by its owner only; without it, it is asked for
+    /// File with the new unseal secret, readable by its owner only; if omitted, hsm prompts for it
     /// twice
     #[arg(long, value_name = "FILE", conflicts_with = "custodians")]
     new_secret_file: Option<PathBuf>,
@@ -172,7 +172,7 @@ pub(crate) struct Change {
     #[arg(long, conflicts_with_all = ["custodians", "unseal"])]
     confirm: bool,
 
-    /// File with a share to confirm; once for each share. Without it, they are asked for
+    /// File with a share to confirm; once for each share. If omitted, hsm prompts for them
     #[arg(long, value_name = "FILE", requires = "confirm")]
     share_file: Vec<PathBuf>,
 }
@@ -187,14 +187,14 @@ impl Change {
         }
         let method = self.method.chosen().ok_or_else(|| {
             Failure::Usage(
-                "say what is to unseal the cluster: --unseal METHOD or --custodians M/N".to_owned(),
+                "specify the unseal method: --unseal METHOD or --custodians M/N".to_owned(),
             )
         })?;
         let secret = Some(password::new_unseal_secret(self.new_secret_file.as_deref())?);
         let changed = connection.as_user(|user| user.call(&ChangeUnseal { method, secret }))?;
         let text = format!(
-            "another {} unseals {}; put it into the unseal-file of every engine. Those that run go \
-             on.\n{KEEP}",
+            "another {} unseals {}; put it into the unseal-file of every engine. Running engines \
+             keep running.\n{KEEP}",
             method.name(),
             name_of(&changed.status)
         );
@@ -206,7 +206,7 @@ impl Change {
 pub(super) fn rotation<'a>(statuses: impl Iterator<Item = &'a ClusterStatus>) -> String {
     let resealing = statuses.filter_map(|status| status.unseal.as_ref()?.resealing);
     resealing.max_by_key(|of| of.done).map_or_else(String::new, |Resealing { done, total }| {
-        format!("\nthe cluster key is being rotated: {done} of {total} records are sealed anew")
+        format!("\nthe cluster key is being rotated: {done} of {total} records are re-encrypted")
     })
 }
 
@@ -238,7 +238,7 @@ pub(crate) fn is_uncertain(error: &Error) -> bool {
 /// Source of the share or of the secret.
 #[derive(Args)]
 pub(crate) struct UnsealInput {
-    /// File with the share, or - for standard input; without it, it is asked for
+    /// File with the share, or - for standard input; if omitted, hsm prompts for it
     #[arg(long, value_name = "FILE")]
     share_file: Option<PathBuf>,
 }
@@ -298,7 +298,7 @@ impl UnsealInput {
     fn read(&self) -> Result<Secret, Failure> {
         let asked = |failure| match failure {
             Failure::NotLoggedIn { .. } => Failure::Usage(
-                "there is no terminal to ask for the share on: give --share-file".to_owned(),
+                "there is no terminal to prompt for the share: give --share-file".to_owned(),
             ),
             other => other,
         };

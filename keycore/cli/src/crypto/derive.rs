@@ -27,7 +27,7 @@ pub(crate) struct Derivation {
     /// Hash of the key derivation function
     #[arg(long, default_value = "sha256")]
     hash: Hash,
-    /// PEM file with the other side's public key (ecdh, ecdh-x963)
+    /// PEM file with the peer's public key (ecdh, ecdh-x963)
     #[arg(long, value_name = "FILE", required_if_eq_any = [("mechanism", "ecdh"), ("mechanism", "ecdh-x963")])]
     peer_key: Option<PathBuf>,
     /// File with the information (ecdh-x963, hkdf) or the fixed input (counter)
@@ -36,7 +36,7 @@ pub(crate) struct Derivation {
     /// File with the salt (hkdf)
     #[arg(long, value_name = "FILE")]
     salt_file: Option<PathBuf>,
-    /// Kind of the new key
+    /// Type of the new key
     #[arg(long, default_value = "aes", value_enum)]
     key_type: KeyType,
     /// Length of the new key in bytes: 16, 24 or 32 for AES, 14 or more for a generic secret

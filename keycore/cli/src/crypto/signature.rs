@@ -104,12 +104,12 @@ pub(super) fn verify(
         (None, Some(spki)) => (Signer::PublicKey(spki), None),
         (None, None) => {
             return Err(Failure::Usage(
-                "--key or --public-key says whose signature it is".to_owned(),
+                "specify the signer's key with --key or --public-key".to_owned(),
             ));
         }
     };
     let Some(mechanism) = verification.mechanism.or(best) else {
-        return Err(Failure::Usage("--mechanism says how the signature was made".to_owned()));
+        return Err(Failure::Usage("specify the signature mechanism with --mechanism".to_owned()));
     };
     let verify = VerifyData {
         signer,
@@ -123,7 +123,7 @@ pub(super) fn verify(
         None => engine.call(&verify)?,
     };
     Ok(Answer::new(
-        "the signature is right",
+        "the signature is valid",
         json!({ "mechanism": mechanism.name(), "valid": true }),
     ))
 }

@@ -133,7 +133,7 @@ fn overwrite(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 fn temporary_path(path: &Path) -> io::Result<PathBuf> {
     let mut random = [0; 8];
     aws_lc_rs::rand::fill(&mut random)
-        .map_err(|_| io::Error::other("the system gives no random numbers"))?;
+        .map_err(|_| io::Error::other("the system's random number generator failed"))?;
     path.file_name().ok_or(ErrorKind::InvalidFilename)?;
     Ok(path.with_file_name(format!(".hsm-{}.new", HEXLOWER.encode(&random))))
 }

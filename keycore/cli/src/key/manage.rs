@@ -30,7 +30,7 @@ pub(crate) struct Change {
     /// decrypt or unwrap, everything that the key has encrypted or wrapped is lost
     #[arg(long, value_name = "ATTRIBUTE")]
     off: Option<Attribute>,
-    /// Change the label to this one
+    /// New label
     #[arg(long)]
     label: Option<KeyLabel>,
 }
@@ -50,7 +50,7 @@ pub(super) fn set_attribute(
 ) -> Result<Answer, Failure> {
     let key = id_of(engine, key)?;
     let Some(change) = change.change() else {
-        return Err(Failure::Declined { what: "nothing is to be changed", advice: None });
+        return Err(Failure::Declined { what: "no change was specified", advice: None });
     };
     let advice = match change {
         AttributeChange::Label(_) => "They keep the old label, and commands find them by id.",
@@ -133,15 +133,14 @@ pub(super) fn rotate(
         timestamp(UnixMillis(made.created_at.0.saturating_add(u64::from(grace.seconds) * 1000)));
     let note = match made.attributes.has_any(Attributes::TLS_BOUND) {
         true => format!(
-            "The old key is id:{key}. Its certificate names it still, and it makes handshakes \
-             until {end}. Then it is deleted\n\
-             for good: have a certificate issued for the new key before (hsm cert csr), or the \
-             site is down."
+            "The old key is id:{key}. Its certificate still refers to it, and it signs \
+             handshakes until {end}. Then it is deleted\npermanently: have a certificate issued \
+             for the new key before (hsm cert csr), or the site is down."
         ),
         false => format!(
-            "The old key is id:{key}; it signs, encrypts and wraps no more. On {end} it is deleted \
-             for good:\n\
-             what it encrypted or wrapped has to be decrypted by it, and encrypted anew, before."
+            "The old key is id:{key}; it no longer signs, encrypts or wraps. On {end} it is \
+             deleted permanently:\nbefore then, decrypt and re-encrypt everything that it \
+             encrypted or wrapped."
         ),
     };
     Ok(Answer::new(details(&made), view(&made)).note(note))

@@ -25,10 +25,10 @@ pub(crate) struct Names {
     /// Label for PKCS#11 programs
     #[arg(long, value_name = "TEXT", value_parser = given_label)]
     label: Option<GivenLabel>,
-    /// Let them find the key by its own id again
+    /// Reset the PKCS#11 id to the key's own id
     #[arg(long, conflicts_with = "id")]
     own_id: bool,
-    /// Let them find the key by its own label again
+    /// Reset the PKCS#11 label to the key's own label
     #[arg(long, conflicts_with = "label")]
     own_label: bool,
 }

@@ -30,12 +30,12 @@ pub(crate) enum Pair {
         #[command(flatten)]
         new: NewKey,
     },
-    /// Ed25519 (few browsers take it in certificates)
+    /// Ed25519 (few browsers accept it in certificates)
     Ed25519 {
         #[command(flatten)]
         new: NewKey,
     },
-    /// ML-DSA (FIPS 204), which is safe from quantum computers
+    /// ML-DSA (FIPS 204), which is a post-quantum signature scheme
     MlDsa {
         /// Parameter set
         #[arg(long, default_value = "65", value_enum)]
@@ -241,7 +241,7 @@ impl Form {
                 path: path.to_owned(),
                 problem: format!("an AES key has 16, 24 or 32 bytes, not {}", bytes.len()),
                 advice: text
-                    .map(|command| format!("the file holds text; make bytes of it: {command}")),
+                    .map(|command| format!("the file holds text; convert it to bytes: {command}")),
             }),
             _ => {
                 let doubt = text.map(|command| {

@@ -26,21 +26,21 @@ pub(crate) enum VersionsCommand {
         /// Label, id or hash of the public key
         key: KeyArgument,
     },
-    /// Refuse every use of a key and of its older versions, until it is enabled
+    /// Reject every use of a key and of its older versions, until it is enabled
     Disable {
         /// Label, id or hash of the public key
         key: KeyArgument,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Let a disabled key be used again
+    /// Re-enable a disabled key
     Enable {
         /// Label, id or hash of the public key
         key: KeyArgument,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Refuse every use of a key now, and delete all its versions later
+    /// Reject every use of a key now, and delete all its versions later
     ScheduleDeletion {
         /// Label, id or hash of the public key
         key: KeyArgument,
@@ -53,7 +53,7 @@ pub(crate) enum VersionsCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Keep a key whose deletion is scheduled; it stays disabled
+    /// Cancel a key's scheduled deletion; the key stays disabled
     CancelDeletion {
         /// Label, id or hash of the public key
         key: KeyArgument,
@@ -74,8 +74,8 @@ impl VersionsCommand {
                 if after.is_none() {
                     connection.confirm(
                         *yes,
-                        "All versions of the key are deleted for good within seconds, and what \
-                         they encrypted or wrapped is lost. Type yes: ",
+                        "All versions of the key are deleted permanently within seconds, and \
+                         what they encrypted or wrapped is lost. Type yes: ",
                     )?;
                 }
                 let change = StateChange::ScheduleDeletion { after_secs: after.seconds };
@@ -167,8 +167,8 @@ pub(super) fn rotate_and_keep(engine: &LoggedIn, key: &KeyArgument) -> Result<An
     let made = engine.call(&RotateAndKeep { idempotency_key: idempotency_key()?, key })?;
     let state = KeyState::Enabled;
     Ok(Answer::new(details_in(&made, state), view_in(&made, state)).note(format!(
-        "The old version is id:{key}; it signs, encrypts and wraps no more.\n\
-         It does all else until the whole key is deleted (hsm key schedule-deletion)."
+        "The old version is id:{key}; it no longer signs, encrypts or wraps.\nIt supports its \
+         other operations until the whole key is deleted (hsm key schedule-deletion)."
     )))
 }
 

@@ -22,11 +22,11 @@ use crate::output::{Answer, table, timestamp};
 
 #[derive(Subcommand)]
 pub(crate) enum AccessKeyCommand {
-    /// Make an access key, and its principal if that is new; the secret is shown once
+    /// Create an access key, and its principal if that is new; the secret is shown once
     Create(NewAccessKey),
     /// List the access keys, without secrets
     List,
-    /// Take an access key back; gateways refuse it within a second
+    /// Revoke an access key; gateways reject it within a second
     Delete {
         id: AccessKeyId,
         /// Don't ask for confirmation
@@ -37,13 +37,13 @@ pub(crate) enum AccessKeyCommand {
 
 #[derive(Args)]
 pub(crate) struct NewAccessKey {
-    /// The principal whose access key it is
+    /// The principal that owns the access key
     #[arg(long)]
     name: PrincipalName,
-    /// The API that it is good for
+    /// The API that it is valid for
     #[arg(long = "for", value_name = "API", value_enum, default_value = "kms")]
     api: Api,
-    /// XKS: what its paths have before /kms/xks/v1, such as /payments
+    /// XKS: the path prefix before /kms/xks/v1, such as /payments
     #[arg(long, value_name = "PATH")]
     prefix: Option<XksPrefix>,
     #[command(flatten)]
@@ -108,7 +108,7 @@ impl NewAccessKey {
                 .with("secret", secret.as_str().into())
                 .note("The secret is shown only this once.")
                 .shown_once(
-                    "delete the new access key (hsm kms access-key list), and make another",
+                    "delete the new access key (hsm kms access-key list), and create another",
                 ));
         };
         let done = format!("wrote the access key {} to {}", access_key.id, file.path().display());

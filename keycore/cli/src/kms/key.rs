@@ -24,7 +24,7 @@ pub(crate) enum KmsKeyCommand {
     List,
     /// Make a key that you generated, imported or unwrapped a KMS key; its label becomes kms/ID
     Adopt {
-        /// The label that it has now; one like kms/ID chooses the id
+        /// The key's current label; a label of the form kms/ID sets the id
         label: KeyLabel,
         /// Give it this alias, such as alias/orders
         #[arg(long)]
@@ -144,7 +144,7 @@ fn adopt(
     if KeySpec::of(&key.current).is_none() || key.current.quorum_usage > 1 {
         return Err(declined(
             "KMS has no such keys",
-            "take AES-256 that encrypts, a key pair that signs, RSA that encrypts, or a secret of \
+            "use AES-256 that encrypts, a key pair that signs, RSA that encrypts, or a secret of \
              28, 32, 48 or 64 bytes that signs, without a quorum for its use",
         ));
     }

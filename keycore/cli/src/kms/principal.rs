@@ -15,9 +15,9 @@ use crate::output::{Answer, printable, table};
 
 #[derive(Subcommand)]
 pub(crate) enum PrincipalCommand {
-    /// List the principals with their rights
+    /// List the principals with their permissions
     List,
-    /// Make a principal, or replace those of its rights that are named
+    /// Create a principal, or replace the specified permissions of an existing one
     Set {
         name: PrincipalName,
         #[command(flatten)]
@@ -29,13 +29,13 @@ pub(crate) enum PrincipalCommand {
 
 #[derive(Args)]
 pub(crate) struct Rights {
-    /// What it may do, such as 'Decrypt,GenerateDataKey*', or '*'
+    /// Allowed actions, such as 'Decrypt,GenerateDataKey*', or '*'
     #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
     actions: Vec<ActionPattern>,
-    /// With which keys: alias/NAME, key/ID, xks/LABEL, own for those that it creates, or '*'
+    /// Allowed keys: alias/NAME, key/ID, xks/LABEL, own for those that it creates, or '*'
     #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
     keys: Vec<KeyPattern>,
-    /// XKS: the ARNs of the callers for whom AWS KMS may ask [default: all]
+    /// XKS: the ARNs of the callers on whose behalf AWS KMS may send requests [default: all]
     #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
     aws_principals: Vec<Pattern>,
     /// XKS: the AWS services through which they must encrypt and decrypt [default: any or none]
@@ -91,7 +91,7 @@ impl Rights {
         if json!(stored.record) != before {
             if !may_replace {
                 let advice = "choose another name, or change them with hsm kms principal set";
-                return Err(declined("this principal has other rights", advice));
+                return Err(declined("this principal has different permissions", advice));
             }
             engine.call(&stored.replacement())?;
         }
@@ -101,8 +101,8 @@ impl Rights {
     fn create(&self, engine: &LoggedIn, name: &PrincipalName) -> Result<Principal, Failure> {
         if self.actions.is_empty() || self.keys.is_empty() {
             return Err(Failure::Usage(format!(
-                "{name} is a new principal: say what it may do, such as --actions Encrypt,Decrypt \
-                 --keys 'alias/{name}-*'"
+                "{name} is a new principal: specify its permissions, such as --actions \
+                 Encrypt,Decrypt --keys 'alias/{name}-*'"
             )));
         }
         let principal = Principal {
@@ -135,7 +135,7 @@ fn delete(engine: &LoggedIn, name: &PrincipalName) -> Result<Answer, Failure> {
     {
         if key.policy.iter().flat_map(Policy::principals).any(|(_, user)| user == Some(name)) {
             return Err(Failure::Usage(format!(
-                "the policy of the key {} names {name}, and would hold for the next principal of \
+                "the policy of the key {} names {name}, and would apply to the next principal of \
                  this name: change the policy first",
                 key.id
             )));

@@ -13,7 +13,7 @@ use super::report::Report;
 use super::trust::{Kind, Owners};
 use crate::failure::Failure;
 
-const BY_HAND: &str = "make the user as in section 1 of docs/operations.md";
+const BY_HAND: &str = "create the user as in section 1 of docs/operations.md";
 
 /// A user of the system, with a group of the same name.
 pub(super) struct Account {

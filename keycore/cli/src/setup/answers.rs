@@ -69,13 +69,13 @@ impl Answers {
             return Err(invalid("`listen` needs an address, and ports other than 0"));
         }
         if let Some(key) = written.key_of_another_source() {
-            return Err(invalid(&format!("`{key}` does not go with this `certificate`")));
+            return Err(invalid(&format!("`{key}` can't be combined with this `certificate`")));
         }
         let source = match written.certificate {
             SourceName::Acme => {
                 let acme = written.acme.unwrap_or_default();
                 if hosts.iter().any(is_wildcard) {
-                    return Err(invalid("names with a wildcard can't be had by ACME"));
+                    return Err(invalid("wildcard names can't be ordered by ACME"));
                 }
                 if acme.get("terms-agreed") != Some(&Value::Boolean(true)) {
                     return Err(invalid(
@@ -218,7 +218,7 @@ mod tests {
             (format!("{GOOD}admin-password = 'hunter2'"), "line 4: unknown field"),
             (format!("{GOOD}lisen = []"), "did you mean `listen`?"),
             (format!("{GOOD}listen = []"), "needs an address"),
-            (format!("{GOOD}key-file = 'k'"), "`key-file` does not go with"),
+            (format!("{GOOD}key-file = 'k'"), "`key-file` can't be combined with"),
             (format!("{GOOD}admin = 'a b'"), "`admin`: a user name"),
             (GOOD.replace("*.", "../"), "not a valid DNS name"),
             (GOOD.replace("'*.Example.org'", "[]"), "1 to 100 names"),

@@ -45,7 +45,7 @@ pub(super) fn ensure(
         files::ensure(&path, files::PUBLIC, report, || Ok(chain.chain_pem()))?;
         if read_chain(certificate).is_ok_and(|given| given.der() != chain.der()) {
             let (given, path) = (certificate.display(), path.display());
-            report.warn(format_args!("{given} has another certificate: remove {path} to take it"));
+            report.warn(format_args!("{given} has another certificate: remove {path} to use it"));
         }
         if key.exists() {
             let key = key.display();

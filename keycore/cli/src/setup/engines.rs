@@ -69,7 +69,7 @@ pub(super) fn ensure(
         service.account.ensure_directory(state, 0o700)?;
         service.account.ensure_directory(&sockets, 0o750)?;
         let mut check = command(&service.program);
-        run(check.args(["check", "--config"]).arg(path), "mend that, and run hsm setup again")?;
+        run(check.args(["check", "--config"]).arg(path), "fix that, and run hsm setup again")?;
     }
     // All steps ask the first replica that answers, so each sees at once what the last has made.
     // After a start, that must not change half way.
@@ -164,7 +164,7 @@ impl Settings {
                 return Err(Failure::setup(
                     Failure::READ,
                     format!("{} has a store, but {} is missing", state.display(), path.display()),
-                    "a new secret would not open it: bring your copy back. If the engines get it \
+                    "a new secret would not unseal it: restore your copy. If the engines get it \
                      in another way, start them first",
                 ));
             }

@@ -16,9 +16,8 @@ use crate::key::confirm;
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
-const SOURCES: &str = "\
-Where does the certificate come from?
-  acme    Let's Encrypt or another authority; it renews itself
+const SOURCES: &str = "Where does the certificate come from?
+  acme    Let's Encrypt or another CA; it renews itself
   own-ca  a new CA in the engines, which your clients have to trust
   files   a certificate and a key that you have, such as nginx's
 Certificate";
@@ -27,7 +26,8 @@ Certificate";
 pub(super) fn ask() -> Result<String, Failure> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         return Err(Failure::Usage(
-            "there is no terminal to ask on: give --answers FILE, as in docs/setup.md".to_owned(),
+            "there is no terminal to prompt on: give --answers FILE, as in docs/setup.md"
+                .to_owned(),
         ));
     }
     let mut answers = Table::new();

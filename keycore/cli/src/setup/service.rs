@@ -103,7 +103,7 @@ impl<'a> Service<'a> {
     fn enable_unit(&self, report: &Report) -> Result<(), Failure> {
         let name = self.account.name;
         if query("systemctl", &["is-enabled", name]).is_none() {
-            run(command("systemctl").args(["enable", name]), "mend that, and run hsm setup again")?;
+            run(command("systemctl").args(["enable", name]), "fix that, and run hsm setup again")?;
             report.made(format_args!("{name} start at boot"));
         }
         Ok(())

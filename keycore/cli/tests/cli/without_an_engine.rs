@@ -146,7 +146,7 @@ fn a_request_does_not_replace_the_key_that_it_is_for() {
             ["cert", "client-request", "--cn", "proxy", "--key-out", "client.pem", "--out", out];
         let output = hsm.run(&request);
         assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
-        assert!(stderr(&output).contains("are one file"), "{}", stderr(&output));
+        assert!(stderr(&output).contains("are the same file"), "{}", stderr(&output));
         assert!(!hsm.path().join("client.pem").exists());
     }
 }

@@ -104,7 +104,7 @@ fn refused_logins_say_so() {
                 matches!(&error, Error::Login(refusal) if refusal.code == RefusalCode::BadCredentials),
                 "{error}"
             );
-            assert!(error.to_string().contains("a blank at its beginning or end"), "{error}");
+            assert!(error.to_string().contains("a leading or trailing space"), "{error}");
             let old = Identity::with_token(SessionToken(Secret::new(b"old".to_vec())));
             let error = client.login(&old).unwrap_err();
             assert!(

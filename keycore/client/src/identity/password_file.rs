@@ -36,7 +36,8 @@ pub enum IdentityError {
     /// On Windows: a built-in group such as Everyone or Users may read the file.
     #[error(
         "the group {group} may read the password file: icacls \"{path}\" /inheritance:r /remove \
-         \"{group}\" /grant SYSTEM:R Administrators:F, and /grant ACCOUNT:R for whoever needs it",
+         \"{group}\" /grant SYSTEM:R Administrators:F, and /grant ACCOUNT:R for each account that \
+         needs it",
         path = .path.display()
     )]
     OpenToGroup {

@@ -173,7 +173,7 @@ mod tests {
             ("[\u{201e}a\u{201c}]", '\u{201e}'),
             ("\"a\u{201d}", '\u{201d}'),
         ] {
-            let advice = format!("{mark} is a quotation mark for letters: write \" in its place");
+            let advice = format!("{mark} is a typographic quotation mark: write \" in its place");
             assert_eq!(corrected(written), Some(advice));
         }
         for text in ["a", "\"\\\"\u{201c}a\u{201d}\"", "5 # \u{201c}five\u{201d}", "'it\u{2019}s'"]
@@ -185,9 +185,9 @@ mod tests {
     #[test]
     fn what_copying_added_is_named() {
         for (text, advice) in [
-            ("key\u{a0}= 1", "there is a no-break blank (U+00A0): write an ordinary one"),
-            ("key = 1\u{200b}", "there is an invisible character (U+200B): type this line anew"),
-            ("max\u{2013}keys = 1", "\u{2013} is a dash for letters: write - in its place"),
+            ("key\u{a0}= 1", "there is a non-breaking space (U+00A0): write an ordinary one"),
+            ("key = 1\u{200b}", "there is an invisible character (U+200B): retype this line"),
+            ("max\u{2013}keys = 1", "\u{2013} is a typographic dash: write - in its place"),
             ("```toml", "``` marks code in Markdown and is not part of it: delete this line"),
         ] {
             let text = format!("first = 1\n{text}\n");

@@ -21,7 +21,7 @@ const LEVELS: [(&str, &str); 15] = [
 
 /// A word that stands for no level.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{word:?} is no log level: write {}", .meant.map_or_else(
+#[error("{word:?} is not a log level: write {}", .meant.map_or_else(
     || "off, error, warn, info, debug or trace".to_owned(),
     |level| format!("{level:?}"),
 ))]
@@ -94,10 +94,10 @@ mod tests {
     #[test]
     fn a_word_that_would_switch_the_log_off_is_refused() {
         let error = |text| log_filter(text).unwrap_err().to_string();
-        assert_eq!(error("inof"), "\"inof\" is no log level: write \"info\"");
-        assert_eq!(error("wrning"), "\"wrning\" is no log level: write \"warn\"");
+        assert_eq!(error("inof"), "\"inof\" is not a log level: write \"info\"");
+        assert_eq!(error("wrning"), "\"wrning\" is not a log level: write \"warn\"");
         let levels = "write off, error, warn, info, debug or trace";
-        assert_eq!(error("everything"), format!("\"everything\" is no log level: {levels}"));
-        assert_eq!(error("info,h2=loud"), format!("\"loud\" is no log level: {levels}"));
+        assert_eq!(error("everything"), format!("\"everything\" is not a log level: {levels}"));
+        assert_eq!(error("info,h2=loud"), format!("\"loud\" is not a log level: {levels}"));
     }
 }

@@ -48,14 +48,14 @@ fn advice(character: char) -> Option<String> {
     let number = u32::from(character);
     Some(match typed_as(character) {
         Some("\"" | "'") => {
-            format!("{character} is a quotation mark for letters: write \" in its place")
+            format!("{character} is a typographic quotation mark: write \" in its place")
         }
-        Some("-") => format!("{character} is a dash for letters: write - in its place"),
+        Some("-") => format!("{character} is a typographic dash: write - in its place"),
         Some("a blank") => {
-            format!("there is a no-break blank (U+{number:04X}): write an ordinary one")
+            format!("there is a non-breaking space (U+{number:04X}): write an ordinary one")
         }
         _ if matches!(character, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}') => {
-            format!("there is an invisible character (U+{number:04X}): type this line anew")
+            format!("there is an invisible character (U+{number:04X}): retype this line")
         }
         _ => return None,
     })

@@ -41,7 +41,7 @@ fn mistakes_have_their_line_and_advice() {
             "[etcd]\nendpoints = []",
             "line 2: expected one address at least, got an empty list (key `endpoints`)",
         ),
-        ("log = 'inof'", "line 1: \"inof\" is no log level: write \"info\" (key `log`)"),
+        ("log = 'inof'", "line 1: \"inof\" is not a log level: write \"info\" (key `log`)"),
         ("socket-dir = ''", "line 1: expected a path, got an empty text (key `socket-dir`)"),
         ("", "no shared store: write a table [etcd] with endpoints, or [postgres] with hosts"),
         ("[postgres]\nhost = 'db'", "line 2: unknown key `host`; did you mean `hosts`?"),
