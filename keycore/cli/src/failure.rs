@@ -197,7 +197,8 @@ impl Failure {
                 Some(SOCKET_ACCESS_ADVICE.to_owned())
             }
             Self::NoSocket { .. } => Some(
-                "start hsm-engine, or give its sockets: --engine SOCKET, or $HSM_ENGINES".to_owned(),
+                "start hsm-engine, or specify its sockets: --engine SOCKET, or \
+                 $HSM_ENGINES".to_owned(),
             ),
             Self::Audit(VerifyError::Io { .. } | VerifyError::Empty(_)) => Some(
                 "the log is in audit/ of the engine's state-dir, which its user and root may read: \
@@ -208,7 +209,7 @@ impl Failure {
                 "keep the files as they are; docs/audit-log.md lists the causes".to_owned(),
             ),
             Self::SelfTest(_) => Some(
-                "an engine whose self-test has failed rejects all requests: restart it, and \
+                "an engine whose self-test has failed stops working: restart it, and \
                  replace the machine if it fails again".to_owned(),
             ),
             Self::Unconfirmed(_) => Some(

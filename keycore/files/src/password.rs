@@ -87,8 +87,8 @@ mod tests {
             (b"Abcdefgh \n", "trailing space"),
             (b"'Abcdefgh'\n", "quotation marks"),
             ("\u{201c}Abcdefgh\u{201d}".as_bytes(), "quotation marks"),
-            ("Abcd\u{a0}efgh".as_bytes(), "no-break"),
-            (b"Abcdefgh\0", "seen"),
+            ("Abcd\u{a0}efgh".as_bytes(), "non-breaking"),
+            (b"Abcdefgh\0", "invisible"),
         ] {
             assert!(password_doubt(given).unwrap().contains(doubt), "{doubt}");
         }
