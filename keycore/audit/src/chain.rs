@@ -183,7 +183,7 @@ impl fmt::Display for Broken {
             Self::Length(length) => {
                 write!(f, "a length of {length} bytes, {MAX_BODY} at most are possible")
             }
-            Self::Hash => f.write_str("the hash does not fit the record and the one before it"),
+            Self::Hash => f.write_str("the hash does not match the record and the one before it"),
             Self::Undecodable => f.write_str("the content is not a record of this format"),
             Self::Sequence(sequence) => write!(f, "it claims to be record {sequence}"),
         }

@@ -166,8 +166,7 @@ impl fmt::Display for Wrong {
             ),
             Self::Length(length) => Broken::Length(*length).fmt(f),
             Self::Hash => f.write_str(
-                "changed, or a record before it was changed, taken out, put \
-                                       in or moved",
+                "changed, or a record before it was changed, removed, inserted or moved",
             ),
             Self::Undecodable => Broken::Undecodable.fmt(f),
             Self::Sequence(found) => Broken::Sequence(*found).fmt(f),

@@ -51,7 +51,9 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
     for &address in &config.listen_tcp {
         match TcpListener::bind(address) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
-                remarks.push(format!("{address} is in use, which is right if the engine runs"));
+                remarks.push(format!(
+                    "{address} is in use, which is expected if the engine is running"
+                ));
             }
             Err(source) => problems.push(StartError::Listen { address, source }),
             Ok(_closed_at_once) => {}
@@ -105,28 +107,28 @@ pub(crate) fn remarks(config: &Config) -> Vec<String> {
         match (told, listens) {
             (true, true) => None,
             (true, false) => Some(
-                "[cluster] advertise names addresses at which no engine listens: set listen-tcp"
+                "[cluster] advertise lists addresses at which no engine listens: set listen-tcp"
                     .to_owned(),
             ),
             (false, true) => Some(
-                "clients can't learn from other machines where these engines are: listen-tcp names \
-                 no single address, so set [cluster] advertise"
+                "clients can't discover these engines through other machines: listen-tcp has \
+                 no specific address, so set [cluster] advertise"
                     .to_owned(),
             ),
             (false, false) => None,
         }
     }));
     remarks.extend(peer::overflow_uid().and_then(|uid| {
-        let meaning = "in this container, that number stands for every user whom it does not know";
+        let meaning = "in this container, that uid stands for every unmapped user";
         if uid == own {
             Some(format!(
                 "the engine runs as user {uid}: {meaning}, and only file permissions keep \
-                          them out; run it as another"
+                 them out; run it as another user"
             ))
         } else if config.allow_uids.contains(&uid) {
             Some(format!(
-                "allow-uids lists {uid}, who may not connect all the same: {meaning}; run \
-                          the client as another"
+                "allow-uids lists {uid}, but that user still may not connect: {meaning}; run \
+                 the client as another user"
             ))
         } else {
             None

@@ -10,10 +10,10 @@ use crate::exit::StartError;
 use crate::store_command::StoreCommand;
 use crate::{check, logging, replica, supervisor};
 
-/// The HSM engine: keeps private keys, and uses them for clients that are allowed to.
+/// The HSM engine: stores private keys and uses them on behalf of authorized clients.
 ///
-/// Exit status: 0 after an orderly end, 64 if the configuration is wrong, 70 if the engine can't
-/// start or can't continue.
+/// Exit status: 0 after a clean shutdown, 64 if the configuration is invalid, 70 if the engine
+/// can't start or can't continue.
 #[derive(Debug, Parser)]
 #[command(name = "hsm-engine", version)]
 pub struct Cli {
@@ -43,15 +43,15 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Share the store with other machines, by hsm-store-link.
+    /// Share the store with other machines through hsm-store-link.
     ///
-    /// The engines have to run: they do what is asked for. If root runs this, it does so as the
-    /// owner of state-dir.
+    /// The engines must be running, because they carry out the command. When run as root, it
+    /// switches to the owner of state-dir.
     #[command(subcommand)]
     Store(StoreCommand),
     #[command(flatten)]
     Manual(keycore_manual::Manual),
-    /// Run one replica. The supervisor starts it, and it ends when its standard input is closed.
+    /// Run one replica. The supervisor starts it, and it exits when its standard input is closed.
     #[command(hide = true)]
     Replica {
         #[arg(long, value_name = "FILE")]

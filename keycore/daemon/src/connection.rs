@@ -80,7 +80,7 @@ pub(crate) enum CloseReason {
     NoHello,
     #[error("a frame was not finished within {} s", Deadlines::FRAME.as_secs())]
     UnfinishedFrame,
-    #[error("the client took no reply for {} s", Deadlines::WRITE.as_secs())]
+    #[error("the client read no reply for {} s", Deadlines::WRITE.as_secs())]
     NotReading,
 }
 
@@ -241,7 +241,7 @@ impl Connection {
             Err(Panicked) => {
                 let refusal = Refusal::new(
                     RefusalCode::Internal,
-                    "a fault of the engine; its log says where",
+                    "internal engine error; see the engine's log",
                 );
                 engine.refuse(&mut self.session, now, refusal)
             }

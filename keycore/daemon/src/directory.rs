@@ -92,8 +92,8 @@ impl Directory<'_> {
         let path = self.path.display();
         (self.mode & !found != 0).then(|| {
             format!(
-                "{path} has mode {found:04o}, which keeps out whom the configuration lets in; run: \
-                 chmod {:04o} {path}",
+                "{path} has mode {found:04o}, which denies access to users that the \
+                 configuration allows; run: chmod {:04o} {path}",
                 self.mode
             )
         })

@@ -47,12 +47,14 @@ pub(crate) enum StartError {
     NoSuchReplica { index: u16, replicas: u16 },
 
     #[error(
-        "{path} has no [cluster]: with it, engines listen for hsm-store-link", path = path.display()
+        "{path} has no [cluster]: the engines need it to listen for hsm-store-link",
+        path = path.display()
     )]
     NoCluster { path: PathBuf },
     #[error(
-        "{path} is a copy of a store that several machines share, and the configuration has no \
-         [cluster]: without news of the others, deleted keys would go on to work here",
+        "{path} is a copy of a store that several machines share, and the configuration has \
+         no [cluster]: without updates from the other machines, deleted keys would remain \
+         usable here",
         path = path.display()
     )]
     Alone { path: PathBuf },
@@ -75,7 +77,7 @@ pub(crate) enum StartError {
     SocketInUse { path: PathBuf },
     #[error("can't listen at {address}: {source}; see listen-tcp")]
     Listen { address: SocketAddr, source: io::Error },
-    #[error("{what} is running already{by}: it holds {path}", path = path.display())]
+    #[error("{what} is already running{by}: it holds {path}", path = path.display())]
     Running { what: String, by: String, path: PathBuf },
 
     // Errors of the unseal secret.
@@ -104,7 +106,7 @@ pub(crate) enum StartError {
     Record(#[from] keycore_audit::AuditError),
     #[error("can't open the engine: {0}")]
     Engine(#[from] OpenError),
-    #[error("can't open the engine: {source}; of the secret given: {doubt}")]
+    #[error("can't open the engine: {source}; note on the unseal secret: {doubt}")]
     WrongUnseal { source: OpenError, doubt: &'static str },
     #[error("{what}: {source}")]
     System { what: &'static str, source: io::Error },
@@ -120,9 +122,9 @@ pub(crate) enum StartError {
          hsm-store-link, then the engines. Otherwise use the cluster's secret, byte for byte"
     )]
     WrongUnsealForCopy,
-    #[error("no replica could start; the log says why")]
+    #[error("no replica could start; see the log")]
     NoReplica,
-    #[error("the engine would not start: {}", list(.0))]
+    #[error("the engine failed to start: {}", list(.0))]
     WouldNotStart(Vec<Self>),
 }
 

@@ -57,8 +57,9 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
         .map_err(StartError::system("can't start a thread"))?;
     // A replica that was stopped (SIGSTOP) when its supervisor died must wake up to see the end of
     // its standard input.
-    rustix::process::set_parent_process_death_signal(Some(Signal::CONT))
-        .map_err(|error| StartError::system("can't follow the supervisor's death")(error.into()))?;
+    rustix::process::set_parent_process_death_signal(Some(Signal::CONT)).map_err(|error| {
+        StartError::system("can't watch for the supervisor's exit")(error.into())
+    })?;
 
     let lock_path = config.socket_dir.join(format!("engine-{index}.lock"));
     let _only_one = Lock::take(&lock_path, &format!("replica {index}"))?;
@@ -70,7 +71,7 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
         None => open()?,
     });
 
-    let poll = Poll::new().map_err(StartError::system("can't make an event queue"))?;
+    let poll = Poll::new().map_err(StartError::system("can't create an event queue"))?;
     let pool = start_workers(config, &engine, clock, &poll)?;
     engine.note_life(LifeEvent::Started, clock.now())?;
     let store = open_store(config, link.as_ref())?;

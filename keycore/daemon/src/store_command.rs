@@ -30,10 +30,10 @@ pub(crate) struct ConfigFile {
 /// What `hsm-engine store` does.
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
-    /// Make this machine's store the one that all machines share.
+    /// Publish this machine's store as the cluster's shared store.
     ///
-    /// The first machine of a cluster does this, and any machine after the shared store was lost
-    /// altogether. Keys can be used meanwhile; changes are refused until it has ended.
+    /// Run this on the first machine of a cluster, or on any machine if the shared store was lost
+    /// completely. Keys remain usable; changes are refused until publishing finishes.
     Publish {
         #[command(flatten)]
         file: ConfigFile,
@@ -55,25 +55,25 @@ pub(crate) enum StoreCommand {
         #[command(flatten)]
         file: ConfigFile,
     },
-    /// Take this machine out of the cluster. Its store is empty then.
+    /// Remove this machine from the cluster and empty its store.
     Leave {
         #[command(flatten)]
         file: ConfigFile,
-        /// Keep the records, and remove them from the shared store: for the last machine, which has
-        /// a store of its own again.
+        /// Keep the records, and remove them from the shared store. Use this on the last machine,
+        /// to make its store standalone again.
         #[arg(long)]
         last: bool,
     },
-    /// Give up what only this machine has, after the shared store has gone another way. Lists that,
-    /// and asks.
+    /// Discard the changes that only this machine has, after it has diverged from the shared store.
+    /// Lists them and asks for confirmation.
     Follow {
         #[command(flatten)]
         file: ConfigFile,
-        /// Don't ask.
+        /// Don't ask for confirmation.
         #[arg(long)]
         yes: bool,
     },
-    /// Show whether the store is shared, how far this machine's copy is, and what is in the way.
+    /// Show whether the store is shared, the revision of this machine's copy, and any problems.
     ///
     /// Exits with 69 if the store is shared and this machine is out of contact or can't write.
     Status {
@@ -151,7 +151,7 @@ fn fulfil(config: &Config, want: Want) -> Result<String, StartError> {
     let wishes = Wishes::of(&config.state_dir);
     let only_one = Lock::try_take(&wishes.lock_path())?;
     let Some(_only_one) = only_one else {
-        return Err(unfulfilled("another `hsm-engine store` is at work"));
+        return Err(unfulfilled("another `hsm-engine store` command is running"));
     };
     if !engines_run(config) {
         return Err(unfulfilled("no engine runs here with this configuration: start hsm-engine"));
@@ -184,7 +184,7 @@ fn fulfil(config: &Config, want: Want) -> Result<String, StartError> {
             None => {
                 wishes.clear();
                 return Err(unfulfilled(
-                    "the engines do not know of [cluster] yet: systemctl reload hsm-engine",
+                    "the engines have not loaded [cluster] yet: systemctl reload hsm-engine",
                 ));
             }
         }
@@ -194,7 +194,7 @@ fn fulfil(config: &Config, want: Want) -> Result<String, StartError> {
             }
         } else if heard.elapsed() >= RESTARTED {
             return Err(unfulfilled(
-                "the engines have ended, and their log says why; start them, and repeat this",
+                "the engines have exited (see their log); start them and run this command again",
             ));
         }
         std::thread::sleep(LOOK_EVERY);

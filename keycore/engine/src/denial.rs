@@ -76,7 +76,7 @@ impl Denial {
     }
 
     pub(crate) fn zeroized() -> Self {
-        let detail = "the cluster was zeroized; this engine is about to start anew";
+        let detail = "the cluster was zeroized; this engine is about to restart";
         Self::new(RefusalCode::ShuttingDown, detail)
     }
 
@@ -99,7 +99,7 @@ impl Denial {
     pub(crate) fn store(error: &impl core::fmt::Display) -> Self {
         Self::new(
             RefusalCode::StoreUnavailable,
-            "the engine's store can't be used; its audit log says more",
+            "the engine's store can't be used; see its audit log",
         )
         .because(error.to_string())
     }
@@ -118,7 +118,7 @@ impl Denial {
 
     /// Refuses because the engine itself is at fault.
     pub(crate) fn internal(reason: impl Into<Cow<'static, str>>) -> Self {
-        Self::new(RefusalCode::Internal, "a fault of the engine; its audit log says more")
+        Self::new(RefusalCode::Internal, "internal engine error; see the engine's audit log")
             .because(reason)
     }
 }
@@ -128,7 +128,7 @@ impl From<StoreError> for Denial {
         match error {
             StoreError::Full { .. } => {
                 let detail = "the disk of the engine's store is full, so nothing is changed until \
-                              there is room on it";
+                     space is freed";
                 Self::new(RefusalCode::StoreUnavailable, detail).because(error.to_string())
             }
             StoreError::Unreachable => Self::unreachable(),

@@ -90,8 +90,10 @@ impl Engine {
         };
         let is_hello = matches!(request, Request::Hello(_));
         if is_hello == connection.hello {
-            let refusal =
-                Refusal::new(RefusalCode::HelloExpected, "one hello comes first, and once");
+            let refusal = Refusal::new(
+                RefusalCode::HelloExpected,
+                "hello must be the first request, and be sent only once",
+            );
             return Step::Answer(self.refuse(connection, now, refusal));
         }
         // A ping does not count as a use of the session.
@@ -235,7 +237,7 @@ impl Engine {
 
     /// A connection ended. If the client did not end it, call
     /// [`Connection::ends_without_its_client`] before.
-    #[expect(clippy::needless_pass_by_value, reason = "the connection is no more")]
+    #[expect(clippy::needless_pass_by_value, reason = "the connection is closed")]
     pub fn disconnect(&self, connection: Connection, now: Now) {
         self.backups.feeds.disconnect(connection.number);
         self.census.left(connection.session.is_some());

@@ -31,9 +31,8 @@ pub enum FollowError {
     Store(#[from] StoreError),
     /// The store is older than it was before: deleted users and keys would be back.
     #[error(
-        "the store is at revision {found} and was at {known}: it was put back to an earlier state; \
-         if that was you, \
-         start the engine anew"
+        "the store is at revision {found} and was at {known}: it was rolled back to an \
+         earlier state; if that was intended, restart the engine"
     )]
     PutBack {
         /// The revision that the engine has seen.
@@ -44,9 +43,8 @@ pub enum FollowError {
     /// The record of the cluster key is older than it was before: a dropped generation would be
     /// back.
     #[error(
-        "the store's record of the cluster key is older than generation {known}, which this engine \
-         has: it was put back; \
-         if that was you, start the engine anew"
+        "the store's record of the cluster key is older than generation {known}, which this \
+         engine has: it was rolled back; if that was intended, restart the engine"
     )]
     ClusterKeyPutBack {
         /// The newest generation that the engine has.
@@ -56,12 +54,12 @@ pub enum FollowError {
     #[error(transparent)]
     Unseal(#[from] UnsealError),
     /// The audit log can't be compared with its anchor. The engine stays sealed until it can.
-    #[error("the audit log can't be held against its anchor: {0}")]
+    #[error("the audit log can't be checked against its anchor: {0}")]
     Audit(#[from] AuditError),
     /// The machine's copy of the shared store was changed by somebody without the cluster's key.
     #[error(
-        "the store has a change that no engine of this cluster made; find out who writes to the \
-         shared store, and publish it anew from a machine that has refused the change"
+        "the store has a change that no engine of this cluster made; find out who writes to \
+         the shared store, and publish it again from a machine that has refused the change"
     )]
     Forged,
     /// Changed records can't be decrypted. Their users are locked out.
@@ -74,16 +72,15 @@ pub enum FollowError {
 pub enum UnsealError {
     /// The secret does not fit.
     #[error(
-        "the unseal secret does not open this cluster; use the one that it was initialized with, \
-         or changed to, byte for byte: a blank \
-         or a byte order mark may belong to it"
+        "the unseal secret does not open this cluster; use the one that it was initialized \
+         with, or changed to, byte for byte: a space or a byte order mark may be part of it"
     )]
     WrongSecret,
     /// The record of the cluster key can't be read.
     #[error("the store's record of the cluster key is damaged, or a newer version wrote it")]
     Unreadable,
     /// The store belongs to another cluster than when the engine started.
-    #[error("the store now holds another cluster; start the engine anew")]
+    #[error("the store now holds another cluster; restart the engine")]
     AnotherCluster,
     /// The record is wrapped with another key than this engine knows.
     #[error("what unseals the cluster was changed while this engine did not follow; start it anew")]

@@ -286,9 +286,9 @@ pub(crate) fn check_pair(records: &mut Transaction<'_>, key: &PublicKeyPart) -> 
 /// Describes the key that the user has already, and how to name it.
 fn has_it_already(key: &KeyInfo) -> String {
     match key.retired_until {
-        None => format!("the user has this key already, with the label {}", key.label),
+        None => format!("the user already has this key, with the label {}", key.label),
         // Its successor has its label.
-        Some(_) => format!("the user has this key already: it was rotated, and is id:{}", key.id),
+        Some(_) => format!("the user already has this key: it was rotated, and is id:{}", key.id),
     }
 }
 
@@ -402,7 +402,10 @@ fn repeated(
     if is_same {
         Ok(info)
     } else {
-        Err(Denial::new(RefusalCode::AlreadyExists, "this idempotency key made another key"))
+        Err(Denial::new(
+            RefusalCode::AlreadyExists,
+            "this idempotency key was used to create another key",
+        ))
     }
 }
 
@@ -469,7 +472,7 @@ pub(crate) fn check_limits(
     if records.count::<PublicKeyPart>(None)? >= engine.options.max_keys {
         return Err(Denial::new(
             RefusalCode::LimitReached,
-            "the cluster has as many keys as it may have",
+            "the cluster has reached its key limit",
         ));
     }
     let mut has = 0;
@@ -480,7 +483,7 @@ pub(crate) fn check_limits(
     if has >= engine.options.max_user_keys {
         return Err(Denial::new(
             RefusalCode::LimitReached,
-            "the user has as many keys as a user may have",
+            "the user has reached the per-user key limit",
         ));
     }
     Ok(())
@@ -521,7 +524,7 @@ pub(crate) fn find(
         return Err(Denial::no_key(format!("the key is of user {}", info.owner)));
     }
     if session.is_some_and(|session| permission.session() != Some(session)) {
-        return Err(Denial::no_key("the key is another session's"));
+        return Err(Denial::no_key("the key belongs to another session"));
     }
     Ok(key)
 }
@@ -553,7 +556,7 @@ pub(crate) fn find_own(
     if key.content.info.owner == permission.actor()? {
         return Ok(key);
     }
-    let detail = "the key is shared with this user, who may use it only; its owner manages it";
+    let detail = "the key is shared with this user, who may only use it; its owner manages it";
     Err(Denial::new(RefusalCode::PermissionDenied, detail))
 }
 

@@ -223,7 +223,10 @@ fn repeated(made: StoredObject, asked: &ObjectContent) -> Result<ObjectInfo, Den
     if made.replaced || made.info.content == *asked {
         return Ok(made.info);
     }
-    Err(Denial::new(RefusalCode::AlreadyExists, "this idempotency key made another object"))
+    Err(Denial::new(
+        RefusalCode::AlreadyExists,
+        "this idempotency key was used to create another object",
+    ))
 }
 
 fn check_length(content: &ObjectContent) -> Result<(), Denial> {
@@ -247,7 +250,7 @@ fn check_limits(
         (Some(&group), engine.options.max_user_objects, "the user"),
     ] {
         if records.count::<StoredObject>(group)? >= most {
-            let detail = format!("{who} has {most} objects, as many as it may have");
+            let detail = format!("{who} has {most} objects, which is the limit");
             return Err(Denial::new(RefusalCode::LimitReached, detail));
         }
     }

@@ -227,11 +227,11 @@ pub(crate) fn set_value(
 ) -> Result<QuorumRules, Denial> {
     if !(1..=MAX_QUORUM).contains(&request.value) {
         return Err(Denial::malformed(format!(
-            "2 to {MAX_QUORUM} approvals can be asked for; 1 asks for none"
+            "2 to {MAX_QUORUM} approvals can be required; 1 requires none"
         )));
     }
     if request.service.is_of_key() {
-        return Err(Denial::malformed("the values of a key are set when it is made"));
+        return Err(Denial::malformed("a key's quorum values are set when it is created"));
     }
     change(engine, permission, |settings| match request.service {
         QuorumService::User => settings.user = request.value,
@@ -341,7 +341,7 @@ fn add_signature(
     if id == proposal.proposer && !settings.self_approval {
         return Err(Denial::new(
             RefusalCode::PermissionDenied,
-            "who proposes does not approve; the policy of this cluster",
+            "this cluster's policy does not let the proposer approve",
         ));
     }
     key.verify(proposal.text.as_bytes(), signature)?;
@@ -389,7 +389,7 @@ fn prune(
 fn too_many() -> Denial {
     Denial::new(
         RefusalCode::LimitReached,
-        "too many proposals wait for approval; delete some, or wait until they end",
+        "too many proposals are awaiting approval; delete some, or wait until they expire",
     )
 }
 
@@ -403,5 +403,5 @@ fn tag_of(keys: &SealingKeys, proposal: &QuorumProposal) -> IndexTag {
 }
 
 pub(crate) fn not_needed() -> Denial {
-    Denial::new(RefusalCode::QuorumNotNeeded, "this needs no approval: just do it")
+    Denial::new(RefusalCode::QuorumNotNeeded, "this needs no approval: run it directly")
 }

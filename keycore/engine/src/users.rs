@@ -58,7 +58,10 @@ pub(crate) fn create(
         check_exists(records, actor)?;
         let tag = name_tag(records.keys(), &new.name);
         if records.is_taken(User::KIND, &tag)? {
-            return Err(Denial::new(RefusalCode::AlreadyExists, "a user has this name already"));
+            return Err(Denial::new(
+                RefusalCode::AlreadyExists,
+                "a user with this name already exists",
+            ));
         }
         // An earlier attempt of this transaction may have set it.
         new.peer_uid = None;
@@ -66,7 +69,7 @@ pub(crate) fn create(
         if records.count::<User>(None)? >= engine.options.max_users {
             return Err(Denial::new(
                 RefusalCode::LimitReached,
-                "the cluster has as many users as it may have",
+                "the cluster has reached its user limit",
             ));
         }
         put(records, id, None, &new)?;
@@ -299,6 +302,9 @@ fn repeat_create(request: &UserCreate, made: Made) -> Result<UserInfo, Denial> {
     if same_password && same_uid && (&user.name, user.role) == (&request.name, request.role) {
         Ok(made.info)
     } else {
-        Err(Denial::new(RefusalCode::AlreadyExists, "this idempotency key made another user"))
+        Err(Denial::new(
+            RefusalCode::AlreadyExists,
+            "this idempotency key was used to create another user",
+        ))
     }
 }

@@ -34,8 +34,9 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// A newer version wrote it.
-    #[error("{} has store format {found}, this program knows {known}; install the newer \
-             version", path.display())]
+    #[error(
+        "{} has store format {found}, this program supports {known}; install the newer version"
+    , path.display())]
     TooNew {
         /// The file.
         path: PathBuf,
@@ -122,7 +123,7 @@ pub enum StoreError {
 pub enum CommitError {
     /// The base is not the current revision any more, or a record does not have the expected
     /// version.
-    #[error("the store changed meanwhile")]
+    #[error("the store was changed concurrently")]
     Conflict,
     /// Another record has this unique tag.
     #[error("a record of kind {} already has one of the tags", .0.0)]

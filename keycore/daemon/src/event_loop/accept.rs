@@ -64,18 +64,18 @@ pub(super) enum Rejection {
              user", keycore_audit::Peer::from(*.0))]
     User(Process),
     #[error(
-        "{} may not connect: that number stands for every user whom this container does not know; \
-         give the client's user a number here",
+        "{} may not connect: that uid stands for every user that is not mapped in this \
+         container; map the client's uid into it",
         keycore_audit::Peer::from(*.0)
     )]
     OverflowUid(Process),
-    #[error("all {0} connections are taken; raise max-connections if they are yours")]
+    #[error("all {0} connections are in use; raise max-connections if they are yours")]
     Full(usize),
     #[error("the kernel does not say who connected: {0}")]
     Unknown(io::Error),
-    #[error("{0}: too many others shake hands, or all connections are taken")]
+    #[error("{0}: too many handshakes in progress, or all connections are in use")]
     Busy(SocketAddr),
-    #[error("{network}: {most} connections of this network shake hands already")]
+    #[error("{network}: {most} handshakes from this network are already in progress")]
     BusyNetwork { network: IpAddr, most: usize },
     #[error(
         "the cluster has no certificate for TCP yet, or this engine is sealed; see hsm cluster csr \
@@ -96,7 +96,7 @@ impl Rejection {
             }
             Self::OverflowUid(process) => (
                 process,
-                "that number stands for every user whom the engine's container does not know",
+                "that uid stands for every user that is not mapped in the engine's container",
             ),
             _ => return None,
         };

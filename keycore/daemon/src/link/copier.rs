@@ -196,8 +196,8 @@ impl Copier {
         CopyError::OutOfReach(match &state.unreachable {
             Some(why) => format!("the shared store is out of reach: {why}"),
             None if state.connection.is_some() => "hsm-store-link does not answer".to_owned(),
-            None => "no hsm-store-link is connected to this machine's engines: start it, and look \
-                     at its log"
+            None => "no hsm-store-link is connected to this machine's engines: start it, and \
+                 check its log"
                 .to_owned(),
         })
     }

@@ -129,7 +129,9 @@ impl Reader {
                 // A time in the future would put off the end of `stale-for`.
                 self.take_news(asked_at.min(self.link.0.clock.mono()), head, &commits);
                 if self.follower.machine_is_other_than(self.introduced) {
-                    return Err(io::Error::other("it is greeted again with the machine's number"));
+                    return Err(io::Error::other(
+                        "the hello is repeated with the machine's number",
+                    ));
                 }
             }
             FromLink::Machines(machines) => {
@@ -168,7 +170,7 @@ impl Reader {
                     self.link.state().waiting.remove(&request);
                 }
             }
-            _ => return Err(io::Error::other("a message that this version does not know")),
+            _ => return Err(io::Error::other("a message type unknown to this version")),
         }
         self.link.state().heard = self.link.0.clock.mono();
         self.link.0.changed.notify_all();

@@ -83,7 +83,7 @@ impl Reader {
         if bytes.len() < length {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        decode(&bytes).ok_or_else(|| invalid("a message that this version does not know".into()))
+        decode(&bytes).ok_or_else(|| invalid("a message type unknown to this version".into()))
     }
 
     /// The socket, for its timeouts.

@@ -23,7 +23,7 @@ pub(super) fn check(program: &Program, config: &Config, path: &Path) -> Result<(
     }
     if new.unseal == Unseal::Custodians {
         return Err(
-            "each engine would start sealed; restart the service when the custodians are there"
+            "each engine would start sealed; restart the service when the custodians are available"
                 .to_owned(),
         );
     }

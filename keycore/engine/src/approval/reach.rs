@@ -65,9 +65,9 @@ fn check(info: &KeyInfo, owner: bool, sharees: &[bool]) -> Result<(), Denial> {
         let needed = usize::from(needed);
         if needed > 1 && reachable < needed {
             let detail = format!(
-                "{needed} approvals would be needed to {what} the key {}, and {reachable} could be \
-                 had: share it \
-                 with more users who registered keys for approvals first",
+                "{needed} approvals would be needed to {what} the key {}, and {reachable} \
+                 are possible: share it with more users who registered keys for approvals \
+                 first",
                 info.label
             );
             return Err(Denial::new(RefusalCode::QuorumUnreachable, detail));
@@ -180,8 +180,8 @@ pub(crate) fn check_reachable(admins: &[bool], settings: &QuorumSettings) -> Res
         return Err(Denial::new(
             RefusalCode::QuorumUnreachable,
             format!(
-                "{needed} approvals would be needed, and {reachable} could be had: register more \
-                 keys first"
+                "{needed} approvals would be needed, and {reachable} are possible: register \
+                 more keys first"
             ),
         ));
     }

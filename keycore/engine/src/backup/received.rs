@@ -74,7 +74,7 @@ pub(crate) fn end_by(
     if !restores(engine, connection) {
         return Err(Denial::new(
             RefusalCode::BadBackup,
-            "this connection restores nothing, or it was refused",
+            "no restore is in progress on this connection, or it was refused",
         ));
     }
     let mut method = unseal::new_method_here(engine, method)?;

@@ -67,7 +67,7 @@ pub(crate) fn initialize(
 ) -> Result<ClusterStatus, Denial> {
     if locked(&engine.store).load(CLUSTER, ONLY)?.is_some() {
         adopt(engine, &mut **locked(&engine.store), now)?;
-        return Err(Denial::cluster_state("the cluster is initialized already"));
+        return Err(Denial::cluster_state("the cluster is already initialized"));
     }
     let secret = engine.unsealing.secret()?;
     let method = NewMethod::suitable(secret, engine.options.unseal_cost)
@@ -87,7 +87,7 @@ pub(crate) fn initialize_by(
     // Once the key exists, the reply with the custodians' shares must not fail. So what can fail is
     // done before.
     let before = status(engine, permission)?;
-    let done_before = || Denial::cluster_state("the cluster is initialized already");
+    let done_before = || Denial::cluster_state("the cluster is already initialized");
     let mut store = locked(&engine.store);
     loop {
         let base = store.revision()?;
@@ -184,7 +184,7 @@ pub(crate) fn check_inactive(engine: &Engine, records: &mut Transaction<'_>) -> 
         || !records.scan::<PublicKeyPart>(None, None, 1)?.is_empty()
     {
         return Err(Denial::cluster_state(
-            "the cluster is active already; an admin makes more users",
+            "the cluster is already active; an admin can create more users",
         ));
     }
     Ok(())

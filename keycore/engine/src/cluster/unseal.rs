@@ -69,7 +69,7 @@ fn new_method(
     secret: Option<&UnsealSecret>,
     cost: PasswordCost,
 ) -> Result<NewMethod, Denial> {
-    let secret = || secret.ok_or_else(|| unfit("this method takes an unseal secret"));
+    let secret = || secret.ok_or_else(|| unfit("this method requires an unseal secret"));
     let made = match method {
         UnsealMethod::Secret => {
             let secret = secret()?;
@@ -104,7 +104,9 @@ pub(crate) fn unseal(
 ) -> Result<ClusterStatus, Denial> {
     let part = request.part.expose();
     if part.is_empty() || part.len() > MAX_UNSEAL_PART {
-        return Err(Denial::malformed(format!("what unseals has 1 to {MAX_UNSEAL_PART} bytes")));
+        return Err(Denial::malformed(format!(
+            "an unseal secret or share must have 1 to {MAX_UNSEAL_PART} bytes"
+        )));
     }
     engine.unsealing.drop_stale(now);
     // Limits guesses at a secret, and wrong shares, each of which costs a record in the audit log
@@ -115,8 +117,8 @@ pub(crate) fn unseal(
         engine.guesses.count(peer, now);
     }
     if opened? && let Some(lost) = engine.lost_log() {
-        let detail = "unsealed, but the audit log is not the one that was anchored; the engine's \
-                      log says more";
+        let detail =
+            "unsealed, but the audit log is not the one that was anchored; see the engine's log";
         return Err(Denial::new(RefusalCode::AuditUnavailable, detail).because(lost.to_string()));
     }
     lifecycle::status(engine, permission)
@@ -156,15 +158,14 @@ fn open(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
         Err(UnsealError::WrongSecret) if wrapped.split().is_some() => {
             engine.unsealing.forget_shares();
             return Err(wrong(
-                "the shares don't open the cluster, one of them is forged; all were wiped, begin \
-                 anew",
+                "the shares don't open the cluster, one of them is forged; all were wiped, \
+                 start again",
             ));
         }
         Err(UnsealError::WrongSecret) => {
             return Err(wrong(
-                "this secret does not open the cluster; a byte order mark, a blank or a line's end \
-                 may be missing that its file \
-                 had when it was set",
+                "this secret does not open the cluster; a byte order mark, a space or a \
+                 newline that the original file had may be missing",
             ));
         }
         Err(error) => return Err(damaged(error)),

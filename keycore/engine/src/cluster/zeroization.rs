@@ -38,8 +38,8 @@ pub(crate) fn zeroize_cluster(
     }
     Err(Denial::new(
         RefusalCode::WrongClusterState,
-        "all records are deleted, but a program that reads the store keeps their bytes in its \
-         files: end it (fuser store.db names it), \
-         and the engines take them out within a minute",
+        "all records are deleted, but a program that reads the store keeps their bytes in \
+         its files: stop it (fuser store.db shows it), and the engines erase them within a \
+         minute",
     ))
 }

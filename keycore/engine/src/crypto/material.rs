@@ -149,7 +149,7 @@ fn first_three(bytes: &[u8]) -> Result<[u8; 3], Unspecified> {
 }
 
 fn invalid(what: &str) -> Denial {
-    Denial::new(RefusalCode::InvalidKey, format!("the key can't be taken in: {what}"))
+    Denial::new(RefusalCode::InvalidKey, format!("the key can't be imported: {what}"))
 }
 
 #[cfg(test)]

@@ -79,11 +79,11 @@ impl PrivateKey {
             && roca::has_fingerprint(rsa_modulus(pair)?)
         {
             return Err(invalid(
-                "its modulus has the fingerprint of CVE-2017-15361 (ROCA): it can be factored; \
-                 make a new key",
+                "its modulus has the fingerprint of CVE-2017-15361 (ROCA): it can be \
+                 factored; generate a new key",
             ));
         }
-        key.prove_consistency().map_err(|_| invalid("its private and public halves don't fit"))?;
+        key.prove_consistency().map_err(|_| invalid("its private and public parts don't match"))?;
         Ok(key)
     }
 
@@ -103,7 +103,7 @@ impl PrivateKey {
                     PrivateKeyInfo::read(pkcs8).map_err(|NotDer| invalid("it is damaged"))?;
                 let pair = rsa_pair(info.key)?;
                 if rsa_algorithm(&pair)? != algorithm {
-                    return Err(invalid("its modulus is of another size than its record says"));
+                    return Err(invalid("its modulus size differs from its record"));
                 }
                 Pair::Rsa(pair)
             }
@@ -388,7 +388,7 @@ fn not_a_pair() -> Denial {
 }
 
 fn invalid(what: &str) -> Denial {
-    Denial::new(RefusalCode::InvalidKey, format!("the private key can't be taken in: {what}"))
+    Denial::new(RefusalCode::InvalidKey, format!("the private key can't be imported: {what}"))
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ impl<'a> PublicKey<'a> {
     pub(crate) fn from_spki(spki: &'a [u8]) -> Result<Self, Denial> {
         let invalid = |detail| Denial::new(RefusalCode::InvalidKey, detail);
         let PublicKeyInfo { algorithm, curve, bits } = PublicKeyInfo::read(spki)
-            .map_err(|NotDer| invalid("the public key is no SubjectPublicKeyInfo in DER"))?;
+            .map_err(|NotDer| invalid("the public key is not a SubjectPublicKeyInfo in DER"))?;
         let kind = match (algorithm, curve) {
             (RSA_ENCRYPTION, _) => PublicKind::Rsa,
             (EC_PUBLIC_KEY, Some(SECP256R1)) => PublicKind::Ec(Curve::P256),

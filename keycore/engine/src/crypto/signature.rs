@@ -177,7 +177,7 @@ pub(crate) fn digest_info(der: &[u8]) -> Result<(Hash, &[u8]), Denial> {
 }
 
 pub(crate) fn no_rsa_with(hash: Hash) -> Denial {
-    not_offered(format!("RSA is not offered with {hash}; take sha256, sha384 or sha512"))
+    not_offered(format!("RSA is not offered with {hash}; use sha256, sha384 or sha512"))
 }
 
 pub(crate) fn not_prehashed(prehashed: bool) -> Result<(), Denial> {

@@ -117,7 +117,7 @@ pub(crate) fn rotate(
         let mut old = find(records)?;
         keys::check_limits(records, engine, owner)?;
         if old.key.content.info.attributes != seen {
-            let detail = "the key was changed while its successor was made; try again";
+            let detail = "the key was changed while its successor was being generated; try again";
             return Err(Denial::new(RefusalCode::Overloaded, detail));
         }
         KeyApproval::take(records, asked, old.info())?;
@@ -223,7 +223,7 @@ fn find_made(
 
 fn check(old: &Version, request: &Rotation) -> Result<(), Denial> {
     if old.info().retired_until.is_some() {
-        return Err(Denial::new(RefusalCode::AttributeFixed, "the key was rotated already"));
+        return Err(Denial::new(RefusalCode::AttributeFixed, "the key was already rotated"));
     }
     states::check_enabled(old.standing.state)?;
     if old.standing.kept && request.grace.is_some() {
@@ -246,5 +246,8 @@ fn repeated(made: KeyInfo, request: &Rotation) -> Result<KeyInfo, Denial> {
     if made.predecessor == Some(request.key) {
         return Ok(made);
     }
-    Err(Denial::new(RefusalCode::AlreadyExists, "this idempotency key made another key"))
+    Err(Denial::new(
+        RefusalCode::AlreadyExists,
+        "this idempotency key was used to create another key",
+    ))
 }

@@ -145,7 +145,7 @@ fn sharee(
     if is_someone_else && key.session.is_none() {
         return Ok(user);
     }
-    let detail = "a key is shared with another crypto user, and is no session's";
+    let detail = "a key can only be shared with another crypto user, and must not be a session key";
     Err(Denial::new(RefusalCode::KeyNotSuitable, detail))
 }
 

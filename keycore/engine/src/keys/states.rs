@@ -41,7 +41,7 @@ pub(crate) fn set(
         if state != newest.standing.state {
             if revision > request.seen {
                 let detail =
-                    "the state of the key was changed meanwhile: look at it, and ask again";
+                    "the state of the key was changed concurrently: check it and try again";
                 return Err(Denial::new(RefusalCode::ChangedMeanwhile, detail));
             }
             revision = records.revision().0 + 1;

@@ -122,7 +122,8 @@ impl Lineage {
         if self.versions.len() <= most {
             return Ok(());
         }
-        let detail = format!("a key of type {algorithm} has at most {most} versions; make another");
+        let detail =
+            format!("a key of type {algorithm} has at most {most} versions; create another key");
         Err(Denial::new(RefusalCode::LimitReached, detail))
     }
 }

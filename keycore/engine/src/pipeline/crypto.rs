@@ -230,7 +230,7 @@ pub(super) fn digest(context: &Context<'_>, request: &Digest<'_>) -> Result<Exec
 pub(super) fn random(engine: &Engine, request: Random) -> Result<RandomBytes, Denial> {
     if request.length == 0 || request.length > MAX_RANDOM {
         return Err(Denial::malformed(format!(
-            "1 to {MAX_RANDOM} random bytes can be had at once"
+            "1 to {MAX_RANDOM} random bytes can be requested at once"
         )));
     }
     let mut bytes = vec![0; usize::from(request.length)];
@@ -297,7 +297,7 @@ fn check_length(data: &[u8], most: usize) -> Result<(), Denial> {
         Ok(())
     } else {
         Err(Denial::malformed(format!(
-            "an input has at most {MAX_CRYPTO_INPUT} bytes; hash it, or cut it"
+            "an input has at most {MAX_CRYPTO_INPUT} bytes; hash it or split it"
         )))
     }
 }

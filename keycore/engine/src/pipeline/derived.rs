@@ -76,7 +76,7 @@ pub(super) fn wrap(
     let key = context.loaded(permission, request.key, Attribute::Extractable)?;
     facts.label = Some(key.info.label.to_string());
     if key.info.owner != permission.actor()? {
-        return Err(Denial::new(RefusalCode::PermissionDenied, "only its owner wraps a key"));
+        return Err(Denial::new(RefusalCode::PermissionDenied, "only a key's owner can wrap it"));
     }
     wrapping::check_wrap(&wrapping_key.info, &key.info)?;
     let asked = context.asked;

@@ -20,7 +20,7 @@ pub(super) fn hello(engine: &Engine, hello: &Hello<'_>) -> Result<HelloReply, De
     if hello.magic != MAGIC {
         return Err(Denial::new(
             RefusalCode::HelloExpected,
-            "this is the engine of an HSM; it wants a hello",
+            "this is the engine of an HSM; it expects a hello",
         ));
     }
     if !(hello.min_version..=hello.max_version).contains(&VERSION) {

@@ -147,12 +147,12 @@ pub(crate) fn of_new(
     check_together(algorithm, asked, rsa)?;
     if template.quorum_management.max(template.quorum_usage) > MAX_QUORUM {
         return Err(invalid(format!(
-            "a key asks for 2 to {MAX_QUORUM} approvals; 0 and 1 ask for none"
+            "a key can require 2 to {MAX_QUORUM} approvals; 0 and 1 require none"
         )));
     }
     let is_templated = template.wrap_template.is_some() || template.unwrap_template.is_some();
     if is_templated && !asked.has_any(WRAP) {
-        return Err(invalid("a key with a wrap or unwrap template wraps or unwraps"));
+        return Err(invalid("a key with a wrap or unwrap template must allow wrap or unwrap"));
     }
     if let Some(template) = template.unwrap_template {
         let chosen = |attribute| {
@@ -161,7 +161,7 @@ pub(crate) fn of_new(
         if let Some(fixed) =
             template.on.with(template.off).iter().find(|attribute| !chosen(*attribute))
         {
-            return Err(invalid(format!("an unwrap template can't decide on {fixed}")));
+            return Err(invalid(format!("an unwrap template can't set {fixed}")));
         }
     }
     let asked = asked.set(Attribute::Private, true);
@@ -198,7 +198,7 @@ pub(crate) fn check_together(
         }
     }
     if usage.has_any(PKCS1) && !usage.has_any(ENCRYPT.with(WRAP)) {
-        return Err(invalid("pkcs1-decrypt goes with decrypt or unwrap"));
+        return Err(invalid("pkcs1-decrypt requires decrypt or unwrap"));
     }
     if attributes.has(Attribute::Extractable) && attributes.has_any(NEVER_WITH_EXTRACTABLE) {
         return Err(invalid(format!("a key that is {usage} is not extractable")));

@@ -56,7 +56,7 @@ impl LoadedKey {
         }
         match self.session {
             Some(session) if permission.session() != Some(session) => {
-                Err(Denial::no_key("the key is another session's"))
+                Err(Denial::no_key("the key belongs to another session"))
             }
             _ => Ok(&self.material),
         }

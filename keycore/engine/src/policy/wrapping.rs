@@ -35,13 +35,13 @@ pub(crate) fn check_wrap(wrapping: &KeyInfo, target: &KeyInfo) -> Result<(), Den
         && !by.has_any(Attributes::of(&[Attribute::Local, Attribute::Trusted]))
     {
         return refused(
-            "the wrapping key was known outside once: it wraps sensitive keys when an admin trusts \
-             it",
+            "the wrapping key has existed outside the HSM: it can wrap sensitive keys only \
+             if an admin marks it trusted",
         );
     }
     match wrapping.wrap_template {
         Some(template) if !template.fits(what) => {
-            refused("the key does not fit the wrapping key's template")
+            refused("the key does not match the wrapping key's template")
         }
         _ => Ok(()),
     }

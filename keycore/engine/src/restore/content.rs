@@ -72,7 +72,7 @@ impl ContentCheck {
         }
         let same: (ClusterId, u64) = (opened.keys.cluster(), opened.revision);
         if same != (manifest.cluster, manifest.revision) {
-            return Err(bad("it holds another cluster or revision than its manifest says"));
+            return Err(bad("its cluster or revision does not match its manifest"));
         }
         Ok(opened)
     }
@@ -102,7 +102,7 @@ fn ring_of(cluster: ClusterId, keys: &[ClusterKey]) -> Result<Keyring, Failure> 
     let generations: Vec<_> =
         generations.iter().map(|of| (of.generation, of.key.expose())).collect();
     Keyring::of(cluster, tags, &generations)
-        .map_err(|error| Failure::Content(format!("its cluster keys are of no use: {error}")))
+        .map_err(|error| Failure::Content(format!("its cluster keys are unusable: {error}")))
 }
 
 /// Checks that a record can be decrypted.

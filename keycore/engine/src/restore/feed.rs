@@ -193,5 +193,8 @@ impl Feed {
 }
 
 pub(crate) fn nothing_begun() -> Denial {
-    Denial::new(RefusalCode::BadBackup, "this connection has begun no backup, or it was refused")
+    Denial::new(
+        RefusalCode::BadBackup,
+        "no backup is in progress on this connection, or it was refused",
+    )
 }

@@ -124,8 +124,8 @@ impl Restore {
         let method = match by {
             UnsealedBy::Method(method) => method,
             UnsealedBy::Configured(secret, cost) => {
-                let no_secret = "this engine's configuration has no unseal secret; say \
-                                 --custodians M/N";
+                let no_secret =
+                    "this engine's configuration has no unseal secret; pass --custodians M/N";
                 let secret = secret.ok_or_else(|| failed(&no_secret))?;
                 configured = NewMethod::suitable(secret, cost).map_err(|error| failed(&error))?;
                 &configured

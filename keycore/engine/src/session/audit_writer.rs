@@ -53,7 +53,7 @@ impl AuditWriter {
             // Another thread writes or syncs. If that fails, the entry of this request is refused.
             Err(TryLockError::WouldBlock) => Ok(()),
             Err(TryLockError::Poisoned(_)) => {
-                Err(Denial::internal("a thread died while it wrote the audit log"))
+                Err(Denial::internal("a thread panicked while writing the audit log"))
             }
         }
     }
@@ -265,8 +265,7 @@ pub(crate) fn entry<'a>(
 /// gets the system's error.
 fn unwritable(error: &AuditError) -> Denial {
     if error.is_storage_full() {
-        let detail =
-            "the disk of the audit log is full, so nothing is done until there is room on it";
+        let detail = "the disk of the audit log is full, so nothing is done until space is freed";
         return Denial::new(RefusalCode::AuditUnavailable, detail).because(error.to_string());
     }
     unavailable(error.to_string())

@@ -153,8 +153,8 @@ impl Engine {
 
     fn cut_off(&self) -> Denial {
         let detail = format!(
-            "this engine has been without news of the other machines for {} (stale-for), and uses \
-             no key: {}",
+            "this engine has had no updates from the other machines for {} (stale-for), and \
+             uses no key: {}",
             keycore_files::duration_text(self.options.stale_for),
             self.why_without_news()
         );
@@ -169,7 +169,7 @@ impl Engine {
 
     fn why_without_news(&self) -> String {
         self.link_trouble().or_else(|| self.link_failure()).unwrap_or_else(|| {
-            "the shared store is out of reach; `hsm-engine store status` on its machine says why"
+            "the shared store is out of reach; `hsm-engine store status` on its machine shows why"
                 .to_owned()
         })
     }

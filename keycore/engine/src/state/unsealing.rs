@@ -108,8 +108,8 @@ impl Unsealing {
         // tries it once more.
         if state.shares.len() < usize::from(needed) && state.shares.iter().any(is_same) {
             let detail = format!(
-                "this share is in already: {} of {needed} are; the next one has to be another \
-                 custodian's",
+                "this share was already submitted: {} of {needed} received; the next must \
+                 come from another custodian",
                 state.shares.len()
             );
             return Err(Denial::new(RefusalCode::AlreadyExists, detail));

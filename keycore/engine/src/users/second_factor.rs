@@ -89,7 +89,7 @@ pub(crate) fn log_in(
             .ok_or_else(|| Denial::session_ended("the credentials were changed meanwhile"))?
             .content;
         let key = user.second_factor.as_ref();
-        let key = key.ok_or_else(|| Denial::session_ended("the second factor was taken away"))?;
+        let key = key.ok_or_else(|| Denial::session_ended("the second factor was removed"))?;
         key.verify(request.challenge.as_bytes(), &request.signature)?;
         Ok((challenge, user.name))
     });
@@ -100,7 +100,7 @@ pub(crate) fn log_in(
     let nonce = RecordId(challenge.nonce);
     engine.transact(|records| {
         if records.load::<Revocation>(nonce)?.is_some() {
-            return Err(Denial::session_ended("the challenge was used already"));
+            return Err(Denial::session_ended("the challenge was already used"));
         }
         records.put(nonce, None, &Revocation { expires_at: challenge.expires_at }, Vec::new(), None)
     })?;

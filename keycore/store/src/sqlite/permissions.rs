@@ -46,10 +46,11 @@ pub(super) fn check_file(path: &Path) -> Result<(), StoreError> {
     let metadata = fs::symlink_metadata(path)
         .map_err(|source| StoreError::Open { path: path.to_owned(), source })?;
     if !metadata.is_file() {
-        return Err(exposed(path, "is not a regular file".into(), "name the file itself"));
+        return Err(exposed(path, "is not a regular file".into(), "specify the file itself"));
     }
     if metadata.mode() & 0o077 != 0 {
-        let problem = format!("can be reached by others (mode {:04o})", metadata.mode() & 0o7777);
+        let problem =
+            format!("is accessible to other users (mode {:04o})", metadata.mode() & 0o7777);
         return Err(exposed(path, problem, "run chmod 600 on it"));
     }
     let myself = rustix::process::geteuid().as_raw();

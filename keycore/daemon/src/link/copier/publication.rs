@@ -50,7 +50,7 @@ impl Copier {
             }
             (Standing::Publishing { .. }, Some(_)) => {
                 self.end_interrupted_publication()?;
-                return Err(refused("an earlier publication has just ended: look at the status"));
+                return Err(refused("an earlier publication has just ended: check the status"));
             }
             (Standing::Publishing { .. }, None) => {}
         }
@@ -156,8 +156,8 @@ impl Copier {
             Some(Answer::Done) => Ok(self.copy.end_publish(&last)?),
             // It may have been made: what the shared store has next tells.
             None | Some(Answer::Unknown) => Err(refused(
-                "the shared store did not say whether it has a head now; the engines look again, \
-                 and `hsm-engine store status` shows what they find",
+                "the shared store did not confirm that its head was written; the engines \
+                 will check again, and `hsm-engine store status` shows the result",
             )),
             other => {
                 self.copy.abort_publish()?;

@@ -102,14 +102,14 @@ impl Copier {
     fn leave(&mut self, last: bool) -> Result<String, CopyError> {
         let standing = self.copy.standing()?;
         let Some((machine, _)) = news::machine(&standing) else {
-            return Ok("this machine's store is its own already".to_owned());
+            return Ok("this machine's store is already standalone".to_owned());
         };
         // The records are about to be erased, so the shared store must have them all.
         if !last && matches!(standing, Standing::Shared { .. }) && !self.link.refresh() {
             let why = self.check_no_trouble().err().unwrap_or_else(|| self.out_of_reach());
             return Err(CopyError::Refused(format!(
-                "this machine may have records that no other has: {why}. To give them up, stop the \
-                 engines and move state-dir away"
+                "this machine may have records that no other has: {why}. To discard them, \
+                 stop the engines and move state-dir away"
             )));
         }
         match self.link.call_within(LONG, |request| FromEngine::Leave { request, last }) {
@@ -176,7 +176,7 @@ impl Copier {
         let Some(shared) = shared.filter(|_| is_blocked) else {
             self.check_no_trouble()?;
             return Ok(
-                "this machine and the shared store agree: there is nothing to give up".into()
+                "this machine and the shared store agree: there is nothing to discard".into()
             );
         };
         if confirmed {
@@ -241,7 +241,7 @@ impl Copier {
     pub(super) fn unanswered(&self, answer: Option<Answer>) -> CopyError {
         match answer {
             Some(Answer::Refused(why)) => CopyError::Refused(why),
-            Some(Answer::Conflict(_)) => refused("another machine was faster: look at the status"),
+            Some(Answer::Conflict(_)) => refused("another machine was faster: check the status"),
             _ => self.out_of_reach(),
         }
     }

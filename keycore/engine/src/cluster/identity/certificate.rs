@@ -78,7 +78,8 @@ fn check_trust_anchor(der: &[u8], now: Now) -> Result<(), Denial> {
     check_validity(&anchor, "the trust anchor", now)?;
     if anchor.subject().as_raw() != anchor.issuer().as_raw() {
         return Err(invalid(
-            "the trust anchor is not self-signed; give the root of the CA, the rest with the chain",
+            "the trust anchor is not self-signed; use the root CA as the anchor, and put \
+             intermediates in the chain",
         ));
     }
     let mut ca = false;
@@ -98,8 +99,8 @@ fn check_trust_anchor(der: &[u8], now: Now) -> Result<(), Denial> {
     }
     let Some(verification) = verification(&anchor) else {
         return Err(invalid(
-            "the trust anchor has RSA of 2048, 3072 or 4096 bits, or EC P-256 or P-384, and is \
-             signed with SHA-256 or more",
+            "the trust anchor must use RSA of 2048, 3072 or 4096 bits, or EC P-256 or P-384, \
+             and be signed with SHA-256 or stronger",
         ));
     };
     UnparsedPublicKey::new(verification, &anchor.public_key().subject_public_key.data)
@@ -165,8 +166,8 @@ fn check_path(chain: &[Vec<u8>], anchor: &[u8], now: Now) -> Result<(), Denial> 
     let untrusted = |error: webpki::Error| {
         let detail = match error {
             webpki::Error::UnknownIssuer => {
-                "the certificate does not lead to the trust anchor; CAs in between belong into the \
-                 chain"
+                "the certificate does not lead to the trust anchor; include the intermediate \
+                 CAs in the chain"
                     .to_owned()
             }
             other => format!("the certificate does not lead to the trust anchor: {other}"),

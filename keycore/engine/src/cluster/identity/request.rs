@@ -46,9 +46,7 @@ pub(super) fn checked_names(names: &[ClusterName]) -> Result<Names<'_>, Denial> 
         if let ClusterName::Dns(name) = name
             && !is_host_name(name)
         {
-            return Err(Denial::malformed(
-                "a name of the cluster is no DNS name of a host, in ASCII",
-            ));
+            return Err(Denial::malformed("a name of the cluster is not an ASCII DNS host name"));
         }
     }
     Ok(Names(names))

@@ -50,7 +50,7 @@ pub(crate) fn change(
         ));
     }
     if secret.is_none() {
-        return Err(Denial::malformed("the methods secret and passphrase come with a secret"));
+        return Err(Denial::malformed("the methods secret and passphrase require a secret"));
     }
     let method = new_method(request.method, secret.as_ref(), engine.options.unseal_cost)?;
     let admin = permission.actor()?;
@@ -104,7 +104,7 @@ fn check_no_handover(records: &mut Transaction<'_>) -> Result<(), Denial> {
 /// Refuses because the record of the cluster key can't be changed now.
 pub(crate) fn handover_under_way(handover: &Handover) -> Denial {
     let what = if handover.changes_the_method() { "unseal method" } else { "cluster key" };
-    let detail = format!("replicas are being told of a new {what}; try again in half a minute");
+    let detail = format!("replicas are being notified of a new {what}; try again in half a minute");
     Denial::new(RefusalCode::Overloaded, detail)
 }
 

@@ -92,9 +92,8 @@ pub(crate) fn confirm(
         });
         let Some(prepared) = prepared else {
             return Err(Denial::cluster_state(
-                "these shares can't be confirmed any more: they were for a day, others were \
-                 prepared since, or another \
-                 method was chosen; begin again",
+                "these shares can't be confirmed any more: they expired after a day, others \
+                 were prepared since, or another method was chosen; start again",
             ));
         };
         let method =

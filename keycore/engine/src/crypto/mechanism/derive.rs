@@ -37,7 +37,7 @@ pub(crate) fn derive(
                 .counter_kdf
                 .ok_or_else(|| hash::not_offered_with("the counter KDF", hash))?;
             let algorithm = get_kbkdf_ctr_hmac_algorithm(id)
-                .ok_or_else(|| Denial::internal("aws-lc has not this counter KDF"))?;
+                .ok_or_else(|| Denial::internal("aws-lc does not support this counter KDF"))?;
             let mut out = Zeroizing::new(vec![0; length]);
             kbkdf_ctr_hmac(algorithm, secret.expose(), fixed_input, &mut out)?;
             Ok(out)
@@ -93,7 +93,7 @@ fn ecdh<T>(
         point => point,
     };
     let private = agreement::PrivateKey::from_private_key_der(algorithm, &key.to_pkcs8()?)
-        .map_err(|_| Denial::internal("a stored key does not agree"))?;
+        .map_err(|_| Denial::internal("key agreement failed with a stored key"))?;
     agree(&private, UnparsedPublicKey::new(algorithm, point), wrong(), kdf)
 }
 

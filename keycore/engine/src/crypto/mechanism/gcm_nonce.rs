@@ -38,8 +38,8 @@ impl GcmNonces {
         if *used >= MAX_INVOCATIONS {
             return Err(Denial::new(
                 RefusalCode::KeyExhausted,
-                "the key has encrypted as often as one key may with random nonces; make a new one: \
-                 hsm key rotate",
+                "the key has reached its limit of encryptions with random nonces; generate a \
+                 new one: hsm key rotate",
             ));
         }
         *used += 1;

@@ -120,7 +120,7 @@ fn key_wrap(key: &SecretKey, plain: &[u8], padded: bool) -> Result<Vec<u8>, Deni
         if padded { kek.wrap_with_padding(plain, &mut out) } else { kek.wrap(plain, &mut out) };
     let length = wrapped
         .map_err(|_| {
-            bad_input("AES key wrap without padding takes a multiple of 8 bytes, 16 at least")
+            bad_input("AES key wrap without padding requires a multiple of 8 bytes, at least 16")
         })?
         .len();
     out.truncate(length);
