@@ -90,7 +90,7 @@ fn a_second_supervisor_names_the_first() {
     let (status, said) = daemon.site().run_to_end("run");
     assert_eq!(status.code(), Some(70), "{said}");
     assert!(
-        said.contains(&format!("supervisor is running already (process {})", daemon.pid())),
+        said.contains(&format!("supervisor is already running (process {})", daemon.pid())),
         "{said}"
     );
 }
