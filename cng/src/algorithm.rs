@@ -72,7 +72,10 @@ impl Algorithm {
         };
         Self::all().find(is_named).ok_or_else(|| {
             let all: Vec<_> = Self::all().map(Self::name).collect();
-            Failure::unsupported(format!("keys are of {}, and not of {name:?}", all.join(", ")))
+            Failure::unsupported(format!(
+                "supported algorithms are {}, not {name:?}",
+                all.join(", ")
+            ))
         })
     }
 

@@ -60,7 +60,7 @@ pub(crate) unsafe fn bytes<'a>(bytes: *const u8, length: u32) -> Result<&'a [u8]
             // SAFETY: the caller says so.
             Ok(unsafe { core::slice::from_raw_parts(bytes, length as usize) })
         }
-        _ => Err(Failure::parameter("the input has more than 1 MiB")),
+        _ => Err(Failure::parameter("the input exceeds 1 MiB")),
     }
 }
 
@@ -82,7 +82,7 @@ pub(crate) unsafe fn padding(
         match flags & (BCRYPT_PAD_PKCS1 | BCRYPT_PAD_PSS | BCRYPT_PAD_OAEP) {
             0 => Ok(Padding::None),
             BCRYPT_PAD_PKCS1 if info.is_null() => Ok(Padding::Pkcs1 { hash: None }),
-            _ if info.is_null() => Err(Failure::parameter("the padding's structure is missing")),
+            _ if info.is_null() => Err(Failure::parameter("the padding info structure is missing")),
             BCRYPT_PAD_PKCS1 => {
                 let info = info.cast::<BCRYPT_PKCS1_PADDING_INFO>().read_unaligned();
                 Ok(Padding::Pkcs1 { hash: optional_text(info.pszAlgId)? })
@@ -96,7 +96,7 @@ pub(crate) unsafe fn padding(
                 let label = bytes(info.pbLabel, info.cbLabel)?.to_vec();
                 Ok(Padding::Oaep { hash: text(info.pszAlgId)?, label })
             }
-            _ => Err(Failure::parameter("the flags name several paddings")),
+            _ => Err(Failure::parameter("the flags specify more than one padding mode")),
         }
     }
 }
@@ -125,7 +125,7 @@ impl<T: Copy> Place<T> {
     /// `place` is null, or can be read and written until the function returns.
     pub(crate) unsafe fn at(place: *mut T) -> Result<Self> {
         if place.is_null() {
-            return Err(Failure::parameter("the place for the result is missing"));
+            return Err(Failure::parameter("the output pointer is NULL"));
         }
         Ok(Self(place))
     }

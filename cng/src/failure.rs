@@ -98,7 +98,7 @@ pub fn guard(function: &'static str, run: impl FnOnce() -> Result<()>) -> HRESUL
         Err(panic) => {
             // A message that was put together may have a secret in it.
             let message = panic.downcast_ref::<&str>().unwrap_or(&"a panic");
-            let reason = format!("a fault of this provider, please report it: {message}");
+            let reason = format!("internal provider error, please report it: {message}");
             Failure { level: Level::Error, ..Failure::new(NTE_FAIL, reason) }
         }
     };

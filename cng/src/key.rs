@@ -52,7 +52,7 @@ impl Key {
         let Some(pair) = KeyPair::named(&name)?.into_iter().next().filter(|_| !name.is_empty())
         else {
             // Programs ask so whether a name is free.
-            let reason = format!("no key of RSA or ECDSA has the name {name:?}");
+            let reason = format!("no RSA or ECDSA key is named {name:?}");
             return Err(Failure::expected(NTE_BAD_KEYSET, reason));
         };
         Ok(Self::new(Some(name), flags, State::Made(Arc::new(pair))))
@@ -66,7 +66,8 @@ impl Key {
         flags: u32,
     ) -> Result<Self> {
         if flags & (NCRYPT_USE_VIRTUAL_ISOLATION_FLAG | NCRYPT_USE_PER_BOOT_KEY_FLAG) != 0 {
-            let reason = "keys are in the engines, and not in the virtual isolation of Windows";
+            let reason =
+                "keys are stored in the engines; Windows virtual isolation is not supported";
             return Err(Failure::new(NTE_BAD_FLAGS, reason));
         }
         let draft = Draft {
@@ -128,7 +129,7 @@ impl Key {
     pub(crate) fn draft(&mut self) -> Result<&mut Draft> {
         match &mut self.state {
             State::Draft(draft) => Ok(draft),
-            State::Made(_) => Err(Failure::new(NTE_BAD_KEY_STATE, "the key is finalized already")),
+            State::Made(_) => Err(Failure::new(NTE_BAD_KEY_STATE, "the key is already finalized")),
         }
     }
 
@@ -152,6 +153,6 @@ impl Draft {
         if existing.is_empty() || self.overwrites {
             return Ok(existing);
         }
-        Err(Failure::new(NTE_EXISTS, format!("there is a key with the name {name:?} already")))
+        Err(Failure::new(NTE_EXISTS, format!("a key named {name:?} already exists")))
     }
 }

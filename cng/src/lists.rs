@@ -54,7 +54,7 @@ pub(crate) fn keys() -> Result<*mut c_void> {
 pub(crate) fn next_key(state: *mut c_void, flags: u32) -> Result<*mut NCryptKeyName> {
     let next = lock(&BUFFERS).get_mut(&state.addr()).and_then(|it| Some(it.left.as_mut()?.next()));
     let key = next
-        .ok_or_else(|| Failure::parameter("this is no state of an enumeration"))?
+        .ok_or_else(|| Failure::parameter("invalid enumeration state"))?
         .ok_or_else(|| Failure::expected(NTE_NO_MORE_ITEMS, "all keys were listed"))?;
     Ok(allocate(1, &[&key.name, key.algorithm.name()], None, |_, texts| NCryptKeyName {
         pszName: texts[0],

@@ -55,7 +55,7 @@ const HASHES: [Hash; 4] = [
 impl Hash {
     fn named(name: &str) -> Result<&'static Self> {
         HASHES.iter().find(|hash| hash.name.eq_ignore_ascii_case(name)).ok_or_else(|| {
-            Failure::unsupported(format!("take the hash SHA256, SHA384 or SHA512, not {name:?}"))
+            Failure::unsupported(format!("the hash must be SHA256, SHA384 or SHA512, not {name:?}"))
         })
     }
 
@@ -73,7 +73,8 @@ impl KeyPair {
         if let Padding::Pkcs1 { hash: Some(hash) } | Padding::Pss { hash, .. } = padding
             && Hash::named(hash)?.mechanism == CKM_SHA_1
         {
-            let reason = "the engines make no signatures with SHA1: have the program take SHA256";
+            let reason =
+                "SHA1 signatures are not supported: configure the application to use SHA256";
             return Err(Failure::unsupported(reason));
         }
         let (mechanism, data) = self.signature_scheme(padding, digest)?;
@@ -129,7 +130,7 @@ impl KeyPair {
             }
             (_, Padding::None | Padding::Oaep { .. }) => {
                 return Err(Failure::parameter(
-                    "RSA signs with BCRYPT_PAD_PKCS1 or BCRYPT_PAD_PSS",
+                    "RSA signing requires BCRYPT_PAD_PKCS1 or BCRYPT_PAD_PSS",
                 ));
             }
         };
@@ -151,7 +152,7 @@ impl KeyPair {
                 Ok(Mechanism { kind: CKM_RSA_PKCS_OAEP, parameter })
             }
             Padding::None | Padding::Pss { .. } => {
-                Err(Failure::unsupported("RSA encrypts with the padding OAEP or PKCS1"))
+                Err(Failure::unsupported("RSA encryption requires OAEP or PKCS1 padding"))
             }
         }
     }
@@ -167,6 +168,6 @@ fn process(
     MODULE.begin(session, purpose, mechanism, Some(key))?;
     match MODULE.process(session, purpose, data, Some(usize::MAX))? {
         Output::Bytes(bytes) => Ok(bytes),
-        Output::Needs(_) => Err(Fault::new(CKR_FUNCTION_FAILED, "the result has no room")),
+        Output::Needs(_) => Err(Fault::new(CKR_FUNCTION_FAILED, "the output buffer is too small")),
     }
 }

@@ -80,9 +80,9 @@ impl Key {
             }
             // NCRYPT_UI_POLICY_BLOB: a version, then the flags.
             "UI Policy" if value.get(4..8) == Some(&[0; 4]) => Ok(()),
-            "UI Policy" => Err(Failure::unsupported("no dialog asks before a key is used")),
+            "UI Policy" => Err(Failure::unsupported("prompting before key use is not supported")),
             "SmartCardPin" | "SmartCardSecurePin" => Err(Failure::unsupported(
-                "give the program no PIN: the password comes from Credential Manager or a file",
+                "do not configure a PIN: the password is read from Credential Manager or a file",
             )),
             ACCESS_LIST => Err(no_access_lists()),
             CERTIFICATE if self.name.is_some() => self.pair()?.store_certificate(value),
@@ -144,7 +144,7 @@ impl Key {
         };
         draft.algorithm = wanted.ok_or_else(|| {
             Failure::unsupported(format!(
-                "no key of {} has {bits} bits; RSA has 2048, 3072 or 4096",
+                "{} does not support {bits}-bit keys; RSA keys have 2048, 3072 or 4096 bits",
                 draft.algorithm.name()
             ))
         })?;
@@ -163,7 +163,7 @@ impl Key {
             .filter(|named| draft.takes_any_curve || *named == draft.algorithm);
         draft.algorithm = named.ok_or_else(|| {
             Failure::unsupported(format!(
-                "the algorithm ECDSA takes the curve nistP256, nistP384 or nistP521, not {name:?}"
+                "ECDSA requires the curve nistP256, nistP384 or nistP521, not {name:?}"
             ))
         })?;
         Ok(())
@@ -176,7 +176,7 @@ pub(crate) fn numbers(numbers: &[u32]) -> Vec<u8> {
 }
 
 fn number(value: &[u8]) -> Result<u32> {
-    let bytes = value.try_into().map_err(|_| Failure::parameter("the property is a DWORD"))?;
+    let bytes = value.try_into().map_err(|_| Failure::parameter("the property must be a DWORD"))?;
     Ok(u32::from_le_bytes(bytes))
 }
 
@@ -193,6 +193,6 @@ fn no_such_property(name: &str) -> Failure {
 fn no_access_lists() -> Failure {
     Failure::expected(
         NTE_NOT_SUPPORTED,
-        "keys have no access control list: they are a crypto user's",
+        "keys have no access control list: they are owned by a crypto user",
     )
 }

@@ -22,7 +22,8 @@ impl KeyPair {
                 return Err(Failure::new(NTE_BAD_TYPE, reason));
             }
             _ => {
-                let reason = format!("only the public key leaves, as PUBLICBLOB; not {blob:?}");
+                let reason =
+                    format!("only the public key can be exported, as PUBLICBLOB, not {blob:?}");
                 return Err(Failure::unsupported(reason));
             }
         };

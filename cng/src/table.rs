@@ -168,7 +168,7 @@ table! {
     ) {
         let (pair, output) = (pair(key)?, Output::at(buffer, room, length)?);
         if wrapping != 0 {
-            return Err(Failure::unsupported("no key is exported under another one"));
+            return Err(Failure::unsupported("exporting wrapped keys is not supported"));
         }
         output.write(&pair.export(&text(blob)?)?)
     }
@@ -221,7 +221,7 @@ table! {
         _: usize, _: usize, _: PCWSTR, _: *const BCryptBufferDesc, _: *mut usize, _: *const u8,
         _: u32, _: u32,
     ) {
-        Err(Failure::unsupported("keys come into the engines by hsm key import"))
+        Err(Failure::unsupported("use hsm key import to import keys into the engines"))
     }
 
     fn PromptUser(_: usize, _: usize, _: PCWSTR, _: u32) {
@@ -273,5 +273,5 @@ fn pair(key: usize) -> Result<Arc<KeyPair>> {
 }
 
 fn not_implemented() -> Result<()> {
-    Err(Failure::unsupported("this provider has no such function"))
+    Err(Failure::unsupported("this provider does not support the function"))
 }

@@ -88,5 +88,6 @@ fn unknown() -> Error {
 }
 
 fn for_another_api(credential: &Credential) -> Error {
-    Kind::UnknownClient.because(format!("This access key was made --for {}.", credential.api()))
+    Kind::UnknownClient
+        .because(format!("This access key was created with --for {}.", credential.api()))
 }

@@ -36,9 +36,9 @@ pub(crate) async fn read(body: Incoming, limit: usize) -> Result<Bytes> {
     match tokio::time::timeout(TIMEOUT, reading).await {
         Ok(Ok(body)) => Ok(body),
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            Err(Kind::TooLarge.because(format!("A request's body has at most {limit} bytes.")))
+            Err(Kind::TooLarge.because(format!("The request body must be at most {limit} bytes.")))
         }
-        _ => Err(Kind::Invalid.because("The body of the request did not arrive whole.")),
+        _ => Err(Kind::Invalid.because("The request body is incomplete.")),
     }
 }
 
@@ -67,7 +67,9 @@ pub(crate) fn parse(body: &[u8]) -> Result<Parsed> {
         Ok(Value::Object(fields)) => Ok(Parsed { fields, _room: room }),
         Ok(Value::Null) => Ok(Parsed { fields: Map::new(), _room: room }),
         Ok(_) => Err(Kind::NotJson.because("The body must be a JSON object.")),
-        Err(error) => Err(Kind::NotJson.because(format!("The body is no JSON in UTF-8: {error}."))),
+        Err(error) => {
+            Err(Kind::NotJson.because(format!("The body is not valid UTF-8 JSON: {error}.")))
+        }
     }
 }
 
@@ -78,7 +80,7 @@ fn room_for(body: &[u8]) -> Result<Option<SemaphorePermit<'static>>> {
         b'[' | b',' => 150,
         _ => 3,
     };
-    let busy = |_| Kind::Throttled.because("Too many large requests are under way; try again.");
+    let busy = |_| Kind::Throttled.because("Too many large requests are in progress; try again.");
     match body.iter().map(cost).sum() {
         ..=SMALL => Ok(None),
         bytes if bytes <= MAX_PARSED => {

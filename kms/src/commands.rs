@@ -23,9 +23,9 @@ use crate::upkeep;
 pub(crate) enum Command {
     /// Serve until SIGTERM or SIGINT
     Run(ConfigFile),
-    /// Try the configuration: log in, encrypt and decrypt with a test key, read the access keys
+    /// Check the configuration: log in, encrypt and decrypt with a test key, read the access keys
     Check(ConfigFile),
-    /// Print a script that completes commands in a shell
+    /// Print a shell completion script
     Completions { shell: clap_complete::Shell },
     /// Write the manual pages into a directory
     Man { directory: PathBuf },
@@ -130,7 +130,7 @@ async fn check(gateway: Rc<Gateway>) -> Result<(), Failure> {
     let access_keys = cluster.group::<AccessKey>("").await?.len();
     println!("ok: the engines encrypt and decrypt for {}", gateway.config.hsm.user);
     match access_keys {
-        0 => println!("no access keys yet: make one with `hsm kms access-key create`"),
+        0 => println!("no access keys yet: create one with `hsm kms access-key create`"),
         count => println!("access keys: {count}"),
     }
     for address in gateway.config.listen.iter().chain(&gateway.config.metrics_listen) {
@@ -139,7 +139,10 @@ async fn check(gateway: Rc<Gateway>) -> Result<(), Failure> {
             && !directory.join(".").is_dir()
         {
             let directory = directory.display();
-            println!("{directory} is not there: make it, unless the unit does (RuntimeDirectory=)");
+            println!(
+                "{directory} does not exist: create it, unless the systemd unit does \
+                 (RuntimeDirectory=)"
+            );
         }
     }
     Ok(())

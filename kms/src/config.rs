@@ -41,7 +41,9 @@ impl Config {
     pub(crate) fn load(path: &Path) -> Result<Self, ConfigError> {
         let failed = |problem: String| ConfigError { path: path.to_owned(), problem };
         let bytes = keycore_files::read(path, MAX_CONFIG_FILE).map_err(|error| {
-            failed(format!("{error}; an empty file gives the defaults, --config names another"))
+            failed(format!(
+                "{error}; use an empty file for the defaults, or --config to select another file"
+            ))
         })?;
         let text = keycore_files::text(&bytes).map_err(|error| failed(error.to_string()))?;
         let mut config: Self =
@@ -145,7 +147,8 @@ impl FromStr for Address {
         match (text.strip_prefix("unix:"), text.parse()) {
             (Some(path), _) if !path.is_empty() => Ok(Self::Unix(path.into())),
             (_, Ok(address)) => Ok(Self::Tcp(address)),
-            _ => Err("an address is like \"127.0.0.1:4599\" or \"unix:/run/hsm-kms/kms.sock\""),
+            _ => Err("expected an address such as \"127.0.0.1:4599\" or \
+                 \"unix:/run/hsm-kms/kms.sock\""),
         }
     }
 }
@@ -204,7 +207,7 @@ fn parsed_list<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display>>(
 ) -> Result<Vec<T>, D::Error> {
     let texts = Vec::<String>::deserialize(source)?;
     if texts.is_empty() {
-        return Err(D::Error::custom("name at least one, or leave the key out"));
+        return Err(D::Error::custom("specify at least one, or omit the key"));
     }
     texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
 }

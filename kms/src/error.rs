@@ -68,7 +68,9 @@ impl From<ClientError> for Error {
             _ => Kind::Internal,
         };
         let message = match (&cause, kind) {
-            (_, Kind::Internal) => "The HSM is not available; the gateway's log says why.".into(),
+            (_, Kind::Internal) => {
+                "The HSM is not available; see the gateway's log for the cause.".into()
+            }
             (ClientError::Refused(refusal), _) => refusal.to_string(),
             _ => cause.to_string(),
         };

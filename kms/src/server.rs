@@ -88,7 +88,7 @@ impl Server {
             accepting.push(spawn_local(Rc::clone(&self.shared).accept(listener, purpose, places)));
         }
         if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-            tracing::warn!(%error, "can't tell systemd that the gateway is ready");
+            tracing::warn!(%error, "can't notify systemd that the gateway is ready");
         }
         tokio::select! {
             _ = terminate.recv() => {}

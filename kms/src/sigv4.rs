@@ -51,7 +51,7 @@ impl<'a> Signature<'a> {
         let time = request.field("x-amz-date").unwrap_or_default();
         check_time(time, now)?;
         if time.get(..8) != Some(day) {
-            return Err(wrong("The date in Credential is not that of X-Amz-Date."));
+            return Err(wrong("The date in Credential does not match X-Amz-Date."));
         }
         let hash = request_hash(request, signed_fields, body)?;
         let signed_text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}");
@@ -71,7 +71,7 @@ impl<'a> Signature<'a> {
         }
         Err(wrong(
             "The signature does not match the request. Check the secret access key, and that no \
-             proxy changes Host or another signed field.",
+             proxy changes Host or another signed header.",
         ))
     }
 }
@@ -96,7 +96,8 @@ fn parameters(request: &Request) -> Result<[&str; 3]> {
 /// SDKs recognize these messages, and then correct their clock by the response's `Date`.
 fn check_time(time: &str, now: OffsetDateTime) -> Result<()> {
     let parsed = PrimitiveDateTime::parse(time, TIME).ok().filter(|_| time.len() == 16);
-    let signed = parsed.ok_or_else(|| incomplete("X-Amz-Date must be like 20300131T235959Z."))?;
+    let signed =
+        parsed.ok_or_else(|| incomplete("X-Amz-Date must have the form 20300131T235959Z."))?;
     let (what, than, limit, sign) = match signed.assume_utc() - now {
         skew if skew < -MAX_SKEW => ("expired", "now earlier", now - MAX_SKEW, '-'),
         skew if skew > MAX_SKEW => ("not yet current", "still later", now + MAX_SKEW, '+'),
@@ -112,7 +113,7 @@ fn request_hash(request: &Request, signed_fields: &str, body: &[u8]) -> Result<S
     let field_of = |name| if name == ":authority" { "host" } else { name };
     let names = signed_fields.split(';');
     if !names.clone().is_sorted_by(|a, b| a < b) || signed_fields.contains(char::is_uppercase) {
-        return Err(incomplete("SignedHeaders must be sorted, in lower case, and each once."));
+        return Err(incomplete("SignedHeaders must be sorted, lowercase and free of duplicates."));
     }
     // Else a captured DescribeKey could be sent again as ScheduleKeyDeletion.
     let present = request.head.headers.keys().map(http::HeaderName::as_str);
@@ -125,7 +126,7 @@ fn request_hash(request: &Request, signed_fields: &str, body: &[u8]) -> Result<S
     let mut add = |parts: &[&str]| parts.iter().for_each(|part| hash.update(part.as_bytes()));
     add(&[request.head.method.as_str(), "\n", request.head.uri.path(), "\n\n"]);
     for name in names {
-        let absent = || incomplete(format!("The signed field '{name}' must be there once."));
+        let absent = || incomplete(format!("The signed header '{name}' must appear exactly once."));
         let value = request.field(field_of(name)).ok_or_else(absent)?;
         add(&[name, ":", &value.split_ascii_whitespace().collect::<Vec<_>>().join(" "), "\n"]);
     }

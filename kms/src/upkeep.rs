@@ -51,7 +51,7 @@ async fn round(gateway: &Gateway, looks_at_all: bool) -> Result<()> {
             }
             if let Err(error) = look_after(gateway, stored, looks_at_all).await {
                 let problem = error.for_operators();
-                tracing::warn!(%key, problem, "a key could not be rotated, or not be removed");
+                tracing::warn!(%key, problem, "failed to rotate or remove a key");
             }
         }
         after = next;

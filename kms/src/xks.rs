@@ -29,10 +29,10 @@ pub(crate) async fn answer(
     body: Incoming,
 ) -> Result<Response> {
     let Route { prefix, name, target } = Route::of(request).ok_or_else(|| {
-        Kind::UnknownOperation.because("Paths are like [/PREFIX]/kms/xks/v1/health.")
+        Kind::UnknownOperation.because("Paths must have the form [/PREFIX]/kms/xks/v1/health.")
     })?;
     if request.head.method != Method::POST {
-        return Err(Kind::WrongMethod.because("Requests are sent by POST."));
+        return Err(Kind::WrongMethod.because("Requests must use POST."));
     }
     let body = body::read(body, body::MAX_SIGNED).await?;
     let cluster = gateway.within(gateway.config.xks_deadline);

@@ -27,7 +27,7 @@ pub(crate) fn settings_file() -> Result<PathBuf> {
     };
     let named = machine_setting(KEY, VALUE);
     let file = PathBuf::from(named.map_err(|error| wrong(format!("can't be read ({error})")))?);
-    if file.is_absolute() { Ok(file) } else { Err(wrong("is not a whole path".to_owned())) }
+    if file.is_absolute() { Ok(file) } else { Err(wrong("is not an absolute path".to_owned())) }
 }
 
 pub(crate) fn credential() -> Result<Option<Credential>> {
@@ -61,5 +61,8 @@ extern "system" fn DllUnregisterServer() -> HRESULT {
 }
 
 fn refused(status: NTSTATUS) -> Failure {
-    Failure::new(NTE_FAIL, format!("Windows says {status:#010x}; this needs an administrator"))
+    Failure::new(
+        NTE_FAIL,
+        format!("Windows returned {status:#010x}; administrator rights are required"),
+    )
 }

@@ -177,20 +177,24 @@ fn what_the_engines_do_not_do_is_refused_and_the_log_says_why() {
     let signs = |padding, digest: &[u8]| rsa.sign(padding, digest).map(drop);
     let long = "ä".repeat(128);
     for (outcome, status, reason) in [
-        (signs(Padding::Pkcs1(Some("SHA1")), &[1; 20]), NTE_NOT_SUPPORTED, "take SHA256"),
+        (signs(Padding::Pkcs1(Some("SHA1")), &[1; 20]), NTE_NOT_SUPPORTED, "use SHA256"),
         (signs(Padding::Pkcs1(Some("MD5")), &[1; 16]), NTE_NOT_SUPPORTED, "not \"MD5\""),
         (signs(Padding::Pkcs1(None), &[1; 36]), NTE_BAD_DATA, "the DigestInfo of a SHA digest"),
-        (signs(Padding::Pss("SHA256", 20), SHA256.1), NTE_NOT_SUPPORTED, "as long as the hash"),
+        (signs(Padding::Pss("SHA256", 20), SHA256.1), NTE_NOT_SUPPORTED, "equal the hash length"),
         (signs(Padding::Pss("SHA384", 48), SHA256.1), NTE_BAD_DATA, "has 48 bytes"),
         (signs(Padding::None, SHA256.1), NTE_INVALID_PARAMETER, "BCRYPT_PAD_PKCS1 or"),
         (rsa.export("RSAFULLPRIVATEBLOB").map(drop), NTE_NOT_SUPPORTED, "only the public key"),
         (rsa.export("ECCPUBLICBLOB").map(drop), NTE_BAD_TYPE, "RSA has no ECCPUBLICBLOB"),
-        (rsa.set("Length", &number(4096), 0), NTE_BAD_KEY_STATE, "finalized already"),
-        (rsa.set("SmartCardPin", &text("pin-4711"), 0), NTE_NOT_SUPPORTED, "no PIN"),
+        (rsa.set("Length", &number(4096), 0), NTE_BAD_KEY_STATE, "already finalized"),
+        (
+            rsa.set("SmartCardPin", &text("pin-4711"), 0),
+            NTE_NOT_SUPPORTED,
+            "do not configure a PIN",
+        ),
         (rsa.set("Name", &text("other"), 0), NTE_NOT_SUPPORTED, "\"Name\" can't be set"),
-        (draft.set("Length", &number(1024), 0), NTE_NOT_SUPPORTED, "RSA has 2048, 3072 or 4096"),
+        (draft.set("Length", &number(1024), 0), NTE_NOT_SUPPORTED, "have 2048, 3072 or 4096"),
         (draft.export("PUBLICBLOB").map(drop), NTE_BAD_KEY_STATE, "not finalized"),
-        (provider.create("DSA", None, 0).map(drop), NTE_NOT_SUPPORTED, "not of \"DSA\""),
+        (provider.create("DSA", None, 0).map(drop), NTE_NOT_SUPPORTED, "not \"DSA\""),
         (provider.create("RSA", Some(&long), 0).map(drop), NTE_INVALID_PARAMETER, "1 to 255 bytes"),
     ] {
         assert_eq!(outcome, Err(status), "{reason}");

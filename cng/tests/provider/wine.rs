@@ -43,7 +43,7 @@ fn try_dll(architecture: &str, bits: &str) {
     // it answers STATUS_NOT_IMPLEMENTED.
     host.ask("register").unwrap();
     assert_eq!(host.ask("unregister"), Err(NTE_FAIL));
-    assert!(cluster.log().contains("Windows says 0xc0000002"), "{}", cluster.log());
+    assert!(cluster.log().contains("Windows returned 0xc0000002"), "{}", cluster.log());
     host.ask("unload").unwrap();
     host.assert_signs(&cluster, "pkcs1");
     host.end();

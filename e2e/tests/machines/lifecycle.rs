@@ -58,7 +58,7 @@ fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
     second.join();
     make(second, "made-on-second");
     wait::patiently("only the last machine takes the cluster with it", || {
-        second.store("leave --last").stderr.contains("others are still there")
+        second.store("leave --last").stderr.contains("other machines remain")
     });
 
     // The number of a machine that has left is not given away while the store has its anchors.

@@ -405,7 +405,7 @@ fn a_worker_with_another_uid_has_the_session_of_its_parent_and_says_so() {
         let session = session.lock().unwrap();
         ask(&session)?;
         let warning = fs::read_to_string(&said).unwrap();
-        assert!(warning.contains("the parent's session goes on here until"), "{warning}");
+        assert!(warning.contains("the parent's session remains in use until"), "{warning}");
         end_sessions();
         ask(&session).unwrap_err();
         Ok(())

@@ -30,17 +30,17 @@ pub(crate) async fn check<S: Surveyed>(
             head.revision
         ),
         None => {
-            format!("{store} has no cluster \"{cluster}\" yet: hsm-engine store publish makes it")
+            format!("{store} has no cluster \"{cluster}\" yet: hsm-engine store publish creates it")
         }
     }));
     let directory = &config.socket_dir;
     match std::fs::read_dir(directory) {
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            remarks.push(format!("{} is not there: the engines make it", directory.display()));
+            remarks.push(format!("{} does not exist: the engines create it", directory.display()));
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => problems.push(format!(
-            "{} is closed to this user, who has to be in the engines' group",
+            "{} is not accessible to this user, who must be in the engines' group",
             directory.display()
         )),
         Err(error) => problems.push(format!("{}: {error}", directory.display())),

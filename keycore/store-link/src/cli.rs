@@ -30,8 +30,8 @@ const REMINDER_INTERVAL: Duration = Duration::from_hours(24);
 
 /// Connects the HSM engines of this machine to the store that they share with other machines.
 ///
-/// Exit status: 0 after an orderly end, 64 if the configuration is wrong, 70 if something that it
-/// names can't be used.
+/// Exit status: 0 after a clean shutdown, 64 if the configuration is invalid, 70 if a resource it
+/// refers to can't be used.
 #[derive(Debug, Parser)]
 #[command(name = "hsm-store-link", version)]
 pub struct Cli {
@@ -70,7 +70,7 @@ enum Command {
         /// Name of the cluster to delete; overrides the one in the file.
         #[arg(long, value_name = "NAME")]
         cluster: ClusterName,
-        /// Delete it. Without this, the command only reports what it finds.
+        /// Delete the cluster. Without this flag, the command only reports what it finds.
         #[arg(long)]
         yes: bool,
     },
@@ -159,7 +159,7 @@ fn serve<S: Surveyed + 'static>(config: &Config, store: S) -> Result<(), StartEr
         let mut interrupt = signal(SignalKind::interrupt())?;
         let hangup = signal(SignalKind::hangup())?;
         if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
-            tracing::warn!("the service manager was not told of the start: {error}");
+            tracing::warn!("can't notify the service manager of startup: {error}");
         }
         let link = Link::new(store, about);
         // A store that is badly set up still does most of its work, so this does not end the

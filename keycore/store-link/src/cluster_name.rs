@@ -13,7 +13,7 @@ pub struct ClusterName(String);
 
 /// A text that names no cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` can't name a cluster: use 1 to 64 letters, digits, `-`, `_` or `.`")]
+#[error("invalid cluster name `{0}`: use 1 to 64 letters, digits, `-`, `_` or `.`")]
 pub struct InvalidClusterName(String);
 
 impl Default for ClusterName {

@@ -87,7 +87,7 @@ pub struct Etcd {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EtcdConfigError {
     /// There is no endpoint.
-    #[error("no endpoint of etcd is given")]
+    #[error("no etcd endpoint is configured")]
     NoEndpoint,
     /// An endpoint wants TLS.
     #[error("{0} needs a CA to verify its certificate, and none is given")]
@@ -489,8 +489,8 @@ impl SharedStore for Etcd {
         let (changes, bytes) = (transaction.changes(), transaction.len());
         if changes > MOST_CHANGES || bytes > LONGEST_TRANSACTION {
             return Ok(Decided::Refused(format!(
-                "the commit is too large for etcd: {changes} changes and {bytes} bytes; \
-                 {MOST_CHANGES} and {LONGEST_TRANSACTION} are possible"
+                "the commit is too large for etcd: {changes} changes and {bytes} bytes; the \
+                 limits are {MOST_CHANGES} and {LONGEST_TRANSACTION}"
             )));
         }
         Ok(self.decide(transaction, commit.head).await?)
@@ -640,8 +640,8 @@ impl Status {
     /// What to do about it.
     fn advice(&self) -> String {
         if self.is_full() {
-            "etcd is full and takes no changes: raise --quota-backend-bytes or let etcdctl \
-             compact and defrag, then run etcdctl alarm disarm"
+            "etcd is full and rejects writes: raise --quota-backend-bytes or run etcdctl compact \
+             and defrag, then run etcdctl alarm disarm"
                 .to_owned()
         } else if self.message.contains("permission denied") {
             let message = &self.message;

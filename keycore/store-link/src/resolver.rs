@@ -93,7 +93,7 @@ pub(crate) async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStrea
             TcpStream::connect(address).await
         });
     }
-    let mut failure = io::Error::other("the name has no address");
+    let mut failure = io::Error::other("the name resolves to no address");
     while let Some(attempt) = attempts.join_next().await {
         match attempt.map_err(io::Error::other)? {
             Ok(stream) => return stream.set_nodelay(true).map(|()| stream),

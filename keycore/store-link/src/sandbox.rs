@@ -129,7 +129,7 @@ pub(crate) fn confine(config: &Config) {
 /// Why a sandbox is not complete.
 #[derive(Debug, thiserror::Error)]
 enum Gap {
-    #[error("the kernel does not have it")]
+    #[error("the kernel does not support it")]
     Unsupported,
     #[error(transparent)]
     Landlock(#[from] RulesetError),

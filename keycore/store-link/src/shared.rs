@@ -185,7 +185,7 @@ pub enum Decided {
 impl Decided {
     /// The refusal of a commit that seals a record anew which the store does not have.
     pub(crate) fn lacks_resealed() -> Self {
-        Self::Refused("the shared store lacks a record that the commit seals anew".to_owned())
+        Self::Refused("the shared store lacks a record that the commit reseals".to_owned())
     }
 }
 

@@ -65,8 +65,8 @@ pub enum TlsError {
     },
     /// The private key is protected by a password.
     #[error(
-        "the private key in {path} is encrypted: (umask 077; openssl pkey -in {path} -out new.pem) \
-         makes one that is not",
+        "the private key in {path} is encrypted: (umask 077; openssl pkey -in {path} -out \
+         new.pem) writes an unencrypted copy",
         path = .0.display()
     )]
     Encrypted(PathBuf),
@@ -110,7 +110,7 @@ impl TlsFiles {
 pub(crate) fn read_password(path: &Path) -> Result<Zeroizing<Vec<u8>>, TlsError> {
     let password = keycore_files::password(&read(path, true)?);
     if password.is_empty() {
-        let source = io::Error::other("it has no password in it");
+        let source = io::Error::other("it contains no password");
         return Err(TlsError::Unreadable { path: path.to_owned(), source });
     }
     Ok(password)
@@ -178,7 +178,7 @@ fn read(path: &Path, is_secret: bool) -> Result<Zeroizing<Vec<u8>>, TlsError> {
     let file = keycore_files::open(path).map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
     if !metadata.is_file() || metadata.len() > LONGEST {
-        return Err(unreadable(io::Error::other("it is no regular file of at most 256 KiB")));
+        return Err(unreadable(io::Error::other("it is not a regular file of at most 256 KiB")));
     }
     // systemd's credentials are root:root with mode 0440.
     let forbidden = if metadata.uid() == 0 && metadata.gid() == 0 { 0o037 } else { 0o077 };

@@ -64,14 +64,14 @@ macro_rules! name {
 name! {
     /// The name of a principal: the end of `arn:aws:iam::ACCOUNT:user/NAME`.
     PrincipalName,
-    "a principal's name has 1 to 64 letters, digits or characters of +=.@_-",
+    "a principal name must have 1 to 64 letters, digits or characters from +=.@_-",
     |text| is_word(text, 1..=64, "+=.@_-")
 }
 name! {
     /// `alias/` and a name. Unlike at AWS it may have dots, as names of Transit keys do.
     AliasName,
-    "an alias is alias/ and 1 to 250 letters, digits or characters of /_-. and does not begin \
-     with alias/aws/",
+    "an alias must be alias/ followed by 1 to 250 letters, digits or characters from /_-. and \
+     must not begin with alias/aws/",
     |text| text
         .strip_prefix("alias/")
         .is_some_and(|name| is_word(name, 1..=250, "/_-.") && !name.starts_with("aws/"))
@@ -87,8 +87,8 @@ name! {
     /// What the paths of an external key store have before `/kms/xks/v1`; may be empty.
     #[derive(Default)]
     XksPrefix,
-    "a prefix is like /eu/payments: at most 117 letters, digits or characters of /_- with a \
-     slash before each part",
+    "a prefix must look like /eu/payments: at most 117 letters, digits or characters from /_- \
+     with a slash before each segment",
     |text| text.is_empty()
         || is_word(text, 2..=117, "/_-")
             && text.starts_with('/')
@@ -164,7 +164,9 @@ impl FromStr for Uuid {
         let is_grouped = text.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
         match text.replace('-', "").parse() {
             Ok(KeyId(bytes)) if is_grouped => Ok(Self(bytes)),
-            _ => Err(Invalid("a key id is like 0b7c52e1-6f0a-4c3d-9e55-2a41d8c07f19".to_owned())),
+            _ => Err(Invalid(
+                "a key id must look like 0b7c52e1-6f0a-4c3d-9e55-2a41d8c07f19".to_owned(),
+            )),
         }
     }
 }

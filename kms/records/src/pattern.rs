@@ -72,7 +72,7 @@ impl FromStr for ActionPattern {
         if actions.is_empty() && !Action::NOT_OFFERED.iter().copied().any(matches) {
             let meant = keycore_files::nearest(name, all.map(Action::name).chain(["ReEncrypt*"]));
             let advice = meant.map(|it| format!("; did you mean kms:{it}?")).unwrap_or_default();
-            return Err(Invalid(format!("{text:?} is no action of KMS{advice}")));
+            return Err(Invalid(format!("{text:?} is not a KMS action{advice}")));
         }
         Ok(Self { name: name.into(), actions })
     }
@@ -104,11 +104,12 @@ impl FromStr for KeyPattern {
         match (text, text.split_once('/')) {
             ("own", _) => Ok(Self::Own),
             (_, Some(("key", id))) if !id.chars().all(fits_id) => Err(Invalid(format!(
-                "{text:?} fits no key's id, which is a UUID in lower case; a name is alias/NAME"
+                "{text:?} can't match a key id, which is a lowercase UUID; for a name, use \
+                 alias/NAME"
             ))),
             ("*", _) | (_, Some(("key" | "alias" | "xks", _))) => text.parse().map(Self::Named),
             _ => Err(Invalid(format!(
-                "{text:?} names no keys; write *, own, alias/NAME, key/ID or xks/LABEL"
+                "{text:?} is not a key pattern; write *, own, alias/NAME, key/ID or xks/LABEL"
             ))),
         }
     }

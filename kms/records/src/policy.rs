@@ -65,7 +65,7 @@ impl Policy {
     pub fn check_resources(&self, key: &str) -> Result<(), MalformedPolicy> {
         match (1..).zip(&self.statements).find(|(_, statement)| !statement.is_about(key)) {
             Some((at, _)) => {
-                Err(malformed(format!("statement {at}: no Resource is this key; write \"*\"")))
+                Err(malformed(format!("statement {at}: no Resource matches this key; write \"*\"")))
             }
             None => Ok(()),
         }
@@ -236,7 +236,7 @@ impl Statement {
         // Such a statement would never apply, which is dangerous if it denies.
         let is_key = |it: &str| it == "*" || it.starts_with("arn:") && !it.contains(":alias/");
         if let Some(other) = resources.iter().find(|it| !is_key(it)) {
-            return Err(malformed(format!("the Resource {other:?} is no key; write \"*\"")));
+            return Err(malformed(format!("the Resource {other:?} is not a key; write \"*\"")));
         }
         if let Some(other) = resources.iter().find(|it| !has_valid_wildcards(it)) {
             defects.report(format!(

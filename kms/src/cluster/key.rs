@@ -84,11 +84,11 @@ impl Key {
         let (kind, why) = if !current.attributes.has(Attribute::Local) {
             (Kind::NotOffered, "it was imported")
         } else if !self.spec.is_symmetric() && !self.record().transit.is_origin {
-            (Kind::NotOffered, "it is not symmetric, and was not made by the Transit API")
+            (Kind::NotOffered, "it is not symmetric, and was not created through the Transit API")
         } else if !current.attributes.has(Attribute::Modifiable) {
             (Kind::WrongState, "it is not modifiable")
         } else if current.quorum_management > 1 {
-            (Kind::WrongState, "that takes the approval of a quorum")
+            (Kind::WrongState, "that requires quorum approval")
         } else {
             return Ok(());
         };
@@ -139,7 +139,8 @@ impl Material {
     }
 
     pub(crate) fn foreign_ciphertext(&self) -> Error {
-        Kind::WrongCiphertext.because(format!("The ciphertext was not made by {}.", self.name))
+        Kind::WrongCiphertext
+            .because(format!("The ciphertext was not encrypted with {}.", self.name))
     }
 
     /// The number of the newest version; the first has 1.

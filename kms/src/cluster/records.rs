@@ -146,7 +146,7 @@ impl Cluster<'_> {
             let wanted = core::mem::replace(&mut changed, found.pop().ok_or_else(gone)?);
             // The caller's permission was checked with the record as it was.
             if ![stored, &wanted].iter().any(|it| it.record.is_guarded_like(&changed.record)) {
-                let why = format!("{} was changed meanwhile; try again.", stored.record.name());
+                let why = format!("{} was modified concurrently; try again.", stored.record.name());
                 return Err(Kind::Throttled.because(why));
             }
         }
@@ -265,7 +265,7 @@ impl Cluster<'_> {
 
 /// A record that is left out allows nothing, and so the others go on to work.
 fn readable<R: Record>(page: &ObjectPage) -> Vec<Stored<R>> {
-    let warn = |problem: UnreadableRecord| tracing::warn!(%problem, "a record is left out");
+    let warn = |problem: UnreadableRecord| tracing::warn!(%problem, "skipping a record");
     Stored::among(&page.objects).filter_map(|read| read.map_err(warn).ok()).collect()
 }
 
@@ -273,8 +273,8 @@ pub(super) fn check_size(content: &ObjectContent) -> Result<()> {
     match content.length() {
         ..=MAX_OBJECT => Ok(()),
         length => Err(Kind::LimitReached.because(format!(
-            "Policy, description and tags of a key take at most {MAX_OBJECT} bytes together; \
-             these would take {length}."
+            "A key's policy, description and tags are limited to {MAX_OBJECT} bytes in total; \
+             these need {length}."
         ))),
     }
 }

@@ -29,9 +29,8 @@ pub(super) async fn update(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
     let key = target(call, Action::UpdateAlias, fields).await?;
     let purpose = |key: &Key| (key.usage, key.spec.is_symmetric());
     if old.is_some_and(|old| purpose(&old) != purpose(&key)) {
-        return Err(
-            Kind::Invalid.because("An alias moves only to a key of the same type and usage.")
-        );
+        return Err(Kind::Invalid
+            .because("An alias can only be moved to a key of the same type and usage."));
     }
     let change = call.cluster.change(&alias, |alias| {
         (alias.key, alias.updated_at) = (key.id(), clock::now());
@@ -91,7 +90,9 @@ async fn target(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<K
     let key = managed_key(call, action, fields.text("TargetKeyId")?).await?;
     key.material.check_not_pending()?;
     if call.cluster.group::<Alias>(&key.id().to_string()).await?.len() >= MAX_ALIASES {
-        return Err(Kind::LimitReached.because(format!("A key has at most {MAX_ALIASES} aliases.")));
+        return Err(
+            Kind::LimitReached.because(format!("A key can have at most {MAX_ALIASES} aliases."))
+        );
     }
     Ok(key)
 }

@@ -93,14 +93,16 @@ impl<'a> Cipher<'a> {
         }
         let (header, ..) = Header::split(blob).ok_or_else(|| {
             Kind::WrongCiphertext.because(
-                "The ciphertext was not made by a symmetric key of hsm-kms. For RSA, name the key \
-                 and the encryption algorithm.",
+                "The ciphertext was not encrypted with a symmetric hsm-kms key. For RSA, specify \
+                 the key and the encryption algorithm.",
             )
         })?;
         if let Some(name) = asked.key
             && parameters::resolve(call, name).await? != header.key
         {
-            return Err(Kind::WrongKey.because(format!("The ciphertext was not made by {name}.")));
+            return Err(
+                Kind::WrongKey.because(format!("The ciphertext was not encrypted with {name}."))
+            );
         }
         let key = call.key_for(action, header.key, &asked.context).await?.ok_or_else(|| {
             // Clients know these words of AWS.
@@ -118,7 +120,7 @@ impl<'a> Cipher<'a> {
     fn new(key: Key, version: KeyId, asked: &Asked<'a>) -> Result<Self> {
         let oaep = algorithms::find(&key, algorithms::of_encryption(&key), asked.algorithm)?;
         if oaep.is_some() && !asked.context.is_empty() {
-            return Err(Kind::Invalid.because("RSA keys take no encryption context."));
+            return Err(Kind::Invalid.because("RSA keys do not support an encryption context."));
         }
         let aad = Header { key: key.id(), version }.aad(&asked.context);
         Ok(Self { key, version, aad, algorithm: asked.algorithm, oaep })
@@ -156,8 +158,8 @@ impl<'a> Cipher<'a> {
             let opened = attempt(Decrypt { key: self.version, mechanism, iv, data }).await;
             return opened.map_err(|error| match error.kind {
                 Kind::WrongCiphertext => error.saying(
-                    "The encryption context is not that of the encryption, or the ciphertext was \
-                     changed.",
+                    "The encryption context does not match the one used to encrypt, or the \
+                     ciphertext was modified.",
                 ),
                 _ => error,
             });

@@ -65,14 +65,14 @@ pub(super) async fn pair<const WITH_PLAINTEXT: bool>(
     };
     let to = Cipher::for_encryption(call, action, fields).await?;
     end_dry_run(fields)?;
-    let busy = |_| Kind::Throttled.because("Too many key pairs are being made; try again.");
+    let busy = |_| Kind::Throttled.because("Too many key pairs are being generated; try again.");
     let _place = PAIRS.try_acquire().map_err(busy)?;
     let making = tokio::task::spawn_blocking(move || {
         let made = spec.generate();
         zeroize::zeroize_stack::<{ 1 << 18 }>();
         made
     });
-    let failed = |_| Kind::Internal.because("No key pair could be made.");
+    let failed = |_| Kind::Internal.because("Key pair generation failed.");
     let (private, public) = making.await.map_err(failed)??;
     let sealed = call.encrypt(to.version, to.mechanism(), private.expose()).await?;
     Ok(json!({

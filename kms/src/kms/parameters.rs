@@ -27,7 +27,7 @@ pub(super) async fn key(
 /// The same without aliases, which AWS does not take where a key is managed.
 pub(super) async fn managed_key(call: &Call<'_>, action: Action, name: &str) -> Result<Key> {
     if resource(call, name)?.starts_with("alias/") {
-        let why = format!("{} takes the id or the ARN of a key, and no alias.", action.name());
+        let why = format!("{} requires a key id or key ARN, not an alias.", action.name());
         return Err(Kind::Invalid.because(why));
     }
     key(call, action, name, NO_CONTEXT).await

@@ -45,7 +45,9 @@ pub(super) async fn accept(
     let malformed = |why: String| Kind::MalformedPolicy.because(why);
     let text = fields.text("Policy")?;
     if text.len() > MAX_OBJECT {
-        return Err(Kind::LimitReached.because(format!("A policy has at most {MAX_OBJECT} bytes.")));
+        return Err(
+            Kind::LimitReached.because(format!("A policy must be at most {MAX_OBJECT} bytes."))
+        );
     }
     let policy = text.parse::<Policy>().map_err(|why| malformed(why.to_string()))?;
     let arn = call.config().arn(format_args!("key/{}", key.id));

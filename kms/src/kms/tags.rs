@@ -59,6 +59,6 @@ pub(super) fn merge(record: &mut KeyRecord, fields: Fields<'_>) -> Result<()> {
     }
     match record.tags.len() {
         ..=MAX_TAGS => Ok(()),
-        _ => Err(Kind::LimitReached.because(format!("A key has at most {MAX_TAGS} tags."))),
+        _ => Err(Kind::LimitReached.because(format!("A key can have at most {MAX_TAGS} tags."))),
     }
 }

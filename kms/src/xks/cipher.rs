@@ -64,7 +64,11 @@ pub(super) async fn decrypt(call: &Call<'_>, key: &Material, fields: Fields<'_>)
     ready(key, Attribute::Decrypt)?;
     let version = match metadata.strip_prefix(&[FORMAT]).map(TryInto::try_into) {
         Some(Ok(version)) if iv.len() == 12 => KeyId(version),
-        _ => return Err(Kind::WrongCiphertext.because("The ciphertext was not made here.")),
+        _ => {
+            return Err(
+                Kind::WrongCiphertext.because("The ciphertext was not produced by this key store.")
+            );
+        }
     };
     key.number_of(version)?;
     let mechanism = CipherMechanism::AesGcm { aad: &aad(&theirs, &metadata) };

@@ -181,18 +181,18 @@ impl Config {
             let label = &slot.label;
             if self.slots[..at].iter().any(|other| other.label == *label) {
                 return Err(format!(
-                    "two slots have the label {label:?}: give each a label of its own"
+                    "two slots have the label {label:?}: give each a unique label"
                 ));
             }
             if slot.password_file.as_ref().is_some_and(|path| path.is_relative()) {
                 return Err(format!(
-                    "the slot {label:?} needs the whole path of its password-file: programs run in \
-                     other directories"
+                    "the slot {label:?} needs an absolute path for password-file: applications \
+                     run in other directories"
                 ));
             }
             let lacks = match (slot.login, &slot.user, &slot.password_file) {
                 (Way::File, _, None) => "password-file = \"…\", the file with its password",
-                (Way::Peer | Way::File, None, _) => "user = \"…\", whom it logs in",
+                (Way::Peer | Way::File, None, _) => "user = \"…\", the user to log in as",
                 (Way::Pin | Way::Peer, _, Some(_)) => "login = \"file\", to use its password-file",
                 _ => continue,
             };
@@ -371,15 +371,15 @@ mod tests {
             ("timeout = \"1ms\"", "is too short: write \"100ms\" or more (key `timeout`)"),
             ("engines = [\"http://a\"]", "line 1: \"http://a\" is not an engine address"),
             ("tls-name = \"a:1\"", "line 1: \"a:1\" is neither a DNS name nor an IP address"),
-            ("[[slot]]\nlabel = \"\"", "line 2: a label has 1 to 32 bytes"),
+            ("[[slot]]\nlabel = \"\"", "line 2: a label must have 1 to 32 bytes"),
             ("[[slot]]\nlogin = \"uid\"", "line 2: unknown variant `uid`"),
             ("log-level = \"inof\"", "write \"info\""),
-            ("log = \"messages\"", "\"stderr\", \"syslog\" or the whole path of a file"),
+            ("log = \"messages\"", "\"stderr\", \"syslog\" or an absolute file path"),
             ("[[slot]]\n[[slot]]", "two slots have the label \"hsm\""),
             ("[[slot]]\nlogin = \"file\"\nuser = \"web\"", "lacks password-file"),
             ("[[slot]]\nlogin = \"peer\"", "lacks user"),
             ("[[slot]]\npassword-file = \"/x\"", "lacks login = \"file\""),
-            ("[[slot]]\nuser = \"a\"\nlogin = \"file\"\npassword-file = \"a\"", "the whole path"),
+            ("[[slot]]\nuser = \"a\"\nlogin = \"file\"\npassword-file = \"a\"", "absolute path"),
             ("[slot]\nlabel = \"a\"", "line 1: a slot begins with [[slot]]"),
             ("\n[slot.a]\nuser = \"a\"", "line 2: a slot begins with [[slot]]"),
         ] {

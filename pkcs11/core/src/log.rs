@@ -45,8 +45,8 @@ impl TryFrom<String> for Destination {
             SYSTEM_LOG => Ok(Self::SystemLog),
             path if Path::new(path).is_absolute() => Ok(Self::File(text.into())),
             _ => Err(format!(
-                "the log goes to \"stderr\", {SYSTEM_LOG:?} or the whole path of a file, not \
-                 {text:?}"
+                "the log destination must be \"stderr\", {SYSTEM_LOG:?} or an absolute file path, \
+                 not {text:?}"
             )),
         }
     }
@@ -78,7 +78,7 @@ impl TryFrom<String> for Level {
             "warn" => Ok(Self::Warn),
             "info" => Ok(Self::Info),
             "debug" | "trace" => Ok(Self::Debug),
-            _ => Err(format!("{text:?} is no level: write off, error, warn, info or debug")),
+            _ => Err(format!("{text:?} is not a log level: use off, error, warn, info or debug")),
         }
     }
 }

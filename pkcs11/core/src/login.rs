@@ -205,7 +205,7 @@ impl Login {
     fn credentials(&self, pin: &[u8], name: Option<&str>) -> Result<(UserName, Secret)> {
         let wrong = |reason: String| Fault::new(CKR_PIN_INCORRECT, reason);
         let named = |name: &str| {
-            name.parse::<UserName>().map_err(|error| wrong(format!("this is no user: {error}")))
+            name.parse::<UserName>().map_err(|error| wrong(format!("invalid user name: {error}")))
         };
         if let Some(name) = name {
             return Ok((named(name)?, Secret::new(pin.to_vec())));
@@ -265,14 +265,14 @@ impl Module {
         match user {
             CKU_USER => {}
             CKU_CONTEXT_SPECIFIC => {
-                let reason = "no key of this token asks for its PIN each time";
+                let reason = "no key on this token requires a PIN for each use";
                 return Err(Fault::new(CKR_OPERATION_NOT_INITIALIZED, reason));
             }
             CKU_SO => {
                 let reason = "this token has no security officer: manage users with hsm";
                 return Err(Fault::new(CKR_USER_TYPE_INVALID, reason));
             }
-            _ => return Err(Fault::new(CKR_USER_TYPE_INVALID, "there is no such type of user")),
+            _ => return Err(Fault::new(CKR_USER_TYPE_INVALID, "invalid user type")),
         }
         let deadline = self.deadline()?;
         let attempt = loop {
@@ -281,7 +281,7 @@ impl Module {
                 Begun::Ask(attempt) => break attempt,
                 Begun::Wait if Instant::now() < deadline => std::thread::sleep(POLL),
                 Begun::Wait => {
-                    let reason = "another thread logs in, and gets no answer";
+                    let reason = "another thread is logging in and has received no response";
                     return Err(Fault::new(CKR_DEVICE_ERROR, reason));
                 }
             }
@@ -366,10 +366,10 @@ impl Module {
             let Session { slot, may_write, .. } = *library.session(session)?;
             let login = &library.slot(slot)?.login;
             if !may_write {
-                return Err(Fault::new(CKR_SESSION_READ_ONLY, "this session may not write"));
+                return Err(Fault::new(CKR_SESSION_READ_ONLY, "this session is read-only"));
             }
             if login.is_automatic() {
-                let reason = "this token logs in by itself: change its password with hsm";
+                let reason = "this token logs in automatically: change its password with hsm";
                 return Err(Fault::new(CKR_FUNCTION_NOT_SUPPORTED, reason));
             }
             Ok((slot, login.is_logged_in()))
@@ -496,9 +496,9 @@ impl Module {
         });
         if let (Some(uid), Ok(Some(other_uid))) = (uid, other_uid) {
             let text = format!(
-                "this process has the uid {uid}, and its parent has logged in by the uid \
-                 {other_uid}: the parent's session goes on here until it expires, and then the keys \
-                 can't be used any more. {INSTEAD_OF_PEER}"
+                "this process has the uid {uid}, but its parent logged in with the uid \
+                 {other_uid}: the parent's session remains in use until it expires, and then the \
+                 keys become unusable. {INSTEAD_OF_PEER}"
             );
             self.note(Level::Warn, text);
         }
@@ -632,5 +632,5 @@ fn refused_before() -> Fault {
 }
 
 fn not_logged_in() -> Fault {
-    Fault::new(CKR_USER_NOT_LOGGED_IN, "nobody is logged in at this slot")
+    Fault::new(CKR_USER_NOT_LOGGED_IN, "no user is logged in to this slot")
 }

@@ -297,7 +297,7 @@ impl Library {
 }
 
 fn already_initialized() -> Fault {
-    Fault::new(CKR_CRYPTOKI_ALREADY_INITIALIZED, "C_Initialize was called before")
+    Fault::new(CKR_CRYPTOKI_ALREADY_INITIALIZED, "C_Initialize was already called")
 }
 
 fn not_initialized() -> Fault {

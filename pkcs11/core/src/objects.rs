@@ -122,7 +122,7 @@ impl Library {
     /// Returns the object that a handle stands for.
     fn find(&mut self, session: CK_SESSION_HANDLE, handle: CK_OBJECT_HANDLE) -> Result<Found> {
         let unknown = || {
-            let reason = format!("there is no object {handle}, or not any more");
+            let reason = format!("object {handle} does not exist, or no longer exists");
             Fault::new(CKR_OBJECT_HANDLE_INVALID, reason)
         };
         let slot = self.session(session)?.slot;
@@ -130,7 +130,7 @@ impl Library {
         let of = self.slot(slot)?;
         let object = of.known.object(id).ok_or_else(unknown)?;
         if object.is_private() && !of.login.is_logged_in() {
-            let reason = "a private object is there for a user who is logged in";
+            let reason = "private objects require a logged-in user";
             return Err(Fault::new(CKR_USER_NOT_LOGGED_IN, reason));
         }
         Ok(Found { slot, id, object })

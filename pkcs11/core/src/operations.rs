@@ -133,7 +133,8 @@ impl Operation {
         match table::uses(mechanism.kind)? {
             [Use::Digest(hash)] => Ok(Self::Digest(Data::hashed(*hash))),
             _ => {
-                let reason = format!("the mechanism {:#x} makes no digest", mechanism.kind);
+                let reason =
+                    format!("the mechanism {:#x} is not a digest mechanism", mechanism.kind);
                 Err(Fault::new(CKR_MECHANISM_INVALID, reason))
             }
         }
@@ -178,7 +179,7 @@ impl Operation {
             Self::Cipher(cipher) => return cipher.end(engine, whole),
             Self::Decrypted { whole: before, result } if before.as_deref() == whole => result,
             Self::Decrypted { .. } => {
-                let reason = "it is not the ciphertext whose result is waiting";
+                let reason = "the ciphertext differs from the one whose result is pending";
                 return Err(Fault::new(CKR_ENCRYPTED_DATA_INVALID, reason));
             }
             Self::Verify(_) | Self::Messages(_) => return Err(not_this_way()),
@@ -198,7 +199,10 @@ impl Operation {
 }
 
 fn not_this_way() -> Fault {
-    Fault::new(CKR_OPERATION_NOT_INITIALIZED, "the operation that has begun has other functions")
+    Fault::new(
+        CKR_OPERATION_NOT_INITIALIZED,
+        "this function does not apply to the active operation",
+    )
 }
 
 impl Module {
@@ -327,7 +331,7 @@ impl Module {
             (slot, Some(Operation::Verify(verifying))) => {
                 verifying.verify(&EnginesOf { module: self, slot }, data, signature)
             }
-            _ => Err(Fault::arguments("this operation verifies nothing")),
+            _ => Err(Fault::arguments("the active operation is not a verification")),
         }
     }
 

@@ -163,8 +163,8 @@ impl Module {
     /// tokens of them.
     pub fn init_token(&self, slot: CK_SLOT_ID) -> Result<()> {
         self.with(|library| library.slot(slot).map(drop))?;
-        let reason = "this token has no security officer, and is ready for use: make another one by \
-                      `hsm user create` and a [[slot]] in pkcs11.toml";
+        let reason = "this token has no security officer, and is ready for use: create another \
+             with `hsm user create` and a [[slot]] in pkcs11.toml";
         Err(Fault::new(CKR_FUNCTION_NOT_SUPPORTED, reason))
     }
 
@@ -175,8 +175,8 @@ impl Module {
     /// `CKR_FUNCTION_NOT_SUPPORTED` always.
     pub fn init_pin(&self, session: CK_SESSION_HANDLE) -> Result<()> {
         self.slot_of(session)?;
-        let reason = "this token has no security officer: an admin gives its user another password \
-                      by `hsm user change-password`";
+        let reason = "this token has no security officer: an admin can reset its user's password \
+             with `hsm user change-password`";
         Err(Fault::new(CKR_FUNCTION_NOT_SUPPORTED, reason))
     }
 }

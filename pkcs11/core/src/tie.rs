@@ -103,7 +103,8 @@ impl Module {
                 Found::Untied(before) => return self.replace_tie(slot, before, true, deadline),
                 Found::Wait if Instant::now() < deadline => std::thread::sleep(POLL),
                 Found::Wait => {
-                    let reason = "another thread asks for a session's key, and gets no answer";
+                    let reason =
+                        "another thread is requesting a session key and has received no response";
                     return Err(Fault::new(CKR_DEVICE_ERROR, reason));
                 }
             }
@@ -144,8 +145,8 @@ impl Module {
         deadline: Instant,
     ) -> Result<Tie> {
         if alone && !self.leave_inherited_session(slot, deadline)? {
-            let text = "this process goes on in its parent's session, so the keys of a session stay \
-                        until that expires";
+            let text = "this process continues in its parent's session, so session keys remain \
+                 until that session expires";
             self.note(Level::Info, text);
             return Ok(Tie::Impossible(self.identity(slot)?.1));
         }

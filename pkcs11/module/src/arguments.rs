@@ -260,7 +260,7 @@ impl<T: Copy> Buffer<T> {
         if self.0.is_null() {
             return Ok(());
         }
-        let reason = format!("the caller's buffer has no room for {length} elements");
+        let reason = format!("the caller's buffer is too small for {length} elements");
         Err(Fault::new(CKR_BUFFER_TOO_SMALL, reason))
     }
 
@@ -316,7 +316,7 @@ fn null() -> Fault {
 }
 
 fn not_text() -> Fault {
-    Fault::arguments("a text is not UTF-8")
+    Fault::arguments("a string is not valid UTF-8")
 }
 
 fn overrun() -> Fault {

@@ -47,7 +47,7 @@ pub(crate) fn answer<T>(function: &'static str, run: impl FnOnce() -> Result<T>)
     let fault = match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(_)) => return CKR_OK,
         Ok(Err(fault)) => fault,
-        Err(_) => Fault::new(CKR_GENERAL_ERROR, "a fault of this library: please report it"),
+        Err(_) => Fault::new(CKR_GENERAL_ERROR, "internal error in this library: please report it"),
     };
     let explain = || {
         let fault = match MODULE.slots() {

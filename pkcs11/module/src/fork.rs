@@ -20,7 +20,7 @@ pub(crate) fn guard() -> Result<()> {
     let refused = unsafe { libc::pthread_atfork(Some(before), Some(in_parent), Some(in_child)) };
     if refused != 0 {
         IS_GUARDED.store(false, Ordering::Relaxed);
-        return Err(Fault::new(CKR_HOST_MEMORY, "no memory to prepare for forks"));
+        return Err(Fault::new(CKR_HOST_MEMORY, "out of memory while registering fork handlers"));
     }
     Ok(())
 }

@@ -167,7 +167,7 @@ class TwoGateways(Table):
             for later in at_once(2, lambda *_: Gateway(clock=clock)):
                 later.says("upkeep is done")
                 later.kill()
-                self.assertNotIn("could not be rotated", later.log())
+                self.assertNotIn("failed to rotate", later.log())
             made = [kms.ListKeyRotations(KeyId=key)["Rotations"] for key in keys]
             types = [[it["RotationType"] for it in rotations] for rotations in made]
             self.assertEqual(types, [["AUTOMATIC"] * count, [], []])

@@ -29,7 +29,7 @@ class Process(Table):
             (ENGINES.replace("'kmsuser'", "'absent'"), 64, "absent"),
             (ENGINES.replace("'run'", "'nowhere'"), 69, "nowhere"),
             (ENGINES + "user = 'nobody'", 69, "--peer-uid"),
-            ("listen = ['unix:absent/kms.sock']\n" + ENGINES, 0, "absent is not there"),
+            ("listen = ['unix:absent/kms.sock']\n" + ENGINES, 0, "absent does not exist"),
         ]:
             self.ends("check", content, code, words)
         self.assertEqual(run("hsm-kms check --config absent").returncode, 64)

@@ -28,13 +28,15 @@ pub enum ConfigError {
         message: String,
     },
     /// No shared store.
-    #[error("no shared store: write a table [etcd] with endpoints, or [postgres] with hosts")]
+    #[error(
+        "no shared store: add an [etcd] table with endpoints, or a [postgres] table with hosts"
+    )]
     NoStore,
     /// Both shared stores.
     #[error("a cluster has one shared store: remove the table [etcd] or [postgres]")]
     TwoStores,
     /// A certificate for connections that have no TLS.
-    #[error("certificate and key need ca, too: the servers' certificates are verified by it")]
+    #[error("certificate and key also require ca, which is used to verify the server certificates")]
     NoCa,
     /// A certificate without its key, or the other way round.
     #[error("set both certificate and key, or neither")]

@@ -39,15 +39,18 @@ fn mistakes_have_their_line_and_advice() {
         ),
         (
             "[etcd]\nendpoints = []",
-            "line 2: expected one address at least, got an empty list (key `endpoints`)",
+            "line 2: expected at least one address, got an empty list (key `endpoints`)",
         ),
         ("log = 'inof'", "line 1: \"inof\" is not a log level: write \"info\" (key `log`)"),
-        ("socket-dir = ''", "line 1: expected a path, got an empty text (key `socket-dir`)"),
-        ("", "no shared store: write a table [etcd] with endpoints, or [postgres] with hosts"),
+        ("socket-dir = ''", "line 1: expected a path, got an empty string (key `socket-dir`)"),
+        (
+            "",
+            "no shared store: add an [etcd] table with endpoints, or a [postgres] table with hosts",
+        ),
         ("[postgres]\nhost = 'db'", "line 2: unknown key `host`; did you mean `hosts`?"),
         (
             "[postgres]\nhosts = ['db']\nuser = ''",
-            "line 3: expected a name of 1 to 63 bytes in one line (key `user`)",
+            "line 3: expected a single-line name of 1 to 63 bytes (key `user`)",
         ),
         ("[postgres]\nhosts = ['db']\nkey = '/a.key'", "set both certificate and key, or neither"),
     ] {

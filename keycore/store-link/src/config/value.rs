@@ -9,10 +9,10 @@ use tracing_subscriber::EnvFilter;
 pub(super) fn path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
     let text = String::deserialize(deserializer)?;
     if text.is_empty() {
-        return Err(D::Error::custom("expected a path, got an empty text"));
+        return Err(D::Error::custom("expected a path, got an empty string"));
     }
     if text.contains('\0') {
-        return Err(D::Error::custom("expected a path, got a text with a zero byte"));
+        return Err(D::Error::custom("expected a path, got a string with a NUL byte"));
     }
     Ok(text.into())
 }
@@ -30,7 +30,7 @@ pub(super) fn some_of<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 ) -> Result<Vec<T>, D::Error> {
     let list = Vec::deserialize(deserializer)?;
     if list.is_empty() {
-        return Err(D::Error::custom("expected one address at least, got an empty list"));
+        return Err(D::Error::custom("expected at least one address, got an empty list"));
     }
     Ok(list)
 }
@@ -39,7 +39,7 @@ pub(super) fn some_of<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 pub(super) fn sql_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let name = String::deserialize(deserializer)?;
     if !(1..=63).contains(&name.len()) || name.contains(char::is_control) {
-        return Err(D::Error::custom("expected a name of 1 to 63 bytes in one line"));
+        return Err(D::Error::custom("expected a single-line name of 1 to 63 bytes"));
     }
     Ok(name)
 }

@@ -299,13 +299,15 @@ impl fmt::Display for Failure {
 
 impl From<Malformed> for Failure {
     fn from(_: Malformed) -> Self {
-        Self::Unanswered("the answer is not one of etcd's".to_owned())
+        Self::Unanswered("the response is not a valid etcd response".to_owned())
     }
 }
 
 impl From<UnknownValue> for Failure {
     fn from(_: UnknownValue) -> Self {
-        Self::Unanswered("the cluster's keys are not as this version writes them".to_owned())
+        Self::Unanswered(
+            "the cluster's keys are not in the format that this version uses".to_owned(),
+        )
     }
 }
 
@@ -386,7 +388,7 @@ async fn exchange(
     }
     let trailers = body.trailers().await.map_err(io::Error::other)?.unwrap_or_default();
     match Status::of(&trailers) {
-        None => Err(io::Error::other("an answer without a grpc-status")),
+        None => Err(io::Error::other("the response has no grpc-status")),
         Some(Status { code: 0, .. }) => unframe(answer),
         Some(status) => Ok(Err(status)),
     }
@@ -395,7 +397,7 @@ async fn exchange(
 /// gRPC's frame: a byte for "not compressed", the length, the message.
 fn frame(message: &[u8]) -> Result<Bytes, Failure> {
     let length = u32::try_from(message.len())
-        .map_err(|_| Failure::Unanswered("a message of more than 4 GiB".to_owned()))?;
+        .map_err(|_| Failure::Unanswered("the message exceeds 4 GiB".to_owned()))?;
     Ok([&[0], &length.to_be_bytes()[..], message].concat().into())
 }
 
@@ -407,7 +409,7 @@ fn unframe(answer: Vec<u8>) -> io::Result<Result<Bytes, Status>> {
         {
             Ok(Ok(answer.slice(5..)))
         }
-        _ => Err(io::Error::other("the answer is not one message of gRPC")),
+        _ => Err(io::Error::other("the response is not a single gRPC message")),
     }
 }
 

@@ -20,7 +20,7 @@ pub struct Endpoint {
 
 /// A text that is no endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is no endpoint of etcd: it should look like https://etcd-1.example.org:2379")]
+#[error("invalid etcd endpoint `{0}`: it should look like https://etcd-1.example.org:2379")]
 pub struct InvalidEndpoint(String);
 
 impl FromStr for Endpoint {

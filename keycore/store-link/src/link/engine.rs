@@ -142,17 +142,17 @@ impl<S: SharedStore + 'static> Link<S> {
         let Some((hello, _)) = read(&mut reader, &limit).await? else { return Ok(()) };
         let FromEngine::Hello { version, machine, replica, zone, address, stale_for_secs } = hello
         else {
-            return Err(io::Error::other("it did not begin with its Hello"));
+            return Err(io::Error::other("its first message was not Hello"));
         };
         if version != VERSION {
             tracing::error!(
-                "engine {replica} has version {version} of the messages, and this program \
-                 {VERSION}: install both of one release"
+                "engine {replica} uses protocol version {version}, but this program uses \
+                 {VERSION}: install both from the same release"
             );
             return Err(io::Error::other("another version"));
         }
         if zone.iter().chain(&address).any(|text| text.len() > LONGEST_TEXT) {
-            return Err(io::Error::other("a zone or an address that is too long"));
+            return Err(io::Error::other("the zone or address is too long"));
         }
         let about = EngineInfo { replica, zone, address, stale_for_secs };
         let engine = Rc::new(Engine {
@@ -264,7 +264,7 @@ impl<S: SharedStore + 'static> Link<S> {
                 match self.following_copy(engine, copy, head).await {
                     Ok(found) => found,
                     Err(Unreachable(why)) => {
-                        tracing::debug!("the commits after {copy} did not come: {why}");
+                        tracing::debug!("the commits after {copy} were not received: {why}");
                         return Ok(false);
                     }
                 }
@@ -347,6 +347,6 @@ async fn read(
         .map_err(io::Error::other)?;
     let mut message = vec![0; length];
     reader.read_exact(&mut message).await?;
-    let message = decode(&message).ok_or_else(|| io::Error::other("a message of another kind"))?;
+    let message = decode(&message).ok_or_else(|| io::Error::other("unexpected message type"))?;
     Ok(Some((message, counts)))
 }

@@ -188,8 +188,7 @@ impl<S: SharedStore + 'static> Link<S> {
             }
             let Some(number) = free else {
                 return Answer::Refused(
-                    "all 64 numbers of machines are taken; `hsm cluster forget` frees one"
-                        .to_owned(),
+                    "all 64 machine numbers are in use; `hsm cluster forget` frees one".to_owned(),
                 );
             };
             let machine = self.entry(number, mark, None);
@@ -274,7 +273,7 @@ impl<S: SharedStore + 'static> Link<S> {
                 .collect();
             if !others.is_empty() {
                 let others = others.join(", ");
-                return Answer::Refused(format!("others are still there: machine {others}"));
+                return Answer::Refused(format!("other machines remain: machine {others}"));
             }
             // What the copy lacks would be lost.
             let head =
@@ -314,7 +313,7 @@ impl<S: SharedStore + 'static> Link<S> {
     }
 }
 
-const BEGIN_ANEW: &str = "the records before were not written: publish from the beginning";
+const BEGIN_ANEW: &str = "the preceding records were not written: publish from the beginning";
 
 fn answer(decided: Option<Decided>) -> Answer {
     match decided {

@@ -21,7 +21,7 @@ pub(super) enum Failure {
     #[error("no answer within {} ms", .0.as_millis())]
     Silent(Duration),
     /// A commit whose wait for the standby was cancelled succeeds with only a warning.
-    #[error("the outcome is unknown, because it warns: {0}")]
+    #[error("the outcome is unknown because the server sent a warning: {0}")]
     Warned(String),
     #[error("it is a standby, or read-only")]
     ReadOnly,
@@ -35,7 +35,7 @@ pub(super) enum Failure {
          {newest}: stop it. If it is meant to be the primary, restart hsm-store-link"
     )]
     OldPrimary { own: u32, newest: u32 },
-    #[error("the cluster's tables are not as this version writes them")]
+    #[error("the cluster's tables are not in the format that this version uses")]
     UnknownValue,
 }
 

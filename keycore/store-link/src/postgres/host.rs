@@ -30,7 +30,9 @@ pub enum Host {
 
 /// A text that is no host. It is not repeated, because a connection string may have a password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a host of PostgreSQL looks like db-1.example.org:5432, [2001:db8::1] or /run/postgresql")]
+#[error(
+    "expected a PostgreSQL host such as db-1.example.org:5432, [2001:db8::1] or /run/postgresql"
+)]
 pub struct InvalidHost;
 
 impl FromStr for Host {

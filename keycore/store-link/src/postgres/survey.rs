@@ -57,16 +57,13 @@ impl Surveyed for Postgres {
             return survey;
         }
         let Some(primary) = primaries.first() else {
-            survey
-                .problems
-                .push(format!("no primary of PostgreSQL answers: {}", others.join("; ")));
+            survey.problems.push(format!("no PostgreSQL primary responds: {}", others.join("; ")));
             return survey;
         };
         // Two addresses of one server have the same timeline.
         if let Some(other) = primaries.iter().find(|other| other.timeline != primary.timeline) {
             survey.problems.push(format!(
-                "both {} and {} take writes, so machines may go different ways: stop the old \
-                 primary",
+                "both {} and {} accept writes, so machines may diverge: stop the old primary",
                 primary.host, other.host
             ));
         }
@@ -74,7 +71,7 @@ impl Surveyed for Postgres {
         survey.remarks.append(&mut others);
         let has_network = self.primary.hosts.iter().any(|host| matches!(host, Host::Tcp { .. }));
         if has_network && self.primary.login.tls.is_none() {
-            let risk = "without TLS, whoever is in the network can delete the cluster: set ca";
+            let risk = "without TLS, anyone on the network can delete the cluster: set ca";
             survey.risks.push(risk.to_owned());
         }
         if let Err(failure) = self.survey_primary(primary, &mut survey).await {
@@ -128,7 +125,7 @@ impl Postgres {
                  hsm_head, hsm_commits, hsm_records, hsm_machines TO \"{user}\""
             )),
             (false, false, _) => survey.problems.push(format!(
-                "the user may not make the tables: CREATE SCHEMA AUTHORIZATION \"{user}\""
+                "the user may not create the tables: CREATE SCHEMA AUTHORIZATION \"{user}\""
             )),
             (false, true, _) => {
                 primary.run(statements::WRITE, PATIENCE).await?;

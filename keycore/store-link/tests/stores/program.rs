@@ -270,7 +270,7 @@ fn check_says_what_has_to_be_corrected() {
     check(&etcd.table, 70, FLAGS[1]);
     let etcd = Etcd::start(&FLAGS);
     let said = check(&etcd.table, 0, "no cluster");
-    assert!(said.ends_with("link.toml: ok\n") && said.contains("engines is not there"), "{said}");
+    assert!(said.ends_with("link.toml: ok\n") && said.contains("engines does not exist"), "{said}");
     let stray = Etcd::start(&FLAGS);
     let both = format!("{}, {}", etcd.table.trim_end_matches(']'), &stray.table[20..]);
     check(&both, 70, "not members of one etcd cluster");
@@ -293,7 +293,7 @@ fn check_says_when_postgres_can_lose_commits() {
     standby.promote();
     check(&both, 70, "stop the old primary");
     primary.stop();
-    check(&alone, 70, "no primary of PostgreSQL answers");
+    check(&alone, 70, "no PostgreSQL primary responds");
     standby.restart_with("fsync = off");
     check(&both, 0, "because fsync is off");
 }
@@ -304,7 +304,7 @@ fn check_says_which_rights_the_user_of_postgres_lacks() {
     let server = PostgresServer::primary();
     server.sql("CREATE ROLE link LOGIN; REVOKE CREATE ON SCHEMA public FROM public");
     let table = postgres_table(&[server.socket()]) + "\nuser = 'link'";
-    check(&table, 70, "may not make the tables");
+    check(&table, 70, "may not create the tables");
     server.sql(include_str!("../../src/postgres/tables.sql"));
     let said = check(&table, 70, "may not change the tables");
     server.sql(&said[said.find("GRANT").unwrap()..]);
@@ -312,7 +312,7 @@ fn check_says_which_rights_the_user_of_postgres_lacks() {
 
     let file = tempfile::NamedTempFile::new().unwrap();
     let table = format!("{table}\npassword-file = {:?}", file.path());
-    check(&table, 70, "it has no password in it");
+    check(&table, 70, "it contains no password");
     file.as_file().set_permissions(PermissionsExt::from_mode(0o644)).unwrap();
     check(&table, 70, "chmod 600");
 }

@@ -131,7 +131,7 @@ fn what_would_not_be_enforced_is_refused_by_name() {
         (json!({ "Resource": null, "NotResource": "*" }), "NotResource"),
         (json!({ "NotAction": "kms:Sign" }), "not both"),
         (json!({ "Effect": "deny" }), "Allow or Deny"),
-        (json!({ "Principal": { "AWS": format!("{APP}*") } }), "principal's name"),
+        (json!({ "Principal": { "AWS": format!("{APP}*") } }), "principal name"),
         (json!({ "Resource": "arn:aws:kms:*:*:key/${aws:username}" }), "variables"),
         (condition("stringequals", TENANT, &json!("a")), "stringequals"),
         (condition("NullIfExists", TENANT, &json!(true)), "NullIfExists"),

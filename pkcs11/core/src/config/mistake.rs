@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 
 /// In double quotes, TOML takes a backslash for the beginning of an escape.
 pub(super) const BACKSLASHES: &str =
-    r"a path with backslashes stands in single quotes, like 'C:\hsm\ca.pem'";
+    r"put a path with backslashes in single quotes, like 'C:\hsm\ca.pem'";
 
 /// Says what is wrong, where, and what to write instead.
 pub(super) fn describe<T: DeserializeOwned>(text: &str, error: &toml::de::Error) -> String {

@@ -75,7 +75,7 @@ impl Settings {
         let lacking = [
             (self.engines.is_empty(), "engines = [\"tcp://name:port\"]"),
             (self.tls_ca.is_none(), "tls-ca = '…', the file with the cluster's trust anchor"),
-            (self.tls_certificate.is_none(), "tls-certificate = '…', that of this machine"),
+            (self.tls_certificate.is_none(), "tls-certificate = '…', this machine's certificate"),
             (self.tls_key.is_none(), "tls-key = '…', the key of `tls-certificate`"),
             (self.user.is_some() && self.password_file.is_none(), "password-file = '…' for `user`"),
             (

@@ -41,6 +41,6 @@ pub(super) fn label<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String
     if is_label {
         Ok(label)
     } else {
-        Err(D::Error::custom("a label has 1 to 32 bytes, and no blank at its end"))
+        Err(D::Error::custom("a label must have 1 to 32 bytes and no trailing space"))
     }
 }

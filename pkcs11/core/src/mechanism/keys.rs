@@ -35,7 +35,7 @@ impl Mechanism {
                     CKD_SHA512_KDF => Hash::Sha512,
                     _ => {
                         return Err(invalid_parameter(
-                            "ECDH has CKD_NULL without shared data, and CKD_SHA1_KDF to \
+                            "ECDH supports CKD_NULL without shared data, and CKD_SHA1_KDF to \
                              CKD_SHA512_KDF",
                         ));
                     }
@@ -47,7 +47,7 @@ impl Mechanism {
                 Parameter::Hkdf { extract: true, expand: true, hash, salt: Some(salt), info },
             ) => Ok(DeriveMechanism::Hkdf { hash: table::hash(*hash)?, salt, info }),
             (DeriveMechanism::Hkdf { .. }, Parameter::Hkdf { .. }) => Err(invalid_parameter(
-                "HKDF extracts and expands in one call, and its salt is not a key",
+                "HKDF must extract and expand in one call, and its salt must not be a key",
             )),
             (
                 DeriveMechanism::CounterKdf { .. },
@@ -55,7 +55,7 @@ impl Mechanism {
             ) => {
                 Ok(DeriveMechanism::CounterKdf { hash: table::hmac_hash(*function)?, fixed_input })
             }
-            _ => Err(invalid_parameter("it is not the parameter of this mechanism")),
+            _ => Err(invalid_parameter("invalid parameter for this mechanism")),
         }
     }
 
@@ -73,7 +73,7 @@ impl Mechanism {
             if label.is_empty() {
                 Ok(())
             } else {
-                Err(invalid_parameter("keys are wrapped without a label"))
+                Err(invalid_parameter("key wrapping does not support a label"))
             }
         };
         match (wraps.ok_or_else(|| self.does_not("wrap keys"))?, &self.parameter) {
@@ -87,9 +87,9 @@ impl Mechanism {
                 Ok(WrapMechanism::RsaAes(table::hash_with_mask(*hash, *mask)?))
             }
             (WrapMechanism::AesKw | WrapMechanism::AesKwp, _) => {
-                Err(invalid_parameter("AES key wrap has its standard's initial value only"))
+                Err(invalid_parameter("AES key wrap supports only the default IV"))
             }
-            _ => Err(invalid_parameter("it is not the parameter of this mechanism")),
+            _ => Err(invalid_parameter("invalid parameter for this mechanism")),
         }
     }
 

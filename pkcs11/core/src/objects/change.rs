@@ -124,7 +124,7 @@ impl Module {
                     let list = ListObjects { which, after: None, limit: 1 };
                     let read_again = self.call(found.slot, &list)?.objects.into_iter().next();
                     now = read_again.ok_or_else(|| {
-                        Fault::new(CKR_OBJECT_HANDLE_INVALID, "the object was deleted meanwhile")
+                        Fault::new(CKR_OBJECT_HANDLE_INVALID, "the object was deleted concurrently")
                     })?;
                 }
                 other => {
@@ -136,7 +136,10 @@ impl Module {
                 }
             }
         }
-        Err(Fault::new(cryptoki_sys::CKR_FUNCTION_FAILED, "others change the object all the time"))
+        Err(Fault::new(
+            cryptoki_sys::CKR_FUNCTION_FAILED,
+            "too many concurrent changes to the object",
+        ))
     }
 
     fn change_session_object(
@@ -191,12 +194,12 @@ fn changed(content: &ObjectContent, changes: &[&Attribute]) -> Result<ObjectCont
 }
 
 fn read_only(change: &Attribute) -> Fault {
-    let reason = format!("the attribute {:#x} does not change", change.kind);
+    let reason = format!("the attribute {:#x} is read-only", change.kind);
     Fault::new(CKR_ATTRIBUTE_READ_ONLY, reason)
 }
 
 fn invalid(change: &Attribute) -> Fault {
-    let reason = format!("the attribute {:#x} is CK_TRUE or CK_FALSE", change.kind);
+    let reason = format!("the attribute {:#x} must be CK_TRUE or CK_FALSE", change.kind);
     Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, reason)
 }
 

@@ -33,7 +33,8 @@ impl Module {
         let original = match &found.object {
             Object::PrivateKey(key) | Object::SecretKey(key) => {
                 if !found.object.is(CKA_COPYABLE) || template.flag(CKA_TOKEN)? != Some(true) {
-                    let reason = "a key exists once: a copy makes a session's key permanent";
+                    let reason =
+                        "keys can't be duplicated: copying only makes a session key permanent";
                     return Err(Fault::new(CKR_ACTION_PROHIBITED, reason));
                 }
                 return self.keep_key(session, &found, key, template);

@@ -135,16 +135,16 @@ impl Module {
 pub(super) fn content(class: ObjectClass, template: &Template) -> Result<ObjectContent> {
     let invalid = |reason| Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, reason);
     if template.bytes(CKA_UNIQUE_ID).is_some() || template.flag(CKA_TRUSTED)? == Some(true) {
-        let reason = "CKA_UNIQUE_ID and CKA_TRUSTED are not for programs to set";
+        let reason = "applications can't set CKA_UNIQUE_ID or CKA_TRUSTED";
         return Err(Fault::new(CKR_ATTRIBUTE_READ_ONLY, reason));
     }
     let value = match class {
         ObjectClass::Certificate => {
             if template.number(CKA_CERTIFICATE_TYPE)?.is_some_and(|kind| kind != CKC_X_509) {
-                return Err(invalid("a certificate is of the type CKC_X_509"));
+                return Err(invalid("the certificate type must be CKC_X_509"));
             }
             let der = template.required(CKA_VALUE)?;
-            Certificate::read(der).map_err(|_| invalid("CKA_VALUE is no certificate in DER"))?;
+            Certificate::read(der).map_err(|_| invalid("CKA_VALUE is not a DER certificate"))?;
             der.to_vec()
         }
         ObjectClass::Data => template.bytes(CKA_VALUE).unwrap_or_default().to_vec(),
@@ -167,7 +167,7 @@ pub(super) fn content(class: ObjectClass, template: &Template) -> Result<ObjectC
         attributes: attributes.collect(),
     };
     if content.length() > MAX_OBJECT {
-        let reason = format!("an object has at most {MAX_OBJECT} bytes");
+        let reason = format!("an object must be at most {MAX_OBJECT} bytes");
         return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
     }
     Ok(content)

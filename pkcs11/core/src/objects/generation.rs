@@ -79,8 +79,7 @@ impl Module {
         let made = self.make_key(&new, CKO_PRIVATE_KEY, |slot, idempotency_key, template| {
             self.call(slot, &GenerateKey { idempotency_key, algorithm, template })
         })?;
-        let public =
-            made.public.ok_or_else(|| Fault::new(CKR_DEVICE_ERROR, "it is no key pair"))?;
+        let public = made.public.ok_or_else(|| Fault::new(CKR_DEVICE_ERROR, "not a key pair"))?;
         Ok((public, made.key))
     }
 }
@@ -98,7 +97,10 @@ pub(super) fn secret(key_type: CK_KEY_TYPE, bytes: CK_ULONG) -> Result<KeyAlgori
             .map(KeyAlgorithm::GenericSecret),
     };
     algorithm.ok_or_else(|| {
-        Fault::new(CKR_KEY_SIZE_RANGE, format!("no key of this type has {bytes} bytes"))
+        Fault::new(
+            CKR_KEY_SIZE_RANGE,
+            format!("{bytes} bytes is not a valid length for this key type"),
+        )
     })
 }
 
@@ -106,7 +108,7 @@ fn rsa(template: &Template) -> Result<KeyAlgorithm> {
     let exponent = template.bytes(CKA_PUBLIC_EXPONENT).unwrap_or_default();
     let exponent: Vec<_> = exponent.iter().skip_while(|byte| **byte == 0).collect();
     if !exponent.is_empty() && exponent != [&1, &0, &1] {
-        let reason = "the public exponent of an RSA key is 65537";
+        let reason = "the RSA public exponent must be 65537";
         return Err(Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, reason));
     }
     match template.required_number(CKA_MODULUS_BITS)? {
@@ -114,7 +116,7 @@ fn rsa(template: &Template) -> Result<KeyAlgorithm> {
         3072 => Ok(KeyAlgorithm::Rsa3072),
         4096 => Ok(KeyAlgorithm::Rsa4096),
         bits => {
-            let reason = format!("an RSA key has 2048, 3072 or 4096 bits, and not {bits}");
+            let reason = format!("an RSA key must have 2048, 3072 or 4096 bits, not {bits}");
             Err(Fault::new(CKR_KEY_SIZE_RANGE, reason))
         }
     }
@@ -135,17 +137,20 @@ fn ml_dsa(template: &Template) -> Result<KeyAlgorithm> {
         CKP_ML_DSA_44 => Ok(KeyAlgorithm::MlDsa44),
         CKP_ML_DSA_65 => Ok(KeyAlgorithm::MlDsa65),
         CKP_ML_DSA_87 => Ok(KeyAlgorithm::MlDsa87),
-        _ => Err(Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, "CKA_PARAMETER_SET is none of ML-DSA's")),
+        _ => Err(Fault::new(
+            CKR_ATTRIBUTE_VALUE_INVALID,
+            "CKA_PARAMETER_SET is not an ML-DSA parameter set",
+        )),
     }
 }
 
 fn no_such_curve() -> Fault {
-    let reason = "the curves are P-256, P-384, P-521, secp256k1 and, by the mechanism for Edwards \
-                  curves, Ed25519";
+    let reason = "supported curves are P-256, P-384, P-521, secp256k1 and, with the Edwards \
+         mechanism, Ed25519";
     Fault::new(CKR_CURVE_NOT_SUPPORTED, reason)
 }
 
 fn generates_nothing(mechanism: &Mechanism) -> Fault {
-    let reason = format!("the mechanism {:#x} generates no such keys", mechanism.kind);
+    let reason = format!("the mechanism {:#x} can't generate this type of key", mechanism.kind);
     Fault::new(CKR_MECHANISM_INVALID, reason)
 }

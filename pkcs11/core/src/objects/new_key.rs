@@ -102,14 +102,14 @@ impl NewKey<'_> {
                     return refused(CKR_ATTRIBUTE_VALUE_INVALID, "is not supported");
                 }
                 _ if is_of_keys(kind) || OF_NSS.iter().any(|range| range.contains(&kind)) => {}
-                _ => return refused(CKR_ATTRIBUTE_TYPE_INVALID, "is none of keys"),
+                _ => return refused(CKR_ATTRIBUTE_TYPE_INVALID, "is not a key attribute"),
             }
         }
         let is_another = |kind, expected| {
             Ok::<_, Fault>(self.template.number(kind)?.is_some_and(|number| number != expected))
         };
         if is_another(CKA_CLASS, class)? || is_another(CKA_KEY_TYPE, self.key_type)? {
-            let reason = "the template is of another class or type of keys";
+            let reason = "the template specifies a different class or key type";
             return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         }
         Ok(())
@@ -228,7 +228,7 @@ impl Module {
         if !lacks.is_empty() {
             // A label would make each text new to the log, which repeats none.
             let text = format!(
-                "a program asked for a key with several purposes: it got {}, not {lacks}",
+                "an application requested a key with several purposes: it got {}, not {lacks}",
                 info.attributes.and(Attributes::USAGES)
             );
             self.note(Level::Info, text);
@@ -324,14 +324,14 @@ pub(super) fn own_label(wanted: &str, taken: bool) -> Result<KeyLabel> {
     let readable = if readable.is_empty() { "pkcs11" } else { &readable };
     let suffix = u32::from_ne_bytes(random()?);
     let label = format!("{readable}-{suffix:08x}").parse();
-    label.map_err(|_| Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, "the label is not possible"))
+    label.map_err(|_| Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, "the label is invalid"))
 }
 
 /// Returns random bytes of this process.
 pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     rand::fill(&mut bytes)
-        .map_err(|_| Fault::new(CKR_DEVICE_ERROR, "this process has no random numbers"))?;
+        .map_err(|_| Fault::new(CKR_DEVICE_ERROR, "the random number generator has failed"))?;
     Ok(bytes)
 }
 

@@ -29,7 +29,7 @@ pub(super) fn secret(key_type: CK_KEY_TYPE, template: &Template) -> Result<Plain
     match key_type {
         CKK_AES => Ok(PlainKey::Aes(value()?)),
         _ if is_generic(key_type) => Ok(PlainKey::GenericSecret(value()?)),
-        _ => Err(invalid("secret keys are of the type AES or generic secret")),
+        _ => Err(invalid("the secret key type must be AES or generic secret")),
     }
 }
 
@@ -53,7 +53,7 @@ pub(super) fn pkcs8(key_type: CK_KEY_TYPE, template: &Template) -> Result<PlainK
         CKK_EC => ec(template)?,
         CKK_EC_EDWARDS => {
             if template.bytes(CKA_EC_PARAMS).is_some_and(|curve| !is_ed25519(curve)) {
-                let reason = "of the Edwards curves there is Ed25519";
+                let reason = "Ed25519 is the only supported Edwards curve";
                 return Err(Fault::new(CKR_CURVE_NOT_SUPPORTED, reason));
             }
             let seed = without_octet_string(template.required(CKA_VALUE)?);
@@ -67,7 +67,7 @@ pub(super) fn pkcs8(key_type: CK_KEY_TYPE, template: &Template) -> Result<PlainK
             };
             private_key_info(algorithm, &[], &key)
         }
-        _ => return Err(invalid("private keys are of the type RSA, EC, EC_EDWARDS or ML_DSA")),
+        _ => return Err(invalid("the private key type must be RSA, EC, EC_EDWARDS or ML_DSA")),
     };
     Ok(PlainKey::Pkcs8(Secret::from(pkcs8)))
 }
@@ -87,7 +87,7 @@ fn rsa(template: &Template) -> Result<Zeroizing<Vec<u8>>> {
     let key =
         RsaPrivateKey::from_components(modulus, exponent, number(CKA_PRIVATE_EXPONENT)?, primes);
     let pkcs8 = key.ok().and_then(|key| key.to_pkcs8_der().ok());
-    Ok(pkcs8.ok_or_else(|| invalid("these numbers are no RSA key"))?.to_bytes())
+    Ok(pkcs8.ok_or_else(|| invalid("the components do not form a valid RSA key"))?.to_bytes())
 }
 
 fn ec(template: &Template) -> Result<Zeroizing<Vec<u8>>> {
@@ -97,7 +97,7 @@ fn ec(template: &Template) -> Result<Zeroizing<Vec<u8>>> {
         Ok(curve @ SECP384R1) => (curve, 48),
         Ok(curve @ SECP521R1) => (curve, 66),
         _ => {
-            let reason = "the curves are P-256, P-384, P-521 and secp256k1";
+            let reason = "supported curves are P-256, P-384, P-521 and secp256k1";
             return Err(Fault::new(CKR_CURVE_NOT_SUPPORTED, reason));
         }
     };

@@ -74,17 +74,17 @@ pub(super) fn from_template(template: &Template) -> Result<Vec<u8>> {
         CKK_EC => {
             let curve = template.required(CKA_EC_PARAMS)?;
             if Reader::new(curve).take(OBJECT_IDENTIFIER).is_err() {
-                return Err(invalid("CKA_EC_PARAMS is no named curve"));
+                return Err(invalid("CKA_EC_PARAMS is not a named curve"));
             }
             Ok(info(EC_PUBLIC_KEY, curve, without_octet_string(template.required(CKA_EC_POINT)?)))
         }
         CKK_EC_EDWARDS => {
             if !is_ed25519(template.required(CKA_EC_PARAMS)?) {
-                return Err(invalid("of the Edwards curves there is Ed25519"));
+                return Err(invalid("Ed25519 is the only supported Edwards curve"));
             }
             match without_octet_string(template.required(CKA_EC_POINT)?) {
                 key if key.len() == 32 => Ok(info(ED25519, &[], key)),
-                _ => Err(invalid("a public key of Ed25519 has 32 bytes")),
+                _ => Err(invalid("an Ed25519 public key must be 32 bytes")),
             }
         }
         CKK_ML_DSA => {
@@ -98,7 +98,7 @@ pub(super) fn from_template(template: &Template) -> Result<Vec<u8>> {
 /// Returns the object identifier of a parameter set of ML-DSA.
 pub(super) fn ml_dsa(set: Option<CK_ULONG>) -> Result<&'static [u8]> {
     let found = ML_DSA.iter().find(|(number, _)| Some(*number) == set).map(|(_, id)| *id);
-    found.ok_or_else(|| invalid("CKA_PARAMETER_SET is none of ML-DSA's"))
+    found.ok_or_else(|| invalid("CKA_PARAMETER_SET is not an ML-DSA parameter set"))
 }
 
 /// Whether the value of `CKA_EC_PARAMS` names Ed25519.

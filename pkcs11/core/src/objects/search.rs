@@ -33,7 +33,10 @@ impl Module {
             let session = library.session(session)?;
             match session.search {
                 None => Ok(session.slot),
-                Some(_) => Err(Fault::new(CKR_OPERATION_ACTIVE, "this session searches already")),
+                Some(_) => Err(Fault::new(
+                    CKR_OPERATION_ACTIVE,
+                    "a search is already active in this session",
+                )),
             }
         })?;
         let found = self.matching(slot, template)?;
@@ -211,7 +214,7 @@ fn without_repeated_public_keys(found: &[(UniqueId, Object)]) -> Vec<UniqueId> {
 }
 
 fn no_search() -> Fault {
-    Fault::new(CKR_OPERATION_NOT_INITIALIZED, "this session does not search")
+    Fault::new(CKR_OPERATION_NOT_INITIALIZED, "no search is active in this session")
 }
 
 #[cfg(test)]

@@ -91,7 +91,7 @@ impl Asked {
             Some(one) if !strict && is_for_both => Ok(vec![both, one]),
             Some(one) if !strict => Ok(vec![one]),
             _ => {
-                let reason = format!("no key of this type is used for {asked}");
+                let reason = format!("keys of this type can't be used for {asked}");
                 Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason))
             }
         }

@@ -41,7 +41,10 @@ impl Module {
         let what = self.found_key(session, key, CKR_KEY_HANDLE_INVALID)?;
         demand(&by, CKA_WRAP, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
         if matches!(what.object, Object::PublicKey(_)) {
-            return Err(Fault::new(CKR_KEY_NOT_WRAPPABLE, "a public key can be read"));
+            return Err(Fault::new(
+                CKR_KEY_NOT_WRAPPABLE,
+                "a public key can't be wrapped: read its attributes instead",
+            ));
         }
         demand(&what, CKA_EXTRACTABLE, CKR_KEY_UNEXTRACTABLE)?;
         let request = WrapKey { wrapping: id_of(&by)?, key: id_of(&what)?, mechanism };
@@ -77,7 +80,7 @@ impl Module {
             CKO_SECRET_KEY if key_type == CKK_AES => KeyForm::Aes,
             CKO_SECRET_KEY if is_generic(key_type) => KeyForm::GenericSecret,
             _ => {
-                let reason = "a wrapped key is a private key, an AES key or a generic secret";
+                let reason = "a wrapped key must be a private key, an AES key or a generic secret";
                 return Err(Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, reason));
             }
         };
@@ -111,8 +114,8 @@ impl Module {
         let base = self.found_key(session, base, CKR_KEY_HANDLE_INVALID)?;
         demand(&base, CKA_DERIVE, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
         if template.flag(CKA_SENSITIVE)? == Some(false) {
-            let reason = "the program wants to read the derived key, and no engine gives one away; \
-                          without CKA_SENSITIVE = false, it can be used in the engine";
+            let reason = "the application requested a readable derived key, but the engines do \
+                 not export it; omit CKA_SENSITIVE = false to use it in the engine";
             return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         }
         let key_type = template.number(CKA_KEY_TYPE)?.unwrap_or(CKK_GENERIC_SECRET);
@@ -158,8 +161,8 @@ fn derived(
         // PKCS#11 takes the last bytes for a shorter key, and the engine the first ones.
         (DeriveMechanism::Ecdh { .. }, Some(wanted), Some(shared)) if wanted != shared => {
             let reason = format!(
-                "without a key derivation function, ECDH on this curve gives {shared} bytes, and \
-                 not {wanted}: take CKD_SHA256_KDF"
+                "without a key derivation function, ECDH on this curve yields {shared} bytes, not \
+                 {wanted}: use CKD_SHA256_KDF"
             );
             return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         }
@@ -181,7 +184,7 @@ fn key_of(found: &Found) -> Result<&Key> {
     match &found.object {
         Object::PrivateKey(key) | Object::PublicKey(key) | Object::SecretKey(key) => Ok(key),
         Object::Stored(_) | Object::OfSession(_) => {
-            let reason = "keys are wrapped, unwrapped and derived by keys of the engine";
+            let reason = "wrapping, unwrapping and derivation require a key stored in the engine";
             Err(Fault::new(CKR_KEY_TYPE_INCONSISTENT, reason))
         }
     }

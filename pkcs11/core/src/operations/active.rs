@@ -44,7 +44,7 @@ impl Active {
                 Ok(())
             }
             Place::Here(_) | Place::Away(_) => {
-                let reason = "an operation of this sort has begun and has not ended";
+                let reason = "an operation of this type is already active";
                 Err(Fault::new(CKR_OPERATION_ACTIVE, reason))
             }
         }
@@ -165,11 +165,11 @@ impl Active {
 }
 
 fn not_begun() -> Fault {
-    Fault::new(CKR_OPERATION_NOT_INITIALIZED, "no operation of this sort has begun")
+    Fault::new(CKR_OPERATION_NOT_INITIALIZED, "no operation of this type is active")
 }
 
 fn busy() -> Fault {
-    Fault::new(CKR_OPERATION_ACTIVE, "another thread is at this operation of the session")
+    Fault::new(CKR_OPERATION_ACTIVE, "another thread is using this operation of the session")
 }
 
 #[cfg(test)]

@@ -174,10 +174,10 @@ impl Cipher {
         let there = self.waiting.len() + whole.map_or(0, <[u8]>::len);
         let wrong = || match self.direction {
             Direction::Encrypt => {
-                Fault::new(CKR_DATA_LEN_RANGE, "this mechanism takes whole blocks of 16 bytes")
+                Fault::new(CKR_DATA_LEN_RANGE, "this mechanism requires a multiple of 16 bytes")
             }
             Direction::Decrypt => {
-                Fault::new(CKR_ENCRYPTED_DATA_LEN_RANGE, "the ciphertext has a wrong length")
+                Fault::new(CKR_ENCRYPTED_DATA_LEN_RANGE, "invalid ciphertext length")
             }
         };
         match (&self.mode, self.direction) {
@@ -387,12 +387,13 @@ impl Mode {
             (CipherMechanism::AesEcb, Parameter::None) => Ok(Self::Ecb),
             (CipherMechanism::AesCbc | CipherMechanism::AesCbcPad, Parameter::Bytes(iv)) => {
                 let iv = iv[..].try_into();
-                let iv = iv.map_err(|_| invalid_parameter("the IV of AES-CBC has 16 bytes"))?;
+                let iv = iv.map_err(|_| invalid_parameter("an AES-CBC IV must be 16 bytes"))?;
                 Ok(Self::Cbc { iv, is_padded: mechanism == CipherMechanism::AesCbcPad })
             }
             (CipherMechanism::AesCtr, Parameter::Counter { bits, block }) => {
                 let bits = u32::try_from(*bits).ok().filter(|bits| (1..=128).contains(bits));
-                let bits = bits.ok_or_else(|| invalid_parameter("a counter has 1 to 128 bits"))?;
+                let bits =
+                    bits.ok_or_else(|| invalid_parameter("the counter must have 1 to 128 bits"))?;
                 let counter = u128::from_be_bytes(*block);
                 let highest = u128::MAX >> (128 - bits);
                 // A counter that is the whole block begins anywhere and goes round.
@@ -416,7 +417,7 @@ impl Mode {
             (CipherMechanism::RsaPkcs1, Parameter::None) => {
                 Ok(Self::Rsa { hash: None, label: Vec::new() })
             }
-            _ => Err(invalid_parameter("it is not the parameter of this mechanism")),
+            _ => Err(invalid_parameter("invalid parameter for this mechanism")),
         }
     }
 }
@@ -461,9 +462,10 @@ impl CipherKey {
     fn engines(&self) -> Result<KeyId> {
         match self {
             Self::Engines { id, .. } => Ok(*id),
-            Self::Public { .. } => {
-                Err(Fault::new(CKR_KEY_TYPE_INCONSISTENT, "a public key encrypts by RSA only"))
-            }
+            Self::Public { .. } => Err(Fault::new(
+                CKR_KEY_TYPE_INCONSISTENT,
+                "public key encryption requires an RSA key",
+            )),
         }
     }
 }
@@ -472,7 +474,7 @@ fn check_type(mechanism: CipherMechanism<'_>, key: KeyAlgorithm) -> Result<()> {
     if mechanism.is_of(key) {
         return Ok(());
     }
-    let reason = format!("a key of type {key} has no {mechanism}");
+    let reason = format!("a key of type {key} does not support {mechanism}");
     let is_hash = matches!(mechanism, CipherMechanism::RsaOaep { .. }) && key.is_rsa();
     let code = if is_hash { CKR_MECHANISM_PARAM_INVALID } else { CKR_KEY_TYPE_INCONSISTENT };
     Err(Fault::new(code, reason))

@@ -142,7 +142,8 @@ pub(crate) fn check_length(length: usize, most: usize) -> Result<()> {
         return Ok(());
     }
     let reason = format!(
-        "this mechanism needs all data at once, and an engine takes at most {most} bytes; sign a digest, or encrypt with CKM_AES_CTR or CKM_AES_CBC"
+        "this mechanism needs all data at once, and an engine accepts at most {most} bytes; sign \
+         a digest, or encrypt with CKM_AES_CTR or CKM_AES_CBC"
     );
     Err(Fault::new(CKR_DATA_LEN_RANGE, reason))
 }
@@ -160,6 +161,6 @@ pub(crate) fn algorithm(hash: Hash) -> &'static digest::Algorithm {
 
 /// Refuses a call for the whole data after some of it came in parts.
 pub(crate) fn in_parts() -> Fault {
-    let reason = "the operation has begun in parts, and ends by its function …Final";
+    let reason = "a multi-part operation must be finished with its …Final function";
     Fault::new(CKR_OPERATION_NOT_INITIALIZED, reason)
 }

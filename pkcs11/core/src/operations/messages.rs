@@ -68,7 +68,8 @@ impl Messages {
         let is_engines = matches!(parameter.generator, CKG_GENERATE | CKG_GENERATE_RANDOM);
         if !is_engines || parameter.fixed_bits != 0 {
             return Err(invalid_parameter(
-                "the engine makes the whole IV: ivGenerator is CKG_GENERATE, ulIvFixedBits 0",
+                "the engine generates the whole IV: set ivGenerator to CKG_GENERATE and \
+                 ulIvFixedBits to 0",
             ));
         }
         if room.is_none_or(|room| room < data.len()) {

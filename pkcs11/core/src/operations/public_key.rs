@@ -44,9 +44,9 @@ impl PublicKey {
         let algorithm = match &object {
             Object::PublicKey(key) => key.info.algorithm,
             _ => match spki_of(&object) {
-                [] => return Err(inconsistent("this object is no public key")),
+                [] => return Err(inconsistent("this object is not a public key")),
                 spki => algorithm_of(spki).map_err(|NotDer| {
-                    inconsistent("the public key is none of RSA, ECDSA, Ed25519 and ML-DSA")
+                    inconsistent("the public key is not an RSA, ECDSA, Ed25519 or ML-DSA key")
                 })?,
             },
         };
@@ -102,11 +102,11 @@ impl PublicKey {
                 let digest = digest(own_hash(self.algorithm), &number)?;
                 by(ecdsa(self.algorithm)).verify_digest(&digest, signature)
             }
-            _ if prehashed => return Err(not_offered("this mechanism takes the message")),
+            _ if prehashed => return Err(not_offered("this mechanism requires the message")),
             SignMechanism::Ed25519 => by(&signature::ED25519).verify(data, signature),
             SignMechanism::MlDsa => by(ml_dsa(self.algorithm)).verify(data, signature),
             SignMechanism::Hmac(_) | SignMechanism::AesCmac => {
-                return Err(not_offered("a public key has no authentication codes"));
+                return Err(not_offered("a public key can't be used for a MAC"));
             }
         };
         verified.map_err(|_| wrong_signature())
@@ -299,5 +299,5 @@ fn not_offered(reason: &'static str) -> Fault {
 }
 
 fn not_rsa() -> Fault {
-    Fault::new(CKR_KEY_TYPE_INCONSISTENT, "the public key is no RSA key of 2048 to 8192 bits")
+    Fault::new(CKR_KEY_TYPE_INCONSISTENT, "the public key is not an RSA key of 2048 to 8192 bits")
 }

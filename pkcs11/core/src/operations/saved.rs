@@ -31,7 +31,7 @@ impl SavedStates {
     pub(crate) fn save(&mut self, operations: Vec<(Purpose, Operation)>) -> Result<Vec<u8>> {
         let mut name = [0; STATE];
         rand::fill(&mut name)
-            .map_err(|_| Fault::new(CKR_DEVICE_ERROR, "there are no random numbers"))?;
+            .map_err(|_| Fault::new(CKR_DEVICE_ERROR, "the random number generator has failed"))?;
         if self.0.len() == MOST {
             self.0.pop_front();
         }

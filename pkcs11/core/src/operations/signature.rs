@@ -65,7 +65,7 @@ impl Signing {
         let info = &key.info;
         let scheme = Scheme::of(mechanism, info.algorithm)?;
         if !scheme.has_usual_salt {
-            return Err(invalid_parameter("signatures have a salt that is as long as the hash"));
+            return Err(invalid_parameter("the salt length must equal the hash length"));
         }
         if info.attributes.has(Attribute::Sign) {
             let signer = SigningKey::Any(info.id);
@@ -211,7 +211,9 @@ impl Scheme {
             (SignMechanism::RsaPss(own), _, Parameter::Pss { hash, mask, salt }) => {
                 let hash = table::hash_with_mask(*hash, *mask)?;
                 if input == Input::Message && hash != own {
-                    return Err(invalid_parameter("its hash is not that of the mechanism"));
+                    return Err(invalid_parameter(
+                        "the parameter's hash does not match the mechanism",
+                    ));
                 }
                 scheme.mechanism = SignMechanism::RsaPss(hash);
                 scheme.has_usual_salt = usize::try_from(*salt) == Ok(hash.digest_len());
@@ -223,7 +225,7 @@ impl Scheme {
                 scheme.length = shortened(*length, scheme.length)?;
             }
             (_, Input::Shortened, _) => {
-                return Err(invalid_parameter("the length of the code is missing"));
+                return Err(invalid_parameter("the MAC length is missing"));
             }
             (_, _, Parameter::None) => {}
             (
@@ -232,7 +234,9 @@ impl Scheme {
                 Parameter::Context { hashed: false, context },
             ) if context.is_empty() => {}
             (SignMechanism::Ed25519 | SignMechanism::MlDsa, _, Parameter::Context { .. }) => {
-                return Err(invalid_parameter("the engine signs messages, without a context"));
+                return Err(invalid_parameter(
+                    "the engine signs only messages, and does not support a context",
+                ));
             }
             _ => return Err(invalid_parameter("this mechanism has no parameter")),
         }
@@ -241,7 +245,7 @@ impl Scheme {
         } else if signs.is_of(key) {
             Err(invalid_parameter("RSA signs with SHA-256, SHA-384 and SHA-512"))
         } else {
-            let reason = format!("a key of type {key} has no {signs}");
+            let reason = format!("a key of type {key} does not support {signs}");
             Err(Fault::new(CKR_KEY_TYPE_INCONSISTENT, reason))
         }
     }
@@ -298,7 +302,7 @@ impl Scheme {
 fn raw_ecdsa(key: KeyAlgorithm, data: &[u8]) -> Result<(Hash, Cow<'_, [u8]>)> {
     if data.is_empty() || data.len() > LONGEST_DIGEST {
         return Err(wrong_length(
-            "CKM_ECDSA signs a digest, 1 to 64 bytes; for a message take CKM_ECDSA_SHA256",
+            "CKM_ECDSA signs a digest of 1 to 64 bytes; for a message, use CKM_ECDSA_SHA256",
         ));
     }
     if let Some(hash) = Hash::ALL.into_iter().find(|hash| hash.digest_len() == data.len()) {
@@ -337,13 +341,13 @@ fn shortened(wanted: CK_ULONG, whole: usize) -> Result<usize> {
     usize::try_from(wanted)
         .ok()
         .filter(|wanted| (1..=whole).contains(wanted))
-        .ok_or_else(|| invalid_parameter("the code is not that long"))
+        .ok_or_else(|| invalid_parameter("the requested MAC length is out of range"))
 }
 
 /// Converts an ECDSA signature from DER to r and s of `length` bytes each.
 fn fixed(der: &[u8], length: usize) -> Result<Vec<u8>> {
     ecdsa_numbers(der, length).map_err(|NotDer| {
-        Fault::new(CKR_DEVICE_ERROR, "the engine's signature is none of ECDSA in DER")
+        Fault::new(CKR_DEVICE_ERROR, "the engine's signature is not a DER-encoded ECDSA signature")
     })
 }
 
@@ -356,5 +360,5 @@ fn not_permitted(reason: String) -> Fault {
 }
 
 pub(super) fn wrong_signature() -> Fault {
-    Fault::new(CKR_SIGNATURE_INVALID, "it is not the signature of this data by this key")
+    Fault::new(CKR_SIGNATURE_INVALID, "the signature does not match the data and key")
 }

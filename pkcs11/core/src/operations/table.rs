@@ -208,7 +208,7 @@ pub(crate) fn hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
         Use::Digest(hash) => Some(*hash),
         _ => None,
     });
-    hashes.ok_or_else(|| invalid_parameter("its hash is none of SHA-1 and SHA-2"))
+    hashes.ok_or_else(|| invalid_parameter("the hash must be SHA-1 or SHA-2"))
 }
 
 /// The hash function of a parameter whose mask generation function must have the same.
@@ -228,7 +228,9 @@ pub(crate) fn hash_with_mask(kind: CK_MECHANISM_TYPE, mask: CK_ULONG) -> Result<
     if mask == same {
         Ok(hash)
     } else {
-        Err(invalid_parameter("its mask generation function has another hash than the mechanism"))
+        Err(invalid_parameter(
+            "the mask generation function must use the same hash as the mechanism",
+        ))
     }
 }
 
@@ -240,7 +242,7 @@ pub(crate) fn hash_with_mask(kind: CK_MECHANISM_TYPE, mask: CK_ULONG) -> Result<
 pub(crate) fn hmac_hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
     match uses(kind) {
         Ok([Use::Sign(SignMechanism::Hmac(hash), Input::Whole)]) => Ok(*hash),
-        _ => Err(invalid_parameter("its pseudorandom function is not HMAC with SHA-2")),
+        _ => Err(invalid_parameter("the pseudorandom function must be HMAC with SHA-2")),
     }
 }
 

@@ -31,7 +31,7 @@ impl TlsSigner {
         match (scheme(mechanism, key.algorithm), key.spki_sha256) {
             (Some(scheme), Some(spki)) => Ok(Self { key: key.id, spki, scheme }),
             _ => Err(not_permitted(format!(
-                "the key {} signs only handshakes of TLS, which has no {mechanism} for it",
+                "the key {} signs only TLS handshakes, and TLS does not use {mechanism} with it",
                 key.label
             ))),
         }
@@ -51,9 +51,9 @@ impl TlsSigner {
 /// Refuses a mechanism whose input is no message.
 pub(crate) fn needs_the_message(key: &KeyInfo) -> Fault {
     not_permitted(format!(
-        "the key {} signs only handshakes of TLS, and an engine must see the whole message: let \
-         the program use a mechanism that hashes, such as CKM_ECDSA_SHA256 or \
-         CKM_SHA256_RSA_PKCS_PSS (OpenSSL's provider does, its engine and GnuTLS do not), or take \
+        "the key {} signs only TLS handshakes, and an engine must see the whole message: \
+         configure the application to use a mechanism that hashes, such as CKM_ECDSA_SHA256 or \
+         CKM_SHA256_RSA_PKCS_PSS (OpenSSL's provider does, its engine and GnuTLS do not), or use \
          a key with the attribute sign",
         key.label
     ))

@@ -64,7 +64,7 @@ impl Attributes {
     /// Copies of the caller's structures, whose pointers still lead to the caller's memory.
     fn structures(&self) -> Result<Vec<CK_ATTRIBUTE>> {
         let count = usize::try_from(self.1).ok().filter(|count| *count <= MOST);
-        let count = count.ok_or_else(|| Fault::arguments("a template is absurdly long"))?;
+        let count = count.ok_or_else(|| Fault::arguments("the template is too long"))?;
         if self.0.is_null() && count > 0 {
             return Err(null());
         }
@@ -159,9 +159,9 @@ fn code_for(answer: &AttributeAnswer) -> CK_RV {
 fn refused(kind: CK_ATTRIBUTE_TYPE, code: CK_RV) -> Fault {
     let why = match code {
         CKR_ATTRIBUTE_SENSITIVE => "may not be read",
-        CKR_ATTRIBUTE_TYPE_INVALID => "is not one of this object",
+        CKR_ATTRIBUTE_TYPE_INVALID => "does not exist on this object",
         CKR_BUFFER_TOO_SMALL => "is longer than the caller's buffer",
-        _ => "has no value, or an absurdly long one",
+        _ => "has no value, or its value is too long",
     };
     Fault::new(code, format!("the attribute {kind:#x} {why}"))
 }

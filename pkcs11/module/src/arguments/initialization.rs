@@ -34,10 +34,10 @@ impl Initialization {
         ];
         if functions.contains(&true) {
             if functions.contains(&false) {
-                return Err(Fault::arguments("some functions for locks are missing"));
+                return Err(Fault::arguments("some mutex callbacks are missing"));
             }
             if arguments.flags & CKF_OS_LOCKING_OK == 0 {
-                let reason = "the caller forbids the system's locks (CKF_OS_LOCKING_OK)";
+                let reason = "the caller does not allow OS locking (CKF_OS_LOCKING_OK)";
                 return Err(Fault::new(CKR_CANT_LOCK, reason));
             }
         }

@@ -84,6 +84,6 @@ fn tag_length(given: &CK_GCM_MESSAGE_PARAMS) -> CK_ULONG {
 }
 
 fn unreadable() -> Fault {
-    let reason = "the message's parameter is not CK_GCM_MESSAGE_PARAMS with all that it needs";
+    let reason = "the message parameter is not a complete CK_GCM_MESSAGE_PARAMS";
     Fault::new(CKR_MECHANISM_PARAM_INVALID, reason)
 }

@@ -15,7 +15,7 @@ exported! {
     /// The engines need no seed.
     fn C_SeedRandom(session: CK_SESSION_HANDLE, _seed[length]: Bytes) {
         MODULE.session_info(session)?;
-        let reason = "the engines don't take a seed for random numbers";
+        let reason = "the engines do not support seeding the random number generator";
         Err::<(), _>(Fault::new(CKR_RANDOM_SEED_NOT_SUPPORTED, reason))
     }
 

@@ -142,7 +142,7 @@ exported! {
 }
 
 fn not_parallel() -> Result<()> {
-    Err(Fault::new(CKR_FUNCTION_NOT_PARALLEL, "functions don't run in parallel to their caller"))
+    Err(Fault::new(CKR_FUNCTION_NOT_PARALLEL, "parallel function execution is not supported"))
 }
 
 fn not_asynchronous() -> Result<()> {

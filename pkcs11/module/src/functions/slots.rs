@@ -99,6 +99,6 @@ exported! {
         if flags & CKF_DONT_BLOCK == 0 {
             return Err(Fault::unsupported("waiting for a slot"));
         }
-        Err::<(), _>(Fault::new(CKR_NO_EVENT, "tokens neither come nor go"))
+        Err::<(), _>(Fault::new(CKR_NO_EVENT, "tokens are never inserted or removed"))
     }
 }
