@@ -14,6 +14,7 @@ pub(crate) const LIBRARY: &str = "hsm-pkcs11";
 pub(crate) struct Workspace {
     root: PathBuf,
     target: PathBuf,
+    members: Vec<PathBuf>,
 }
 
 impl Workspace {
@@ -22,7 +23,12 @@ impl Workspace {
         let path = |name: &'static str| {
             metadata[name].as_str().map(PathBuf::from).ok_or(Error::Metadata(name))
         };
-        Ok(Self { root: path("workspace_root")?, target: path("target_directory")? })
+        let packages = metadata["packages"].as_array().into_iter().flatten();
+        let members = packages
+            .filter_map(|package| Path::new(package["manifest_path"].as_str()?).parent())
+            .map(Path::to_owned)
+            .collect();
+        Ok(Self { root: path("workspace_root")?, target: path("target_directory")?, members })
     }
 
     /// The `links` key of a dependency, by which cargo's configuration names its build script.
@@ -35,6 +41,11 @@ impl Workspace {
 
     pub(crate) fn root(&self) -> &Path {
         &self.root
+    }
+
+    /// The directories of all members, except those that consist only of tests or fuzz targets.
+    pub(crate) fn libraries_and_programs(&self) -> impl Iterator<Item = &PathBuf> {
+        self.members.iter().filter(|member| member.join("src").is_dir())
     }
 
     /// The directory of all that is built.

@@ -65,7 +65,7 @@ pub(crate) enum Error {
     #[error("{0} findings of medium severity or worse, see above")]
     Findings(usize),
     #[error("{0}")]
-    Circles(String),
+    ImportCycles(String),
     #[error("{0}")]
     Images(String),
     #[error("{}: this is no Rust that can be read", file.display())]

@@ -9,9 +9,9 @@ mod engine_directory;
 mod error;
 mod images;
 mod kms_stack;
+mod layers;
 mod process;
 mod release;
-mod rooms;
 mod scan;
 mod test;
 mod tools;
@@ -49,9 +49,9 @@ enum Command {
     /// Measures work per CPU-second side by side with peers, and writes a report to
     /// loadtest/results.
     Bench(bench::Bench),
-    /// Checks that no rooms (top modules) of the engine or of the proxy import each other in a
-    /// circle.
-    Rooms(rooms::Rooms),
+    /// Checks that the top-level modules of each crate have no import cycle.
+    #[command(alias = "rooms")]
+    Layers(layers::Layers),
     /// Has testssl.sh and sslyze look at the proxy's TLS, and fails if they find something that is
     /// not explained.
     Scan(scan::Scan),
@@ -66,7 +66,7 @@ fn main() -> ExitCode {
         Command::Images(images) => images.run(),
         Command::Windows(windows) => windows.run(),
         Command::Bench(bench) => bench.run(),
-        Command::Rooms(rooms) => rooms.run(),
+        Command::Layers(layers) => layers.run(),
         Command::Scan(scan) => scan.run(),
     };
     match outcome {

@@ -10,7 +10,7 @@
 //! **Floors.** Each module here is a room. It imports from the rooms below it only, in this order
 //! from the top: `engine`, `pipeline`, the operations (`quorum`, `backup`, `cluster`, `keys`,
 //! `users`), `state`, `self_test`, `policy`, `approval`, `session`, `restore`, `store`, `crypto`,
-//! and `options`, `error`, `denial` and `lock` at the bottom. `cargo xtask rooms` checks it.
+//! and `options`, `error`, `denial` and `lock` at the bottom. `cargo xtask layers` checks it.
 //!
 //! **Two planes.** The data plane (handshake signatures, signatures, random bytes) uses a snapshot
 //! of users and sessions and a limited cache of decrypted keys, and is answered in `begin`. It

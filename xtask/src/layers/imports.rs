@@ -1,5 +1,5 @@
-//! Finds the imports between the rooms of a crate by reading its tokens: `use` lines, and paths in
-//! code and macros.
+//! Finds the imports between a crate's top-level modules in its tokens: `use` declarations, and
+//! paths in code and macros.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +9,7 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 use crate::error::Error;
 
-/// An import from one room by another.
+/// An import of one top-level module by another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Import {
     pub(super) from: String,
@@ -18,30 +18,31 @@ pub(super) struct Import {
     pub(super) location: String,
 }
 
-/// All imports of the crate in `folder`, including those within a room.
-pub(super) fn imports_of(folder: &Path) -> Result<Vec<Import>, Error> {
-    let source = folder.join("src");
-    let root = source.join("lib.rs");
-    // A name that the top of the crate exports belongs to the room that defines it.
+/// Returns all imports of the crate in `directory`, including those within a module.
+pub(super) fn imports_of(directory: &Path) -> Result<Vec<Import>, Error> {
+    let source = directory.join("src");
+    let library = source.join("lib.rs");
+    let root = if library.exists() { library } else { source.join("main.rs") };
+    // A name that the crate root re-exports belongs to the module that defines it.
     let exported = exported_by(&tokens(&root)?);
     let mut imports = Vec::new();
-    for file in files_below(&source)? {
+    for file in source_files(&source)? {
         let within = file.strip_prefix(&source).unwrap_or(&file);
         let module = module_of(within);
-        let Some(room) = module.first().cloned() else { continue };
+        let Some(from) = module.first().cloned() else { continue };
         let mut paths = Vec::new();
         collect(&tokens(&file)?, &module, &mut paths);
         for (path, line) in paths {
             let Some(first) = path.first() else { continue };
             let Some(to) = exported.get(first).or(Some(first)).cloned() else { continue };
             let location = format!("{}:{line}", file.display());
-            imports.push(Import { from: room.clone(), to, location });
+            imports.push(Import { from: from.clone(), to, location });
         }
     }
     Ok(imports)
 }
 
-/// The modules of a file: `["tls", "tickets"]` for `tls/tickets.rs`, and none for the root.
+/// The module path of a file: `["tls", "tickets"]` for `tls/tickets.rs`, and none for the root.
 fn module_of(file: &Path) -> Vec<String> {
     let mut module: Vec<String> =
         file.with_extension("").iter().map(|part| part.to_string_lossy().into_owned()).collect();
@@ -52,17 +53,17 @@ fn module_of(file: &Path) -> Vec<String> {
 }
 
 /// The source files of a crate, without those that only tests use.
-fn files_below(folder: &Path) -> Result<Vec<PathBuf>, Error> {
+fn source_files(directory: &Path) -> Result<Vec<PathBuf>, Error> {
     let mut files = Vec::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).map_err(Error::file(&folder))? {
+    let mut directories = vec![directory.to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(&directory).map_err(Error::file(&directory))? {
             let path = entry?.path();
             if path.file_stem().is_some_and(|name| name == "tests") {
                 continue;
             }
             if path.is_dir() {
-                folders.push(path);
+                directories.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 files.push(path);
             }
@@ -78,16 +79,16 @@ fn tokens(file: &Path) -> Result<Vec<TokenTree>, Error> {
     Ok(stream.into_iter().collect())
 }
 
-/// The room of each name in `pub use room::{Name, …};` at the top of a crate.
+/// Maps each name in the crate root's `use module::{Name, …};` to its module.
 fn exported_by(root: &[TokenTree]) -> BTreeMap<String, String> {
     let mut exported = BTreeMap::new();
     for (at, token) in root.iter().enumerate() {
-        if is_word(token, "use") {
+        if is_ident(token, "use") {
             let mut paths = Vec::new();
-            follow(&root[at + 1..], &[], &mut paths);
+            parse_path(&root[at + 1..], &[], &mut paths);
             for (path, _) in paths {
-                if let [room, .., name] = path.as_slice() {
-                    exported.insert(name.clone(), room.clone());
+                if let [module, .., name] = path.as_slice() {
+                    exported.insert(name.clone(), module.clone());
                 }
             }
         }
@@ -98,11 +99,11 @@ fn exported_by(root: &[TokenTree]) -> BTreeMap<String, String> {
 /// Paths from the crate's root, with their lines.
 type Paths = Vec<(Vec<String>, usize)>;
 
-/// Collects paths that begin with `crate::` or `super::`, except in code for tests.
+/// Collects paths that begin with `crate::` or `super::`, except in test code.
 fn collect(tokens: &[TokenTree], module: &[String], paths: &mut Paths) {
     let mut at = 0;
     while let Some(token) = tokens.get(at) {
-        if is_for_tests(&tokens[at..]) {
+        if is_cfg_test(&tokens[at..]) {
             at += item_length(&tokens[at..]);
             continue;
         }
@@ -111,19 +112,19 @@ fn collect(tokens: &[TokenTree], module: &[String], paths: &mut Paths) {
                 collect(&group.stream().into_iter().collect::<Vec<_>>(), module, paths);
             }
             TokenTree::Ident(word) if word == "crate" && is_path(&tokens[at + 1..]) => {
-                at += follow(&tokens[at + 3..], &[], paths) + 2;
+                at += parse_path(&tokens[at + 3..], &[], paths) + 2;
             }
             TokenTree::Ident(word) if word == "super" && is_path(&tokens[at + 1..]) => {
                 let mut base = module.to_vec();
                 base.pop();
                 at += 3;
-                while tokens.get(at).is_some_and(|token| is_word(token, "super"))
+                while tokens.get(at).is_some_and(|token| is_ident(token, "super"))
                     && is_path(&tokens[at + 1..])
                 {
                     base.pop();
                     at += 3;
                 }
-                at += follow(&tokens[at..], &base, paths);
+                at += parse_path(&tokens[at..], &base, paths);
                 continue;
             }
             _ => {}
@@ -132,8 +133,8 @@ fn collect(tokens: &[TokenTree], module: &[String], paths: &mut Paths) {
     }
 }
 
-/// Reads a path, or a tree of paths as in `use`. Returns the number of tokens that it took.
-fn follow(tokens: &[TokenTree], base: &[String], paths: &mut Paths) -> usize {
+/// Reads a path, or a tree of paths as in `use`. Returns the number of tokens consumed.
+fn parse_path(tokens: &[TokenTree], base: &[String], paths: &mut Paths) -> usize {
     let mut path = base.to_vec();
     let mut at = 0;
     let mut line = 0;
@@ -146,8 +147,8 @@ fn follow(tokens: &[TokenTree], base: &[String], paths: &mut Paths) -> usize {
             }
             TokenTree::Group(group) if group.delimiter() == Delimiter::Brace => {
                 let inner: Vec<_> = group.stream().into_iter().collect();
-                for branch in inner.split(|token| is_sign(token, ',')) {
-                    follow(branch, &path, paths);
+                for branch in inner.split(|token| is_punct(token, ',')) {
+                    parse_path(branch, &path, paths);
                 }
                 return at + 1;
             }
@@ -165,28 +166,28 @@ fn follow(tokens: &[TokenTree], base: &[String], paths: &mut Paths) -> usize {
 }
 
 /// `#[cfg(test)]`
-fn is_for_tests(tokens: &[TokenTree]) -> bool {
-    matches!(tokens, [sign, TokenTree::Group(attribute), ..]
-        if is_sign(sign, '#') && attribute.stream().to_string().replace(' ', "") == "cfg(test)")
+fn is_cfg_test(tokens: &[TokenTree]) -> bool {
+    matches!(tokens, [hash, TokenTree::Group(attribute), ..]
+        if is_punct(hash, '#') && attribute.stream().to_string().replace(' ', "") == "cfg(test)")
 }
 
 /// Number of tokens of the first item, up to its braces or its semicolon.
 fn item_length(tokens: &[TokenTree]) -> usize {
     let end = tokens.iter().position(|token| match token {
         TokenTree::Group(group) => group.delimiter() == Delimiter::Brace,
-        token => is_sign(token, ';'),
+        token => is_punct(token, ';'),
     });
     end.map_or(tokens.len(), |end| end + 1)
 }
 
 fn is_path(tokens: &[TokenTree]) -> bool {
-    matches!(tokens, [first, second, ..] if is_sign(first, ':') && is_sign(second, ':'))
+    matches!(tokens, [first, second, ..] if is_punct(first, ':') && is_punct(second, ':'))
 }
 
-fn is_word(token: &TokenTree, word: &str) -> bool {
+fn is_ident(token: &TokenTree, word: &str) -> bool {
     matches!(token, TokenTree::Ident(ident) if ident == word)
 }
 
-fn is_sign(token: &TokenTree, sign: char) -> bool {
-    matches!(token, TokenTree::Punct(punct) if punct.as_char() == sign)
+fn is_punct(token: &TokenTree, expected: char) -> bool {
+    matches!(token, TokenTree::Punct(punct) if punct.as_char() == expected)
 }
