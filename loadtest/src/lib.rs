@@ -11,7 +11,6 @@ mod drill;
 mod failure;
 mod handshake;
 mod load;
-mod names;
 mod progress;
 mod report;
 mod schedule;
@@ -30,9 +29,9 @@ pub use drill::{
 };
 pub use failure::Failure;
 pub use load::{Load, LoadError, Running};
-pub use names::{InvalidNumbers, Numbers};
 pub use report::{Latency, Report, Second};
 pub use schedule::Extent;
 pub use tally::Tally;
+pub use target::names::{InvalidNumbers, Numbers};
 pub use target::{KeyExchange, Target, TargetError, TargetOptions, TlsVersion};
 pub use time::{InvalidDuration, human, parse_duration};

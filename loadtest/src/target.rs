@@ -1,5 +1,7 @@
 //! The server to measure: its address, the trusted certificates, and the settings of TLS.
 
+pub(crate) mod names;
+
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::num::NonZeroU32;
@@ -15,7 +17,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::{self, PemObject};
 use tokio_rustls::TlsConnector;
 
-use crate::names::{Numbers, ServerNames};
+use crate::target::names::{Numbers, ServerNames};
 use crate::trust::Trust;
 
 /// Servers whose tickets a client keeps; there is one.

@@ -34,7 +34,7 @@ use clap::{Args, ValueEnum};
 
 use crate::cargo::Workspace;
 use crate::error::Error;
-use crate::{release, tools};
+use crate::tools;
 use client::Client;
 use cores::Cores;
 use figures::{Comparison, Results};
@@ -227,7 +227,11 @@ pub(crate) fn exercise(programs: &Path) -> Result<(), Error> {
 }
 
 impl Bench {
-    pub(crate) fn run(&self) -> Result<(), Error> {
+    /// `build_shipped` builds packages as they are shipped. That build runs [`exercise`].
+    pub(crate) fn run(
+        &self,
+        build_shipped: impl FnOnce(&Workspace, &[&'static str], &Path) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let cores = Cores::choose()?;
         if self.work == Work::Machines {
             tools::for_hosts()?;
@@ -244,7 +248,7 @@ impl Bench {
                 workspace.build_quickly(self.work.packages())?
             }
             None => {
-                release::build(&workspace, self.work.packages(), &workspace.shipped())?;
+                build_shipped(&workspace, self.work.packages(), &workspace.shipped())?;
                 workspace.shipped()
             }
         };

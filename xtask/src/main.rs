@@ -65,7 +65,7 @@ fn main() -> ExitCode {
         Command::Dist(dist) => dist.run(),
         Command::Images(images) => images.run(),
         Command::Windows(windows) => windows.run(),
-        Command::Bench(bench) => bench.run(),
+        Command::Bench(bench) => bench.run(release::build),
         Command::Layers(layers) => layers.run(),
         Command::Scan(scan) => scan.run(),
     };

@@ -1,11 +1,13 @@
 //! The content of a record.
 
+pub(crate) mod context;
+
 use keycore_wire::{
     AuditContext, ClusterId, KeyId, RefusalCode, SessionHandle, SignatureScheme, SpkiSha256, UserId,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::context::MAX_DETAIL_IN_CONTEXT;
+use crate::entry::context::MAX_DETAIL_IN_CONTEXT;
 use crate::peer::{self, Peer};
 
 /// Longest detail, in bytes; a longer one is cut.

@@ -23,8 +23,8 @@ use crate::chain::{self, Chain, Head};
 use crate::log::{Past, Sink};
 use crate::space::DiskSpace;
 
+pub use crate::retention::{Outlived, Retention};
 pub(crate) use retention::late_start;
-pub use retention::{Outlived, Retention};
 pub(crate) use segment::{
     HEADER, Header, HeaderError, list, replica_directories, replica_directory,
 };

@@ -13,30 +13,30 @@
 
 mod chain;
 pub mod checkpoint;
-mod context;
 mod entry;
 pub mod file;
-mod kept;
 mod log;
 mod merged;
 mod pairing;
 mod peer;
 mod reader;
+mod record;
+mod report;
+mod retention;
 mod space;
 mod verify;
 
 pub use chain::{Chain, Head};
 pub use checkpoint::AuditKey;
-pub use context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_context};
+pub use entry::context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_context};
 pub use entry::{Command, Entry, MAX_DETAIL, Outcome, Subject, User};
-pub use file::{Outlived, Retention};
-pub use kept::KeptRecord;
 pub use log::{AuditError, Log, Past, Sink};
 pub use merged::Merged;
 pub use pairing::{Changes, Unfinished};
 pub use peer::{CertificateSha256, Peer, network_of};
-pub use reader::Reader;
+pub use reader::{Reader, Trust};
+pub use record::{KeptRecord, Record};
+pub use report::{ReplicaReport, Report, VerifyError, Wrong};
+pub use retention::{Outlived, Retention};
 pub use space::{DiskSpace, SpaceWarning};
-pub use verify::{
-    Record, ReplicaReport, Report, Trust, VerifyError, Wrong, read, replicas_in, verify, verify_own,
-};
+pub use verify::{read, replicas_in, verify, verify_own};

@@ -7,7 +7,7 @@ use keycore_wire::{AuditAnchor, ClusterId};
 use crate::chain::{Chain, Head};
 use crate::checkpoint;
 use crate::entry::{Entry, Subject};
-use crate::file::{Outlived, Retention};
+use crate::retention::{Outlived, Retention};
 use crate::space::{DiskSpace, SpaceMonitor, SpaceWarning};
 
 /// Most bytes that are buffered before they are given to the sink.

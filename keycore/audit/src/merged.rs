@@ -3,8 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use crate::file;
-use crate::reader::Reader;
-use crate::verify::{Record, Trust, VerifyError, replicas_in};
+use crate::reader::{Reader, Trust};
+use crate::record::Record;
+use crate::report::VerifyError;
+use crate::verify::replicas_in;
 
 /// Records of several replicas, ordered by time; those of one replica stay in the order of their
 /// numbers. Takes some 64 KiB of memory for each replica, however long the logs are.

@@ -7,8 +7,7 @@
 use std::collections::HashMap;
 
 use crate::entry::{Entry, Outcome, Subject};
-use crate::kept::KeptRecord;
-use crate::verify::Record;
+use crate::record::{KeptRecord, Record};
 
 /// Most changes without an outcome that are listed; all are counted.
 const MAX_NAMED: usize = 1000;

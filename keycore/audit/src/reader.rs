@@ -12,8 +12,19 @@ use crate::checkpoint::AuditKey;
 use crate::entry::{Entry, Subject};
 use crate::file::{self, HEADER, Header, HeaderError};
 use crate::pairing::Changes;
-use crate::verify::{Record, ReplicaReport, Trust, VerifyError, Wrong};
+use crate::record::Record;
+use crate::report::{ReplicaReport, VerifyError, Wrong};
 use window::Window;
+
+/// What is known about the logs from elsewhere.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Trust<'a> {
+    /// The cluster's audit key, which must have signed every checkpoint.
+    pub key: Option<AuditKey>,
+    /// The anchors of the replicas. The log of each must have the head that its anchor names. If a
+    /// replica has an anchor and no log, its log counts as deleted.
+    pub anchors: &'a [AuditAnchor],
+}
 
 /// Reads the log of one replica. It returns a record only if everything before it is valid.
 ///

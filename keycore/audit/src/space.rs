@@ -2,7 +2,7 @@
 
 use core::fmt;
 
-use crate::file::Retention;
+use crate::retention::Retention;
 
 /// Percentage of the size limit, or of the disk, at which the warnings start.
 const WARN_AT_PERCENT: u64 = 80;

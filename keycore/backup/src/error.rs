@@ -2,6 +2,8 @@
 
 use std::io;
 
+use crate::identity::{Fingerprint, MAX_RECIPIENTS};
+
 /// Why a backup can't be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -15,9 +17,9 @@ pub enum BackupError {
     )]
     WrongIdentity {
         /// The fingerprint of the identity's recipient.
-        identity: crate::Fingerprint,
+        identity: Fingerprint,
         /// The fingerprints of the backup's recipients.
-        recipients: Vec<crate::Fingerprint>,
+        recipients: Vec<Fingerprint>,
     },
     /// The file was changed.
     #[error("the backup is damaged: {0}")]
@@ -32,10 +34,7 @@ pub enum BackupError {
     #[error("the backup can't be written: {0}")]
     Write(#[from] io::Error),
     /// There are no recipients, or too many.
-    #[error(
-        "a backup needs at least one recipient and at most {}",
-        crate::Manifest::MAX_RECIPIENTS
-    )]
+    #[error("a backup needs at least one recipient and at most {MAX_RECIPIENTS}")]
     Recipients,
     /// A single item is larger than the format allows.
     #[error("a record of {0} bytes is too large for a backup")]
@@ -49,15 +48,4 @@ impl From<aws_lc_rs::error::Unspecified> for BackupError {
     fn from(_: aws_lc_rs::error::Unspecified) -> Self {
         Self::Crypto
     }
-}
-
-/// Why a text is not a recipient or an identity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidKeyText {
-    /// Expected `age1…`.
-    #[error("not an age recipient: expected age1 and 58 more characters")]
-    Recipient,
-    /// Expected `AGE-SECRET-KEY-1…`.
-    #[error("not an age identity: expected a line AGE-SECRET-KEY-1 and 58 more characters")]
-    Identity,
 }

@@ -12,7 +12,8 @@ use bech32::{Bech32, Hrp};
 use data_encoding::HEXLOWER;
 use zeroize::{Zeroize, Zeroizing};
 
-use crate::error::InvalidKeyText;
+/// Maximum number of recipients of a backup.
+pub(crate) const MAX_RECIPIENTS: usize = 32;
 
 const RECIPIENT: Hrp = Hrp::parse_unchecked("age");
 const IDENTITY: Hrp = Hrp::parse_unchecked("age-secret-key-");
@@ -145,6 +146,17 @@ fn decode(text: &str, prefix: Hrp, out: &mut [u8; 32]) -> bool {
     let mut bytes = checked.byte_iter();
     let complete = out.iter_mut().all(|slot| bytes.next().map(|byte| *slot = byte).is_some());
     complete && bytes.next().is_none()
+}
+
+/// Why a text is not a recipient or an identity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidKeyText {
+    /// Expected `age1…`.
+    #[error("not an age recipient: expected age1 and 58 more characters")]
+    Recipient,
+    /// Expected `AGE-SECRET-KEY-1…`.
+    #[error("not an age identity: expected a line AGE-SECRET-KEY-1 and 58 more characters")]
+    Identity,
 }
 
 #[cfg(test)]

@@ -31,8 +31,8 @@ mod shares;
 mod writer;
 
 pub use age::FileKey;
-pub use error::{BackupError, InvalidKeyText};
-pub use identity::{Fingerprint, Identity, Recipient};
+pub use error::BackupError;
+pub use identity::{Fingerprint, Identity, InvalidKeyText, Recipient};
 pub use item::{ClusterKey, Item, SealedRecord};
 pub use manifest::Manifest;
 pub use reader::{BackupReader, Opener};

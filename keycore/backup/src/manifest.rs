@@ -7,7 +7,7 @@ use data_encoding::HEXLOWER;
 use keycore_wire::{ClusterId, UnixMillis};
 
 use crate::error::BackupError;
-use crate::identity::Fingerprint;
+use crate::identity::{self, Fingerprint};
 
 /// A description of a backup. The header's MAC protects it, but only those who can open the backup
 /// can verify that.
@@ -33,7 +33,7 @@ impl Manifest {
     /// Type of the header's stanza that contains the manifest.
     pub(crate) const STANZA: &'static str = "keycore-backup";
     /// Most recipients.
-    pub const MAX_RECIPIENTS: usize = 32;
+    pub const MAX_RECIPIENTS: usize = identity::MAX_RECIPIENTS;
     const FORMAT: &'static str = "1";
 
     /// Number of all records.

@@ -4,8 +4,6 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::mechanism::{EcdsaEncoding, Hash, SignMechanism};
-
 /// A code that this version does not know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("unknown {kind} {code:#06x}")]
@@ -274,24 +272,6 @@ impl SignatureScheme {
             Self::MlDsa65 => "mldsa65",
             Self::MlDsa87 => "mldsa87",
             Self::EcdsaSecp256k1Sha256 => "ecdsa_secp256k1_sha256",
-        }
-    }
-
-    /// Returns the mechanism that makes the signatures of this scheme.
-    pub fn mechanism(self) -> SignMechanism {
-        let ecdsa = |hash| SignMechanism::Ecdsa(hash, EcdsaEncoding::Der);
-        match self {
-            Self::RsaPkcs1Sha256 => SignMechanism::RsaPkcs1(Hash::Sha256),
-            Self::RsaPkcs1Sha384 => SignMechanism::RsaPkcs1(Hash::Sha384),
-            Self::RsaPkcs1Sha512 => SignMechanism::RsaPkcs1(Hash::Sha512),
-            Self::EcdsaP256Sha256 | Self::EcdsaSecp256k1Sha256 => ecdsa(Hash::Sha256),
-            Self::EcdsaP384Sha384 => ecdsa(Hash::Sha384),
-            Self::EcdsaP521Sha512 => ecdsa(Hash::Sha512),
-            Self::RsaPssSha256 => SignMechanism::RsaPss(Hash::Sha256),
-            Self::RsaPssSha384 => SignMechanism::RsaPss(Hash::Sha384),
-            Self::RsaPssSha512 => SignMechanism::RsaPss(Hash::Sha512),
-            Self::Ed25519 => SignMechanism::Ed25519,
-            Self::MlDsa44 | Self::MlDsa65 | Self::MlDsa87 => SignMechanism::MlDsa,
         }
     }
 

@@ -5,7 +5,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::words::Hex;
+use crate::hex::Hex;
 
 /// Longest [`GivenId`] and [`GivenLabel`], in bytes.
 pub const MAX_GIVEN_NAME: usize = 255;

@@ -6,7 +6,7 @@
 //!
 //! * [`der`]: public and private keys inside of messages
 //! * [`frame`]: length-prefixed frames, bounded before anything is allocated
-//! * [`Request`], [`Reply`], [`Operation`]: the table of operations, one file each under `ops/`
+//! * [`Request`], [`Reply`], [`Operation`]: the table of operations
 //! * [`Refusal`]: why an engine did not do what it was asked, and who is to blame
 
 mod algorithm;
@@ -14,18 +14,15 @@ mod attribute;
 pub mod der;
 pub mod frame;
 mod given_name;
+mod hex;
 mod ids;
 mod list;
 mod mechanism;
+mod message;
 mod names;
-mod operations;
-mod ops;
 mod refusal;
-mod reply;
-mod request;
 mod secret;
 mod session;
-mod words;
 
 pub use algorithm::{KeyAlgorithm, KeyClass, MAX_GENERIC_SECRET, SignatureScheme, UnknownCode};
 pub use attribute::{Attribute, AttributeTemplate, Attributes, UnknownAttribute};
@@ -37,12 +34,12 @@ pub use ids::{
 pub use mechanism::{
     CipherMechanism, DeriveMechanism, EcdsaEncoding, Hash, SignMechanism, WrapMechanism,
 };
+pub use message::operations::{Action, Cost, Effect, Health, Recorded, Request, Row, Rule};
+pub use message::ops::*;
+pub use message::reply::{Reply, ReplyContent, ReplyError, decode_reply};
+pub use message::request::{Done, Operation, Repeat, encode_request};
+pub use message::words::{About, Approved, Described, Target, Words};
 pub use names::{InvalidName, KeyLabel, UserName, ZoneName};
-pub use operations::{Action, Cost, Effect, Health, Recorded, Request, Row, Rule};
-pub use ops::*;
 pub use refusal::{Blame, Refusal, RefusalCode};
-pub use reply::{Reply, ReplyContent, ReplyError, decode_reply};
-pub use request::{Done, Operation, Repeat, encode_request};
 pub use secret::Secret;
 pub use session::{Role, UnixMillis};
-pub use words::{About, Approved, Described, Target, Words};

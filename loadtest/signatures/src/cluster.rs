@@ -3,7 +3,7 @@
 use std::fs;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Identity};
@@ -12,7 +12,6 @@ use keycore_wire::{
     KeyInfo, KeyTemplate, ListKeys, MAX_PAGE, Role, Secret, SessionToken, SpkiSha256, UserCreate,
 };
 
-use crate::pipeline::Pipeline;
 use crate::{Algorithm, Engine, Outcome};
 
 const ADMIN: &str = "admin";
@@ -22,7 +21,7 @@ pub(crate) const USER: &str = "web";
 pub(crate) const PASSWORD: &str = "the benchmark's password";
 
 /// Longer than it takes to generate an RSA key.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates the cluster, its users and the keys that [`label`] names.
 pub(crate) fn provision(engine: &Engine) -> Outcome<()> {
@@ -61,26 +60,6 @@ pub(crate) fn fill(engine: &Engine, numbers: Range<u64>) -> Outcome<()> {
         generate(&mut client, KeyAlgorithm::P256, &numbered(number))?;
     }
     Ok(())
-}
-
-/// Connects as soon as the engine accepts connections, and requests one signature.
-pub(crate) fn first(engine: &Engine, number: u64) -> Outcome<()> {
-    let end = Instant::now() + TIMEOUT;
-    loop {
-        let signed = Pipeline::open(engine)
-            .and_then(|mut pipeline| pipeline.select(&numbered(number), Algorithm::P256));
-        match signed {
-            Ok(()) => return Ok(()),
-            Err(error) if Instant::now() > end => return Err(error),
-            Err(_not_yet) => std::thread::sleep(Duration::from_millis(1)),
-        }
-    }
-}
-
-/// Requests one signature with each key.
-pub(crate) fn touch(engine: &Engine, keys: u64) -> Outcome<()> {
-    let mut pipeline = Pipeline::open(engine)?;
-    (0..keys).try_for_each(|number| pipeline.select(&numbered(number), Algorithm::P256))
 }
 
 /// A connection that is logged in as the crypto user.

@@ -207,7 +207,7 @@ fn run(command: &Command) -> Outcome<Value> {
         Command::Latency { engine, algorithm, count } => latency(engine, *algorithm, *count),
         Command::Fill { engine, from, to } => cluster::fill(engine, *from..*to).map(done),
         Command::Sites { engine, sites } => sites::make(engine, sites).map(done),
-        Command::First { engine, number } => cluster::first(engine, *number).map(done),
+        Command::First { engine, number } => pipeline::first(engine, *number).map(done),
         Command::Rotate { engine, seconds } => {
             rotation::rotate(engine, Duration::from_secs(*seconds))
         }
@@ -215,7 +215,7 @@ fn run(command: &Command) -> Outcome<Value> {
             machines::commits(engine, others, Duration::from_secs(*seconds))
         }
         Command::Revocations { engine, others } => machines::revocations(engine, others),
-        Command::Touch { engine, keys } => cluster::touch(engine, *keys).map(done),
+        Command::Touch { engine, keys } => pipeline::touch(engine, *keys).map(done),
     }
 }
 

@@ -171,3 +171,23 @@ pub(crate) fn handshake() -> [u8; 130] {
     message[98..].fill(0xab);
     message
 }
+
+/// Connects as soon as the engine accepts connections, and requests one signature.
+pub(crate) fn first(engine: &Engine, number: u64) -> Outcome<()> {
+    let end = Instant::now() + cluster::TIMEOUT;
+    loop {
+        let signed = Pipeline::open(engine)
+            .and_then(|mut pipeline| pipeline.select(&cluster::numbered(number), Algorithm::P256));
+        match signed {
+            Ok(()) => return Ok(()),
+            Err(error) if Instant::now() > end => return Err(error),
+            Err(_not_yet) => std::thread::sleep(Duration::from_millis(1)),
+        }
+    }
+}
+
+/// Requests one signature with each key.
+pub(crate) fn touch(engine: &Engine, keys: u64) -> Outcome<()> {
+    let mut pipeline = Pipeline::open(engine)?;
+    (0..keys).try_for_each(|number| pipeline.select(&cluster::numbered(number), Algorithm::P256))
+}

@@ -8,8 +8,8 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::drill::Moment;
 use crate::load::Load;
-use crate::names::Numbers;
 use crate::schedule::Extent;
+use crate::target::names::Numbers;
 use crate::target::{KeyExchange, Target, TargetError, TargetOptions, TlsVersion};
 use crate::time::parse_duration;
 

@@ -1,49 +1,14 @@
 //! Decides which old segments are deleted.
 
-use core::fmt;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
-use std::time::Duration;
 
 use crate::chain::{self, Head};
 use crate::entry::Subject;
 use crate::file::open_regular;
 use crate::file::segment::{self, HEADER, Header};
-
-/// How much of a log is kept. Only whole segments are deleted, so somewhat more is kept.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Retention {
-    /// Records older than this may be deleted; `None` keeps records of any age.
-    pub age: Option<Duration>,
-    /// If all segments are longer than this together, in bytes, the oldest may be deleted; `None`
-    /// sets no limit.
-    pub bytes: Option<u64>,
-}
-
-/// Segments that may be deleted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Outlived {
-    /// The first record that stays; it is a checkpoint.
-    pub first_kept: u64,
-    /// The head before that record.
-    pub head: Head,
-    /// Number of segments to delete.
-    pub segments: usize,
-    /// Their length, in bytes.
-    pub bytes: u64,
-}
-
-impl fmt::Display for Outlived {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { first_kept, head, segments, bytes } = self;
-        write!(
-            f,
-            "kept from record {first_kept}, head before it {head}; removes {segments} segments, \
-             {bytes} bytes"
-        )
-    }
-}
+use crate::retention::{Outlived, Retention};
 
 /// Finds the segments that may be deleted. They must end before a checkpoint, and the anchor, whose
 /// last record is `anchored`, must cover them.

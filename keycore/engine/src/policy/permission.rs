@@ -1,5 +1,5 @@
 //! Permissions: proof that the table of operations allows a request. The table is
-//! `keycore/wire/src/operations.rs`, with the columns *who may* and *approvals*.
+//! `keycore/wire/src/message/operations.rs`, with the columns *who may* and *approvals*.
 //!
 //! A [`Permission`] can only be made in this file, by [`authorize`] and then
 //! [`Authorized::approve`]. Functions that use a key or change a user demand one, and take the

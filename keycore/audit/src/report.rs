@@ -1,0 +1,166 @@
+//! The results of verifying a log.
+
+use core::fmt;
+use std::io;
+use std::path::PathBuf;
+
+use crate::chain::{Broken, Head};
+use crate::pairing::Changes;
+
+/// A report about all logs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Report {
+    /// One for each replica, by number.
+    pub replicas: Vec<ReplicaReport>,
+}
+
+impl Report {
+    /// Records of all replicas.
+    pub fn records(&self) -> u64 {
+        self.replicas.iter().map(|replica| replica.records).sum()
+    }
+}
+
+/// A report about the log of one replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaReport {
+    /// The replica.
+    pub replica: u16,
+    /// Segment files.
+    pub segments: usize,
+    /// Number of the first record. It is above 1 if older segments were deleted.
+    pub first: u64,
+    /// Number of records. They are numbered from `first` on without a gap.
+    pub records: u64,
+    /// The boot counter of the last record: how many times the replica had started.
+    pub boot: u32,
+    /// Number of checkpoints. Their signatures were verified if a key was given.
+    pub checkpoints: u64,
+    /// The last record that a checkpoint signs. Only the chain protects the records after it.
+    pub signed_to: u64,
+    /// Head of the chain. Keep a copy elsewhere to prove later that nothing was cut off.
+    pub head: Head,
+    /// Times of the first and of the last record, in microseconds since 1970-01-01T00:00:00Z.
+    pub span_micros: Option<(u64, u64)>,
+    /// Bytes of a record that the running engine is writing now.
+    pub in_progress: usize,
+    /// Changes, and those without a record of how they ended.
+    pub changes: Changes,
+}
+
+/// Why a log is not valid or can't be read.
+#[derive(Debug, thiserror::Error)]
+pub enum VerifyError {
+    /// The operating system refused.
+    #[error("can't read {}: {source}", path.display())]
+    Io {
+        /// The file or directory.
+        path: PathBuf,
+        /// The error.
+        source: io::Error,
+    },
+    /// There is no log.
+    #[error("no audit log in {}", .0.display())]
+    Empty(PathBuf),
+    /// The log was changed, or a part of it is missing.
+    #[error("{} at byte {offset}, record {sequence}: {wrong}", path.display())]
+    Broken {
+        /// The segment.
+        path: PathBuf,
+        /// Position of the error, in bytes from the beginning of the segment.
+        offset: u64,
+        /// The number of the record that should be there.
+        sequence: u64,
+        /// What is wrong.
+        wrong: Wrong,
+    },
+}
+
+/// What is wrong with a log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wrong {
+    /// The file does not begin with a header of this format and replica.
+    Header,
+    /// Records are missing before this segment: it begins with another number than the next one.
+    MissingBefore {
+        /// The number that it begins with.
+        found: u64,
+    },
+    /// The segment does not continue the one before it.
+    NotContinued,
+    /// A record is shorter than its length says. The end was cut off, or the engine crashed while
+    /// writing; it moves such an end aside when it starts.
+    Truncated,
+    /// A length that no record has.
+    Length(u32),
+    /// The hash is wrong: a record was changed, removed, added or moved.
+    Hash,
+    /// The record has another format.
+    Undecodable,
+    /// The record has another number.
+    Sequence(u64),
+    /// The given key did not sign this checkpoint: it is another cluster's, or forged.
+    Signature,
+    /// The log begins neither with record 1 nor with a checkpoint, so nothing vouches for the
+    /// records before it.
+    NoCheckpoint,
+    /// The log is shorter than its anchor says: it was cut off or replaced by an older copy.
+    RolledBack {
+        /// Number of the last record that the anchor covers.
+        anchor: u64,
+    },
+    /// The anchor names another head here: the log was forged.
+    NotAnchored,
+}
+
+impl fmt::Display for Wrong {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Header => f.write_str("not the header of a segment of this replica"),
+            Self::MissingBefore { found } => write!(
+                f,
+                "records are missing: this segment begins \
+                with {found}"
+            ),
+            Self::NotContinued => f.write_str("this segment does not continue the one before it"),
+            Self::Truncated => f.write_str(
+                "the record is cut short; if the engine crashed, its next start sets the \
+                 incomplete end aside",
+            ),
+            Self::Length(length) => Broken::Length(*length).fmt(f),
+            Self::Hash => f.write_str(
+                "changed, or a record before it was changed, removed, inserted or moved",
+            ),
+            Self::Undecodable => Broken::Undecodable.fmt(f),
+            Self::Sequence(found) => Broken::Sequence(*found).fmt(f),
+            Self::Signature => f.write_str(
+                "the checkpoint is not signed by the given audit key: it is another cluster's \
+                 log, or was rewritten",
+            ),
+            Self::NoCheckpoint => f.write_str(
+                "the log begins here, not with record 1 and not with a checkpoint: records before \
+                 it are missing",
+            ),
+            Self::RolledBack { anchor } => write!(
+                f,
+                "the log ends before this record, but had {anchor} records when it was anchored: \
+                 it was cut off, or replaced by an earlier copy"
+            ),
+            Self::NotAnchored => {
+                f.write_str("the log does not agree with its anchor here: it was rewritten")
+            }
+        }
+    }
+}
+
+impl From<Broken> for Wrong {
+    fn from(broken: Broken) -> Self {
+        match broken {
+            Broken::Incomplete => Self::Truncated,
+            Broken::Length(length) => Self::Length(length),
+            Broken::Hash => Self::Hash,
+            Broken::Undecodable => Self::Undecodable,
+            Broken::Sequence(found) => Self::Sequence(found),
+        }
+    }
+}

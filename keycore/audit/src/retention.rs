@@ -1,0 +1,40 @@
+//! Limits on the age and size of a log.
+
+use core::fmt;
+use std::time::Duration;
+
+use crate::chain::Head;
+
+/// How much of a log is kept. Only whole segments are deleted, so somewhat more is kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Retention {
+    /// Records older than this may be deleted; `None` keeps records of any age.
+    pub age: Option<Duration>,
+    /// If all segments are longer than this together, in bytes, the oldest may be deleted; `None`
+    /// sets no limit.
+    pub bytes: Option<u64>,
+}
+
+/// Segments that may be deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Outlived {
+    /// The first record that stays; it is a checkpoint.
+    pub first_kept: u64,
+    /// The head before that record.
+    pub head: Head,
+    /// Number of segments to delete.
+    pub segments: usize,
+    /// Their length, in bytes.
+    pub bytes: u64,
+}
+
+impl fmt::Display for Outlived {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { first_kept, head, segments, bytes } = self;
+        write!(
+            f,
+            "kept from record {first_kept}, head before it {head}; removes {segments} segments, \
+             {bytes} bytes"
+        )
+    }
+}

@@ -1,0 +1,66 @@
+use serde::{Deserialize, Serialize};
+
+use crate::ids::ClusterId;
+use crate::message::words::plain;
+
+/// Asks for the cluster's audit key and the newest checkpoint of every replica's audit log. Needs a
+/// login. The reply contains no secret.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct AuditAnchors;
+
+/// Most anchors in one page.
+pub const MAX_ANCHOR_PAGE: u16 = 512;
+
+/// Asks for the same as [`AuditAnchors`], page by page: a cluster of many machines has more anchors
+/// than one reply can hold. Needs a login.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ListAnchors {
+    /// The last replica of the previous page, or none for the first page.
+    pub after: Option<u16>,
+    /// Most anchors that the client wants. It gets at most [`MAX_ANCHOR_PAGE`].
+    pub limit: u16,
+}
+
+/// One page of what audit logs are verified against.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnchorPage {
+    /// The cluster's audit key, and the anchors of this page.
+    pub list: AuditAnchorList,
+    /// Whether more anchors follow the last one.
+    pub more: bool,
+}
+
+/// What audit logs are verified against.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuditAnchorList {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// Its Ed25519 public key. The private key signs checkpoints and nothing else.
+    pub public_key: [u8; 32],
+    /// The newest checkpoint of each replica that ever made one, in the order of the replicas'
+    /// numbers.
+    pub anchors: Vec<AuditAnchor>,
+}
+
+/// A checkpoint: the state of one replica's audit log, signed with the cluster's audit key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuditAnchor {
+    /// The replica's number.
+    pub replica: u16,
+    /// How many times the replica had started.
+    pub boot: u32,
+    /// When the checkpoint was made, in microseconds since 1970-01-01T00:00:00Z.
+    pub at_micros: u64,
+    /// Number of the last record that the signature covers; 0 if there was none.
+    pub sequence: u64,
+    /// Head of the hash chain after that record.
+    pub head: [u8; 32],
+    /// Ed25519 signature, 64 bytes. `docs/audit-format.md` says what is signed.
+    #[serde(with = "serde_bytes")]
+    pub signature: Vec<u8>,
+}
+
+plain! {
+    AuditAnchors => AuditAnchorList;
+    ListAnchors => AnchorPage;
+}

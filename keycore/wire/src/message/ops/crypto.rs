@@ -1,0 +1,225 @@
+use serde::{Deserialize, Serialize};
+
+use crate::hex::Hex;
+use crate::ids::KeyId;
+use crate::mechanism::{CipherMechanism, Hash, SignMechanism};
+use crate::message::ops::sign::Signature;
+use crate::message::request::Done;
+use crate::message::words::{About, Approved, Described, Target, Words};
+use crate::secret::Secret;
+
+/// Longest input of a signature, a digest or a cipher, in bytes. The caller has to hash longer data
+/// itself, or to cut it.
+pub const MAX_CRYPTO_INPUT: usize = 64 * 1024;
+
+/// Signs, or makes an authentication code, with any mechanism that the key's algorithm supports.
+/// The key needs `sign`.
+///
+/// Refused with `MechanismNotOffered` if the key does not support the mechanism, and for RSA with
+/// SHA-1 and SHA-224.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SignData<'a> {
+    /// The key.
+    pub key: KeyId,
+    /// How the signature is made.
+    pub mechanism: SignMechanism,
+    /// Whether `data` is the message's digest; for RSA and ECDSA.
+    pub prehashed: bool,
+    /// At most [`MAX_CRYPTO_INPUT`] bytes.
+    #[serde(borrow, with = "serde_bytes")]
+    pub data: &'a [u8],
+}
+
+impl Described for SignData<'_> {
+    type Reply = Signature;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        About::of(Target::Signature {
+            key: Some(self.key),
+            spki: None,
+            site: "",
+            scheme: None,
+            message: self.data,
+        })
+        .once_done(reply, |_| self.mechanism)
+    }
+}
+
+impl Approved for SignData<'_> {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        let mut words = words.line("key", self.key).line("mechanism", self.mechanism);
+        if let SignMechanism::Ecdsa(_, encoding) = self.mechanism {
+            words = words.line("encoding", encoding.description());
+        }
+        words
+            .line("data-is", if self.prehashed { "the message's digest" } else { "the message" })
+            .line_sha256("data", self.data)
+    }
+}
+
+/// Whose signature is verified.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub enum Signer<'a> {
+    /// A key of the engine, which needs `verify`.
+    Key(KeyId),
+    /// Any public key, as a SubjectPublicKeyInfo in DER.
+    PublicKey(#[serde(borrow, with = "serde_bytes")] &'a [u8]),
+}
+
+/// Verifies a signature or an authentication code. Refused with `WrongSignature` if it is wrong.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct VerifyData<'a> {
+    /// The key that it is verified with.
+    #[serde(borrow)]
+    pub signer: Signer<'a>,
+    /// How it was made.
+    pub mechanism: SignMechanism,
+    /// Whether `data` is the message's digest; for RSA and ECDSA.
+    pub prehashed: bool,
+    /// At most [`MAX_CRYPTO_INPUT`] bytes.
+    #[serde(borrow, with = "serde_bytes")]
+    pub data: &'a [u8],
+    /// The signature.
+    #[serde(borrow, with = "serde_bytes")]
+    pub signature: &'a [u8],
+}
+
+impl Described for VerifyData<'_> {
+    type Reply = Done;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        let about = match self.signer {
+            Signer::Key(id) => About::key(id),
+            Signer::PublicKey(_) => About::of(Target::Nothing),
+        };
+        about.once_done(reply, |_| self.mechanism)
+    }
+}
+
+/// Encrypts. The key needs `encrypt`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Encrypt<'a> {
+    /// The key. Of an RSA key pair, the public half encrypts.
+    pub key: KeyId,
+    /// How the data is encrypted.
+    #[serde(borrow)]
+    pub mechanism: CipherMechanism<'a>,
+    /// Initialization vector of CBC and CTR, 16 bytes. If it is empty, the engine makes one, which
+    /// is better. Always empty for GCM.
+    #[serde(borrow, with = "serde_bytes")]
+    pub iv: &'a [u8],
+    /// At most [`MAX_CRYPTO_INPUT`] bytes.
+    #[serde(borrow, with = "serde_bytes")]
+    pub data: &'a [u8],
+}
+
+impl Described for Encrypt<'_> {
+    type Reply = Ciphertext;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        About::key(self.key).once_done(reply, |_| self.mechanism)
+    }
+}
+
+impl Approved for Encrypt<'_> {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        cipher(words.line("key", self.key), &self.mechanism, self.iv).line_sha256("data", self.data)
+    }
+}
+
+/// What was encrypted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ciphertext {
+    /// Initialization vector: 12 bytes for GCM, 16 for CBC and CTR, otherwise empty.
+    #[serde(with = "serde_bytes")]
+    pub iv: Vec<u8>,
+    /// The ciphertext.
+    #[serde(with = "serde_bytes")]
+    pub bytes: Vec<u8>,
+}
+
+/// Decrypts. The key needs `decrypt`. Refused with `DecryptionFailed`, whatever is wrong with the
+/// ciphertext.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Decrypt<'a> {
+    /// The key.
+    pub key: KeyId,
+    /// How it was encrypted.
+    #[serde(borrow)]
+    pub mechanism: CipherMechanism<'a>,
+    /// The initialization vector, as `Encrypt` returned it.
+    #[serde(borrow, with = "serde_bytes")]
+    pub iv: &'a [u8],
+    /// At most [`MAX_CRYPTO_INPUT`] bytes, plus 16 for padding or a tag.
+    #[serde(borrow, with = "serde_bytes")]
+    pub data: &'a [u8],
+}
+
+impl Described for Decrypt<'_> {
+    type Reply = Plaintext;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        About::key(self.key).once_done(reply, |_| self.mechanism)
+    }
+}
+
+impl Approved for Decrypt<'_> {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        cipher(words.line("key", self.key), &self.mechanism, self.iv).line_sha256("data", self.data)
+    }
+}
+
+/// What was decrypted.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Plaintext {
+    /// The bytes.
+    pub bytes: Secret,
+}
+
+/// Hashes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Digest<'a> {
+    /// The hash function.
+    pub hash: Hash,
+    /// At most [`MAX_CRYPTO_INPUT`] bytes.
+    #[serde(borrow, with = "serde_bytes")]
+    pub data: &'a [u8],
+}
+
+impl Described for Digest<'_> {
+    type Reply = DigestValue;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        About::of(Target::Nothing).once_done(reply, |_| self.hash)
+    }
+}
+
+/// A digest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DigestValue {
+    /// The digest. Its length depends on the hash function.
+    #[serde(with = "serde_bytes")]
+    pub bytes: Vec<u8>,
+}
+
+/// Adds to the text for approvers how data is encrypted.
+pub(crate) fn cipher<'a>(
+    words: Words<'a>,
+    mechanism: &CipherMechanism<'a>,
+    iv: &[u8],
+) -> Words<'a> {
+    let words = words.line("mechanism", mechanism);
+    let words = match iv {
+        [] => words.line("iv", "none given"),
+        iv => words.line("iv", Hex(iv)),
+    };
+    match mechanism {
+        CipherMechanism::AesGcm { aad } => words.line_sha256("aad", aad),
+        CipherMechanism::RsaOaep { label, .. } => words.line_sha256("label", label),
+        CipherMechanism::AesEcb
+        | CipherMechanism::AesCtr
+        | CipherMechanism::AesCbc
+        | CipherMechanism::AesCbcPad
+        | CipherMechanism::RsaPkcs1 => words,
+    }
+}

@@ -1,0 +1,27 @@
+use serde::{Deserialize, Serialize};
+
+use crate::ids::KeyId;
+use crate::message::request::Done;
+use crate::message::words::{About, Approved, Described, Words};
+
+/// Deletes a key of the user, on all replicas, for good. Refused with `NotFound`, and with
+/// `AttributeFixed` for every version of a key that keeps its versions.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct DeleteKey {
+    /// The key. It is named by its id, so that no other key is deleted by mistake.
+    pub key: KeyId,
+}
+
+impl Described for DeleteKey {
+    type Reply = Done;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+        About::key(self.key)
+    }
+}
+
+impl Approved for DeleteKey {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        words.line("key", self.key)
+    }
+}

@@ -1,0 +1,163 @@
+use serde::{Deserialize, Serialize};
+
+use crate::algorithm::KeyAlgorithm;
+use crate::ids::{IdempotencyKey, KeyId};
+use crate::mechanism::{DeriveMechanism, WrapMechanism};
+use crate::message::ops::generate_key::KeyInfo;
+use crate::message::ops::generate_key::KeyTemplate;
+use crate::message::words::{About, Approved, Described, Words};
+
+/// Longest wrapped key, in bytes: the longest private key, and what wrapping adds to it.
+pub const MAX_WRAPPED: usize = 12 * 1024;
+
+/// Derives a secret key from another key, which needs `derive`. The new key belongs to the user who
+/// asks. It counts as imported, because the other party of a key agreement knows it, too.
+///
+/// Repeated requests, labels and attributes are treated as by `GenerateKey`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DeriveKey<'a> {
+    /// Identifies this request, should it be sent twice.
+    pub idempotency_key: IdempotencyKey,
+    /// The key to derive from.
+    pub key: KeyId,
+    /// How the key is derived.
+    #[serde(borrow)]
+    pub mechanism: DeriveMechanism<'a>,
+    /// Type of the new key: AES or generic secret.
+    pub algorithm: KeyAlgorithm,
+    /// The properties of the new key.
+    pub template: KeyTemplate,
+}
+
+impl Described for DeriveKey<'_> {
+    type Reply = KeyInfo;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        About::new_key(&self.template.label)
+            .once_done(reply, |_| format!("{} from key {}", self.mechanism, self.key))
+    }
+}
+
+impl Approved for DeriveKey<'_> {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        let words = derivation(words.line("key", self.key), &self.mechanism);
+        self.template.approval(words.line("algorithm", self.algorithm))
+    }
+}
+
+/// Wraps a key that is `extractable` under one that has `wrap`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct WrapKey {
+    /// The wrapping key. Of an RSA key pair, the public half wraps.
+    pub wrapping: KeyId,
+    /// The key to wrap. What is wrapped is a secret key's bytes, or a private key's PKCS#8.
+    pub key: KeyId,
+    /// How the key is wrapped.
+    pub mechanism: WrapMechanism,
+}
+
+impl Described for WrapKey {
+    type Reply = WrappedKey;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        About::key(self.key)
+            .once_done(reply, |_| format!("{} under key {}", self.mechanism, self.wrapping))
+    }
+}
+
+impl Approved for WrapKey {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        words
+            .line("key", self.key)
+            .line("wrapping-key", self.wrapping)
+            .line("mechanism", self.mechanism)
+    }
+}
+
+/// A key that was wrapped.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WrappedKey {
+    /// At most [`MAX_WRAPPED`].
+    #[serde(with = "serde_bytes")]
+    pub bytes: Vec<u8>,
+}
+
+/// Type of the key inside a wrapped key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyForm {
+    /// A private key in PKCS#8.
+    Pkcs8,
+    /// An AES key.
+    Aes,
+    /// A generic secret.
+    GenericSecret,
+}
+
+impl KeyForm {
+    /// Returns the words for it that approvers read.
+    fn description(self) -> &'static str {
+        match self {
+            Self::Pkcs8 => "a private key in PKCS#8",
+            Self::Aes => "an AES key",
+            Self::GenericSecret => "a generic secret",
+        }
+    }
+}
+
+/// Imports a key that is wrapped under a key with `unwrap`. Refused with `DecryptionFailed`,
+/// whatever is wrong with the wrapped key.
+///
+/// Repeated requests, labels and attributes are treated as by `GenerateKey`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct UnwrapKey<'a> {
+    /// Identifies this request, should it be sent twice.
+    pub idempotency_key: IdempotencyKey,
+    /// The key that it is wrapped under.
+    pub unwrapping: KeyId,
+    /// How it was wrapped.
+    pub mechanism: WrapMechanism,
+    /// Type of the wrapped key.
+    pub form: KeyForm,
+    /// At most [`MAX_WRAPPED`] bytes.
+    #[serde(borrow, with = "serde_bytes")]
+    pub wrapped: &'a [u8],
+    /// The properties of the new key.
+    pub template: KeyTemplate,
+}
+
+impl Described for UnwrapKey<'_> {
+    type Reply = KeyInfo;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        About::new_key(&self.template.label)
+            .once_done(reply, |_| format!("{} under key {}", self.mechanism, self.unwrapping))
+    }
+}
+
+impl Approved for UnwrapKey<'_> {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        let words = words
+            .line("unwrapping-key", self.unwrapping)
+            .line("mechanism", self.mechanism)
+            .line("form", self.form.description())
+            .line_sha256("wrapped", self.wrapped);
+        self.template.approval(words)
+    }
+}
+
+/// Adds to the text for approvers how a key is derived.
+fn derivation<'a>(words: Words<'a>, mechanism: &DeriveMechanism<'a>) -> Words<'a> {
+    let words = words.line("mechanism", mechanism);
+    match mechanism {
+        DeriveMechanism::Ecdh { peer } => words.line_sha256("peer", peer),
+        DeriveMechanism::EcdhX963 { peer, info, .. } => {
+            words.line_sha256("peer", peer).line_sha256("info", info)
+        }
+        DeriveMechanism::CounterKdf { fixed_input, .. } => {
+            words.line_sha256("fixed-input", fixed_input)
+        }
+        DeriveMechanism::Hkdf { salt, info, .. } => {
+            words.line_sha256("salt", salt).line_sha256("info", info)
+        }
+    }
+}

@@ -1,0 +1,62 @@
+use serde::{Deserialize, Serialize};
+
+use crate::ids::ClusterId;
+use crate::message::ops::cluster::ClusterState;
+use crate::message::words::plain;
+
+/// The first bytes of a hello. They let the engine recognize clients of other protocols.
+pub const MAGIC: [u8; 4] = *b"HSMK";
+
+/// The protocol version of this crate.
+pub const VERSION: u16 = 1;
+
+/// First request on every connection. It says which protocol versions the client speaks.
+///
+/// Refused with `UnsupportedVersion` if client and engine have no version in common. If anything
+/// else is sent first, that is refused with `HelloExpected`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Hello<'a> {
+    /// Always [`MAGIC`].
+    pub magic: [u8; 4],
+    /// Lowest version that the client speaks.
+    pub min_version: u16,
+    /// Highest version that the client speaks.
+    pub max_version: u16,
+    /// Name and version of the client program, for the engine's log; at most 64 bytes are kept.
+    pub client: &'a str,
+}
+
+impl<'a> Hello<'a> {
+    /// Returns a hello for this crate's version.
+    pub fn new(client: &'a str) -> Self {
+        Self { magic: MAGIC, min_version: VERSION, max_version: VERSION, client }
+    }
+}
+
+/// The engine's reply to a hello.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HelloReply {
+    /// The version that both speak from now on: the highest that both know.
+    pub version: u16,
+    /// The cluster, once it is initialized.
+    pub cluster: Option<ClusterId>,
+    /// The state of the cluster.
+    pub state: ClusterState,
+    /// The replica's number on its machine, from 0.
+    pub replica: u16,
+    /// The engine's limits for this connection.
+    pub limits: Limits,
+}
+
+/// Limits of one connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    /// Longest frame either side may send, header included, in bytes.
+    pub max_frame: u32,
+    /// Most requests that may wait for a reply. Further ones are refused with `TooManyInFlight`.
+    pub max_in_flight: u16,
+}
+
+plain! {
+    Hello<'_> => HelloReply;
+}

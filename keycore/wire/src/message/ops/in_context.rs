@@ -1,0 +1,254 @@
+//! Operations of a client that acts for others, and says for whom.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::KeyId;
+use crate::mechanism::CipherMechanism;
+use crate::message::operations::Request;
+use crate::message::ops::crypto::{
+    Ciphertext, Decrypt, Encrypt, Plaintext, SignData, VerifyData, cipher,
+};
+use crate::message::ops::sign::Signature;
+use crate::message::request::{Done, Operation};
+use crate::message::words::{About, Approved, Described, Words, plain};
+use crate::secret::Secret;
+
+/// Longest [`AuditContext`], all fields together, in bytes. A longer one is refused with
+/// `Malformed`.
+pub const MAX_AUDIT_CONTEXT: usize = 24 * 1024;
+
+/// Longest data key, in bytes.
+pub const MAX_DATA_KEY: u16 = 1024;
+
+/// For whom, and why, a client sends a request. All fields may be empty.
+///
+/// The engine writes it into the audit log, so it must hold no secret. It is the client's claim:
+/// it gives no rights, and approvers don't sign it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuditContext<'a> {
+    /// The service that the client offers, such as `kms`.
+    pub service: &'a str,
+    /// What that service was asked to do, such as `Decrypt`.
+    pub action: &'a str,
+    /// Who asked for it, such as an ARN.
+    pub principal: &'a str,
+    /// The service's id of that request.
+    pub request_id: &'a str,
+    /// Its parameters: a JSON object, which the engine does not parse.
+    pub parameters: &'a str,
+}
+
+impl AuditContext<'_> {
+    /// Returns the bytes of all fields together.
+    pub fn size(&self) -> usize {
+        let Self { service, action, principal, request_id, parameters } = self;
+        service.len() + action.len() + principal.len() + request_id.len() + parameters.len()
+    }
+
+    /// Whether the operation with this opcode has a context.
+    pub fn comes_with(opcode: u8) -> bool {
+        (EncryptInContext::OPCODE..=RecordEvent::OPCODE).contains(&opcode)
+    }
+}
+
+impl<'a> Request<'a> {
+    /// The context, if the operation has one.
+    pub fn context(&self) -> Option<&AuditContext<'a>> {
+        match self {
+            Self::EncryptInContext(EncryptInContext { context, .. })
+            | Self::DecryptInContext(DecryptInContext { context, .. })
+            | Self::SignInContext(SignInContext { context, .. })
+            | Self::VerifyInContext(VerifyInContext { context, .. })
+            | Self::GenerateDataKey(GenerateDataKey { context, .. })
+            | Self::ReEncrypt(ReEncrypt { context, .. })
+            | Self::RecordEvent(RecordEvent { context, .. }) => Some(context),
+            _ => None,
+        }
+    }
+}
+
+/// [`Encrypt`], with a context for its audit record.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct EncryptInContext<'a> {
+    /// For whom it is done.
+    #[serde(borrow)]
+    pub context: AuditContext<'a>,
+    /// What is done.
+    #[serde(borrow)]
+    pub request: Encrypt<'a>,
+}
+
+impl Described for EncryptInContext<'_> {
+    type Reply = Ciphertext;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        self.request.about(reply)
+    }
+}
+
+impl Approved for EncryptInContext<'_> {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        self.request.approval(words)
+    }
+}
+
+/// [`Decrypt`], with a context for its audit record.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DecryptInContext<'a> {
+    /// For whom it is done.
+    #[serde(borrow)]
+    pub context: AuditContext<'a>,
+    /// What is done.
+    #[serde(borrow)]
+    pub request: Decrypt<'a>,
+}
+
+impl Described for DecryptInContext<'_> {
+    type Reply = Plaintext;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        self.request.about(reply)
+    }
+}
+
+impl Approved for DecryptInContext<'_> {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        self.request.approval(words)
+    }
+}
+
+/// [`SignData`], with a context for its audit record.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SignInContext<'a> {
+    /// For whom it is done.
+    #[serde(borrow)]
+    pub context: AuditContext<'a>,
+    /// What is done.
+    #[serde(borrow)]
+    pub request: SignData<'a>,
+}
+
+impl Described for SignInContext<'_> {
+    type Reply = Signature;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        self.request.about(reply)
+    }
+}
+
+impl Approved for SignInContext<'_> {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        self.request.approval(words)
+    }
+}
+
+/// [`VerifyData`], with a context for its audit record.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct VerifyInContext<'a> {
+    /// For whom it is done.
+    #[serde(borrow)]
+    pub context: AuditContext<'a>,
+    /// What is done.
+    #[serde(borrow)]
+    pub request: VerifyData<'a>,
+}
+
+impl Described for VerifyInContext<'_> {
+    type Reply = Done;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        self.request.about(reply)
+    }
+}
+
+/// Makes random bytes, and encrypts them with AES-GCM. The engine does not keep them.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct GenerateDataKey<'a> {
+    /// For whom it is done.
+    #[serde(borrow)]
+    pub context: AuditContext<'a>,
+    /// An AES key, which needs `encrypt`.
+    pub key: KeyId,
+    /// Additional data that is authenticated but not encrypted.
+    #[serde(borrow, with = "serde_bytes")]
+    pub aad: &'a [u8],
+    /// 1 to [`MAX_DATA_KEY`] bytes.
+    pub length: u16,
+    /// Whether the reply has the data key in plain, too.
+    pub with_plaintext: bool,
+}
+
+impl Described for GenerateDataKey<'_> {
+    type Reply = DataKey;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+        let with = if self.with_plaintext { "with" } else { "without" };
+        About::key(self.key).saying(format_args!("{} bytes, {with} plaintext", self.length))
+    }
+}
+
+impl Approved for GenerateDataKey<'_> {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        words
+            .line("key", self.key)
+            .line_sha256("aad", self.aad)
+            .line("length", format_args!("{} bytes", self.length))
+            .line("plaintext", if self.with_plaintext { "returned" } else { "not returned" })
+    }
+}
+
+/// A new data key.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DataKey {
+    /// The data key as [`Encrypt`] would return it.
+    pub ciphertext: Ciphertext,
+    /// The data key itself, if it was asked for.
+    pub plaintext: Option<Secret>,
+}
+
+/// Decrypts, and encrypts the plaintext again, which does not leave the engine. Needs the approvals
+/// that each of the two keys asks for.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ReEncrypt<'a> {
+    /// For whom it is done.
+    #[serde(borrow)]
+    pub context: AuditContext<'a>,
+    /// What is decrypted.
+    #[serde(borrow)]
+    pub from: Decrypt<'a>,
+    /// The key that encrypts, which needs `encrypt`.
+    pub to: KeyId,
+    /// How it encrypts. The engine makes the initialization vector.
+    #[serde(borrow)]
+    pub mechanism: CipherMechanism<'a>,
+}
+
+impl Described for ReEncrypt<'_> {
+    type Reply = Ciphertext;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+        let Self { from, to, mechanism, .. } = self;
+        About::key(from.key).saying(format_args!("{} to {mechanism} under {to}", from.mechanism))
+    }
+}
+
+impl Approved for ReEncrypt<'_> {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        cipher(self.from.approval(words).line("to-key", self.to), &self.mechanism, &[])
+    }
+}
+
+/// Puts an event of the client into the audit log. The record's operation is always `RecordEvent`,
+/// so it can't pass for something that the engine did.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct RecordEvent<'a> {
+    /// What happened.
+    #[serde(borrow)]
+    pub context: AuditContext<'a>,
+    /// The name of the error that the client answered with; empty for a success.
+    pub error: &'a str,
+}
+
+plain! {
+    RecordEvent<'_> => Done;
+}

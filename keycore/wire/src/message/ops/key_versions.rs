@@ -1,0 +1,163 @@
+//! The versions of a key, and the state that they have in common.
+
+use core::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{IdempotencyKey, KeyId};
+use crate::message::ops::find_key::KeySelector;
+use crate::message::ops::generate_key::KeyInfo;
+use crate::message::words::{About, Approved, Described, Words};
+use crate::session::UnixMillis;
+
+/// Most versions of a key. RSA-3072, RSA-4096 and ML-DSA keys have half as many, because a change
+/// of state writes all versions in one commit.
+pub const MAX_KEY_VERSIONS: usize = 1000;
+
+/// The [`retired_until`](KeyInfo::retired_until) of a version that [`RotateAndKeep`] replaced.
+pub const KEPT_FOR_EVER: UnixMillis = UnixMillis(u64::MAX);
+
+/// Whether a key, with all its versions, can be used.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyState {
+    /// It does what its attributes allow.
+    #[default]
+    Enabled,
+    /// Every use is refused with `KeyDisabled`.
+    Disabled,
+    /// Every use is refused with `KeyPendingDeletion`.
+    PendingDeletion {
+        /// From when on the engines delete all versions.
+        at: UnixMillis,
+    },
+}
+
+/// A change of a key's state. Each has no further effect when it is sent again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StateChange {
+    /// Refused with `KeyPendingDeletion` while a deletion is pending.
+    Disable,
+    /// Refused with `KeyPendingDeletion` while a deletion is pending.
+    Enable,
+    /// All versions have to be `destroyable`. A deletion that is pending keeps its date.
+    ScheduleDeletion {
+        /// How long the deletion can be cancelled; may be 0.
+        after_secs: u32,
+    },
+    /// Leaves the key disabled. Changes nothing if no deletion is pending.
+    CancelDeletion,
+}
+
+impl fmt::Display for StateChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Disable => f.write_str("disable"),
+            Self::Enable => f.write_str("enable"),
+            Self::ScheduleDeletion { after_secs } => {
+                write!(f, "delete all versions after {after_secs} seconds")
+            }
+            Self::CancelDeletion => f.write_str("cancel the deletion"),
+        }
+    }
+}
+
+/// Changes the state of a key of the user, and of all its older versions, in one commit.
+///
+/// Refused with `AttributeFixed` for an older version, and for a session key. Refused with
+/// `ChangedMeanwhile` if it would replace a state that the client has not seen.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct SetKeyState {
+    /// The newest version.
+    pub key: KeyId,
+    /// The change.
+    pub change: StateChange,
+    /// The [`revision`](KeyVersions::revision) that the client has read. A request that waited in a
+    /// frozen engine must not undo what was decided after it was repeated at another one.
+    pub seen: u64,
+}
+
+impl Described for SetKeyState {
+    type Reply = KeyVersions;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+        About::key(self.key).saying(self.change)
+    }
+}
+
+impl Approved for SetKeyState {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        words.line("key", self.key).line("change", self.change)
+    }
+}
+
+/// Replaces a key as [`RotateKey`](crate::RotateKey) does, but keeps all its older versions, also
+/// those that are in a grace period. They are deleted only together, by
+/// [`StateChange::ScheduleDeletion`].
+///
+/// Refused unless the key is enabled, and with `LimitReached` at [`MAX_KEY_VERSIONS`].
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct RotateAndKeep {
+    /// Identifies this request, should it be sent twice.
+    pub idempotency_key: IdempotencyKey,
+    /// The newest version; it has to be `local`, `token` and `modifiable`.
+    pub key: KeyId,
+}
+
+impl Described for RotateAndKeep {
+    type Reply = KeyInfo;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        let target = reply.map_or(self.key, |new| new.id);
+        About::key(target).saying(format_args!("replaces {}, which is kept", self.key))
+    }
+}
+
+impl Approved for RotateAndKeep {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        words.line("key", self.key)
+    }
+}
+
+/// Returns the state of a key, and those of its versions that the user may use.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ListKeyVersions {
+    /// Any version of the key.
+    pub key: KeySelector,
+}
+
+impl Described for ListKeyVersions {
+    type Reply = KeyVersions;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+        About::selected(&self.key)
+    }
+}
+
+/// A key with its state and its versions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyVersions {
+    /// The newest version. Unlike in lists of keys, it has its usages also while it is not enabled.
+    pub current: KeyInfo,
+    /// The state of all versions.
+    pub state: KeyState,
+    /// Grows with each change of the state.
+    pub revision: u64,
+    /// The versions that exist: the oldest first, `current` last.
+    #[serde(deserialize_with = "crate::list::at_most::<MAX_KEY_VERSIONS, _, _>")]
+    pub versions: Vec<KeyVersion>,
+}
+
+/// One version of a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyVersion {
+    /// The id by which it is used.
+    pub id: KeyId,
+    /// When it was made.
+    pub created_at: UnixMillis,
+}
+
+impl From<&KeyInfo> for KeyVersion {
+    fn from(key: &KeyInfo) -> Self {
+        Self { id: key.id, created_at: key.created_at }
+    }
+}

@@ -1,0 +1,30 @@
+use serde::{Deserialize, Serialize};
+
+use crate::ids::KeyId;
+use crate::message::ops::generate_key::KeyInfo;
+use crate::message::words::plain;
+
+/// Most entries in one page of a list.
+pub const MAX_PAGE: u16 = 256;
+
+/// Lists the user's keys in the order of their ids, a page at a time.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ListKeys {
+    /// The last id of the previous page, or none for the first page.
+    pub after: Option<KeyId>,
+    /// Most entries that the client wants. It gets at most [`MAX_PAGE`].
+    pub limit: u16,
+}
+
+/// One page of keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyPage {
+    /// The keys.
+    pub keys: Vec<KeyInfo>,
+    /// Whether more entries follow the last one.
+    pub more: bool,
+}
+
+plain! {
+    ListKeys => KeyPage;
+}

@@ -1,0 +1,55 @@
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{IdempotencyKey, KeyId};
+use crate::message::ops::generate_key::KeyInfo;
+use crate::message::words::{About, Approved, Described, Words, plain};
+
+/// Replaces a key of the user by a new one of the same type, attributes, label and shares. Repeated
+/// requests are treated as by `GenerateKey`.
+///
+/// The old key loses its label, and no longer signs, encrypts or wraps. For `grace_secs` it still
+/// verifies, decrypts, unwraps and derives. It also makes TLS handshakes, as long as certificates
+/// name it. Then it is deleted.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct RotateKey {
+    /// Identifies this request, should it be sent twice.
+    pub idempotency_key: IdempotencyKey,
+    /// Which key; it has to be `local`, `token`, `modifiable` and `destroyable`.
+    pub key: KeyId,
+    /// How long the old key is kept.
+    pub grace_secs: u32,
+}
+
+impl Described for RotateKey {
+    type Reply = KeyInfo;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+        let (old, grace) = (self.key, self.grace_secs);
+        let target = reply.map_or(old, |new| new.id);
+        About::key(target).saying(format_args!("replaces {old} for {grace} s"))
+    }
+}
+
+impl Approved for RotateKey {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        words.line("key", self.key).line("grace", format_args!("{} seconds", self.grace_secs))
+    }
+}
+
+/// Most keys of one session.
+pub const MAX_SESSION_KEYS: usize = 256;
+
+/// Lists the keys that end with this session: those that were made without `token`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ListSessionKeys;
+
+/// The keys of one session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionKeyList {
+    /// At most [`MAX_SESSION_KEYS`].
+    pub keys: Vec<KeyInfo>,
+}
+
+plain! {
+    ListSessionKeys => SessionKeyList;
+}

@@ -1,0 +1,99 @@
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::ids::KeyId;
+use crate::list::at_most;
+use crate::message::ops::list_keys::KeyPage;
+use crate::message::request::Done;
+use crate::message::words::{About, Approved, Described, Words, plain};
+use crate::names::UserName;
+
+/// Most users that a key is shared with.
+pub const MAX_SHARES: usize = 64;
+
+/// Lets another crypto user use a key of the user, but not change, share or delete it. Sending it
+/// twice has no further effect.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ShareKey {
+    /// The key.
+    pub key: KeyId,
+    /// The user who may use it.
+    pub with: UserName,
+}
+
+impl Described for ShareKey {
+    type Reply = Done;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+        About::key(self.key).saying(format_args!("with {}", self.with))
+    }
+}
+
+impl Approved for ShareKey {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        words.line("key", self.key).line("with", &self.with)
+    }
+}
+
+/// Stops sharing a key with another user.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct UnshareKey {
+    /// The key.
+    pub key: KeyId,
+    /// The user who may no longer use it.
+    pub with: UserName,
+}
+
+impl Described for UnshareKey {
+    type Reply = Done;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+        About::key(self.key).saying(format_args!("with {}", self.with))
+    }
+}
+
+impl Approved for UnshareKey {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        words.line("key", self.key).line("with", &self.with)
+    }
+}
+
+/// Asks which users a key of the user is shared with.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ListShares {
+    /// The key.
+    pub key: KeyId,
+}
+
+impl Described for ListShares {
+    type Reply = KeyShares;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+        About::key(self.key)
+    }
+}
+
+/// The users that a key is shared with.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyShares {
+    /// The users.
+    pub with: Vec<UserName>,
+}
+
+/// Lists the keys that others share with the user, in the order of their ids, a page at a time.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ListSharedKeys {
+    /// The last id of the previous page, or none for the first page.
+    pub after: Option<KeyId>,
+    /// Most entries that the client wants. It gets at most [`MAX_PAGE`](crate::MAX_PAGE).
+    pub limit: u16,
+}
+
+/// Reads the users that a new key is shared with, at most [`MAX_SHARES`]. Allocates memory only for
+/// names that are there, whatever length the list claims to have.
+pub(crate) fn sharees<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<UserName>, D::Error> {
+    at_most::<MAX_SHARES, _, _>(source)
+}
+
+plain! {
+    ListSharedKeys => KeyPage;
+}

@@ -1,0 +1,54 @@
+use serde::{Deserialize, Serialize};
+
+use crate::algorithm::SignatureScheme;
+use crate::ids::KeyId;
+use crate::message::words::{About, Approved, Described, Target, Words};
+
+/// Longest message to sign, in bytes.
+pub const MAX_SIGN_MESSAGE: usize = 64 * 1024;
+
+/// Signs a message with a key of the user.
+///
+/// A key of usage `TlsServer` or `TlsClient` signs only its own certification request here;
+/// anything else is refused with `NotATlsHandshake`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Sign<'a> {
+    /// The key.
+    pub key: KeyId,
+    /// The signature scheme.
+    pub scheme: SignatureScheme,
+    /// The whole message, not its hash; at most [`MAX_SIGN_MESSAGE`] bytes.
+    #[serde(borrow, with = "serde_bytes")]
+    pub message: &'a [u8],
+}
+
+impl Described for Sign<'_> {
+    type Reply = Signature;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+        About::of(Target::Signature {
+            key: Some(self.key),
+            spki: None,
+            site: "",
+            scheme: Some(self.scheme),
+            message: self.message,
+        })
+    }
+}
+
+impl Approved for Sign<'_> {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        words
+            .line("key", self.key)
+            .line("scheme", self.scheme.name())
+            .line_sha256("message", self.message)
+    }
+}
+
+/// A signature, in the encoding that its scheme has in TLS.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signature {
+    /// The bytes.
+    #[serde(with = "serde_bytes")]
+    pub bytes: Vec<u8>,
+}

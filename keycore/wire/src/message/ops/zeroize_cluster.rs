@@ -1,0 +1,28 @@
+use serde::{Deserialize, Serialize};
+
+use crate::ids::ClusterId;
+use crate::message::request::Done;
+use crate::message::words::{Approved, Words, plain};
+
+/// Destroys the cluster: its key, all users, all keys, everything in the store. Needs the role
+/// admin.
+///
+/// All engines forget the cluster, and start again uninitialized. The audit logs stay.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ZeroizeCluster {
+    /// The cluster to destroy. An engine of another cluster refuses, so that none is destroyed by
+    /// mistake.
+    pub cluster: ClusterId,
+}
+
+impl Approved for ZeroizeCluster {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        words
+            .line("cluster", self.cluster)
+            .line("effect", "the cluster is destroyed for good, with all its users and keys")
+    }
+}
+
+plain! {
+    ZeroizeCluster => Done;
+}

@@ -1,0 +1,37 @@
+use serde::{Deserialize, Serialize};
+
+use crate::message::words::{About, Approved, Described, Words};
+use crate::names::UserName;
+
+/// Deletes all keys of a user on all replicas, for good, even those that are not `destroyable`, and
+/// the user's objects. Needs the role admin. If it is sent again, it deletes what is left.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ZeroizeKeys {
+    /// The user.
+    pub user: UserName,
+}
+
+impl Described for ZeroizeKeys {
+    type Reply = Zeroized;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+        About::user(&self.user)
+    }
+}
+
+impl Approved for ZeroizeKeys {
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+        let user = &self.user;
+        words.line("user", user).line(
+            "effect",
+            format_args!("all keys of {user} are deleted for good, destroyable or not"),
+        )
+    }
+}
+
+/// The result of deleting a user's keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Zeroized {
+    /// Number of keys that this request deleted.
+    pub keys: u64,
+}

@@ -1,0 +1,305 @@
+//! Requests: what the table of operations makes, and how they are encoded.
+
+use serde::Serialize;
+
+use crate::message::operations::{Effect, Health, Recorded, Request, Row};
+use crate::message::ops::tls_sign::TlsSignTimed;
+use crate::message::reply::{ReplyContent, ReplyError};
+use crate::refusal::{Refusal, RefusalCode};
+
+/// Whether a request may be sent again when its answer was lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Repeat {
+    /// Changes nothing, or the same thing again: any engine may be asked again.
+    Safe,
+    /// May have taken effect: the caller must look before it asks again.
+    Unsafe,
+}
+
+/// One operation of the engine: the request's content, and what answers it.
+///
+/// An implementation defines either `ROW`, or all of `OPCODE`, `NAME` and `REPEAT`.
+pub trait Operation: Serialize {
+    /// Its row in the table of operations. The default describes a change that contains secrets,
+    /// so clients never hedge it and wipe its buffers.
+    const ROW: &'static Row = &Row {
+        opcode: Self::OPCODE,
+        name: Self::NAME,
+        repeat: Self::REPEAT,
+        secret: true,
+        quick: false,
+        effect: Effect::Change,
+        recorded: Recorded::Twice,
+        health: Health::Healthy,
+        actions: &[],
+    };
+    /// First byte of the request's body.
+    const OPCODE: u8 = Self::ROW.opcode;
+    /// The name in logs and audit records.
+    const NAME: &'static str = Self::ROW.name;
+    /// Whether it may be sent again.
+    const REPEAT: Repeat = Self::ROW.repeat;
+    /// Whether the request or its reply holds a secret: whoever has their bytes in a buffer wipes
+    /// it.
+    const SECRET: bool = Self::ROW.secret;
+    /// What a success returns.
+    type Reply: ReplyContent;
+}
+
+/// An operation succeeded and has nothing to return.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, serde::Deserialize)]
+pub struct Done;
+
+impl From<()> for Done {
+    fn from((): ()) -> Self {
+        Self
+    }
+}
+
+/// Makes requests, actions and rules of the table in `operations.rs`. A cell that is missing, or is
+/// none of its column's values, does not compile.
+macro_rules! operations {
+    ($(
+        $opcode:literal $name:ident $(<$life:lifetime>)?
+        $repeat:ident $secret:tt $quick:tt $effect:ident $recorded:tt $health:tt
+        $cost:ident $n:tt $p:tt $a:tt $c:tt $u:tt $approvals:tt
+        $(or $case:ident if $is_case:ident
+            $case_cost:ident $cn:tt $cp:tt $ca:tt $cc:tt $cu:tt $case_approvals:tt)*
+    ;)*) => {
+        $(impl $(<$life>)? Operation for $crate::$name $(<$life>)? {
+            const ROW: &'static Row = &Row {
+                opcode: $opcode,
+                name: stringify!($name),
+                repeat: operations!(@repeat $repeat),
+                secret: operations!(@secret $secret),
+                quick: operations!(@quick $quick),
+                effect: operations!(@effect $effect),
+                recorded: operations!(@recorded $recorded),
+                health: operations!(@health $health),
+                actions: &[Action::$name, $(Action::$case),*],
+            };
+            type Reply = <Self as Described>::Reply;
+        })*
+
+        /// What a request is about, as far as permissions tell cases apart.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[expect(missing_docs, reason = "each is an operation, or a case of one")]
+        #[non_exhaustive]
+        pub enum Action {
+            $($name, $($case,)*)*
+        }
+
+        impl Action {
+            /// Who may do it, with whose approvals, and what it costs.
+            pub const fn rule(self) -> Rule {
+                match self {
+                    $(Self::$name => operations!(@rule $cost $n $p $a $c $u $approvals),
+                    $(Self::$case => {
+                        operations!(@rule $case_cost $cn $cp $ca $cc $cu $case_approvals)
+                    })*)*
+                }
+            }
+        }
+
+        /// A request as an engine sees it, borrowed from its frame.
+        #[derive(Debug)]
+        #[non_exhaustive]
+        pub enum Request<'a> {
+            $(#[doc = concat!("See [`", stringify!($name), "`](crate::", stringify!($name), ").")]
+              $name($crate::$name $(<$life>)?),)*
+        }
+
+        impl<'a> Request<'a> {
+            /// The table of operations.
+            pub const ROWS: &'static [&'static Row] =
+                &[$(<$crate::$name as Operation>::ROW),*];
+
+            /// Opcode and name of every operation.
+            pub const TABLE: &'static [(u8, &'static str)] = &[$(($opcode, stringify!($name))),*];
+
+            /// Reads the body of a request.
+            ///
+            /// # Errors
+            ///
+            /// [`RefusalCode::UnknownOperation`] or [`RefusalCode::Malformed`]; the connection can
+            /// go on.
+            pub fn decode(body: &'a [u8]) -> Result<Self, Refusal> {
+                let Some((&opcode, content)) = body.split_first() else {
+                    return Err(Refusal::new(RefusalCode::Malformed, "empty request"));
+                };
+                match opcode {
+                    $($opcode => decode_content(content, stringify!($name)).map(Self::$name),)*
+                    unknown => Err(Refusal::new(
+                        RefusalCode::UnknownOperation,
+                        format!("no operation has opcode {unknown:#04x} in this version"),
+                    )),
+                }
+            }
+
+            /// Whether `body` is the body of a reply, success or refusal, to the operation with
+            /// this opcode.
+            pub fn is_reply(opcode: u8, body: &[u8]) -> bool {
+                match opcode {
+                    $($opcode => !matches!(
+                        decode_reply::<$crate::$name $(<$life>)?>(body),
+                        Err(ReplyError::Undecodable { .. })
+                    ),)*
+                    _ => false,
+                }
+            }
+
+            /// The operation's row in the table.
+            pub fn row(&self) -> &'static Row {
+                match self {
+                    $(Self::$name(_) => <$crate::$name as Operation>::ROW,)*
+                }
+            }
+
+            /// What it is about, if it is `user` (or nobody) who asks.
+            pub fn action(&self, user: Option<&UserName>) -> Action {
+                match self {
+                    $(Self::$name(_operation) => {
+                        $(if _operation.$is_case(user) {
+                            return Action::$case;
+                        })*
+                        Action::$name
+                    })*
+                }
+            }
+
+            /// What the audit log says of it besides its name; with the `reply` once it is done.
+            pub fn about(&self, reply: Option<&Reply>) -> About<'_> {
+                match self {
+                    $(Self::$name(operation) => {
+                        operation.about(reply.and_then(ReplyContent::of))
+                    })*
+                }
+            }
+
+            /// What approvers read and sign: the operation, and its arguments where it takes
+            /// approvals.
+            pub fn approval(&self) -> Words<'_> {
+                let words = Words::default().line("operation", self.row().name);
+                match self {
+                    $(Self::$name(_operation) => {
+                        operations!(@approval _operation words $approvals $($case_approvals)*)
+                    })*
+                }
+            }
+        }
+    };
+
+    (@repeat safe) => { Repeat::Safe };
+    (@repeat unsafe) => { Repeat::Unsafe };
+    (@secret secret) => { true };
+    (@secret -) => { false };
+    (@quick quick) => { true };
+    (@quick -) => { false };
+    (@effect read) => { Effect::Read };
+    (@effect use) => { Effect::Use };
+    (@effect change) => { Effect::Change };
+    (@effect login) => { Effect::Login };
+    (@effect session) => { Effect::Session };
+    (@recorded -) => { Recorded::Never };
+    (@recorded soon) => { Recorded::Soon };
+    (@recorded synced) => { Recorded::Synced };
+    (@recorded twice) => { Recorded::Twice };
+    (@health -) => { Health::Healthy };
+    (@health failed) => { Health::FailedSelfTest };
+    (@health sealed) => { Health::Sealed };
+    (@health either) => { Health::FailedOrSealed };
+    (@health behind) => { Health::LeftBehind };
+    (@health always) => { Health::Destroyed };
+
+    (@rule $cost:ident $n:tt $p:tt $a:tt $c:tt $u:tt $approvals:tt) => {
+        Rule {
+            cost: operations!(@cost $cost),
+            nobody: operations!(@nobody $n),
+            pre_officer: operations!(@pre_officer $p),
+            admin: operations!(@admin $a),
+            crypto_user: operations!(@crypto_user $c),
+            appliance_user: operations!(@appliance_user $u),
+            approvals: operations!(@approvals $approvals),
+        }
+    };
+    (@cost now) => { None };
+    (@cost lookup) => { Some(Cost::Lookup) };
+    (@cost change) => { Some(Cost::Change) };
+    (@cost heavy) => { Some(Cost::Heavy) };
+    (@nobody N) => { true };
+    (@pre_officer P) => { true };
+    (@admin A) => { true };
+    (@crypto_user C) => { true };
+    (@appliance_user U) => { true };
+    (@approvals -) => { None };
+    (@approvals user) => { Some(QuorumService::User) };
+    (@approvals cluster) => { Some(QuorumService::Cluster) };
+    (@approvals quorum) => { Some(QuorumService::Quorum) };
+    (@approvals manage) => { Some(QuorumService::KeyManagement) };
+    (@approvals use) => { Some(QuorumService::KeyUsage) };
+
+    // An operation has words for approvers if one of its cases takes approvals.
+    (@approval $operation:ident $words:ident) => { $words };
+    (@approval $operation:ident $words:ident - $($more:tt)*) => {
+        operations!(@approval $operation $words $($more)*)
+    };
+    (@approval $operation:ident $words:ident $service:tt $($more:tt)*) => {
+        Approved::approval($operation, $words)
+    };
+
+    // After all others: a dash in a column of roles.
+    (@$role:ident -) => { false };
+}
+
+pub(crate) use operations;
+
+impl Request<'_> {
+    /// The operation's code, for audit records.
+    pub fn opcode(&self) -> u8 {
+        self.row().opcode
+    }
+
+    /// The operation's name, for logs and audit records.
+    pub fn name(&self) -> &'static str {
+        self.row().name
+    }
+
+    /// The same without a wish to know its times, which is nothing to permissions, approvals and
+    /// the audit log: a [`TlsSignTimed`] becomes the `TlsSign` in it.
+    #[must_use]
+    pub fn untimed(self) -> Self {
+        match self {
+            Self::TlsSignTimed(TlsSignTimed(sign)) => Self::TlsSign(sign),
+            other => other,
+        }
+    }
+}
+
+pub(crate) fn decode_content<'a, T: serde::Deserialize<'a>>(
+    content: &'a [u8],
+    name: &str,
+) -> Result<T, Refusal> {
+    match postcard::take_from_bytes(content) {
+        Ok((operation, [])) => Ok(operation),
+        Ok((_, rest)) => Err(Refusal::new(
+            RefusalCode::Malformed,
+            format!("{name}: {} bytes too many", rest.len()),
+        )),
+        Err(error) => Err(Refusal::new(RefusalCode::Malformed, format!("{name}: {error}"))),
+    }
+}
+
+/// Appends the body of a request: the opcode and the operation.
+pub fn encode_request<T: Operation>(operation: &T, out: &mut Vec<u8>) -> Result<(), ReplyError> {
+    out.push(T::OPCODE);
+    encode_content(operation, out).map_err(|_| ReplyError::Undecodable { operation: T::NAME })
+}
+
+pub(crate) fn encode_content<T: Serialize>(
+    content: &T,
+    out: &mut Vec<u8>,
+) -> Result<(), postcard::Error> {
+    let taken = core::mem::take(out);
+    *out = postcard::to_extend(content, taken)?;
+    Ok(())
+}

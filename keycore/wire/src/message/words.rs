@@ -1,0 +1,197 @@
+//! Descriptions of operations, for the audit log and for those who approve them.
+
+use core::fmt::{Display, Write};
+
+use crate::hex::Hex;
+use crate::ids::{KeyId, SpkiSha256};
+use crate::message::reply::ReplyContent;
+use crate::names::{KeyLabel, UserName};
+use crate::{KeySelector, SignatureScheme};
+
+/// What describes an operation besides its content and the table of operations.
+pub trait Described {
+    /// The content of a successful reply.
+    type Reply: ReplyContent;
+
+    /// Returns what the audit log says besides the operation's name. `reply` is `None` in the
+    /// record that a change begins. It is also `None` for a refusal, whose record has a reason
+    /// instead of details.
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a>;
+}
+
+/// An operation that needs approvals according to the table of operations.
+pub trait Approved {
+    /// Adds the arguments, a line each, to the text that approvers read and sign. Adds the effect,
+    /// too, if the arguments don't show it. An approval is valid for all requests with the same
+    /// text. So the text contains everything except secrets and idempotency keys.
+    ///
+    /// Never change the text of an operation: approvals that were given before would be lost.
+    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a>;
+}
+
+/// Describes operations of which an audit record has only the name.
+macro_rules! plain {
+    ($($operation:ty => $reply:ty;)*) => {
+        $(impl $crate::message::words::Described for $operation {
+            type Reply = $reply;
+
+            fn about<'a>(&'a self, _reply: Option<&$reply>) -> $crate::message::words::About<'a> {
+                $crate::message::words::About::of($crate::message::words::Target::Nothing)
+            }
+        })*
+    };
+}
+
+pub(crate) use plain;
+
+/// What an audit record says besides the operation's name.
+#[derive(Debug)]
+pub struct About<'a> {
+    /// What the operation is done to.
+    pub target: Target<'a>,
+    /// What is done, if the name and the target don't say it.
+    pub details: Words<'a>,
+}
+
+impl<'a> About<'a> {
+    /// Describes a target, without details.
+    pub fn of(target: Target<'a>) -> Self {
+        Self { target, details: Words::default() }
+    }
+
+    /// Describes a user.
+    pub fn user(name: &'a UserName) -> Self {
+        Self::of(Target::User(name))
+    }
+
+    /// Describes an existing key.
+    pub fn key(id: KeyId) -> Self {
+        Self::of(Target::Key { id: Some(id), label: "" })
+    }
+
+    /// Describes a new key.
+    pub fn new_key(label: &'a KeyLabel) -> Self {
+        Self::of(Target::Key { id: None, label: label.as_str() })
+    }
+
+    /// Describes the key that a request looks for.
+    pub fn selected(selector: &'a KeySelector) -> Self {
+        match selector {
+            KeySelector::Id(id) => Self::key(*id),
+            KeySelector::Label(label) => Self::new_key(label),
+            KeySelector::SpkiSha256(_) => Self::of(Target::Key { id: None, label: "" }),
+        }
+    }
+
+    /// Adds to the details.
+    #[must_use]
+    pub fn saying(mut self, text: impl Display) -> Self {
+        self.details = self.details.text(text);
+        self
+    }
+
+    /// Adds to the details what is known only once the operation is done.
+    #[must_use]
+    pub fn once_done<R, T: Display>(self, reply: Option<&R>, text: impl FnOnce(&R) -> T) -> Self {
+        match reply {
+            Some(reply) => self.saying(text(reply)),
+            None => self,
+        }
+    }
+}
+
+/// What an operation is done to, as far as the request says it.
+#[derive(Debug, Clone, Copy)]
+pub enum Target<'a> {
+    /// Nothing in particular, or the cluster.
+    Nothing,
+    /// The user who asks.
+    Asker,
+    /// A user.
+    User(&'a UserName),
+    /// The user who logs in by this request.
+    Login(&'a UserName),
+    /// A key.
+    Key {
+        /// The key's id, if the request says it.
+        id: Option<KeyId>,
+        /// Its label, if the request says it.
+        label: &'a str,
+    },
+    /// A signature.
+    Signature {
+        /// The key, if it is named by its id.
+        key: Option<KeyId>,
+        /// Its public key, if it is named by that.
+        spki: Option<SpkiSha256>,
+        /// The site that the TLS client asked for; empty if none.
+        site: &'a str,
+        /// The scheme, if it is one of TLS.
+        scheme: Option<SignatureScheme>,
+        /// What is signed; the record has its SHA-256.
+        message: &'a [u8],
+    },
+}
+
+/// A text that can contain hashes. This crate has no cryptography, so it keeps the bytes, and
+/// [`Words::print`] hashes them.
+#[derive(Debug, Default)]
+pub struct Words<'a>(Vec<Piece<'a>>);
+
+#[derive(Debug)]
+enum Piece<'a> {
+    Text(String),
+    Sha256(&'a [u8]),
+}
+
+impl<'a> Words<'a> {
+    /// Adds text.
+    #[must_use]
+    pub fn text(mut self, text: impl Display) -> Self {
+        if let Some(Piece::Text(last)) = self.0.last_mut() {
+            // Writing to a string does not fail.
+            let _ = write!(last, "{text}");
+        } else {
+            self.0.push(Piece::Text(text.to_string()));
+        }
+        self
+    }
+
+    /// Adds what `sha256sum` prints of a file with these bytes.
+    #[must_use]
+    pub fn sha256(mut self, bytes: &'a [u8]) -> Self {
+        self.0.push(Piece::Sha256(bytes));
+        self
+    }
+
+    /// Adds a line with a name and a value.
+    #[must_use]
+    pub fn line(self, name: &str, value: impl Display) -> Self {
+        self.text(format_args!("{name}: {value}\n"))
+    }
+
+    /// Adds a line with the hash of a value that is no text, or too long to read.
+    #[must_use]
+    pub fn line_sha256(self, name: &str, bytes: &'a [u8]) -> Self {
+        self.text(format_args!("{name}-sha256: ")).sha256(bytes).text('\n')
+    }
+
+    /// Whether the text is empty.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the text, with hashes in lower-case hexadecimal.
+    pub fn print(&self, sha256: impl Fn(&[u8]) -> [u8; 32]) -> String {
+        let mut printed = String::new();
+        for piece in &self.0 {
+            match piece {
+                Piece::Text(text) => printed.push_str(text),
+                Piece::Sha256(bytes) => {
+                    let _ = write!(printed, "{}", Hex(&sha256(bytes)));
+                }
+            }
+        }
+        printed
+    }
+}
