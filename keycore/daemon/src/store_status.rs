@@ -12,104 +12,157 @@ use crate::exit::StartError;
 use crate::link::{self, StoreLink, status};
 use crate::replica::store_path;
 
-/// The last contact is stored at least this often. A frozen replica's status file says otherwise.
+/// The last contact is stored at least this often. An older one exposes a frozen replica, whose
+/// status file still claims contact.
 const IN_CONTACT_SECS: u64 = 15;
 
 /// Prints the status.
 ///
 /// # Errors
 ///
-/// [`StartError::Unhealthy`] after the text of a machine that is out of contact or can't write.
+/// [`StartError::Unhealthy`], after printing the text, if the engines are in an outage.
 pub(crate) fn print(config: &Config, as_json: bool) -> Result<(), StartError> {
-    let (text, is_healthy) = describe(config, as_json)?;
+    let status = StoreStatus::read(config)?;
+    let output = if as_json { status.to_json().to_string() } else { status.to_text() };
     // Standard output may be closed.
-    let _ignored = writeln!(io::stdout(), "{text}");
-    if is_healthy || as_json { Ok(()) } else { Err(StartError::Unhealthy) }
+    let _ignored = writeln!(io::stdout(), "{output}");
+    // The restore procedures run this command while the engines are stopped.
+    let is_outage = status.engines > 0 && !status.is_healthy();
+    if is_outage && !as_json { Err(StartError::Unhealthy) } else { Ok(()) }
 }
 
-fn describe(config: &Config, as_json: bool) -> Result<(String, bool), StartError> {
-    let found = match store_path(config).exists() {
-        true => StoreLink::look(config)?,
-        false => (Standing::Own { revision: keycore_store::Revision(0) }, None),
-    };
-    let (standing, contact) = found;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let since = contact.map(|at| u64::try_from(now).unwrap_or(u64::MAX).saturating_sub(at) / 1000);
-    let replicas = status::of_all(config);
-    let machine = link::machine(&standing).map(|(machine, _)| machine);
-    let (word, revision) = match standing {
-        Standing::Own { revision } => ("own", Some(revision.0)),
-        Standing::Publishing { head, .. } => ("publishing", Some(head.revision.0)),
-        Standing::Joining { .. } => ("joining", None),
-        Standing::Shared { head, .. } => ("shared", Some(head.revision.0)),
-    };
-    let store = replicas.iter().find_map(|replica| replica.store.clone());
-    let unreachable = replicas.iter().find_map(|replica| replica.unreachable.clone());
-    let trouble = replicas.iter().find_map(|replica| replica.trouble.clone());
-    let failure = replicas.iter().find_map(|replica| replica.failure.clone());
-    let warnings = replicas.iter().map(|it| &it.warnings[..]).max_by_key(|it| it.len());
-    let warnings = warnings.unwrap_or_default();
-    let is_shared = matches!(standing, Standing::Shared { .. });
-    let in_contact = replicas.iter().any(|replica| replica.in_contact)
-        && since.is_some_and(|since| since <= IN_CONTACT_SECS);
-    let is_healthy = !is_shared || in_contact && trouble.is_none() && failure.is_none();
-    let signs_for = config.cluster.as_ref().filter(|_| is_shared).map(|cluster| match since {
-        _ if !replicas.is_empty() && replicas.iter().all(|replica| replica.is_stale) => 0,
-        since => cluster.stale_for.as_secs().saturating_sub(since.unwrap_or(u64::MAX)),
-    });
-    if as_json {
-        let parted = replicas.iter().any(|replica| replica.parted);
-        let object = json!({
-            "standing": word,
+/// The state of the local store, combined with what the running replicas report.
+struct StoreStatus {
+    standing: Standing,
+    /// The number of running replicas.
+    engines: usize,
+    last_contact_secs: Option<u64>,
+    in_contact: bool,
+    diverged: bool,
+    /// Time until signing stops without further contact. `None` unless the store is shared.
+    signs_for_secs: Option<u64>,
+    /// The shared store, as the connected link describes it.
+    store: Option<String>,
+    /// Why the link can't reach the shared store.
+    unreachable: Option<String>,
+    /// Why no change is attempted.
+    read_only: Option<String>,
+    /// Why attempted changes fail.
+    write_failure: Option<String>,
+    warnings: Vec<String>,
+}
+
+impl StoreStatus {
+    fn read(config: &Config) -> Result<Self, StartError> {
+        let (standing, contact) = match store_path(config).exists() {
+            true => StoreLink::look(config)?,
+            false => (Standing::Own { revision: keycore_store::Revision(0) }, None),
+        };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        let now = u64::try_from(now).unwrap_or(u64::MAX);
+        let last_contact_secs = contact.map(|at| now.saturating_sub(at) / 1000);
+        let replicas = status::of_all(config);
+        let all_stale = !replicas.is_empty() && replicas.iter().all(|replica| replica.is_stale);
+        let cluster =
+            config.cluster.as_ref().filter(|_| matches!(standing, Standing::Shared { .. }));
+        let warnings = replicas.iter().map(|it| &it.warnings).max_by_key(|it| it.len());
+        Ok(Self {
+            standing,
+            engines: replicas.len(),
+            last_contact_secs,
+            in_contact: replicas.iter().any(|replica| replica.in_contact)
+                && last_contact_secs.is_some_and(|secs| secs <= IN_CONTACT_SECS),
+            diverged: replicas.iter().any(|replica| replica.parted),
+            signs_for_secs: cluster.map(|cluster| match last_contact_secs {
+                Some(secs) if !all_stale => cluster.stale_for.as_secs().saturating_sub(secs),
+                _ => 0,
+            }),
+            store: replicas.iter().find_map(|replica| replica.store.clone()),
+            unreachable: replicas.iter().find_map(|replica| replica.unreachable.clone()),
+            read_only: replicas.iter().find_map(|replica| replica.trouble.clone()),
+            write_failure: replicas.iter().find_map(|replica| replica.failure.clone()),
+            warnings: warnings.cloned().unwrap_or_default(),
+        })
+    }
+
+    fn is_shared(&self) -> bool {
+        matches!(self.standing, Standing::Shared { .. })
+    }
+
+    fn is_healthy(&self) -> bool {
+        !self.is_shared()
+            || self.in_contact && self.read_only.is_none() && self.write_failure.is_none()
+    }
+
+    fn machine(&self) -> Option<u16> {
+        link::machine(&self.standing).map(|(machine, _)| machine)
+    }
+
+    fn to_json(&self) -> serde_json::Value {
+        let (standing, revision) = match &self.standing {
+            Standing::Own { revision } => ("own", Some(revision.0)),
+            Standing::Publishing { head, .. } => ("publishing", Some(head.revision.0)),
+            Standing::Joining { .. } => ("joining", None),
+            Standing::Shared { head, .. } => ("shared", Some(head.revision.0)),
+        };
+        json!({
+            "standing": standing,
             "revision": revision,
-            "machine": machine,
-            "last_contact_secs": since,
-            "engines": replicas.len(),
-            "store": store,
-            "unreachable": unreachable,
-            "trouble": trouble,
-            "parted": parted,
-            "failure": failure,
-            "warnings": warnings,
-            "signs_for_secs": signs_for,
-            "healthy": is_healthy,
-        });
-        return Ok((object.to_string(), is_healthy));
+            "machine": self.machine(),
+            "last_contact_secs": self.last_contact_secs,
+            "engines": self.engines,
+            "store": self.store,
+            "unreachable": self.unreachable,
+            "trouble": self.read_only,
+            "parted": self.diverged,
+            "failure": self.write_failure,
+            "warnings": self.warnings,
+            "signs_for_secs": self.signs_for_secs,
+            "healthy": self.is_healthy(),
+        })
     }
-    let (revision, machine) = (revision.unwrap_or(0), machine.unwrap_or(0));
-    let mut lines = vec![match standing {
-        Standing::Own { .. } => "The store is this machine's own.".to_owned(),
-        Standing::Publishing { .. } => "The store is being published.".to_owned(),
-        Standing::Joining { .. } => {
-            format!("This is machine {machine}, and the shared store's records are being copied.")
-        }
-        Standing::Shared { .. } => {
-            format!("The store is shared. This is machine {machine}; it has change {revision}.")
-        }
-    }];
-    lines.push(match (&store, replicas.len()) {
-        (_, 0) => "No engine runs here.".to_owned(),
-        (Some(store), _) => format!("hsm-store-link is connected: {store}."),
-        (None, _) => "No hsm-store-link is connected.".to_owned(),
-    });
-    if is_shared {
-        lines.push(match since {
-            _ if in_contact => "It is in contact.".to_owned(),
-            Some(since) => {
-                let since = duration_text(Duration::from_secs(since));
-                format!("Its last contact with the shared store was {since} ago.")
-            }
-            None => "It was never in contact with the shared store.".to_owned(),
+
+    fn to_text(&self) -> String {
+        let machine = self.machine().unwrap_or(0);
+        let mut lines = vec![match &self.standing {
+            Standing::Own { .. } => "The store is this machine's own.".to_owned(),
+            Standing::Publishing { .. } => "The store is being published.".to_owned(),
+            Standing::Joining { .. } => format!(
+                "This is machine {machine}, and the shared store's records are being copied."
+            ),
+            Standing::Shared { head, .. } => format!(
+                "The store is shared. This is machine {machine}; it has change {}.",
+                head.revision.0
+            ),
+        }];
+        lines.push(match (&self.store, self.engines) {
+            (_, 0) => "No engine runs here.".to_owned(),
+            (Some(store), _) => format!("hsm-store-link is connected: {store}."),
+            (None, _) => "No hsm-store-link is connected.".to_owned(),
         });
+        if self.is_shared() {
+            lines.push(match self.last_contact_secs {
+                _ if self.in_contact => "It is in contact.".to_owned(),
+                Some(secs) => {
+                    let elapsed = duration_text(Duration::from_secs(secs));
+                    format!("Its last contact with the shared store was {elapsed} ago.")
+                }
+                None => "It was never in contact with the shared store.".to_owned(),
+            });
+        }
+        lines.extend(self.signs_for_secs.filter(|_| !self.in_contact).map(|secs| match secs {
+            0 => "No key can be used here.".to_owned(),
+            _ => format!("Signing stops in {secs} s."),
+        }));
+        let problems = [
+            ("The shared store is out of reach:", &self.unreachable),
+            ("Nothing can be changed:", &self.read_only),
+            ("Changes fail, because", &self.write_failure),
+        ];
+        for (problem, reason) in problems {
+            lines.extend(reason.as_ref().map(|reason| format!("{problem} {reason}.")));
+        }
+        lines.extend(self.warnings.iter().map(|warning| format!("Warning: {warning}.")));
+        lines.join("\n")
     }
-    lines.extend(signs_for.filter(|_| !in_contact).map(|secs| match secs {
-        0 => "No key can be used here.".to_owned(),
-        _ => format!("Signing stops in {secs} s."),
-    }));
-    lines.extend(unreachable.map(|why| format!("The shared store is out of reach: {why}.")));
-    lines.extend(trouble.map(|why| format!("Nothing can be changed: {why}.")));
-    lines.extend(failure.map(|why| format!("Changes fail, because {why}.")));
-    lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
-    // Stopped engines are no outage of the store.
-    Ok((lines.join("\n"), is_healthy || replicas.is_empty()))
 }
