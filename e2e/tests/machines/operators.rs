@@ -33,6 +33,11 @@ use Action::{
     RestoreMachine, RestoreOldStore, RestoreStore, SkewClock,
 };
 
+const RESTORES: &[Action] =
+    &[RestoreStore, RestoreOldStore, LoseStore, RestoreMachine, RestoreBoth];
+const MISCONFIGURATIONS: &[Action] =
+    &[CloneMachine, SkewClock, PointAtEmptyStore, PointAtCopyOfStore, AddStrayEndpoint];
+
 struct World {
     nodes: [Node; 3],
     etcd: Etcd,
@@ -52,37 +57,19 @@ struct World {
 #[test]
 #[ignore = "needs etcd, sqlite3"]
 fn restores_lose_no_key_and_revive_none() {
-    simulate(vec![RestoreStore, RestoreOldStore, LoseStore, RestoreMachine, RestoreBoth]);
+    simulate(RESTORES.to_vec());
 }
 
 #[test]
 #[ignore = "needs etcd, sqlite3, faketime"]
 fn clones_clocks_and_wrong_addresses_do_not_split_the_cluster() {
-    simulate(vec![
-        CloneMachine,
-        SkewClock,
-        PointAtEmptyStore,
-        PointAtCopyOfStore,
-        AddStrayEndpoint,
-    ]);
+    simulate(MISCONFIGURATIONS.to_vec());
 }
 
 #[test]
 #[ignore = "manual: a longer run, for other values of HSM_TEST_SEED"]
 fn any_sequence_of_mistakes_is_survived() {
-    let all = [
-        RestoreStore,
-        RestoreOldStore,
-        LoseStore,
-        RestoreMachine,
-        RestoreBoth,
-        CloneMachine,
-        SkewClock,
-        PointAtEmptyStore,
-        PointAtCopyOfStore,
-        AddStrayEndpoint,
-    ];
-    simulate(all.repeat(2));
+    simulate([RESTORES, MISCONFIGURATIONS].concat().repeat(2));
 }
 
 fn simulate(mut actions: Vec<Action>) {
