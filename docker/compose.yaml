@@ -1,5 +1,5 @@
 # The engines and the proxy in two containers that share nothing but a directory with sockets, and
-# a web server behind them. Make the images as docs/deploy.md says. Then, in the repository's root:
+# an upstream. Make the images as docs/deploy.md says. Then, in the repository's root:
 #
 #   docker load --input target/images/hsm-engine.tar
 #   docker load --input target/images/hsm-proxy.tar

@@ -228,7 +228,7 @@ impl Drill {
     ) -> Vec<String> {
         let mut problems = Vec::new();
         if interrupted {
-            problems.push("broken off".to_owned());
+            problems.push("aborted".to_owned());
         }
         if report.failed > 0 {
             let reasons: Vec<_> =

@@ -180,7 +180,7 @@ impl fmt::Display for Report {
             writeln!(f, "{} at another address than the first", thousands(self.elsewhere))?;
         }
         if self.abandoned > 0 {
-            writeln!(f, "{} were broken off", thousands(self.abandoned))?;
+            writeln!(f, "{} were aborted", thousands(self.abandoned))?;
         }
         for (reason, count) in &self.failures {
             write!(f, "{:>10}  {reason}", thousands(*count))?;

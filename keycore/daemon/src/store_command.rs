@@ -27,7 +27,7 @@ pub(crate) struct ConfigFile {
     config: PathBuf,
 }
 
-/// What `hsm-engine store` does.
+/// The subcommands of `hsm-engine store`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
     /// Publish this machine's store as the cluster's shared store.
@@ -75,7 +75,7 @@ pub(crate) enum StoreCommand {
     },
     /// Show whether the store is shared, the revision of this machine's copy, and any problems.
     ///
-    /// Exits with 69 if the store is shared and this machine is out of contact or can't write.
+    /// Exits with 69 if the running engines can't reach the shared store or write to it.
     Status {
         #[command(flatten)]
         file: ConfigFile,
@@ -136,11 +136,11 @@ fn follow(config: &Config, yes: bool) -> Result<String, StartError> {
         if !found.contains('\n') {
             return Ok(found);
         }
-        print!("{found}\nGive them up, and take over the shared store's records? [y/N] ");
+        print!("{found}\nDiscard them, and use the shared store's records? [y/N] ");
         let mut answer = String::new();
         let asked = io::stdout().flush().and_then(|()| io::stdin().read_line(&mut answer));
         if asked.is_err() || !matches!(answer.trim(), "y" | "Y" | "yes") {
-            return Err(StartError::Unfulfilled("nothing was given up".to_owned()));
+            return Err(StartError::Unfulfilled("nothing was discarded".to_owned()));
         }
     }
     fulfil(config, Want::Follow { confirmed: true })

@@ -344,7 +344,8 @@ impl Shared {
                 // The order has failed for good. A new one may succeed, unless the authority can't
                 // be reached at all.
                 Err(failure) if failure.spoils_the_order() => {
-                    tracing::info!(site = &*site.name, %failure, "it is given up for another");
+                    tracing::info!(site = &*site.name, %failure, "abandoning the order for a new \
+                        one");
                     progress.order = None;
                 }
                 Err(failure) => return Err(failure),

@@ -77,13 +77,13 @@ pub(crate) enum Error {
     NoSockets(PathBuf),
     #[error("engine {0} is on another machine ({1}): run the drill there")]
     Elsewhere(u16, String),
-    #[error("no [[site]] of the configuration is for {0}")]
+    #[error("no [[site]] matches {0}")]
     NoSite(String),
     #[error("every [[site]] host is a wildcard: specify a name with --site")]
     OnlyWildcards,
-    #[error("site {0} has no certificate file for clients to verify it with")]
+    #[error("site {0} has no certificate file to verify the handshakes with")]
     NoCertificate(String),
-    #[error("[proxy] listen has no address with a port that is known")]
+    #[error("[proxy] listen has no address with a fixed port")]
     NoAddress,
     #[error("can't ask for confirmation; pass --yes to run the drill without it")]
     NobodyToAsk,
@@ -285,13 +285,13 @@ fn confirm(
     );
     let _ = writeln!(
         out,
-        "Its clients are those of the proxy at {address}, and {} a second from here.",
+        "It serves the proxy at {address}; the drill adds {} handshakes per second.",
         options.rate
     );
     if engine.of <= 1 {
-        let _ = writeln!(out, "It is the only one: full handshakes FAIL meanwhile.");
+        let _ = writeln!(out, "It is the only engine: full handshakes will FAIL while it is down.");
     }
-    let _ = write!(out, "Write yes to go on: ");
+    let _ = write!(out, "Type yes to continue: ");
     let _ = out.flush();
     let mut answer = String::new();
     match io::stdin().lock().read_line(&mut answer) {

@@ -140,8 +140,8 @@ pub struct AcmeUrl(Uri);
 /// Text that is no `https://` address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{text:?} is no https:// address of at most {LONGEST_URL} characters: ACME is spoken over \
-     HTTPS only, as in {DEFAULT:?}"
+    "{text:?} is not an https:// URL of at most {LONGEST_URL} characters: ACME requires HTTPS, as \
+     in {DEFAULT:?}"
 )]
 pub struct InvalidAcmeUrl {
     text: String,
@@ -331,8 +331,8 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
         }
         if settings.challenge == ChallengeKind::Http01 && config.proxy.redirect_listen.is_empty() {
             return wrong(
-                "acme.challenge = \"http-01\" needs proxy.redirect-listen, which the authority \
-                 asks on port 80"
+                "acme.challenge = \"http-01\" needs proxy.redirect-listen, which the CA connects \
+                 to on port 80"
                     .to_owned(),
             );
         }
@@ -342,13 +342,13 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
         let wildcard = site.host.iter().find(|host| host.wildcard_suffix().is_some());
         if let Some(wildcard) = wildcard.filter(|_| !settings.changes_dns()) {
             return wrong(format!(
-                "cert = \"acme\" can't prove the wildcard {wildcard} without a record in the DNS: \
-                 set acme.dns-tsig-key or acme.dns-program, or name the hosts one by one"
+                "cert = \"acme\" can't validate the wildcard {wildcard} without a DNS record: \
+                 set acme.dns-tsig-key or acme.dns-program, or list the hosts individually"
             ));
         }
         if site.host.len() > hsm_certs::ServerNames::MAX {
             return wrong(format!(
-                "cert = \"acme\" takes at most {} hosts for a site",
+                "cert = \"acme\" allows at most {} hosts per site",
                 hsm_certs::ServerNames::MAX
             ));
         }

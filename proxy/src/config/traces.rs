@@ -47,11 +47,11 @@ impl Default for TraceSettings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CollectorUrl(Uri);
 
-/// Text that is no address of a collector.
+/// Text that is not a collector URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{text} is no address of a collector: write one as \"http://127.0.0.1:4318\"; tokens belong \
-     into headers-file"
+    "{text} is not a collector URL: write one as \"http://127.0.0.1:4318\"; tokens belong in \
+     headers-file"
 )]
 pub struct InvalidCollectorUrl {
     /// The text in quotes. It is left out if it may contain a password.

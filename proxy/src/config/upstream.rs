@@ -219,7 +219,10 @@ impl UpstreamSettings {
         }
         let mut seen = HashSet::new();
         if let Some(twice) = self.servers.iter().find(|server| !seen.insert(*server)) {
-            return Some(format!("upstream {name} has {twice} twice; weights say who gets more"));
+            return Some(format!(
+                "upstream {name} has {twice} twice; use weights to give a server \
+                more requests"
+            ));
         }
         let (servers, weights) = (self.servers.len(), self.weights.len());
         if weights != 0 && weights != servers {
@@ -229,20 +232,20 @@ impl UpstreamSettings {
             return Some(format!("upstream {name}: a weight is a number from 1 to {MAX_WEIGHT}"));
         }
         if self.hash_by != HashBy::default() && self.balance != Balance::Hash {
-            return Some(format!("upstream {name}: hash-by goes with balance = \"hash\" only"));
+            return Some(format!("upstream {name}: hash-by requires balance = \"hash\""));
         }
         let has_tls = self.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https);
         if !has_tls
             && (self.tls_ca.is_some() || self.tls_name.is_some() || self.client_cert.is_some())
         {
             return Some(format!(
-                "upstream {name}: tls-ca, tls-name and client-cert go with https:// servers only"
+                "upstream {name}: tls-ca, tls-name and client-cert require https:// servers"
             ));
         }
         if self.health_status.is_some() && !matches!(self.health_check, Some(HealthCheck::Http(_)))
         {
             return Some(format!(
-                "upstream {name}: health-status goes with health-check = \"http:/path\" only"
+                "upstream {name}: health-status requires health-check = \"http:/path\""
             ));
         }
         None
@@ -259,7 +262,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
     let mut names = HashSet::new();
     for (at, upstream) in config.upstreams.iter().enumerate() {
         let twice = (!names.insert(&upstream.name))
-            .then(|| format!("there are two upstreams {}", upstream.name));
+            .then(|| format!("two upstreams are named {}", upstream.name));
         if let Some(message) = twice.or_else(|| upstream.fault()) {
             return Err(Fault::of_table("upstream", at, message));
         }
@@ -306,7 +309,7 @@ impl<'de> Deserialize<'de> for HealthCheck {
         };
         check.ok_or_else(|| {
             serde::de::Error::custom(format_args!(
-                "{text:?} is not a check: write \"tcp\" or \"http:/path\""
+                "{text:?} is not a health check: write \"tcp\" or \"http:/path\""
             ))
         })
     }
@@ -341,7 +344,7 @@ impl<'de> Deserialize<'de> for CookieName {
         let text = String::deserialize(deserializer)?;
         Self::parse(&text).ok_or_else(|| {
             serde::de::Error::custom(format_args!(
-                "{text:?} is not a cookie's name: write it like \"route\""
+                "{text:?} is not a cookie name: write it like \"route\""
             ))
         })
     }

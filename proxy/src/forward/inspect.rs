@@ -103,7 +103,7 @@ impl Inspector {
                     taken
                 }
                 Expects::Nothing => {
-                    return Err(self.refuse(at, "bytes behind a refused request", false));
+                    return Err(self.refuse(at, "bytes after a rejected request", false));
                 }
                 _ => match memchr::memchr(b'\n', rest) {
                     Some(end) => {

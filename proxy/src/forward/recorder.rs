@@ -35,7 +35,7 @@ pub(crate) struct RequestRecord {
     counts: Arc<SiteRequests>,
     status: Option<u16>,
     bytes: u64,
-    /// Why the response broke off, if it did.
+    /// Why the response was aborted, if it did.
     breach: Option<Breach>,
     /// When the request's head had arrived. `None` if request times are not needed.
     start: Option<Instant>,
@@ -165,7 +165,7 @@ impl RequestRecord {
         self.status = Some(status);
     }
 
-    /// Records that the response broke off.
+    /// Records that the response was aborted.
     pub(crate) fn broke_off(&mut self, breach: Breach) {
         self.breach = Some(breach);
     }

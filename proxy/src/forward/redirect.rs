@@ -56,7 +56,7 @@ pub(super) fn redirect(
             if safe { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT };
         let mut response = Response::new(Bytes::from(format!("{status}: {location}\n")));
         *response.status_mut() = status;
-        let invalid = |_| Failure::BadRequest("the request target is no path");
+        let invalid = |_| Failure::BadRequest("the request target is not a path");
         response.headers_mut().insert(LOCATION, HeaderValue::try_from(location).map_err(invalid)?);
         response
     };

@@ -81,7 +81,7 @@ impl Refusal {
     /// A request whose head did not arrive in time. The client gets no response, since it is still
     /// sending.
     pub(super) fn slow() -> Self {
-        let reason = "its head did not come within timeouts.header";
+        let reason = "the request head did not arrive within timeouts.header";
         Self { status: StatusCode::REQUEST_TIMEOUT, reason, request: request_of(b"") }
     }
 
@@ -108,7 +108,7 @@ fn fault_of(read: &[u8]) -> Option<&'static str> {
         return Some("the request target has control characters");
     }
     if target.is_empty() || parts.next().is_some() {
-        return Some("the request line has a space too many: in a URL it is written %20");
+        return Some("the request line has an extra space: encode it as %20");
     }
     if !matches!(version, Some(b"HTTP/1.1" | b"HTTP/1.0")) {
         return Some("the request line does not end in a supported HTTP version");

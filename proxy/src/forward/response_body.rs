@@ -186,9 +186,9 @@ impl Source {
 /// The trailers that end a gRPC call which the client may retry (status 14).
 fn unavailable(breach: Breach) -> HeaderMap {
     let reason = match breach {
-        Breach::Closed => "the server behind this site closed early",
-        Breach::Stalled => "the server behind this site was silent for too long",
-        Breach::Request => "the request broke off",
+        Breach::Closed => "the upstream closed the connection early",
+        Breach::Stalled => "the upstream timed out",
+        Breach::Request => "the request was aborted",
     };
     HeaderMap::from_iter([
         (HeaderName::from_static("grpc-status"), HeaderValue::from_static("14")),

@@ -30,13 +30,13 @@ impl<'a> Target<'a> {
         let mut fields = request.headers.get_all(HOST).iter();
         let field = fields.next();
         if fields.next().is_some() {
-            return Err(Failure::BadRequest("more than one Host field"));
+            return Err(Failure::BadRequest("more than one Host header"));
         }
         let field = match field {
             Some(field) => Some(
                 field
                     .to_str()
-                    .map_err(|_| Failure::BadRequest("the Host field is not a host name"))?,
+                    .map_err(|_| Failure::BadRequest("the Host header is not a host name"))?,
             ),
             None => None,
         };
@@ -45,7 +45,7 @@ impl<'a> Target<'a> {
             // In RFC 9112, the request line takes precedence. But servers that only read the field
             // would answer for another site.
             (Some(uri), Some(field)) if !uri.eq_ignore_ascii_case(field) => {
-                return Err(Failure::BadRequest("the request target and the Host field differ"));
+                return Err(Failure::BadRequest("the request target and the Host header differ"));
             }
             (Some(_), None) if request.version == Version::HTTP_11 => {
                 return Err(Failure::BadRequest("no Host field"));
@@ -55,7 +55,7 @@ impl<'a> Target<'a> {
             (None, None) => return Err(Failure::BadRequest("no Host field")),
         };
         let host =
-            host_of(authority).ok_or(Failure::BadRequest("the Host field is not a host name"))?;
+            host_of(authority).ok_or(Failure::BadRequest("the Host header is not a host name"))?;
         Ok(Self { authority, host, host_is_sent: field == Some(authority) })
     }
 }
@@ -75,7 +75,7 @@ fn check_path(request: &Parts) -> Result<(), Failure> {
         Some(_) => return Err(Failure::BadRequest("the scheme is neither http nor https")),
         // This is the form for CONNECT, but with another method.
         None if uri.authority().is_some() && request.version < Version::HTTP_2 => {
-            return Err(Failure::BadRequest("the request target is no path"));
+            return Err(Failure::BadRequest("the request target is not a path"));
         }
         None => {}
     }
@@ -86,7 +86,7 @@ fn check_path(request: &Parts) -> Result<(), Failure> {
     {
         Ok(())
     } else {
-        Err(Failure::BadRequest("the request target is no path"))
+        Err(Failure::BadRequest("the request target is not a path"))
     }
 }
 

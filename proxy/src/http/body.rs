@@ -23,11 +23,11 @@ pub(crate) enum BodyError {
     TooLarge,
     #[error("the body is no longer needed")]
     Unwanted,
-    #[error("the response was broken off")]
+    #[error("the response was aborted")]
     Broken { breach: Breach, is_grpc: bool, source: Option<hyper::Error> },
     #[error("the response can't be compressed: {0}")]
     Compression(std::io::Error),
-    #[error("the client's stream broke off: {0}")]
+    #[error("the client's stream failed: {0}")]
     Stream(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
     Http(#[from] hyper::Error),

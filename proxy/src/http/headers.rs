@@ -79,7 +79,7 @@ impl Forwarding {
         if let Some(last) = last.as_ref().filter(|last| last.authority == authority) {
             return Ok(last.clone());
         }
-        let invalid = |_| Failure::BadRequest("the Host field is not a host name");
+        let invalid = |_| Failure::BadRequest("the Host header is not a host name");
         let address = self.address.to_str().unwrap_or("unknown");
         let forwarded = match address.parse::<IpAddr>() {
             Ok(IpAddr::V6(_)) => format!("for=\"[{address}]\";host=\"{authority}\";proto=https"),
@@ -121,7 +121,7 @@ pub(crate) fn check_framing(headers: &HeaderMap) -> Result<(), Failure> {
     let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
     let length = lengths.next();
     if lengths.next().is_some() {
-        return Err(Failure::BadRequest("more than one Content-Length field"));
+        return Err(Failure::BadRequest("more than one Content-Length header"));
     }
     if length.is_some_and(|length| !is_number(length)) {
         return Err(Failure::BadRequest("Content-Length is not a number"));

@@ -59,20 +59,20 @@ pub(crate) enum Failure {
     BadRequest(&'static str),
     #[error("the method is not forwarded")]
     MethodNotAllowed,
-    #[error("no site has this host name, or its site needs a connection of its own")]
+    #[error("no site has this host name, or the site requires a separate connection")]
     Misdirected,
     #[error("limits.requests-per-ip or the site's max-requests is reached; try again in {0:?}")]
     TooManyRequests(Duration),
-    #[error("the request's body is longer than body-bytes")]
+    #[error("the request body is larger than body-bytes")]
     BodyTooLarge,
-    #[error("the request's body did not come in time")]
+    #[error("timed out reading the request body")]
     BodyTimeout,
     #[error("the client aborted its request")]
     ClientGone,
     // The upstream is to blame.
     #[error("the upstream could not be reached: {0}")]
     Unreachable(std::io::Error),
-    #[error("the upstream's name has no address: {0}")]
+    #[error("the upstream's name did not resolve: {0}")]
     NoAddress(std::io::Error),
     #[error("the TLS handshake with the upstream failed: {0}")]
     UpstreamTls(std::io::Error),
@@ -139,22 +139,22 @@ impl Failure {
     fn text(&self) -> &'static str {
         match self {
             Self::BadRequest(reason) => reason,
-            Self::ClientGone => "the request broke off",
+            Self::ClientGone => "the request was aborted",
             Self::MethodNotAllowed => "this method is not forwarded",
             Self::Misdirected => "no site has this host name here",
             Self::TooManyRequests(_) => "too many requests: try again later",
-            Self::BodyTooLarge => "the request's body is too long",
-            Self::BodyTimeout => "the request's body did not come in time",
+            Self::BodyTooLarge => "the request body is too large",
+            Self::BodyTimeout => "timed out reading the request body",
             Self::Unreachable(_) | Self::NoAddress(_) | Self::UpstreamTls(_) => {
-                "the server behind this site can't be reached"
+                "the upstream is unreachable"
             }
             Self::UpstreamBroken(_) | Self::NoUpgrade | Self::UpstreamLost(_) => {
-                "the server behind this site failed to answer"
+                "the upstream failed to respond"
             }
-            Self::NoServer => "no server behind this site is up",
-            Self::NoRoom(_) | Self::TooManyWait => "the server behind this site is busy",
+            Self::NoServer => "no upstream server is available",
+            Self::NoRoom(_) | Self::TooManyWait => "the upstream is busy",
             Self::ConnectTimeout(_) | Self::ResponseTimeout(_) => {
-                "the server behind this site did not answer in time"
+                "the upstream did not respond in time"
             }
         }
     }

@@ -21,7 +21,7 @@ pub(super) fn for_http2(
     [CONNECTION, TRANSFER_ENCODING, EXPECT].iter().for_each(|name| drop(headers.remove(name)));
     headers::detach(headers);
     let Some(host) = headers.remove(HOST) else { return Ok(()) };
-    let invalid = Failure::BadRequest("the Host field is not a host name");
+    let invalid = Failure::BadRequest("the Host header is not a host name");
     let Ok(authority) = Authority::try_from(host.as_bytes()) else { return Err(invalid) };
     let mut parts = std::mem::take(request.uri_mut()).into_parts();
     parts.scheme = Some(match scheme {

@@ -90,7 +90,10 @@ async fn an_order_that_vanishes_is_followed_by_another() {
     gone.store(true, Ordering::Relaxed);
     stage.shared.patience = ATTEMPT_TIMEOUT;
     let lines = stage.attempt().await;
-    assert!(lines.iter().any(|line| line.contains("it is given up for another")), "{lines:#?}");
+    assert!(
+        lines.iter().any(|line| line.contains("abandoning the order for a new one")),
+        "{lines:#?}"
+    );
     assert_ne!(stage.certificate(), stage.before);
     assert_eq!(stage.authority.times("POST /order"), 2);
     // All orders vanish.

@@ -234,7 +234,7 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
             if let Some((name, _)) = generation.shown.get_key_value(name) {
                 return Some(SiteRow {
                     name,
-                    to: "its servers, which ask for a certificate",
+                    to: "its servers, which require a client certificate",
                     ..row
                 });
             }

@@ -99,12 +99,11 @@ fn purpose(end: End, leaf: &X509Certificate<'_>, report: &mut SiteReport) {
     {
         report
             .errors
-            .push("the certificate's key may not sign (key usage digitalSignature)".to_owned());
+            .push("the certificate does not allow signing (key usage digitalSignature)".to_owned());
     }
     if leaf.is_ca() {
         report.warnings.push(
-            "the first certificate is marked as a CA's: it should be the site's own, and not a CA"
-                .to_owned(),
+            "the first certificate is a CA certificate: it should be the site's own".to_owned(),
         );
     }
 }

@@ -87,7 +87,7 @@ fn addresses(config: &Config, errors: &mut Vec<String>, warnings: &mut Vec<Strin
     for (at, &address) in all.iter().enumerate() {
         let failed = |source| StartError::Listen { address, source }.to_string();
         if let Some(before) = all[..at].iter().find(|before| overlap(**before, address)) {
-            errors.push(format!("can't listen on {address}: {before} has its port already"));
+            errors.push(format!("can't listen on {address}: {before} already uses this port"));
             continue;
         }
         // Tries any port, to see whether the machine has this address.
@@ -126,7 +126,7 @@ fn small_udp_buffer() -> Option<String> {
     let most = std::fs::read_to_string("/proc/sys/net/core/rmem_max").ok()?;
     let most = most.trim().parse().ok().filter(|most: &usize| *most < WANTED_BUFFER)?;
     Some(format!(
-        "proxy.http3: the kernel keeps only {most} bytes for a UDP socket, so packets are lost \
+        "proxy.http3: the kernel limits UDP socket buffers to {most} bytes, so packets are lost \
          under load; run: sysctl net.core.rmem_max={WANTED_BUFFER}"
     ))
 }

@@ -63,7 +63,7 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
     // These connections are logged, since addresses in a copied configuration may belong to
     // somebody else.
     for name in servers.keys().take(TRIED) {
-        tracing::info!(server = name, "connecting, to see whether it is there");
+        tracing::info!(server = name, "checking that it accepts connections");
     }
     let (answers, results) = mpsc::channel();
     let mut waiting = BTreeMap::new();
@@ -93,7 +93,7 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
         .map(|(name, reason)| format!("upstream {name} can't be reached: {reason}"))
         .collect();
     if let Some(more) = servers.len().checked_sub(TRIED).filter(|&more| more > 0) {
-        warnings.push(format!("{more} more servers of upstreams were not tried"));
+        warnings.push(format!("{more} more upstream servers were not checked"));
     }
     warnings
 }
@@ -149,8 +149,8 @@ pub(super) fn files_for_root(config: &Config, file: &Path) -> Option<String> {
     };
     (!all.is_empty()).then(|| {
         format!(
-            "only root may read {}{more}: this check did, the service's own user can't. See what \
-             it finds: \
+            "only root may read {}{more}: this check could, but the service's user can't. Check \
+             as that user: \
              hsm-proxy check --as USER --config {}",
             shown.join(", "),
             file.display()
@@ -182,7 +182,7 @@ pub(super) fn open_files(config: &Config, file: &Path) -> Vec<String> {
     for path in relied_on(config, file) {
         if let Some(mode) = mode(&path).filter(|mode| mode & 0o002 != 0) {
             warnings.push(format!(
-                "{} can be changed by everybody (mode {mode:04o}): chmod o-w it",
+                "{} is world-writable (mode {mode:04o}): chmod o-w it",
                 path.display()
             ));
         }
@@ -191,7 +191,7 @@ pub(super) fn open_files(config: &Config, file: &Path) -> Vec<String> {
         && let Some(mode) = mode(log).filter(|mode| mode & 0o004 != 0)
     {
         warnings.push(format!(
-            "the access log {} can be read by everybody (mode {mode:04o}): it reveals clients and \
+            "the access log {} is world-readable (mode {mode:04o}): it reveals clients and \
              their requests; chmod o-r it",
             log.display()
         ));

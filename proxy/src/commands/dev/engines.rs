@@ -73,7 +73,7 @@ impl Engines {
         for socket in self.sockets.clone() {
             while UnixStream::connect(&socket).is_err() {
                 if let Ok(Some(status)) = self.supervisor.try_wait() {
-                    return Err(not_up(format!("hsm-engine ended with {status}")));
+                    return Err(not_up(format!("hsm-engine exited with {status}")));
                 }
                 if Instant::now() > deadline {
                     return Err(not_up(format!(
@@ -94,7 +94,7 @@ impl Engines {
             if Instant::now() > deadline {
                 tracing::warn!(
                     pid = self.supervisor.id(),
-                    "the engines do not stop; killing their supervisor"
+                    "the engines did not stop; killing their supervisor"
                 );
                 let _gone = kill_process(Pid::from_child(&self.supervisor), Signal::KILL);
                 let _reaped = self.supervisor.wait();

@@ -37,7 +37,7 @@ impl Greeting<'_> {
     fn write(&self, text: &mut String) -> std::fmt::Result {
         let port = self.address.port();
         let root = display(self.state.root());
-        let made = if self.certificate.is_new { "Made a new cluster" } else { "Using the cluster" };
+        let made = if self.certificate.is_new { "Created a cluster" } else { "Using the cluster" };
         writeln!(text, "{made} in {root}: the keys are in the engines and nowhere else.\n")?;
         match &self.options.to {
             Some(to) => writeln!(text, "  https://localhost:{port}/   →  {to}\n")?,
@@ -61,7 +61,7 @@ impl Greeting<'_> {
             let pid = pid.trim();
             writeln!(
                 text,
-                "  engine {number}    pid {pid:<8} kill -9 {pid}   (it comes back; no handshake is \
+                "  engine {number}    pid {pid:<8} kill -9 {pid}   (it restarts; no handshake is \
                  lost)"
             )?;
         }
@@ -87,7 +87,7 @@ impl Greeting<'_> {
         writeln!(text, "  CA          {}", display(&self.state.ca()))?;
         writeln!(
             text,
-            "  certificate {}   key {} (p256, inside)",
+            "  certificate {}   key {} (p256, in the engines)",
             display(&self.state.certificate()),
             self.certificate.key.id
         )?;

@@ -119,7 +119,8 @@ impl fmt::Display for DrillReport {
         if self.during.signed_by.is_none() {
             writeln!(
                 f,
-                "\nWho signed is not known: [proxy] admin-listen is not set, or does not answer."
+                "\nSignatures per engine are unknown: [proxy] admin-listen is not set or does not \
+                 respond."
             )?;
         }
         for problem in &self.problems {

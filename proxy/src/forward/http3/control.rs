@@ -79,7 +79,7 @@ async fn read_control(shared: &Shared, frames: &mut Reader) -> Result<(), Error>
     let mut rest = &settings[..];
     while !rest.is_empty() {
         match numbers(&mut rest) {
-            None => return Err(Error::Connection(Code::Frame, "a setting is cut off")),
+            None => return Err(Error::Connection(Code::Frame, "a setting is truncated")),
             Some([0 | 2..=5, _]) => {
                 return Err(Error::Connection(Code::Settings, "a setting of HTTP/2"));
             }

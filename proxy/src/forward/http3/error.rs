@@ -36,7 +36,7 @@ pub(in crate::forward) enum Error {
     Incomplete,
     #[error("the client did not read the response in time")]
     Stalled,
-    #[error("the response broke off")]
+    #[error("the response was aborted")]
     Broken,
     #[error(transparent)]
     Stream(#[from] StreamError),

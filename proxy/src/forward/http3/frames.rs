@@ -23,7 +23,7 @@ pub(super) const MAX_PUSH_ID: u64 = 13;
 const COPIED: usize = 1024;
 
 pub(super) const UNEXPECTED: Error =
-    Error::Connection(Code::FrameUnexpected, "a frame that does not belong on this stream");
+    Error::Connection(Code::FrameUnexpected, "a frame that is not allowed on this stream");
 const CUT: Error = Error::Connection(Code::Frame, "a stream ends inside a frame");
 
 /// Whether HTTP/3 defines this type, or forbids it because HTTP/2 has it. Others are skipped.

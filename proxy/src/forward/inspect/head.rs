@@ -50,7 +50,7 @@ impl Head {
                     }
                 }
             }
-            b' ' | b'\t' => return Err("a field is folded over two lines"),
+            b' ' | b'\t' => return Err("a header is folded over two lines"),
             _ => {}
         }
         Ok(())
@@ -66,10 +66,10 @@ impl Head {
             (0, 0) => Ok(Some(Body::None)),
             (0, 1) if self.length == 0 => Ok(Some(Body::None)),
             (0, 1) => Ok(Some(Body::Length(self.length))),
-            (0, _) => Err("more than one Content-Length field"),
+            (0, _) => Err("more than one Content-Length header"),
             (1, 0) if self.is_http_10 => Err("Transfer-Encoding in HTTP/1.0"),
             (1, 0) => Ok(Some(Body::Chunked)),
-            (_, 0) => Err("more than one Transfer-Encoding field"),
+            (_, 0) => Err("more than one Transfer-Encoding header"),
             _ => Err("both Content-Length and Transfer-Encoding"),
         }
     }

@@ -46,7 +46,7 @@ fn each_doubt_is_refused_with_its_reason() {
     for (fields, reason) in [
         ("Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n", both),
         ("transfer-encoding: chunked\r\ncontent-length: 5\r\n\r\n", both),
-        ("Content-Length: 5\r\nContent-Length: 5\r\n\r\n", "more than one Content-Length field"),
+        ("Content-Length: 5\r\nContent-Length: 5\r\n\r\n", "more than one Content-Length header"),
         ("Content-Length: 5, 5\r\n", "Content-Length is not a number"),
         ("Content-Length: 99999999999999999999\r\n", "Content-Length is not a number"),
         ("Content-Length:\r\n", "Content-Length is not a number"),
@@ -55,11 +55,11 @@ fn each_doubt_is_refused_with_its_reason() {
         ("Transfer-Encoding: \x0bchunked\r\n", "Transfer-Encoding is not chunked"),
         (
             "Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n",
-            "more than one Transfer-Encoding field",
+            "more than one Transfer-Encoding header",
         ),
         ("X: y\n", "a line ends without CR"),
         ("X: y\r\n\n", "a line ends without CR"),
-        ("X: y\r\n z\r\n", "a field is folded over two lines"),
+        ("X: y\r\n z\r\n", "a header is folded over two lines"),
     ] {
         assert_eq!(refused(format!("{POST}{fields}")), Some(reason), "{fields:?}");
     }

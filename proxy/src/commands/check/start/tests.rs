@@ -35,7 +35,7 @@ fn addresses_of_which_one_is_part_of_the_other_are_an_error() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let (any, one) = (format!("0.0.0.0:{port}"), format!("127.0.0.1:{port}"));
     let (errors, _) = listening(&[&any], &one);
-    assert!(errors[0].contains(&format!("{any} has its port already")), "{errors:?}");
+    assert!(errors[0].contains(&format!("{any} already uses this port")), "{errors:?}");
     let other = SocketAddr::from(([127, 0, 0, 2], port)).to_string();
     assert_eq!(listening(&[&one], &other).0, Vec::<String>::new());
 }
