@@ -212,7 +212,7 @@ fn failures_leave_the_others_and_what_is_there_and_http_challenges_come_at_last(
     authority.let_name_have(&format!("www.{HOST}."), Some("127.0.0.2"));
     authority.start();
     wait::until("the log says that a name is not proven", TIMEOUT, || {
-        front.log().contains(&format!("could not see that www.{HOST} is ours")).then_some(())
+        front.log().contains(&format!("could not validate www.{HOST}")).then_some(())
     });
     assert!(front.certificate().is_none());
     authority.let_name_have(&format!("www.{HOST}."), None);

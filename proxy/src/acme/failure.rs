@@ -59,21 +59,21 @@ pub(super) enum Failure {
         plain(host)
     )]
     Elsewhere { host: String, port: u16 },
-    #[error("the order was not done within {0:?}")]
+    #[error("the order did not complete within {0:?}")]
     TooSlow(Duration),
     /// The directory could not be fetched at this time. All tasks that need it share the failure.
     #[error("{failure}")]
     Directory { failure: Arc<Self>, at: Instant },
-    #[error("the authority says: {problem}")]
+    #[error("the CA responded: {problem}")]
     Refused { status: StatusCode, problem: Problem, retry_after: Option<Duration> },
     /// A response without a problem document. It may come from a server in front of the authority,
     /// which knows nothing of orders.
-    #[error("the authority says: status {status}")]
+    #[error("the CA responded: status {status}")]
     Unexplained { status: StatusCode, retry_after: Option<Duration> },
     /// A final state (RFC 8555, section 7.1.6).
     #[error("the CA ended the order: {0}")]
     Ended(Problem),
-    #[error("the authority could not see that {name} is ours: {problem}", name = plain(name))]
+    #[error("the CA could not validate {name}: {problem}", name = plain(name))]
     NotProven { name: String, problem: Problem },
     #[error(
         "the CA offers no {kind} challenge for {name}{}",
@@ -82,9 +82,9 @@ pub(super) enum Failure {
     NoSuchChallenge { name: String, kind: &'static str, other: Option<&'static str> },
     #[error("invalid response from the CA: {0}")]
     Malformed(&'static str),
-    #[error("the authority's certificate: {0}")]
+    #[error("the issued certificate: {0}")]
     Chain(#[from] ChainError),
-    #[error("the authority's certificate: {0}")]
+    #[error("the issued certificate: {0}")]
     Certificates(hsm_certs::Error),
     #[error("the CA issued a certificate for a different key")]
     OtherKey,

@@ -31,7 +31,7 @@ impl Case {
 }
 
 const STRICT: &str = "refused: two servers could read it in two ways";
-const REBUILT: &str = "the request is written anew, in one form";
+const REBUILT: &str = "the request is re-encoded in one form";
 const H: &str = "Host: localhost\r\n";
 const CHUNKED: &str = "Transfer-Encoding: chunked\r\n";
 

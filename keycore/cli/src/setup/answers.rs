@@ -75,7 +75,10 @@ impl Answers {
             SourceName::Acme => {
                 let acme = written.acme.unwrap_or_default();
                 if hosts.iter().any(is_wildcard) {
-                    return Err(invalid("wildcard names can't be ordered by ACME"));
+                    return Err(invalid(
+                        "setup can't order wildcard certificates, which need DNS \
+                        validation: see docs/acme.md",
+                    ));
                 }
                 if acme.get("terms-agreed") != Some(&Value::Boolean(true)) {
                     return Err(invalid(

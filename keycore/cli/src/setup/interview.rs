@@ -44,7 +44,8 @@ pub(super) fn ask() -> Result<String, Failure> {
         set("listen", ports::to_toml(&ports::everywhere(port.get())));
     }
     let source = question(SOURCES, "", |line| match line {
-        "acme" if hosts.iter().any(is_wildcard) => Err("wildcards can't be had by ACME"),
+        "acme" if hosts.iter().any(is_wildcard) => Err("setup can't order wildcard certificates; \
+         see docs/acme.md"),
         "acme" | "own-ca" | "files" => Ok(line.to_owned()),
         _ => Err("type acme, own-ca or files"),
     })?;

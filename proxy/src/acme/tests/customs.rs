@@ -65,7 +65,7 @@ async fn a_busy_authority_keeps_its_order_and_is_left_alone_for_as_long_as_it_as
     for path in ["/directory", "/nonce", "/account", "/order/1"] {
         let armed = Arc::new(AtomicBool::new(false));
         let mut stage = Stage::new(busy(path, &armed)).await.patience(Duration::from_millis(300));
-        stage.fails("the order was not done within").await;
+        stage.fails("the order did not complete within").await;
         let order = stage.progress.order.clone();
         assert!(order.is_some());
         // After a restart, the proxy knows only what is in the state directory.

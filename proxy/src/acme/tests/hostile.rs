@@ -50,10 +50,10 @@ async fn states_without_end_end_and_the_order_is_given_up() {
     for status in ["pending", "ready", "processing"] {
         let twist = at("/order/1", move |honest, asked| Answer::json(&honest.order(asked, status)));
         let mut stage = Stage::new(twist).await.patience(short);
-        stage.in_vain("the order was not done within 1.5s").await;
+        stage.in_vain("the order did not complete within 1.5s").await;
         assert_eq!(stage.authority.times("POST /order"), 1, "the same order is followed");
         assert!(stage.authority.times("POST /order/1") <= 8, "there are pauses between looks");
-        stage.fails("the order was not done within").await;
+        stage.fails("the order did not complete within").await;
         assert_eq!(stage.progress.order, None, "there is an end of it");
     }
     let twist = |honest: &Honest, asked: &Asked| match &*asked.path {
@@ -64,7 +64,7 @@ async fn states_without_end_end_and_the_order_is_given_up() {
         _ => None,
     };
     let mut stage = Stage::new(twist).await.patience(short);
-    stage.in_vain("the order was not done within").await;
+    stage.in_vain("the order did not complete within").await;
 }
 
 #[tokio::test]
@@ -85,7 +85,7 @@ async fn an_order_that_vanishes_is_followed_by_another() {
     };
     // The fifth request for the order's state comes after three seconds or more.
     let mut stage = Stage::new(twist).await.patience(Duration::from_millis(1500));
-    stage.fails("the order was not done within").await;
+    stage.fails("the order did not complete within").await;
     assert!(stage.progress.order.is_some());
     gone.store(true, Ordering::Relaxed);
     stage.shared.patience = ATTEMPT_TIMEOUT;
@@ -99,7 +99,7 @@ async fn an_order_that_vanishes_is_followed_by_another() {
     // All orders vanish.
     let twist = at("/order/1", |_, _| Answer::problem(404, "malformed", "no such order"));
     let mut stage = Stage::new(twist).await;
-    stage.in_vain("the authority says: no such order (malformed)").await;
+    stage.in_vain("the CA responded: no such order (malformed)").await;
     assert_eq!(stage.authority.times("POST /order"), 2, "one for each attempt");
 }
 
@@ -167,8 +167,8 @@ async fn certificates_that_are_not_what_was_ordered_are_not_installed() {
             },
             "the issued certificate is not valid now",
         ),
-        (|_| KeyPair::generate().unwrap().serialize_pem().into(), "the authority's certificate: "),
-        (|_| vec![0xff; 1000], "the authority's certificate: no valid PEM block"),
+        (|_| KeyPair::generate().unwrap().serialize_pem().into(), "the issued certificate: "),
+        (|_| vec![0xff; 1000], "the issued certificate: no valid PEM block"),
     ];
     for (made, because) in made {
         let twist = at("/certificate", move |honest, _| Answer::new(200, made(honest)));
@@ -216,7 +216,7 @@ async fn redirections_are_not_followed() {
         for to in [door.url("https", "/elsewhere"), "/elsewhere".to_owned()] {
             let twist = at(path, move |_, _| Answer::new(302, "").with("location", to.clone()));
             let mut stage = Stage::new(twist).await;
-            stage.in_vain("the authority says: status 302").await;
+            stage.in_vain("the CA responded: status 302").await;
             assert_eq!(
                 stage.authority.times("POST /elsewhere") + stage.authority.times("GET /elsewhere"),
                 0
@@ -319,7 +319,7 @@ async fn addresses_that_point_elsewhere_are_not_asked() {
 async fn nonces_that_are_never_good_end() {
     let twist = at("/account", |_, _| Answer::problem(400, "badNonce", "again"));
     let mut stage = Stage::new(twist).await;
-    stage.in_vain("the authority says: again (badNonce)").await;
+    stage.in_vain("the CA responded: again (badNonce)").await;
     assert_eq!(stage.authority.times("POST /account"), 20, "ten for each attempt");
 }
 
@@ -359,7 +359,7 @@ async fn pauses_that_an_authority_asks_for_have_an_end() {
             Answer::problem(429, "rateLimited", "too many").with("retry-after", text)
         }))
         .await;
-        stage.fails("the authority says: too many (rateLimited)").await;
+        stage.fails("the CA responded: too many (rateLimited)").await;
         assert!(stage.progress.pause(SystemTime::now()) <= Duration::from_secs(longest), "{text}");
         stage.fails("rateLimited").await;
         stage.nothing_piles_up().await;
@@ -379,7 +379,7 @@ async fn problems_forge_no_lines_and_flood_no_log() {
     for path in ["/directory", "/account", "/order", "/finalize", "/certificate"] {
         let body = body.clone();
         let mut stage = Stage::new(at(path, move |_, _| Answer::new(400, body.clone()))).await;
-        stage.in_vain("the authority says: it began well").await;
+        stage.in_vain("the CA responded: it began well").await;
     }
     let twist = at("/authorization/0", move |_, asked| {
         let status = if asked.times % 2 == 1 { "pending" } else { "invalid" };
@@ -387,10 +387,7 @@ async fn problems_forge_no_lines_and_flood_no_log() {
         authorization["challenges"][2]["error"] = problem.clone();
         Answer::json(&authorization)
     });
-    Stage::new(twist)
-        .await
-        .in_vain("the authority could not see that a.example is ours: it began well")
-        .await;
+    Stage::new(twist).await.in_vain("the CA could not validate a.example: it began well").await;
     let twist = at("/authorization/0", move |_, asked| {
         Answer::json(&Honest::authorization(asked, &long, "pending"))
     });
@@ -469,7 +466,7 @@ async fn a_closed_account_is_an_error_with_a_pause() {
         let twist =
             at(path, |_, _| Answer::problem(403, "unauthorized", "the account is deactivated"));
         let mut stage = Stage::new(twist).await;
-        stage.in_vain("the authority says: the account is deactivated (unauthorized)").await;
+        stage.in_vain("the CA responded: the account is deactivated (unauthorized)").await;
     }
 }
 
