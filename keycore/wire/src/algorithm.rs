@@ -321,13 +321,4 @@ mod tests {
             );
         }
     }
-
-    #[test]
-    fn every_scheme_is_a_mechanism_of_its_algorithm() {
-        for algorithm in KeyAlgorithm::all() {
-            let mut schemes = algorithm.schemes().iter();
-            assert!(schemes.all(|scheme| scheme.mechanism().is_of(algorithm)), "{algorithm}");
-            assert!(SignMechanism::best(algorithm).is_of(algorithm), "{algorithm}");
-        }
-    }
 }

@@ -2,6 +2,7 @@
 //! key and the anchor, and without them.
 
 use std::fs;
+use std::path::PathBuf;
 
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use keycore_wire::{AuditAnchor, ClusterId};
@@ -10,7 +11,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::entry::{Command, Entry, Outcome, Subject};
 use crate::file::{HEADER, Sizes, replica_directory};
-use crate::{AuditKey, Log};
+use crate::{AuditKey, Head, Log};
 
 const CLUSTER: ClusterId = ClusterId([0xcc; 16]);
 

@@ -1,4 +1,5 @@
 use std::fs;
+use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use keycore_wire::{KeyId, RefusalCode, SessionHandle, SignatureScheme, SpkiSha256, UserId};
@@ -6,7 +7,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Command, Log, Outcome, Peer, Subject, User};
+use crate::{Command, Entry, Log, Outcome, Peer, Subject, User};
 
 fn entry(n: u64, detail: &str) -> Entry<'_> {
     Entry {
