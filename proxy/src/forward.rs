@@ -5,26 +5,20 @@
 //! `spawn_local`. Bodies are streamed both ways and never collected.
 
 mod activity;
+mod budget;
 mod client_stream;
 mod drive;
 mod exchange;
-mod flood;
-mod frames;
-mod hpack;
+mod http1;
 mod http2;
-mod http2_watch;
 mod http3;
-mod inspect;
 mod metered;
 mod own_address;
-mod raw_paths;
 mod raw_target;
 pub(crate) mod recorder;
 mod redirect;
-mod refusal;
 pub(crate) mod relay;
 mod response_body;
-mod rest;
 mod stream;
 mod target;
 #[cfg(test)]
@@ -40,7 +34,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use hyper::body::Incoming;
-use hyper::server::conn::http1;
+use hyper::server::conn::http1::Builder as Http1Builder;
 use hyper::service::service_fn;
 use tracing::debug;
 
@@ -58,14 +52,14 @@ use crate::upstream::Upstreams;
 use activity::Activity;
 use client_stream::ClientStream;
 use drive::{Commands, ConnectionTimeouts, Ended, drive};
-use flood::FloodGuard;
+use http1::Http1;
+use http1::inspect::Inspector;
+use http1::refusal::Refusal;
 use http2::Http2;
-use http2_watch::Http2Watch;
-use inspect::Inspector;
+use http2::flood::FloodGuard;
+use http2::watch::Http2Watch;
 use metered::{Metered, RefusalReporter, Watch};
 use recorder::Recorder;
-use refusal::Refusal;
-use rest::Http1;
 use tunnel::Tunnel;
 
 /// The most that HTTP/1 reads or writes at once. Together with the limit for header fields, this
@@ -74,7 +68,7 @@ const HTTP1_BUFFER: usize = 128 * 1024;
 
 /// Forwards the requests of one worker's connections. It owns the worker's upstream connections.
 pub(crate) struct Forwarder {
-    http1: http1::Builder,
+    http1: Http1Builder,
     http2: h2::server::Builder,
     /// How long a stream waits for the client's flow control window.
     stream_stall: Duration,
@@ -161,7 +155,7 @@ impl Forwarder {
     /// Creates a forwarder without any connections.
     pub(crate) fn new(limits: &Limits, timeouts: &Timeouts, clients: &Arc<Clients>) -> Self {
         let longest_line = limits.header_bytes.max(HTTP1_BUFFER);
-        let mut http1 = http1::Builder::new();
+        let mut http1 = Http1Builder::new();
         http1
             .half_close(false) // a client that has closed its connection no longer wants a response
             .max_headers(limits.headers)

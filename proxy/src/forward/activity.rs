@@ -8,7 +8,7 @@ use http::Uri;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::raw_paths::RawPaths;
+use super::http2::raw_paths::RawPaths;
 
 use crate::peers::abuse::Abuse;
 

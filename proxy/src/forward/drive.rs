@@ -8,13 +8,16 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::activity::{Activity, Waiting};
-use super::rest::REST;
 use crate::config::Timeouts;
 use crate::peers::connection::Protocol;
 use crate::shutdown::Shutdown;
 
 /// Added to the connection's own timeout, so that timers that know the exact reason fire first.
 pub(super) const GRACE: Duration = Duration::from_secs(5);
+
+/// How long a connection keeps the memory of the last request, in case the client soon sends
+/// another one.
+const REST: Duration = Duration::from_secs(2);
 
 /// How long a drain waits for the first request of a client that has completed its handshake. The
 /// request is probably on its way.

@@ -16,10 +16,10 @@ use hyper::upgrade::OnUpgrade;
 use tracing::debug;
 
 use super::activity::InFlight;
+use super::http1::refusal::is_librarys_status;
 use super::own_address::Addresses;
 use super::recorder::RequestRecord;
 use super::redirect::redirect;
-use super::refusal::is_librarys_status;
 use super::response_body::{ResponseBody, Source};
 use super::target::{Target, origin_form};
 use super::tunnel::Tunnel;

@@ -5,10 +5,15 @@
 //! next frame. The new one learns what both sides have agreed on by a [rehearsal].
 
 mod agreed;
+pub(super) mod flood;
+mod frames;
+pub(super) mod hpack;
+pub(super) mod raw_paths;
 mod rehearsal;
 mod request;
 #[cfg(test)]
 mod tests;
+pub(super) mod watch;
 mod wire;
 
 use std::future::Future;
@@ -26,8 +31,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::Client;
 use super::client_stream::ClientStream;
 use super::drive::Ended;
-use super::metered::Metered;
-use super::rest::poll_first_bytes;
+use super::metered::{Metered, poll_first_bytes};
 use crate::config::Limits;
 use wire::Wire;
 
@@ -56,7 +60,7 @@ pub(super) fn builder(limits: &Limits) -> Builder {
         .max_header_list_size(u32::try_from(limits.header_bytes).unwrap_or(u32::MAX))
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_frame_size(super::frames::LARGEST_PAYLOAD)
+        .max_frame_size(frames::LARGEST_PAYLOAD)
         .max_send_buffer_size(SEND_BUFFER)
         .max_pending_accept_reset_streams(PENDING_RESETS)
         .max_local_error_reset_streams(Some(ERROR_RESETS));

@@ -3,6 +3,7 @@
 mod body;
 mod control;
 mod error;
+mod flood;
 mod frames;
 mod head;
 mod qpack;
@@ -20,13 +21,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::drive::{Commands, ConnectionTimeouts, drive};
-use super::flood::StreamGuard;
 use super::{Client, Forwarder, NewConnection};
 use crate::peers::abuse::Abuse;
 use crate::peers::connection::Protocol;
 use crate::quic::{self, StreamError};
 use error::Code;
 pub(super) use error::Error;
+use flood::StreamGuard;
 use frames::{Writer, bytes_of};
 
 /// How often a connection with requests is pinged. Browsers give up after 30 seconds of silence.

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use tracing::debug;
 
 use super::activity::Activity;
 use super::client_stream::ClientStream;
-use super::http2_watch::{Http2Watch, Received, Refused};
-use super::inspect::Inspector;
+use super::http1::inspect::Inspector;
+use super::http1::refusal::librarys_answer;
+use super::http2::watch::{Http2Watch, Received, Refused};
 use super::raw_target::encoded;
-use super::refusal::librarys_answer;
 use crate::metrics::RefusedRequest;
 use crate::observe::refused_requests::RefusedRequests;
 use crate::slices::poll_write_slices;
@@ -32,6 +33,9 @@ const FLOOD_LINGER: usize = 256 * 1024;
 
 /// How many reads are made in one go before other connections get their turn.
 const READS_PER_POLL: usize = 16;
+
+/// How many bytes of a request are read before hyper's connection is created to read the rest.
+const FIRST_READ: usize = 8192;
 
 /// A client's connection that records when bytes move, and that closes without losing the last
 /// bytes. If a socket is closed while the client still sends, the connection is reset, and the
@@ -448,6 +452,18 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
         cx.waker().wake_by_ref();
         Poll::Pending
     }
+}
+
+/// Reads the first bytes into a buffer on the stack, so that a waiting connection has no buffer of
+/// its own. Returns no bytes at the end of the stream.
+pub(super) fn poll_first_bytes<IO: ClientStream>(
+    io: &mut Metered<IO>,
+    cx: &mut Context<'_>,
+) -> Poll<io::Result<Bytes>> {
+    let mut space = [const { MaybeUninit::uninit() }; FIRST_READ];
+    let mut buffer = ReadBuf::uninit(&mut space);
+    ready!(Pin::new(io).poll_read(cx, &mut buffer))?;
+    Poll::Ready(Ok(Bytes::copy_from_slice(buffer.filled())))
 }
 
 fn refusal(reason: &'static str) -> io::Error {

@@ -2,8 +2,8 @@
 //! of the last stream, and the client's table of header fields. The library does not tell them, so
 //! they are read from the frames.
 
-use crate::forward::frames::{self, Frames, Head, LARGEST_PAYLOAD};
-use crate::forward::hpack::Table;
+use super::frames::{self, Frames, Head, LARGEST_PAYLOAD};
+use super::hpack::Table;
 
 /// The flow control window of a new connection (RFC 9113, section 6.9.2).
 pub(super) const FIRST_WINDOW: u32 = 65_535;

@@ -21,10 +21,10 @@ use http::Response;
 
 use super::CONNECTION_WINDOW;
 use super::agreed::{FIRST_WINDOW, HEADER_TABLE_SIZE, Terms};
+use super::frames::{self, ACK, END_HEADERS, END_STREAM, write_frame};
+use super::hpack::TABLE_SIZE;
 use super::wire::Wire;
 use crate::forward::client_stream::ClientStream;
-use crate::forward::frames::{self, ACK, END_HEADERS, END_STREAM, write_frame};
-use crate::forward::hpack::TABLE_SIZE;
 
 /// `GET https://a/`, without a change of the table.
 const REQUEST: &[u8] = b"\x82\x87\x84\x01\x01a";

@@ -8,8 +8,8 @@ use http::{Request, Response};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::{spawn_local, yield_now};
 
+use super::frames::{self, ACK, END_HEADERS, END_STREAM, write_frame};
 use super::*;
-use crate::forward::frames::{self, ACK, END_HEADERS, END_STREAM, write_frame};
 use crate::forward::tests::{Proxy, on_worker, read_request, serving};
 use crate::peers::connection::Protocol;
 

@@ -75,7 +75,7 @@ fn add(fields: &mut HeaderMap, name: &[u8], value: &[u8]) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::forward::hpack::write_integer;
+    use crate::forward::http2::hpack::write_integer;
 
     fn read(lines: &str) -> Result<Request<()>, Error> {
         let mut section = vec![0, 0];

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use http::{HeaderMap, StatusCode};
 
 use super::error::{Code, Error};
-use crate::forward::hpack::{Reader, write_integer, write_string};
+use crate::forward::http2::hpack::{Reader, write_integer, write_string};
 use table::FIELDS;
 
 /// What a field counts besides its name and value (RFC 9114, section 4.2.2).

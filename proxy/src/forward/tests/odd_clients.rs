@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::config::UpgradeProtocol;
-use crate::forward::hpack;
+use crate::forward::http2::hpack;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
 

@@ -2,34 +2,29 @@
 //! with its buffers and the state of a request, exists only from the first byte of a request until
 //! some time after the response.
 
+pub(super) mod inspect;
+pub(super) mod refusal;
+
 use std::convert::Infallible;
 use std::future::Future;
-use std::mem::{self, MaybeUninit};
+use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::server::conn::http1::{Builder, UpgradeableConnection};
 use hyper::service::HttpService;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::AsyncWrite;
 
 use super::activity::Activity;
 use super::client_stream::ClientStream;
 use super::drive::Ended;
-use super::metered::Metered;
-use super::refusal::Refusal;
+use super::metered::{Metered, poll_first_bytes};
 use super::response_body::ResponseBody;
 
-/// How long a connection keeps the memory of the last request, in case the client soon sends
-/// another one.
-pub(super) const REST: Duration = Duration::from_secs(2);
-
-/// How many bytes of a request are read before hyper's connection is created to read the rest.
-const FIRST_READ: usize = 8192;
+use refusal::Refusal;
 
 /// An HTTP/1 connection, which must be polled to its end.
 pub(super) struct Http1<'a, IO, S: HttpService<Incoming>> {
@@ -189,18 +184,6 @@ where
             other => other,
         };
     }
-}
-
-/// Reads the first bytes into a buffer on the stack, so that a waiting connection has no buffer of
-/// its own. Returns no bytes at the end of the stream.
-pub(super) fn poll_first_bytes<IO: ClientStream>(
-    io: &mut Metered<IO>,
-    cx: &mut Context<'_>,
-) -> Poll<std::io::Result<Bytes>> {
-    let mut space = [const { MaybeUninit::uninit() }; FIRST_READ];
-    let mut buffer = ReadBuf::uninit(&mut space);
-    ready!(Pin::new(io).poll_read(cx, &mut buffer))?;
-    Poll::Ready(Ok(Bytes::copy_from_slice(buffer.filled())))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ const PROTOCOL_ERROR: [u8; 4] = [0, 0, 0, 1];
 const COMPRESSION_ERROR: [u8; 4] = [0, 0, 0, 9];
 
 /// Watches both directions of a client's HTTP/2 connection.
-pub(super) struct Http2Watch {
+pub(crate) struct Http2Watch {
     guard: FloodGuard,
     /// The beginning of a frame that can't be passed on yet: an incomplete head, or a request up to
     /// an incomplete path.
@@ -33,7 +33,7 @@ pub(super) struct Http2Watch {
 
 /// What happens to the bytes that were read.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Received {
+pub(crate) enum Received {
     AsTheyAre,
     /// These bytes replace them.
     Changed(Vec<u8>),
@@ -43,24 +43,24 @@ pub(super) enum Received {
 
 /// A request that the library refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(crate) enum Refused {
     Malformed,
     /// The request's head was too long.
     TooLong,
 }
 
 impl Http2Watch {
-    pub(super) fn new(guard: FloodGuard) -> Self {
+    pub(crate) fn new(guard: FloodGuard) -> Self {
         Self { guard, held: Vec::new(), held_head: None, answered: [0; 16], next_answered: 0 }
     }
 
-    pub(super) fn guard(&self) -> &FloodGuard {
+    pub(crate) fn guard(&self) -> &FloodGuard {
         &self.guard
     }
 
     /// Inspects the next bytes from the client, `millis` after the connection's start. `paths` is
     /// called only if there may be a path to replace.
-    pub(super) fn received<'a>(
+    pub(crate) fn received<'a>(
         &mut self,
         read: &[u8],
         millis: u64,
@@ -152,7 +152,7 @@ impl Http2Watch {
 
     /// Inspects the next bytes to the client. `refused` is called for each request that the library
     /// refuses by them.
-    pub(super) fn sent(&mut self, bytes: &[u8], mut refused: impl FnMut(Refused)) {
+    pub(crate) fn sent(&mut self, bytes: &[u8], mut refused: impl FnMut(Refused)) {
         let Self { guard, answered, next_answered, .. } = self;
         guard.sent_seeing(bytes, |head, payload| match head.kind {
             frames::HEADERS => {

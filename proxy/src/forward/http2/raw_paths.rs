@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use http::Uri;
 use http::uri::PathAndQuery;
 
-use super::raw_target::{encoded, raw_bytes};
+use crate::forward::raw_target::{encoded, raw_bytes};
 
 /// How many paths of each kind are remembered.
 const MOST: usize = 128;
@@ -34,7 +34,7 @@ const SHORTEST_MARKED: usize = MARK.len() + 6;
 /// count lengths, and the client may refer to their entries later. When the request is served, the
 /// replacement is changed back to the percent-encoded path.
 #[derive(Default)]
-pub(super) struct RawPaths {
+pub(crate) struct RawPaths {
     known: Mutex<VecDeque<Known>>,
 }
 
@@ -53,7 +53,7 @@ impl RawPaths {
     /// Returns the replacement that the library gets for this path. `None` if the path stays:
     /// either it is valid, or it can't be repaired. `is_kept` tells whether client and library add
     /// it to their dynamic tables.
-    pub(super) fn stand_in_for(&self, text: &[u8], is_kept: bool) -> Option<Vec<u8>> {
+    pub(crate) fn stand_in_for(&self, text: &[u8], is_kept: bool) -> Option<Vec<u8>> {
         let mark = if text.starts_with(MARK) { 1..MARK.len() } else { 0..0 };
         let raw = raw_bytes(text, false, true).filter(|at| !mark.contains(at));
         let raw: Vec<usize> = mark.clone().chain(raw).collect();
@@ -91,7 +91,7 @@ impl RawPaths {
     }
 
     /// Returns the URI that the client sent. Must be called once for each request.
-    pub(super) fn as_sent(&self, uri: &Uri) -> Option<Uri> {
+    pub(crate) fn as_sent(&self, uri: &Uri) -> Option<Uri> {
         let stand_in = uri.path_and_query()?.as_str().as_bytes();
         let mut all = self.lock();
         let at = all.iter().rposition(|known| known.stand_in == stand_in)?;

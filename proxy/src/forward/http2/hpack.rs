@@ -9,21 +9,21 @@ pub(super) use table::{TABLE_SIZE, Table};
 
 /// A request's path that is written out in a header block.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Path {
+pub(crate) struct Path {
     /// The positions in the block at which the path's string, including its length, begins and
     /// ends.
-    pub(super) begins: usize,
-    pub(super) ends: usize,
+    pub(crate) begins: usize,
+    pub(crate) ends: usize,
     /// Whether client and library add the path to their dynamic tables, so that later requests can
     /// refer to it.
-    pub(super) is_kept: bool,
+    pub(crate) is_kept: bool,
     /// The path as the client wrote it.
-    pub(super) text: Vec<u8>,
+    pub(crate) text: Vec<u8>,
 }
 
 /// The result of the search for a path.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(crate) enum Found {
     /// The path has no bytes that the HTTP library refuses, as far as a quick check tells, or it
     /// was written out in an earlier request.
     Plain,
@@ -44,7 +44,7 @@ const LAST_PSEUDO: usize = 7;
 const LAST_STATIC: usize = 61;
 
 /// Searches the path among the first fields of a header block.
-pub(super) fn find_path(block: &[u8]) -> Found {
+pub(crate) fn find_path(block: &[u8]) -> Found {
     let mut rest = Reader { bytes: block, at: 0 };
     for _ in 0..MOST_LOOKED_AT {
         match rest.field() {
@@ -55,7 +55,7 @@ pub(super) fn find_path(block: &[u8]) -> Found {
                 let suspicious = if is_huffman {
                     has_long_code(value)
                 } else {
-                    super::raw_target::is_suspicious(value)
+                    crate::forward::raw_target::is_suspicious(value)
                 };
                 if !suspicious {
                     return Found::Plain;
@@ -72,19 +72,19 @@ pub(super) fn find_path(block: &[u8]) -> Found {
 }
 
 /// Whether a complete header block has exactly one field.
-pub(super) fn has_one_field(block: &[u8]) -> bool {
+pub(crate) fn has_one_field(block: &[u8]) -> bool {
     let mut rest = Reader { bytes: block, at: 0 };
     !block.is_empty() && rest.field().is_some() && rest.at == block.len()
 }
 
 /// Writes a string without compression (section 5.2).
-pub(super) fn write_string(text: &[u8], to: &mut Vec<u8>) {
+pub(crate) fn write_string(text: &[u8], to: &mut Vec<u8>) {
     write_integer(0, 7, text.len(), to);
     to.extend_from_slice(text);
 }
 
 /// Writes an integer into the last `prefix` bits of the byte `first`, and on (section 5.1).
-pub(super) fn write_integer(first: u8, prefix: u32, value: usize, to: &mut Vec<u8>) {
+pub(crate) fn write_integer(first: u8, prefix: u32, value: usize, to: &mut Vec<u8>) {
     let most = (1 << prefix) - 1;
     to.push(first | value.min(most) as u8);
     if let Some(mut rest) = value.checked_sub(most) {
@@ -111,22 +111,22 @@ enum Field<'a> {
 }
 
 /// Reads integers and strings. Each method returns `None` if the bytes end too soon.
-pub(super) struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(bytes: &'a [u8]) -> Self {
+    pub(crate) fn new(bytes: &'a [u8]) -> Self {
         Self { bytes, at: 0 }
     }
 
-    pub(super) fn peek(&self) -> Option<u8> {
+    pub(crate) fn peek(&self) -> Option<u8> {
         self.bytes.get(self.at).copied()
     }
 
     /// Reads and decodes a string whose length has the last `prefix` bits of its first byte.
-    pub(super) fn text(&mut self, prefix: u32) -> Option<Cow<'a, [u8]>> {
+    pub(crate) fn text(&mut self, prefix: u32) -> Option<Cow<'a, [u8]>> {
         match self.string_with(prefix)? {
             (true, code) => huffman::decode(code).map(Cow::Owned),
             (false, text) => Some(Cow::Borrowed(text)),
@@ -185,7 +185,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an integer (section 5.1). Valid ones need at most three bytes after the first.
-    pub(super) fn integer(&mut self, prefix: u32) -> Option<usize> {
+    pub(crate) fn integer(&mut self, prefix: u32) -> Option<usize> {
         let most = (1_usize << prefix) - 1;
         let mut value = usize::from(*self.bytes.get(self.at)?) & most;
         self.at += 1;

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::{LAST_STATIC, Reader, huffman};
 
 /// The size of the table, which the proxy never changes (`SETTINGS_HEADER_TABLE_SIZE`).
-pub(in crate::forward) const TABLE_SIZE: u16 = 4096;
+pub(crate) const TABLE_SIZE: u16 = 4096;
 
 /// What an entry counts besides its name and value (section 4.1).
 const OVERHEAD: usize = 32;
@@ -19,7 +19,7 @@ const ADDED: u8 = 0x40;
 /// there may be older entries than the client has. Those do no harm: entries are numbered from the
 /// newest.
 #[derive(Default)]
-pub(in crate::forward) struct Table {
+pub(crate) struct Table {
     /// The newest is at the front.
     entries: VecDeque<Entry>,
     size: usize,
@@ -35,7 +35,7 @@ struct Entry {
 
 impl Table {
     /// Adds what a complete header block adds. `None` if it is malformed.
-    pub(in crate::forward) fn follow(&mut self, block: &[u8]) -> Option<()> {
+    pub(crate) fn follow(&mut self, block: &[u8]) -> Option<()> {
         let mut rest = Reader { bytes: block, at: 0 };
         while let Some(&first) = block.get(rest.at) {
             let prefix = match first {
@@ -80,7 +80,7 @@ impl Table {
     }
 
     /// Drops the entries that turn out to be too old when all are decoded.
-    pub(in crate::forward) fn trim(&mut self) {
+    pub(crate) fn trim(&mut self) {
         for entry in &mut self.entries {
             entry.size = entry.size_by(|code| huffman::decode(code).map_or(0, |text| text.len()));
         }
@@ -98,7 +98,7 @@ impl Table {
     }
 
     /// A header block that adds all entries to an empty table.
-    pub(in crate::forward) fn block(&self) -> Vec<u8> {
+    pub(crate) fn block(&self) -> Vec<u8> {
         self.entries.iter().rev().flat_map(|entry| &entry.field).copied().collect()
     }
 }

@@ -5,15 +5,15 @@ use std::io::IoSlice;
 
 use http::{Method, Request, StatusCode, Uri, Version};
 
-use super::raw_target::{encoded, raw_bytes};
+use crate::forward::raw_target::{encoded, raw_bytes};
 use crate::http::respond::closing_response;
 
 /// A request that was refused because its head could not be read.
-pub(super) struct Refusal {
-    pub(super) status: StatusCode,
-    pub(super) reason: &'static str,
+pub(crate) struct Refusal {
+    pub(crate) status: StatusCode,
+    pub(crate) reason: &'static str,
     /// The readable part of the request, for the access log.
-    pub(super) request: Request<()>,
+    pub(crate) request: Request<()>,
 }
 
 /// How the library's own responses begin, after the version.
@@ -30,7 +30,7 @@ const VERSION: usize = b"HTTP/1.1".len();
 
 /// If the bytes to write end with one of the library's own responses, returns its length; otherwise
 /// 0.
-pub(super) fn librarys_answer(slices: &[IoSlice<'_>]) -> usize {
+pub(crate) fn librarys_answer(slices: &[IoSlice<'_>]) -> usize {
     let Some(last) = slices.iter().rfind(|slice| !slice.is_empty()) else { return 0 };
     let end = &last[last.len().saturating_sub(LONGEST_ANSWER)..];
     let Some(begins) = memchr::memmem::rfind(end, b"HTTP/1.") else { return 0 };
@@ -39,7 +39,7 @@ pub(super) fn librarys_answer(slices: &[IoSlice<'_>]) -> usize {
 }
 
 /// Whether the library uses this status in its own responses.
-pub(super) fn is_librarys_status(status: StatusCode) -> bool {
+pub(crate) fn is_librarys_status(status: StatusCode) -> bool {
     OWN_ANSWERS.iter().any(|(_, own)| *own == status)
 }
 
@@ -63,7 +63,7 @@ fn has_no_other_fields(answer: &[u8]) -> bool {
 impl Refusal {
     /// Describes a refused request. `read` is what the library had read and not yet handled,
     /// `violation` what the connection's inspector found, and `answer` the library's own response.
-    pub(super) fn new(read: &[u8], violation: Option<&'static str>, answer: Option<&[u8]>) -> Self {
+    pub(crate) fn new(read: &[u8], violation: Option<&'static str>, answer: Option<&[u8]>) -> Self {
         let status = answer.and_then(status_of).unwrap_or(StatusCode::BAD_REQUEST);
         let reason = match status {
             StatusCode::URI_TOO_LONG => "the request target is longer than 65,534 bytes",
@@ -80,13 +80,13 @@ impl Refusal {
 
     /// A request whose head did not arrive in time. The client gets no response, since it is still
     /// sending.
-    pub(super) fn slow() -> Self {
+    pub(crate) fn slow() -> Self {
         let reason = "the request head did not arrive within timeouts.header";
         Self { status: StatusCode::REQUEST_TIMEOUT, reason, request: request_of(b"") }
     }
 
     /// Returns the response to the client, and the length of its body.
-    pub(super) fn answer(&self) -> (Vec<u8>, usize) {
+    pub(crate) fn answer(&self) -> (Vec<u8>, usize) {
         let Self { status, reason, .. } = self;
         let text = format!("{status}: {reason}\n");
         (closing_response(*status, &text), text.len())

@@ -19,21 +19,21 @@ use std::mem;
 
 use head::Head;
 
-use super::raw_target;
+use crate::forward::raw_target;
 
 /// Why a request is refused, and where.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Violation {
+pub(crate) struct Violation {
     /// The position of the offending byte.
-    pub(super) at: usize,
-    pub(super) reason: &'static str,
+    pub(crate) at: usize,
+    pub(crate) reason: &'static str,
     /// Whether the byte is in a request's head. Then hyper will respond if the byte is replaced by
     /// one that no head may have.
-    pub(super) in_head: bool,
+    pub(crate) in_head: bool,
 }
 
 /// Follows the requests of one connection.
-pub(super) struct Inspector {
+pub(crate) struct Inspector {
     expects: Expects,
     /// The beginning of an incomplete line.
     partial: Vec<u8>,
@@ -61,24 +61,24 @@ enum Expects {
 impl Inspector {
     /// An inspector for a new connection. It ignores lines that are longer than `longest_line`,
     /// because hyper refuses them.
-    pub(super) fn new(longest_line: usize) -> Self {
+    pub(crate) fn new(longest_line: usize) -> Self {
         let expects = Expects::Head(Head::default());
         Self { expects, partial: Vec::new(), longest_line, heads: 0, raw: Vec::new() }
     }
 
     /// Takes the positions in the last inspected bytes at which request targets must be
     /// percent-encoded.
-    pub(super) fn take_raw(&mut self) -> Vec<usize> {
+    pub(crate) fn take_raw(&mut self) -> Vec<usize> {
         mem::take(&mut self.raw)
     }
 
     /// The number of complete request heads.
-    pub(super) fn heads(&self) -> u32 {
+    pub(crate) fn heads(&self) -> u32 {
         self.heads
     }
 
     /// Whether a request is incomplete, as far as its framing tells.
-    pub(super) fn is_within_request(&self) -> bool {
+    pub(crate) fn is_within_request(&self) -> bool {
         !matches!(&self.expects, Expects::Head(head) if head.is_empty()) || !self.partial.is_empty()
     }
 
@@ -87,7 +87,7 @@ impl Inspector {
     /// # Errors
     ///
     /// [`Violation`]; all later calls fail, too.
-    pub(super) fn inspect(&mut self, bytes: &[u8]) -> Result<(), Violation> {
+    pub(crate) fn inspect(&mut self, bytes: &[u8]) -> Result<(), Violation> {
         let mut at = 0;
         while at < bytes.len() {
             let rest = &bytes[at..];

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::time::Duration;
 
 use hyper::Response;
 use hyper::body::Body;
@@ -10,11 +11,11 @@ use hyper::service::service_fn;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use super::super::activity::InFlight;
-use super::super::inspect::Inspector;
 use super::super::metered::Watch;
 use super::super::recorder::Recorder;
 use super::super::response_body::Source;
 use super::super::tests::connection_from;
+use super::inspect::Inspector;
 use super::*;
 use crate::next_poll::next_poll;
 use crate::peers::connection::Protocol;

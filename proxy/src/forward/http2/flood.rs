@@ -11,24 +11,13 @@
 
 use std::convert::Infallible;
 
+use crate::forward::budget::{Allowance, Budget, IDLE_FRAMES};
 use crate::peers::abuse::Abuse;
 
 use super::frames::{self, Frames, Head};
 
-/// How many streams a client may cancel at once after a silence, as a multiple of
-/// `limits.http2-resets`.
-const RESETS_BURST: u32 = 2;
-
 /// The error code of the `GOAWAY` frame (RFC 9113, section 7).
 const ENHANCE_YOUR_CALM: u32 = 11;
-
-/// Budgets count in thousandths of a frame, so that slow allowances also grow in short times.
-const FRAME: u64 = 1000;
-
-/// The upper limit of a budget that grows with what the proxy sends: this many bursts, but at least
-/// [`MOST_FRAMES`].
-const MOST_BURSTS: u64 = 10;
-const MOST_FRAMES: u64 = 1000;
 
 /// A `DATA` frame with less than this does not allow window updates, unless it ends its stream.
 /// Otherwise a client could open its window by one byte, get a frame for it, and so be allowed the
@@ -39,10 +28,9 @@ const SMALL_DATA: u32 = 256;
 const PINGS: Allowance = Allowance { per_second: 10, burst: 100 };
 const SETTINGS: Allowance = Allowance { per_second: 1, burst: 50 };
 const WINDOW_UPDATES: Allowance = Allowance { per_second: 200, burst: 2000 };
-const IDLE_FRAMES: Allowance = Allowance { per_second: 100, burst: 1000 };
 
 /// Watches both directions of a client's HTTP/2 connection.
-pub(super) struct FloodGuard {
+pub(crate) struct FloodGuard {
     reads: Frames,
     writes: Frames,
     resets: Budget,
@@ -59,59 +47,15 @@ pub(super) struct FloodGuard {
 
 /// A kind of frame that came too often.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Flood {
+pub(crate) struct Flood {
     /// Where in the inspected bytes the first frame beyond the limit begins.
-    pub(super) at: usize,
-    pub(super) abuse: Abuse,
-}
-
-#[derive(Clone, Copy)]
-struct Allowance {
-    per_second: u32,
-    /// How many frames may come at once after a silence.
-    burst: u32,
-}
-
-struct Budget {
-    allowance: Allowance,
-    /// The remaining frames, in thousandths.
-    left: u64,
-}
-
-impl Budget {
-    fn new(allowance: Allowance) -> Self {
-        Self { allowance, left: u64::from(allowance.burst) * FRAME }
-    }
-
-    fn of_resets(per_second: u32) -> Self {
-        Self::new(Allowance { per_second, burst: per_second.saturating_mul(RESETS_BURST) })
-    }
-
-    fn grow(&mut self, millis: u64) {
-        let most = u64::from(self.allowance.burst) * FRAME;
-        if self.left < most {
-            let grown = u64::from(self.allowance.per_second).saturating_mul(millis);
-            self.left = self.left.saturating_add(grown).min(most);
-        }
-    }
-
-    /// Adds frames because the proxy has sent something to the client. The sum may exceed the
-    /// burst, up to [`MOST_BURSTS`] of them.
-    fn earn(&mut self, frames: u32) {
-        let most = (u64::from(self.allowance.burst) * MOST_BURSTS).max(MOST_FRAMES) * FRAME;
-        self.left = self.left.saturating_add(u64::from(frames) * FRAME).min(most);
-    }
-
-    fn spend(&mut self) -> bool {
-        let Some(left) = self.left.checked_sub(FRAME) else { return false };
-        self.left = left;
-        true
-    }
+    pub(crate) at: usize,
+    pub(crate) abuse: Abuse,
 }
 
 impl FloodGuard {
     /// A guard for a new connection, on which the client may cancel `resets` streams per second.
-    pub(super) fn new(resets: u32) -> Self {
+    pub(crate) fn new(resets: u32) -> Self {
         Self {
             reads: Frames::of_client(),
             writes: Frames::of_server(),
@@ -128,12 +72,12 @@ impl FloodGuard {
 
     /// The abuse for which the connection is ended, as found by this guard or by the HTTP/2
     /// library.
-    pub(super) fn abuse(&self) -> Option<Abuse> {
+    pub(crate) fn abuse(&self) -> Option<Abuse> {
         self.abuse
     }
 
     /// How many bytes of the next frame's head have arrived, if it is incomplete.
-    pub(super) fn bytes_of_next_head(&self) -> usize {
+    pub(crate) fn bytes_of_next_head(&self) -> usize {
         self.reads.begun()
     }
 
@@ -224,7 +168,7 @@ impl FloodGuard {
 
     /// Returns the `GOAWAY` frame that ends the connection after a flood. `None` if the last frame
     /// to the client is incomplete, so that no other can follow.
-    pub(super) fn go_away(&self) -> Option<Vec<u8>> {
+    pub(crate) fn go_away(&self) -> Option<Vec<u8>> {
         let abuse = self.abuse.filter(|_| self.writes.is_between())?;
         let debug_data = abuse.label().as_bytes();
         let length = u8::try_from(8 + debug_data.len()).ok()?;
@@ -233,34 +177,6 @@ impl FloodGuard {
         frame.extend(ENHANCE_YOUR_CALM.to_be_bytes());
         frame.extend(debug_data);
         Some(frame)
-    }
-}
-
-/// The same allowances for a connection of HTTP/3, whose other frames are QUIC's.
-pub(super) struct StreamGuard {
-    /// Requests that were cancelled or malformed.
-    resets: Budget,
-    /// Frames and streams without an effect.
-    idle_frames: Budget,
-    grown: u64,
-}
-
-impl StreamGuard {
-    pub(super) fn new(resets: u32) -> Self {
-        Self { resets: Budget::of_resets(resets), idle_frames: Budget::new(IDLE_FRAMES), grown: 0 }
-    }
-
-    /// A request gets its response.
-    pub(super) fn answered(&mut self) {
-        self.idle_frames.earn(2);
-    }
-
-    /// Whether the client may do this once more, `millis` after the connection's start.
-    pub(super) fn allows(&mut self, abuse: Abuse, millis: u64) -> bool {
-        let passed = millis.saturating_sub(std::mem::replace(&mut self.grown, millis));
-        self.resets.grow(passed);
-        self.idle_frames.grow(passed);
-        if abuse == Abuse::IdleFrames { self.idle_frames.spend() } else { self.resets.spend() }
     }
 }
 
