@@ -191,10 +191,12 @@ impl Forwarder {
     where
         IO: ClientStream + Send + 'static,
     {
-        let (protocol, shutdown) = (new.connection.protocol, new.shutdown.clone());
+        let protocol = new.connection.protocol;
+        let shutdown = new.shutdown.clone();
         let retired = shutdown.clone();
         let client = self.client(new);
-        let (io, activity) = (client.metered(io), &client.activity);
+        let io = client.metered(io);
+        let activity = &client.activity;
         let limits = ConnectionTimeouts::new(&self.timeouts, protocol);
         let ended = if protocol == Protocol::Http1 {
             let service = service_fn({

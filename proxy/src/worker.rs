@@ -144,7 +144,8 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
         tokio::task::spawn_local(questions.answer(Arc::clone(&shared.keys)));
         if number == 0 {
             tokio::task::spawn_local(warn_if_not_ready(Arc::clone(&shared.keys)));
-            let (tickets, generation) = (Arc::clone(&shared.tickets), shared.generation.clone());
+            let tickets = Arc::clone(&shared.tickets);
+            let generation = shared.generation.clone();
             tokio::task::spawn_local(
                 tickets.follow(move || generation.borrow().ticket_keys, Arc::clone(&shared.keys)),
             );
@@ -345,7 +346,8 @@ impl Worker {
             };
             match command {
                 WorkerCommand::Listen(listener, entrance) => {
-                    let (address, copy) = (listener.local_addr()?, listener.try_clone()?);
+                    let address = listener.local_addr()?;
+                    let copy = listener.try_clone()?;
                     let listener = TcpListener::from_std(listener)?;
                     let (handle, stop) = Shutdown::new();
                     let closed = Rc::new(Cell::new(None));
@@ -517,7 +519,8 @@ async fn unless<T>(
     event: impl Future<Output = ()>,
     future: impl Future<Output = Option<T>>,
 ) -> Option<T> {
-    let (event, future) = (pin!(event), pin!(future));
+    let event = pin!(event);
+    let future = pin!(future);
     tokio::select! {
         biased;
         outcome = future => outcome,

@@ -118,7 +118,8 @@ async fn forward(
     }
     let version = parts.version;
     let forwarded = client.forwarding.fields_for(target.authority)?;
-    let (host_is_sent, authority) = (target.host_is_sent, forwarded.authority());
+    let host_is_sent = target.host_is_sent;
+    let authority = forwarded.authority();
     // This can't fail: the value was made from a `str`.
     let authority = authority.to_str().unwrap_or_default();
     let add_fields = |headers: &mut HeaderMap| {
@@ -272,8 +273,8 @@ async fn to_upstream(
     add_fields: impl FnOnce(&mut HeaderMap),
 ) -> Result<Response<Source>, Failure> {
     let RequestContext { client, site, authority, servers } = context;
-    let (rules, addresses) =
-        (site.http.addresses, Addresses { site: authority, route, host_header: upstream.host() });
+    let rules = site.http.addresses;
+    let addresses = Addresses { site: authority, route, host_header: upstream.host() };
     let upgrade = parts.extensions.remove::<OnUpgrade>().and_then(|client| {
         let websocket = asks_for_websocket(&parts, &body).then_some(headers::WEBSOCKET);
         Some(Upgrade { client, protocol: websocket.or_else(|| listed_upgrade(site, &parts))? })

@@ -62,7 +62,8 @@ impl Forwarder {
             streams: Cell::new(0),
             failure: OnceCell::new(),
         });
-        let (closing, activity) = (Notify::new(), &shared.client.activity);
+        let closing = Notify::new();
+        let activity = &shared.client.activity;
         let mut requests = Box::pin(accept(&shared, &closing));
         let http = Box::pin(poll_fn(|cx| {
             let _ = shared.quic.poll_packets(cx);
@@ -95,10 +96,13 @@ enum Phase {
 async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
     let quic = &shared.quic;
     let mut control = control::open(shared).await.inspect_err(|error| shared.failed(error))?;
-    let (mut requests, mut others) = (JoinSet::new(), JoinSet::new());
-    let (mut phase, mut next_stream) = (Phase::Open, 0);
+    let mut requests = JoinSet::new();
+    let mut others = JoinSet::new();
+    let mut phase = Phase::Open;
+    let mut next_stream = 0;
     let keep_alive = KEEP_ALIVE.min(shared.client.forwarder.timeouts.idle);
-    let (mut ping, mut pause) = (pin!(sleep(keep_alive)), pin!(sleep(Duration::ZERO)));
+    let mut ping = pin!(sleep(keep_alive));
+    let mut pause = pin!(sleep(Duration::ZERO));
     let mut closed = pin!(closing.notified());
     while phase != Phase::Over || !requests.is_empty() {
         let goes_on = tokio::select! {

@@ -255,8 +255,8 @@ impl<IO> Metered<IO> {
         if !matches!(self.watch, Watch::Http1(_)) || !self.activity.library_may_answer() {
             return Withheld::Nothing;
         }
-        let (all, own) =
-            (slices.iter().map(|slice| slice.len()).sum::<usize>(), librarys_answer(slices));
+        let all = slices.iter().map(|slice| slice.len()).sum::<usize>();
+        let own = librarys_answer(slices);
         if own == 0 {
             return Withheld::Nothing;
         }

@@ -77,7 +77,8 @@ impl Addresses<'_> {
     /// Returns the URL as the site's clients know it. `None` if it needs no change.
     fn of_site(self, url: &str, server: &UpstreamUrl) -> Option<String> {
         let url = Url::of(url)?;
-        let (port, (site, site_port)) = (url.port()?, host_and_port(self.site));
+        let port = url.port()?;
+        let (site, site_port) = host_and_port(self.site);
         let site_port: u16 = site_port.map_or(Some(443), |port| port.parse().ok())?;
         let server = match server.place() {
             UpstreamPlace::Tcp { authority, port } => Some((authority.host(), *port)),

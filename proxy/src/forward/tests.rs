@@ -121,7 +121,8 @@ impl Proxy {
         limits: &Limits,
         change: impl FnOnce(&mut Site),
     ) -> Self {
-        let (mut sites, mut change) = (Sites::new(), Some(change));
+        let mut sites = Sites::new();
+        let mut change = Some(change);
         let upstream = Upstream::Http(upstream);
         let page = Handler::new(|connection, request| {
             http::Response::new(format!("{} {}", connection.remote.ip(), request.uri.path()).into())
@@ -222,10 +223,12 @@ impl Seen {
 
 /// An upstream that answers every request on every connection with `response`.
 async fn answering(response: impl Into<String>) -> (SocketAddr, Seen) {
-    let (response, seen) = (Rc::new(response.into()), Seen::default());
+    let response = Rc::new(response.into());
+    let seen = Seen::default();
     let noted = seen.clone();
     let address = serving(move |mut stream| {
-        let (response, noted) = (Rc::clone(&response), noted.clone());
+        let response = Rc::clone(&response);
+        let noted = noted.clone();
         async move {
             while let Some(request) = read_request(&mut stream).await {
                 noted.0.borrow_mut().push(request);

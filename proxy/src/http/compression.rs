@@ -246,7 +246,8 @@ mod tests {
         response: &[(&'static str, &str)],
         length: Option<u64>,
     ) -> (HeaderMap, bool) {
-        let (site, mut headers) = (site(), map(response));
+        let site = site();
+        let mut headers = map(response);
         let accepted = site.accepted(&mut map(request)).unwrap();
         let status = StatusCode::from_u16(status).unwrap();
         let how = site.apply(&accepted, status, &mut headers, length, &CompressorSlots::default());
@@ -344,7 +345,8 @@ mod tests {
 
     #[test]
     fn there_is_room_for_so_many_at_once() {
-        let (site, slots) = (site(), CompressorSlots::default());
+        let site = site();
+        let slots = CompressorSlots::default();
         let accepted = site.accepted(&mut map(WANTS)).unwrap();
         let one = || {
             site.apply(

@@ -162,7 +162,8 @@ impl<V> FieldChanges<V> {
 /// Removes a field in every spelling. CGI and similar interfaces treat `_` and `-` alike.
 fn remove(headers: &mut HeaderMap, name: &HeaderName) {
     let like = |other: &HeaderName| {
-        let (other, name) = (other.as_str(), name.as_str());
+        let other = other.as_str();
+        let name = name.as_str();
         let same = |(a, b): (u8, u8)| a == b || matches!((a, b), (b'-' | b'_', b'-' | b'_'));
         other.len() == name.len() && other.bytes().zip(name.bytes()).all(same)
     };

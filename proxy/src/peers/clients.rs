@@ -94,7 +94,8 @@ impl Clients {
         {
             return Err(RefusedConnection::Abuse);
         }
-        let (most, rate) = (limits.connections_per_ip, limits.new_connections_per_ip);
+        let most = limits.connections_per_ip;
+        let rate = limits.new_connections_per_ip;
         if (most == 0 && rate.is_none()) || limits.is_exempt(address) {
             return Ok(None);
         }

@@ -187,7 +187,8 @@ impl Listener {
         let issuer = Issuer::new(self.socket.port.number(self.socket.slot));
         let mut endpoint = self.endpoint(issuer.clone(), settings)?;
         let Datagram { remote, local, ecn, bytes } = datagram;
-        let (is_long, mut reply) = (ids::has_long_header(&bytes), Vec::new());
+        let is_long = ids::has_long_header(&bytes);
+        let mut reply = Vec::new();
         match endpoint.handle(Instant::now(), remote, local, ecn, bytes, &mut reply)? {
             DatagramEvent::NewConnection(first) => {
                 // Now, and not in the task: the next datagram may be in the same message.
@@ -245,7 +246,8 @@ impl Attempt {
 
     /// Has the client prove its address first (RFC 9000, section 8.1.2). Nothing is kept of it.
     pub(crate) fn retry(self) {
-        let (Begun { mut endpoint, first, route }, mut reply) = (*self.0, Vec::new());
+        let Begun { mut endpoint, first, route } = *self.0;
+        let mut reply = Vec::new();
         if let Ok(transmit) = endpoint.retry(first, &mut reply) {
             route.socket.metrics.quic.events.count(QuicEvent::Retry);
             route.socket.send(&transmit, &reply);
@@ -254,7 +256,8 @@ impl Attempt {
 
     /// Tells the client that it gets no connection. Browsers then use TCP.
     pub(crate) fn refuse(self) {
-        let (Begun { mut endpoint, first, route }, mut reply) = (*self.0, Vec::new());
+        let Begun { mut endpoint, first, route } = *self.0;
+        let mut reply = Vec::new();
         route.socket.metrics.quic.events.count(QuicEvent::Refused);
         route.socket.send(&endpoint.refuse(first, &mut reply), &reply);
     }
@@ -265,7 +268,8 @@ impl Attempt {
     ///
     /// Why there is no connection; the client has been told.
     pub(crate) fn accept(self) -> Result<Box<Transport>, ConnectionError> {
-        let (Begun { mut endpoint, first, route }, mut reply) = (*self.0, Vec::new());
+        let Begun { mut endpoint, first, route } = *self.0;
+        let mut reply = Vec::new();
         match endpoint.accept(first, Instant::now(), &mut reply, None) {
             Ok((handle, connection)) => Ok(Transport::new(endpoint, handle, connection, route)),
             Err(refused) => {

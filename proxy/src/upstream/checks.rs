@@ -56,7 +56,8 @@ pub(crate) fn check_health(
     let settings = Arc::new(Settings::new(limits, timeouts));
     for (name, server) in upstreams.servers() {
         if let Some(check) = server.options.check.clone() {
-            let (name, server) = (name.into(), Arc::clone(server));
+            let name = name.into();
+            let server = Arc::clone(server);
             checking.spawn_local(follow(name, server, check, Arc::clone(&settings)));
         }
     }

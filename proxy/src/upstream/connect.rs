@@ -96,7 +96,8 @@ impl Connection {
             stream.keep_alive();
         }
         let busy = Busy::default();
-        let (io, url) = (TokioIo::new(Resettable::new(stream, busy.clone())), server.url.clone());
+        let io = TokioIo::new(Resettable::new(stream, busy.clone()));
+        let url = server.url.clone();
         let (sender, task) = if is_http2 {
             if only_http1 {
                 return Err(Failure::NoUpgrade);

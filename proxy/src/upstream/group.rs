@@ -267,7 +267,8 @@ mod tests {
 
     #[test]
     fn a_request_is_hashed_by_what_the_configuration_names() {
-        let (one, other) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
+        let one = [10, 0, 0, 1].into();
+        let other = [10, 0, 0, 2].into();
         let mut headers = HeaderMap::new();
         let of = |by: &str, headers: &HeaderMap, client| {
             let keys = format!("balance = \"hash\"\nhash-by = \"{by}\"");

@@ -86,7 +86,8 @@ impl Health {
     /// long.
     pub(super) fn failed(&self) -> Option<Duration> {
         let failures = self.failures.fetch_add(1, Relaxed).saturating_add(1);
-        let (max, now) = (self.rules.max_failures, self.now());
+        let max = self.rules.max_failures;
+        let now = self.now();
         if max == 0 || failures < max || now < self.ejected_until.load(Relaxed) {
             return None;
         }

@@ -187,7 +187,8 @@ impl Logins {
 
     /// Creates a login for a connection that has none yet.
     fn begin(&self, client: &Rc<ClientConnection>) -> Rc<Login> {
-        let (state, changed) = (Cell::new(State::Asked), Rc::clone(&self.changed));
+        let state = Cell::new(State::Asked);
+        let changed = Rc::clone(&self.changed);
         let login = Rc::new(Login { client: Rc::downgrade(client), state, changed });
         let mut by_client = self.by_client.borrow_mut();
         if by_client.len() == by_client.capacity() {

@@ -281,7 +281,8 @@ impl Pool {
                     .map_err(|_| no_room())?
             }
         };
-        let (server, addresses) = (&self.server, &self.addresses);
+        let server = &self.server;
+        let addresses = &self.addresses;
         let connection =
             Connection::open(server, addresses, settings, Some(client), room, only_http1).await?;
         if for_login {

@@ -121,8 +121,8 @@ mod tests {
         let name: Authority = "upstream.invalid".parse().unwrap();
         assert!(matches!(known.find(&name, 80).await, Err(Failure::NoAddress(_))));
         known.learn(addresses(&["10.0.0.1:80", "10.0.0.2:80"]));
-        let (first, second) =
-            (known.find(&name, 80).await.unwrap(), known.find(&name, 80).await.unwrap());
+        let first = known.find(&name, 80).await.unwrap();
+        let second = known.find(&name, 80).await.unwrap();
         assert!(
             first.len() == 2 && second.len() == 2 && first[0] == second[1] && first[1] == second[0]
         );

@@ -93,7 +93,9 @@ impl Worker {
         };
         let Some(local) = listener_info.local.or_else(|| stream.local_addr().ok()) else { return };
         let ends = Ends::new(remote, local);
-        let (worker, alive, entrance) = (Rc::clone(self), alive.clone(), listener_info.entrance);
+        let worker = Rc::clone(self);
+        let alive = alive.clone();
+        let entrance = listener_info.entrance;
         tokio::task::spawn_local(async move {
             worker.client(stream, ends, admission, entrance, &serving, permit).await;
             drop(alive);

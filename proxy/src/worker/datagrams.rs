@@ -87,7 +87,8 @@ impl Worker {
         stop: Shutdown,
         alive: mpsc::Sender<Infallible>,
     ) {
-        let (mut stopping, draining) = (stop.clone(), alive.downgrade());
+        let mut stopping = stop.clone();
+        let draining = alive.downgrade();
         let read = |listener: &mut Listener, is_open| {
             let address = listener.address();
             let settings = || {
@@ -105,7 +106,8 @@ impl Worker {
                 let alive = draining.upgrade().filter(|_| is_open || attempt.is_proven());
                 let Some(alive) = alive else { return attempt.refuse() };
                 let Some(admitted) = self.admit_quic(attempt, tls, serving) else { return };
-                let (worker, stop) = (Rc::clone(&self), stop.clone());
+                let worker = Rc::clone(&self);
+                let stop = stop.clone();
                 spawn_local(async move {
                     Box::pin(worker.quic_client(admitted, stop)).await;
                     drop(alive);
@@ -134,9 +136,11 @@ impl Worker {
 
     /// Has the client prove its address, refuses it, or counts its handshake.
     fn admit_quic(&self, attempt: Attempt, tls: QuicTls, serving: Rc<Serving>) -> Option<Admitted> {
-        let (load, limits) = (&self.quic, &serving.generation.limits);
+        let load = &self.quic;
+        let limits = &serving.generation.limits;
         let share = |of_process: usize| of_process.div_ceil(self.shared.views.workers().max(1));
-        let (busy, most) = (load.handshakes.get(), share(limits.handshakes));
+        let busy = load.handshakes.get();
+        let most = share(limits.handshakes);
         let is_wary = load.wary_until.get().is_some_and(|until| Instant::now() < until);
         // Forged clients get half of the handshakes at most.
         let unproven = share(limits.quic_retry_above).min(most / 2);
@@ -199,8 +203,10 @@ impl Worker {
         tls: QuicTls,
         serving: &Serving,
     ) -> Option<(quic::Connection, Rc<ClientConnection>)> {
-        let (generation, accepted) = (&*serving.generation, Instant::now());
-        let (ends, mut known) = (Ends::new(attempt.remote(), attempt.local()), Known::default());
+        let generation = &*serving.generation;
+        let accepted = Instant::now();
+        let ends = Ends::new(attempt.remote(), attempt.local());
+        let mut known = Known::default();
         let settings = (&*generation.tls, &generation.limits);
         let handshake = self.handshaker.accept_quic(attempt, tls, settings, &mut known);
         let handshake = timeout_at(accepted + generation.timeouts.handshake, handshake).await;

@@ -66,7 +66,8 @@ impl Worker {
             Ok(server) => server,
             Err(error) => {
                 if let Some(held_back) = self.shared.log_throttles.passthroughs.pass() {
-                    let (passthrough, to) = (&*to.name, &to.to);
+                    let passthrough = &*to.name;
+                    let to = &to.to;
                     tracing::warn!(passthrough, %to, %error, held_back, "connection not passed on");
                 }
                 return;
@@ -120,7 +121,8 @@ impl Serving {
 
 impl Drop for Record<'_> {
     fn drop(&mut self) {
-        let (from_client, to_client) = (self.moved.from_client.get(), self.moved.to_client.get());
+        let from_client = self.moved.from_client.get();
+        let to_client = self.moved.to_client.get();
         self.worker.shared.metrics.passthroughs.count(self.passed, from_client, to_client);
         self.serving.recorder.passed(&PassedEntry {
             received: self.received,

@@ -139,8 +139,10 @@ async fn handshakes_wait_for_their_signatures_side_by_side_on_stacks_that_suffic
 fn deepest_stack_kib() -> u64 {
     let kib = |line: &str| line.split_ascii_whitespace().nth(1).unwrap().parse::<u64>().unwrap();
     let smaps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-    let (mut is_forbidden, mut is_above_guard, mut is_stack, mut deepest) =
-        (false, false, false, 0);
+    let mut is_forbidden = false;
+    let mut is_above_guard = false;
+    let mut is_stack = false;
+    let mut deepest = 0;
     for line in smaps.lines() {
         if let Some(permissions) =
             line.split(' ').nth(1).filter(|word| word.len() == 4 && word.ends_with('p'))

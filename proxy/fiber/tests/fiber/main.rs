@@ -110,7 +110,8 @@ fn ten_thousand_suspended_fibers_are_dropped_and_share_one_stack() {
     let stacks = StackPool::new(8);
     let dropped = Rc::new(Cell::new(0));
     for _ in 0..10_000 {
-        let (in_the_future, on_the_stack) = (Tally(Rc::clone(&dropped)), Rc::clone(&dropped));
+        let in_the_future = Tally(Rc::clone(&dropped));
+        let on_the_stack = Rc::clone(&dropped);
         let mut fiber = Fiber::new(&stacks, async move {
             let _in_the_future = in_the_future;
             let callback = move || {
@@ -139,8 +140,10 @@ fn destructors_run_on_the_stack_of_the_fiber() {
         }
     }
     let stacks = StackPool::new(1);
-    let (inside, at_drop) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
-    let (inside_too, at_drop_too) = (Rc::clone(&inside), Rc::clone(&at_drop));
+    let inside = Rc::new(Cell::new(0));
+    let at_drop = Rc::new(Cell::new(0));
+    let inside_too = Rc::clone(&inside);
+    let at_drop_too = Rc::clone(&at_drop);
     let mut fiber = Fiber::new(&stacks, async move {
         let _where = Where(at_drop_too);
         let here = 0u8;
@@ -243,8 +246,10 @@ fn the_latest_task_is_woken_even_if_it_changed_in_the_middle_of_a_poll() {
         }),
     );
     let mut fiber = pin!(fiber.unwrap());
-    let (old, new) = (Arc::new(Count::default()), Arc::new(Count::default()));
-    let (old_waker, new_waker) = (Waker::from(Arc::clone(&old)), Waker::from(Arc::clone(&new)));
+    let old = Arc::new(Count::default());
+    let new = Arc::new(Count::default());
+    let old_waker = Waker::from(Arc::clone(&old));
+    let new_waker = Waker::from(Arc::clone(&new));
 
     assert!(fiber.as_mut().poll(&mut Context::from_waker(&old_waker)).is_pending());
     answer.send(()).unwrap();

@@ -100,7 +100,9 @@ fn fault_of(read: &[u8]) -> Option<&'static str> {
         read.split(|&byte| byte == b'\n').skip_while(|line| matches!(line, [] | [b'\r']));
     let first = lines.next()?;
     let mut parts = first.strip_suffix(b"\r").unwrap_or(first).split(|&byte| byte == b' ');
-    let (method, target, version) = (parts.next()?, parts.next().unwrap_or_default(), parts.next());
+    let method = parts.next()?;
+    let target = parts.next().unwrap_or_default();
+    let version = parts.next();
     if Method::from_bytes(method).is_err() {
         return Some("it does not begin with a method: is it HTTP?");
     }

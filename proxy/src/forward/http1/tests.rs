@@ -38,7 +38,8 @@ fn connection(
     let (client, server) = tokio::io::duplex(pipe);
     let activity = Arc::new(Activity::new());
     let service = service_fn({
-        let (activity, recorder) = (Arc::clone(&activity), Recorder::default());
+        let activity = Arc::clone(&activity);
+        let recorder = Recorder::default();
         let connection = Rc::new(connection_from("192.0.2.7:4711", Protocol::Http1));
         let held = Rc::new(RefCell::new(Vec::new()));
         move |request: http::Request<Incoming>| {

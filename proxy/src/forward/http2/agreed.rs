@@ -55,7 +55,8 @@ impl Agreed {
             owes_table_size: false,
             is_lost: false,
         };
-        let (reads, writes) = (Frames::of_client().into(), Frames::of_server().into());
+        let reads = Frames::of_client().into();
+        let writes = Frames::of_server().into();
         Self { reads, writes, terms }
     }
 

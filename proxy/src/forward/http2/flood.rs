@@ -183,7 +183,8 @@ impl FloodGuard {
 /// Returns the abuse for which the HTTP/2 library ends the connection, if this `GOAWAY` frame names
 /// one.
 fn calmed(head: &Head, payload: &[u8]) -> Option<Abuse> {
-    let (code, debug_data) = (payload.get(4..8)?, &payload[8..]);
+    let code = payload.get(4..8)?;
+    let debug_data = &payload[8..];
     let is_calm = code == ENHANCE_YOUR_CALM.to_be_bytes();
     (is_calm && payload.len() == head.length as usize).then(|| Abuse::from_debug_data(debug_data))
 }

@@ -187,7 +187,9 @@ mod tests {
             bytes.extend(frame(kind, stream, &vec![7; length]));
         }
         for piece in 1..bytes.len() {
-            let (mut frames, mut seen, mut at) = (Frames::of_client(), Vec::new(), 0);
+            let mut frames = Frames::of_client();
+            let mut seen = Vec::new();
+            let mut at = 0;
             for part in bytes.chunks(piece) {
                 let noted = frames.follow(part, |begin, head, payload| {
                     assert!(

@@ -240,8 +240,10 @@ mod huffman {
 
     /// The symbols in the order of their codes, and the number of codes of each length.
     const TABLE: ([u8; 256], [u16; LONGEST + 1]) = {
-        let (mut symbols, mut counts) = ([0; 256], [0; LONGEST + 1]);
-        let (mut length, mut placed) = (0, 0);
+        let mut symbols = [0; 256];
+        let mut counts = [0; LONGEST + 1];
+        let mut length = 0;
+        let mut placed = 0;
         while length <= LONGEST {
             let mut symbol = 0;
             while symbol < 256 {
@@ -263,7 +265,10 @@ mod huffman {
         let mut text = Vec::with_capacity(bytes.len() * 8 / 5);
         // The bits of the current code, their number, the first code of this length, and the
         // position of that code's symbol.
-        let (mut code, mut length, mut first, mut place) = (0_u32, 0, 0, 0);
+        let mut code = 0_u32;
+        let mut length = 0;
+        let mut first = 0;
+        let mut place = 0;
         for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
             code = code << 1 | u32::from(bit);
             first <<= 1;

@@ -41,7 +41,8 @@ pub(super) fn resume<IO: ClientStream>(
     let cx = &mut Context::from_waker(Waker::noop());
     let agreed = wire.agreed();
     let terms = &agreed.terms;
-    let (opening, ending) = (opening(terms), ending(terms)?);
+    let opening = opening(terms);
+    let ending = ending(terms)?;
     let used = usize::try_from(i64::from(FIRST_WINDOW) - terms.send_window).unwrap_or(0);
     let mut builder = builder.clone();
     builder.initial_connection_window_size(terms.receive_window.try_into().ok()?);
@@ -78,7 +79,8 @@ fn opening(terms: &Terms) -> Vec<u8> {
 
 /// The trailers, the client's settings, and what its window has grown by.
 fn ending(terms: &Terms) -> Option<Vec<u8>> {
-    let (mut script, flags) = (Vec::new(), END_HEADERS | END_STREAM);
+    let mut script = Vec::new();
+    let flags = END_HEADERS | END_STREAM;
     write_frame(frames::HEADERS, flags, terms.last_stream, &terms.table.block(), &mut script);
     let mut values = terms.settings;
     values.get_mut(usize::from(HEADER_TABLE_SIZE))?.get_or_insert(TABLE_SIZE.into());
@@ -95,6 +97,7 @@ fn ending(terms: &Terms) -> Option<Vec<u8>> {
 }
 
 fn setting(number: u16, value: u32) -> [u8; 6] {
-    let ([high, low], [a, b, c, d]) = (number.to_be_bytes(), value.to_be_bytes());
+    let [high, low] = number.to_be_bytes();
+    let [a, b, c, d] = value.to_be_bytes();
     [high, low, a, b, c, d]
 }

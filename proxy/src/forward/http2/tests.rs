@@ -21,7 +21,8 @@ impl Served {
     async fn new() -> (Self, DuplexStream) {
         let upstream = serving(|mut stream| async move {
             while let Some(request) = read_request(&mut stream).await {
-                let (length, path) = (request.len(), request.split(' ').nth(1).unwrap());
+                let length = request.len();
+                let path = request.split(' ').nth(1).unwrap();
                 let head = format!("HTTP/1.1 200 OK\r\nx-path: {path}\r\ncontent-length: {length}");
                 stream.write_all(format!("{head}\r\n\r\n{request}").as_bytes()).await.unwrap();
             }
@@ -32,7 +33,8 @@ impl Served {
         let client = proxy.forwarder.client(proxy.new_connection(Protocol::Http2));
         let io = client.metered(ours);
         let served = Self(Rc::new(RefCell::new(Http2::new(client, io))), Rc::default());
-        let (connection, waker) = (Rc::clone(&served.0), Rc::clone(&served.1));
+        let connection = Rc::clone(&served.0);
+        let waker = Rc::clone(&served.1);
         spawn_local(poll_fn(move |cx| {
             waker.replace(Some(cx.waker().clone()));
             Pin::new(&mut *connection.borrow_mut()).poll(cx)

@@ -66,7 +66,8 @@ impl Http2Watch {
         millis: u64,
         paths: impl FnOnce() -> &'a RawPaths,
     ) -> Received {
-        let (before, held_head) = (self.held.len(), self.held_head.take());
+        let before = self.held.len();
+        let held_head = self.held_head.take();
         let head_is_split = before > 0 && held_head.is_none();
         // `HEADERS` frames whose path must be examined, with their positions in the held and the
         // new bytes together.

@@ -12,7 +12,9 @@ use crate::http::headers::is_of_http1;
 
 /// Reads the head of a request, whose fields may count `most` bytes.
 pub(super) fn request(section: &[u8], most: usize) -> Result<Request<()>, Error> {
-    let (mut method, mut target, mut fields) = (None, Parts::default(), HeaderMap::new());
+    let mut method = None;
+    let mut target = Parts::default();
+    let mut fields = HeaderMap::new();
     qpack::decode(section, most, |name, value| match name {
         [b':', ..] if !fields.is_empty() => {
             Err(Error::Malformed("a pseudo-header follows a regular header"))

@@ -141,7 +141,8 @@ fn requests_beyond_max_pending_are_refused_at_once() {
         let (release, released) = tokio::sync::watch::channel(false);
         let (arrived, mut arrival) = tokio::sync::mpsc::unbounded_channel();
         let upstream = serving(move |mut stream| {
-            let (mut released, arrived) = (released.clone(), arrived.clone());
+            let mut released = released.clone();
+            let arrived = arrived.clone();
             async move {
                 while read_request(&mut stream).await.is_some() {
                     arrived.send(()).unwrap();
@@ -163,7 +164,8 @@ fn requests_beyond_max_pending_are_refused_at_once() {
         let first = ask();
         arrival.recv().await.unwrap();
         // One of the two waits for the connection, and the other one exceeds the limit.
-        let (second, third) = (ask(), ask());
+        let second = ask();
+        let third = ask();
         let third = third.await.unwrap();
         assert!(third.starts_with("HTTP/1.1 503 "), "{third}");
         release.send(true).unwrap();

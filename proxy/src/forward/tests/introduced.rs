@@ -66,7 +66,8 @@ fn each_connection_says_whose_it_is_and_serves_nobody_else() {
     on_worker(async {
         let seen = Connections::default();
         let proxy = proxy(&tcp(&seen).await, "");
-        let (mut first, mut second) = (proxy.http1().await, proxy.http1().await);
+        let mut first = proxy.http1().await;
+        let mut second = proxy.http1().await;
         for _ in 0..3 {
             ask(&mut first).await;
             ask(&mut second).await;
@@ -99,7 +100,8 @@ fn sockets_of_this_machine_are_told_too() {
     on_worker(async {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
-        let (listener, seen) = (UnixListener::bind(&path).unwrap(), Connections::default());
+        let listener = UnixListener::bind(&path).unwrap();
+        let seen = Connections::default();
         let proxy = proxy(&format!("unix:{}", path.display()), "");
         let noted = Rc::clone(&seen);
         spawn_local(async move {
@@ -166,7 +168,8 @@ fn who_waits_gets_the_room_of_a_connection_of_http2_when_its_last_request_has_en
     on_worker(async {
         let (server, headers) = h2c().await;
         let proxy = proxy(&server, "max-connections = 1");
-        let (first, mut second) = (proxy.http2().await, proxy.http2().await);
+        let first = proxy.http2().await;
+        let mut second = proxy.http2().await;
         let (end, body) = tokio::sync::oneshot::channel::<()>();
         let request = http::Request::post("https://example.org/").body(Held(body)).unwrap();
         // The first client stays connected afterwards.

@@ -9,7 +9,8 @@ const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
 const GET: &str = "GET / HTTP/1.1\r\nHost: example.org\r\n\r\n";
 
 fn short(header: u64, idle: u64) -> Timeouts {
-    let (header, idle) = (Duration::from_millis(header), Duration::from_millis(idle));
+    let header = Duration::from_millis(header);
+    let idle = Duration::from_millis(idle);
     Timeouts { header, idle, ..Timeouts::default() }
 }
 

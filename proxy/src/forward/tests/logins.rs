@@ -31,7 +31,9 @@ impl Iis {
     /// that simultaneous requests overlap.
     async fn serve(self, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
         self.connections.set(self.connections.get() + 1);
-        let (mut user, mut challenge, mut head) = (None, None, Vec::new());
+        let mut user = None;
+        let mut challenge = None;
+        let mut head = Vec::new();
         while let Ok(byte) = stream.read_u8().await {
             head.push(byte);
             if !head.ends_with(b"\r\n\r\n") {
@@ -198,7 +200,8 @@ fn a_ticket_of_kerberos_logs_the_connection_in_at_once() {
 #[test]
 fn all_steps_of_a_login_go_to_one_server_of_several() {
     on_worker(async {
-        let (one, other) = (Iis::default(), Iis::default());
+        let one = Iis::default();
+        let other = Iis::default();
         let servers = [one.listen().await, other.listen().await];
         for keys in ["balance = \"round-robin\"", "max-connections = 1"] {
             let proxy = proxy_of(&servers, keys);
@@ -227,9 +230,11 @@ fn a_server_of_http2_is_asked_over_http1_where_it_wants_that() {
         let config = config.unwrap().with_no_client_auth();
         let mut config = config.with_single_cert(vec![made.cert.der().clone()], key).unwrap();
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let (acceptor, served) = (TlsAcceptor::from(Arc::new(config)), iis.clone());
+        let acceptor = TlsAcceptor::from(Arc::new(config));
+        let served = iis.clone();
         let address = serving(move |stream| {
-            let (acceptor, iis) = (acceptor.clone(), served.clone());
+            let acceptor = acceptor.clone();
+            let iis = served.clone();
             async move {
                 let tls = acceptor.accept(stream).await.unwrap();
                 if tls.get_ref().1.alpn_protocol() != Some(b"h2") {

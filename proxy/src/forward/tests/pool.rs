@@ -187,7 +187,8 @@ async fn on_demand() -> (SocketAddr, mpsc::UnboundedReceiver<()>, Rc<Semaphore>)
     let answers = Rc::new(Semaphore::new(0));
     let allowed = Rc::clone(&answers);
     let upstream = serving(move |mut stream| {
-        let (asked, allowed) = (asked.clone(), Rc::clone(&allowed));
+        let asked = asked.clone();
+        let allowed = Rc::clone(&allowed);
         async move {
             while read_request(&mut stream).await.is_some() {
                 let _ = asked.send(());

@@ -79,10 +79,8 @@ struct Made {
 
 async fn upstream(version: &'static SupportedProtocolVersion, works: bool) -> Made {
     let directory = tempfile::tempdir().unwrap();
-    let (server, client) = (
-        rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap(),
-        rcgen::generate_simple_self_signed(["proxy.test".to_owned()]).unwrap(),
-    );
+    let server = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let client = rcgen::generate_simple_self_signed(["proxy.test".to_owned()]).unwrap();
     let [ca, shown] = ["ca.pem", "shown.pem"].map(|name| directory.path().join(name));
     std::fs::write(&ca, server.cert.pem()).unwrap();
     std::fs::write(&shown, client.cert.pem()).unwrap();
@@ -101,9 +99,11 @@ async fn upstream(version: &'static SupportedProtocolVersion, works: bool) -> Ma
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)
         .unwrap();
-    let (acceptor, expected) = (TlsAcceptor::from(Arc::new(config)), client.cert.der().clone());
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let expected = client.cert.der().clone();
     let address = serving(move |stream| {
-        let (acceptor, expected) = (acceptor.clone(), expected.clone());
+        let acceptor = acceptor.clone();
+        let expected = expected.clone();
         async move {
             let Ok(mut tls) = acceptor.accept(stream).await else { return };
             assert_eq!(tls.get_ref().1.peer_certificates().unwrap(), [expected]);

@@ -55,7 +55,9 @@ const NAMES: [(&str, Variable); 9] = [
 impl Value {
     /// Parses a value. A `$` without a variable's name behind it is ordinary text.
     pub(super) fn of(value: &HeaderValue) -> Self {
-        let (mut parts, mut text, mut rest) = (Vec::new(), Vec::new(), value.as_bytes());
+        let mut parts = Vec::new();
+        let mut text = Vec::new();
+        let mut rest = value.as_bytes();
         while let Some((&byte, behind)) = rest.split_first() {
             let end = behind.iter().position(|byte| !is_of_name(*byte)).unwrap_or(behind.len());
             let known =

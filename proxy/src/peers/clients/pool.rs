@@ -153,14 +153,15 @@ mod tests {
     #[test]
     fn connections_are_repeated_and_those_of_a_silent_proxy_are_forgotten() {
         let limits = Limits { connections_per_ip: 1, ..Limits::default() };
-        let (address, [one, other]) =
-            ([192, 0, 2, 1].into(), [(); 2].map(|()| Arc::new(Clients::default())));
+        let address = [192, 0, 2, 1].into();
+        let [one, other] = [(); 2].map(|()| Arc::new(Clients::default()));
         let _held = one.connect(address, &limits).unwrap();
         one.reports(0);
         let repeated: Vec<_> = (0..SHARDS).flat_map(|round| one.reports(round)).collect();
         assert_eq!(repeated.len(), REPORT);
         other.heed(1, &repeated, &limits);
-        let (client, now) = (Client::of(address), other.start.elapsed());
+        let client = Client::of(address);
+        let now = other.start.elapsed();
         let shard = other.shard(client);
         let counted = |at| shard.peek(&client).unwrap().pool.connections_elsewhere(at);
         assert_eq!((counted(now), counted(now + COUNT_HOLDS)), (1, 0));

@@ -75,7 +75,8 @@ fn start(group: &ServerGroup) -> Arc<Server> {
 #[test]
 fn a_status_takes_a_server_out_and_brings_it_back_after_so_many() {
     on_worker(async {
-        let (status, seen) = (Status::new(Cell::new(200)), Rc::new(Cell::new(0)));
+        let status = Status::new(Cell::new(200));
+        let seen = Rc::new(Cell::new(0));
         let url = answering(Rc::clone(&status), Rc::clone(&seen)).await;
         let server = start(&group(
             &url,
@@ -99,7 +100,8 @@ fn a_status_takes_a_server_out_and_brings_it_back_after_so_many() {
 #[test]
 fn a_status_may_be_named() {
     on_worker(async {
-        let (status, seen) = (Status::new(Cell::new(200)), Rc::new(Cell::new(0)));
+        let status = Status::new(Cell::new(200));
+        let seen = Rc::new(Cell::new(0));
         let url = answering(Rc::clone(&status), Rc::clone(&seen)).await;
         let server =
             start(&group(&url, "health-check = \"http:/health?deep\"\nhealth-status = 204"));

@@ -24,7 +24,8 @@ fn watch() -> Http2Watch {
 
 /// Returns what the library gets if these bytes arrive in pieces of this size.
 fn given(bytes: &[u8], size: usize, paths: &RawPaths) -> Vec<u8> {
-    let (mut watch, mut given) = (watch(), Vec::new());
+    let mut watch = watch();
+    let mut given = Vec::new();
     for piece in bytes.chunks(size) {
         match watch.received(piece, 0, || paths) {
             Received::AsTheyAre => given.extend_from_slice(piece),
@@ -76,7 +77,8 @@ fn a_compressed_path_is_replaced_by_a_longer_string() {
 /// A frame can announce 16 MiB and never send its path.
 #[test]
 fn nothing_is_held_of_a_frame_that_the_library_refuses() {
-    let (mut watch, paths) = (watch(), RawPaths::default());
+    let mut watch = watch();
+    let paths = RawPaths::default();
     assert_eq!(watch.received(PREFACE, 0, || &paths), Received::AsTheyAre);
     let head = |length: u32| {
         [&length.to_be_bytes()[1..], &[frames::HEADERS, END_HEADERS, 0, 0, 0, 1]].concat()

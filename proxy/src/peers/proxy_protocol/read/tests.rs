@@ -53,8 +53,8 @@ async fn addresses_are_read_and_what_follows_is_left_however_it_arrives() {
     let mapped =
         [&[0; 10][..], &[0xff, 0xff], &v4[..4], &[0; 10], &[0xff, 0xff], &v4[4..]].concat();
     let with_additions = [&v4[..], &[1, 0, 2, b'h', b'2'], &[0x20, 0, 5], &[7; 5]].concat();
-    let (of_v4, of_v6) =
-        (ends("192.0.2.1:4660", "198.51.100.2:443"), ends("[2001:db8::1]:80", "[::1]:443"));
+    let of_v4 = ends("192.0.2.1:4660", "198.51.100.2:443");
+    let of_v6 = ends("[2001:db8::1]:80", "[::1]:443");
     for (header, expected) in [
         (b"PROXY TCP4 192.0.2.1 198.51.100.2 4660 443\r\n".to_vec(), Some(of_v4)),
         (b"PROXY TCP6 2001:db8::1 ::1 80 443\r\n".to_vec(), Some(of_v6)),
