@@ -321,7 +321,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn exact_goes_before_wildcard_and_a_wildcard_is_one_label() {
+    fn exact_names_win_and_wildcards_match_one_label() {
         let sites =
             sites(&[&["example.org", "www.example.org"], &["*.example.org"], &["*.a.example.org"]]);
         for (host, site) in [
@@ -343,7 +343,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_connection_serves_the_sites_that_are_spoken_to_in_the_same_way() {
+    fn connections_are_shared_by_sites_with_equal_tls_settings() {
         let mut sites = Sites::new();
         for (host, certificate, min_version) in [
             ("a.example", 1, MinTls::Tls12),

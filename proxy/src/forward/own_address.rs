@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_location_is_the_sites_own_or_stays() {
+    fn only_locations_of_this_site_are_rewritten() {
         const SERVER: &str = "http://127.0.0.1:3000";
         for (site, location, expected) in [
             // Apache behind another port: it uses the client's host and port, but its own scheme.
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn other_fields_and_rewritten_paths_too() {
+    fn other_headers_and_route_prefixes_are_rewritten() {
         let server = "http://app:80";
         let of = |name, value, route| rewritten("a.example", server, name, value, route);
         assert_eq!(of(&CONTENT_LOCATION, "http://app/x", None), "https://a.example/x");
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_destination_is_what_the_web_server_takes_for_its_own() {
+    fn destination_is_rewritten_to_the_upstream_url() {
         let route = route("/dav", "/");
         for (site, route, has_tls, destination, expected) in [
             (

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_place_is_the_same_over_https() {
+    fn location_is_the_same_url_over_https() {
         for (port, uri, expected) in [
             (443, "/a?b=c", "https://a.example/a?b=c"),
             (8443, "/", "https://a.example:8443/"),

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn doubtful_requests_are_refused() {
+    fn ambiguous_requests_are_refused() {
         use Version as V;
         for (version, method, uri, hosts) in [
             (V::HTTP_11, "GET", "/", &[][..]),

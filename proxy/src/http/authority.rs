@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ipv6_address_has_colons_of_its_own() {
+    fn ipv6_colons_are_not_port_separators() {
         for (authority, host, port) in [
             ("a.example", "a.example", None),
             ("a.example:", "a.example", None),

@@ -257,7 +257,7 @@ mod tests {
     const WANTS: &[(&str, &str)] = &[("accept-encoding", "gzip")];
 
     #[test]
-    fn the_fields_are_those_of_the_compressed_response() {
+    fn headers_describe_the_compressed_response() {
         let response = [
             ("content-type", "text/html; charset=utf-8"),
             ("content-length", "500"),
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_must_not_be_compressed_is_left_alone() {
+    fn ineligible_responses_are_not_compressed() {
         let html = ("content-type", "text/html");
         for (what, status, response, length) in [
             ("short", 200, &[html][..], Some(99)),
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_304_is_about_the_response_that_the_client_has() {
+    fn a_304_confirms_the_clients_entity_tag() {
         let response = [("etag", "\"x\"")];
         let asks = |tag| [("accept-encoding", "gzip"), ("if-none-match", tag)];
         for tag in ["W/\"x;z\"", "\"x\""] {
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_so_many_at_once() {
+    fn concurrent_compressors_are_limited() {
         let site = site();
         let slots = CompressorSlots::default();
         let accepted = site.accepted(&mut map(WANTS)).unwrap();

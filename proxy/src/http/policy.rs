@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_removed_and_set() {
+    fn headers_are_removed_and_set() {
         let settings = SiteSettings {
             add_headers: vec![
                 "X-A: 1".parse().unwrap(),

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_name_in_a_certificate_passes_for_two() {
+    fn separators_in_certificate_names_are_escaped() {
         let mut params = CertificateParams::new(vec!["a.example".to_owned()]).unwrap();
         params
             .subject_alt_names
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_servers_believe_are_claims_however_they_are_spelt() {
+    fn identity_headers_are_recognized_in_any_spelling() {
         for claim in [
             "client-cert",
             "client_cert",

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn who_floods_again_and_again_gets_few_connections_for_a_while() {
+    fn repeated_floods_throttle_new_connections_temporarily() {
         let clients = Arc::new(Clients::default());
         let limits =
             Limits { exempt: vec!["198.51.100.0/24".parse().unwrap()], ..Limits::default() };
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn cancelled_requests_are_held_against_a_client_when_they_end_many_connections() {
+    fn reset_floods_are_penalized_only_after_many_connections() {
         let clients = Arc::new(Clients::default());
         let limits = Limits::default();
         let connect = || clients.connect(ip("192.0.2.1"), &limits).err();
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_of_one_client_are_not_anothers_and_the_table_is_bounded() {
+    fn request_limits_are_per_client_and_the_table_is_bounded() {
         let clients = Clients::default();
         let limits = Limits { requests_per_ip: Some("2/h".parse().unwrap()), ..Limits::default() };
         let request = |bits: u32| clients.request(IpAddr::V4(bits.into()), &limits);

@@ -70,7 +70,7 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn exact_goes_before_wildcard_whoever_has_them() {
+    fn exact_names_win_across_sites_and_passthroughs() {
         let passthrough = |hosts: &str, to: &str| {
             format!("[[passthrough]]\nhost = {hosts}\nto = \"tcp://{to}:443\"\n")
         };
@@ -97,7 +97,7 @@ mod tests {
 
     /// Browsers use a connection for every name in its certificate.
     #[test]
-    fn a_request_for_a_name_that_is_passed_on_is_served_by_no_site() {
+    fn no_site_serves_requests_for_passthrough_names() {
         let text = "[[passthrough]]\nhost = [\"b.sites.example\", \"*.passed.example\"]\n\
                     to = \"tcp://one:443\"\n";
         let mut sites = crate::sites::tests::sites(&[&["*.sites.example"], &["default.example"]]);

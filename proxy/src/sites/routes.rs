@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_beginning_wins_and_ends_at_a_slash() {
+    fn the_longest_prefix_wins_at_segment_boundaries() {
         for (uri, expected) in [
             ("/", "site /"),
             ("/apix?q=/api", "site /apix?q=/api"),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_an_upstream_tells_is_the_sites_again() {
+    fn upstream_paths_map_back_to_public_paths() {
         let route = |path: &str, rewrite: Option<&str>| Route {
             path: path.into(),
             upstream: Upstream::Http(ServerGroup::to("http://a".parse().unwrap()).unwrap()),
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_walks_around_a_route() {
+    fn routes_cannot_be_bypassed() {
         for (uri, expected) in [
             ("/x/../admin", "u-admin /admin"),
             ("/x/%2e%2E/admin", "u-admin /admin"),

@@ -266,7 +266,7 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn a_request_is_hashed_by_what_the_configuration_names() {
+    fn requests_are_hashed_by_the_configured_key() {
         let one = [10, 0, 0, 1].into();
         let other = [10, 0, 0, 2].into();
         let mut headers = HeaderMap::new();

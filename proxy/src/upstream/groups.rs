@@ -80,7 +80,7 @@ mod tests {
     use crate::metrics::{Area, Page};
 
     #[test]
-    fn metrics_tell_the_state_of_each_server() {
+    fn metrics_report_the_state_of_each_server() {
         let text = "[[upstream]]\nname = \"shop\"\nservers = \
                     [\"http://a.example\", \"http://b.example\", \"http://c.example\"]";
         let groups = ServerGroups::new(&Config::parse(text).unwrap(), None, None)

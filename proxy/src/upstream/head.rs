@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rule_is_named() {
+    fn the_violation_is_described() {
         for (rest, word) in [
             ("a: b\r\n c\r\n\r\n", "folded"),
             ("a: b\x01c\r\n\r\n", "control byte"),

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn failures_in_a_row_eject_for_longer_each_time_and_a_success_forgives() {
+    async fn ejection_backs_off_exponentially_until_a_success() {
         let health = health();
         for _ in 0..5 {
             assert_eq!((health.failed(), health.failed()), (None, None));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_is_down_as_long_as_its_check_says() {
+    async fn a_server_stays_down_until_its_check_passes() {
         let health = health();
         for _ in 0..3 {
             health.failed();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_came_back_starts_slowly() {
+    async fn a_recovered_server_uses_slow_start() {
         let health = health();
         assert_eq!(health.share().to_bits(), 1f64.to_bits());
         for _ in 0..3 {

@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_steps_of_logins_are_known_by_their_tokens() {
+    fn credentials_are_classified_by_their_token() {
         let of = |value: &str| {
             let value = HeaderValue::from_str(value).unwrap();
             Credentials::of(&HeaderMap::from_iter([(AUTHORIZATION, value)]))
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_servers_ask_for_is_known_however_they_list_it() {
+    fn challenges_are_recognized_in_any_list_form() {
         for (status, fields, asked) in [
             (401, &["Negotiate", "NTLM"][..], Some(Asked::Login)),
             (401, &["Basic realm=\"a, b\", ntlm"], Some(Asked::Login)),

@@ -515,7 +515,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_path_makes_no_long_line() {
+    fn long_paths_are_truncated_in_logs() {
         assert_eq!(shown("/gr\u{fc}n"), "/gr\u{fc}n");
         assert_eq!(shown(&"\u{fc}".repeat(60_000)), "\u{fc}".repeat(MOST_SHOWN));
     }

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn all_addresses_are_used_and_old_ones_are_kept_while_there_is_no_answer() {
+    async fn addresses_rotate_and_survive_failed_lookups() {
         let known = Addresses::new(Duration::from_secs(10));
         // This name never has an address (RFC 6761).
         let name: Authority = "upstream.invalid".parse().unwrap();

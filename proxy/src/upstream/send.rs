@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_is_left_before_its_server_leaves_it() {
+    fn idle_limit_is_shorter_than_the_servers_timeout() {
         for (value, millis) in [
             ("timeout=5", Some(4000)),
             ("timeout=5, max=100", Some(4000)),

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_the_same_as_long_as_the_same_anchors_are_trusted_wherever_they_come_from() {
+    fn equality_depends_on_anchors_and_name_but_not_order() {
         let [one, other] = ["one.test", "other.test"].map(|name| {
             let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
             made.cert.der().clone()

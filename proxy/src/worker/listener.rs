@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn listeners_that_are_there_are_made_enough() {
+    fn existing_listeners_are_extended_to_all_workers() {
         let address = "127.0.0.1:0".parse().unwrap();
         let of_a_proxy = share(bind(address, 2).unwrap(), 3).unwrap();
         let of_a_manager = share(vec![TcpListener::bind(address).unwrap()], 3).unwrap();
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_address_is_known_unless_it_is_any() {
+    async fn the_local_address_is_fixed_unless_unspecified() {
         let listening = |address: &str| {
             bind(address.parse().unwrap(), 1).map(|mut listeners| {
                 tokio::net::TcpListener::from_std(listeners.remove(0)).unwrap()
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_send_at_once() {
+    fn accepted_connections_have_nodelay() {
         let address = "127.0.0.1:0".parse().unwrap();
         let ours = bind(address, 1).unwrap();
         let of_a_manager = share(vec![TcpListener::bind(address).unwrap()], 2).unwrap();

@@ -83,7 +83,7 @@ fn localhost() -> ServerName<'static> {
 }
 
 #[tokio::test]
-async fn handshakes_wait_for_their_signatures_side_by_side_on_stacks_that_suffice() {
+async fn concurrent_handshakes_wait_for_signatures_and_fit_their_stacks() {
     for version in [&version::TLS13, &version::TLS12] {
         let (acceptor, connector) = configs(Duration::from_millis(20), &[version]);
         let stacks = StackPool::new(32);
@@ -160,7 +160,7 @@ fn deepest_stack_kib() -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handshakes_whose_signature_never_comes_are_cancelled_without_a_trace() {
+async fn handshakes_are_cancelled_cleanly_while_waiting_for_a_signature() {
     let (acceptor, connector) = configs(Duration::from_secs(3600), &[&version::TLS13]);
     let stacks = StackPool::new(4);
     for _ in 0..200 {

@@ -38,7 +38,7 @@ impl Wake for Count {
 }
 
 #[test]
-fn outside_of_a_fiber_the_future_comes_back() {
+fn wait_outside_a_fiber_returns_the_future() {
     assert!(!in_fiber());
     let NotInFiber(future) = wait(async { 7 }).unwrap_err();
     assert_eq!(poll_once(pin!(future)), Poll::Ready(7));
@@ -261,7 +261,7 @@ fn the_latest_task_is_woken_even_if_it_changed_in_the_middle_of_a_poll() {
 }
 
 #[test]
-fn a_fiber_within_a_fiber_waits_for_itself_only() {
+fn a_nested_fiber_suspends_only_itself() {
     let stacks = StackPool::new(2);
     let inner_stacks = stacks.clone();
     let (inner_answer, inner_receiver) = oneshot::channel();
@@ -314,7 +314,7 @@ fn a_suspended_fiber_is_dropped_by_another_one() {
 }
 
 #[test]
-fn a_destructor_does_not_wait_while_a_panic_passes() {
+fn a_destructor_cannot_wait_during_a_panic() {
     let mut fiber = Fiber::new(&StackPool::new(1), async {
         struct Waits;
         impl Drop for Waits {
@@ -331,7 +331,7 @@ fn a_destructor_does_not_wait_while_a_panic_passes() {
 }
 
 #[test]
-fn the_pool_keeps_no_more_than_it_was_told() {
+fn the_pool_limits_its_idle_stacks() {
     let stacks = StackPool::new(2);
     let fibers: Vec<_> = (0..5).map(|_| Fiber::new(&stacks, async {}).unwrap()).collect();
     drop(fibers);

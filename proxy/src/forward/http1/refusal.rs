@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_librarys_own_answers_are_known() {
+    fn only_hyper_error_responses_are_recognized() {
         let own = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\
                     date: Sat, 19 Dec 2026 01:57:48 GMT\r\n\r\n";
         assert_eq!(librarys_answer(&[IoSlice::new(own)]), own.len());
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_is_what_is_wrong() {
+    fn the_reason_describes_the_error() {
         for (read, part) in [
             ("\x16\x03\x01", "is it HTTP"),
             ("GET /a b HTTP/1.1\r\n\r\n", "%20"),

@@ -92,7 +92,7 @@ async fn answer(client: &mut DuplexStream) -> String {
 }
 
 #[tokio::test]
-async fn it_rests_between_requests_and_serves_on() {
+async fn hibernates_between_requests_and_resumes() {
     let builder = Builder::new();
     let (mut http, mut client) = connection(&builder, 8192);
     assert!(poll(&mut http).await.is_pending());
@@ -112,7 +112,7 @@ async fn it_rests_between_requests_and_serves_on() {
 }
 
 #[tokio::test]
-async fn it_does_not_rest_inside_a_request() {
+async fn does_not_hibernate_during_a_request() {
     let builder = Builder::new();
     for (there, missing) in [
         ("", "GET / HTTP/1.1\r\nHost: example.org\r\n\r\n"),
@@ -135,7 +135,7 @@ async fn it_does_not_rest_inside_a_request() {
 
 /// An upstream may respond before it has read the body.
 #[tokio::test]
-async fn a_body_that_nobody_has_taken_is_no_request() {
+async fn an_unread_body_is_not_parsed_as_a_request() {
     let builder = Builder::new();
     let (mut http, mut client) = connection(&builder, 8192);
     // The body has two chunks, of which hyper reads only the first.
@@ -154,7 +154,7 @@ async fn a_body_that_nobody_has_taken_is_no_request() {
 }
 
 #[tokio::test]
-async fn it_does_not_rest_before_the_client_has_its_answer() {
+async fn does_not_hibernate_before_the_response_is_flushed() {
     let builder = Builder::new();
     let (mut http, mut client) = connection(&builder, 40);
     client.write_all(GET.as_bytes()).await.unwrap();
@@ -173,7 +173,7 @@ async fn it_does_not_rest_before_the_client_has_its_answer() {
 }
 
 #[tokio::test]
-async fn one_that_ends_does_not_rest() {
+async fn a_closing_connection_does_not_hibernate() {
     let builder = Builder::new();
     let half = "POST / HTTP/1.1\r\nHost: example.org\r\nContent-Length: 9\r\n\r\nhalf";
     let refused = "GET / HTTP/1.1\nHost: example.org\r\n\r\n";

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_may_acknowledge_all_that_it_gets_and_cancel_what_was_answered() {
+    fn acknowledgements_and_resets_of_answered_streams_are_allowed() {
         let mut guard = guard();
         for _ in 0..2000 {
             guard.sent(&frame(frames::DATA, 16_384));
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_earned_is_bounded() {
+    fn earned_credit_is_capped() {
         let sent = |resets| {
             let mut guard = FloodGuard::new(resets);
             guard.received(PREFACE, 0).unwrap();
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn small_data_pays_for_no_window_updates() {
+    fn small_data_frames_earn_no_window_updates() {
         let ending = |kind, length| {
             let mut frame = frame(kind, length);
             frame[4] = 1;
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_library_says_what_it_ends_a_connection_for() {
+    fn abuse_is_read_from_h2_goaway() {
         let go_away = |code: u8, text: &[u8]| {
             let length = u8::try_from(8 + text.len()).unwrap();
             [&[0, 0, length, 7, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, code], text].concat()
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_is_answered_with_the_reason_where_a_frame_may_stand() {
+    fn goaway_is_sent_only_at_a_frame_boundary() {
         let mut guard = guard();
         assert_eq!(guard.go_away(), None);
         guard.received(&frame(frames::HEADERS, 4), 0).unwrap();

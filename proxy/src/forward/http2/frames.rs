@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_found_however_the_bytes_come() {
+    fn frames_are_found_across_any_split() {
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         let sent =
             [(SETTINGS, 0, 0), (HEADERS, 1, 100), (DATA, 1, 0), (PING, 0, 8), (DATA, 3, 255)];

@@ -294,7 +294,7 @@ mod tests {
 
     /// Uses blocks of RFC 7541, appendix C, and others.
     #[test]
-    fn the_path_is_found_where_it_is_written_out() {
+    fn literal_paths_are_found() {
         let path = |begins, ends, is_kept| {
             Found::Suspicious(Path { begins, ends, is_kept, text: b"/?\"a\"".to_vec() })
         };
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn compressed_strings_are_read() {
+    fn huffman_strings_are_decoded() {
         // Appendix C.4 and C.6.
         for (bytes, text) in [
             (&b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff"[..], "www.example.com"),
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn long_strings_have_long_lengths() {
+    fn string_lengths_may_span_several_bytes() {
         for length in [0, 126, 127, 128, 254, 255, 5000, 16_000] {
             let mut block = vec![0x04];
             write_string(&vec![b'<'; length], &mut block);

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_raw_path_has_its_stand_in_of_the_same_length() {
+    fn placeholders_have_the_length_of_their_path() {
         let paths = RawPaths::default();
         let stand_in = |text: &str| {
             paths.stand_in_for(text.as_bytes(), true).map(|text| String::from_utf8(text).unwrap())
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_table_may_hold_is_remembered_whatever_else_is_asked_for() {
+    fn indexed_paths_survive_other_requests() {
         let paths = RawPaths::default();
         let room = TABLE / (ENTRY + "/?\"0000000".len());
         let kept: Vec<_> = (0..room)
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_served_or_too_much_is_forgotten() {
+    fn served_and_excess_paths_are_evicted() {
         let paths = RawPaths::default();
         let uri = |stand_in: Option<Vec<u8>>| Uri::try_from(stand_in.unwrap()).unwrap();
         let [one, same] = [(); 2].map(|()| uri(paths.stand_in_for(b"/?\"same-path", false)));
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_was_forgotten_is_not_another_ones() {
+    fn evicted_placeholders_do_not_resolve_to_other_paths() {
         let paths = RawPaths::default();
         let first = paths.stand_in_for(b"/?\"first-one", false).unwrap();
         for at in 0..2 * MOST {
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gets_a_path_by_its_stand_in() {
+    fn requesting_a_placeholder_does_not_reveal_its_path() {
         let paths = RawPaths::default();
         let secret = paths.stand_in_for(b"/?secret=\"abc\"", false).unwrap();
         let other = paths.stand_in_for(&secret, false).unwrap();

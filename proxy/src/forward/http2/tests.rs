@@ -78,7 +78,7 @@ async fn exchange(
 
 /// The client's library checks windows and tables, and would end the connection.
 #[test]
-fn a_client_notices_nothing_of_any_number_of_rests() {
+fn repeated_hibernation_is_invisible_to_the_client() {
     for (window, table) in [(65_535, 4096), (15 << 20, 65_536), (65_535, 0), (100_000, 100)] {
         on_worker(async {
             let (served, io) = Served::new().await;
@@ -115,7 +115,7 @@ fn a_client_notices_nothing_of_any_number_of_rests() {
 }
 
 #[test]
-fn the_window_for_requests_stays_whole() {
+fn the_receive_window_survives_hibernation() {
     on_worker(async {
         let (served, io) = Served::new().await;
         let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
@@ -161,7 +161,7 @@ async fn until(io: &mut DuplexStream, is_last: impl Fn(u8, u8) -> bool) -> (Vec<
 }
 
 #[test]
-fn nothing_unfinished_rests_and_late_frames_are_no_errors() {
+fn partial_state_prevents_hibernation_and_late_frames_are_accepted() {
     const GET: &[u8] = b"\x82\x87\x84\x41\x0bexample.org";
     const WHOLE: u8 = END_HEADERS | END_STREAM;
     let ends = |kind, flags| kind == frames::DATA && flags & END_STREAM != 0;
@@ -210,7 +210,7 @@ fn nothing_unfinished_rests_and_late_frames_are_no_errors() {
 }
 
 #[test]
-fn a_resting_connection_is_closed_in_order() {
+fn a_hibernating_connection_closes_gracefully() {
     on_worker(async {
         let (served, io) = Served::new().await;
         let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
@@ -225,7 +225,7 @@ fn a_resting_connection_is_closed_in_order() {
 }
 
 #[test]
-fn the_proxys_own_answer_to_head_has_a_length_and_no_body() {
+fn a_local_response_to_head_has_a_length_and_no_body() {
     on_worker(async {
         let (_served, io) = Served::new().await;
         let (mut sender, connection) = h2::client::handshake(io).await.unwrap();

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_server_could_read_otherwise_is_malformed() {
+    fn ambiguous_requests_are_malformed() {
         let rests = [
             "",
             ":path=",

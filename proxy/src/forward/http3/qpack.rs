@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn each_form_is_read() {
+    fn each_field_representation_is_decoded() {
         // Appendix B.1; an entry; a compressed value and a compressed name from RFC 7541, C.4.
         let section =
             b"\0\0\x51\x0b/index.html\xd1\x50\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dynamic_table_and_what_is_cut_are_refused() {
+    fn dynamic_references_and_truncated_input_are_rejected() {
         let sections: [&[u8]; 8] = [
             b"",
             b"\0",
@@ -137,7 +137,7 @@ mod tests {
         })]
 
         #[test]
-        fn what_is_written_is_read(
+        fn encoding_round_trips(
             status in 100_u16..600,
             fields in prop::collection::vec(
                 ("age|vary|[a-z-]{1,20}", "0|origin|[a-z ]{0,300}"),
@@ -156,7 +156,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_give_more_than_the_limit(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
+        fn arbitrary_input_stays_within_the_limit(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
             let lines = decoded(&[&[0, 0], &bytes[..]].concat(), 100);
             prop_assert!(lines.unwrap_or_default().len() <= 100 / OVERHEAD);
         }

@@ -28,7 +28,7 @@ fn behind(keys: &str, upstream: SocketAddr, limits: &Limits) -> Proxy {
 }
 
 #[test]
-fn a_load_balancer_that_is_believed_says_whose_a_request_is() {
+fn a_trusted_load_balancer_identifies_the_client() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let limits = Limits { requests_per_ip: Some("1/h".parse().unwrap()), ..Limits::default() };
@@ -66,7 +66,7 @@ fn a_load_balancer_that_is_believed_says_whose_a_request_is() {
 }
 
 #[test]
-fn others_are_not_believed_and_other_fields_neither() {
+fn other_peers_and_headers_are_not_trusted() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let request = "GET / HTTP/1.1\r\nHost: example.org\r\nX-Forwarded-For: 203.0.113.9\r\n\
@@ -116,7 +116,7 @@ fn a_redirect_to_the_upstreams_own_address_leads_to_the_site() {
 }
 
 #[test]
-fn webdav_is_told_a_destination_of_its_own_scheme_where_the_site_wants_it() {
+fn webdav_destination_is_rewritten_if_configured() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let request = "MOVE /a HTTP/1.1\r\nHost: example.org\r\n\
@@ -130,7 +130,7 @@ fn webdav_is_told_a_destination_of_its_own_scheme_where_the_site_wants_it() {
 }
 
 #[test]
-fn added_fields_tell_what_a_request_is_about() {
+fn added_headers_expand_variables() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let keys = "add-request-headers = [\"X-Real-IP: $remote_addr\", \"X-Forwarded-Port: \
@@ -147,7 +147,7 @@ fn added_fields_tell_what_a_request_is_about() {
 }
 
 #[test]
-fn a_site_may_send_its_clients_elsewhere() {
+fn a_site_can_redirect() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         for (to, method, expected) in [
@@ -181,7 +181,7 @@ fn a_site_may_send_its_clients_elsewhere() {
 }
 
 #[test]
-fn servers_may_know_the_site_by_another_name() {
+fn the_host_header_can_be_overridden() {
     on_worker(async {
         let found =
             "HTTP/1.1 302 Found\r\nContent-Length: 0\r\nLocation: http://app.internal/x\r\n\r\n";

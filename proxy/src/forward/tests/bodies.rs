@@ -36,7 +36,7 @@ fn post(fields: &str) -> String {
 }
 
 #[test]
-fn a_body_that_is_known_to_be_too_long_is_refused_before_it_is_asked_for() {
+fn an_oversized_content_length_is_refused_before_the_body() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let proxy = narrow(upstream);
@@ -101,7 +101,7 @@ fn a_chunked_body_is_counted_as_it_passes() {
 }
 
 #[test]
-fn a_body_of_http2_is_counted_without_a_length_and_believed_with_one() {
+fn http2_bodies_are_limited_with_and_without_content_length() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let proxy = narrow(upstream);

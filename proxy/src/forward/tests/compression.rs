@@ -32,7 +32,7 @@ fn asking(coding: &str) -> http::Request<Full<Bytes>> {
 }
 
 #[test]
-fn every_coding_arrives_whole_over_both_versions() {
+fn every_coding_round_trips_over_http1_and_http2() {
     on_worker(async {
         let text: String = (0..20_000).map(|number| format!("line {number}\n")).collect();
         let response = format!(
@@ -66,7 +66,7 @@ fn every_coding_arrives_whole_over_both_versions() {
 }
 
 #[test]
-fn events_arrive_when_they_happen_and_trailers_after_them() {
+fn events_are_flushed_immediately_and_trailers_follow() {
     on_worker(async {
         let (go, mut wait) = tokio::sync::mpsc::channel::<()>(1);
         let (ready, tell) = tokio::sync::oneshot::channel();
@@ -100,7 +100,7 @@ fn events_arrive_when_they_happen_and_trailers_after_them() {
 }
 
 #[test]
-fn a_response_that_breaks_off_does_not_look_whole() {
+fn a_truncated_compressed_response_does_not_look_complete() {
     on_worker(async {
         let upstream = serving(|mut stream| async move {
             read_request(&mut stream).await.unwrap();
@@ -117,7 +117,7 @@ fn a_response_that_breaks_off_does_not_look_whole() {
 }
 
 #[test]
-fn a_head_request_has_the_fields_and_what_is_not_compressed_its_length() {
+fn head_gets_compression_headers_and_uncompressed_responses_keep_their_length() {
     on_worker(async {
         let (upstream, _) =
             answering("HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 500\r\n\r\n")

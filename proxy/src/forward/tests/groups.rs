@@ -66,7 +66,7 @@ fn a_lost_request_is_sent_again_only_if_that_is_safe() {
 }
 
 #[test]
-fn when_all_are_ejected_they_are_tried_and_their_failure_is_told() {
+fn ejected_servers_are_tried_if_all_are_ejected() {
     on_worker(async {
         let servers = [format!("http://{}", nobody().await), format!("http://{}", nobody().await)];
         let proxy = proxy(&servers, "");
@@ -93,7 +93,7 @@ fn retries_have_a_limit() {
 }
 
 #[test]
-fn a_client_comes_back_to_its_server_by_its_cookie() {
+fn sticky_cookies_select_the_same_server() {
     on_worker(async {
         let (first, _) = answering("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n0").await;
         let (second, _) = answering("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1").await;

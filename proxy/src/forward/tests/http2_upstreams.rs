@@ -150,7 +150,7 @@ fn grpc_passes_end_to_end_and_shares_one_connection() {
 }
 
 #[test]
-fn clients_of_http1_reach_http2_upstreams() {
+fn http1_clients_reach_http2_upstreams() {
     on_worker(async {
         let (server, _) = h2c().await;
         let proxy = proxy(&server, "");
@@ -208,7 +208,7 @@ fn a_tls_upstream_is_verified_and_chooses_its_protocol() {
 }
 
 #[test]
-fn a_websocket_goes_over_http1_where_there_is_http2() {
+fn websockets_use_http1_even_if_http2_is_available() {
     on_worker(async {
         let directory = tempfile::tempdir().unwrap();
         let (server, trust) = tls(&["h2", "http/1.1"], &directory).await;
@@ -227,7 +227,7 @@ fn a_websocket_goes_over_http1_where_there_is_http2() {
 }
 
 #[test]
-fn that_a_server_has_no_websockets_does_not_count_against_it() {
+fn missing_websocket_support_does_not_affect_health() {
     on_worker(async {
         let directory = tempfile::tempdir().unwrap();
         let (only_http2, keys) = tls(&["h2"], &directory).await;

@@ -62,7 +62,7 @@ fn of(seen: &Connections) -> Vec<(u32, bool)> {
 }
 
 #[test]
-fn each_connection_says_whose_it_is_and_serves_nobody_else() {
+fn each_connection_names_its_client_and_serves_only_that_client() {
     on_worker(async {
         let seen = Connections::default();
         let proxy = proxy(&tcp(&seen).await, "");
@@ -83,7 +83,7 @@ fn each_connection_says_whose_it_is_and_serves_nobody_else() {
 }
 
 #[test]
-fn what_others_keep_gives_way_where_room_is_scarce() {
+fn idle_connections_of_other_clients_are_evicted_at_the_limit() {
     on_worker(async {
         let seen = Connections::default();
         let proxy = proxy(&tcp(&seen).await, "max-connections = 2");
@@ -96,7 +96,7 @@ fn what_others_keep_gives_way_where_room_is_scarce() {
 }
 
 #[test]
-fn sockets_of_this_machine_are_told_too() {
+fn unix_sockets_get_the_header_too() {
     on_worker(async {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
@@ -150,7 +150,7 @@ fn post(body: &'static str) -> http::Request<Full<Bytes>> {
 }
 
 #[test]
-fn what_others_keep_of_http2_gives_way_too() {
+fn idle_http2_connections_of_other_clients_are_evicted_too() {
     on_worker(async {
         let (server, headers) = h2c().await;
         let proxy = proxy(&server, "max-connections = 1");
@@ -164,7 +164,7 @@ fn what_others_keep_of_http2_gives_way_too() {
 }
 
 #[test]
-fn who_waits_gets_the_room_of_a_connection_of_http2_when_its_last_request_has_ended() {
+fn a_waiting_request_gets_the_permit_when_an_http2_connection_becomes_idle() {
     on_worker(async {
         let (server, headers) = h2c().await;
         let proxy = proxy(&server, "max-connections = 1");
@@ -194,7 +194,7 @@ fn who_waits_gets_the_room_of_a_connection_of_http2_when_its_last_request_has_en
 }
 
 #[test]
-fn a_client_of_http2_shares_one_connection_of_http2() {
+fn an_http2_client_uses_one_http2_upstream_connection() {
     on_worker(async {
         let (server, headers) = h2c().await;
         let proxy = proxy(&server, "");

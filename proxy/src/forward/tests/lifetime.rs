@@ -36,7 +36,7 @@ async fn waiting() -> (SocketAddr, oneshot::Receiver<()>, oneshot::Sender<()>) {
 }
 
 #[test]
-fn a_slow_head_is_given_up() {
+fn a_slow_head_times_out() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let proxy = Proxy::with(upstream, &short(100, 10_000));
@@ -95,7 +95,7 @@ fn requests_may_be_pipelined() {
 }
 
 #[test]
-fn a_drain_lets_requests_finish_and_takes_no_more() {
+fn a_drain_finishes_requests_and_accepts_no_more() {
     on_worker(async {
         for protocol in [Protocol::Http1, Protocol::Http2] {
             let (upstream, was_asked, answer) = waiting().await;
@@ -178,7 +178,7 @@ fn a_drain_closes_idle_connections_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_rested_serves_on_and_is_closed_when_idle() {
+async fn a_hibernated_connection_resumes_and_is_closed_when_idle() {
     // This uses only pipes, so that the simulated time passes only while every task waits.
     LocalSet::new()
         .run_until(async {

@@ -139,7 +139,7 @@ fn proxy_of(servers: &[SocketAddr], keys: &str) -> Proxy {
 }
 
 #[test]
-fn a_login_is_its_clients_alone_and_ends_with_it() {
+fn a_login_is_bound_to_its_client_and_ends_on_disconnect() {
     on_worker(async {
         let iis = Iis::default();
         let proxy = proxy_of(&[iis.listen().await], "");
@@ -161,7 +161,7 @@ fn a_login_is_its_clients_alone_and_ends_with_it() {
 }
 
 #[test]
-fn requests_that_come_at_once_are_all_logged_in() {
+fn concurrent_requests_are_all_authenticated() {
     on_worker(async {
         let iis = Iis::default();
         let proxy = proxy_of(&[iis.listen().await], "");
@@ -182,7 +182,7 @@ fn requests_that_come_at_once_are_all_logged_in() {
 }
 
 #[test]
-fn a_ticket_of_kerberos_logs_the_connection_in_at_once() {
+fn a_kerberos_ticket_authenticates_in_one_step() {
     on_worker(async {
         let iis = Iis::default();
         let proxy = proxy_of(&[iis.listen().await], "");
@@ -216,7 +216,7 @@ fn all_steps_of_a_login_go_to_one_server_of_several() {
 }
 
 #[test]
-fn a_server_of_http2_is_asked_over_http1_where_it_wants_that() {
+fn http_1_1_required_triggers_a_retry_over_http1() {
     on_worker(async {
         let iis = Iis::default();
         let made = rcgen::generate_simple_self_signed(["upstream.test".to_owned()]).unwrap();
@@ -267,7 +267,7 @@ fn a_server_of_http2_is_asked_over_http1_where_it_wants_that() {
 }
 
 #[test]
-fn what_logs_in_at_a_proxy_never_gets_to_a_server() {
+fn proxy_credentials_are_not_forwarded() {
     on_worker(async {
         let (upstream, seen) = answering("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
         let request = format!(

@@ -156,7 +156,7 @@ fn a_broken_chunk_is_answered_with_the_reason() {
 }
 
 #[test]
-fn an_upstreams_own_empty_refusal_passes_as_it_is() {
+fn an_empty_upstream_error_is_forwarded_unchanged() {
     on_worker(async {
         let (upstream, _) =
             answering("HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n").await;
@@ -169,7 +169,7 @@ fn an_upstreams_own_empty_refusal_passes_as_it_is() {
 }
 
 #[test]
-fn options_count_down_to_who_answers_them() {
+fn options_requests_honour_max_forwards() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let proxy = Proxy::to(upstream);
@@ -196,7 +196,7 @@ const EXEC: &str = "POST /exec/7/start HTTP/1.1\r\nHost: example.org\r\nConnecti
                     Content-Type: application/json\r\nContent-Length: 15\r\n\r\n{\"Detach\":true}";
 
 #[test]
-fn a_listed_protocol_is_switched_to_behind_a_body() {
+fn a_listed_upgrade_may_have_a_body() {
     on_worker(async {
         let seen = Seen::default();
         let noted = seen.clone();
@@ -241,7 +241,7 @@ fn a_listed_protocol_is_switched_to_behind_a_body() {
 }
 
 #[test]
-fn a_protocol_that_is_not_listed_is_refused_behind_a_body() {
+fn an_unlisted_upgrade_with_a_body_is_refused() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let protocol: UpgradeProtocol = "SPDY/3.1".parse().unwrap();
@@ -307,7 +307,7 @@ const GET: u8 = 2;
 const POST: u8 = 3;
 
 #[test]
-fn raw_characters_pass_over_http2_also_when_a_client_refers_to_them_later() {
+fn raw_http2_paths_work_as_literals_and_from_the_dynamic_table() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let mut client = Frames::connect(&Proxy::to(upstream)).await;
@@ -378,7 +378,7 @@ fn an_early_answer_over_http2_is_not_followed_by_a_reset_at_once() {
 }
 
 #[test]
-fn who_stops_sending_at_the_head_of_a_refusal_gets_all_of_it() {
+fn a_client_that_stops_sending_gets_the_whole_error_response() {
     on_worker(async {
         let upstream = serving(|mut stream| async move {
             stream.read_exact(&mut [0; 16]).await.unwrap();
@@ -401,7 +401,7 @@ fn who_stops_sending_at_the_head_of_a_refusal_gets_all_of_it() {
 }
 
 #[test]
-fn a_refusal_that_breaks_off_before_its_first_piece_is_not_taken_for_whole() {
+fn an_error_response_truncated_before_its_body_does_not_look_complete() {
     on_worker(async {
         let upstream = serving(|mut stream| async move {
             stream.read_exact(&mut [0; 16]).await.unwrap();
@@ -426,7 +426,7 @@ fn a_refusal_that_breaks_off_before_its_first_piece_is_not_taken_for_whole() {
 }
 
 #[test]
-fn requests_that_the_library_refuses_over_http2_are_counted() {
+fn requests_rejected_by_h2_are_counted() {
     on_worker(async {
         let (upstream, _) = answering(OK).await;
         let proxy = Proxy::to(upstream);

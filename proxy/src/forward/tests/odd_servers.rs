@@ -38,7 +38,7 @@ async fn closing_after(answer: &'static [u8]) -> SocketAddr {
 }
 
 #[test]
-fn a_head_that_is_not_http_is_refused_with_the_rule_that_it_breaks() {
+fn a_malformed_response_head_is_refused_with_the_reason() {
     on_worker(async {
         let many: &'static str =
             format!("HTTP/1.1 200 OK\r\n{}\r\n", "a: b\r\n".repeat(257)).leak();
@@ -68,7 +68,7 @@ fn a_head_that_is_not_http_is_refused_with_the_rule_that_it_breaks() {
 }
 
 #[test]
-fn the_old_transfer_coding_that_means_nothing_is_taken() {
+fn the_identity_transfer_coding_is_accepted() {
     on_worker(async {
         // The server keeps its connections open, so only the length can tell the end.
         let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: identity\r\nContent-Length: 2\r\n\r\n";
@@ -86,7 +86,7 @@ fn the_old_transfer_coding_that_means_nothing_is_taken() {
 }
 
 #[test]
-fn a_response_of_http10_may_end_without_a_word_of_tls() {
+fn an_http10_response_may_end_without_close_notify() {
     on_worker(async {
         for (version, is_whole) in [("1.0", true), ("1.1", false)] {
             let made = rcgen::generate_simple_self_signed(["upstream.test".to_owned()]).unwrap();
@@ -130,7 +130,7 @@ fn a_response_of_http10_may_end_without_a_word_of_tls() {
 }
 
 #[test]
-fn names_of_fields_keep_their_letters_where_the_server_needs_them() {
+fn header_case_is_preserved_if_configured() {
     on_worker(async {
         let (server, seen) =
             answering("HTTP/1.1 200 OK\r\nX-ASPNet-VERSION: 1\r\nContent-Length: 2\r\n\r\nhi")
@@ -216,7 +216,7 @@ async fn silent_grpc() -> String {
 }
 
 #[test]
-fn a_silent_call_of_grpc_ends_so_that_its_client_tries_again() {
+fn a_stalled_grpc_call_ends_with_a_retryable_status() {
     on_worker(async {
         let timeouts = Timeouts { stall: Duration::from_millis(50), ..Timeouts::default() };
         let server = silent_grpc().await;

@@ -38,7 +38,7 @@ fn ranges_pass_in_both_directions() {
 }
 
 #[test]
-fn large_fields_pass_in_both_directions() {
+fn large_headers_pass_in_both_directions() {
     on_worker(async {
         let large = "y".repeat(20_000);
         let (upstream, seen) = answering(format!(
@@ -62,7 +62,7 @@ fn large_fields_pass_in_both_directions() {
 }
 
 #[test]
-fn a_client_of_http_1_0_gets_no_chunks() {
+fn an_http10_client_gets_no_chunks() {
     on_worker(async {
         let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n";
         let (upstream, seen) = answering(chunked).await;

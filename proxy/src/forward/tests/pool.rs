@@ -36,7 +36,7 @@ async fn closing_once() -> (SocketAddr, Rc<Cell<u32>>) {
 }
 
 #[test]
-fn a_connection_is_used_again() {
+fn connections_are_reused() {
     on_worker(async {
         let connections = Rc::new(Cell::new(0));
         let counted = Rc::clone(&connections);
@@ -135,7 +135,7 @@ fn idle_connections_are_closed() {
 }
 
 #[test]
-fn an_upstream_that_is_not_there_is_a_bad_gateway() {
+fn an_unreachable_upstream_is_a_bad_gateway() {
     on_worker(async {
         let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let answer = Proxy::to(upstream).raw(closing("GET", "")).await;
@@ -147,7 +147,7 @@ fn an_upstream_that_is_not_there_is_a_bad_gateway() {
 }
 
 #[test]
-fn an_upstream_that_says_nothing_is_a_gateway_timeout() {
+fn an_unresponsive_upstream_is_a_gateway_timeout() {
     on_worker(async {
         let upstream = serving(|mut stream| async move {
             let mut sink = [0; 4096];
@@ -165,7 +165,7 @@ fn an_upstream_that_says_nothing_is_a_gateway_timeout() {
 }
 
 #[test]
-fn a_client_that_does_not_send_its_body_is_told_so() {
+fn a_stalled_request_body_times_out() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let timeouts = Timeouts {
@@ -202,7 +202,7 @@ async fn on_demand() -> (SocketAddr, mpsc::UnboundedReceiver<()>, Rc<Semaphore>)
 }
 
 #[test]
-fn an_upstream_gets_no_more_connections_than_it_may() {
+fn upstream_connections_are_limited() {
     on_worker(async {
         let limits = Limits { upstream_connections: 1, ..Limits::default() };
         for (patience, second) in [(50, "503"), (10_000, "200")] {
@@ -233,7 +233,7 @@ fn an_upstream_gets_no_more_connections_than_it_may() {
 }
 
 #[test]
-fn who_waits_for_the_first_connection_of_http2_is_counted_too() {
+fn requests_waiting_for_the_first_http2_connection_count_as_pending() {
     on_worker(async {
         // This server accepts connections and sends nothing. So the proxy sends only its HTTP/2
         // settings.

@@ -49,7 +49,7 @@ fn clients_are_sent_to_https_and_nothing_is_forwarded() {
 }
 
 #[test]
-fn challenges_of_a_site_whose_certificate_comes_by_acme_stay_here() {
+fn challenges_of_acme_sites_are_not_redirected() {
     on_worker(async {
         let (upstream, seen) = answering("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
         let proxy = Proxy::changed(upstream, |site| site.challenges = Some(Arc::default()));

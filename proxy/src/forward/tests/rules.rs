@@ -6,7 +6,7 @@ const OK: &str =
     "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nServer: up\r\nX-Hop: 1\r\nConnection: x-hop\r\n\r\nhi";
 
 #[test]
-fn http1_requests_go_upstream_with_the_facts() {
+fn http1_requests_get_forwarding_headers() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let proxy = Proxy::to(upstream);
@@ -57,7 +57,7 @@ fn http2_requests_become_http1() {
 }
 
 #[test]
-fn what_no_site_answers_is_refused_without_an_upstream() {
+fn requests_without_a_site_are_not_forwarded() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let proxy = Proxy::to(upstream);
@@ -82,7 +82,7 @@ fn what_no_site_answers_is_refused_without_an_upstream() {
 }
 
 #[test]
-fn a_page_of_the_proxy_itself() {
+fn a_handler_responds_locally() {
     on_worker(async {
         let (upstream, _) = answering(OK).await;
         let request = "GET /p HTTP/1.1\r\nHost: page.example.org\r\nConnection: close\r\n\r\n";
@@ -92,7 +92,7 @@ fn a_page_of_the_proxy_itself() {
 }
 
 #[test]
-fn responses_without_a_body_keep_their_fields() {
+fn responses_without_a_body_keep_their_headers() {
     on_worker(async {
         for (method, response, status, length) in [
             ("HEAD", "HTTP/1.1 200 OK\r\nContent-Length: 5000\r\n\r\n", 200, Some("5000")),
@@ -124,7 +124,7 @@ fn responses_without_a_body_keep_their_fields() {
 }
 
 #[test]
-fn informational_responses_are_no_answer() {
+fn informational_responses_are_not_final() {
     on_worker(async {
         let response = format!("HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n{OK}");
         let (upstream, _) = answering(response).await;

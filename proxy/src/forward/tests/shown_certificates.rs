@@ -139,7 +139,7 @@ async fn answer(made: &Made) -> String {
 }
 
 #[test]
-fn the_key_of_a_shown_certificate_signs_while_the_worker_goes_on() {
+fn signing_with_the_client_key_does_not_block_the_worker() {
     on_worker(async {
         let made = upstream(&rustls::version::TLS13, true).await;
         let answer = answer(&made).await;
@@ -162,7 +162,7 @@ fn without_a_signature_or_tls13_the_upstream_is_not_reached() {
 }
 
 #[test]
-fn an_upstream_with_a_certificate_needs_who_has_its_key() {
+fn a_client_certificate_requires_a_key_source() {
     on_worker(async {
         let made = upstream(&rustls::version::TLS13, true).await;
         let settings = Config::parse(&made.settings).unwrap().upstreams.remove(0);

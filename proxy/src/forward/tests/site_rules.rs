@@ -14,7 +14,7 @@ fn policy(keys: &str) -> HttpPolicy {
 }
 
 #[test]
-fn fields_are_changed_in_both_directions() {
+fn headers_are_rewritten_in_both_directions() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let http = policy(
@@ -46,7 +46,7 @@ fn fields_are_changed_in_both_directions() {
 }
 
 #[test]
-fn errors_of_the_proxy_have_the_sites_page_and_its_fields() {
+fn proxy_errors_use_the_sites_page_and_headers() {
     on_worker(async {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("502.html"), "<h1>later</h1>").unwrap();
@@ -75,7 +75,7 @@ fn errors_of_the_proxy_have_the_sites_page_and_its_fields() {
 }
 
 #[test]
-fn a_route_has_an_upstream_of_its_own_and_what_can_be_read_twice_none() {
+fn routes_select_their_upstream_and_ambiguous_paths_are_refused() {
     on_worker(async {
         let (site, at_site) = answering(OK).await;
         let (api, at_api) = answering(OK).await;

@@ -9,7 +9,7 @@ const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
 const SMUGGLED: &str = "GET /smuggled HTTP/1.1\r\nHost: example.org\r\n\r\n";
 
 #[test]
-fn doubtful_framing_is_refused() {
+fn ambiguous_framing_is_refused() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let proxy = Proxy::to(upstream);
@@ -47,7 +47,7 @@ fn doubtful_framing_is_refused() {
 }
 
 #[test]
-fn a_doubtful_head_is_refused() {
+fn an_ambiguous_head_is_refused() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let proxy = Proxy::to(upstream);
@@ -89,7 +89,7 @@ fn a_doubtful_head_is_refused() {
 }
 
 #[test]
-fn after_a_good_request_a_doubtful_one_is_refused_as_well() {
+fn an_ambiguous_request_is_refused_after_a_valid_one() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let request = "POST /good HTTP/1.1\r\nHost: example.org\r\nTransfer-Encoding: chunked\r\n\
@@ -107,7 +107,7 @@ fn after_a_good_request_a_doubtful_one_is_refused_as_well() {
 }
 
 #[test]
-fn broken_chunks_break_the_request_off() {
+fn malformed_chunks_abort_the_request() {
     on_worker(async {
         for chunks in [
             "5\nhello\r\n0\r\n\r\n",
@@ -141,7 +141,7 @@ fn broken_chunks_break_the_request_off() {
 }
 
 #[test]
-fn what_a_connection_field_names_can_not_change_the_framing() {
+fn the_connection_header_cannot_change_the_framing() {
     on_worker(async {
         let (upstream, seen) = answering(OK).await;
         let request = "POST / HTTP/1.1\r\nHost: example.org\r\nContent-Length: 5\r\n\
@@ -158,7 +158,7 @@ fn what_a_connection_field_names_can_not_change_the_framing() {
 }
 
 #[test]
-fn an_upstreams_doubtful_response_does_not_reach_the_client() {
+fn an_ambiguous_response_does_not_reach_the_client() {
     on_worker(async {
         for response in [
             "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 3\r\n\r\nhi!",

@@ -170,7 +170,7 @@ fn a_slow_upstream_slows_the_client_down() {
 }
 
 #[test]
-fn a_response_that_breaks_off_never_looks_whole() {
+fn a_truncated_response_never_looks_complete() {
     on_worker(async {
         for response in [
             "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhi",
@@ -198,7 +198,7 @@ fn a_response_that_breaks_off_never_looks_whole() {
 }
 
 #[test]
-fn a_response_that_stalls_is_broken_off() {
+fn a_stalled_response_is_aborted() {
     on_worker(async {
         let upstream = serving(|mut stream| async move {
             read_request(&mut stream).await;
@@ -214,7 +214,7 @@ fn a_response_that_stalls_is_broken_off() {
 }
 
 #[test]
-fn a_client_that_goes_away_takes_its_upstream_request_along() {
+fn a_client_disconnect_cancels_the_upstream_request() {
     on_worker(async {
         for (protocol, begun) in [
             (Protocol::Http1, false),

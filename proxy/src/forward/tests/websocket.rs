@@ -106,7 +106,7 @@ fn a_tunnel_without_traffic_is_closed() {
 }
 
 #[test]
-fn a_tunnel_of_a_retired_configuration_is_let_finish_and_then_closed() {
+fn a_tunnel_of_a_retired_generation_is_closed_after_the_drain() {
     on_worker(async {
         let (upstream, _) = echoing().await;
         let timeouts = Timeouts { drain: Duration::from_millis(100), ..Timeouts::default() };

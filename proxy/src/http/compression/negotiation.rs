@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_best_of_what_both_know_is_taken() {
+    fn the_best_common_coding_is_chosen() {
         let offered = [Coding::Brotli, Coding::Gzip, Coding::Zstd];
         for (accepted, chosen) in [
             ("gzip, deflate, br, zstd", Some("br")),

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_address_that_is_no_load_balancers_is_the_clients() {
+    fn the_client_is_the_last_untrusted_address() {
         for (values, expected) in [
             (&["192.0.2.7"][..], Some("192.0.2.7")),
             (&["198.51.100.1, 192.0.2.7, 10.0.0.1"], Some("192.0.2.7")),
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_standard_field_says_the_same() {
+    fn the_forwarded_header_is_parsed() {
         for (value, expected) in [
             ("for=192.0.2.7;proto=https;by=10.0.0.1", Some("192.0.2.7")),
             (

@@ -19,7 +19,7 @@ fn fields(headers: &HeaderMap) -> Vec<(&str, &str)> {
 }
 
 #[test]
-fn request_fields_of_one_connection_do_not_go_upstream() {
+fn hop_by_hop_request_headers_are_removed() {
     for (sent, forwarded) in [
         (&[("accept", "*/*"), ("host", "a")][..], &[("accept", "*/*"), ("host", "a")][..]),
         (&[("connection", "keep-alive"), ("keep-alive", "timeout=5"), ("a", "b")], &[("a", "b")]),
@@ -113,7 +113,7 @@ fn a_request_says_how_its_body_is_framed() {
 }
 
 #[test]
-fn response_fields_of_one_connection_do_not_go_to_the_client() {
+fn hop_by_hop_response_headers_are_removed() {
     for (sent, length, forwarded) in [
         (
             &[("server", "x"), ("alt-svc", "h3"), ("date", "d")][..],
@@ -149,7 +149,7 @@ fn response_fields_of_one_connection_do_not_go_to_the_client() {
 }
 
 #[test]
-fn framing_that_leaves_a_doubt_is_refused() {
+fn ambiguous_framing_headers_are_refused() {
     for good in [
         &[][..],
         &[("content-length", "0")],
@@ -179,7 +179,7 @@ fn framing_that_leaves_a_doubt_is_refused() {
 }
 
 #[test]
-fn upstreams_are_told_who_asked_for_what() {
+fn forwarding_headers_name_the_client_and_host() {
     for (remote, address, forwarded) in [
         ("192.0.2.1:1", "192.0.2.1", r#"for=192.0.2.1;host="a.example:8443";proto=https"#),
         (

@@ -53,7 +53,7 @@ fn handshake(
 }
 
 #[test]
-fn a_server_is_accepted_by_its_very_certificate_if_it_has_the_key_and_the_name() {
+fn a_pinned_certificate_requires_its_key_and_name() {
     let [key, thief] = [KeyPair::generate().unwrap(), KeyPair::generate().unwrap()];
     for version in [&TLS12, &TLS13] {
         for certificate in
@@ -70,7 +70,7 @@ fn a_server_is_accepted_by_its_very_certificate_if_it_has_the_key_and_the_name()
 }
 
 #[test]
-fn a_refusal_for_the_form_says_what_to_do() {
+fn a_certificate_format_error_includes_advice() {
     let key = KeyPair::generate().unwrap();
     let other = of_ca(&key, "other", &["a.test"]);
     for (certificate, reason) in

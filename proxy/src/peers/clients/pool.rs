@@ -125,7 +125,7 @@ mod tests {
     use crate::metrics::RefusedConnection;
 
     #[test]
-    fn what_a_client_does_at_one_proxy_counts_at_the_other() {
+    fn usage_at_one_proxy_counts_at_the_other() {
         let limits = Limits {
             connections_per_ip: 3,
             new_connections_per_ip: Some("5/h".parse().unwrap()),
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_repeated_and_those_of_a_silent_proxy_are_forgotten() {
+    fn connection_counts_are_refreshed_and_expire() {
         let limits = Limits { connections_per_ip: 1, ..Limits::default() };
         let address = [192, 0, 2, 1].into();
         let [one, other] = [(); 2].map(|()| Arc::new(Clients::default()));

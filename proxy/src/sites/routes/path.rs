@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_made_the_same() {
+    fn paths_are_normalized() {
         for (path, expected) in [
             ("/", "/"),
             ("/a/b/", "/a/b/"),
@@ -119,7 +119,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_done_in_one_step_and_nothing_is_left(path in "/[a./%2eEfF;\\\\]{0,20}") {
+        fn normalization_is_complete_and_idempotent(path in "/[a./%2eEfF;\\\\]{0,20}") {
             let once = literal(&path).into_owned();
             prop_assert!(once.starts_with('/'));
             prop_assert!(!once.contains("//") && !once.split('/').any(|segment| segment == "." || segment == ".."), "{once}");

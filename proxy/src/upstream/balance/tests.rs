@@ -56,7 +56,7 @@ async fn round_robin_keeps_the_weights_and_spreads_them() {
 }
 
 #[tokio::test]
-async fn least_connections_goes_by_what_is_in_flight_for_the_weight() {
+async fn least_connections_uses_the_weighted_load() {
     let group = group("balance = \"least-connections\"\nweights = [1, 4, 1]", 3);
     assert_eq!(counts(&group, 10, any, &[2, 3, 2]), [0, 10, 0]);
     assert_eq!(counts(&group, 10, any, &[1, 11, 0]), [0, 0, 10]);
@@ -74,7 +74,7 @@ async fn power_of_two_avoids_the_busiest_and_keeps_the_weights() {
 }
 
 #[tokio::test]
-async fn hashing_moves_only_what_a_lost_server_had() {
+async fn hashing_moves_only_the_requests_of_a_lost_server() {
     let group = group("balance = \"hash\"\nweights = [1, 1, 2]", 3);
     let spread = counts(&group, 10_000, hashed, &[0; 3]);
     assert!((2200..2800).contains(&spread[0]) && (4700..5300).contains(&spread[2]), "{spread:?}");
@@ -89,7 +89,7 @@ async fn hashing_moves_only_what_a_lost_server_had() {
 }
 
 #[tokio::test]
-async fn hashing_passes_over_a_server_with_far_more_than_its_share() {
+async fn hashing_skips_an_overloaded_server() {
     let group = group("balance = \"hash\"", 4);
     let favourite = |_| Affinity { hash: Some(7), sticky_server: None };
     let at = counts(&group, 1, favourite, &[0; 4]).iter().position(|&count| count == 1).unwrap();
@@ -150,7 +150,7 @@ async fn a_server_that_is_down_gets_nothing_even_if_all_are() {
 }
 
 #[tokio::test]
-async fn a_reload_keeps_what_it_does_not_change() {
+async fn a_reload_keeps_unchanged_servers() {
     let before = group("", 3);
     eject(&before, 1);
     let after = ServerGroup::of(&settings("weights = [1, 2, 3, 4]", 4), Some(&before)).unwrap();

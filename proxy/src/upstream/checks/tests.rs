@@ -73,7 +73,7 @@ fn start(group: &ServerGroup) -> Arc<Server> {
 }
 
 #[test]
-fn a_status_takes_a_server_out_and_brings_it_back_after_so_many() {
+fn http_checks_honour_rise_and_fall() {
     on_worker(async {
         let status = Status::new(Cell::new(200));
         let seen = Rc::new(Cell::new(0));
@@ -98,7 +98,7 @@ fn a_status_takes_a_server_out_and_brings_it_back_after_so_many() {
 }
 
 #[test]
-fn a_status_may_be_named() {
+fn the_expected_status_is_configurable() {
     on_worker(async {
         let status = Status::new(Cell::new(200));
         let seen = Rc::new(Cell::new(0));
@@ -112,7 +112,7 @@ fn a_status_may_be_named() {
 }
 
 #[test]
-fn a_connection_is_enough_for_tcp_and_a_server_that_comes_late_is_found() {
+fn tcp_checks_only_connect_and_detect_a_late_server() {
     on_worker(async {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("app.sock");

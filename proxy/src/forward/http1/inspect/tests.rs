@@ -41,7 +41,7 @@ fn the_ends_of_requests_are_found() {
 }
 
 #[test]
-fn each_doubt_is_refused_with_its_reason() {
+fn each_violation_is_refused_with_its_reason() {
     let both = "both Content-Length and Transfer-Encoding";
     for (fields, reason) in [
         ("Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n", both),
@@ -71,7 +71,7 @@ fn each_doubt_is_refused_with_its_reason() {
 }
 
 #[test]
-fn chunks_are_exact() {
+fn malformed_chunks_are_refused() {
     let size = "a chunk's size is not hexadecimal digits";
     let digits = "a chunk's size has no digits or more than 16";
     for (chunks, reason) in [
@@ -110,7 +110,7 @@ fn nothing_follows_a_violation_and_a_line_without_end_is_not_kept() {
 
 proptest! {
     #[test]
-    fn how_bytes_are_cut_does_not_matter(bytes in "[ -~\r\n\
+    fn the_result_is_independent_of_read_boundaries(bytes in "[ -~\r\n\
         ]{0,80}", chunks in any::<bool>(), cuts in proptest::collection::vec(0usize..400, 0..6)) {
         let coding = if chunks { "Transfer-Encoding: chunked" } else { "Content-Length: 7" };
         let text = format!("{POST}{coding}\r\n\r\n{bytes}");

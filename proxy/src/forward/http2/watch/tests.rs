@@ -38,7 +38,7 @@ fn given(bytes: &[u8], size: usize, paths: &RawPaths) -> Vec<u8> {
 }
 
 #[test]
-fn raw_paths_are_replaced_however_the_bytes_come() {
+fn raw_paths_are_replaced_across_any_split() {
     let paths = RawPaths::default();
     let raw = b"/db?key=\"abc\"";
     let stand_in = paths.stand_in_for(raw, false).unwrap();
@@ -76,7 +76,7 @@ fn a_compressed_path_is_replaced_by_a_longer_string() {
 
 /// A frame can announce 16 MiB and never send its path.
 #[test]
-fn nothing_is_held_of_a_frame_that_the_library_refuses() {
+fn oversized_frames_are_not_buffered() {
     let mut watch = watch();
     let paths = RawPaths::default();
     assert_eq!(watch.received(PREFACE, 0, || &paths), Received::AsTheyAre);
@@ -94,7 +94,7 @@ fn nothing_is_held_of_a_frame_that_the_library_refuses() {
 }
 
 #[test]
-fn requests_that_the_library_refuses_are_told() {
+fn requests_rejected_by_h2_are_reported() {
     let mut watch = watch();
     let mut told = |sent: &[Vec<u8>]| {
         let mut told = Vec::new();

@@ -46,7 +46,7 @@ fn ends(client: &str, server: &str) -> Ends {
 }
 
 #[tokio::test]
-async fn addresses_are_read_and_what_follows_is_left_however_it_arrives() {
+async fn exactly_the_header_is_consumed_across_any_split() {
     let v4 = [192, 0, 2, 1, 198, 51, 100, 2, 0x12, 0x34, 1, 0xbb];
     let v6 =
         [&[0x20, 1, 0xd, 0xb8][..], &[0; 11], &[1], &[0; 15], &[1], &[0, 80, 1, 0xbb]].concat();
@@ -93,7 +93,7 @@ async fn addresses_are_read_and_what_follows_is_left_however_it_arrives() {
 }
 
 #[tokio::test]
-async fn whatever_else_comes_first_is_refused() {
+async fn invalid_headers_are_refused() {
     let endless = [b"PROXY UNKNOWN ".to_vec(), vec![b'x'; 200]].concat();
     let long = binary(0x21, 0x11, &[0; BINARY_MOST + 1]);
     for bad in [
@@ -129,7 +129,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn no_bytes_do_harm(
+    fn arbitrary_input_does_not_panic(
         bytes in collection::vec(any::<u8>(), 0..300)
             .prop_flat_map(|bytes| (0..4_usize).prop_map(move |kind| match kind {
                 0 => bytes.clone(),
