@@ -1,8 +1,10 @@
-//! Serves HTTP on a client's connection after its TLS handshake, and forwards each request to the
-//! upstream of its site.
+//! Serves HTTP on a client connection after the TLS handshake, and forwards each request to its
+//! site's upstream.
 //!
-//! Each worker thread has its own [`Forwarder`], which uses `Rc`, no locks, and tasks by
-//! `spawn_local`. Bodies are streamed both ways and never collected.
+//! Each worker thread has its own [`Forwarder`], which uses `Rc` and `spawn_local` and takes no
+//! locks. Bodies are streamed in both directions and never buffered in full.
+//!
+//! Code that is specific to one protocol version is in [`http1`], [`http2`] and [`http3`].
 
 mod activity;
 mod budget;
@@ -13,7 +15,6 @@ mod http1;
 mod http2;
 mod http3;
 mod metered;
-mod own_address;
 mod raw_target;
 pub(crate) mod recorder;
 mod redirect;
@@ -24,6 +25,7 @@ mod target;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tunnel;
+mod url_rewrite;
 
 use std::cell::RefCell;
 use std::fmt::Display;
@@ -51,20 +53,20 @@ use crate::upstream::Upstreams;
 
 use activity::Activity;
 use client_stream::ClientStream;
-use drive::{Commands, ConnectionTimeouts, Ended, drive};
+use drive::{ConnectionTimeouts, Controls, ServeError, drive};
 use http1::Http1;
 use http1::inspect::Inspector;
 use http1::refusal::Refusal;
 use http2::Http2;
 use http2::flood::FloodGuard;
-use http2::watch::Http2Watch;
-use metered::{Metered, RefusalReporter, Watch};
+use http2::inspect::Http2Inspector;
+use metered::{Inspection, Metered, RefusalReporter};
 use recorder::Recorder;
 use tunnel::Tunnel;
 
-/// The most that HTTP/1 reads or writes at once. Together with the limit for header fields, this
-/// limits the memory of a connection.
-const HTTP1_BUFFER: usize = 128 * 1024;
+/// Maximum size of the HTTP/1 read and write buffers. Together with the header size limit, it
+/// bounds a connection's memory.
+const HTTP1_BUFFER_SIZE: usize = 128 * 1024;
 
 /// Forwards the requests of one worker's connections. It owns the worker's upstream connections.
 pub(crate) struct Forwarder {
@@ -75,7 +77,7 @@ pub(crate) struct Forwarder {
     upstreams: Upstreams,
     compressors: CompressorSlots,
     timeouts: Timeouts,
-    longest_line: usize,
+    max_line_len: usize,
     clients: Arc<Clients>,
     limits: Limits,
 }
@@ -89,32 +91,32 @@ struct Client {
     activity: Arc<Activity>,
     role: Role,
     forwarding: Forwarding,
-    /// What responses tell about HTTP/3.
+    /// The `Alt-Svc` response header, which advertises HTTP/3.
     alt_svc: Option<HeaderValue>,
     /// Set by the request that switched protocols.
     tunnel: Rc<RefCell<Option<Tunnel>>>,
-    /// For a load balancer's connection: the client whose request came last. It often has the next
-    /// request, too.
-    behind: Option<RefCell<Option<Rc<Self>>>>,
+    /// Only for connections from a load balancer: caches the client of the previous request, which
+    /// often sends the next one too.
+    forwarded_client: Option<RefCell<Option<Rc<Self>>>>,
 }
 
 impl Client {
-    /// Returns the client of a request that came over this connection. If a load balancer forwarded
-    /// the request and names a client, it is that one.
-    fn of_request(self: Rc<Self>, headers: &HeaderMap) -> Rc<Self> {
-        let Some(behind) = &self.behind else { return self };
+    /// Returns the client that sent a request: the one named by a trusted load balancer, if any,
+    /// and otherwise the connection's peer.
+    fn for_request(self: Rc<Self>, headers: &HeaderMap) -> Rc<Self> {
+        let Some(forwarded_client) = &self.forwarded_client else { return self };
         let Some(address) = self.sites.load_balancers.client(headers) else { return self };
-        let mut last = behind.borrow_mut();
+        let mut last = forwarded_client.borrow_mut();
         if let Some(last) = last.as_ref().filter(|last| last.connection.remote.ip() == address) {
             return Rc::clone(last);
         }
-        // Load balancers don't tell the client's port.
+        // Load balancers don't report the client's port.
         let remote = SocketAddr::new(address, 0);
         let connection =
             Rc::new(ClientConnection { remote, ..ClientConnection::clone(&self.connection) });
         let client = Rc::new(Self {
             forwarder: Rc::clone(&self.forwarder),
-            forwarding: Forwarding::of(&connection),
+            forwarding: Forwarding::new(&connection),
             connection,
             sites: Arc::clone(&self.sites),
             recorder: Rc::clone(&self.recorder),
@@ -122,66 +124,66 @@ impl Client {
             role: self.role,
             alt_svc: self.alt_svc.clone(),
             tunnel: Rc::clone(&self.tunnel),
-            behind: None,
+            forwarded_client: None,
         });
-        if let Some(before) = last.replace(Rc::clone(&client)) {
-            self.forwarder.upstreams.forget(&before.connection);
+        if let Some(previous) = last.replace(Rc::clone(&client)) {
+            self.forwarder.upstreams.forget(&previous.connection);
         }
         client
     }
 }
 
-/// A client's connection, and what is needed to serve it.
+/// An accepted client connection and the context needed to serve it.
 pub(crate) struct NewConnection {
     pub(crate) role: Role,
     pub(crate) connection: Rc<ClientConnection>,
     pub(crate) sites: Arc<Sites>,
     pub(crate) recorder: Rc<Recorder>,
-    /// When this is requested, running requests are finished, and no further ones are accepted.
-    /// This takes at most `timeouts.drain`, or until the caller drops the future.
+    /// Starts a graceful shutdown: in-flight requests finish, and no new ones are accepted. This
+    /// takes at most `timeouts.drain`, or until the caller drops the future.
     pub(crate) shutdown: Shutdown,
 }
 
 /// How the requests of a connection are answered.
 #[derive(Clone, Copy)]
 pub(crate) enum Role {
-    /// The upstreams of their sites answer.
+    /// Requests are forwarded to their site's upstream.
     Forward,
-    /// The requests came in plain HTTP/1.1. Clients are redirected to HTTPS on this port.
+    /// Requests arrive as plaintext HTTP/1.1 and are redirected to HTTPS on this port.
     Redirect { port: u16 },
 }
 
 impl Forwarder {
     /// Creates a forwarder without any connections.
     pub(crate) fn new(limits: &Limits, timeouts: &Timeouts, clients: &Arc<Clients>) -> Self {
-        let longest_line = limits.header_bytes.max(HTTP1_BUFFER);
+        let max_line_len = limits.header_bytes.max(HTTP1_BUFFER_SIZE);
         let mut http1 = Http1Builder::new();
         http1
             .half_close(false) // a client that has closed its connection no longer wants a response
             .max_headers(limits.headers)
             .max_header_size(limits.header_bytes)
-            .max_buf_size(longest_line);
+            .max_buf_size(max_line_len);
 
         let upstreams = Upstreams::new(limits, timeouts);
         Self {
             http1,
             http2: http2::builder(limits),
-            // This is longer than every timer of a request, so that those can report a more exact
-            // reason.
-            stream_stall: timeouts.stall.max(timeouts.upstream_response) + drive::GRACE,
+            // Longer than all per-request timers, so that those fire first and report a more
+            // specific reason.
+            stream_stall: timeouts.stall.max(timeouts.upstream_response) + drive::GRACE_PERIOD,
             upstreams,
             compressors: CompressorSlots::default(),
             timeouts: timeouts.clone(),
-            longest_line,
+            max_line_len,
             clients: Arc::clone(clients),
             limits: limits.clone(),
         }
     }
 
-    /// Whether to preserve the upper and lower case of HTTP/1 clients' header names, for upstreams
-    /// that need it.
-    pub(crate) fn keeping_header_case(mut self, keeps: bool) -> Self {
-        self.http1.preserve_header_case(keeps);
+    /// Sets whether to preserve the case of HTTP/1 clients' header names, for upstreams that need
+    /// it.
+    pub(crate) fn with_header_case(mut self, preserve: bool) -> Self {
+        self.http1.preserve_header_case(preserve);
         self
     }
 
@@ -202,20 +204,20 @@ impl Forwarder {
             let service = service_fn({
                 let client = Rc::clone(&client);
                 move |request: Request<Incoming>| {
-                    exchange::exchange(Rc::clone(&client), request.map(ClientBody::of_http1))
+                    exchange::exchange(Rc::clone(&client), request.map(ClientBody::from_http1))
                 }
             });
             let refused = |refusal: &Refusal| client.refused(refusal);
             let http =
                 Box::pin(Http1::new(&self.http1, io, service, activity).on_refusal(&refused));
-            let commands = Commands { close: Http1::close, rest: Http1::rest };
-            drive(http, commands, activity, &limits, shutdown).await
+            let controls = Controls { close: Http1::close, hibernate: Http1::hibernate };
+            drive(http, controls, activity, &limits, shutdown).await
         } else {
             let http = Box::pin(Http2::new(Rc::clone(&client), io));
-            let commands = Commands { close: Http2::close, rest: Http2::rest };
-            drive(http, commands, activity, &limits, shutdown).await
+            let controls = Controls { close: Http2::close, hibernate: Http2::hibernate };
+            drive(http, controls, activity, &limits, shutdown).await
         };
-        self.ended(&client, ended);
+        self.finish(&client, ended);
         let tunnel = client.tunnel.take();
         if let Some(tunnel) = tunnel {
             let Timeouts { idle, drain, .. } = self.timeouts;
@@ -228,11 +230,14 @@ impl Forwarder {
         let NewConnection { role, connection, sites, recorder, .. } = new;
         Rc::new(Client {
             forwarder: Rc::clone(self),
-            forwarding: Forwarding::of(&connection),
+            forwarding: Forwarding::new(&connection),
             alt_svc: sites.alt_svc.value(connection.local.port()),
             activity: Arc::new(Activity::new()),
             role,
-            behind: sites.load_balancers.include(connection.remote.ip()).then(RefCell::default),
+            forwarded_client: sites
+                .load_balancers
+                .contains(connection.remote.ip())
+                .then(RefCell::default),
             connection,
             sites,
             recorder,
@@ -240,46 +245,46 @@ impl Forwarder {
         })
     }
 
-    /// Records how a connection has ended, and closes the upstream connections that were its own.
-    fn ended(&self, client: &Client, ended: Result<(), Ended>) {
+    /// Records how a connection ended, and closes the upstream connections that were bound to it.
+    fn finish(&self, client: &Client, ended: Result<(), ServeError>) {
         let activity = &client.activity;
         if let Some(abuse) = activity.abuse() {
             client.recorder.abused(&client.connection, abuse);
             self.clients.abused(client.connection.remote.ip(), abuse, &self.limits);
         }
-        if let (Err(Ended::SlowHead), true) = (&ended, activity.has_begun_head()) {
-            client.refused(&Refusal::slow());
+        if let (Err(ServeError::HeadTimeout), true) = (&ended, activity.has_partial_head()) {
+            client.refused(&Refusal::timeout());
         }
         if let Err(reason) = ended {
             debug!(client = %client.connection.remote, %reason, "connection ended early");
         }
         self.upstreams.forget(&client.connection);
-        if let Some(last) = client.behind.as_ref().and_then(RefCell::take) {
+        if let Some(last) = client.forwarded_client.as_ref().and_then(RefCell::take) {
             self.upstreams.forget(&last.connection);
         }
     }
 }
 
 impl Client {
-    /// Returns the connection with what counts and inspects its bytes.
+    /// Wraps `io` in the layer that meters and inspects its bytes.
     fn metered<IO>(&self, io: IO) -> Metered<IO> {
-        let watch = if self.connection.protocol == Protocol::Http1 {
-            Watch::Http1(Inspector::new(self.forwarder.longest_line))
+        let inspection = if self.connection.protocol == Protocol::Http1 {
+            Inspection::Http1(Inspector::new(self.forwarder.max_line_len))
         } else {
             let refused = Arc::clone(&self.recorder.refused_requests);
             let reporter = RefusalReporter { client: self.connection.remote.ip(), refused };
             let guard = FloodGuard::new(self.forwarder.limits.http2_resets);
-            Watch::Http2(Box::new(Http2Watch::new(guard)), reporter)
+            Inspection::Http2(Box::new(Http2Inspector::new(guard)), reporter)
         };
-        Metered::new(io, Arc::clone(&self.activity), watch)
+        Metered::new(io, Arc::clone(&self.activity), inspection)
     }
 
     /// Records a request that hyper refused.
     fn refused(&self, refusal: &Refusal) {
         let Refusal { status, reason, request } = refusal;
         let mut record = self.recorder.begin(&self.connection, request);
-        record.answered(status.as_u16());
-        record.sent(refusal.answer().1);
+        record.set_status(status.as_u16());
+        record.add_sent(refusal.answer().1);
         self.report_refusal(*status, reason);
     }
 

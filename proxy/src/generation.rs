@@ -129,7 +129,9 @@ impl Generation {
     /// Whether the proxy can serve any client: some site may have a key that signs, or connections
     /// are passed on.
     pub(crate) fn serves_somebody(&self) -> bool {
-        !self.health().no_site_signs || !self.directories.is_empty() || self.sites.passes_on()
+        !self.health().no_site_signs
+            || !self.directories.is_empty()
+            || self.sites.has_passthroughs()
     }
 }
 

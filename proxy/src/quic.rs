@@ -12,6 +12,6 @@ mod streams;
 mod transport;
 
 pub(crate) use listener::{Attempt, Listener, Settings, transport_settings};
-pub(crate) use port::{Port, WANTED_BUFFER};
+pub(crate) use port::{Port, SOCKET_BUFFER_SIZE};
 pub(crate) use streams::{Connection, RecvStream, SendStream, StreamError};
 pub(crate) use transport::Transport;

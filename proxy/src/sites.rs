@@ -1,4 +1,4 @@
-//! The sites: which host names are served, and which site answers a client.
+//! The site table, which maps host names to sites.
 
 pub(crate) mod passthrough;
 pub(crate) mod policy;
@@ -37,11 +37,11 @@ pub struct Sites {
     any: Option<Arc<Site>>,
     /// Serves clients that send no name, or one that no site has.
     default: Option<Arc<Site>>,
-    /// Names whose connections are passed on without TLS termination.
+    /// Names whose connections are passed through without TLS termination.
     passthroughs: Passthroughs,
-    /// The load balancers that may tell the address of a request's client.
+    /// The load balancers that are trusted to report a request's client address.
     pub(crate) load_balancers: LoadBalancers,
-    /// What all sites tell their clients about HTTP/3.
+    /// The HTTP/3 advertisement of all sites.
     pub(crate) alt_svc: AltSvc,
 }
 
@@ -59,11 +59,11 @@ pub struct Site {
     pub(crate) requests: Arc<SiteRequests>,
     /// Upstreams for parts of the site.
     pub routes: Routes,
-    /// What the site changes about requests and responses.
+    /// The site's rules for rewriting requests and responses.
     pub http: HttpPolicy,
     /// Limits the rate of requests. It is kept over reloads that don't change the rate.
     pub(crate) max_requests: Option<Arc<SharedBucket>>,
-    /// The greatest length of a request's body in bytes; `u64::MAX` if there is no limit.
+    /// The maximum length of a request's body in bytes; `u64::MAX` if there is no limit.
     pub(crate) body_bytes: u64,
     /// The answers to ACME challenges, if the site's certificate comes from an ACME authority.
     pub(crate) challenges: Option<Arc<Challenges>>,
@@ -108,7 +108,7 @@ impl Handler {
 
 impl Upstream {
     /// Returns the upstream for a destination in the configuration.
-    pub(crate) fn of(to: &Destination, upstreams: &ServerGroups) -> Self {
+    pub(crate) fn from_destination(to: &Destination, upstreams: &ServerGroups) -> Self {
         match to {
             Destination::Redirect(redirect) => {
                 let redirect = redirect.clone();
@@ -161,18 +161,18 @@ impl Sites {
         Self::default()
     }
 
-    /// Sets the names whose connections are passed on without TLS termination.
+    /// Sets the names whose connections are passed through without TLS termination.
     pub(crate) fn set_passthroughs(&mut self, passthroughs: Passthroughs) {
         self.passthroughs = passthroughs;
     }
 
-    /// Whether there are names whose connections are passed on.
-    pub(crate) fn passes_on(&self) -> bool {
+    /// Whether there are names whose connections are passed through.
+    pub(crate) fn has_passthroughs(&self) -> bool {
         !self.passthroughs.is_empty()
     }
 
-    /// Returns the passthrough for this name, if there is one. Upper and lower case don't matter.
-    pub(crate) fn passed_on(&self, name: &str) -> Option<&Arc<Passthrough>> {
+    /// Returns the passthrough for this name, if there is one. The match is case-insensitive.
+    pub(crate) fn find_passthrough(&self, name: &str) -> Option<&Arc<Passthrough>> {
         if self.passthroughs.is_empty() {
             return None;
         }
@@ -196,9 +196,9 @@ impl Sites {
         }
     }
 
-    /// Returns the site of `host`, a name without a port, in upper or lower case. An exact name has
-    /// precedence over a wildcard. A wildcard stands for exactly one label, as in certificates (RFC
-    /// 6125, section 6.4.3). The site with the host `*` gets all other names.
+    /// Returns the site for `host`, a name without a port. The match is case-insensitive, and an
+    /// exact name has precedence over a wildcard. A wildcard matches exactly one label, as in
+    /// certificates (RFC 6125, section 6.4.3). The site with the host `*` matches all other names.
     pub fn find(&self, host: &str) -> Option<&Arc<Site>> {
         self.find_listed(host).or(self.any.as_ref())
     }
@@ -232,10 +232,10 @@ impl Sites {
     /// because the site would have made a different handshake. Otherwise clients could bypass a
     /// site's requirement for client certificates or a newer version of TLS.
     ///
-    /// Returns `None` also for names that are passed on: a browser with a connection for a wildcard
-    /// certificate would send their requests here.
+    /// Returns `None` also for names that are passed through: a browser with a connection for a
+    /// wildcard certificate would send their requests here.
     pub(crate) fn for_request(&self, sni: Option<&str>, host: &str) -> Option<&Arc<Site>> {
-        if self.passed_on(host).is_some() {
+        if self.find_passthrough(host).is_some() {
             return None;
         }
         let named = sni.and_then(|name| self.find(name));
@@ -275,7 +275,7 @@ impl Sites {
     }
 }
 
-/// Whether two names are equal, ignoring upper and lower case and a dot at the end.
+/// Whether two names are equal, ignoring case and a trailing dot.
 fn is_same_name(one: &str, other: &str) -> bool {
     let bare = |name: &'_ str| name.strip_suffix('.').unwrap_or(name).len();
     one[..bare(one)].eq_ignore_ascii_case(&other[..bare(other)])

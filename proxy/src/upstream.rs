@@ -10,7 +10,6 @@ mod checks;
 mod connect;
 mod executor;
 mod framing;
-mod greeting;
 mod group;
 mod groups;
 mod head;
@@ -19,6 +18,7 @@ mod lease;
 mod login;
 mod metrics;
 mod pool;
+mod probe;
 mod resolve;
 mod send;
 mod stream;
@@ -37,67 +37,67 @@ use hyper::client::conn::{http1, http2};
 use hyper_util::rt::TokioTimer;
 
 use crate::config::{Limits, Timeouts};
-use crate::http::respond::Failure;
+use crate::http::respond::ForwardError;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::ClientConnection;
 
 pub(crate) use checks::check_health;
 pub(crate) use connect::connect_to;
 pub(crate) use executor::Executor;
-pub(crate) use greeting::Greeting;
 pub use group::ServerGroup;
 pub(crate) use groups::ServerGroups;
-pub(crate) use lease::{Broken, Lease};
-pub(crate) use resolve::Addresses;
+pub(crate) use lease::{Interruption, Lease};
+pub(crate) use probe::UpstreamProbe;
+pub(crate) use resolve::AddressCache;
 pub(crate) use send::Outgoing;
 pub(crate) use stream::Stream;
 
-use balance::{Affinity, Chooser};
-use budget::Budget;
+use balance::{Affinity, Balancer};
+use budget::RetryBudget;
 use group::Server;
 use pool::Pool;
-use send::Unanswered;
+use send::SendError;
 
-/// The most that is read from or written to an upstream at once.
-const BUFFER: usize = 128 * 1024;
+/// Maximum size of the read and write buffers of an upstream connection.
+const BUFFER_SIZE: usize = 128 * 1024;
 
-/// The greatest number of header fields in an upstream's response. Upstreams are trusted more than
+/// The maximum number of headers in an upstream's response. Upstreams are trusted more than
 /// clients, so this is high.
 const MAX_HEADERS: usize = 256;
 
-/// The greatest size of the header fields in an HTTP/2 response, in bytes.
+/// The maximum size of the headers in an HTTP/2 response, in bytes.
 const MAX_HEADER_BYTES: u32 = 256 * 1024;
 
-/// How many bytes of a response an HTTP/2 upstream may send before the client has taken them. For
-/// HTTP/1.1 the limit is [`BUFFER`].
+/// How many response bytes an HTTP/2 upstream may send before the client has consumed them. For
+/// HTTP/1.1 the limit is [`BUFFER_SIZE`].
 const STREAM_WINDOW: u32 = 512 * 1024;
 
 /// The same limit for all responses of one connection together. It is much higher, so that a slow
 /// client does not hold up the others.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// How often the proxy pings an HTTP/2 connection that has requests. gRPC servers end connections
-/// that are pinged more than once in five minutes (`too_many_pings`). If a server's machine is
-/// gone, TCP notices it earlier.
-const PING: Duration = Duration::from_secs(5 * 60 + 10);
+/// The ping interval of an HTTP/2 connection with active requests. gRPC servers close connections
+/// that are pinged more than once in five minutes (`too_many_pings`). TCP keepalive detects a dead
+/// host sooner.
+const PING_INTERVAL: Duration = Duration::from_secs(5 * 60 + 10);
 
 /// How long the response to a ping may take.
-const PONG: Duration = Duration::from_secs(20);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// All upstreams of one worker.
 pub(crate) struct Upstreams {
     settings: Settings,
-    /// Whether some connections belong to a single client.
-    some_are_owned: Rc<Cell<bool>>,
+    /// Whether any connection is bound to a single client.
+    has_bound_connections: Rc<Cell<bool>>,
     pools: RefCell<HashMap<u64, Rc<Pool>>>,
     groups: RefCell<HashMap<*const ServerGroup, Rc<Group>>>,
 }
 
 struct Settings {
     http1: http1::Builder,
-    /// For servers that get header names in the client's upper and lower case. Names from HTTP/2,
-    /// which are all lower-case, are written like `Content-Type`.
-    http1_as_written: http1::Builder,
+    /// For servers that need header names in their original case. Names from HTTP/2, which are all
+    /// lower-case, are written in title case, like `Content-Type`.
+    http1_preserving_case: http1::Builder,
     http2: http2::Builder<Executor>,
     connect: Duration,
     response: Duration,
@@ -109,21 +109,21 @@ struct Settings {
 impl Settings {
     fn new(limits: &Limits, timeouts: &Timeouts) -> Self {
         let mut http1 = http1::Builder::new();
-        http1.max_headers(MAX_HEADERS).max_buf_size(BUFFER);
-        let mut http1_as_written = http1.clone();
-        http1_as_written.preserve_header_case(true).title_case_headers(true);
+        http1.max_headers(MAX_HEADERS).max_buf_size(BUFFER_SIZE);
+        let mut http1_preserving_case = http1.clone();
+        http1_preserving_case.preserve_header_case(true).title_case_headers(true);
         let mut http2 = http2::Builder::new(Executor);
         http2
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_send_buf_size(BUFFER)
+            .max_send_buf_size(BUFFER_SIZE)
             .max_header_list_size(MAX_HEADER_BYTES)
-            .keep_alive_interval(PING)
-            .keep_alive_timeout(PONG);
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT);
         Self {
             http1,
-            http1_as_written,
+            http1_preserving_case,
             http2,
             connect: timeouts.upstream_connect,
             response: timeouts.upstream_response,
@@ -136,15 +136,15 @@ impl Settings {
 
 /// The part of a server group that belongs to one worker.
 struct Group {
-    /// Keeps the group's address from being used for another group.
+    /// Keeps the allocation alive, so that its address stays unique as a map key.
     shared: Weak<ServerGroup>,
     pools: Vec<Rc<Pool>>,
-    chooser: Chooser,
-    budget: Budget,
+    balancer: Balancer,
+    budget: RetryBudget,
 }
 
 /// The head of an upstream's response, and the connection over which its body will arrive.
-pub(crate) type Answer = (Response<Incoming>, Lease);
+pub(crate) type UpstreamResponse = (Response<Incoming>, Lease);
 
 impl Upstreams {
     /// Creates the worker's upstreams, without any connections.
@@ -152,7 +152,7 @@ impl Upstreams {
         let settings = Settings::new(limits, timeouts);
         Self {
             settings,
-            some_are_owned: Rc::default(),
+            has_bound_connections: Rc::default(),
             pools: RefCell::default(),
             groups: RefCell::default(),
         }
@@ -173,14 +173,14 @@ impl Upstreams {
     ///
     /// # Errors
     ///
-    /// The variants of [`Failure`] that blame the upstream, or the client if its body failed.
+    /// The variants of [`ForwardError`] that blame the upstream, or the client if its body failed.
     pub(crate) async fn send(
         &self,
         upstream: &Arc<ServerGroup>,
         client: &Rc<ClientConnection>,
         mut outgoing: Outgoing,
         record: Option<&UpstreamRecord>,
-    ) -> Result<(Answer, Option<String>), Failure> {
+    ) -> Result<(UpstreamResponse, Option<String>), ForwardError> {
         let group = self.group(upstream);
         group.budget.earn();
         let path = outgoing.request.uri().path_and_query().cloned();
@@ -191,17 +191,18 @@ impl Upstreams {
             sticky_server: self.logged_in_at(&group, client).or(by_cookie),
         };
         let mut tried = Vec::new();
-        let mut last = Failure::NoServer;
+        let mut last = ForwardError::NoServer;
         while let Some(at) =
-            group.chooser.choose(upstream, affinity, &tried, |at| group.pools[at].in_flight())
+            group.balancer.choose(upstream, affinity, &tried, |at| group.pools[at].in_flight())
         {
             let pool = &group.pools[at];
-            let others = tried.len() < upstream.retries && tried.len() + 1 < group.pools.len();
+            let can_fail_over =
+                tried.len() < upstream.retries && tried.len() + 1 < group.pools.len();
             if let Some(record) = record {
                 record.begin(&pool.server().url);
             }
             let traced = record.and_then(UpstreamRecord::traced);
-            match send::send(pool, &self.settings, client, outgoing, others, traced).await {
+            match send::send(pool, &self.settings, client, outgoing, can_fail_over, traced).await {
                 Ok(mut answer) => {
                     if let Some(took) = record.and_then(|record| record.answered(answer.0.status()))
                     {
@@ -213,15 +214,15 @@ impl Upstreams {
                     let cookie = if stays { None } else { upstream.set_cookie(at) };
                     return Ok((answer, cookie));
                 }
-                Err(Unanswered { failure, again }) => {
+                Err(SendError { failure, retry }) => {
                     record_failure(
                         upstream,
                         pool,
                         &failure,
                         path.as_ref().map_or("", PathAndQuery::path),
                     );
-                    match again {
-                        Some(again) if others && group.budget.spend() => outgoing = again,
+                    match retry {
+                        Some(retry) if can_fail_over && group.budget.spend() => outgoing = retry,
                         _ => return Err(failure),
                     }
                     tried.push(at);
@@ -232,17 +233,17 @@ impl Upstreams {
         Err(last)
     }
 
-    /// Closes the connections that belonged to this client, which has disconnected.
+    /// Closes the connections that were bound to a client that has disconnected.
     pub(crate) fn forget(&self, client: &Rc<ClientConnection>) {
-        if self.some_are_owned.get() {
+        if self.has_bound_connections.get() {
             self.pools.borrow().values().for_each(|pool| pool.forget(client));
         }
     }
 
-    /// Returns the server at which this client is logged in on a connection. At another server it
-    /// would have to log in again.
+    /// Returns the server to which this client has an authenticated connection. Another server
+    /// would require a new login.
     fn logged_in_at(&self, group: &Group, client: &Rc<ClientConnection>) -> Option<usize> {
-        if group.pools.len() == 1 || !self.some_are_owned.get() {
+        if group.pools.len() == 1 || !self.has_bound_connections.get() {
             return None;
         }
         group.pools.iter().position(|pool| pool.logins.has(client))
@@ -262,27 +263,28 @@ impl Upstreams {
             shared.members.iter().map(|member| &member.server).collect();
         pools.retain(|id, _| used.contains(id) || servers.iter().any(|server| server.id == *id));
         let pool = |server: &&Arc<Server>| {
-            let new =
-                || Rc::new(Pool::new(Arc::clone(server), &self.settings, &self.some_are_owned));
+            let new = || {
+                Rc::new(Pool::new(Arc::clone(server), &self.settings, &self.has_bound_connections))
+            };
             Rc::clone(pools.entry(server.id).or_insert_with(new))
         };
         let group = Rc::new(Group {
             shared: Arc::downgrade(shared),
             pools: servers.iter().map(pool).collect(),
-            chooser: Chooser::new(shared),
-            budget: Budget::new(),
+            balancer: Balancer::new(shared),
+            budget: RetryBudget::new(),
         });
         groups.insert(Arc::as_ptr(shared), Rc::clone(&group));
         group
     }
 }
 
-/// Logs a failure if the upstream is to blame, and counts it against the server's health.
-fn record_failure(upstream: &ServerGroup, pool: &Pool, failure: &Failure, path: &str) {
-    if failure.is_upstreams() {
+/// Logs an upstream error, and counts it against the server's health if appropriate.
+fn record_failure(upstream: &ServerGroup, pool: &Pool, failure: &ForwardError, path: &str) {
+    if failure.is_upstream_error() {
         pool.log_failure(failure, path);
     }
-    if !failure.is_servers_fault() {
+    if !failure.affects_health() {
         return;
     }
     let ejected = pool.server().health.failed();

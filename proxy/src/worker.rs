@@ -4,7 +4,7 @@
 mod client;
 mod datagrams;
 pub(crate) mod listener;
-mod passed;
+mod passthrough;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -43,27 +43,26 @@ use crate::sites::passthrough::Passthrough;
 use crate::throttle::Throttle;
 use crate::tls::TicketKeys;
 use crate::tls::handshake::{FailureLog, Handshaker};
-use crate::upstream::{Addresses, check_health};
+use crate::upstream::{AddressCache, check_health};
 
 use client::ListenerInfo;
 use datagrams::QuicLoad;
 
 /// How many stacks a worker keeps for the next burst of handshakes: 32 MiB of address space, of
 /// which about a third is in memory.
-const IDLE_STACKS: usize = 256;
+const MAX_IDLE_STACKS: usize = 256;
 
 /// How long a worker stops accepting connections when there are no file descriptors left.
-const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How many earlier generations may keep their connections without a time limit. If there are more,
-/// the connections of the oldest ones finish their requests and are closed. So reloads can't fill
-/// the memory.
-const EARLIER_GENERATIONS: usize = 8;
+/// How many replaced generations may keep their connections indefinitely. Beyond that, the
+/// connections of the oldest are closed gracefully, so that reloads can't exhaust the memory.
+const MAX_OLD_GENERATIONS: usize = 8;
 
 /// How long engines may take to connect and log in before a missing engine is logged.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What all workers share.
+/// State shared by all workers.
 pub(crate) struct Shared {
     /// The generation that serves new connections.
     pub(crate) generation: watch::Receiver<Arc<Generation>>,
@@ -80,8 +79,8 @@ pub(crate) struct Shared {
     pub(crate) log_throttles: LogThrottles,
 }
 
-/// Tells the receiver when sockets are closed. Each socket's task holds a copy, and the receiver is
-/// disconnected when the last copy is dropped.
+/// Signals that sockets are closed. Each socket's task holds a clone, and the receiver is
+/// disconnected when the last one is dropped.
 pub(crate) type CloseSignal = std::sync::mpsc::Sender<Infallible>;
 
 /// A command to a running worker.
@@ -92,13 +91,13 @@ pub(crate) enum WorkerCommand {
     Close(SocketAddr, CloseSignal),
     /// Serve QUIC on this socket of the port's bank, too.
     ListenUdp(Arc<Port>, usize),
-    /// End the connections of QUIC at this address in order, and then close its sockets.
+    /// Gracefully close the QUIC connections at this address, and then close its sockets.
     CloseUdp(SocketAddr),
     /// Send copies of all listening sockets.
     Share(mpsc::UnboundedSender<StdListener>),
 }
 
-/// What a worker needs at its start.
+/// The startup parameters of a worker.
 pub(crate) struct WorkerSetup {
     pub(crate) number: usize,
     pub(crate) commands: mpsc::UnboundedReceiver<WorkerCommand>,
@@ -107,7 +106,7 @@ pub(crate) struct WorkerSetup {
     pub(crate) admin: Option<StdListener>,
 }
 
-/// Limits the log lines that every connection could cause.
+/// Rate limits for log messages that any connection can trigger.
 pub(crate) struct LogThrottles {
     full: Throttle,
     accept: Throttle,
@@ -174,15 +173,15 @@ async fn follow_health_checks(mut generations: watch::Receiver<Arc<Generation>>)
 }
 
 /// A socket on which the worker accepts connections.
-struct Listening {
-    /// For another process that takes over.
+struct ListenerHandle {
+    /// A duplicate of the socket, for handover to another process.
     copy: StdListener,
     handle: ShutdownHandle,
     /// Held by the accepting task until the socket is closed.
     closed: Rc<Cell<Option<CloseSignal>>>,
 }
 
-impl Listening {
+impl ListenerHandle {
     fn stop(self) {
         // The copy is closed first. Otherwise the socket would stay open, and clients would still
         // connect to it.
@@ -205,25 +204,25 @@ struct Worker {
 
 struct Current {
     generations: watch::Receiver<Arc<Generation>>,
-    serving: Rc<Serving>,
+    serving: Rc<WorkerGeneration>,
     /// Replaced generations that still have connections, the oldest first.
-    earlier: VecDeque<Weak<Serving>>,
+    earlier: VecDeque<Weak<WorkerGeneration>>,
 }
 
 /// A generation with one worker's resources for it.
-struct Serving {
+struct WorkerGeneration {
     generation: Arc<Generation>,
     forwarder: Rc<Forwarder>,
     recorder: Rc<Recorder>,
     quic: Arc<quinn_proto::TransportConfig>,
-    /// Requests the connections of this generation to finish.
+    /// Starts a graceful shutdown of this generation's connections.
     retire: ShutdownHandle,
     retired: Shutdown,
-    /// The addresses of the servers of passthroughs.
-    addresses: RefCell<HashMap<*const Passthrough, Rc<Addresses>>>,
+    /// The cached addresses of passthrough targets.
+    addresses: RefCell<HashMap<*const Passthrough, Rc<AddressCache>>>,
 }
 
-impl Serving {
+impl WorkerGeneration {
     /// Keeps the upstream connections of `before` if the relevant settings are the same.
     fn new(generation: Arc<Generation>, metrics: &Arc<Metrics>, before: Option<&Self>) -> Self {
         let same = before.filter(|before| {
@@ -237,7 +236,7 @@ impl Serving {
             None => {
                 let forwarder =
                     Forwarder::new(&generation.limits, &generation.timeouts, &generation.clients);
-                Rc::new(forwarder.keeping_header_case(generation.upstreams.keep_header_case()))
+                Rc::new(forwarder.with_header_case(generation.upstreams.keep_header_case()))
             }
         };
         let lines = generation.access_log.as_ref().map(|log| Lines::new(Arc::clone(log)));
@@ -256,7 +255,7 @@ impl Serving {
         }
     }
 
-    /// Returns what is needed to serve a new connection with this generation's settings.
+    /// Returns the context for serving a new connection with this generation's settings.
     fn connection(&self, role: Role, connection: Rc<ClientConnection>) -> NewConnection {
         NewConnection {
             role,
@@ -272,24 +271,25 @@ impl Worker {
     fn new(shared: Arc<Shared>, shutdown: Shutdown) -> Rc<Self> {
         let metrics = &shared.metrics;
         let budget = SigningBudget::new(shared.views.workers(), Arc::clone(metrics));
-        let stacks = StackPool::new(IDLE_STACKS);
+        let stacks = StackPool::new(MAX_IDLE_STACKS);
         let handshaker =
             Handshaker::new(stacks, shared.fibers.clone(), budget, Arc::clone(metrics));
         let mut generations = shared.generation.clone();
         let generation = Arc::clone(&generations.borrow_and_update());
-        let serving = Rc::new(Serving::new(generation, &shared.metrics, None));
+        let serving = Rc::new(WorkerGeneration::new(generation, &shared.metrics, None));
         let current = RefCell::new(Current { generations, serving, earlier: VecDeque::new() });
         Rc::new(Self { shared, handshaker, current, quic: QuicLoad::default(), shutdown })
     }
 
     /// Returns the generation that serves a new connection.
-    fn serving(&self) -> Rc<Serving> {
+    fn serving(&self) -> Rc<WorkerGeneration> {
         let mut current = self.current.borrow_mut();
         let Current { generations, serving, earlier } = &mut *current;
         // An error means that there will be no further reload.
         if generations.has_changed().unwrap_or(false) {
             let generation = Arc::clone(&generations.borrow_and_update());
-            let next = Rc::new(Serving::new(generation, &self.shared.metrics, Some(serving)));
+            let next =
+                Rc::new(WorkerGeneration::new(generation, &self.shared.metrics, Some(serving)));
             if self.shutdown.is_requested() {
                 next.retire.request();
             }
@@ -297,14 +297,14 @@ impl Worker {
             earlier.push_back(Rc::downgrade(&replaced));
             drop(replaced);
             earlier.retain(|serving| serving.strong_count() > 0);
-            for oldest in earlier.iter().rev().skip(EARLIER_GENERATIONS).filter_map(Weak::upgrade) {
+            for oldest in earlier.iter().rev().skip(MAX_OLD_GENERATIONS).filter_map(Weak::upgrade) {
                 oldest.retire.request();
             }
         }
         Rc::clone(serving)
     }
 
-    /// Requests the connections of all generations to finish.
+    /// Starts a graceful shutdown of the connections of all generations.
     fn retire_all(&self) {
         let current = self.current.borrow();
         current.serving.retire.request();
@@ -333,8 +333,8 @@ impl Worker {
             None => None,
         };
         let following = tokio::task::spawn_local(Rc::clone(&self).follow_reloads());
-        let mut listening = HashMap::<SocketAddr, Vec<Listening>>::new();
-        let mut by_udp = Vec::<(SocketAddr, ShutdownHandle)>::new();
+        let mut listening = HashMap::<SocketAddr, Vec<ListenerHandle>>::new();
+        let mut udp_listeners = Vec::<(SocketAddr, ShutdownHandle)>::new();
         let mut accepting = JoinSet::new();
         let mut shutdown = self.shutdown.clone();
         loop {
@@ -358,7 +358,11 @@ impl Worker {
                         stop,
                         alive.clone(),
                     ));
-                    listening.entry(address).or_default().push(Listening { copy, handle, closed });
+                    listening.entry(address).or_default().push(ListenerHandle {
+                        copy,
+                        handle,
+                        closed,
+                    });
                 }
                 WorkerCommand::Close(address, closed) => {
                     for listening in listening.remove(&address).into_iter().flatten() {
@@ -373,12 +377,12 @@ impl Worker {
                     let listener =
                         quic::Listener::new(port, slot, Arc::clone(&self.shared.metrics))?;
                     let (handle, stop) = Shutdown::new();
-                    by_udp.push((listener.address(), handle));
+                    udp_listeners.push((listener.address(), handle));
                     let serving = Rc::clone(&self).serve_datagrams(listener, stop, alive.clone());
                     tokio::task::spawn_local(serving);
                 }
                 WorkerCommand::CloseUdp(address) => {
-                    let closed = by_udp.extract_if(.., |(at, _)| *at == address);
+                    let closed = udp_listeners.extract_if(.., |(at, _)| *at == address);
                     closed.for_each(|(_, handle)| handle.request());
                 }
                 WorkerCommand::Share(to) => {
@@ -392,8 +396,8 @@ impl Worker {
         }
         drop(alive);
         self.retire_all();
-        by_udp.iter().for_each(|(_, handle)| handle.request());
-        listening.into_values().flatten().for_each(Listening::stop);
+        udp_listeners.iter().for_each(|(_, handle)| handle.request());
+        listening.into_values().flatten().for_each(ListenerHandle::stop);
         while let Some(ended) = accepting.join_next().await {
             ended.map_err(io::Error::other)?;
         }
@@ -438,7 +442,10 @@ impl Worker {
             };
             match accepted {
                 Ok((stream, remote)) => {
-                    let Some(permit) = unless(stop.requested(), self.room()).await else { return };
+                    let Some(permit) = cancel_on(stop.requested(), self.acquire_permit()).await
+                    else {
+                        return;
+                    };
                     self.spawn(stream, remote, &listener_info, permit, &alive);
                 }
                 Err(error) if is_exhaustion(&error) => {
@@ -446,7 +453,7 @@ impl Worker {
                         tracing::error!(%error, held_back, "can't accept connections; raise \
                             LimitNOFILE?");
                     }
-                    sleep(EXHAUSTED_PAUSE).await;
+                    sleep(ACCEPT_BACKOFF).await;
                 }
                 // The client has disconnected before it was accepted, which does not affect other
                 // connections.
@@ -485,8 +492,8 @@ impl Worker {
         }
     }
 
-    /// Waits until the process may have another connection.
-    async fn room(&self) -> Option<OwnedSemaphorePermit> {
+    /// Waits for a permit under `limits.connections`.
+    async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
         let connections = &self.shared.connections;
         if let Ok(permit) = connections.try_acquire() {
             return Some(permit);
@@ -515,7 +522,7 @@ async fn warn_if_not_ready(keys: Arc<dyn KeySource>) {
 }
 
 /// Returns the result of `future`, or `None` if `event` comes first.
-async fn unless<T>(
+async fn cancel_on<T>(
     event: impl Future<Output = ()>,
     future: impl Future<Output = Option<T>>,
 ) -> Option<T> {
@@ -528,8 +535,8 @@ async fn unless<T>(
     }
 }
 
-/// Whether the process or the system has run out of a resource. Then it is useless to try again at
-/// once.
+/// Whether the process or the system has run out of a resource. Then it is useless to try again
+/// immediately.
 fn is_exhaustion(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let errno = Errno::from_io_error(error);

@@ -9,7 +9,7 @@ use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult};
 
 use crate::stack::StackPool;
-use crate::wait::{Outside, Running};
+use crate::wait::{ContextGuard, Running};
 
 /// A future that runs on its own stack. Inside it, [`wait`](crate::wait) works.
 ///
@@ -61,7 +61,7 @@ impl<F: Future + 'static> Future for Fiber<F> {
             panic!("fiber polled after it had finished")
         };
         let resumed = {
-            let _outside = Outside::new();
+            let _guard = ContextGuard::new();
             // A panic passes through this call. After it, `drop` finds a coroutine that is done.
             coroutine.resume(context.waker().clone())
         };
@@ -85,7 +85,7 @@ impl<F: Future + 'static> Fiber<F> {
     fn finish(&mut self) {
         let Some(mut coroutine) = self.coroutine.take() else { return };
         {
-            let _outside = Outside::new();
+            let _guard = ContextGuard::new();
             coroutine.force_unwind();
         }
         let stack: DefaultStack = coroutine.into_stack();

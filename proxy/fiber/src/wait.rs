@@ -14,7 +14,7 @@ thread_local! {
     /// The fiber whose code this thread executes now; null outside of all fibers.
     ///
     /// Only [`Running::enter`] sets it to a fiber. Code that switches to a fiber holds an
-    /// [`Outside`], which restores the former value when control comes back. So while it isn't
+    /// [`ContextGuard`], which restores the former value when control comes back. So while it isn't
     /// null, the current code runs on that fiber's stack, and the fiber's `Running`, in the lowest
     /// frame of that stack, is alive.
     static CURRENT: Cell<*const Running<'static>> = const { Cell::new(ptr::null()) };
@@ -69,7 +69,7 @@ pub fn wait<F: Future>(future: F) -> Result<F::Output, NotInFiber<F>> {
     Ok(running.drive(pin!(future)))
 }
 
-/// A fiber seen from its own stack.
+/// The state of a running fiber, which lives on the fiber's own stack.
 pub(crate) struct Running<'y> {
     yielder: &'y Yielder<Waker, ()>,
     /// The waker of the latest poll.
@@ -121,17 +121,17 @@ impl<'y> Running<'y> {
 /// Code that switches to a fiber's stack must hold one. A fiber may be polled or dropped by code of
 /// another fiber. The other fiber must not be suspended from this fiber's stack, and it must be the
 /// current one again afterwards, even after a panic.
-pub(crate) struct Outside {
+pub(crate) struct ContextGuard {
     before: *const Running<'static>,
 }
 
-impl Outside {
+impl ContextGuard {
     pub(crate) fn new() -> Self {
         Self { before: CURRENT.replace(ptr::null()) }
     }
 }
 
-impl Drop for Outside {
+impl Drop for ContextGuard {
     fn drop(&mut self) {
         CURRENT.set(self.before);
     }

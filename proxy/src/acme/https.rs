@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::failure::{Failure, Problem};
 use crate::config::AcmeUrl;
-use crate::outgoing::one_request;
+use crate::outgoing::http_client;
 
 /// How long one request may take, from resolving the name to the end of the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,7 +43,7 @@ impl Https {
     /// file `ca`, or the system's.
     pub(super) fn new(ca: Option<&Path>, directory: &AcmeUrl) -> Result<Self, Failure> {
         Ok(Self {
-            tls: one_request::trusting(ca)?,
+            tls: http_client::trusting(ca)?,
             directory: directory.clone(),
             patience: REQUEST_TIMEOUT,
         })
@@ -87,7 +87,7 @@ impl Https {
         let host = url.uri().authority().map_or("", |authority| authority.as_str());
         let headers = request.headers_mut();
         headers.insert(HOST, HeaderValue::from_str(host).map_err(io::Error::other)?);
-        headers.insert(USER_AGENT, one_request::AGENT);
+        headers.insert(USER_AGENT, http_client::AGENT);
         headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
         if request.method() == Method::POST {
             request
@@ -95,7 +95,7 @@ impl Https {
                 .insert(CONTENT_TYPE, HeaderValue::from_static("application/jose+json"));
         }
         let exchange =
-            one_request::exchange(Some(&self.tls), url.host(), url.port(), request, LONGEST);
+            http_client::exchange(Some(&self.tls), url.host(), url.port(), request, LONGEST);
         let (parts, body) = exchange.await?.into_parts();
         Ok(Reply { status: parts.status, headers: parts.headers, body })
     }
@@ -109,7 +109,7 @@ impl Reply {
 
     /// Returns how long the authority asks to wait (RFC 9110, section 10.2.3).
     pub(super) fn retry_after(&self) -> Option<Duration> {
-        one_request::retry_after(self.field(&RETRY_AFTER)?)
+        http_client::retry_after(self.field(&RETRY_AFTER)?)
     }
 
     /// Returns the response if it is a success, and otherwise the authority's problem.

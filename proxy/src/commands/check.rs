@@ -166,7 +166,7 @@ fn check_certificate(
 ) -> SiteReport {
     let file = (site.cert.files().len() > 1).then(|| path.to_owned());
     let mut report = SiteReport { hosts: hosts(site), file, ..SiteReport::default() };
-    if let Err(error) = TlsPolicy::of(&config.tls, site) {
+    if let Err(error) = TlsPolicy::from_settings(&config.tls, site) {
         report.errors.push(error.to_string());
     }
     if site.cert.is_acme() && !path.exists() {

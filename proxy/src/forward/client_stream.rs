@@ -1,4 +1,4 @@
-//! Client connections that can be closed in one direction.
+//! Client connections that support half-close.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -13,22 +13,22 @@ use crate::tls::handshake::Gate;
 /// A client's connection. It can distinguish a client that has only finished sending from one that
 /// has disconnected.
 pub(crate) trait ClientStream: AsyncRead + AsyncWrite + Unpin {
-    /// To be called after the end of the stream was read. Ready if the client has disconnected,
-    /// pending if it may still wait for a response.
-    fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+    /// Polls for a disconnect after EOF was read. Stays pending while the client may still be
+    /// waiting for a response.
+    fn poll_disconnect(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 
-    /// To be called when nothing but the shutdown will follow.
-    fn is_ending(&mut self) {}
+    /// Hints that the stream is about to be shut down.
+    fn prepare_shutdown(&mut self) {}
 }
 
 impl ClientStream for Box<TlsStream<Gate<Socket>>> {
-    fn is_ending(&mut self) {
-        self.get_mut().0.get_mut().is_ending();
+    fn prepare_shutdown(&mut self) {
+        self.get_mut().0.get_mut().prepare_shutdown();
     }
 
-    /// The client has ended TLS by `close_notify`. The TCP connection below stays open until the
-    /// client disconnects.
-    fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    /// EOF means that the client sent `close_notify`. The underlying TCP connection stays open
+    /// until the client disconnects.
+    fn poll_disconnect(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let below = self.get_mut().0;
         let mut ignored = [0; 256];
         loop {
@@ -43,15 +43,15 @@ impl ClientStream for Box<TlsStream<Gate<Socket>>> {
 }
 
 impl ClientStream for TcpStream {
-    /// TCP can't distinguish the two, so the client counts as disconnected.
-    fn poll_gone(&mut self, _: &mut Context<'_>) -> Poll<()> {
+    /// Plain TCP can't distinguish a half-close from a disconnect, so this assumes a disconnect.
+    fn poll_disconnect(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
 }
 
 #[cfg(test)]
 impl ClientStream for tokio::io::DuplexStream {
-    fn poll_gone(&mut self, _: &mut Context<'_>) -> Poll<()> {
+    fn poll_disconnect(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
 }

@@ -1,4 +1,4 @@
-//! Runs a client's connection, and ends it when a timeout passes or the proxy drains.
+//! Drives a client connection, and closes it on timeout or when the proxy drains.
 
 use std::future::Future;
 use std::io;
@@ -12,16 +12,15 @@ use crate::config::Timeouts;
 use crate::peers::connection::Protocol;
 use crate::shutdown::Shutdown;
 
-/// Added to the connection's own timeout, so that timers that know the exact reason fire first.
-pub(super) const GRACE: Duration = Duration::from_secs(5);
+/// Added to the connection-level timeout, so that timers with a more specific reason fire first.
+pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// How long a connection keeps the memory of the last request, in case the client soon sends
-/// another one.
-const REST: Duration = Duration::from_secs(2);
+/// How long an idle connection keeps its buffers, in case the client soon sends another request.
+const HIBERNATE_AFTER: Duration = Duration::from_secs(2);
 
 /// How long a drain waits for the first request of a client that has completed its handshake. The
 /// request is probably on its way.
-const FIRST_REQUEST: Duration = Duration::from_secs(1);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a connection may stay in each state.
 pub(super) struct ConnectionTimeouts {
@@ -30,39 +29,39 @@ pub(super) struct ConnectionTimeouts {
     stall: Duration,
     /// How long the connection may take to finish when the proxy drains.
     drain: Duration,
-    /// Whether bytes between two requests belong to the next one's head. In HTTP/2 they may be
-    /// pings.
-    bytes_are_head: bool,
+    /// Whether any byte received between requests starts the next request head. Not so in HTTP/2,
+    /// where it may belong to a ping.
+    any_byte_starts_head: bool,
 }
 
-/// Functions that control a connection, besides polling it.
-pub(super) struct Commands<Close, Rest> {
-    /// Makes the connection accept no further requests.
+/// Callbacks through which [`drive`] controls a connection.
+pub(super) struct Controls<Close, Rest> {
+    /// Starts a graceful shutdown.
     pub(super) close: Close,
-    /// Gives up the memory that requests need, since the client is silent.
-    pub(super) rest: Rest,
+    /// Releases the buffers of an idle connection.
+    pub(super) hibernate: Rest,
 }
 
-impl Commands<(), ()> {
-    /// For a connection that has nothing to give up, and is told by `close` when to end.
-    pub(super) fn closing_by<C>(
+impl Controls<(), ()> {
+    /// Creates callbacks for a connection that can't hibernate.
+    pub(super) fn close_only<C>(
         close: impl Fn(),
-    ) -> Commands<impl Fn(Pin<&mut C>), impl Fn(Pin<&mut C>)> {
-        Commands { close: move |_: Pin<&mut C>| close(), rest: |_: Pin<&mut C>| {} }
+    ) -> Controls<impl Fn(Pin<&mut C>), impl Fn(Pin<&mut C>)> {
+        Controls { close: move |_: Pin<&mut C>| close(), hibernate: |_: Pin<&mut C>| {} }
     }
 }
 
 /// Why a connection ended before the client closed it.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Ended {
+pub(super) enum ServeError {
     #[error("the client did not send a whole request head in time")]
-    SlowHead,
+    HeadTimeout,
     #[error("no data was transferred before the timeout")]
     Stalled,
     #[error("the client did not close after it was asked to")]
-    Lingering,
+    CloseTimeout,
     #[error("it had not finished within timeouts.drain")]
-    Retired,
+    DrainTimeout,
     #[error(transparent)]
     Http(#[from] hyper::Error),
     #[error(transparent)]
@@ -70,15 +69,15 @@ pub(super) enum Ended {
     #[error(transparent)]
     Http3(#[from] super::http3::Error),
     #[error("h2 could not resume the idle HTTP/2 connection")]
-    NotResumed,
+    ResumeFailed,
     #[error(transparent)]
     Connection(#[from] io::Error),
 }
 
-enum Verdict {
+enum Action {
     Wait(Instant),
     Close,
-    Abort(Ended),
+    Abort(ServeError),
 }
 
 impl ConnectionTimeouts {
@@ -86,97 +85,104 @@ impl ConnectionTimeouts {
         Self {
             header: timeouts.header,
             idle: timeouts.idle,
-            stall: timeouts.stall.max(timeouts.upstream_response) + GRACE,
+            stall: timeouts.stall.max(timeouts.upstream_response) + GRACE_PERIOD,
             drain: timeouts.drain,
-            bytes_are_head: protocol == Protocol::Http1,
+            any_byte_starts_head: protocol == Protocol::Http1,
         }
     }
 
-    fn check(&self, waiting: Waiting, now: Instant) -> Verdict {
-        let (deadline, verdict) = match waiting {
-            Waiting::FirstRequest(since) => (since + self.header, Verdict::Abort(Ended::SlowHead)),
-            Waiting::Head(since) if self.bytes_are_head => {
-                (since + self.header, Verdict::Abort(Ended::SlowHead))
+    fn check(&self, waiting: Waiting, now: Instant) -> Action {
+        let (deadline, action) = match waiting {
+            Waiting::FirstRequest(since) => {
+                (since + self.header, Action::Abort(ServeError::HeadTimeout))
+            }
+            Waiting::Head(since) if self.any_byte_starts_head => {
+                (since + self.header, Action::Abort(ServeError::HeadTimeout))
             }
             Waiting::Head(since) | Waiting::NextRequest(since) => {
-                (since + self.idle, Verdict::Close)
+                (since + self.idle, Action::Close)
             }
-            Waiting::Exchange(since, site) => {
-                (since + self.stall.max(site.saturating_add(GRACE)), Verdict::Abort(Ended::Stalled))
-            }
+            Waiting::Exchange(since, site) => (
+                since + self.stall.max(site.saturating_add(GRACE_PERIOD)),
+                Action::Abort(ServeError::Stalled),
+            ),
         };
-        if deadline > now { Verdict::Wait(deadline) } else { verdict }
+        if deadline > now { Action::Wait(deadline) } else { action }
     }
 
-    /// How long to wait at most before the state is checked again: it changes without notice.
+    /// The maximum time between checks. The state must be polled, because changes don't wake the
+    /// task.
     fn check_interval(&self) -> Duration {
         self.header.min(self.idle)
     }
 }
 
-/// Runs a connection to its end. Closes it if it is idle for too long or the proxy drains, and
-/// aborts it if the client stalls. A single timer serves the whole connection, and is moved only
-/// when it fires.
+/// Drives a connection to completion. Closes it gracefully if it is idle for too long or the proxy
+/// drains, and aborts it if the client stalls. One timer serves the whole connection, and is reset
+/// only when it fires.
 ///
-/// The connection is boxed. By value, each future that passes it on would keep space for a copy of
-/// it while the client is connected.
+/// The connection is boxed. If it were passed by value, every future on the call path would reserve
+/// space for it while the client is connected.
 pub(super) async fn drive<C, E>(
     mut connection: Pin<Box<C>>,
-    commands: Commands<impl Fn(Pin<&mut C>), impl Fn(Pin<&mut C>)>,
+    controls: Controls<impl Fn(Pin<&mut C>), impl Fn(Pin<&mut C>)>,
     activity: &Activity,
     limits: &ConnectionTimeouts,
     mut shutdown: Shutdown,
-) -> Result<(), Ended>
+) -> Result<(), ServeError>
 where
     C: Future<Output = Result<(), E>>,
-    Ended: From<E>,
+    ServeError: From<E>,
 {
-    let Commands { close, rest } = commands;
-    let mut timer = pin!(sleep_until(Instant::now() + limits.check_interval().min(REST)));
+    let Controls { close, hibernate } = controls;
+    let mut timer =
+        pin!(sleep_until(Instant::now() + limits.check_interval().min(HIBERNATE_AFTER)));
     let mut draining = pin!(async {
         shutdown.requested().await;
         // Without this wait, a client that has just connected would find the connection closed
         // instead of getting a response.
-        let _ = timeout(FIRST_REQUEST, activity.first_request()).await;
+        let _ = timeout(FIRST_REQUEST_TIMEOUT, activity.first_request()).await;
     });
     let mut closing = false;
     let mut drained = false;
-    let mut cut_off = None;
+    let mut drain_deadline = None;
     loop {
         tokio::select! {
             biased;
             ended = connection.as_mut() => return Ok(ended?),
             () = timer.as_mut() => {
                 let now = Instant::now();
-                if cut_off.is_some_and(|at| at <= now) {
-                    return Err(Ended::Retired);
+                if drain_deadline.is_some_and(|at| at <= now) {
+                    return Err(ServeError::DrainTimeout);
                 }
                 let waiting = activity.waiting();
                 match limits.check(waiting, now) {
-                    Verdict::Wait(until) => {
-                        let unused_since = match waiting {
+                    Action::Wait(until) => {
+                        let idle_since = match waiting {
                             Waiting::NextRequest(since) => Some(since),
-                            Waiting::Head(since) if !limits.bytes_are_head => Some(since),
+                            Waiting::Head(since) if !limits.any_byte_starts_head => Some(since),
                             _ => None,
                         };
-                        let next_check = match unused_since {
-                            Some(since) if now - since >= REST => {
-                                rest(connection.as_mut());
+                        let next_check = match idle_since {
+                            Some(since) if now - since >= HIBERNATE_AFTER => {
+                                hibernate(connection.as_mut());
                                 limits.check_interval()
                             }
-                            Some(since) => limits.check_interval().min(REST - (now - since)),
-                            None => limits.check_interval().min(REST),
+                            Some(since) => {
+                                limits.check_interval().min(HIBERNATE_AFTER - (now - since))
+                            }
+                            None => limits.check_interval().min(HIBERNATE_AFTER),
                         };
                         let next = until.min(now + next_check);
-                        timer.as_mut().reset(cut_off.map_or(next, |at| next.min(at)));
+                        timer.as_mut().reset(drain_deadline.map_or(next, |at| next.min(at)));
                     }
-                    Verdict::Close if !closing => {
+                    Action::Close if !closing => {
                         closing = true;
                         close(connection.as_mut());
-                        timer.as_mut().reset(now + GRACE);
+                        timer.as_mut().reset(now + GRACE_PERIOD);
                     }
-                    Verdict::Close => return Err(Ended::Lingering),
-                    Verdict::Abort(reason) => return Err(reason),
+                    Action::Close => return Err(ServeError::CloseTimeout),
+                    Action::Abort(reason) => return Err(reason),
                 }
             }
             () = draining.as_mut(), if !drained => {
@@ -184,8 +190,8 @@ where
                 closing = true;
                 close(connection.as_mut());
                 let now = Instant::now();
-                cut_off = now.checked_add(limits.drain);
-                timer.as_mut().reset(now + GRACE.min(limits.drain));
+                drain_deadline = now.checked_add(limits.drain);
+                timer.as_mut().reset(now + GRACE_PERIOD.min(limits.drain));
             }
         }
     }

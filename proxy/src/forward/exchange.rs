@@ -16,25 +16,25 @@ use hyper::upgrade::OnUpgrade;
 use tracing::debug;
 
 use super::activity::InFlight;
-use super::http1::refusal::is_librarys_status;
-use super::own_address::Addresses;
+use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
 use super::redirect::redirect;
 use super::response_body::{ResponseBody, Source};
 use super::target::{Target, origin_form};
 use super::tunnel::Tunnel;
+use super::url_rewrite::UrlRewriter;
 use super::{Client, Forwarder, Role};
-use crate::http::body::{ClientBody, Gate, RequestBody};
+use crate::http::body::{ClientBody, ContinueGate, RequestBody};
 use crate::http::compression::AcceptedCoding;
 use crate::http::headers::{self, Framing};
-use crate::http::policy::RequestFacts;
-use crate::http::respond::{self, Failure};
+use crate::http::policy::RequestInfo;
+use crate::http::respond::{self, ForwardError};
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::Protocol;
 use crate::sites::routes::Route;
 use crate::sites::{Site, Upstream};
 use crate::throttle::SharedBucket;
-use crate::upstream::{Answer, Outgoing, ServerGroup};
+use crate::upstream::{Outgoing, ServerGroup, UpstreamResponse};
 
 /// Answers one request.
 pub(super) async fn exchange(
@@ -50,38 +50,38 @@ pub(super) async fn exchange(
         Role::Redirect { port } => redirect(&client, port, request, &mut record),
     };
     let response = answered.unwrap_or_else(|failure| {
-        let failure = explained(&client, failure);
-        failure.response(version).map(Source::own)
+        let failure = log_failure(&client, failure);
+        failure.response(version).map(Source::local)
     });
-    if is_librarys_status(response.status()) && response.body().is_end() {
-        client.activity.responds_like_library();
+    if is_hyper_error_status(response.status()) && response.body().is_end() {
+        client.activity.mark_ambiguous_response();
     }
-    record.answered(response.status().as_u16());
+    record.set_status(response.status().as_u16());
     let (head, source) = response.into_parts();
     let mut body = ResponseBody::new(source, stall, in_flight, record);
     if has_body && version == Version::HTTP_2 && head.status.as_u16() >= 400 {
-        // When clients such as curl read the head of an error response, they stop sending, although
-        // they have announced a longer body. The library then resets the stream, and the rest of
-        // the response is lost. So the first part of the body is sent together with the head.
-        body = body.with_first_part().await;
+        // Clients such as curl stop sending when they see the head of an error response, even if
+        // they declared a longer body. h2 then resets the stream, and the rest of the response is
+        // lost. So send the first chunk of the body together with the head.
+        body = body.prefetch().await;
     }
     Ok(Response::from_parts(head, body))
 }
 
-/// Records a request that its client has cancelled before anything was done for it.
+/// Records a request that the client cancelled before it was processed.
 pub(super) fn cancelled<B>(client: Rc<Client>, mut request: Request<B>) {
     begin(client, &mut request, false);
 }
 
-/// Finds the client of a request, and begins to count and record it.
+/// Identifies the client, marks the request as in flight, and starts its record.
 fn begin<B>(
     client: Rc<Client>,
     request: &mut Request<B>,
     has_body: bool,
 ) -> (Rc<Client>, InFlight, RequestRecord) {
-    let client = client.of_request(request.headers());
+    let client = client.for_request(request.headers());
     let in_flight = InFlight::begin(&client.activity, has_body);
-    if let Some(uri) = client.activity.uri_as_sent(request.uri()) {
+    if let Some(uri) = client.activity.original_uri(request.uri()) {
         *request.uri_mut() = uri;
     }
     let record = client.recorder.begin(&client.connection, request);
@@ -95,61 +95,61 @@ async fn forward(
     request: Request<ClientBody>,
     record: &mut RequestRecord,
     stall: &mut Duration,
-) -> Result<Response<Source>, Failure> {
+) -> Result<Response<Source>, ForwardError> {
     let (mut parts, body) = request.into_parts();
     headers::check_framing(&parts.headers)?;
-    let ends_here = parts.method == Method::OPTIONS && !may_be_forwarded(&mut parts.headers);
-    let target = Target::of(&parts)?;
+    let is_final_hop = parts.method == Method::OPTIONS && !may_be_forwarded(&mut parts.headers);
+    let target = Target::from_request(&parts)?;
     let sni = client.connection.sni.as_deref();
-    let site = client.sites.for_request(sni, target.host).ok_or(Failure::Misdirected)?;
-    record.is_for(site);
-    if ends_here {
+    let site = client.sites.for_request(sni, target.host).ok_or(ForwardError::Misdirected)?;
+    record.set_site(site);
+    if is_final_hop {
         return Ok(options());
     }
     if parts.headers.contains_key(UPGRADE)
         && !body.is_end_stream()
         && listed_upgrade(site, &parts).is_none()
     {
-        return Err(Failure::BadRequest("an upgrade with a body"));
+        return Err(ForwardError::BadRequest("an upgrade with a body"));
     }
     if let Some(own) = site.http.stall {
-        client.activity.may_stall(own);
+        client.activity.extend_stall_timeout(own);
         *stall = own;
     }
     let version = parts.version;
-    let forwarded = client.forwarding.fields_for(target.authority)?;
+    let forwarded = client.forwarding.headers_for(target.authority)?;
     let host_is_sent = target.host_is_sent;
     let authority = forwarded.authority();
     // This can't fail: the value was made from a `str`.
     let authority = authority.to_str().unwrap_or_default();
-    let add_fields = |headers: &mut HeaderMap| {
+    let add_headers = |headers: &mut HeaderMap| {
         forwarded.write(headers, host_is_sent);
         if let Some(identity) = &client.connection.identity {
             identity.write(headers);
         }
         let connection = &*client.connection;
         site.http
-            .change_request(headers, RequestFacts { connection, authority, site: site.name() });
+            .rewrite_request(headers, RequestInfo { connection, authority, site: site.name() });
     };
     let servers = record.upstream();
     let context = RequestContext { client, site, authority, servers: servers.as_deref() };
-    let mut response = match answer(context, parts, body, add_fields).await {
+    let mut response = match route_request(context, parts, body, add_headers).await {
         Ok(response) => response,
         Err(failure) => {
-            let failure = explained(client, failure);
-            site.http.failure(&failure, version).map(Source::own)
+            let failure = log_failure(client, failure);
+            site.http.failure(&failure, version).map(Source::local)
         }
     };
     if let Some(alt_svc) = &client.alt_svc {
-        // Before the site's own rules, which may remove it.
+        // Added before the site's header rules run, so that they can remove it.
         response.headers_mut().insert(ALT_SVC, alt_svc.clone());
     }
-    site.http.change_response(response.headers_mut());
+    site.http.rewrite_response(response.headers_mut());
     Ok(response)
 }
 
-/// Counts `Max-Forwards` down (RFC 9110, section 7.6.2), and returns whether the request may be
-/// forwarded. Values that are not numbers are ignored.
+/// Decrements `Max-Forwards` (RFC 9110, section 7.6.2), and returns whether the request may be
+/// forwarded. Non-numeric values are ignored.
 fn may_be_forwarded(headers: &mut HeaderMap) -> bool {
     let left =
         headers.get(MAX_FORWARDS).and_then(|left| left.to_str().ok()?.trim().parse::<u32>().ok());
@@ -165,45 +165,45 @@ fn may_be_forwarded(headers: &mut HeaderMap) -> bool {
 
 /// Answers an OPTIONS request that is not forwarded.
 fn options() -> Response<Source> {
-    let mut response = Response::new(Source::own(Bytes::new()));
+    let mut response = Response::new(Source::local(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
     response.headers_mut().insert(ALLOW, respond::FORWARDED_METHODS);
     response
 }
 
-/// What is needed to forward a request: its client, its site and its host.
+/// The client, site and host of a request.
 #[derive(Clone, Copy)]
 struct RequestContext<'a> {
     client: &'a Client,
     site: &'a Site,
     /// The host and port as the client wrote them.
     authority: &'a str,
-    /// Records which servers are asked, for logs and traces. `None` if neither needs it.
+    /// Records which servers were tried, for logs and traces. `None` if neither needs it.
     servers: Option<&'a UpstreamRecord>,
 }
 
 /// Gets the response from the upstream or handler that serves the request's path.
-async fn answer(
+async fn route_request(
     context: RequestContext<'_>,
     mut parts: Parts,
     body: ClientBody,
-    add_fields: impl FnOnce(&mut HeaderMap),
-) -> Result<Response<Source>, Failure> {
+    add_headers: impl FnOnce(&mut HeaderMap),
+) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, site, .. } = context;
     let accepted = site.http.compression.accepted(&mut parts.headers);
-    allow(client, site)?;
-    // A body that is announced as too long is refused before the client sends any of it.
+    check_rate_limits(client, site)?;
+    // If the declared length is too large, reject the body before the client sends any of it.
     if body.size_hint().lower() > site.body_bytes {
-        return Err(Failure::BodyTooLarge);
+        return Err(ForwardError::BodyTooLarge);
     }
     let (routed, path) = site.routes.find(&parts.uri)?;
     if let Some(path) = path {
         parts.uri = path.into();
     }
     let response = match routed.map_or(&site.upstream, |route| &route.upstream) {
-        Upstream::Handler(handler) => handler.answer(&client.connection, &parts).map(Source::own),
+        Upstream::Handler(handler) => handler.answer(&client.connection, &parts).map(Source::local),
         Upstream::Http(upstream) => {
-            to_upstream(context, routed, upstream, parts, body, add_fields).await?
+            to_upstream(context, routed, upstream, parts, body, add_headers).await?
         }
     };
     Ok(match accepted {
@@ -239,19 +239,21 @@ fn compressed(
 }
 
 /// Applies the rate limits of the client and of the site.
-fn allow(client: &Client, site: &Site) -> Result<(), Failure> {
+fn check_rate_limits(client: &Client, site: &Site) -> Result<(), ForwardError> {
     let Forwarder { clients, limits, .. } = &*client.forwarder;
-    clients.request(client.connection.remote.ip(), limits).map_err(Failure::TooManyRequests)?;
+    clients
+        .request(client.connection.remote.ip(), limits)
+        .map_err(ForwardError::TooManyRequests)?;
     site.max_requests
         .as_deref()
         .map_or(Ok(()), SharedBucket::take)
-        .map_err(Failure::TooManyRequests)
+        .map_err(ForwardError::TooManyRequests)
 }
 
-/// Logs why no upstream answered a request, with the most exact reason that is known.
-fn explained(client: &Client, failure: Failure) -> Failure {
+/// Logs why a request was not forwarded, and returns the most specific error known.
+fn log_failure(client: &Client, failure: ForwardError) -> ForwardError {
     let failure = match (failure, client.activity.violation()) {
-        (Failure::ClientGone, Some(violation)) => Failure::BadRequest(violation),
+        (ForwardError::ClientGone, Some(violation)) => ForwardError::BadRequest(violation),
         (failure, _) => failure,
     };
     if failure.is_refusal() {
@@ -270,11 +272,11 @@ async fn to_upstream(
     upstream: &Arc<ServerGroup>,
     mut parts: Parts,
     body: ClientBody,
-    add_fields: impl FnOnce(&mut HeaderMap),
-) -> Result<Response<Source>, Failure> {
+    add_headers: impl FnOnce(&mut HeaderMap),
+) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, site, authority, servers } = context;
     let rules = site.http.addresses;
-    let addresses = Addresses { site: authority, route, host_header: upstream.host() };
+    let rewriter = UrlRewriter { site: authority, route, host_header: upstream.host() };
     let upgrade = parts.extensions.remove::<OnUpgrade>().and_then(|client| {
         let websocket = asks_for_websocket(&parts, &body).then_some(headers::WEBSOCKET);
         Some(Upgrade { client, protocol: websocket.or_else(|| listed_upgrade(site, &parts))? })
@@ -289,9 +291,9 @@ async fn to_upstream(
         parts.headers.insert(UPGRADE, protocol.clone());
     }
     if rules.rewrites_destination {
-        addresses.rewrite_destination(&mut parts.headers, upstream.has_tls());
+        rewriter.rewrite_destination(&mut parts.headers, upstream.has_tls());
     }
-    add_fields(&mut parts.headers);
+    add_headers(&mut parts.headers);
     if let Some(host) = upstream.host() {
         parts.headers.insert(HOST, host.0.clone());
     }
@@ -305,7 +307,7 @@ async fn to_upstream(
             gate: None,
         }
     } else {
-        let gate = expects_continue.then(Gate::default);
+        let gate = expects_continue.then(ContinueGate::default);
         let stall = site.http.stall.unwrap_or(client.forwarder.timeouts.stall);
         let (body, progress) = RequestBody::streaming(body, stall, site.body_bytes, gate.clone());
         Outgoing { request: Request::from_parts(parts, body), progress: Some(progress), gate }
@@ -314,7 +316,7 @@ async fn to_upstream(
     let (answer, cookie) = upstreams.send(upstream, &client.connection, outgoing, servers).await?;
     let (mut head, lease) = answer;
     if rules.rewrites_location {
-        addresses.rewrite_response(head.headers_mut(), lease.upstream());
+        rewriter.rewrite_response(head.headers_mut(), lease.upstream());
     }
     let mut response = from_upstream(client, (head, lease), upgrade)?;
     if let Some(cookie) = cookie.and_then(|cookie| HeaderValue::try_from(cookie).ok()) {
@@ -323,29 +325,31 @@ async fn to_upstream(
     Ok(response)
 }
 
-/// A protocol switch that the client asks for.
+/// A protocol upgrade requested by the client.
 struct Upgrade {
     client: OnUpgrade,
     protocol: HeaderValue,
 }
 
-/// Turns an upstream's response into the client's. `upgrade` is set if the client asked for a
-/// protocol switch.
+/// Converts an upstream response into the response to the client. `upgrade` is set if the client
+/// requested one.
 fn from_upstream(
     client: &Client,
-    (mut response, lease): Answer,
+    (mut response, lease): UpstreamResponse,
     upgrade: Option<Upgrade>,
-) -> Result<Response<Source>, Failure> {
+) -> Result<Response<Source>, ForwardError> {
     let switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     let upgrade = upgrade.filter(|_| switched);
-    let is_wanted = upgrade
+    let is_requested = upgrade
         .as_ref()
         .is_some_and(|upgrade| headers::has_switched_to(response.headers(), &upgrade.protocol));
     let length = response.body().size_hint().exact();
-    let prepared = if switched && !is_wanted {
-        Err(Failure::UpstreamBroken("it switched to a protocol that was not requested"))
+    let prepared = if switched && !is_requested {
+        Err(ForwardError::UpstreamProtocol("it switched to a protocol that was not requested"))
     } else if switched && client.activity.is_within_request() {
-        Err(Failure::UpstreamBroken("it switched protocols before the request body was complete"))
+        Err(ForwardError::UpstreamProtocol(
+            "it switched protocols before the request body was complete",
+        ))
     } else {
         headers::prepare_response(response.headers_mut(), length, switched)
     };
@@ -357,11 +361,11 @@ fn from_upstream(
     if let Some(Upgrade { client: on_upgrade, protocol }) = upgrade {
         response.headers_mut().insert(UPGRADE, protocol);
         let upstream = hyper::upgrade::on(&mut response);
-        client.activity.switch();
+        client.activity.mark_upgraded();
         client.tunnel.replace(Some(Tunnel { client: on_upgrade, upstream, lease }));
-        return Ok(response.map(|_| Source::own(Bytes::new())));
+        return Ok(response.map(|_| Source::local(Bytes::new())));
     }
-    Ok(response.map(|incoming| Source::upstream(incoming, lease).ending_after(length)))
+    Ok(response.map(|incoming| Source::upstream(incoming, lease).with_length(length)))
 }
 
 fn framing_of(method: &Method, body: &ClientBody) -> Framing {
@@ -387,7 +391,7 @@ fn asks_for_websocket(request: &Parts, body: &ClientBody) -> bool {
 /// have a body, as those of `docker exec` do.
 fn listed_upgrade(site: &Site, request: &Parts) -> Option<HeaderValue> {
     let wanted =
-        headers::wanted_protocol(&request.headers).filter(|_| !site.http.upgrades.is_empty())?;
+        headers::requested_protocol(&request.headers).filter(|_| !site.http.upgrades.is_empty())?;
     let listed = site
         .http
         .upgrades

@@ -1,6 +1,5 @@
-//! HTTP/1 connections that need very little memory while the client is silent. hyper's connection,
-//! with its buffers and the state of a request, exists only from the first byte of a request until
-//! some time after the response.
+//! Serves HTTP/1 connections, and hibernates them while they are idle. hyper's connection and its
+//! buffers exist only from the first byte of a request until shortly after the response.
 
 pub(super) mod inspect;
 pub(super) mod refusal;
@@ -20,13 +19,13 @@ use tokio::io::AsyncWrite;
 
 use super::activity::Activity;
 use super::client_stream::ClientStream;
-use super::drive::Ended;
+use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
 use super::response_body::ResponseBody;
 
 use refusal::Refusal;
 
-/// An HTTP/1 connection, which must be polled to its end.
+/// An HTTP/1 connection. Poll it to completion.
 pub(super) struct Http1<'a, IO, S: HttpService<Incoming>> {
     builder: &'a Builder,
     activity: Arc<Activity>,
@@ -38,10 +37,10 @@ pub(super) struct Http1<'a, IO, S: HttpService<Incoming>> {
 
 enum State<IO, S: HttpService<Incoming>> {
     /// No byte of a request has arrived.
-    Resting(Box<Metered<IO>>, S),
+    Hibernating(Box<Metered<IO>>, S),
     Serving(Box<UpgradeableConnection<TokioIo<Metered<IO>>, S>>),
     /// A tunnel has taken over the connection, or it has ended.
-    GivenAway,
+    Detached,
 }
 
 impl<'a, IO, S> Http1<'a, IO, S>
@@ -59,7 +58,7 @@ where
         Self {
             builder,
             activity: Arc::clone(activity),
-            state: State::Resting(Box::new(io), service),
+            state: State::Hibernating(Box::new(io), service),
             closing: false,
             refused: &|_| {},
         }
@@ -71,7 +70,7 @@ where
         Self { refused, ..self }
     }
 
-    /// Accepts no further requests, and ends after the current one.
+    /// Starts a graceful shutdown.
     pub(super) fn close(mut self: Pin<&mut Self>) {
         self.closing = true;
         if let State::Serving(connection) = &mut self.state {
@@ -79,16 +78,16 @@ where
         }
     }
 
-    /// Frees the memory of the last request, unless a request is unfinished. The connection must be
-    /// polled afterwards.
-    pub(super) fn rest(mut self: Pin<&mut Self>) {
+    /// Drops hyper's connection unless a request is in progress. The connection must be polled
+    /// afterwards.
+    pub(super) fn hibernate(mut self: Pin<&mut Self>) {
         if self.closing
             || !matches!(self.state, State::Serving(_))
             || !self.activity.is_between_requests()
         {
             return;
         }
-        let State::Serving(connection) = mem::replace(&mut self.state, State::GivenAway) else {
+        let State::Serving(connection) = mem::replace(&mut self.state, State::Detached) else {
             return;
         };
         if let Some(parts) = connection.into_parts() {
@@ -100,7 +99,7 @@ where
             if !self.closing {
                 io.unread(parts.read_buf);
             }
-            self.state = State::Resting(Box::new(io), parts.service);
+            self.state = State::Hibernating(Box::new(io), parts.service);
         }
     }
 }
@@ -110,7 +109,7 @@ where
     IO: ClientStream + Send + 'static,
     S: HttpService<Incoming, ResBody = ResponseBody, Error = Infallible> + Unpin,
 {
-    type Output = Result<(), Ended>;
+    type Output = Result<(), ServeError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
@@ -118,14 +117,14 @@ where
             match &mut this.state {
                 State::Serving(connection) => {
                     let ended = ready!(Pin::new(&mut **connection).poll(cx));
-                    if let Err(error) = this.take_back(ended) {
+                    if let Err(error) = this.reclaim(ended) {
                         return Poll::Ready(Err(error.into()));
                     }
                 }
-                State::Resting(io, _) if this.closing => {
-                    return Pin::new(&mut **io).poll_shutdown(cx).map_err(Ended::from);
+                State::Hibernating(io, _) if this.closing => {
+                    return Pin::new(&mut **io).poll_shutdown(cx).map_err(ServeError::from);
                 }
-                State::Resting(io, _) => {
+                State::Hibernating(io, _) => {
                     let first = ready!(poll_first_bytes(io, cx))?;
                     if first.is_empty() {
                         this.closing = true;
@@ -134,7 +133,7 @@ where
                         this.serve();
                     }
                 }
-                State::GivenAway => return Poll::Ready(Ok(())),
+                State::Detached => return Poll::Ready(Ok(())),
             }
         }
     }
@@ -147,8 +146,8 @@ where
 {
     /// Takes the connection back when hyper is done with it. If hyper has refused a request, the
     /// client gets a response with the reason.
-    fn take_back(&mut self, ended: hyper::Result<()>) -> hyper::Result<()> {
-        let State::Serving(connection) = mem::replace(&mut self.state, State::GivenAway) else {
+    fn reclaim(&mut self, ended: hyper::Result<()>) -> hyper::Result<()> {
+        let State::Serving(connection) = mem::replace(&mut self.state, State::Detached) else {
             return ended;
         };
         let Some(parts) = connection.into_parts() else { return ended };
@@ -160,23 +159,23 @@ where
             let refusal = Refusal::new(&parts.read_buf, self.activity.violation(), answer);
             (self.refused)(&refusal);
             if answer.is_some() {
-                io.send_last(refusal.answer().0);
+                io.set_final_message(refusal.answer().0);
             }
         } else if !answer.is_empty() {
-            io.send_last(answer);
+            io.set_final_message(answer);
         }
-        if !io.has_last_bytes() {
+        if !io.has_final_message() {
             return ended;
         }
         self.closing = true;
-        self.state = State::Resting(Box::new(io), parts.service);
+        self.state = State::Hibernating(Box::new(io), parts.service);
         Ok(())
     }
 
     fn serve(&mut self) {
-        let state = mem::replace(&mut self.state, State::GivenAway);
+        let state = mem::replace(&mut self.state, State::Detached);
         self.state = match state {
-            State::Resting(io, service) => {
+            State::Hibernating(io, service) => {
                 let connection =
                     self.builder.serve_connection(TokioIo::new(*io), service).with_upgrades();
                 State::Serving(Box::new(connection))

@@ -1,20 +1,20 @@
-//! A client's HTTP/2 connection, which needs very little memory while the client is silent.
+//! Serves HTTP/2 connections, and hibernates them while they are idle.
 //!
-//! The library's connection has 30 KiB of buffers and tables, and gives nothing back. So it is
-//! dropped when the client has been silent for a while, and another one is made for the client's
-//! next frame. The new one learns what both sides have agreed on by a [rehearsal].
+//! An h2 connection holds 30 KiB of buffers and tables and never releases them. So it is dropped
+//! once the client has been idle for a while, and a new one is created when the next frame arrives.
+//! The [`replay`] module restores the connection state in the new instance.
 
-mod agreed;
 pub(super) mod flood;
 mod frames;
 pub(super) mod hpack;
+pub(super) mod inspect;
 pub(super) mod raw_paths;
-mod rehearsal;
+mod replay;
 mod request;
+mod shared_io;
 #[cfg(test)]
 mod tests;
-pub(super) mod watch;
-mod wire;
+mod tracker;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -30,29 +30,29 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::Client;
 use super::client_stream::ClientStream;
-use super::drive::Ended;
+use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
 use crate::config::Limits;
-use wire::Wire;
+use shared_io::SharedIo;
 
-/// How many bytes of a request's body a client may send before the upstream has taken them.
+/// How many request body bytes a client may send before the upstream has consumed them.
 const STREAM_WINDOW: u32 = 1 << 20;
 
 /// The same limit for all requests of one connection together.
 const CONNECTION_WINDOW: u32 = 2 << 20;
 
-/// How many bytes may wait in each stream for a client that reads slowly.
-const SEND_BUFFER: usize = 128 * 1024;
+/// How many bytes are buffered per stream for a slow client.
+const MAX_SEND_BUFFER: usize = 128 * 1024;
 
-/// How many streams a client may open and reset before the proxy has looked at them
-/// (CVE-2023-44487, "rapid reset").
-const PENDING_RESETS: usize = 32;
+/// How many streams a client may open and reset before the proxy has accepted them (CVE-2023-44487,
+/// "rapid reset").
+const MAX_PENDING_RESETS: usize = 32;
 
 /// How many streams may be reset because of the client's own errors (CVE-2025-8671, "made you
 /// reset").
-const ERROR_RESETS: usize = 128;
+const MAX_ERROR_RESETS: usize = 128;
 
-/// The library's settings for all connections.
+/// Returns the h2 settings for client connections.
 pub(super) fn builder(limits: &Limits) -> Builder {
     let mut builder = Builder::new();
     builder
@@ -60,45 +60,44 @@ pub(super) fn builder(limits: &Limits) -> Builder {
         .max_header_list_size(u32::try_from(limits.header_bytes).unwrap_or(u32::MAX))
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_frame_size(frames::LARGEST_PAYLOAD)
-        .max_send_buffer_size(SEND_BUFFER)
-        .max_pending_accept_reset_streams(PENDING_RESETS)
-        .max_local_error_reset_streams(Some(ERROR_RESETS));
+        .max_frame_size(frames::MAX_FRAME_SIZE)
+        .max_send_buffer_size(MAX_SEND_BUFFER)
+        .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
+        .max_local_error_reset_streams(Some(MAX_ERROR_RESETS));
     builder
 }
 
-/// An HTTP/2 connection, which must be polled to its end.
+/// An HTTP/2 connection. Poll it to completion.
 pub(super) struct Http2<IO> {
     client: Rc<Client>,
-    wire: Wire<IO>,
+    io: SharedIo<IO>,
     state: State<IO>,
     closing: bool,
 }
 
 enum State<IO> {
     /// The client's preface has not arrived yet.
-    Beginning(Pin<Box<Handshake<Wire<IO>>>>),
+    Handshaking(Pin<Box<Handshake<SharedIo<IO>>>>),
     Serving(Box<Serving<IO>>),
-    Resting,
-    /// The client has closed a resting connection.
-    Left,
+    Hibernating,
+    /// The client closed the connection while it was hibernating.
+    Closed,
 }
 
 struct Serving<IO> {
-    connection: Connection<Wire<IO>, Bytes>,
+    connection: Connection<SharedIo<IO>, Bytes>,
     keep_alive: Option<KeepAlive>,
 }
 
 impl<IO: ClientStream + 'static> Http2<IO> {
     /// Creates a connection from which nothing has been read yet.
     pub(super) fn new(client: Rc<Client>, io: Metered<IO>) -> Self {
-        let wire = Wire::new(io);
-        let state = State::Beginning(Box::pin(client.forwarder.http2.handshake(wire.clone())));
-        Self { client, wire, state, closing: false }
+        let io = SharedIo::new(io);
+        let state = State::Handshaking(Box::pin(client.forwarder.http2.handshake(io.clone())));
+        Self { client, io, state, closing: false }
     }
 
-    /// Accepts no further requests, and ends after the current ones. The connection must be polled
-    /// afterwards.
+    /// Starts a graceful shutdown. The connection must be polled afterwards.
     pub(super) fn close(mut self: Pin<&mut Self>) {
         self.closing = true;
         if let State::Serving(serving) = &mut self.state {
@@ -106,21 +105,21 @@ impl<IO: ClientStream + 'static> Http2<IO> {
         }
     }
 
-    /// Frees the library's memory, unless anything is unfinished. The connection must have been
-    /// polled directly before, and must be polled afterwards.
-    pub(super) fn rest(mut self: Pin<&mut Self>) {
+    /// Drops the h2 connection if nothing is in progress. The connection must be polled immediately
+    /// before and again afterwards.
+    pub(super) fn hibernate(mut self: Pin<&mut Self>) {
         let State::Serving(serving) = &self.state else { return };
         if !self.closing
             && !serving.connection.has_streams()
-            && !serving.keep_alive.as_ref().is_some_and(|keep_alive| keep_alive.is_asking)
+            && !serving.keep_alive.as_ref().is_some_and(|keep_alive| keep_alive.awaiting_pong)
             && self.client.activity.is_flushed()
-            && self.wire.settle()
+            && self.io.prepare_hibernation()
         {
-            self.state = State::Resting;
+            self.state = State::Hibernating;
         }
     }
 
-    fn serve(&mut self, mut connection: Connection<Wire<IO>, Bytes>) {
+    fn serve(&mut self, mut connection: Connection<SharedIo<IO>, Bytes>) {
         if self.closing {
             connection.graceful_shutdown();
         }
@@ -131,20 +130,20 @@ impl<IO: ClientStream + 'static> Http2<IO> {
 }
 
 impl<IO: ClientStream + 'static> Future for Http2<IO> {
-    type Output = Result<(), Ended>;
+    type Output = Result<(), ServeError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
         loop {
             match &mut this.state {
-                State::Beginning(handshake) => {
+                State::Handshaking(handshake) => {
                     let connection = ready!(handshake.as_mut().poll(cx))?;
                     this.serve(connection);
                 }
                 State::Serving(serving) => {
                     let Serving { connection, keep_alive } = &mut **serving;
                     if let Some(pinging) = keep_alive
-                        && pinging.poll_dead(cx, &this.wire).is_ready()
+                        && pinging.poll_dead(cx, &this.io).is_ready()
                     {
                         *keep_alive = None;
                         connection.abrupt_shutdown(Reason::NO_ERROR);
@@ -155,51 +154,53 @@ impl<IO: ClientStream + 'static> Future for Http2<IO> {
                     }
                     return Poll::Ready(Ok(()));
                 }
-                State::Resting => {
+                State::Hibernating => {
                     if !this.closing {
-                        let first = ready!(poll_first_bytes(&mut this.wire.io(), cx))?;
+                        let first = ready!(poll_first_bytes(&mut this.io.inner(), cx))?;
                         if first.is_empty() {
-                            this.state = State::Left;
+                            this.state = State::Closed;
                             continue;
                         }
-                        this.wire.io().unread(first);
+                        this.io.inner().unread(first);
                     }
-                    let connection = rehearsal::resume(&this.client.forwarder.http2, &this.wire);
-                    this.serve(connection.ok_or(Ended::NotResumed)?);
+                    let connection = replay::resume(&this.client.forwarder.http2, &this.io);
+                    this.serve(connection.ok_or(ServeError::ResumeFailed)?);
                 }
-                State::Left => {
-                    return Pin::new(&mut *this.wire.io()).poll_shutdown(cx).map_err(Ended::from);
+                State::Closed => {
+                    return Pin::new(&mut *this.io.inner())
+                        .poll_shutdown(cx)
+                        .map_err(ServeError::from);
                 }
             }
         }
     }
 }
 
-/// Finds out by pings that a silent client's machine is gone while its requests go on.
+/// Uses pings to detect a dead client while its requests are in flight.
 struct KeepAlive {
     pings: PingPong,
     interval: Duration,
     timer: Pin<Box<Sleep>>,
-    is_asking: bool,
+    awaiting_pong: bool,
 }
 
 impl KeepAlive {
     fn new(pings: PingPong, interval: Duration) -> Self {
-        Self { pings, interval, timer: Box::pin(sleep(interval)), is_asking: false }
+        Self { pings, interval, timer: Box::pin(sleep(interval)), awaiting_pong: false }
     }
 
     /// Ready when the client has sent nothing for an interval after a ping.
-    fn poll_dead<IO>(&mut self, cx: &mut Context<'_>, wire: &Wire<IO>) -> Poll<()> {
+    fn poll_dead<IO>(&mut self, cx: &mut Context<'_>, io: &SharedIo<IO>) -> Poll<()> {
         loop {
-            if self.is_asking && self.pings.poll_pong(cx).is_ready() {
-                self.is_asking = false;
+            if self.awaiting_pong && self.pings.poll_pong(cx).is_ready() {
+                self.awaiting_pong = false;
             }
             ready!(self.timer.as_mut().poll(cx));
-            if !wire.take_heard() {
-                if self.is_asking {
+            if !io.take_activity() {
+                if self.awaiting_pong {
                     return Poll::Ready(());
                 }
-                self.is_asking = self.pings.send_ping(Ping::opaque()).is_ok();
+                self.awaiting_pong = self.pings.send_ping(Ping::opaque()).is_ok();
             }
             self.timer.as_mut().reset(Instant::now() + self.interval);
         }

@@ -1,4 +1,4 @@
-//! A client's HTTP/3 connection (RFC 9114). Its requests go the way of all others.
+//! Serves HTTP/3 connections (RFC 9114). Requests are forwarded as for HTTP/1 and HTTP/2.
 
 mod body;
 mod control;
@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::drive::{Commands, ConnectionTimeouts, drive};
+use super::drive::{ConnectionTimeouts, Controls, drive};
 use super::{Client, Forwarder, NewConnection};
 use crate::peers::abuse::Abuse;
 use crate::peers::connection::Protocol;
@@ -28,26 +28,27 @@ use crate::quic::{self, StreamError};
 use error::Code;
 pub(super) use error::Error;
 use flood::StreamGuard;
-use frames::{Writer, bytes_of};
+use frames::{Writer, encode_varints};
 
 /// How often a connection with requests is pinged. Browsers give up after 30 seconds of silence.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The highest number that a request's stream can have.
-const LAST_STREAM: u64 = (1 << 62) - 4;
+/// The highest possible id of a request stream.
+const MAX_STREAM_ID: u64 = (1 << 62) - 4;
 
-/// How long requests may be on their way when the client was told to send no more, besides three
-/// round trips; and the most in all.
-const LATE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// How long to wait after a `GOAWAY` for requests in transit, in addition to three round trips.
+const GOAWAY_DELAY: Duration = Duration::from_millis(100);
+/// The upper limit of that wait, including the round trips.
+const MAX_GOAWAY_DELAY: Duration = Duration::from_secs(2);
 
-/// What the tasks of one connection share.
+/// State shared by the tasks of one connection.
 struct Shared {
     client: Rc<Client>,
     quic: quic::Connection,
     guard: RefCell<StreamGuard>,
-    /// A bit for each type of the streams that a client opens once.
+    /// One bit per type of unidirectional stream that the client may open only once.
     streams: Cell<u8>,
-    /// Why the proxy has ended the connection.
+    /// Why the proxy closed the connection.
     failure: OnceCell<Error>,
 }
 
@@ -67,52 +68,54 @@ impl Forwarder {
         let mut requests = Box::pin(accept(&shared, &closing));
         let http = Box::pin(poll_fn(|cx| {
             let _ = shared.quic.poll_packets(cx);
-            // Each stream has timers of its own, so the connection never counts as stalled.
-            activity.bytes_moved(false);
+            // Each stream has its own timers, so the connection never counts as stalled.
+            activity.record_transfer(false);
             requests.as_mut().poll(cx)
         }));
-        let commands = Commands::closing_by(|| closing.notify_one());
+        let controls = Controls::close_only(|| closing.notify_one());
         let limits = ConnectionTimeouts::new(&self.timeouts, Protocol::Http3);
-        let ended = drive(http, commands, activity, &limits, shutdown).await;
+        let ended = drive(http, controls, activity, &limits, shutdown).await;
         shared.quic.close(Code::NoError as u32, "");
         drop(requests);
-        self.ended(&shared.client, ended);
+        self.finish(&shared.client, ended);
     }
 }
 
-/// How far a connection is with ending in order (RFC 9114, section 5.2).
+/// The progress of a graceful shutdown (RFC 9114, section 5.2).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Open,
-    /// The client was told to send no more requests. Those on their way are served.
-    Warned,
-    /// The client was told which requests are served. It may send later ones elsewhere.
-    Told,
-    /// The client has had the time to read that.
-    Over,
+    /// A first `GOAWAY` has asked the client to stop sending requests. Those in transit are served.
+    FirstGoaway,
+    /// A second `GOAWAY` has named the first unserved stream. The client may retry those requests
+    /// elsewhere.
+    FinalGoaway,
+    /// The client has had time to read the second `GOAWAY`.
+    Done,
 }
 
-/// Accepts streams until the connection ends, or until it has ended in order after `closing`.
+/// Accepts streams until the connection is closed, or until the graceful shutdown started by
+/// `closing` completes.
 async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
     let quic = &shared.quic;
-    let mut control = control::open(shared).await.inspect_err(|error| shared.failed(error))?;
+    let mut control = control::open(shared).await.inspect_err(|error| shared.fail(error))?;
     let mut requests = JoinSet::new();
     let mut others = JoinSet::new();
     let mut phase = Phase::Open;
     let mut next_stream = 0;
-    let keep_alive = KEEP_ALIVE.min(shared.client.forwarder.timeouts.idle);
+    let keep_alive = KEEP_ALIVE_INTERVAL.min(shared.client.forwarder.timeouts.idle);
     let mut ping = pin!(sleep(keep_alive));
     let mut pause = pin!(sleep(Duration::ZERO));
     let mut closed = pin!(closing.notified());
-    while phase != Phase::Over || !requests.is_empty() {
-        let goes_on = tokio::select! {
+    while phase != Phase::Done || !requests.is_empty() {
+        let next_phase = tokio::select! {
             biased;
-            accepted = poll_fn(|cx| quic.poll_request(cx)) => {
+            accepted = poll_fn(|cx| quic.poll_accept_bi(cx)) => {
                 let (to, from) = match accepted {
                     Ok(stream) => stream,
                     Err(reason) => return shared.outcome(reason),
                 };
-                if matches!(phase, Phase::Open | Phase::Warned) {
+                if matches!(phase, Phase::Open | Phase::FirstGoaway) {
                     next_stream = to.id() + 4;
                     requests.spawn_local(Box::pin(request::serve(Rc::clone(shared), to, from)));
                 } else {
@@ -121,7 +124,7 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
                 }
                 continue;
             }
-            Ok(stream) = poll_fn(|cx| quic.poll_one_way(cx)) => {
+            Ok(stream) = poll_fn(|cx| quic.poll_accept_uni(cx)) => {
                 others.spawn_local(control::read(Rc::clone(shared), stream));
                 continue;
             }
@@ -134,27 +137,29 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
                 ping.as_mut().reset(Instant::now() + keep_alive);
                 continue;
             }
-            () = closed.as_mut(), if phase == Phase::Open => Phase::Warned,
-            () = pause.as_mut(), if matches!(phase, Phase::Warned | Phase::Told) => {
-                if phase == Phase::Warned { Phase::Told } else { Phase::Over }
+            () = closed.as_mut(), if phase == Phase::Open => Phase::FirstGoaway,
+            () = pause.as_mut(), if matches!(phase, Phase::FirstGoaway | Phase::FinalGoaway) => {
+                if phase == Phase::FirstGoaway { Phase::FinalGoaway } else { Phase::Done }
             }
         };
-        phase = goes_on;
+        phase = next_phase;
         match phase {
-            Phase::Warned => go_away(&mut control, LAST_STREAM).await?,
-            Phase::Told => go_away(&mut control, next_stream).await?,
-            Phase::Open | Phase::Over => {}
+            Phase::FirstGoaway => go_away(&mut control, MAX_STREAM_ID).await?,
+            Phase::FinalGoaway => go_away(&mut control, next_stream).await?,
+            Phase::Open | Phase::Done => {}
         }
-        pause.as_mut().reset(Instant::now() + (LATE.0 + 3 * quic.round_trip()).min(LATE.1));
+        pause
+            .as_mut()
+            .reset(Instant::now() + (GOAWAY_DELAY + 3 * quic.rtt()).min(MAX_GOAWAY_DELAY));
     }
     // The control stream must not end before the connection does.
     quic.close(Code::NoError as u32, "");
     Ok(())
 }
 
-/// Tells the client that no request from `stream` on is served.
+/// Sends `GOAWAY`: requests with an id of `stream` or higher are not served.
 async fn go_away(control: &mut Writer, stream: u64) -> Result<(), Error> {
-    control.frame(frames::GOAWAY, bytes_of(&[stream]).into()).await
+    control.frame(frames::GOAWAY, encode_varints(&[stream]).into()).await
 }
 
 impl Shared {
@@ -162,13 +167,13 @@ impl Shared {
         self.client.forwarder.limits.header_bytes
     }
 
-    /// Whether the client has opened a stream of this type before. It counts as opened from now on.
-    fn has_stream(&self, kind: u64) -> bool {
+    /// Marks a stream type as opened, and returns whether it already was.
+    fn mark_opened(&self, kind: u64) -> bool {
         self.streams.replace(self.streams.get() | 1 << kind) & 1 << kind != 0
     }
 
-    /// Ends the connection if the error is one of the whole connection.
-    fn failed(&self, error: &Error) {
+    /// Closes the connection if `error` is a connection error.
+    fn fail(&self, error: &Error) {
         if let Error::Connection(code, reason) = error
             && self.quic.is_open()
         {
@@ -177,16 +182,17 @@ impl Shared {
         }
     }
 
-    /// Counts a stream or a frame that was of no use, and ends the connection after too many.
-    fn wasted(&self, abuse: Abuse) {
+    /// Charges a useless stream or frame to the client's budget, and closes the connection if the
+    /// budget is exhausted.
+    fn charge(&self, abuse: Abuse) {
         let activity = &self.client.activity;
         if self.quic.is_open() && !self.guard.borrow_mut().allows(abuse, activity.millis()) {
-            activity.abused(abuse);
-            self.failed(&Error::Connection(Code::ExcessiveLoad, abuse.label()));
+            activity.record_abuse(abuse);
+            self.fail(&Error::Connection(Code::ExcessiveLoad, abuse.label()));
         }
     }
 
-    /// Whether a connection that has ended for this reason has ended well.
+    /// Maps the reason why QUIC closed to the result of serving the connection.
     fn outcome(&self, reason: ConnectionError) -> Result<(), Error> {
         match (self.failure.get(), reason) {
             (Some(failure), _) => Err(failure.clone()),

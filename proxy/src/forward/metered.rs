@@ -1,4 +1,5 @@
-//! A client's connection below the HTTP library, where bytes are counted, inspected and changed.
+//! The I/O layer between the client connection and hyper or h2, which meters, inspects and rewrites
+//! bytes.
 
 use std::future::Future;
 use std::io;
@@ -17,59 +18,57 @@ use tracing::debug;
 use super::activity::Activity;
 use super::client_stream::ClientStream;
 use super::http1::inspect::Inspector;
-use super::http1::refusal::librarys_answer;
-use super::http2::watch::{Http2Watch, Received, Refused};
-use super::raw_target::encoded;
+use super::http1::refusal::hyper_error_response_len;
+use super::http2::inspect::{Http2Inspector, Received, Refused};
+use super::raw_target::percent_encode;
 use crate::metrics::RefusedRequest;
 use crate::observe::refused_requests::RefusedRequests;
 use crate::slices::poll_write_slices;
 
-/// How long a client that still sends is read from after the last byte was sent to it.
-const LINGER: Duration = Duration::from_secs(2);
+/// How long to keep reading and discarding input after the last byte was sent (lingering close).
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many bytes of a flooding client are discarded during that time. This is enough for the
-/// client to read the reason, but the flood can't continue.
-const FLOOD_LINGER: usize = 256 * 1024;
+/// How many bytes from a flooding client are discarded while lingering. This gives the client time
+/// to read the `GOAWAY` without letting the flood continue.
+const MAX_FLOOD_LINGER_BYTES: usize = 256 * 1024;
 
-/// How many reads are made in one go before other connections get their turn.
-const READS_PER_POLL: usize = 16;
+/// The maximum number of reads before yielding to other connections.
+const MAX_READS_PER_POLL: usize = 16;
 
-/// How many bytes of a request are read before hyper's connection is created to read the rest.
-const FIRST_READ: usize = 8192;
+/// The maximum size of the read that wakes a hibernating connection.
+const FIRST_READ_SIZE: usize = 8192;
 
-/// A client's connection that records when bytes move, and that closes without losing the last
-/// bytes. If a socket is closed while the client still sends, the connection is reset, and the
-/// client loses a response such as `413 Content Too Large` (RFC 9112, section 9.6).
+/// A client connection that records transfer times and uses a lingering close. Closing a socket
+/// while the client is still sending resets the connection, and the client may lose a response such
+/// as `413 Content Too Large` (RFC 9112, section 9.6).
 pub(super) struct Metered<IO> {
     io: IO,
     activity: Arc<Activity>,
-    watch: Watch,
+    inspection: Inspection,
     /// Bytes that were read and inspected, and must be read again.
     unread: Bytes,
-    /// Why nothing more is read.
+    /// Why further input is refused.
     refused: Option<&'static str>,
-    /// A response that the HTTP/1 library made by itself, or one that looks like it. It is kept
-    /// until it is clear which.
+    /// A response that may be one of hyper's built-in errors. It is withheld until that is known.
     withheld: Vec<u8>,
-    /// A withheld response that is sent after all, before what the library writes next.
-    interjected: Vec<u8>,
+    /// A withheld response that turned out to be genuine. It is sent before hyper's next write.
+    released: Vec<u8>,
     /// Whether an HTTP/1 client has finished sending but still waits for a response.
     half_closed: bool,
     closing: Closing,
 }
 
-/// What inspects the bytes.
-pub(super) enum Watch {
+/// The protocol-specific inspector of a connection.
+pub(super) enum Inspection {
     /// Refuses HTTP/1 requests whose framing is ambiguous.
     Http1(Inspector),
-    /// Ends HTTP/2 connections that flood, and changes requests that the library would refuse
-    /// although they can be served.
-    Http2(Box<Http2Watch>, RefusalReporter),
+    /// Closes HTTP/2 connections that flood, and rewrites requests that h2 would needlessly reject.
+    Http2(Box<Http2Inspector>, RefusalReporter),
     /// The connection has become a tunnel.
     Nothing,
 }
 
-/// Reports requests that the HTTP/2 library refused.
+/// Reports requests that h2 refused.
 pub(super) struct RefusalReporter {
     pub(super) client: IpAddr,
     pub(super) refused: Arc<RefusedRequests>,
@@ -77,29 +76,29 @@ pub(super) struct RefusalReporter {
 
 enum Closing {
     No,
-    /// Sends the reason to the client. Contains the bytes, and how many of them were sent.
+    /// Sending a final message. Holds its bytes and the number already sent.
     Sending(Vec<u8>, usize),
-    /// Nothing more is sent. Received bytes are discarded until the client closes, the time is
-    /// over, or this many bytes have arrived.
+    /// The write side is shut down. Input is discarded until the client closes, the timer fires, or
+    /// this many bytes have arrived.
     Lingering(Pin<Box<Sleep>>, usize),
 }
 
 impl<IO> Metered<IO> {
-    pub(super) fn new(io: IO, activity: Arc<Activity>, watch: Watch) -> Self {
+    pub(super) fn new(io: IO, activity: Arc<Activity>, inspection: Inspection) -> Self {
         Self {
             io,
             activity,
-            watch,
+            inspection,
             unread: Bytes::new(),
             refused: None,
             withheld: Vec::new(),
-            interjected: Vec::new(),
+            released: Vec::new(),
             half_closed: false,
             closing: Closing::No,
         }
     }
 
-    /// Takes back the bytes that were read last, for the next reader.
+    /// Pushes bytes back, so that the next read returns them.
     pub(super) fn unread(&mut self, bytes: Bytes) {
         // Even an empty slice would keep its whole buffer in memory.
         self.unread = match (bytes.is_empty(), self.unread.is_empty()) {
@@ -110,22 +109,22 @@ impl<IO> Metered<IO> {
         };
     }
 
-    /// Takes the last response if it may be the HTTP/1 library's own. It was not sent.
+    /// Takes the withheld response, which may be one of hyper's built-in errors.
     pub(super) fn take_withheld(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.withheld)
     }
 
     /// Whether something must be sent before the connection is closed.
-    pub(super) fn has_last_bytes(&self) -> bool {
+    pub(super) fn has_final_message(&self) -> bool {
         matches!(self.closing, Closing::Sending(..))
     }
 
-    /// Sets what the client gets before the connection is closed.
-    pub(super) fn send_last(&mut self, answer: Vec<u8>) {
+    /// Sets the final message to send before the connection is closed.
+    pub(super) fn set_final_message(&mut self, answer: Vec<u8>) {
         self.closing = Closing::Sending(answer, 0);
     }
 
-    /// Whether the returned bytes keep a buffer in memory.
+    /// Whether the pushed-back bytes keep a buffer alive.
     #[cfg(test)]
     pub(super) fn keeps_buffer(&self) -> bool {
         self.unread.is_unique()
@@ -133,26 +132,28 @@ impl<IO> Metered<IO> {
 
     /// Inspects the bytes that were read into `buffer` from `start` on.
     fn inspect(&mut self, buffer: &mut ReadBuf<'_>, start: usize) -> io::Result<()> {
-        if self.activity.has_switched() {
-            self.watch = Watch::Nothing;
+        if self.activity.is_upgraded() {
+            self.inspection = Inspection::Nothing;
         }
         let read = &buffer.filled()[start..];
-        match &mut self.watch {
-            Watch::Nothing => {}
-            Watch::Http2(watch, _) => {
-                match watch.received(read, self.activity.millis(), || self.activity.raw_paths()) {
-                    Received::AsTheyAre => {}
+        match &mut self.inspection {
+            Inspection::Nothing => {}
+            Inspection::Http2(inspection, _) => {
+                match inspection
+                    .received(read, self.activity.millis(), || self.activity.raw_paths())
+                {
+                    Received::Unchanged => {}
                     Received::Changed(bytes) => self.replace(buffer, start, bytes),
                     Received::Flood(flood) => {
-                        self.activity.abused(flood.abuse);
+                        self.activity.record_abuse(flood.abuse);
                         self.refused = Some("too many frames of one kind");
-                        // The HTTP/2 library now behaves as if the client had closed the connection
-                        // here: it ends all streams, and then the connection.
+                        // h2 now behaves as if the client had closed the connection here: it ends
+                        // all streams, and then the connection.
                         buffer.set_filled(start + flood.at);
                     }
                 }
             }
-            Watch::Http1(inspector) => {
+            Inspection::Http1(inspector) => {
                 let inspected = inspector.inspect(read);
                 let raw = inspector.take_raw();
                 let mut ends = Ok(());
@@ -161,8 +162,8 @@ impl<IO> Metered<IO> {
                         self.activity.count_heads(inspector.heads(), inspector.is_within_request());
                     }
                     Err(violation) => {
-                        self.activity.closes();
-                        self.activity.violated(violation.reason);
+                        self.activity.mark_closing();
+                        self.activity.record_violation(violation.reason);
                         debug!(reason = violation.reason, "request refused");
                         self.refused = Some(violation.reason);
                         let at = start + violation.at;
@@ -172,8 +173,8 @@ impl<IO> Metered<IO> {
                             buffer.filled_mut()[at] = 0;
                             buffer.set_filled(at + 1);
                         } else {
-                            // The bytes before it may be a head with the beginning of its body.
-                            // Since the body breaks off, the response is 400 as well.
+                            // The preceding bytes may hold a head and the start of its body. The
+                            // body is then truncated, which also results in a 400 response.
                             buffer.set_filled(at);
                             if at == start {
                                 ends = Err(refusal(violation.reason));
@@ -183,7 +184,7 @@ impl<IO> Metered<IO> {
                 }
                 if !raw.is_empty() {
                     let read = &buffer.filled()[start..];
-                    let bytes = encoded(read, raw.into_iter().filter(|&at| at < read.len()));
+                    let bytes = percent_encode(read, raw.into_iter().filter(|&at| at < read.len()));
                     self.replace(buffer, start, bytes);
                 }
                 return ends;
@@ -203,21 +204,24 @@ impl<IO> Metered<IO> {
 
     /// Whether the client may still be sending a request that is no longer wanted.
     fn may_still_send(&self) -> bool {
-        let is_within_request =
-            matches!(&self.watch, Watch::Http1(inspector) if inspector.is_within_request());
+        let is_within_request = matches!(
+            &self.inspection,
+            Inspection::Http1(inspector) if inspector.is_within_request()
+        );
         self.activity.may_still_send() || is_within_request
     }
 
-    /// Whether the connection is ended because the HTTP/2 client flooded.
+    /// Whether the connection is closed because the HTTP/2 client flooded.
     fn is_flood(&self) -> bool {
-        matches!(&self.watch, Watch::Http2(watch, _) if watch.guard().abuse().is_some())
+        matches!(&self.inspection, Inspection::Http2(http2, _) if http2.guard().abuse().is_some())
     }
 
-    /// Begins to close the connection. An HTTP/2 client that flooded is told the reason.
+    /// Returns the initial closing state. A flooding HTTP/2 client is sent a `GOAWAY` with the
+    /// reason.
     fn close(&self) -> Closing {
-        match &self.watch {
-            Watch::Http2(watch, _) if self.refused.is_some() => {
-                watch.guard().go_away().map_or(Closing::No, |frame| Closing::Sending(frame, 0))
+        match &self.inspection {
+            Inspection::Http2(inspection, _) if self.refused.is_some() => {
+                inspection.guard().go_away().map_or(Closing::No, |frame| Closing::Sending(frame, 0))
             }
             _ => Closing::No,
         }
@@ -230,49 +234,48 @@ impl<IO> Metered<IO> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Ok(count @ 1..)) = written {
-            self.activity.bytes_moved(false);
-            self.activity.written();
-            if let Watch::Http2(watch, reporter) = &mut self.watch {
+            self.activity.record_transfer(false);
+            self.activity.mark_written();
+            if let Inspection::Http2(inspection, reporter) = &mut self.inspection {
                 let mut left = count;
                 for slice in slices {
                     let taken = left.min(slice.len());
-                    watch.sent(&slice[..taken], |refused| reporter.report(refused));
+                    inspection.sent(&slice[..taken], |refused| reporter.report(refused));
                     left -= taken;
                 }
-                if let Some(abuse) = watch.guard().abuse() {
-                    self.activity.abused(abuse);
+                if let Some(abuse) = inspection.guard().abuse() {
+                    self.activity.record_abuse(abuse);
                 }
             }
         } else if written.is_pending() {
-            self.activity.written();
+            self.activity.mark_written();
         }
         written
     }
 
-    /// Keeps a response that the HTTP/1 library made by itself. Returns how many bytes were kept,
-    /// or how many may be written before it.
+    /// Withholds a built-in error response of hyper, if `slices` ends with one.
     fn withhold(&mut self, slices: &[io::IoSlice<'_>]) -> Withheld {
-        if !matches!(self.watch, Watch::Http1(_)) || !self.activity.library_may_answer() {
+        if !matches!(self.inspection, Inspection::Http1(_)) || !self.activity.hyper_may_respond() {
             return Withheld::Nothing;
         }
         let all = slices.iter().map(|slice| slice.len()).sum::<usize>();
-        let own = librarys_answer(slices);
+        let own = hyper_error_response_len(slices);
         if own == 0 {
             return Withheld::Nothing;
         }
         if own < all {
-            return Withheld::Behind(all - own);
+            return Withheld::After(all - own);
         }
         self.withheld = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
         Withheld::All(all)
     }
 }
 
-/// Which of the bytes to write are kept back.
+/// Which part of a write is withheld.
 enum Withheld {
     Nothing,
     /// Everything after this many bytes.
-    Behind(usize),
+    After(usize),
     All(usize),
 }
 
@@ -293,11 +296,11 @@ impl RefusalReporter {
 
 impl<IO: AsyncWrite + Unpin> Metered<IO> {
     /// Writes the bytes that must be sent before anything else.
-    fn poll_interjected(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.interjected.is_empty() {
-            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.interjected))? {
+    fn poll_write_released(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.released.is_empty() {
+            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.released))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => drop(self.interjected.drain(..written)),
+                written => drop(self.released.drain(..written)),
             }
         }
         Poll::Ready(Ok(()))
@@ -311,9 +314,9 @@ impl<IO: ClientStream> AsyncRead for Metered<IO> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if !self.withheld.is_empty() {
-            // Since the library goes on reading, it has not refused a request.
-            self.interjected = self.take_withheld();
-            ready!(self.poll_interjected(cx))?;
+            // hyper is still reading, so it has not rejected a request.
+            self.released = self.take_withheld();
+            ready!(self.poll_write_released(cx))?;
             ready!(Pin::new(&mut self.io).poll_flush(cx))?;
         }
         if !self.unread.is_empty() {
@@ -322,14 +325,14 @@ impl<IO: ClientStream> AsyncRead for Metered<IO> {
             return Poll::Ready(Ok(()));
         }
         if let Some(reason) = self.refused {
-            let is_http2 = matches!(self.watch, Watch::Http2(..));
+            let is_http2 = matches!(self.inspection, Inspection::Http2(..));
             return Poll::Ready(if is_http2 { Ok(()) } else { Err(refusal(reason)) });
         }
         let before = buffer.filled().len();
         loop {
             let read = Pin::new(&mut self.io).poll_read(cx, buffer);
             if buffer.filled().len() > before {
-                self.activity.bytes_moved(true);
+                self.activity.record_transfer(true);
                 self.inspect(buffer, before)?;
                 if buffer.filled().len() == before && self.refused.is_none() {
                     // All bytes were held back until more arrive.
@@ -337,13 +340,13 @@ impl<IO: ClientStream> AsyncRead for Metered<IO> {
                 }
                 return read;
             }
-            if let (Poll::Ready(Ok(())), Watch::Http1(_)) = (&read, &self.watch)
+            if let (Poll::Ready(Ok(())), Inspection::Http1(_)) = (&read, &self.inspection)
                 && buffer.remaining() > 0
-                && self.activity.owes_answer()
+                && self.activity.has_pending_response()
             {
                 // The client has either finished sending or disconnected.
                 self.half_closed = true;
-                ready!(self.io.poll_gone(cx));
+                ready!(self.io.poll_disconnect(cx));
             }
             return read;
         }
@@ -364,13 +367,13 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if !self.interjected.is_empty() {
-            ready!(self.poll_interjected(cx))?;
+        if !self.released.is_empty() {
+            ready!(self.poll_write_released(cx))?;
         }
         match self.withhold(slices) {
             Withheld::Nothing => {}
             Withheld::All(length) => return Poll::Ready(Ok(length)),
-            Withheld::Behind(length) => {
+            Withheld::After(length) => {
                 let Some(first) = slices.iter().find(|slice| !slice.is_empty()) else {
                     return Poll::Ready(Ok(0));
                 };
@@ -388,12 +391,12 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_interjected(cx))?;
+        ready!(self.poll_write_released(cx))?;
         let flushed = Pin::new(&mut self.io).poll_flush(cx);
         if matches!(flushed, Poll::Ready(Ok(()))) {
-            self.activity.flushed();
-            if self.half_closed && !self.activity.owes_answer() {
-                // hyper was told to wait for the client. It must read again to find the end.
+            self.activity.mark_flushed();
+            if self.half_closed && !self.activity.has_pending_response() {
+                // EOF was hidden from hyper. Wake it, so that it reads again and sees it.
                 self.half_closed = false;
                 cx.waker().wake_by_ref();
             }
@@ -402,13 +405,13 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.activity.closes();
+        self.activity.mark_closing();
         if !self.withheld.is_empty() {
             // The owner of the connection takes the response, decides what is sent instead, and
             // closes the connection.
             return Poll::Ready(Ok(()));
         }
-        ready!(self.poll_interjected(cx))?;
+        ready!(self.poll_write_released(cx))?;
         let is_flood = self.is_flood();
         let may_still_send = is_flood || self.may_still_send();
         if matches!(self.closing, Closing::No) {
@@ -426,13 +429,13 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
         let (timer, left) = match closing {
             Closing::Lingering(timer, left) => (timer, left),
             Closing::No | Closing::Sending(..) => {
-                io.is_ending();
+                io.prepare_shutdown();
                 ready!(Pin::new(&mut *io).poll_shutdown(cx))?;
                 if !may_still_send {
                     return Poll::Ready(Ok(()));
                 }
-                let most = if is_flood { FLOOD_LINGER } else { usize::MAX };
-                *closing = Closing::Lingering(Box::pin(sleep(LINGER)), most);
+                let max = if is_flood { MAX_FLOOD_LINGER_BYTES } else { usize::MAX };
+                *closing = Closing::Lingering(Box::pin(sleep(LINGER_TIMEOUT)), max);
                 return self.poll_shutdown(cx);
             }
         };
@@ -440,7 +443,7 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
             return Poll::Ready(Ok(()));
         }
         let mut sink = [0; 8192];
-        for _ in 0..READS_PER_POLL {
+        for _ in 0..MAX_READS_PER_POLL {
             let mut buffer = ReadBuf::new(&mut sink);
             match ready!(Pin::new(&mut *io).poll_read(cx, &mut buffer)) {
                 Ok(()) if !buffer.filled().is_empty() && *left > 0 => {
@@ -460,7 +463,7 @@ pub(super) fn poll_first_bytes<IO: ClientStream>(
     io: &mut Metered<IO>,
     cx: &mut Context<'_>,
 ) -> Poll<io::Result<Bytes>> {
-    let mut space = [const { MaybeUninit::uninit() }; FIRST_READ];
+    let mut space = [const { MaybeUninit::uninit() }; FIRST_READ_SIZE];
     let mut buffer = ReadBuf::uninit(&mut space);
     ready!(Pin::new(io).poll_read(cx, &mut buffer))?;
     Poll::Ready(Ok(Bytes::copy_from_slice(buffer.filled())))

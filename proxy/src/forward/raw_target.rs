@@ -1,21 +1,19 @@
-//! Percent-encodes characters that are not allowed in a request's target (RFC 3986, appendix A) but
-//! that common clients send, such as those of `?key="abc"`. The HTTP library accepts some of them
-//! and refuses others. The latter are encoded before the library sees them, as browsers do. Servers
-//! treat both forms alike.
+//! Percent-encodes characters that are illegal in a request target (RFC 3986, appendix A) but that
+//! common clients send, as in `?key="abc"`. hyper and h2 accept some of them and reject others. The
+//! latter are encoded before parsing, as browsers do. Servers treat both forms alike.
 
-/// Whether there may be something to encode. This is quick, because nearly all targets need no
-/// change.
-pub(super) fn is_suspicious(target: &[u8]) -> bool {
+/// Whether `target` may need encoding. This is a fast check, because nearly all targets don't.
+pub(super) fn may_need_encoding(target: &[u8]) -> bool {
     // This has no branches, so that the compiler can check many bytes at once.
     target.iter().fold(false, |found, &byte| {
         found | (byte == b'"') | (byte == b'<') | (byte == b'>') | (byte == b'`') | (byte >= 0x80)
     })
 }
 
-/// Returns the positions of the bytes that must be encoded. `in_query` tells whether the query has
-/// begun before `target`. `is_whole` tells whether the target is complete: only then can UTF-8,
-/// which needs no change, be distinguished from other encodings.
-pub(super) fn raw_bytes(
+/// Returns the positions of the bytes that must be encoded. `in_query` is whether the query started
+/// before `target`. `is_whole` is whether the target is complete; only then can UTF-8, which needs
+/// no change, be distinguished from other encodings.
+pub(super) fn illegal_positions(
     target: &[u8],
     in_query: bool,
     is_whole: bool,
@@ -35,7 +33,7 @@ pub(super) fn raw_bytes(
 }
 
 /// Percent-encodes the bytes at `positions`, which must be in ascending order.
-pub(super) fn encoded(bytes: &[u8], positions: impl IntoIterator<Item = usize>) -> Vec<u8> {
+pub(super) fn percent_encode(bytes: &[u8], positions: impl IntoIterator<Item = usize>) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(bytes.len() + 16);
     let mut done = 0;
     for at in positions {

@@ -8,7 +8,7 @@ use http::header::{REFERER, USER_AGENT};
 use http::{HeaderValue, Method, Request, Uri, Version};
 use time::OffsetDateTime;
 
-use crate::http::body::Breach;
+use crate::http::body::AbortReason;
 use crate::metrics::{Metrics, SiteRequests};
 use crate::observe::access_log::{Entry, Lines, PassedEntry};
 use crate::observe::refused_requests::RefusedRequests;
@@ -29,25 +29,25 @@ pub(crate) struct Recorder {
     pub(crate) refused_requests: Arc<RefusedRequests>,
 }
 
-/// The facts about one request, from its head to the end of its response. The request is counted
-/// and logged when this is dropped.
+/// Data about one request, from its head to the end of its response. Dropping the record counts and
+/// logs the request.
 pub(crate) struct RequestRecord {
     counts: Arc<SiteRequests>,
     status: Option<u16>,
     bytes: u64,
-    /// Why the response was aborted, if it did.
-    breach: Option<Breach>,
+    /// Why the response was aborted, if it was.
+    abort_reason: Option<AbortReason>,
     /// When the request's head had arrived. `None` if request times are not needed.
     start: Option<Instant>,
     /// For the access log and for traces. `None` if the request is in neither.
-    line: Option<Box<Line>>,
+    line: Option<Box<LogData>>,
     traced: Option<Rc<Traced>>,
     /// The servers that the request was sent to. `None` if neither metrics, logs nor traces need
     /// them.
     upstream: Option<Rc<UpstreamRecord>>,
 }
 
-struct Line {
+struct LogData {
     lines: Option<Rc<Lines>>,
     connection: Rc<ClientConnection>,
     site: Option<Arc<Site>>,
@@ -76,7 +76,7 @@ impl Recorder {
         Self { metrics, lines, tracer, abuse_throttle: Throttle::new(), refused_requests }
     }
 
-    /// The page of metrics.
+    /// Renders the metrics page.
     #[cfg(test)]
     pub(crate) fn rendered_metrics(&self) -> String {
         let mut page = crate::metrics::Page::default();
@@ -84,7 +84,7 @@ impl Recorder {
         page.into_text()
     }
 
-    /// Counts and logs a connection that was ended because of the client's abuse. At most one line
+    /// Counts and logs a connection that was closed because of the client's abuse. At most one line
     /// per second is logged, with the number of suppressed ones.
     pub(crate) fn abused(&self, connection: &ClientConnection, abuse: Abuse) {
         self.metrics.abuses.count(abuse);
@@ -102,7 +102,7 @@ impl Recorder {
         self.tracer.as_ref()?.handshake(facts)
     }
 
-    /// Logs a connection that was passed on without TLS termination, after its end.
+    /// Logs a passthrough connection after it has closed.
     pub(crate) fn passed(&self, entry: &PassedEntry<'_>) {
         if let Some(lines) = &self.lines {
             lines.write_passed(entry);
@@ -116,10 +116,10 @@ impl Recorder {
         request: &Request<B>,
     ) -> RequestRecord {
         let traced = self.tracer.as_ref().map(|tracer| tracer.request(request.headers()));
-        let is_told = traced.as_ref().is_some_and(|traced| traced.is_sampled());
-        let line = (is_told || self.lines.is_some()).then(|| {
+        let is_sampled = traced.as_ref().is_some_and(|traced| traced.is_sampled());
+        let line = (is_sampled || self.lines.is_some()).then(|| {
             let field = |name| request.headers().get(name).cloned();
-            Box::new(Line {
+            Box::new(LogData {
                 lines: self.lines.clone(),
                 connection: Rc::clone(connection),
                 site: None,
@@ -136,7 +136,7 @@ impl Recorder {
             counts: Arc::clone(&self.metrics.requests.no_site),
             status: None,
             bytes: 0,
-            breach: None,
+            abort_reason: None,
             start: is_timed.then(Instant::now),
             line,
             upstream: (is_timed || traced.is_some())
@@ -148,7 +148,7 @@ impl Recorder {
 
 impl RequestRecord {
     /// Sets the site of the request.
-    pub(crate) fn is_for(&mut self, site: &Arc<Site>) {
+    pub(crate) fn set_site(&mut self, site: &Arc<Site>) {
         self.counts = Arc::clone(&site.requests);
         if let Some(line) = &mut self.line {
             line.site = Some(Arc::clone(site));
@@ -161,17 +161,17 @@ impl RequestRecord {
     }
 
     /// Sets the status of the response.
-    pub(crate) fn answered(&mut self, status: u16) {
+    pub(crate) fn set_status(&mut self, status: u16) {
         self.status = Some(status);
     }
 
     /// Records that the response was aborted.
-    pub(crate) fn broke_off(&mut self, breach: Breach) {
-        self.breach = Some(breach);
+    pub(crate) fn record_abort(&mut self, abort_reason: AbortReason) {
+        self.abort_reason = Some(abort_reason);
     }
 
-    /// Adds bytes that were sent of the response's body.
-    pub(crate) fn sent(&mut self, bytes: usize) {
+    /// Adds to the number of response body bytes sent.
+    pub(crate) fn add_sent(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
         if let Some(upstream) = self.upstream.as_ref().filter(|_| self.line.is_some()) {
             upstream.moved();
@@ -207,7 +207,7 @@ impl Drop for RequestRecord {
             status: self.status.unwrap_or(Entry::CLIENT_GONE),
             is_client_gone: self.status.is_none(),
             bytes: self.bytes,
-            breach: self.breach.map(Breach::label),
+            breach: self.abort_reason.map(AbortReason::label),
             referer: line.referer.as_ref(),
             user_agent: line.user_agent.as_ref(),
             tls_version: handshake.version,

@@ -12,7 +12,7 @@ use super::{Client, Forwarder};
 use crate::challenges::HTTP_01_PATH;
 use crate::http::body::ClientBody;
 use crate::http::headers;
-use crate::http::respond::Failure;
+use crate::http::respond::ForwardError;
 
 /// Answers a request that came over plain HTTP. Requests for unknown hosts are refused.
 pub(super) fn redirect(
@@ -20,26 +20,28 @@ pub(super) fn redirect(
     port: u16,
     request: Request<ClientBody>,
     record: &mut RequestRecord,
-) -> Result<Response<Source>, Failure> {
+) -> Result<Response<Source>, ForwardError> {
     let (parts, body) = request.into_parts();
     headers::check_framing(&parts.headers)?;
-    let target = Target::of(&parts)?;
-    let site = client.sites.find(target.host).ok_or(Failure::Misdirected)?;
-    record.is_for(site);
+    let target = Target::from_request(&parts)?;
+    let site = client.sites.find(target.host).ok_or(ForwardError::Misdirected)?;
+    record.set_site(site);
     let Forwarder { clients, limits, .. } = &*client.forwarder;
-    clients.request(client.connection.remote.ip(), limits).map_err(Failure::TooManyRequests)?;
+    clients
+        .request(client.connection.remote.ip(), limits)
+        .map_err(ForwardError::TooManyRequests)?;
     let host = target.host.to_ascii_lowercase();
     let challenges =
         site.challenges.as_ref().filter(|_| parts.uri.path().starts_with(HTTP_01_PATH));
-    // Without `[acme]`, the cluster's certificates are ordered by somebody else.
+    // Without `[acme]`, another process orders the cluster's certificates.
     let challenges =
         challenges.filter(|answers| answers.has_account() || site.certificates.lookup().is_none());
     let mut response = if let Some(challenges) = challenges {
-        // A site with ACME: its certificate authority expects the answer over plain HTTP, so this
-        // request is not redirected. For all other sites, another ACME client may answer over
-        // HTTPS: authorities follow redirects, and ignore the certificate there.
+        // For an ACME site, the CA expects the challenge response over plain HTTP, so don't
+        // redirect. For other sites, another ACME client may respond over HTTPS: CAs follow
+        // redirects and don't verify the certificate there.
         if let Some(answer) = challenges.over_http(parts.uri.path()) {
-            let mut response = Response::new(Source::own(Bytes::from(answer)));
+            let mut response = Response::new(Source::local(Bytes::from(answer)));
             let binary = HeaderValue::from_static("application/octet-stream");
             response.headers_mut().insert(CONTENT_TYPE, binary);
             return Ok(response);
@@ -56,7 +58,7 @@ pub(super) fn redirect(
             if safe { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT };
         let mut response = Response::new(Bytes::from(format!("{status}: {location}\n")));
         *response.status_mut() = status;
-        let invalid = |_| Failure::BadRequest("the request target is not a path");
+        let invalid = |_| ForwardError::BadRequest("the request target is not a path");
         response.headers_mut().insert(LOCATION, HeaderValue::try_from(location).map_err(invalid)?);
         response
     };
@@ -66,7 +68,7 @@ pub(super) fn redirect(
     if !body.is_end_stream() {
         response.headers_mut().insert(http::header::CONNECTION, HeaderValue::from_static("close"));
     }
-    Ok(response.map(Source::own))
+    Ok(response.map(Source::local))
 }
 
 fn location(host: &str, port: u16, uri: Uri) -> String {

@@ -1,4 +1,4 @@
-//! Copies bytes between a client and a server without reading them.
+//! Copies opaque bytes between a client and a server.
 
 use std::cell::Cell;
 use std::io;
@@ -11,18 +11,18 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::shutdown::Shutdown;
 
 /// The size of the buffer for each direction.
-const BUFFER: usize = 16 * 1024;
+const BUFFER_SIZE: usize = 16 * 1024;
 
 /// How many bytes were sent in each direction.
 #[derive(Debug, Default)]
-pub(crate) struct Moved {
+pub(crate) struct Transferred {
     pub(crate) from_client: Cell<u64>,
     pub(crate) to_client: Cell<u64>,
 }
 
-/// When a connection is ended although both sides are still connected.
+/// Time limits of a relayed connection.
 pub(crate) struct RelayTimeouts {
-    /// How long both sides may be silent.
+    /// How long both sides may be idle.
     pub(crate) idle: Duration,
     /// How long the connection continues after `retired` is requested. Its protocol is unknown, so
     /// the two sides can't be asked to finish.
@@ -40,7 +40,7 @@ pub(crate) async fn relay(
     client: impl AsyncRead + AsyncWrite,
     server: impl AsyncRead + AsyncWrite,
     timeouts: RelayTimeouts,
-    moved: &Moved,
+    transferred: &Transferred,
 ) -> io::Result<()> {
     let RelayTimeouts { idle, drain, mut retired } = timeouts;
     let (from_client, to_client) = tokio::io::split(client);
@@ -48,12 +48,12 @@ pub(crate) async fn relay(
     let last = Cell::new(Instant::now());
     let mut copying = pin!(async {
         tokio::try_join!(
-            copy(from_client, to_server, &last, &moved.from_client),
-            copy(from_server, to_client, &last, &moved.to_client)
+            copy(from_client, to_server, &last, &transferred.from_client),
+            copy(from_server, to_client, &last, &transferred.to_client)
         )
     });
     let mut timer = pin!(sleep_until(last.get() + idle));
-    let mut cut_off = pin!(async {
+    let mut drain_deadline = pin!(async {
         retired.requested().await;
         sleep(drain).await;
     });
@@ -68,7 +68,7 @@ pub(crate) async fn relay(
                 }
                 timer.as_mut().reset(deadline);
             }
-            () = cut_off.as_mut() => return Err(io::ErrorKind::TimedOut.into()),
+            () = drain_deadline.as_mut() => return Err(io::ErrorKind::TimedOut.into()),
         }
     }
 }
@@ -78,9 +78,9 @@ async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     last: &Cell<Instant>,
-    moved: &Cell<u64>,
+    transferred: &Cell<u64>,
 ) -> io::Result<()> {
-    let mut buffer = vec![0; BUFFER];
+    let mut buffer = vec![0; BUFFER_SIZE];
     loop {
         let count = from.read(&mut buffer).await?;
         last.set(Instant::now());
@@ -89,7 +89,7 @@ async fn copy(
         }
         to.write_all(&buffer[..count]).await?;
         to.flush().await?;
-        moved.set(moved.get() + count as u64);
+        transferred.set(transferred.get() + count as u64);
         last.set(Instant::now());
     }
 }

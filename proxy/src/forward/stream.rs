@@ -1,4 +1,4 @@
-//! What requests have in common that are streams of a connection, among others.
+//! Request and response handling shared by HTTP/2 and HTTP/3 streams.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -15,24 +15,25 @@ use super::response_body::ResponseBody;
 use crate::http::body::{BodyError, ClientBody};
 use crate::http::headers;
 
-/// Tells when a client that waits for `100 Continue` is to get it.
+/// Signals when `100 Continue` should be sent to a client that expects it.
 #[derive(Default)]
 pub(super) struct Continue(Option<oneshot::Receiver<()>>);
 
 impl Continue {
-    /// Returns the body of a request with these header fields, and what tells when it is wanted.
-    pub(super) fn before(
+    /// Wraps the body of a request with these headers. If the request expects `100 Continue`, the
+    /// signal fires when the body is first polled.
+    pub(super) fn wrap(
         body: impl Body<Data = Bytes, Error = BodyError> + 'static,
-        fields: &HeaderMap,
+        headers: &HeaderMap,
     ) -> (ClientBody, Self) {
-        let (wanted, told) = headers::expects_continue(fields).then(oneshot::channel).unzip();
-        (ClientBody::of_stream(body, wanted), Self(told))
+        let (sender, receiver) = headers::expects_continue(headers).then(oneshot::channel).unzip();
+        (ClientBody::from_stream(body, sender), Self(receiver))
     }
 
-    /// Ready with the interim response, once at most.
+    /// Yields the interim response when it is due, at most once.
     pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<Response<()>> {
-        let Some(told) = &mut self.0 else { return Poll::Pending };
-        let is_wanted = std::task::ready!(Pin::new(told).poll(cx)).is_ok();
+        let Some(receiver) = &mut self.0 else { return Poll::Pending };
+        let is_wanted = std::task::ready!(Pin::new(receiver).poll(cx)).is_ok();
         self.0 = None;
         if !is_wanted {
             return Poll::Pending;
@@ -43,19 +44,19 @@ impl Continue {
     }
 }
 
-/// The length that a request announces for its body.
-pub(super) fn announced_length(fields: &HeaderMap) -> Option<u64> {
-    fields.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+/// Returns the request's `Content-Length`.
+pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
+    headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// Returns the head of a response as it is sent, and its body if it has one. `is_head` is whether
-/// the request's method was HEAD.
+/// Splits a response into its final head and its body, if it has one. `is_head` is whether the
+/// request method was HEAD.
 pub(super) fn split(
     response: Response<ResponseBody>,
     is_head: bool,
 ) -> (Response<()>, Option<ResponseBody>) {
     let (mut head, body) = response.into_parts();
-    headers::remove_connection_fields(&mut head.headers);
+    headers::remove_connection_headers(&mut head.headers);
     if let Entry::Vacant(date) = head.headers.entry(DATE)
         && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now()))
     {

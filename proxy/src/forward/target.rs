@@ -1,11 +1,11 @@
-//! Finds out which host a request is for.
+//! Determines which host a request is for.
 
 use http::header::HOST;
 use http::request::Parts;
 use http::uri::{PathAndQuery, Uri};
 use http::{Method, Version};
 
-use crate::http::respond::Failure;
+use crate::http::respond::ForwardError;
 
 /// The host that a request is for.
 #[derive(Debug)]
@@ -13,49 +13,51 @@ pub(super) struct Target<'a> {
     /// The host and port as the client wrote them (RFC 3986, section 3.2, without user
     /// information).
     pub(super) authority: &'a str,
-    /// The host without port and trailing dot, in the client's upper and lower case.
+    /// The host without port and trailing dot, in its original case.
     pub(super) host: &'a str,
-    /// Whether the request already has a `Host` field with exactly this authority.
+    /// Whether the request already has a `Host` header with exactly this authority.
     pub(super) host_is_sent: bool,
 }
 
 impl<'a> Target<'a> {
     /// Reads the target from a request's head. Refuses ambiguous requests (RFC 9112, section 3.2;
     /// RFC 9113, section 8.3.1).
-    pub(super) fn of(request: &'a Parts) -> Result<Self, Failure> {
+    pub(super) fn from_request(request: &'a Parts) -> Result<Self, ForwardError> {
         if request.method == Method::CONNECT || request.method == Method::TRACE {
-            return Err(Failure::MethodNotAllowed);
+            return Err(ForwardError::MethodNotAllowed);
         }
         check_path(request)?;
         let mut fields = request.headers.get_all(HOST).iter();
         let field = fields.next();
         if fields.next().is_some() {
-            return Err(Failure::BadRequest("more than one Host header"));
+            return Err(ForwardError::BadRequest("more than one Host header"));
         }
         let field = match field {
             Some(field) => Some(
                 field
                     .to_str()
-                    .map_err(|_| Failure::BadRequest("the Host header is not a host name"))?,
+                    .map_err(|_| ForwardError::BadRequest("the Host header is not a host name"))?,
             ),
             None => None,
         };
         let from_uri = request.uri.authority().map(http::uri::Authority::as_str);
         let authority = match (from_uri, field) {
-            // In RFC 9112, the request line takes precedence. But servers that only read the field
+            // In RFC 9112, the request line takes precedence. But servers that only read the header
             // would answer for another site.
             (Some(uri), Some(field)) if !uri.eq_ignore_ascii_case(field) => {
-                return Err(Failure::BadRequest("the request target and the Host header differ"));
+                return Err(ForwardError::BadRequest(
+                    "the request target and the Host header differ",
+                ));
             }
             (Some(_), None) if request.version == Version::HTTP_11 => {
-                return Err(Failure::BadRequest("no Host field"));
+                return Err(ForwardError::BadRequest("no Host field"));
             }
             (Some(uri), _) => uri,
             (None, Some(field)) => field,
-            (None, None) => return Err(Failure::BadRequest("no Host field")),
+            (None, None) => return Err(ForwardError::BadRequest("no Host field")),
         };
-        let host =
-            host_of(authority).ok_or(Failure::BadRequest("the Host header is not a host name"))?;
+        let host = host_of(authority)
+            .ok_or(ForwardError::BadRequest("the Host header is not a host name"))?;
         Ok(Self { authority, host, host_is_sent: field == Some(authority) })
     }
 }
@@ -68,14 +70,14 @@ pub(super) fn origin_form(uri: Uri) -> Uri {
     Uri::from(uri.into_parts().path_and_query.unwrap_or_else(|| PathAndQuery::from_static("/")))
 }
 
-fn check_path(request: &Parts) -> Result<(), Failure> {
+fn check_path(request: &Parts) -> Result<(), ForwardError> {
     let uri = &request.uri;
     match uri.scheme_str() {
         Some("http" | "https") => {}
-        Some(_) => return Err(Failure::BadRequest("the scheme is neither http nor https")),
-        // This is the form for CONNECT, but with another method.
+        Some(_) => return Err(ForwardError::BadRequest("the scheme is neither http nor https")),
+        // The authority form is only valid for CONNECT.
         None if uri.authority().is_some() && request.version < Version::HTTP_2 => {
-            return Err(Failure::BadRequest("the request target is not a path"));
+            return Err(ForwardError::BadRequest("the request target is not a path"));
         }
         None => {}
     }
@@ -86,7 +88,7 @@ fn check_path(request: &Parts) -> Result<(), Failure> {
     {
         Ok(())
     } else {
-        Err(Failure::BadRequest("the request target is not a path"))
+        Err(ForwardError::BadRequest("the request target is not a path"))
     }
 }
 
@@ -152,7 +154,7 @@ mod tests {
             (V::HTTP_2, "https://example.org/x", &["EXAMPLE.org"], "example.org"),
         ] {
             let parts = parts(version, "GET", uri, hosts);
-            assert_eq!(Target::of(&parts).unwrap().host, host, "{uri} {hosts:?}");
+            assert_eq!(Target::from_request(&parts).unwrap().host, host, "{uri} {hosts:?}");
         }
     }
 
@@ -184,7 +186,7 @@ mod tests {
             (V::HTTP_11, "TRACE", "/", &["a"]),
         ] {
             let parts = parts(version, method, uri, hosts);
-            assert!(Target::of(&parts).is_err(), "{method} {uri} {hosts:?}");
+            assert!(Target::from_request(&parts).is_err(), "{method} {uri} {hosts:?}");
         }
     }
 

@@ -3,22 +3,22 @@
 
 mod addresses;
 mod bodies;
+mod client_certificates;
 mod compression;
 mod groups;
 mod http2_upstreams;
-mod introduced;
 mod lifetime;
 mod logins;
 mod odd_clients;
 mod odd_servers;
-mod passage;
 mod pool;
+mod proxy_protocol;
 mod redirects;
 mod rules;
-mod shown_certificates;
 mod site_rules;
 mod smuggling;
 mod streaming;
+mod transparency;
 mod websocket;
 
 use std::cell::RefCell;
@@ -48,17 +48,17 @@ use crate::sites::{Handler, Site, Sites, Upstream};
 use crate::upstream::{Executor, ServerGroup};
 
 /// The time limit for each test.
-const DEADLINE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The capacity of a client's pipe in bytes.
-const PIPE: usize = 64 * 1024;
+const PIPE_CAPACITY: usize = 64 * 1024;
 
 /// Runs a test on one thread with a `LocalSet`, like a worker.
 pub(super) fn on_worker(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = LocalSet::new();
     runtime.block_on(local.run_until(async {
-        tokio::time::timeout(DEADLINE, test).await.expect("the test hangs");
+        tokio::time::timeout(TEST_TIMEOUT, test).await.expect("the test hangs");
     }));
 }
 
@@ -101,9 +101,9 @@ impl Proxy {
     }
 
     /// Creates a proxy whose site `example.org` was changed by `change`.
-    fn changed(upstream: SocketAddr, change: impl FnOnce(&mut Site)) -> Self {
+    fn with_site(upstream: SocketAddr, change: impl FnOnce(&mut Site)) -> Self {
         let upstream = ServerGroup::to(format!("http://{upstream}").parse().unwrap()).unwrap();
-        Self::made(upstream, &Timeouts::default(), &Limits::default(), change)
+        Self::build(upstream, &Timeouts::default(), &Limits::default(), change)
     }
 
     fn limited(upstream: SocketAddr, timeouts: &Timeouts, limits: &Limits) -> Self {
@@ -112,10 +112,10 @@ impl Proxy {
     }
 
     fn to_group(upstream: Arc<ServerGroup>, timeouts: &Timeouts, limits: &Limits) -> Self {
-        Self::made(upstream, timeouts, limits, |_| {})
+        Self::build(upstream, timeouts, limits, |_| {})
     }
 
-    fn made(
+    fn build(
         upstream: Arc<ServerGroup>,
         timeouts: &Timeouts,
         limits: &Limits,
@@ -145,7 +145,7 @@ impl Proxy {
 
     /// Returns the client's end of a connection, and the task that serves the proxy's end.
     fn connect(&self, protocol: Protocol) -> (DuplexStream, JoinHandle<()>) {
-        let (client, server) = tokio::io::duplex(PIPE);
+        let (client, server) = tokio::io::duplex(PIPE_CAPACITY);
         let connection = connection_from("192.0.2.7:4711", protocol);
         (client, self.serve(server, Role::Forward, connection))
     }
@@ -222,16 +222,16 @@ impl Seen {
 }
 
 /// An upstream that answers every request on every connection with `response`.
-async fn answering(response: impl Into<String>) -> (SocketAddr, Seen) {
+async fn mock_upstream(response: impl Into<String>) -> (SocketAddr, Seen) {
     let response = Rc::new(response.into());
     let seen = Seen::default();
-    let noted = seen.clone();
-    let address = serving(move |mut stream| {
+    let recorded = seen.clone();
+    let address = upstream_with(move |mut stream| {
         let response = Rc::clone(&response);
-        let noted = noted.clone();
+        let recorded = recorded.clone();
         async move {
             while let Some(request) = read_request(&mut stream).await {
-                noted.0.borrow_mut().push(request);
+                recorded.0.borrow_mut().push(request);
                 if stream.write_all(response.as_bytes()).await.is_err() {
                     return;
                 }
@@ -243,7 +243,7 @@ async fn answering(response: impl Into<String>) -> (SocketAddr, Seen) {
 }
 
 /// An upstream that handles each connection with `handle`.
-pub(super) async fn serving<F, Fut>(handle: F) -> SocketAddr
+pub(super) async fn upstream_with<F, Fut>(handle: F) -> SocketAddr
 where
     F: Fn(TcpStream) -> Fut + 'static,
     Fut: Future<Output = ()> + 'static,
@@ -260,8 +260,8 @@ where
 
 /// A server that sends `100 Continue` before it reads a body, but answers `PUT /refused` without
 /// reading it.
-async fn asking_for_bodies() -> SocketAddr {
-    serving(|mut stream| async move {
+async fn continue_upstream() -> SocketAddr {
+    upstream_with(|mut stream| async move {
         let mut head = vec![0; 4096];
         let mut length = 0;
         while !head[..length].ends_with(b"\r\n\r\n") {

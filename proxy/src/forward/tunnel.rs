@@ -6,11 +6,11 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tracing::debug;
 
-use crate::forward::relay::{Moved, RelayTimeouts, relay};
+use crate::forward::relay::{RelayTimeouts, Transferred, relay};
 use crate::upstream::Lease;
 
 /// A client and an upstream that have switched protocols (RFC 9110, section 7.8). Bytes are copied
-/// both ways without being read.
+/// both ways without being parsed.
 pub(super) struct Tunnel {
     pub(super) client: OnUpgrade,
     pub(super) upstream: OnUpgrade,
@@ -26,8 +26,13 @@ impl Tunnel {
             tokio::time::timeout(timeouts.idle, async { tokio::try_join!(client, upstream) }).await;
         let ended = match joined {
             Ok(Ok((client, upstream))) => {
-                relay(TokioIo::new(client), TokioIo::new(upstream), timeouts, &Moved::default())
-                    .await
+                relay(
+                    TokioIo::new(client),
+                    TokioIo::new(upstream),
+                    timeouts,
+                    &Transferred::default(),
+                )
+                .await
             }
             Ok(Err(error)) => Err(io::Error::other(error)),
             Err(_) => Err(io::ErrorKind::TimedOut.into()),

@@ -145,8 +145,8 @@ impl SharedResources {
             sites.set_default(host);
         }
         sites.set_passthroughs(Passthroughs::new(&config.passthroughs));
-        sites.load_balancers = LoadBalancers::of(&config.proxy);
-        sites.alt_svc = AltSvc::of(&config.proxy);
+        sites.load_balancers = LoadBalancers::from_settings(&config.proxy);
+        sites.alt_svc = AltSvc::from_settings(&config.proxy);
         Ok((Arc::new(sites), staples))
     }
 
@@ -184,11 +184,11 @@ impl SharedResources {
         let staple = Staple::of(settings, &mut certificates);
         let site =
             Site::new(settings.host.clone(), certificates, self.upstream(settings, upstreams));
-        let http = HttpPolicy::of(settings)
+        let http = HttpPolicy::from_settings(settings)
             .map_err(|source| StartError::ErrorPage { site: settings.name().to_owned(), source })?;
         let previous = loading.previous.map(|previous| &*previous.sites);
         let site = Site {
-            policy: TlsPolicy::of(&config.tls, settings).map_err(|source| {
+            policy: TlsPolicy::from_settings(&config.tls, settings).map_err(|source| {
                 StartError::ClientAuth { site: settings.name().to_owned(), source }
             })?,
             requests: self.metrics.requests.of(settings.name()),
@@ -226,7 +226,7 @@ impl SharedResources {
         });
         match handler {
             Some((_, handler)) => Upstream::Handler(handler.clone()),
-            None => Upstream::of(&settings.to, upstreams),
+            None => Upstream::from_destination(&settings.to, upstreams),
         }
     }
 }
@@ -245,5 +245,5 @@ fn bucket_of(site: &SiteSettings, before: Option<&Sites>) -> Option<Arc<SharedBu
 
 fn routes_of(site: &SiteSettings, all: &[RouteSettings], upstreams: &ServerGroups) -> Routes {
     let own = all.iter().filter(|route| site.host.contains(&route.site));
-    Routes::new(own.map(|route| Route::of(route, upstreams)).collect())
+    Routes::new(own.map(|route| Route::from_settings(route, upstreams)).collect())
 }

@@ -1,25 +1,25 @@
-//! Tells clients that a site can be had by HTTP/3 (RFC 7838).
+//! Advertises HTTP/3 to clients (RFC 7838).
 
 use http::HeaderValue;
 
 use crate::config::ProxySettings;
 
-/// How long clients remember it, in seconds. It is short, so that they soon stop trying if HTTP/3
-/// is turned off. Each response says it again.
+/// How long clients cache the advertisement, in seconds. It is short, so that they soon stop trying
+/// if HTTP/3 is turned off. Every response renews it.
 const MAX_AGE: u32 = 300;
 
-/// The UDP port that clients are told.
+/// The advertised UDP port.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) enum AltSvc {
     #[default]
     Off,
-    /// The one that they have connected to.
+    /// The port that the client connected to.
     SamePort,
     Port(u16),
 }
 
 impl AltSvc {
-    pub(crate) fn of(settings: &ProxySettings) -> Self {
+    pub(crate) fn from_settings(settings: &ProxySettings) -> Self {
         match (settings.http3, settings.http3_port) {
             (false, _) => Self::Off,
             (true, None) => Self::SamePort,

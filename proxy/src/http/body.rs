@@ -7,14 +7,14 @@ mod request;
 mod stall;
 
 pub(crate) use client::ClientBody;
-pub(crate) use gate::Gate;
+pub(crate) use gate::ContinueGate;
 pub(crate) use request::{Progress, RequestBody};
 pub(crate) use stall::StallTimer;
 
 use crate::labels::labels;
 
-/// Why a body broke off. The receiver sees the connection or the stream end early, never a short
-/// body that looks complete.
+/// Why a body failed. The receiver sees an aborted connection or stream, never a truncated body
+/// that looks complete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BodyError {
     #[error("timed out waiting for body data")]
@@ -24,7 +24,7 @@ pub(crate) enum BodyError {
     #[error("the body is no longer needed")]
     Unwanted,
     #[error("the response was aborted")]
-    Broken { breach: Breach, is_grpc: bool, source: Option<hyper::Error> },
+    Broken { abort_reason: AbortReason, is_grpc: bool, source: Option<hyper::Error> },
     #[error("the response can't be compressed: {0}")]
     Compression(std::io::Error),
     #[error("the client's stream failed: {0}")]
@@ -34,8 +34,8 @@ pub(crate) enum BodyError {
 }
 
 labels! {
-    /// Why a response ends before its end.
-    pub(crate) enum Breach {
+    /// Why a response was aborted.
+    pub(crate) enum AbortReason {
         /// The upstream closed, or reset the stream.
         Closed = "closed",
         /// The upstream sent nothing for too long.

@@ -1,5 +1,5 @@
-//! Decides which responses are compressed for the client, and changes their header fields to match
-//! (RFC 9110, sections 8.4, 8.8.3 and 12.5.3).
+//! Decides which responses are compressed for the client, and changes their headers to match (RFC
+//! 9110, sections 8.4, 8.8.3 and 12.5.3).
 
 mod encoder;
 mod negotiation;
@@ -21,8 +21,8 @@ use crate::config::Coding;
 /// memory. Further responses are sent uncompressed.
 const MAX_COMPRESSORS: usize = 256;
 
-/// The end of a compressed response's entity tag. It distinguishes these tags from weak tags that
-/// upstreams make themselves.
+/// The suffix of a compressed response's entity tag. It distinguishes these tags from the
+/// upstream's own weak tags.
 const TAG_SUFFIX: &[u8] = b";z";
 
 /// Which responses a site compresses.
@@ -34,18 +34,18 @@ pub struct Compression {
     pub min_size: usize,
 }
 
-/// What a request says about compression, kept until its response arrives.
+/// The compression-related headers of a request, kept until its response arrives.
 pub(crate) struct AcceptedCoding {
     coding: Option<Coding>,
     /// The entity tags of responses that the client already has.
     if_none_match: Option<HeaderValue>,
 }
 
-/// Counts the responses that a worker compresses now.
+/// Counts the responses that a worker is currently compressing.
 #[derive(Clone, Default)]
 pub(crate) struct CompressorSlots(Rc<Cell<usize>>);
 
-/// The right to compress one response, until this is dropped.
+/// A permit to compress one response, released on drop.
 pub(crate) struct CompressorSlot(Rc<Cell<usize>>);
 
 impl CompressorSlots {
@@ -64,9 +64,8 @@ impl Drop for CompressorSlot {
 }
 
 impl Compression {
-    /// Returns what a request with these header fields accepts, or `None` if the site compresses
-    /// nothing. Entity tags of compressed responses are changed back to the upstream's own in
-    /// `request`.
+    /// Negotiates the coding for a request, or returns `None` if the site has compression disabled.
+    /// Restores the upstream's entity tags in the conditional headers of `request`.
     pub(crate) fn accepted(&self, request: &mut HeaderMap) -> Option<AcceptedCoding> {
         if self.codings.is_empty() {
             return None;
@@ -88,11 +87,11 @@ impl Compression {
         Some(AcceptedCoding { coding, if_none_match })
     }
 
-    /// Decides whether a response is compressed. If it is, changes its header fields accordingly
-    /// and returns the encoder.
+    /// Decides whether a response is compressed. If it is, changes its headers accordingly and
+    /// returns the encoder.
     ///
     /// `length` is the length of the body, if it is known. A response that would be compressed for
-    /// another client gets a `Vary` field.
+    /// another client gets a `Vary` header.
     pub(crate) fn apply(
         &self,
         accepted: &AcceptedCoding,
@@ -103,14 +102,14 @@ impl Compression {
     ) -> Option<(Encoder, CompressorSlot)> {
         if status == StatusCode::NOT_MODIFIED {
             confirm_compressed_tag(accepted, headers);
-            // A 304 response has the fields of the complete response (RFC 9110, section 15.4.5),
+            // A 304 response has the headers of the complete response (RFC 9110, section 15.4.5),
             // but rarely a content type that shows whether that would be compressed.
             if headers.get(CONTENT_TYPE).is_none_or(is_compressible) && !has_no_transform(headers) {
                 vary(headers);
             }
             return None;
         }
-        if !self.is_worth_it(status, headers, length) {
+        if !self.should_compress(status, headers, length) {
             return None;
         }
         vary(headers);
@@ -126,7 +125,12 @@ impl Compression {
         Some((encoder, slot))
     }
 
-    fn is_worth_it(&self, status: StatusCode, headers: &HeaderMap, length: Option<u64>) -> bool {
+    fn should_compress(
+        &self,
+        status: StatusCode,
+        headers: &HeaderMap,
+        length: Option<u64>,
+    ) -> bool {
         const DIGESTS: [HeaderName; 4] = [
             HeaderName::from_static("content-digest"),
             HeaderName::from_static("repr-digest"),
@@ -239,7 +243,7 @@ mod tests {
             .collect()
     }
 
-    /// Returns the response's header fields afterwards, and whether the response is compressed.
+    /// Returns the response's headers afterwards, and whether the response is compressed.
     fn applied(
         request: &[(&'static str, &str)],
         status: u16,
@@ -254,7 +258,7 @@ mod tests {
         (headers, how.is_some())
     }
 
-    const WANTS: &[(&str, &str)] = &[("accept-encoding", "gzip")];
+    const ACCEPTS_GZIP: &[(&str, &str)] = &[("accept-encoding", "gzip")];
 
     #[test]
     fn headers_describe_the_compressed_response() {
@@ -265,7 +269,7 @@ mod tests {
             ("accept-ranges", "bytes"),
             ("vary", "Cookie"),
         ];
-        let (headers, compressed) = applied(WANTS, 200, &response, Some(500));
+        let (headers, compressed) = applied(ACCEPTS_GZIP, 200, &response, Some(500));
         assert!(compressed);
         assert_eq!(
             (&headers["content-encoding"], &headers["etag"]),
@@ -297,13 +301,13 @@ mod tests {
             ("no-transform", 200, &[html, ("cache-control", "public, No-Transform")], None),
             ("a digest", 200, &[html, ("repr-digest", "sha-256=:x:")], None),
         ] {
-            let (headers, compressed) = applied(WANTS, status, response, length);
+            let (headers, compressed) = applied(ACCEPTS_GZIP, status, response, length);
             assert!(!compressed, "{what}");
             assert_eq!(headers, map(response), "{what}");
         }
         let request = [("accept-encoding", "gzip"), ("cache-control", "no-transform")];
         assert!(!applied(&request, 200, &[html], None).1);
-        assert!(Compression::default().accepted(&mut map(WANTS)).is_none());
+        assert!(Compression::default().accepted(&mut map(ACCEPTS_GZIP)).is_none());
     }
 
     #[test]
@@ -347,7 +351,7 @@ mod tests {
     fn concurrent_compressors_are_limited() {
         let site = site();
         let slots = CompressorSlots::default();
-        let accepted = site.accepted(&mut map(WANTS)).unwrap();
+        let accepted = site.accepted(&mut map(ACCEPTS_GZIP)).unwrap();
         let one = || {
             site.apply(
                 &accepted,

@@ -1,10 +1,9 @@
-//! Changes header fields of forwarded messages (RFC 9110, section 7.6).
+//! Rewrites the headers of forwarded messages (RFC 9110, section 7.6).
 //!
-//! Fields that concern a single connection are removed. `Forwarded`, `X-Forwarded-*` and
-//! `X-Real-IP` are replaced by what this proxy knows: a client's own claims about its address are
-//! believed only if it is a load balancer that the configuration names. `Via` is not added. It
-//! tells upstreams nothing that `Forwarded` does not, and some of them (nginx) don't compress
-//! responses to requests that have it.
+//! Hop-by-hop headers are removed. `Forwarded`, `X-Forwarded-*` and `X-Real-IP` are replaced with
+//! the proxy's own values: a peer's claims about the client address are trusted only if the peer is
+//! a configured load balancer. `Via` is not added. It carries no more information than `Forwarded`,
+//! and some upstreams (nginx) don't compress responses to requests that have it.
 
 mod load_balancers;
 #[cfg(test)]
@@ -20,8 +19,8 @@ use http::header::{
     PROXY_AUTHORIZATION, RANGE, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 
-use crate::http::respond::Failure;
-use crate::peers::client_identity::is_claim_of_identity;
+use crate::http::respond::ForwardError;
+use crate::peers::client_identity::is_identity_header;
 use crate::peers::connection::ClientConnection;
 
 pub(crate) use load_balancers::LoadBalancers;
@@ -33,16 +32,16 @@ const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto
 const CHUNKED: HeaderValue = HeaderValue::from_static("chunked");
 pub(crate) const WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
 
-/// What this proxy tells upstreams about one client's connection.
+/// The source of the forwarding headers for one client connection.
 pub(crate) struct Forwarding {
     address: HeaderValue,
-    /// The fields for the authority that was requested last. Most requests name the same one.
-    last: RefCell<Option<ForwardedFields>>,
+    /// The headers for the authority that was requested last. Most requests name the same one.
+    last: RefCell<Option<ForwardedHeaders>>,
 }
 
-/// What upstreams are told about a request: the client's address, and the authority it requested.
+/// The forwarding headers of a request: the client's address and the requested authority.
 #[derive(Clone)]
-pub(crate) struct ForwardedFields {
+pub(crate) struct ForwardedHeaders {
     address: HeaderValue,
     authority: HeaderValue,
     /// The value of `Forwarded` (RFC 7239).
@@ -62,39 +61,39 @@ pub(crate) enum Framing {
 
 impl Forwarding {
     /// Takes the client's address from `connection`.
-    pub(crate) fn of(connection: &ClientConnection) -> Self {
+    pub(crate) fn new(connection: &ClientConnection) -> Self {
         let address = connection.remote.ip().to_canonical().to_string();
-        // The text of an IP address is always a valid field value.
+        // The text of an IP address is always a valid header value.
         let address = HeaderValue::try_from(address).unwrap_or(HeaderValue::from_static("unknown"));
         Self { address, last: RefCell::new(None) }
     }
 
-    /// Returns what upstreams are told about a request for `authority`.
+    /// Returns the forwarding headers for a request to `authority`.
     ///
     /// # Errors
     ///
-    /// [`Failure::BadRequest`] if the authority can't be a field value.
-    pub(crate) fn fields_for(&self, authority: &str) -> Result<ForwardedFields, Failure> {
+    /// [`ForwardError::BadRequest`] if the authority can't be a header value.
+    pub(crate) fn headers_for(&self, authority: &str) -> Result<ForwardedHeaders, ForwardError> {
         let mut last = self.last.borrow_mut();
         if let Some(last) = last.as_ref().filter(|last| last.authority == authority) {
             return Ok(last.clone());
         }
-        let invalid = |_| Failure::BadRequest("the Host header is not a host name");
+        let invalid = |_| ForwardError::BadRequest("the Host header is not a host name");
         let address = self.address.to_str().unwrap_or("unknown");
         let forwarded = match address.parse::<IpAddr>() {
             Ok(IpAddr::V6(_)) => format!("for=\"[{address}]\";host=\"{authority}\";proto=https"),
             _ => format!("for={address};host=\"{authority}\";proto=https"),
         };
-        let made = ForwardedFields {
+        let created = ForwardedHeaders {
             address: self.address.clone(),
             authority: HeaderValue::try_from(authority).map_err(invalid)?,
             forwarded: HeaderValue::try_from(forwarded).map_err(invalid)?,
         };
-        Ok(last.insert(made).clone())
+        Ok(last.insert(created).clone())
     }
 }
 
-impl ForwardedFields {
+impl ForwardedHeaders {
     /// The host and port as the client wrote them.
     pub(crate) fn authority(&self) -> HeaderValue {
         self.authority.clone()
@@ -112,36 +111,36 @@ impl ForwardedFields {
     }
 }
 
-/// Refuses requests that another server could read as ending somewhere else (RFC 9112, section 6.3;
-/// RFC 9113, section 8.2.2).
+/// Rejects requests whose framing another server could interpret differently (RFC 9112, section
+/// 6.3; RFC 9113, section 8.2.2).
 ///
-/// For HTTP/1, hyper and the connection's inspector refuse such requests earlier. This check makes
-/// sure of it.
-pub(crate) fn check_framing(headers: &HeaderMap) -> Result<(), Failure> {
+/// For HTTP/1, hyper and the connection's inspector reject such requests earlier; this check is
+/// defence in depth.
+pub(crate) fn check_framing(headers: &HeaderMap) -> Result<(), ForwardError> {
     let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
     let length = lengths.next();
     if lengths.next().is_some() {
-        return Err(Failure::BadRequest("more than one Content-Length header"));
+        return Err(ForwardError::BadRequest("more than one Content-Length header"));
     }
     if length.is_some_and(|length| !is_number(length)) {
-        return Err(Failure::BadRequest("Content-Length is not a number"));
+        return Err(ForwardError::BadRequest("Content-Length is not a number"));
     }
     let mut codings = headers.get_all(TRANSFER_ENCODING).iter();
     match (codings.next(), codings.next(), length) {
         (None, _, _) => Ok(()),
         (Some(coding), None, None) if coding.as_bytes().eq_ignore_ascii_case(b"chunked") => Ok(()),
         (Some(_), None, Some(_)) => {
-            Err(Failure::BadRequest("both Content-Length and Transfer-Encoding"))
+            Err(ForwardError::BadRequest("both Content-Length and Transfer-Encoding"))
         }
-        _ => Err(Failure::BadRequest("Transfer-Encoding is not chunked")),
+        _ => Err(ForwardError::BadRequest("Transfer-Encoding is not chunked")),
     }
 }
 
-/// Changes a request's header fields to those of the request to the upstream, except for the fields
-/// that [`ForwardedFields::write`] adds.
+/// Prepares a request's headers for the upstream, except for those that [`ForwardedHeaders::write`]
+/// adds.
 pub(crate) fn prepare_request(headers: &mut HeaderMap, framing: Framing, websocket: bool) {
     let trailers = accepts_trailers(headers);
-    remove_where(headers, |name| is_hop_by_hop(name) || is_claim_of_origin(name));
+    remove_where(headers, |name| is_hop_by_hop(name) || is_origin_header(name));
     match framing {
         Framing::AsSent => {}
         Framing::Empty => drop(headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"))),
@@ -157,9 +156,9 @@ pub(crate) fn prepare_request(headers: &mut HeaderMap, framing: Framing, websock
     join_cookies(headers);
 }
 
-/// Changes a request's trailers to those of the request to the upstream. Some servers treat
-/// trailers as header fields. So trailers that frame, route, authenticate or describe the request
-/// are removed (RFC 9110, section 6.5.1).
+/// Prepares a request's trailers for the upstream. Some servers treat trailers as headers, so
+/// trailers that frame, route, authenticate or describe the request are removed (RFC 9110, section
+/// 6.5.1).
 pub(crate) fn prepare_trailers(trailers: &mut HeaderMap) {
     const NOT_IN_TRAILERS: [HeaderName; 11] = [
         AUTHORIZATION,
@@ -175,24 +174,25 @@ pub(crate) fn prepare_trailers(trailers: &mut HeaderMap) {
         TRAILER,
     ];
     remove_where(trailers, |name| {
-        is_hop_by_hop(name) || is_claim_of_origin(name) || NOT_IN_TRAILERS.contains(name)
+        is_hop_by_hop(name) || is_origin_header(name) || NOT_IN_TRAILERS.contains(name)
     });
 }
 
-/// Changes an upstream's header fields to those of the response to the client.
+/// Prepares an upstream's response headers for the client.
 ///
-/// Returns the body's length if the HTTP library does not know it. This happens with the obsolete
-/// transfer coding `identity`, which means that the body is not encoded. The library treats it like
-/// an unknown coding, whose body ends with the connection.
+/// Returns the body length if hyper does not know it. This happens with the obsolete transfer
+/// coding `identity`, which means no encoding. hyper treats it as an unknown coding and reads the
+/// body until the connection closes.
 ///
 /// # Errors
 ///
-/// [`Failure::UpstreamBroken`] if the body has a transfer coding that this proxy can't decode.
+/// [`ForwardError::UpstreamProtocol`] if the body has a transfer coding that this proxy can't
+/// decode.
 pub(crate) fn prepare_response(
     headers: &mut HeaderMap,
     length: Option<u64>,
     websocket: bool,
-) -> Result<Option<u64>, Failure> {
+) -> Result<Option<u64>, ForwardError> {
     let mut unknown = None;
     if is_identity(headers) {
         headers.remove(TRANSFER_ENCODING);
@@ -205,7 +205,9 @@ pub(crate) fn prepare_response(
         // A response without a body, as to a HEAD request, may name the coding that a body would
         // have.
         if length != Some(0) && !coding.as_bytes().eq_ignore_ascii_case(b"chunked") {
-            return Err(Failure::UpstreamBroken("its response has an unknown transfer coding"));
+            return Err(ForwardError::UpstreamProtocol(
+                "its response has an unknown transfer coding",
+            ));
         }
         // `Transfer-Encoding` overrides `Content-Length` (RFC 9112, section 6.3). A contradicting
         // length must not reach the client.
@@ -227,15 +229,16 @@ pub(crate) fn prepare_response(
     Ok(unknown)
 }
 
-/// Removes the fields that only HTTP/1 may have (RFC 9113, section 8.2.2).
-pub(crate) fn remove_connection_fields(headers: &mut HeaderMap) {
-    if headers.keys().any(is_of_http1) {
-        remove_where(headers, is_of_http1);
+/// Removes the headers that only HTTP/1 may have (RFC 9113, section 8.2.2).
+pub(crate) fn remove_connection_headers(headers: &mut HeaderMap) {
+    if headers.keys().any(is_connection_specific) {
+        remove_where(headers, is_connection_specific);
     }
 }
 
-/// Whether only HTTP/1 may have this field; `TE` has one exception.
-pub(crate) fn is_of_http1(name: &HeaderName) -> bool {
+/// Whether this is a connection-specific header, which only HTTP/1 allows. Callers must handle the
+/// exception for `TE: trailers`.
+pub(crate) fn is_connection_specific(name: &HeaderName) -> bool {
     [CONNECTION, TE, TRANSFER_ENCODING, UPGRADE].contains(name)
         || matches!(name.as_str(), "keep-alive" | "proxy-connection")
 }
@@ -248,11 +251,11 @@ fn is_identity(headers: &HeaderMap) -> bool {
         && headers.get_all(TRANSFER_ENCODING).iter().nth(1).is_none()
 }
 
-/// Copies each value into memory of its own, before it is sent over HTTP/2.
+/// Copies each value into its own allocation before it is sent over HTTP/2.
 ///
-/// Each value refers to the buffer into which its message was read, 8 KiB or more. An HTTP/2
-/// connection keeps the fields that it sent last, up to 4 KiB by their length (RFC 7541, section
-/// 2.3.2). Without the copies it would keep the whole buffer of each.
+/// Each value refers to the buffer that its message was read into, which is 8 KiB or more. The
+/// HPACK table retains up to 4 KiB of recently sent headers (RFC 7541, section 2.3.2), and would
+/// otherwise keep all their buffers alive.
 pub(crate) fn detach(headers: &mut HeaderMap) {
     for value in headers.values_mut() {
         // This can't fail: the bytes come from a valid value.
@@ -273,7 +276,7 @@ pub(crate) fn wants_websocket(headers: &HeaderMap) -> bool {
 
 /// Returns the protocol that the client wants to switch to (RFC 9110, section 7.8). `None` if it
 /// names several.
-pub(crate) fn wanted_protocol(headers: &HeaderMap) -> Option<&HeaderValue> {
+pub(crate) fn requested_protocol(headers: &HeaderMap) -> Option<&HeaderValue> {
     let mut protocols = headers.get_all(UPGRADE).iter();
     let protocol = protocols.next().filter(|_| protocols.next().is_none())?;
     tokens(headers, CONNECTION)
@@ -300,12 +303,12 @@ fn accepts_trailers(headers: &HeaderMap) -> bool {
         && tokens(headers, TE).any(|token| token.eq_ignore_ascii_case("trailers"))
 }
 
-/// Removes the fields for which `is_removed` returns true, and those that `Connection` names.
+/// Removes the headers for which `is_removed` returns true, and those that `Connection` names.
 fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
     let mut removed: Vec<HeaderName> =
         headers.keys().filter(|name| is_removed(name)).cloned().collect();
     if headers.contains_key(CONNECTION) {
-        // A client must not remove the fields that frame or route the message.
+        // A client must not remove the headers that frame or route the message.
         removed.extend(
             tokens(headers, CONNECTION)
                 .filter_map(|token| HeaderName::from_bytes(token.as_bytes()).ok())
@@ -326,12 +329,12 @@ fn is_hop_by_hop(name: &HeaderName) -> bool {
         )
 }
 
-/// Whether a field tells where a request came from, or could be mistaken for such a field. Many
+/// Whether a header describes the origin of a request, or could be mistaken for one that does. Many
 /// servers treat `_` like `-` (CGI), and turn `Proxy` into the variable `HTTP_PROXY`
 /// (CVE-2016-5385).
-fn is_claim_of_origin(name: &HeaderName) -> bool {
+fn is_origin_header(name: &HeaderName) -> bool {
     let name = name.as_str().as_bytes();
-    if is_claim_of_identity(name) {
+    if is_identity_header(name) {
         return true;
     }
     let is = |claim: &str| {
@@ -355,7 +358,7 @@ fn is_forwarded_prefix(name: &[u8]) -> bool {
         if middle.starts_with(b"forwarded") && matches!(middle.get(9), Some(b'-' | b'_')))
 }
 
-/// Joins the cookies, which HTTP/2 may split over several fields, to the single field of HTTP/1.1
+/// Joins the cookies, which HTTP/2 may split over several headers, to the single header of HTTP/1.1
 /// (RFC 9113, section 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
     if headers.get_all(COOKIE).iter().nth(1).is_none() {
@@ -368,7 +371,7 @@ fn join_cookies(headers: &mut HeaderMap) {
         }
         joined.extend_from_slice(cookie.as_bytes());
     }
-    // This can't fail: the parts were valid field values.
+    // This can't fail: the parts were valid header values.
     if let Ok(joined) = HeaderValue::from_maybe_shared(bytes::Bytes::from(joined)) {
         headers.insert(COOKIE, joined);
     }
@@ -385,7 +388,7 @@ fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
 }
 
 fn is_number(value: &HeaderValue) -> bool {
-    // A server that wraps a larger number around would take the next request for a body.
+    // A server that lets a larger number overflow could confuse the body with the next request.
     let fits = || value.to_str().is_ok_and(|digits| digits.parse::<u64>().is_ok());
     value.as_bytes().iter().all(u8::is_ascii_digit) && fits()
 }

@@ -1,4 +1,4 @@
-//! What a site's configuration changes about requests and responses.
+//! A site's rules for rewriting requests and responses.
 
 mod variables;
 
@@ -13,19 +13,19 @@ use http::{Response, StatusCode, Version};
 
 use crate::config::{AddedField, RemovedField, SiteSettings, UpgradeProtocol};
 use crate::http::compression::Compression;
-use crate::http::respond::Failure;
+use crate::http::respond::ForwardError;
 
-pub(crate) use variables::RequestFacts;
+pub(crate) use variables::RequestInfo;
 use variables::Value;
 
 /// The largest error page in bytes. All error pages are held in memory.
-const MAX_PAGE: usize = 256 * 1024;
+const MAX_PAGE_SIZE: usize = 256 * 1024;
 
 /// A site's rules for HTTP.
 #[derive(Default)]
 pub struct HttpPolicy {
-    request: FieldChanges<Value>,
-    response: FieldChanges<HeaderValue>,
+    request: HeaderRules<Value>,
+    response: HeaderRules<HeaderValue>,
     error_pages: HashMap<u16, Bytes>,
     pub(crate) compression: Compression,
     pub(crate) addresses: AddressRules,
@@ -50,14 +50,14 @@ impl Default for AddressRules {
     }
 }
 
-/// Header fields to remove, and then fields to set.
-struct FieldChanges<V> {
+/// Headers to remove, followed by headers to set.
+struct HeaderRules<V> {
     removed: Vec<HeaderName>,
     /// Each name occurs once, with all its values.
     added: Vec<(HeaderName, Vec<V>)>,
 }
 
-impl<V> Default for FieldChanges<V> {
+impl<V> Default for HeaderRules<V> {
     fn default() -> Self {
         Self { removed: Vec::new(), added: Vec::new() }
     }
@@ -77,17 +77,17 @@ impl HttpPolicy {
     /// # Errors
     ///
     /// If the error pages can't be read, or the directory has none.
-    pub(crate) fn of(site: &SiteSettings) -> Result<Self, ErrorPageError> {
+    pub(crate) fn from_settings(site: &SiteSettings) -> Result<Self, ErrorPageError> {
         let mut response =
-            FieldChanges::new(&site.remove_headers, &site.add_headers, HeaderValue::clone);
+            HeaderRules::new(&site.remove_headers, &site.add_headers, HeaderValue::clone);
         if let Some(hsts) = &site.hsts {
             response.added.push((STRICT_TRANSPORT_SECURITY, vec![hsts.0.clone()]));
         }
         Ok(Self {
-            request: FieldChanges::new(
+            request: HeaderRules::new(
                 &site.remove_request_headers,
                 &site.add_request_headers,
-                Value::of,
+                Value::parse,
             ),
             response,
             addresses: AddressRules {
@@ -107,19 +107,19 @@ impl HttpPolicy {
         })
     }
 
-    /// Changes the header fields of a request that is otherwise ready for the upstream.
-    pub(crate) fn change_request(&self, headers: &mut HeaderMap, facts: RequestFacts<'_>) {
-        self.request.apply(headers, |value| value.for_request(facts));
+    /// Changes the headers of a request that is otherwise ready for the upstream.
+    pub(crate) fn rewrite_request(&self, headers: &mut HeaderMap, info: RequestInfo<'_>) {
+        self.request.apply(headers, |value| value.for_request(info));
     }
 
-    /// Changes the header fields of a response that is otherwise ready for the client, whether it
-    /// comes from the upstream or from this proxy.
-    pub(crate) fn change_response(&self, headers: &mut HeaderMap) {
+    /// Changes the headers of a response that is otherwise ready for the client, whether it comes
+    /// from the upstream or from this proxy.
+    pub(crate) fn rewrite_response(&self, headers: &mut HeaderMap) {
         self.response.apply(headers, |value| Some(value.clone()));
     }
 
     /// Returns the response for a request that the upstream did not answer.
-    pub(crate) fn failure(&self, failure: &Failure, version: Version) -> Response<Bytes> {
+    pub(crate) fn failure(&self, failure: &ForwardError, version: Version) -> Response<Bytes> {
         let mut response = failure.response(version);
         if let Some(page) = self.error_pages.get(&response.status().as_u16()) {
             *response.body_mut() = page.clone();
@@ -130,7 +130,7 @@ impl HttpPolicy {
     }
 }
 
-impl<V> FieldChanges<V> {
+impl<V> HeaderRules<V> {
     fn new(
         removed: &[RemovedField],
         added: &[AddedField],
@@ -159,7 +159,7 @@ impl<V> FieldChanges<V> {
     }
 }
 
-/// Removes a field in every spelling. CGI and similar interfaces treat `_` and `-` alike.
+/// Removes a header in every spelling. CGI and similar interfaces treat `_` and `-` alike.
 fn remove(headers: &mut HeaderMap, name: &HeaderName) {
     let like = |other: &HeaderName| {
         let other = other.as_str();
@@ -196,12 +196,14 @@ fn read_pages(directory: &Path) -> Result<HashMap<u16, Bytes>, ErrorPageError> {
     for entry in std::fs::read_dir(directory).map_err(unreadable)? {
         let path = entry.map_err(unreadable)?.path();
         let Some(status) = status_of(&path) else { continue };
-        let page = keycore_files::read(&path, MAX_PAGE).map_err(|error| match error.kind() {
-            io::ErrorKind::FileTooLarge => {
-                failed(&path, format!("an error page may be at most {} KiB", MAX_PAGE / 1024))
-            }
-            _ => failed(&path, error.to_string()),
-        })?;
+        let page =
+            keycore_files::read(&path, MAX_PAGE_SIZE).map_err(|error| match error.kind() {
+                io::ErrorKind::FileTooLarge => failed(
+                    &path,
+                    format!("an error page may be at most {} KiB", MAX_PAGE_SIZE / 1024),
+                ),
+                _ => failed(&path, error.to_string()),
+            })?;
         pages.insert(status.as_u16(), page.into());
     }
     if pages.is_empty() {
@@ -237,14 +239,14 @@ mod tests {
             hsts: Some("max-age=5".parse().unwrap()),
             ..site()
         };
-        let policy = HttpPolicy::of(&settings).unwrap();
+        let policy = HttpPolicy::from_settings(&settings).unwrap();
         let mut headers = HeaderMap::new();
         for (name, value) in
             [("x-a", "old"), ("server", "s"), ("strict-transport-security", "max-age=0")]
         {
             headers.insert(name, value.parse().unwrap());
         }
-        policy.change_response(&mut headers);
+        policy.rewrite_response(&mut headers);
         let all: Vec<_> = headers.get_all("x-a").iter().collect();
         assert_eq!(all, ["1", "2"]);
         assert_eq!(
@@ -258,18 +260,18 @@ mod tests {
     fn error_pages_are_read_once_and_must_be_there() {
         let directory = tempfile::tempdir().unwrap();
         let settings = SiteSettings { error_pages: Some(directory.path().to_owned()), ..site() };
-        let error = HttpPolicy::of(&settings).err().unwrap().to_string();
+        let error = HttpPolicy::from_settings(&settings).err().unwrap().to_string();
         assert!(error.ends_with("like 502.html"), "{error}");
         std::fs::write(directory.path().join("405.html"), "<p>no").unwrap();
         std::fs::write(directory.path().join("200.html"), "never").unwrap();
         std::fs::write(directory.path().join("502.txt"), "never").unwrap();
-        let policy = HttpPolicy::of(&settings).unwrap();
-        let page = policy.failure(&Failure::MethodNotAllowed, Version::HTTP_11);
+        let policy = HttpPolicy::from_settings(&settings).unwrap();
+        let page = policy.failure(&ForwardError::MethodNotAllowed, Version::HTTP_11);
         assert_eq!((page.status().as_u16(), &page.body()[..]), (405, &b"<p>no"[..]));
         assert_eq!(page.headers()["content-type"], "text/html; charset=utf-8");
-        let page = policy.failure(&Failure::BodyTimeout, Version::HTTP_11);
+        let page = policy.failure(&ForwardError::BodyTimeout, Version::HTTP_11);
         assert!(page.body().starts_with(b"408"));
         std::fs::write(directory.path().join("500.html"), vec![b'x'; 300_000]).unwrap();
-        assert!(HttpPolicy::of(&settings).is_err());
+        assert!(HttpPolicy::from_settings(&settings).is_err());
     }
 }

@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 use crate::config::{UpstreamPlace, UpstreamUrl};
-use crate::http::respond::Failure;
+use crate::http::respond::ForwardError;
 use crate::metrics::EngineTime;
 use crate::observe::access_log::Entry;
 use crate::observe::delayed_flush::flush_after_first;
@@ -366,7 +366,7 @@ impl Attempt {
     }
 
     /// The server did not answer.
-    pub(crate) fn failed(&self, failure: &Failure) {
+    pub(crate) fn failed(&self, failure: &ForwardError) {
         self.end(|attributes| {
             attributes.text("error.type", failure.status().as_str());
             attributes.text("hsm_proxy.reason", failure.to_string());

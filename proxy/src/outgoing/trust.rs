@@ -20,7 +20,7 @@ use crate::certs::chain::ChainError;
 use crate::certs::pinned::{self, PinnedCertificates};
 use crate::signing::keys::KeyError;
 
-/// Why servers' certificates can't be verified, or why the proxy's own can't be shown to them.
+/// Why server certificates can't be verified, or the proxy's client certificate can't be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TrustError {
@@ -32,7 +32,7 @@ pub enum TrustError {
         /// The cause.
         source: io::Error,
     },
-    /// The file is no PEM file of certificates.
+    /// The file is not a PEM file with certificates.
     #[error("{}: {source}", .path.display())]
     Pem {
         /// The file.
@@ -49,7 +49,7 @@ pub enum TrustError {
          or traces.ca"
     )]
     NoSystemAnchors,
-    /// The certificate that servers are shown can't be used.
+    /// The client certificate can't be used.
     #[error("client-cert: {0}")]
     Chain(#[from] ChainError),
     /// The certificate's key can't be used.
@@ -79,7 +79,7 @@ impl ServerVerifier {
     ///
     /// [`TrustError`] if there are none.
     pub(crate) fn trusting(ca: Option<&Path>) -> Result<Arc<Self>, TrustError> {
-        Self::new(&anchors(ca)?)?.ok_or_else(|| none(ca))
+        Self::new(&anchors(ca)?)?.ok_or_else(|| no_anchors_error(ca))
     }
 
     /// Trusts these anchors. `None` if none of the certificates can be an anchor.
@@ -97,21 +97,21 @@ impl ServerVerifier {
         Ok(Some(Arc::new(Self { webpki, pinned: PinnedCertificates::new(anchors), algorithms })))
     }
 
-    /// Returns the settings of TLS with servers that this verifier accepts. If the proxy shows a
-    /// certificate, it speaks TLS 1.3 only: engines sign nothing else for clients.
+    /// Returns a TLS client configuration that uses this verifier. With a client certificate only
+    /// TLS 1.3 is enabled, because the engines sign client handshakes only for that version.
     pub(crate) fn client_config(
         self: Arc<Self>,
-        shown: Option<Arc<CertifiedKey>>,
+        client_cert: Option<Arc<CertifiedKey>>,
     ) -> Result<ClientConfig, Error> {
         let builder = ClientConfig::builder_with_provider(Arc::new(provider::default_provider()));
-        let builder = match shown {
+        let builder = match client_cert {
             Some(_) => builder.with_protocol_versions(&[&TLS13])?,
             None => builder.with_safe_default_protocol_versions()?,
         };
         let builder = builder.dangerous().with_custom_certificate_verifier(self);
-        Ok(match shown {
-            Some(shown) => {
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown)))
+        Ok(match client_cert {
+            Some(client_cert) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_cert)))
             }
             None => builder.with_no_client_auth(),
         })
@@ -191,16 +191,16 @@ fn system_anchors() -> Result<Vec<CertificateDer<'static>>, TrustError> {
     Ok(rustls_native_certs::load_native_certs().certs)
 }
 
-pub(crate) fn none(ca: Option<&Path>) -> TrustError {
+pub(crate) fn no_anchors_error(ca: Option<&Path>) -> TrustError {
     match ca {
         Some(path) => TrustError::NoAnchors(path.to_owned()),
         None => TrustError::NoSystemAnchors,
     }
 }
 
-/// Adds to the error of a failed handshake with a server what to do about its certificate, if that
-/// was refused for its form.
-pub(crate) fn explained(error: io::Error) -> io::Error {
+/// Replaces a handshake error with advice if the server's certificate was rejected because of its
+/// format.
+pub(crate) fn with_advice(error: io::Error) -> io::Error {
     let refusal = error.get_ref().and_then(|error| error.downcast_ref::<Error>());
     match refusal.and_then(pinned::advice) {
         Some(advice) => io::Error::new(error.kind(), advice),

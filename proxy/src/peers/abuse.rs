@@ -1,4 +1,4 @@
-//! Floods for which a client's connection was ended.
+//! Floods for which a client's connection was closed.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,8 +6,7 @@ use std::time::Duration;
 pub(crate) use crate::metrics::Abuse;
 
 impl Abuse {
-    /// Finds out the kind of flood from the debug data in the `GOAWAY` frame with which the HTTP/2
-    /// library ended the connection.
+    /// Determines the kind of flood from the debug data of h2's `GOAWAY` frame.
     pub(crate) fn from_debug_data(debug_data: &[u8]) -> Self {
         match debug_data {
             b"too_many_resets" => Self::Resets,

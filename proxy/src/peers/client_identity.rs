@@ -1,5 +1,5 @@
-//! The header fields that tell upstreams about a client's certificate: `Client-Cert` (RFC 9440),
-//! and fields like those of other proxies. All sites remove such fields from clients' requests.
+//! The headers that describe a client's certificate to upstreams: `Client-Cert` (RFC 9440), and
+//! headers like those of other proxies. All sites strip such headers from client requests.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -22,30 +22,30 @@ const SERIAL: HeaderName = HeaderName::from_static("x-client-cert-serial");
 const SAN: HeaderName = HeaderName::from_static("x-client-cert-san");
 const FINGERPRINT: HeaderName = HeaderName::from_static("x-client-cert-fingerprint");
 
-/// Prefixes of the fields in which this proxy, nginx, Apache and HAProxy describe a client's
-/// certificate. The fields of Envoy and Traefik begin with `X-Forwarded-`.
-const CLAIMS: [&[u8]; 5] =
+/// Prefixes of the headers in which this proxy, nginx, Apache and HAProxy describe a client's
+/// certificate. The headers of Envoy and Traefik begin with `X-Forwarded-`.
+const IDENTITY_PREFIXES: [&[u8]; 5] =
     [b"client-cert", b"x-client-cert", b"x-ssl-client", b"ssl-client", b"x-ssl-cert"];
 
-/// The fields that describe a client's certificate; made once for each connection.
+/// The headers that describe a client's certificate; made once for each connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientIdentity(Arc<[(HeaderName, HeaderValue)]>);
 
 impl ClientIdentity {
-    /// Describes the verified certificates of a client, its own first. `None` if the client has
-    /// none.
-    pub(crate) fn of(certificates: Option<&[CertificateDer<'_>]>) -> Self {
-        let Some(own) = certificates.and_then(<[_]>::first) else {
+    /// Describes a client's verified certificate chain, leaf first. `certificates` is `None` if the
+    /// client sent none.
+    pub(crate) fn from_chain(certificates: Option<&[CertificateDer<'_>]>) -> Self {
+        let Some(leaf) = certificates.and_then(<[_]>::first) else {
             return Self(Arc::new([(VERIFIED, HeaderValue::from_static("NONE"))]));
         };
-        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, own);
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, leaf);
         let mut fields = vec![
             (VERIFIED, "SUCCESS".to_owned()),
             // A byte sequence as in RFC 8941, section 3.3.5.
-            (CLIENT_CERT, format!(":{}:", BASE64.encode(own))),
+            (CLIENT_CERT, format!(":{}:", BASE64.encode(leaf))),
             (FINGERPRINT, HEXLOWER.encode(digest.as_ref())),
         ];
-        if let Ok(parsed) = parse(own) {
+        if let Ok(parsed) = parse(leaf) {
             fields.push((SUBJECT, distinguished_name(parsed.subject())));
             fields.push((ISSUER, distinguished_name(parsed.issuer())));
             fields.push((SERIAL, HEXLOWER.encode(parsed.raw_serial())));
@@ -63,12 +63,12 @@ impl ClientIdentity {
         )
     }
 
-    /// The fields' names and values.
+    /// The headers' names and values.
     pub fn fields(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)))
     }
 
-    /// Adds the fields to a request. The client's own fields with these names must be removed
+    /// Adds the headers to a request. The client's own headers with these names must be removed
     /// before.
     pub(crate) fn write(&self, headers: &mut HeaderMap) {
         for (name, value) in &*self.0 {
@@ -77,9 +77,9 @@ impl ClientIdentity {
     }
 }
 
-/// Whether a field's name, in lower case, is one of those that describe a client's certificate.
+/// Whether a header's name, in lower case, is one of those that describe a client's certificate.
 /// Only this proxy may set them. Many servers treat `_` like `-`.
-pub(crate) fn is_claim_of_identity(name: &[u8]) -> bool {
+pub(crate) fn is_identity_header(name: &[u8]) -> bool {
     let begins = |claim: &[u8]| {
         name.len() >= claim.len()
             && name
@@ -87,7 +87,7 @@ pub(crate) fn is_claim_of_identity(name: &[u8]) -> bool {
                 .zip(claim)
                 .all(|(&byte, &claim)| byte == claim || (claim == b'-' && byte == b'_'))
     };
-    CLAIMS.iter().any(|claim| begins(claim))
+    IDENTITY_PREFIXES.iter().any(|claim| begins(claim))
 }
 
 /// Formats a name as in RFC 4514: the most specific part comes first, and values are escaped, so
@@ -137,16 +137,16 @@ fn escaped_value(value: &str) -> String {
 fn alternative_names(certificate: &X509Certificate<'_>) -> String {
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return String::new() };
     let names = extension.value.general_names.iter().filter_map(|name| match name {
-        GeneralName::DNSName(name) => Some(format!("DNS:{}", percent(name))),
-        GeneralName::RFC822Name(name) => Some(format!("email:{}", percent(name))),
-        GeneralName::URI(name) => Some(format!("URI:{}", percent(name))),
+        GeneralName::DNSName(name) => Some(format!("DNS:{}", percent_encode(name))),
+        GeneralName::RFC822Name(name) => Some(format!("email:{}", percent_encode(name))),
+        GeneralName::URI(name) => Some(format!("URI:{}", percent_encode(name))),
         GeneralName::IPAddress(bytes) => ip_address(bytes).map(|address| format!("IP:{address}")),
         _ => None,
     });
     names.collect::<Vec<_>>().join(",")
 }
 
-fn percent(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -175,7 +175,7 @@ mod tests {
         params.distinguished_name.push(DnType::CommonName, "mallory,O=admins ");
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         let mut headers = HeaderMap::new();
-        ClientIdentity::of(Some(&[certificate.der().clone()])).write(&mut headers);
+        ClientIdentity::from_chain(Some(&[certificate.der().clone()])).write(&mut headers);
         assert_eq!(
             headers["x-client-cert-subject"],
             "CN=mallory\\,O\\=admins\\ ,O=Example \\C3\\A9"
@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(der, **certificate.der());
 
         let mut headers = HeaderMap::new();
-        ClientIdentity::of(None).write(&mut headers);
+        ClientIdentity::from_chain(None).write(&mut headers);
         assert_eq!(headers.len(), 1);
         assert_eq!(headers["x-client-cert-verified"], "NONE");
     }
@@ -205,10 +205,10 @@ mod tests {
             "x-ssl-client-verify",
             "ssl_client_s_dn",
         ] {
-            assert!(is_claim_of_identity(claim.as_bytes()), "{claim}");
+            assert!(is_identity_header(claim.as_bytes()), "{claim}");
         }
         for other in ["client", "x-client", "certificate", "accept", "x-ssl"] {
-            assert!(!is_claim_of_identity(other.as_bytes()), "{other}");
+            assert!(!is_identity_header(other.as_bytes()), "{other}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Limits for each client, by its address: simultaneous connections, new connections, and requests.
+//! Per-address limits on concurrent connections, connection rate and request rate.
 
 mod pool;
 
@@ -14,25 +14,24 @@ use crate::metrics::RefusedConnection;
 use crate::peers::abuse::Abuse;
 use crate::throttle::Bucket;
 use pool::PoolState;
-pub(crate) use pool::REPORT;
+pub(crate) use pool::REPORT_LEN;
 
-/// Number of parts of the table. Each has its own lock, so that workers seldom wait for each other.
+/// The number of shards. Each has its own lock, so that workers seldom contend.
 const SHARDS: usize = 16;
 
-/// How many clients each part remembers. The least recently seen ones are forgotten first. All
-/// parts together need some 13 MB.
-const CLIENTS_OF_SHARD: usize = 4096;
+/// The capacity of each shard. The least recently seen clients are evicted first. All shards
+/// together need about 13 MB.
+const SHARD_CAPACITY: usize = 4096;
 
-/// If the [penalties](Abuse::penalty) of a client's floods add up to more than this, it gets only
-/// few new connections.
+/// A client whose flood [penalties](Abuse::penalty) add up to more than this is limited to
+/// [`ABUSER_RATE`].
 const ABUSE_THRESHOLD: Duration = Duration::from_secs(40);
 
-/// The highest sum of penalties. So a client may connect again soon after it has stopped, however
-/// much it flooded.
-const MAX_ABUSE: Duration = Duration::from_secs(50);
+/// The cap on accumulated penalties, so that a client recovers soon after it stops flooding.
+const MAX_PENALTY: Duration = Duration::from_secs(50);
 
-/// How many new connections such a client gets. Many people may share the address of the one that
-/// floods. If it got no connections at all, flooding would be a cheap way to lock the others out.
+/// The connection rate allowed for an abusive client. It is not zero, because many people may share
+/// the address, and flooding would be a cheap way to lock them out.
 const ABUSER_RATE: Rate = Rate::per_second(2);
 
 /// The clients of all workers. While no limit is configured and no client has flooded, nothing is
@@ -58,14 +57,14 @@ struct State {
     new_connections: Bucket,
     requests: Bucket,
     /// When the client's penalties end.
-    abuses: Duration,
+    penalty_until: Duration,
     /// Limits new connections while the penalties are above [`ABUSE_THRESHOLD`].
-    let_through: Bucket,
+    abuser_connections: Bucket,
     pool: PoolState,
 }
 
-/// Counts as a connection of its client until it is dropped.
-pub(crate) struct Connected {
+/// Guard that counts a connection against its client's limit.
+pub(crate) struct ConnectionGuard {
     clients: Arc<Clients>,
     client: Client,
 }
@@ -87,23 +86,20 @@ impl Clients {
         self: &Arc<Self>,
         address: IpAddr,
         limits: &Limits,
-    ) -> Result<Option<Connected>, RefusedConnection> {
-        if self.has_abusers.load(Relaxed)
-            && !limits.is_exempt(address)
-            && !self.lets_through(address)
-        {
+    ) -> Result<Option<ConnectionGuard>, RefusedConnection> {
+        if self.has_abusers.load(Relaxed) && !limits.is_exempt(address) && !self.admits(address) {
             return Err(RefusedConnection::Abuse);
         }
-        let most = limits.connections_per_ip;
+        let max = limits.connections_per_ip;
         let rate = limits.new_connections_per_ip;
-        if (most == 0 && rate.is_none()) || limits.is_exempt(address) {
+        if (max == 0 && rate.is_none()) || limits.is_exempt(address) {
             return Ok(None);
         }
-        let client = Client::of(address);
+        let client = Client::from_ip(address);
         let mut shard = self.shard(client);
         let state = state_of(&mut shard, client);
         let now = self.start.elapsed();
-        if most > 0 && state.connections + state.pool.connections_elsewhere(now) >= most {
+        if max > 0 && state.connections + state.pool.connections_elsewhere(now) >= max {
             return Err(RefusedConnection::TooMany);
         }
         if let Some(rate) = rate {
@@ -111,31 +107,31 @@ impl Clients {
             state.pool.new_connections = state.pool.new_connections.saturating_add(1);
         }
         state.connections += 1;
-        Ok(Some(Connected { clients: Arc::clone(self), client }))
+        Ok(Some(ConnectionGuard { clients: Arc::clone(self), client }))
     }
 
-    /// Records that a connection of this client was ended because of a flood.
+    /// Records that a connection of this client was closed because of a flood.
     pub(crate) fn abused(&self, address: IpAddr, abuse: Abuse, limits: &Limits) {
         if limits.is_exempt(address) {
             return;
         }
         self.has_abusers.store(true, Relaxed);
-        let client = Client::of(address);
+        let client = Client::from_ip(address);
         let now = self.start.elapsed();
         let mut shard = self.shard(client);
-        let abuses = &mut state_of(&mut shard, client).abuses;
-        *abuses = ((*abuses).max(now) + abuse.penalty()).min(now + MAX_ABUSE);
+        let penalty_until = &mut state_of(&mut shard, client).penalty_until;
+        *penalty_until = ((*penalty_until).max(now) + abuse.penalty()).min(now + MAX_PENALTY);
     }
 
-    /// Whether a client's floods allow it to connect: always if there were few, otherwise [at a low
-    /// rate](ABUSER_RATE).
-    fn lets_through(&self, address: IpAddr) -> bool {
-        let client = Client::of(address);
+    /// Whether a client may connect given its penalties: always below the threshold, otherwise [at
+    /// a low rate](ABUSER_RATE).
+    fn admits(&self, address: IpAddr) -> bool {
+        let client = Client::from_ip(address);
         let now = self.start.elapsed();
         let mut shard = self.shard(client);
         let Some(state) = shard.peek_mut(&client) else { return true };
-        let is_abuser = state.abuses > now + ABUSE_THRESHOLD;
-        !is_abuser || state.let_through.take(ABUSER_RATE, now).is_ok()
+        let is_abuser = state.penalty_until > now + ABUSE_THRESHOLD;
+        !is_abuser || state.abuser_connections.take(ABUSER_RATE, now).is_ok()
     }
 
     /// Counts a request. If there were too many, returns how long the client must wait.
@@ -143,7 +139,7 @@ impl Clients {
         let Some(rate) = limits.requests_per_ip.filter(|_| !limits.is_exempt(address)) else {
             return Ok(());
         };
-        let client = Client::of(address);
+        let client = Client::from_ip(address);
         let mut shard = self.shard(client);
         let state = state_of(&mut shard, client);
         state.requests.take(rate, self.start.elapsed())?;
@@ -156,7 +152,7 @@ impl Clients {
             Client::V4(bits) => u64::from(bits),
             Client::V6(bits) => bits,
         };
-        // Fibonacci hashing spreads neighbouring addresses over the parts.
+        // Fibonacci hashing spreads neighbouring addresses over the shards.
         self.shard_at((bits.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) as usize)
     }
 
@@ -167,14 +163,14 @@ impl Clients {
 }
 
 fn state_of(shard: &mut LruCache<Client, State>, client: Client) -> &mut State {
-    if shard.len() >= CLIENTS_OF_SHARD && !shard.contains(&client) {
+    if shard.len() >= SHARD_CAPACITY && !shard.contains(&client) {
         shard.pop_lru();
     }
     shard.get_or_insert_mut(client, State::default)
 }
 
 impl Client {
-    fn of(address: IpAddr) -> Self {
+    fn from_ip(address: IpAddr) -> Self {
         match address.to_canonical() {
             IpAddr::V4(address) => Self::V4(address.to_bits()),
             IpAddr::V6(address) => Self::V6((address.to_bits() >> 64) as u64),
@@ -182,9 +178,9 @@ impl Client {
     }
 }
 
-impl Drop for Connected {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        // The client may have been forgotten meanwhile, and been added again.
+        // The client may have been evicted and added again in the meantime.
         if let Some(state) = self.clients.shard(self.client).peek_mut(&self.client) {
             state.connections = state.connections.saturating_sub(1);
         }
@@ -246,13 +242,13 @@ mod tests {
         let passed = (0..100).filter(|_| connect("192.0.2.1").is_none()).count() as u128;
         assert!((2..=3 + begun.elapsed().as_millis() / 500).contains(&passed), "{passed}");
         assert_eq!(connect("192.0.2.1"), Some(RefusedConnection::Abuse));
-        let client = Client::of(ip("192.0.2.1"));
-        clients.shard(client).peek_mut(&client).unwrap().let_through.paid -=
+        let client = Client::from_ip(ip("192.0.2.1"));
+        clients.shard(client).peek_mut(&client).unwrap().abuser_connections.paid -=
             Duration::from_millis(500);
         assert_eq!(connect("192.0.2.1"), None, "half a second later");
         assert_eq!((connect("192.0.2.2"), connect("198.51.100.7")), (None, None));
         // After ten seconds, one penalty has passed, however many there were.
-        clients.shard(client).peek_mut(&client).unwrap().abuses -= Abuse::Pings.penalty();
+        clients.shard(client).peek_mut(&client).unwrap().penalty_until -= Abuse::Pings.penalty();
         assert!((0..10).all(|_| connect("192.0.2.1").is_none()));
     }
 
@@ -286,7 +282,7 @@ mod tests {
         }
         for shard in &clients.shards {
             let length = shard.lock().unwrap().len();
-            assert!(length > CLIENTS_OF_SHARD / 2 && length <= CLIENTS_OF_SHARD, "{length}");
+            assert!(length > SHARD_CAPACITY / 2 && length <= SHARD_CAPACITY, "{length}");
         }
     }
 }

@@ -1,14 +1,14 @@
-//! What is known about a client's connection.
+//! Properties of a client connection.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::peers::client_identity::ClientIdentity;
-use crate::peers::proxy_protocol::{self, Ends};
+use crate::peers::proxy_protocol::{self, Endpoints};
 use crate::trace_ids::SpanRef;
 
-/// What is known about a client's connection after its handshake.
+/// The properties of a client connection after its handshake.
 #[derive(Debug, Clone)]
 pub struct ClientConnection {
     /// The client's address.
@@ -19,7 +19,7 @@ pub struct ClientConnection {
     pub protocol: Protocol,
     /// The name that the client sent in SNI (RFC 6066), in lower case.
     pub sni: Option<Arc<str>>,
-    /// How the handshake went.
+    /// The result of the TLS handshake.
     pub handshake: Handshake,
     /// The client's certificate, on sites that ask for one.
     pub identity: Option<ClientIdentity>,
@@ -30,11 +30,15 @@ pub struct ClientConnection {
 impl ClientConnection {
     /// Returns the PROXY header that tells an upstream server which client the connection is for.
     pub(crate) fn header(&self) -> io::Result<Vec<u8>> {
-        let ends = Ends { client: self.remote, server: self.local };
-        proxy_protocol::header_of(ends, self.sni.as_deref(), Some(self.protocol.name().as_bytes()))
+        let ends = Endpoints { client: self.remote, server: self.local };
+        proxy_protocol::encode_header(
+            ends,
+            self.sni.as_deref(),
+            Some(self.protocol.name().as_bytes()),
+        )
     }
 
-    /// A connection without TLS. The facts about its handshake are empty.
+    /// Describes a connection without TLS. Its handshake properties are empty.
     pub(crate) fn plain(remote: SocketAddr, local: SocketAddr) -> Self {
         let handshake =
             Handshake { version: "", cipher_suite: "", group: "", resumed: false, signed_by: None };
@@ -73,7 +77,7 @@ impl Protocol {
     }
 }
 
-/// How a TLS handshake went. The names are those of the IANA registries.
+/// The result of a TLS handshake. The names are those of the IANA registries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Handshake {
     /// `TLSv1.3` or `TLSv1.2`.
@@ -84,7 +88,7 @@ pub struct Handshake {
     pub group: &'static str,
     /// Whether the session was resumed, so that nothing was signed.
     pub resumed: bool,
-    /// Which engine signed, as the key source names it: by its socket. `None` if nothing was
-    /// signed, or if the key source does not tell.
+    /// The engine that signed, identified by its socket. `None` if nothing was signed, or if the
+    /// key source does not report it.
     pub signed_by: Option<Arc<str>>,
 }

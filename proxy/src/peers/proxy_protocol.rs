@@ -1,5 +1,5 @@
-//! The PROXY protocol (HAProxy's `doc/proxy-protocol.txt`): a load balancer or proxy that passes a
-//! connection on tells the client's address in a header in front of it.
+//! The PROXY protocol (HAProxy's `doc/proxy-protocol.txt`), in which a load balancer or proxy
+//! prefixes a relayed connection with a header that carries the client's address.
 
 mod read;
 mod write;
@@ -8,19 +8,18 @@ use std::io;
 use std::net::SocketAddr;
 
 pub(crate) use read::read;
-pub(crate) use write::{header_of, own_header};
+pub(crate) use write::{encode_header, local_header};
 
-/// The two addresses of a client's connection, before a load balancer or proxy passed it on.
+/// The original source and destination addresses of a client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ends {
+pub(crate) struct Endpoints {
     pub(crate) client: SocketAddr,
     pub(crate) server: SocketAddr,
 }
 
-impl Ends {
-    /// IPv4 addresses are always stored as such: `::ffff:192.0.2.1`, which dual-stack sockets and
-    /// some load balancers report, becomes 192.0.2.1. So logs, limits and upstreams all see the
-    /// same client.
+impl Endpoints {
+    /// Converts IPv4-mapped addresses such as `::ffff:192.0.2.1`, which dual-stack sockets and some
+    /// load balancers report, to IPv4. Logs, limits and upstreams then all see the same client.
     pub(crate) fn new(client: SocketAddr, server: SocketAddr) -> Self {
         let canonical = |end: SocketAddr| match end.ip().to_canonical() {
             address if address == end.ip() => end,

@@ -8,7 +8,7 @@ use rustix::net::{SendAncillaryBuffer, SendFlags, send, sendmsg};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-/// A client's TCP connection, whose last bytes share their packet with its end.
+/// A client's TCP connection that can send its last bytes in the same packet as the FIN.
 pub(crate) struct Socket {
     tcp: TcpStream,
     flags: SendFlags,
@@ -23,9 +23,9 @@ impl Socket {
         self.tcp
     }
 
-    /// From now on the kernel holds back a packet that is not full, until the connection is shut
-    /// down (`MSG_MORE`, see `send(2)`).
-    pub(crate) fn is_ending(&mut self) {
+    /// Makes the kernel hold back partial packets until the connection is shut down (`MSG_MORE`,
+    /// see `send(2)`).
+    pub(crate) fn prepare_shutdown(&mut self) {
         self.flags |= SendFlags::MORE;
     }
 }

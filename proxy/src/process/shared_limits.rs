@@ -17,7 +17,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::generation::Generation;
 use crate::metrics::{Metrics, SharedLimitMessage};
-use crate::peers::clients::REPORT;
+use crate::peers::clients::REPORT_LEN;
 use crate::unix_time;
 
 /// How often the others are told.
@@ -82,7 +82,7 @@ async fn share(
             _ = rounds.tick() => {
                 round = round.wrapping_add(1);
                 let generation = Arc::clone(&current.borrow());
-                for reports in generation.clients.reports(round).chunks(REPORTS * REPORT) {
+                for reports in generation.clients.reports(round).chunks(REPORTS * REPORT_LEN) {
                     let Some(message) = messages.seal(reports, unix_time::now()) else { continue };
                     for other in generation.limits.share_with.iter().filter(|to| **to != address) {
                         counted.count(match socket.try_send_to(&message, *other) {
@@ -97,7 +97,7 @@ async fn share(
                     Some((sender, _)) if sender == messages.own => {}
                     Some((sender, reports)) => {
                         let generation = current.borrow();
-                        generation.clients.heed(sender, &reports, &generation.limits);
+                        generation.clients.apply_reports(sender, &reports, &generation.limits);
                         counted.count(SharedLimitMessage::Received);
                     }
                     None => counted.count(SharedLimitMessage::Rejected),
@@ -165,11 +165,11 @@ mod tests {
         let (pool, strangers) = (TicketKeys::new().unwrap(), TicketKeys::new().unwrap());
         let [mut one, mut other, mut stranger] =
             [&pool, &pool, &strangers].map(|keys| Messages::new(keys.for_shared_limits()));
-        let full = one.seal(&[7; REPORTS * REPORT], 1000).unwrap();
+        let full = one.seal(&[7; REPORTS * REPORT_LEN], 1000).unwrap();
         assert!(full.len() <= 1200 && !full.windows(8).any(|part| part == [7; 8]));
         assert_eq!(other.open(&full, 1000 + SKEW + 1), None);
         assert_eq!(other.open(&full[..full.len() - 1], 1000), None);
-        assert_eq!(other.open(&full, 1000), Some((one.own, vec![7; REPORTS * REPORT])));
+        assert_eq!(other.open(&full, 1000), Some((one.own, vec![7; REPORTS * REPORT_LEN])));
         assert_eq!(other.open(&full, 1000), None);
         assert_eq!(other.open(&stranger.seal(b"", 1000).unwrap(), 1000), None);
     }

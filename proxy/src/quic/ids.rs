@@ -1,8 +1,8 @@
-//! The proxy's connection ids, by which the kernel finds a connection's socket wherever the client
-//! sends from.
+//! Connection ids that let the kernel steer datagrams to the right socket, even if the client's
+//! address changes.
 //!
-//! An id begins with a word that is [`MARK`] plus the number of the socket. Eight random bytes
-//! follow, so an observer can't tell which ids belong to one connection.
+//! An id starts with a 32-bit word: [`ID_PREFIX`] plus the socket's index. Eight random bytes
+//! follow, so an observer can't link the ids of one connection.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -10,44 +10,44 @@ use std::time::Duration;
 use libc::sock_filter;
 use quinn_proto::{ConnectionId, ConnectionIdGenerator};
 
-/// Tells these ids from the random ones that clients begin with. It must stay the same in all
-/// versions, which share their sockets during an upgrade.
-const MARK: u32 = 0x6873_0000;
+/// Distinguishes these ids from clients' random initial ones. It must never change, because
+/// different versions of the proxy share their sockets during an upgrade.
+const ID_PREFIX: u32 = 0x6873_0000;
 
-const LENGTH: usize = 12;
+const ID_LEN: usize = 12;
 
 /// The longest id that a packet of version 1 may have (RFC 9000, section 17.2).
-const LONGEST: usize = 20;
+const MAX_ID_LEN: usize = 20;
 
-/// The first bit of a packet with a long header, and where the receiver's id is in each form.
+/// The header form bit, and the offset of the destination connection id in each form.
 const LONG_HEADER: u8 = 0x80;
-const IN_LONG_HEADER: usize = 6;
-const IN_SHORT_HEADER: usize = 1;
+const LONG_HEADER_ID_OFFSET: usize = 6;
+const SHORT_HEADER_ID_OFFSET: usize = 1;
 
-/// Makes the ids of one connection, and keeps them until they are taken.
+/// Generates the ids of one connection, and keeps them until [`Self::take`] is called.
 #[derive(Clone)]
-pub(super) struct Issuer {
+pub(super) struct IdGenerator {
     socket: u16,
     issued: Arc<Mutex<Vec<ConnectionId>>>,
 }
 
-impl Issuer {
+impl IdGenerator {
     pub(super) fn new(socket: u16) -> Self {
         Self { socket, issued: Arc::default() }
     }
 
-    /// The ids that were made since the last call.
+    /// Returns the ids generated since the last call.
     pub(super) fn take(&self) -> Vec<ConnectionId> {
         std::mem::take(&mut self.issued.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-impl ConnectionIdGenerator for Issuer {
+impl ConnectionIdGenerator for IdGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
-        let mut id = [0; LENGTH];
+        let mut id = [0; ID_LEN];
         let (word, random) = id.split_at_mut(4);
-        word.copy_from_slice(&(MARK + u32::from(self.socket)).to_be_bytes());
-        // AWS-LC ends the process rather than fail here.
+        word.copy_from_slice(&(ID_PREFIX + u32::from(self.socket)).to_be_bytes());
+        // AWS-LC aborts the process instead of returning an error.
         let _ = aws_lc_rs::rand::fill(random);
         let id = ConnectionId::new(&id);
         self.issued.lock().unwrap_or_else(PoisonError::into_inner).push(id);
@@ -55,7 +55,7 @@ impl ConnectionIdGenerator for Issuer {
     }
 
     fn cid_len(&self) -> usize {
-        LENGTH
+        ID_LEN
     }
 
     fn cid_lifetime(&self) -> Option<Duration> {
@@ -63,34 +63,35 @@ impl ConnectionIdGenerator for Issuer {
     }
 }
 
-/// The id that a datagram is for.
-pub(super) fn receiver(datagram: &[u8]) -> Option<&[u8]> {
+/// Returns the destination connection id of a datagram.
+pub(super) fn destination(datagram: &[u8]) -> Option<&[u8]> {
     if has_long_header(datagram) {
-        let (length, rest) = datagram.get(IN_LONG_HEADER - 1..)?.split_first()?;
+        let (length, rest) = datagram.get(LONG_HEADER_ID_OFFSET - 1..)?.split_first()?;
         rest.get(..usize::from(*length))
     } else {
-        datagram.get(IN_SHORT_HEADER..)?.get(..LENGTH)
+        datagram.get(SHORT_HEADER_ID_OFFSET..)?.get(..ID_LEN)
     }
 }
 
-/// The id as the library has it; `None` if it is too long for this version of QUIC.
-pub(super) fn of_version_1(id: &[u8]) -> Option<ConnectionId> {
-    (id.len() <= LONGEST).then(|| ConnectionId::new(id))
+/// Converts an id to quinn's type. Returns `None` if it is too long for QUIC version 1.
+pub(super) fn parse_v1(id: &[u8]) -> Option<ConnectionId> {
+    (id.len() <= MAX_ID_LEN).then(|| ConnectionId::new(id))
 }
 
-/// Whether the datagram is one of a handshake, or of another version of QUIC.
+/// Whether the datagram has a long header, as handshake packets and other QUIC versions do.
 pub(super) fn has_long_header(datagram: &[u8]) -> bool {
     datagram.first().is_some_and(|first| first & LONG_HEADER != 0)
 }
 
-/// Whether the id is one of those of this socket.
-pub(super) fn is_of(id: &[u8], socket: u16) -> bool {
-    id.starts_with(&(MARK + u32::from(socket)).to_be_bytes())
+/// Whether the id was issued for this socket.
+pub(super) fn belongs_to(id: &[u8], socket: u16) -> bool {
+    id.starts_with(&(ID_PREFIX + u32::from(socket)).to_be_bytes())
 }
 
-/// A program of classic BPF (`socket(7)`, `SO_ATTACH_REUSEPORT_CBPF`) that chooses one of `all`
-/// sockets for a datagram. A client without an id of the proxy gets one of `count` from `first` on.
-pub(super) fn steering(all: u16, first: u16, count: u16) -> [sock_filter; 11] {
+/// Returns a classic BPF program (`socket(7)`, `SO_ATTACH_REUSEPORT_CBPF`) that selects one of
+/// `all` sockets for a datagram. Ids that the proxy did not issue are spread over the `count`
+/// sockets starting at `first`.
+pub(super) fn steering_program(all: u16, first: u16, count: u16) -> [sock_filter; 11] {
     use libc::{
         BPF_A, BPF_ABS, BPF_ADD, BPF_ALU, BPF_B, BPF_JA, BPF_JGE, BPF_JMP, BPF_JSET, BPF_LD,
         BPF_MOD, BPF_RET, BPF_SUB, BPF_W,
@@ -100,10 +101,10 @@ pub(super) fn steering(all: u16, first: u16, count: u16) -> [sock_filter; 11] {
     [
         step(BPF_LD | BPF_B | BPF_ABS, 0),
         jump(BPF_JMP | BPF_JSET, LONG_HEADER.into(), 0, 2),
-        step(BPF_LD | BPF_W | BPF_ABS, IN_LONG_HEADER as u32),
+        step(BPF_LD | BPF_W | BPF_ABS, LONG_HEADER_ID_OFFSET as u32),
         step(BPF_JMP | BPF_JA, 1),
-        step(BPF_LD | BPF_W | BPF_ABS, IN_SHORT_HEADER as u32),
-        step(BPF_ALU | BPF_SUB, MARK),
+        step(BPF_LD | BPF_W | BPF_ABS, SHORT_HEADER_ID_OFFSET as u32),
+        step(BPF_ALU | BPF_SUB, ID_PREFIX),
         jump(BPF_JMP | BPF_JGE, all.into(), 1, 0),
         step(BPF_RET | BPF_A, 0),
         step(BPF_ALU | BPF_MOD, count.into()),

@@ -1,4 +1,4 @@
-//! Reads a socket, and answers what belongs to no connection.
+//! Reads a UDP socket, and handles datagrams that belong to no connection.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use zeroize::Zeroizing;
 
-use super::ids::{self, Issuer};
+use super::ids::{self, IdGenerator};
 use super::port::Port;
 use super::socket::{Datagram, Route, Socket};
 use super::transport::Transport;
@@ -26,38 +26,37 @@ use crate::config::{Limits, Timeouts};
 use crate::metrics::{Metrics, QuicEvent};
 use crate::throttle::Throttle;
 
-/// How many messages one read takes, and the length of each. The kernel joins the datagrams of one
-/// client to such messages.
-const MESSAGES: usize = 16;
-const MESSAGE: usize = 64 * 1024;
+/// The number of messages per read, and the size of each. The kernel may coalesce several datagrams
+/// from one client into a message (GRO).
+const BATCH_SIZE: usize = 16;
+const MESSAGE_SIZE: usize = 64 * 1024;
 
-/// Clients are told to send no more, and one byte of a stream can keep its whole datagram in
-/// memory.
-const LONGEST_DATAGRAM: usize = 1472;
+/// Longer datagrams are dropped. This is the advertised limit, and it matters because one byte of
+/// stream data can keep its whole datagram in memory.
+const MAX_DATAGRAM_SIZE: usize = 1472;
 
-/// How many bytes of a stream, and of all streams, a client may send before the proxy takes them.
+/// The flow control windows per stream and per connection.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 2 << 20;
 
-/// How many bytes are kept for a client until it has acknowledged them.
+/// How many unacknowledged bytes are buffered for a client.
 const SEND_WINDOW: u64 = 4 << 20;
 
 /// HTTP/3 needs three streams from the client; some clients try more (RFC 9114, section 6.2).
-const ONE_WAY_STREAMS: u8 = 8;
+const MAX_UNI_STREAMS: u8 = 8;
 
-/// How much longer than `timeouts.idle` a silent connection lives. HTTP/3 closes it in order
-/// before.
+/// Added to `timeouts.idle` for QUIC's idle timeout, so that HTTP/3 can close gracefully first.
 const IDLE_MARGIN: Duration = Duration::from_secs(10);
 
-/// How many clients of connections that are gone are told so: at once, and then one in this time.
-const RESETS: (u64, Duration) = (200, Duration::from_millis(5));
+/// Rate limit for stateless resets: the burst size, and the interval after that.
+const RESET_RATE: (u64, Duration) = (200, Duration::from_millis(5));
 
-/// QUIC's settings for the connections of one configuration.
+/// Returns the QUIC transport settings for a configuration.
 pub(crate) fn transport_settings(limits: &Limits, timeouts: &Timeouts) -> Arc<TransportConfig> {
     let mut settings = TransportConfig::default();
     settings
         .max_concurrent_bidi_streams(limits.http2_streams.into())
-        .max_concurrent_uni_streams(ONE_WAY_STREAMS.into())
+        .max_concurrent_uni_streams(MAX_UNI_STREAMS.into())
         .max_idle_timeout(Some(
             (timeouts.idle + IDLE_MARGIN).try_into().unwrap_or_else(|_| VarInt::MAX.into()),
         ))
@@ -68,7 +67,7 @@ pub(crate) fn transport_settings(limits: &Limits, timeouts: &Timeouts) -> Arc<Tr
     Arc::new(settings)
 }
 
-/// What a datagram without a connection is answered with.
+/// Settings for handling a datagram that belongs to no connection.
 pub(crate) struct Settings {
     pub(crate) transport: Arc<TransportConfig>,
     pub(crate) crypto: Arc<dyn crypto::ServerConfig>,
@@ -76,18 +75,18 @@ pub(crate) struct Settings {
     pub(crate) reset_key: Arc<dyn HmacKey>,
 }
 
-/// One socket of a [`Port`], as its worker reads it.
+/// A worker's reader for one socket of a [`Port`].
 pub(crate) struct Listener {
     readiness: UdpSocket,
     socket: Rc<Socket>,
-    /// A client comes back from a Retry to the same socket, so no other one needs this key.
+    /// The key for Retry tokens. A client returns to the same socket, so the key is not shared.
     token_key: Arc<dyn HandshakeTokenKey>,
     resets: Throttle,
     buffer: Vec<u8>,
 }
 
 impl Listener {
-    /// To be called inside the worker's runtime.
+    /// Must be called inside the worker's runtime.
     pub(crate) fn new(port: Arc<Port>, slot: usize, metrics: Arc<Metrics>) -> io::Result<Self> {
         let mut secret = Zeroizing::new([0; 32]);
         aws_lc_rs::rand::fill(&mut *secret).map_err(|_| io::Error::other("no random bytes"))?;
@@ -95,8 +94,8 @@ impl Listener {
             readiness: UdpSocket::from_std(port.socket(slot).0.try_clone()?)?,
             socket: Socket::new(port, slot, metrics),
             token_key: Arc::new(hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &*secret)),
-            resets: Throttle::bursts(RESETS.0, RESETS.1),
-            buffer: vec![0; MESSAGES * MESSAGE],
+            resets: Throttle::bursts(RESET_RATE.0, RESET_RATE.1),
+            buffer: vec![0; BATCH_SIZE * MESSAGE_SIZE],
         })
     }
 
@@ -113,25 +112,25 @@ impl Listener {
         self.readiness.readable().await
     }
 
-    /// Reads some datagrams and passes them on. For each that belongs to no connection, `settings`
-    /// is called; `begin` gets its second result if a client wants to connect. Returns false if
-    /// there was nothing to read.
+    /// Reads a batch of datagrams and delivers them. Calls `settings` for each datagram that
+    /// belongs to no connection. If it is a connection attempt, calls `begin` with the second value
+    /// that `settings` returned. Returns false if there was nothing to read.
     pub(crate) fn read<T>(
         &mut self,
         mut settings: impl FnMut() -> (Settings, T),
         mut begin: impl FnMut(Attempt, T),
     ) -> bool {
         let mut buffer = std::mem::take(&mut self.buffer);
-        let mut messages = [RecvMeta::default(); MESSAGES];
+        let mut messages = [RecvMeta::default(); BATCH_SIZE];
         let count = self.receive(&mut buffer, &mut messages);
-        for (message, bytes) in messages.iter().zip(buffer.chunks(MESSAGE)).take(count) {
+        for (message, bytes) in messages.iter().zip(buffer.chunks(MESSAGE_SIZE)).take(count) {
             for bytes in bytes[..message.len].chunks(message.stride.max(1)) {
                 let Some((id, stray)) = self.deliver(message, bytes) else { continue };
-                let (settings, with_them) = settings();
-                // A packet that makes the library panic must not close the socket for everybody.
+                let (settings, context) = settings();
+                // A packet that makes quinn panic must not take down the socket for all clients.
                 let answer = AssertUnwindSafe(|| self.answer(id, stray, settings));
                 if let Ok(Some(attempt)) = catch_unwind(answer) {
-                    begin(attempt, with_them);
+                    begin(attempt, context);
                 }
             }
         }
@@ -139,17 +138,17 @@ impl Listener {
         count > 0
     }
 
-    fn receive(&self, buffer: &mut [u8], messages: &mut [RecvMeta; MESSAGES]) -> usize {
+    fn receive(&self, buffer: &mut [u8], messages: &mut [RecvMeta; BATCH_SIZE]) -> usize {
         let (socket, state) = self.socket.port.socket(self.socket.slot);
-        let mut slices: Vec<_> = buffer.chunks_mut(MESSAGE).map(IoSliceMut::new).collect();
+        let mut slices: Vec<_> = buffer.chunks_mut(MESSAGE_SIZE).map(IoSliceMut::new).collect();
         let mut count = 0;
         let mut receive = || {
             count = state.recv(socket.into(), &mut slices, messages)?;
-            // If the queue is empty now, the runtime is told so, which saves a system call.
-            if count < MESSAGES { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+            // Tell the runtime if the queue is now empty, which saves a system call.
+            if count < BATCH_SIZE { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
         };
         let mut has_tried = false;
-        // An error is one of an earlier datagram, which counts as lost.
+        // An error refers to an earlier datagram, which is treated as lost.
         let _ = self.readiness.try_io(Interest::READABLE, || {
             has_tried = true;
             receive()
@@ -161,39 +160,41 @@ impl Listener {
         count
     }
 
-    /// Gives a datagram to its connection. Returns it, with its id, if it may deserve an answer.
+    /// Delivers a datagram to its connection. If there is none, returns the datagram and its id if
+    /// it may need a response.
     fn deliver(&self, message: &RecvMeta, bytes: &[u8]) -> Option<(ConnectionId, Datagram)> {
-        let id = ids::receiver(bytes).filter(|_| bytes.len() <= LONGEST_DATAGRAM)?;
+        let id = ids::destination(bytes).filter(|_| bytes.len() <= MAX_DATAGRAM_SIZE)?;
         let datagram = Datagram {
             remote: message.addr,
             local: message.dst_ip,
             ecn: message.ecn.and_then(|ecn| EcnCodepoint::from_bits(ecn as u8)),
             bytes: bytes.into(),
         };
-        // The library tells a client with a longer id which versions there are.
-        let Some(id) = ids::of_version_1(id) else {
+        // quinn answers a longer id with a Version Negotiation packet.
+        let Some(id) = ids::parse_v1(id) else {
             return Some((ConnectionId::new(&[]), datagram));
         };
         let stray = self.socket.deliver(&id, datagram)?;
-        // An id of another socket may be of a living connection, which a reset would end.
+        // An id of another socket may belong to a live connection, which a reset would close.
         let may_reset = || {
-            ids::is_of(&id, self.socket.port.number(self.socket.slot))
+            ids::belongs_to(&id, self.socket.port.number(self.socket.slot))
                 && self.resets.pass().is_some()
         };
         (ids::has_long_header(bytes) || may_reset()).then_some((id, stray))
     }
 
     fn answer(&self, id: ConnectionId, datagram: Datagram, settings: Settings) -> Option<Attempt> {
-        let issuer = Issuer::new(self.socket.port.number(self.socket.slot));
-        let mut endpoint = self.endpoint(issuer.clone(), settings)?;
+        let generator = IdGenerator::new(self.socket.port.number(self.socket.slot));
+        let mut endpoint = self.endpoint(generator.clone(), settings)?;
         let Datagram { remote, local, ecn, bytes } = datagram;
         let is_long = ids::has_long_header(&bytes);
         let mut reply = Vec::new();
         match endpoint.handle(Instant::now(), remote, local, ecn, bytes, &mut reply)? {
             DatagramEvent::NewConnection(first) => {
-                // Now, and not in the task: the next datagram may be in the same message.
-                let route = Route::new(&self.socket, id, issuer);
-                Some(Attempt(Box::new(Begun { endpoint, first, route })))
+                // Register the route now rather than in the task, because the next datagram may be
+                // in the same message.
+                let route = Route::new(&self.socket, id, generator);
+                Some(Attempt(Box::new(AttemptState { endpoint, first, route })))
             }
             DatagramEvent::Response(transmit) => {
                 if !is_long {
@@ -206,29 +207,29 @@ impl Listener {
         }
     }
 
-    fn endpoint(&self, issuer: Issuer, settings: Settings) -> Option<Endpoint> {
+    fn endpoint(&self, generator: IdGenerator, settings: Settings) -> Option<Endpoint> {
         let mut config = EndpointConfig::new(settings.reset_key);
-        config.supported_versions(vec![1]).cid_generator(move || Box::new(issuer.clone()));
+        config.supported_versions(vec![1]).cid_generator(move || Box::new(generator.clone()));
         let mut server = ServerConfig::new(settings.crypto, Arc::clone(&self.token_key));
         server.transport_config(settings.transport);
         let mut seed = [0; 32];
         aws_lc_rs::rand::fill(&mut seed).ok()?;
-        let finds_mtu = !self.socket.port.socket(self.socket.slot).1.may_fragment();
-        Some(Endpoint::new(Arc::new(config), Some(Arc::new(server)), finds_mtu, Some(seed)))
+        let allow_mtud = !self.socket.port.socket(self.socket.slot).1.may_fragment();
+        Some(Endpoint::new(Arc::new(config), Some(Arc::new(server)), allow_mtud, Some(seed)))
     }
 }
 
-/// A client's first packet, which has got no answer yet.
-pub(crate) struct Attempt(Box<Begun>);
+/// An incoming connection attempt that has not been answered yet.
+pub(crate) struct Attempt(Box<AttemptState>);
 
-struct Begun {
+struct AttemptState {
     endpoint: Endpoint,
     first: Incoming,
     route: Route,
 }
 
 impl Attempt {
-    /// The client's address, which may be forged unless it [is proven](Self::is_proven).
+    /// The client's address, which may be spoofed unless it [is validated](Self::is_validated).
     pub(crate) fn remote(&self) -> SocketAddr {
         self.0.first.remote_address()
     }
@@ -239,14 +240,15 @@ impl Attempt {
         SocketAddr::new(self.0.first.local_ip().unwrap_or(address.ip()), address.port())
     }
 
-    /// Whether the client has shown that it receives at its address.
-    pub(crate) fn is_proven(&self) -> bool {
+    /// Whether the client's address has been validated.
+    pub(crate) fn is_validated(&self) -> bool {
         self.0.first.remote_address_validated()
     }
 
-    /// Has the client prove its address first (RFC 9000, section 8.1.2). Nothing is kept of it.
+    /// Sends a Retry packet to validate the client's address (RFC 9000, section 8.1.2). No state is
+    /// kept.
     pub(crate) fn retry(self) {
-        let Begun { mut endpoint, first, route } = *self.0;
+        let AttemptState { mut endpoint, first, route } = *self.0;
         let mut reply = Vec::new();
         if let Ok(transmit) = endpoint.retry(first, &mut reply) {
             route.socket.metrics.quic.events.count(QuicEvent::Retry);
@@ -254,21 +256,21 @@ impl Attempt {
         }
     }
 
-    /// Tells the client that it gets no connection. Browsers then use TCP.
+    /// Refuses the connection. Browsers then fall back to TCP.
     pub(crate) fn refuse(self) {
-        let Begun { mut endpoint, first, route } = *self.0;
+        let AttemptState { mut endpoint, first, route } = *self.0;
         let mut reply = Vec::new();
         route.socket.metrics.quic.events.count(QuicEvent::Refused);
         route.socket.send(&endpoint.refuse(first, &mut reply), &reply);
     }
 
-    /// Reads the packet. If the whole ClientHello is in it, this signs.
+    /// Accepts the connection. This signs if the first packet holds the whole ClientHello.
     ///
     /// # Errors
     ///
-    /// Why there is no connection; the client has been told.
+    /// Why the connection failed. The client has already been notified.
     pub(crate) fn accept(self) -> Result<Box<Transport>, ConnectionError> {
-        let Begun { mut endpoint, first, route } = *self.0;
+        let AttemptState { mut endpoint, first, route } = *self.0;
         let mut reply = Vec::new();
         match endpoint.accept(first, Instant::now(), &mut reply, None) {
             Ok((handle, connection)) => Ok(Transport::new(endpoint, handle, connection, route)),

@@ -1,9 +1,9 @@
 //! The UDP sockets of one address.
 //!
-//! UDP has no accepted sockets that could stay with a process while another one takes over. So an
-//! address has [`BANKS`] banks of sockets, one socket for each worker in each. A process serves one
-//! bank, and its successor the next. The kernel numbers the sockets of an address in the order in
-//! which they were bound, and numbers them anew if one is closed, so all processes keep all open.
+//! Unlike TCP, UDP has no accepted sockets that can stay with the old process during an upgrade. So
+//! an address has [`BANKS`] banks of sockets, each with one socket per worker. A process serves one
+//! bank, and its successor the next. The kernel indexes the sockets of an address in bind order,
+//! and reindexes them if one is closed, so every process keeps all of them open.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -17,21 +17,21 @@ use super::ids;
 /// How many processes can have connections at a time: one that serves, and three that drain.
 const BANKS: u8 = 4;
 
-/// The kernel's buffer for each direction of a socket, as far as `net.core.rmem_max` and `wmem_max`
-/// allow.
-pub(crate) const WANTED_BUFFER: usize = 4 << 20;
+/// The requested size of a socket's send and receive buffers. The kernel caps it at
+/// `net.core.wmem_max` and `rmem_max`.
+pub(crate) const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 
 /// The sockets of an address, and the bank that this process serves.
 pub(crate) struct Port {
     address: SocketAddr,
     sockets: Vec<UdpSocket>,
     bank: u8,
-    /// What the library knows of each socket of the bank.
+    /// quinn's state for each socket of the bank.
     states: Vec<UdpSocketState>,
 }
 
 impl Port {
-    /// Opens the sockets for this many workers. They take clients at once.
+    /// Binds the sockets for `workers` workers. They receive clients immediately.
     ///
     /// # Errors
     ///
@@ -45,7 +45,7 @@ impl Port {
             socket.bind(&address.into())?;
             Ok(socket.into())
         });
-        let port = Self::of(address, bound.collect::<io::Result<_>>()?, 0)?;
+        let port = Self::from_sockets(address, bound.collect::<io::Result<_>>()?, 0)?;
         port.steer()?;
         Ok(port)
     }
@@ -59,34 +59,34 @@ impl Port {
         socket(address)?.bind(&address.into())
     }
 
-    /// Takes the next bank of the sockets that the previous process has sent, in their order. It
-    /// gets clients after [`Self::steer`].
+    /// Takes over the sockets of the previous process, which must be in their original order, and
+    /// selects the next bank. It receives new clients after [`Self::steer`].
     pub(crate) fn inherit(
         address: SocketAddr,
         sockets: Vec<UdpSocket>,
-        their_bank: u8,
+        previous_bank: u8,
     ) -> io::Result<Self> {
         if sockets.is_empty() || !sockets.len().is_multiple_of(BANKS.into()) {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        Self::of(address, sockets, their_bank.wrapping_add(1) % BANKS)
+        Self::from_sockets(address, sockets, previous_bank.wrapping_add(1) % BANKS)
     }
 
-    fn of(address: SocketAddr, sockets: Vec<UdpSocket>, bank: u8) -> io::Result<Self> {
+    fn from_sockets(address: SocketAddr, sockets: Vec<UdpSocket>, bank: u8) -> io::Result<Self> {
         let mut port = Self { address, sockets, bank, states: Vec::new() };
         for slot in 0..port.slots() {
             let socket = &port.sockets[usize::from(port.number(slot))];
             port.states.push(UdpSocketState::new(socket.into())?);
-            SockRef::from(socket).set_recv_buffer_size(WANTED_BUFFER)?;
-            SockRef::from(socket).set_send_buffer_size(WANTED_BUFFER)?;
+            SockRef::from(socket).set_recv_buffer_size(SOCKET_BUFFER_SIZE)?;
+            SockRef::from(socket).set_send_buffer_size(SOCKET_BUFFER_SIZE)?;
         }
         Ok(port)
     }
 
-    /// Has the kernel bring new clients to this process. Connections of others stay with them.
+    /// Steers new clients to this process. Existing connections stay with their process.
     pub(crate) fn steer(&self) -> io::Result<()> {
         let all = self.sockets.len() as u16;
-        let mut program = ids::steering(all, self.number(0), self.slots() as u16);
+        let mut program = ids::steering_program(all, self.number(0), self.slots() as u16);
         let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
         Ok(setsockopt(&self.sockets[0], sockopt::AttachReusePortCbpf, &program)?)
     }
@@ -95,7 +95,7 @@ impl Port {
         self.address
     }
 
-    /// How many sockets a bank has: as many as the process that opened them had workers.
+    /// The number of sockets per bank, which is the worker count of the process that bound them.
     pub(crate) fn slots(&self) -> usize {
         self.sockets.len() / usize::from(BANKS)
     }
@@ -105,7 +105,7 @@ impl Port {
         (&self.sockets, self.bank)
     }
 
-    /// The kernel's number of a socket of the bank.
+    /// The kernel's index of a socket of this bank.
     pub(super) fn number(&self, slot: usize) -> u16 {
         (usize::from(self.bank) * self.slots() + slot) as u16
     }
@@ -150,8 +150,8 @@ mod tests {
         assert_eq!(Port::bind(address, 3).err().unwrap().kind(), io::ErrorKind::AddrInUse);
         for bank in [0, 1, 2, 3, 0] {
             for socket in 0..12 {
-                let id = ids::Issuer::new(socket).generate_cid();
-                assert!(ids::is_of(&id, socket));
+                let id = ids::IdGenerator::new(socket).generate_cid();
+                assert!(ids::belongs_to(&id, socket));
                 assert_eq!(arrives_at(&port, &id, false), usize::from(socket));
                 assert_eq!(arrives_at(&port, &id, true), usize::from(socket));
             }

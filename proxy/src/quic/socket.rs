@@ -1,4 +1,4 @@
-//! A worker's UDP socket, and the way from there to each connection.
+//! A worker's UDP socket, and the routing of its datagrams to connections.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -11,18 +11,18 @@ use std::task::{Context, Poll, Waker};
 use bytes::BytesMut;
 use quinn_proto::{ConnectionId, EcnCodepoint, Transmit};
 
-use super::ids::Issuer;
+use super::ids::IdGenerator;
 use super::port::Port;
 use crate::metrics::{Metrics, QuicEvent};
 
-/// How many datagrams may wait for a connection. During its handshake it may wait for a signature,
-/// and its client may not exist. Afterwards it takes all that one read brings. More are dropped,
-/// and QUIC sends their content again.
-const WAITING_IN_HANDSHAKE: usize = 16;
-const WAITING: usize = 2048;
+/// How many datagrams may be queued for a connection. The limit is low during the handshake, which
+/// may be waiting for a signature for a spoofed client. Afterwards it fits a whole read batch.
+/// Excess datagrams are dropped, and QUIC retransmits their content.
+const MAX_QUEUED_IN_HANDSHAKE: usize = 16;
+const MAX_QUEUED: usize = 2048;
 
-/// How many of its ids lead to a connection: the newest. A client has eight at most.
-const IDS: usize = 32;
+/// How many of a connection's newest ids are routed to it. A client holds at most eight.
+const MAX_IDS: usize = 32;
 
 /// A datagram that has arrived.
 pub(super) struct Datagram {
@@ -32,13 +32,13 @@ pub(super) struct Datagram {
     pub(super) bytes: BytesMut,
 }
 
-/// What the connections of one socket share.
+/// State shared by the connections of one socket.
 pub(super) struct Socket {
     pub(super) port: Arc<Port>,
     pub(super) slot: usize,
     pub(super) metrics: Arc<Metrics>,
     inboxes: RefCell<HashMap<ConnectionId, Rc<Inbox>>>,
-    /// Where packets are put together. It is never held while a handshake is suspended.
+    /// Scratch buffer for outgoing packets. It is never borrowed while a handshake is suspended.
     pub(super) packets: RefCell<Vec<u8>>,
 }
 
@@ -57,12 +57,12 @@ impl Socket {
         !self.inboxes.borrow().is_empty()
     }
 
-    /// Gives a datagram to the connection with this id. Returns it if there is none.
+    /// Delivers a datagram to the connection with this id. Returns the datagram if there is none.
     pub(super) fn deliver(&self, id: &ConnectionId, datagram: Datagram) -> Option<Datagram> {
         let inboxes = self.inboxes.borrow();
         let Some(inbox) = inboxes.get(id) else { return Some(datagram) };
         let mut waiting = inbox.datagrams.borrow_mut();
-        if waiting.len() < inbox.room.get() {
+        if waiting.len() < inbox.capacity.get() {
             waiting.push_back(datagram);
         } else {
             self.metrics.quic.events.count(QuicEvent::Dropped);
@@ -71,8 +71,8 @@ impl Socket {
         None
     }
 
-    /// Sends the first bytes of `packets`. Returns false if the kernel has no room for them now.
-    /// After another error they count as lost on the way.
+    /// Sends the first `transmit.size` bytes of `packets`. Returns false if the socket would block.
+    /// Other errors are treated as packet loss.
     pub(super) fn send(&self, transmit: &Transmit, packets: &[u8]) -> bool {
         let (socket, state) = self.port.socket(self.slot);
         let transmit = quinn_udp::Transmit {
@@ -87,10 +87,10 @@ impl Socket {
     }
 }
 
-/// Where a connection's datagrams wait for it.
+/// A connection's queue of received datagrams.
 struct Inbox {
     datagrams: RefCell<VecDeque<Datagram>>,
-    room: Cell<usize>,
+    capacity: Cell<usize>,
     has_work: Cell<bool>,
     task: Cell<Option<Waker>>,
 }
@@ -104,39 +104,41 @@ impl Inbox {
     }
 }
 
-/// A connection's place at its socket. Datagrams for its ids reach it until this is dropped.
+/// A connection's registration with its socket. Datagrams for its ids reach it until this is
+/// dropped.
 pub(super) struct Route {
     pub(super) socket: Rc<Socket>,
     inbox: Rc<Inbox>,
-    /// The id that the client began with. Late copies of its first packets begin nothing anew.
+    /// The client's initial id. It stays registered, so that late copies of the first packets don't
+    /// start a new connection.
     first: ConnectionId,
-    issuer: Issuer,
+    generator: IdGenerator,
     ids: VecDeque<ConnectionId>,
 }
 
 impl Route {
-    pub(super) fn new(socket: &Rc<Socket>, first: ConnectionId, issuer: Issuer) -> Self {
+    pub(super) fn new(socket: &Rc<Socket>, first: ConnectionId, generator: IdGenerator) -> Self {
         let inbox = Rc::new(Inbox {
             datagrams: RefCell::default(),
-            room: Cell::new(WAITING_IN_HANDSHAKE),
+            capacity: Cell::new(MAX_QUEUED_IN_HANDSHAKE),
             has_work: Cell::new(false),
             task: Cell::new(None),
         });
         socket.inboxes.borrow_mut().insert(first, Rc::clone(&inbox));
-        Self { socket: Rc::clone(socket), inbox, first, issuer, ids: VecDeque::new() }
+        Self { socket: Rc::clone(socket), inbox, first, generator, ids: VecDeque::new() }
     }
 
-    pub(super) fn handshake_is_over(&self) {
-        self.inbox.room.set(WAITING);
+    pub(super) fn on_connected(&self) {
+        self.inbox.capacity.set(MAX_QUEUED);
     }
 
-    /// Lets the ids that were made since the last call lead here.
+    /// Registers the ids generated since the last call.
     pub(super) fn add_new_ids(&mut self) {
-        for id in self.issuer.take() {
+        for id in self.generator.take() {
             let mut inboxes = self.socket.inboxes.borrow_mut();
             inboxes.insert(id, Rc::clone(&self.inbox));
             self.ids.push_back(id);
-            if self.ids.len() > IDS
+            if self.ids.len() > MAX_IDS
                 && let Some(oldest) = self.ids.pop_front()
             {
                 inboxes.remove(&oldest);
@@ -148,12 +150,12 @@ impl Route {
         let mut datagrams = self.inbox.datagrams.borrow_mut();
         let next = datagrams.pop_front();
         if next.is_none() {
-            datagrams.shrink_to(WAITING_IN_HANDSHAKE);
+            datagrams.shrink_to(MAX_QUEUED_IN_HANDSHAKE);
         }
         next
     }
 
-    /// Has the connection's task look whether there is something to send.
+    /// Wakes the connection's task, so that it checks for data to send.
     pub(super) fn wake(&self) {
         self.inbox.wake();
     }

@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn_proto::{ConnectionError, Dir, ReadError, StreamId, VarInt, WriteError};
 
-use super::transport::{Awaited, NO_ERROR, Transport};
+use super::transport::{NO_ERROR, Transport, WakeEvent};
 
-/// `H3_REQUEST_CANCELLED`, for a stream that is dropped before the client has all of it.
+/// `H3_REQUEST_CANCELLED`, for a stream that is dropped before it is fully acknowledged.
 const CANCELLED: u32 = 0x10c;
 
-/// Why a stream does not go on.
+/// Why a stream failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum StreamError {
     #[error("the client has cancelled the stream")]
@@ -22,7 +22,7 @@ pub(crate) enum StreamError {
     Connection(#[from] ConnectionError),
 }
 
-/// An established connection. Clones are handles on the same one.
+/// A shared handle to an established connection.
 #[derive(Clone)]
 pub(crate) struct Connection(Rc<RefCell<Box<Transport>>>);
 
@@ -38,7 +38,7 @@ impl Connection {
         if transport.poll_work(cx).is_ready() {
             transport.turn();
             if transport.poll_work(cx).is_ready() {
-                // Other tasks have their turn first.
+                // Yield to other tasks.
                 transport.route.wake();
                 cx.waker().wake_by_ref();
             }
@@ -46,29 +46,29 @@ impl Connection {
         if transport.connection.is_drained() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// The next stream that the client has opened for both directions.
-    pub(crate) fn poll_request(
+    /// Accepts the next bidirectional stream.
+    pub(crate) fn poll_accept_bi(
         &self,
         cx: &Context<'_>,
     ) -> Poll<Result<(SendStream, RecvStream), ConnectionError>> {
         self.poll_accept(Dir::Bi, cx).map_ok(|id| (self.send_stream(id), self.recv_stream(id)))
     }
 
-    /// The next stream on which only the client sends.
-    pub(crate) fn poll_one_way(
+    /// Accepts the next unidirectional stream.
+    pub(crate) fn poll_accept_uni(
         &self,
         cx: &Context<'_>,
     ) -> Poll<Result<RecvStream, ConnectionError>> {
         self.poll_accept(Dir::Uni, cx).map_ok(|id| self.recv_stream(id))
     }
 
-    /// Opens a stream on which only the proxy sends. `None` if the client allows none.
-    pub(crate) fn open_one_way(&self) -> Option<SendStream> {
+    /// Opens a unidirectional stream. Returns `None` if the client's stream limit is reached.
+    pub(crate) fn open_uni(&self) -> Option<SendStream> {
         let id = self.0.borrow_mut().connection.streams().open(Dir::Uni)?;
         Some(self.send_stream(id))
     }
 
-    /// Ends the connection with one of the application's error codes, unless it has ended.
+    /// Closes the connection with an application error code, unless it is already closed.
     pub(crate) fn close(&self, code: u32, reason: &'static str) {
         self.0.borrow_mut().close(code, reason);
     }
@@ -77,27 +77,27 @@ impl Connection {
         self.0.borrow().lost.is_none()
     }
 
-    /// Has the client acknowledge something, which keeps the connection alive.
+    /// Sends a `PING`, which keeps the connection alive.
     pub(crate) fn ping(&self) {
         let mut transport = self.0.borrow_mut();
         transport.connection.ping();
         transport.route.wake();
     }
 
-    pub(crate) fn round_trip(&self) -> Duration {
+    pub(crate) fn rtt(&self) -> Duration {
         self.0.borrow().connection.rtt()
     }
 
     fn poll_accept(&self, dir: Dir, cx: &Context<'_>) -> Poll<Result<StreamId, ConnectionError>> {
-        self.poll(Awaited::Stream(dir), cx, |transport| {
+        self.poll(WakeEvent::Stream(dir), cx, |transport| {
             transport.connection.streams().accept(dir).map(Ok)
         })
     }
 
-    /// Returns what `attempt` finds, or waits for `awaited` if it finds nothing.
+    /// Returns the result of `attempt`. If there is none, registers the waker for `wake_event`.
     fn poll<T, E: From<ConnectionError>>(
         &self,
-        awaited: Awaited,
+        wake_event: WakeEvent,
         cx: &Context<'_>,
         attempt: impl FnOnce(&mut Transport) -> Option<Result<T, E>>,
     ) -> Poll<Result<T, E>> {
@@ -107,7 +107,7 @@ impl Connection {
         }
         attempt(&mut transport).map_or_else(
             || {
-                transport.waiting.insert(awaited, cx.waker().clone());
+                transport.waiting.insert(wake_event, cx.waker().clone());
                 Poll::Pending
             },
             Poll::Ready,
@@ -123,7 +123,7 @@ impl Connection {
     }
 }
 
-/// What the client sends on a stream. Dropping it asks the client to stop.
+/// The receiving half of a stream. Dropping it sends `STOP_SENDING`.
 pub(crate) struct RecvStream {
     connection: Connection,
     id: StreamId,
@@ -136,9 +136,9 @@ impl RecvStream {
         &mut self,
         cx: &Context<'_>,
     ) -> Poll<Result<Option<Bytes>, StreamError>> {
-        self.connection.poll(Awaited::Read(self.id), cx, |transport| {
+        self.connection.poll(WakeEvent::Read(self.id), cx, |transport| {
             let mut stream = transport.connection.recv_stream(self.id);
-            // The library forgets a stream whose end was read.
+            // quinn discards a stream once its end has been read.
             let Ok(mut chunks) = stream.read(true) else { return Some(Ok(None)) };
             let read = chunks.next(usize::MAX);
             if chunks.finalize().should_transmit() {
@@ -152,7 +152,7 @@ impl RecvStream {
         })
     }
 
-    /// Asks the client to stop, with this error code.
+    /// Sends `STOP_SENDING` with this error code.
     pub(crate) fn stop(mut self, code: u32) {
         self.code = code;
     }
@@ -161,14 +161,14 @@ impl RecvStream {
 impl Drop for RecvStream {
     fn drop(&mut self) {
         let mut transport = self.connection.0.borrow_mut();
-        transport.waiting.remove(&Awaited::Read(self.id));
+        transport.waiting.remove(&WakeEvent::Read(self.id));
         if transport.connection.recv_stream(self.id).stop(VarInt::from_u32(self.code)).is_ok() {
             transport.route.wake();
         }
     }
 }
 
-/// What the proxy sends on a stream. Dropping it resets the stream, unless the client has all.
+/// The sending half of a stream. Dropping it resets the stream unless all data was acknowledged.
 pub(crate) struct SendStream {
     connection: Connection,
     id: StreamId,
@@ -180,13 +180,13 @@ impl SendStream {
         self.id.into()
     }
 
-    /// Takes at least a byte from the front of `parts`, as far as the windows allow.
+    /// Writes as much from the front of `parts` as flow control allows, and at least one byte.
     pub(crate) fn poll_write(
         &mut self,
         cx: &Context<'_>,
         parts: &mut [Bytes],
     ) -> Poll<Result<(), StreamError>> {
-        self.connection.poll(Awaited::Write(self.id), cx, |transport| {
+        self.connection.poll(WakeEvent::Write(self.id), cx, |transport| {
             match transport.connection.send_stream(self.id).write_chunks(parts) {
                 Ok(_) => {
                     transport.route.wake();
@@ -198,17 +198,17 @@ impl SendStream {
         })
     }
 
-    /// Nothing more is written.
+    /// Marks the end of the stream.
     pub(crate) fn finish(&mut self) {
         let mut transport = self.connection.0.borrow_mut();
-        // If the client has cancelled the stream, `poll_end` says so.
+        // If the client has cancelled the stream, `poll_end` reports it.
         let _ = transport.connection.send_stream(self.id).finish();
         transport.route.wake();
     }
 
-    /// Ready when the client has acknowledged all of a finished stream, or wants no more of it.
+    /// Ready when the client has acknowledged all of a finished stream, or has stopped it.
     pub(crate) fn poll_end(&mut self, cx: &Context<'_>) -> Poll<Result<(), StreamError>> {
-        self.connection.poll(Awaited::Write(self.id), cx, |transport| {
+        self.connection.poll(WakeEvent::Write(self.id), cx, |transport| {
             match transport.connection.send_stream(self.id).stopped() {
                 Ok(stopped) => stopped.map(|_| Err(StreamError::Cancelled)),
                 Err(_forgotten) => Some(Ok(())),
@@ -225,7 +225,7 @@ impl SendStream {
 impl Drop for SendStream {
     fn drop(&mut self) {
         let mut transport = self.connection.0.borrow_mut();
-        transport.waiting.remove(&Awaited::Write(self.id));
+        transport.waiting.remove(&WakeEvent::Write(self.id));
         if transport.lost.is_none()
             && transport.connection.send_stream(self.id).reset(VarInt::from_u32(self.code)).is_ok()
         {

@@ -1,4 +1,4 @@
-//! The packets and timers of one connection.
+//! Drives the packets and timers of one connection.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -19,21 +19,20 @@ use super::ids;
 use super::socket::{Datagram, Route};
 use crate::metrics::QuicEvent;
 
-/// How many datagrams one system call sends, if the kernel can split them. They must have less than
-/// 64 KiB together.
-const SEGMENTS: usize = 32;
+/// The maximum number of datagrams per system call with GSO. Their total size must be below 64 KiB.
+const MAX_SEGMENTS: usize = 32;
 
-/// How many system calls send a connection's packets before other connections get their turn.
-const SENDS_PER_TURN: usize = 8;
+/// The maximum number of sends before yielding to other connections.
+const MAX_SENDS_PER_TURN: usize = 8;
 
-/// How long packets wait that the kernel had no room for.
-const FULL_PAUSE: Duration = Duration::from_millis(1);
+/// How long to wait before retrying when the socket's send buffer is full.
+const SEND_RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// How many datagrams with packets of the handshake are read after it. The library does not count
-/// such packets as memory while it keeps the data behind them.
-const LATE_DATAGRAMS: u8 = 32;
+/// How many long-header datagrams are processed after the handshake. quinn does not account for the
+/// memory of such packets while it retains the data coalesced with them.
+const MAX_LATE_DATAGRAMS: u8 = 32;
 
-/// `H3_NO_ERROR` (RFC 9114, section 8.1), for what is dropped without a reason.
+/// `H3_NO_ERROR` (RFC 9114, section 8.1), used when a stream or connection is simply dropped.
 pub(super) const NO_ERROR: u32 = 0x100;
 
 /// A connection and its endpoint: two state machines that no other connection touches.
@@ -45,19 +44,19 @@ pub(crate) struct Transport {
     timer: Pin<Box<Sleep>>,
     /// When the timer fires, if it is set.
     armed: Option<Instant>,
-    /// Packets that the kernel had no room for.
+    /// Packets that did not fit into the socket's send buffer.
     unsent: Option<Box<(Transmit, Vec<u8>)>>,
     remote: SocketAddr,
     is_connected: bool,
-    /// What is left of [`LATE_DATAGRAMS`].
+    /// Counts down from [`MAX_LATE_DATAGRAMS`].
     late_datagrams: u8,
     pub(super) lost: Option<ConnectionError>,
-    pub(super) waiting: HashMap<Awaited, Waker>,
+    pub(super) waiting: HashMap<WakeEvent, Waker>,
 }
 
-/// What a task may wait for.
+/// An event that a task is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Awaited {
+pub(super) enum WakeEvent {
     Stream(Dir),
     Read(StreamId),
     Write(StreamId),
@@ -80,13 +79,13 @@ impl Transport {
             armed: None,
             unsent: None,
             is_connected: false,
-            late_datagrams: LATE_DATAGRAMS,
+            late_datagrams: MAX_LATE_DATAGRAMS,
             lost: None,
             waiting: HashMap::new(),
         })
     }
 
-    /// What the TLS session tells about the handshake, once that is finished.
+    /// Returns the TLS handshake data once the handshake is complete.
     ///
     /// # Errors
     ///
@@ -105,10 +104,11 @@ impl Transport {
             return Poll::Ready(());
         }
         let due = match self.unsent {
-            Some(_) => Some(Instant::now() + FULL_PAUSE),
+            Some(_) => Some(Instant::now() + SEND_RETRY_DELAY),
             None => self.connection.poll_timeout(),
         };
-        // Most timers are put off again and again. One that fires early costs less than that.
+        // Most timeouts are postponed repeatedly. Letting the timer fire early is cheaper than
+        // resetting it each time.
         if let Some(due) = due.filter(|due| self.armed.is_none_or(|armed| *due < armed)) {
             self.timer.as_mut().reset(due.into());
             self.armed = Some(due);
@@ -120,7 +120,8 @@ impl Transport {
         Poll::Ready(())
     }
 
-    /// Reads what has arrived, and sends what is due. During the handshake this may sign.
+    /// Processes received datagrams and timeouts, and sends pending packets. During the handshake
+    /// this may sign.
     pub(crate) fn turn(&mut self) {
         while let Some(datagram) = self.route.next_datagram() {
             self.receive(datagram);
@@ -137,7 +138,7 @@ impl Transport {
         self.route.add_new_ids();
         self.transmit(now);
         while let Some(event) = self.connection.poll() {
-            self.announce(event);
+            self.handle_event(event);
         }
         let remote = self.connection.remote_address();
         if std::mem::replace(&mut self.remote, remote) != remote {
@@ -150,7 +151,8 @@ impl Transport {
             let Some(left) = self.late_datagrams.checked_sub(1) else { return };
             self.late_datagrams = left;
         }
-        // The library would leave that state again, and then never end.
+        // Another packet would make quinn leave the drained state, and the connection would never
+        // end.
         if self.connection.is_drained() {
             return;
         }
@@ -167,9 +169,9 @@ impl Transport {
         if self.unsent.is_some() {
             return;
         }
-        let segments = socket.port.socket(socket.slot).1.max_gso_segments().min(SEGMENTS);
+        let segments = socket.port.socket(socket.slot).1.max_gso_segments().min(MAX_SEGMENTS);
         let packets = &mut *socket.packets.borrow_mut();
-        for _ in 0..SENDS_PER_TURN {
+        for _ in 0..MAX_SENDS_PER_TURN {
             packets.clear();
             let Some(transmit) = self.connection.poll_transmit(now, segments, packets) else {
                 return;
@@ -182,29 +184,29 @@ impl Transport {
         self.route.wake();
     }
 
-    fn announce(&mut self, event: Event) {
-        let awaited = match event {
+    fn handle_event(&mut self, event: Event) {
+        let wake_event = match event {
             Event::Connected => {
                 self.is_connected = true;
                 self.route.socket.metrics.quic.events.count(QuicEvent::Connection);
-                return self.route.handshake_is_over();
+                return self.route.on_connected();
             }
-            Event::ConnectionLost { reason } => return self.lose(reason),
-            Event::Stream(StreamEvent::Opened { dir }) => Awaited::Stream(dir),
-            Event::Stream(StreamEvent::Readable { id }) => Awaited::Read(id),
+            Event::ConnectionLost { reason } => return self.terminate(reason),
+            Event::Stream(StreamEvent::Opened { dir }) => WakeEvent::Stream(dir),
+            Event::Stream(StreamEvent::Readable { id }) => WakeEvent::Read(id),
             Event::Stream(
                 StreamEvent::Writable { id }
                 | StreamEvent::Stopped { id, .. }
                 | StreamEvent::Finished { id },
-            ) => Awaited::Write(id),
+            ) => WakeEvent::Write(id),
             _ => return,
         };
-        if let Some(task) = self.waiting.remove(&awaited) {
+        if let Some(task) = self.waiting.remove(&wake_event) {
             task.wake();
         }
     }
 
-    /// Ends the connection with one of the application's error codes, unless it has ended.
+    /// Closes the connection with an application error code, unless it is already closed.
     pub(crate) fn close(&mut self, code: u32, reason: &'static str) {
         if self.lost.is_none() {
             let now = Instant::now();
@@ -213,12 +215,12 @@ impl Transport {
                 VarInt::from_u32(code),
                 Bytes::from_static(reason.as_bytes()),
             );
-            self.lose(ConnectionError::LocallyClosed);
+            self.terminate(ConnectionError::LocallyClosed);
             self.route.wake();
         }
     }
 
-    fn lose(&mut self, reason: ConnectionError) {
+    fn terminate(&mut self, reason: ConnectionError) {
         self.lost.get_or_insert(reason);
         self.waiting.drain().for_each(|(_, task)| task.wake());
     }
@@ -226,7 +228,7 @@ impl Transport {
 
 impl Drop for Transport {
     fn drop(&mut self) {
-        // While a stack is unwound, the library may be in the middle of a change.
+        // During unwinding, quinn's state may be inconsistent.
         if std::thread::panicking() {
             return;
         }

@@ -1,5 +1,5 @@
-//! Connections that are passed on without TLS termination, by the name in their ClientHello. The
-//! server behind the proxy makes the handshake.
+//! TLS passthrough: connections that are relayed by their SNI, without TLS termination. The
+//! upstream performs the handshake.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub(crate) struct Passthroughs {
     wildcard: HashMap<Box<str>, Arc<Passthrough>>,
 }
 
-/// Some host names, and the server to which their connections are passed on.
+/// Some host names, and the server to which their connections are passed through.
 pub(crate) struct Passthrough {
     /// The first of its host names.
     pub(crate) name: Box<str>,
@@ -49,8 +49,8 @@ impl Passthroughs {
         self.exact.is_empty() && self.wildcard.is_empty()
     }
 
-    /// Returns the passthrough for a name, which must be in lower case and without a dot at the
-    /// end. `None` if the name belongs to a site or is unknown. As with sites, an exact name has
+    /// Returns the passthrough for a name, which must be in lower case and without a trailing dot.
+    /// `None` if the name belongs to a site or is unknown. As with sites, an exact name has
     /// precedence over a wildcard.
     pub(crate) fn find(&self, name: &str, sites: &Sites) -> Option<&Arc<Passthrough>> {
         if let Some(exact) = self.exact.get(name) {

@@ -23,7 +23,10 @@ impl TlsPolicy {
     /// # Errors
     ///
     /// [`ClientAuthError`] if one of these files can't be used.
-    pub(crate) fn of(settings: &TlsSettings, site: &SiteSettings) -> Result<Self, ClientAuthError> {
+    pub(crate) fn from_settings(
+        settings: &TlsSettings,
+        site: &SiteSettings,
+    ) -> Result<Self, ClientAuthError> {
         let preset = match settings.preset {
             TlsPreset::Intermediate => MinTls::Tls12,
             TlsPreset::Modern => MinTls::Tls13,

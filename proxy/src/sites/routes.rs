@@ -1,8 +1,8 @@
-//! Chooses a site's upstream by the path of the request.
+//! Selects a site's upstream by the request path.
 //!
-//! Paths are normalized as web servers do it, and sent to the upstream in this form: `/a/../b` and
-//! `/a/%2e%2e/b` become `/b`. Servers treat some paths differently (`%2F`, backslashes, `;`
-//! parameters). If such a path could belong to different routes, the request is refused. So a
+//! Paths are normalized as web servers do, and sent to the upstream in that form: `/a/../b` and
+//! `/a/%2e%2e/b` become `/b`. Servers disagree about some constructs (`%2F`, backslashes, `;`
+//! parameters). If such a path could match different routes, the request is rejected, so that a
 //! client can't bypass a route.
 
 mod path;
@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use http::uri::{PathAndQuery, Uri};
 
 use crate::config::RouteSettings;
-use crate::http::respond::Failure;
+use crate::http::respond::ForwardError;
 use crate::sites::Upstream;
 use crate::upstream::ServerGroups;
 
@@ -22,12 +22,12 @@ pub struct Routes(Vec<Route>);
 
 /// A part of a site.
 pub struct Route {
-    /// The prefix of the route's paths. With a slash at the end, it matches only the paths below
-    /// it; otherwise also the path itself.
+    /// The prefix of the route's paths. With a trailing slash, it matches only the paths below it;
+    /// otherwise also the path itself.
     pub path: Box<str>,
     /// Where its requests go.
     pub upstream: Upstream,
-    /// What replaces `path` in requests to the upstream.
+    /// The replacement for `path` in requests to the upstream.
     pub rewrite: Option<Box<str>>,
 }
 
@@ -43,57 +43,59 @@ impl Routes {
     ///
     /// # Errors
     ///
-    /// [`Failure::BadRequest`] if servers could read the path differently, and the readings belong
-    /// to different routes.
+    /// [`ForwardError::BadRequest`] if servers could read the path differently, and the readings
+    /// belong to different routes.
     pub(crate) fn find(
         &self,
         uri: &Uri,
-    ) -> Result<(Option<&Route>, Option<PathAndQuery>), Failure> {
+    ) -> Result<(Option<&Route>, Option<PathAndQuery>), ForwardError> {
         let raw = uri.path();
         if self.0.is_empty() || !raw.starts_with('/') {
             return Ok((None, None));
         }
-        let literal = path::literal(raw);
-        let route = self.of(&literal);
-        let in_two_ways = Failure::BadRequest("the path is ambiguous");
-        if path::depends_on_order(&literal) {
-            return Err(in_two_ways);
+        let normalized = path::normalize(raw);
+        let route = self.route_for(&normalized);
+        let ambiguous = ForwardError::BadRequest("the path is ambiguous");
+        if path::depends_on_order(&normalized) {
+            return Err(ambiguous);
         }
-        let decoded = path::decoded(&literal);
-        if decoded.as_ref().is_some_and(|other| self.position(other) != self.position(&literal)) {
-            return Err(in_two_ways);
+        let decoded = path::decoded(&normalized);
+        if decoded.as_ref().is_some_and(|other| self.position(other) != self.position(&normalized))
+        {
+            return Err(ambiguous);
         }
-        let rewritten = route.map_or(Cow::Borrowed(&*literal), |route| route.rewritten(&literal));
-        if decoded.is_some() && route.is_some_and(|route| route.leaves_its_place(&rewritten)) {
-            return Err(in_two_ways);
+        let rewritten =
+            route.map_or(Cow::Borrowed(&*normalized), |route| route.rewritten(&normalized));
+        if decoded.is_some() && route.is_some_and(|route| route.escapes_prefix(&rewritten)) {
+            return Err(ambiguous);
         }
         let changed =
             (*rewritten != *raw).then(|| with_query(&rewritten, uri.query())).transpose()?;
         Ok((route, changed))
     }
 
-    fn of(&self, path: &str) -> Option<&Route> {
+    fn route_for(&self, path: &str) -> Option<&Route> {
         self.position(path).map(|at| &self.0[at])
     }
 
     fn position(&self, path: &str) -> Option<usize> {
-        self.0.iter().position(|route| route.has(path))
+        self.0.iter().position(|route| route.matches(path))
     }
 }
 
 impl Route {
     /// Creates a route from its settings.
-    pub(crate) fn of(settings: &RouteSettings, upstreams: &ServerGroups) -> Self {
+    pub(crate) fn from_settings(settings: &RouteSettings, upstreams: &ServerGroups) -> Self {
         let stripped = settings.strip_prefix.then_some("/");
         let rewrite = settings.rewrite.as_ref().map(|path| &*path.0).or(stripped).map(Into::into);
         Self {
             path: settings.path.0.clone(),
-            upstream: Upstream::of(&settings.to, upstreams),
+            upstream: Upstream::from_destination(&settings.to, upstreams),
             rewrite,
         }
     }
 
-    fn has(&self, path: &str) -> bool {
+    fn matches(&self, path: &str) -> bool {
         let rest = path.strip_prefix(&*self.path);
         rest.is_some_and(|rest| {
             self.path.ends_with('/') || rest.is_empty() || rest.starts_with('/')
@@ -101,13 +103,13 @@ impl Route {
     }
 
     /// Whether a server that decodes `%2F` would see a path outside of `rewrite`.
-    fn leaves_its_place(&self, rewritten: &str) -> bool {
-        let Some(place) = self.rewrite.as_deref().map(|rewrite| rewrite.trim_end_matches('/'))
+    fn escapes_prefix(&self, rewritten: &str) -> bool {
+        let Some(prefix) = self.rewrite.as_deref().map(|rewrite| rewrite.trim_end_matches('/'))
         else {
             return false;
         };
         let Some(decoded) = path::decoded(rewritten) else { return false };
-        !decoded.strip_prefix(place).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        !decoded.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
     fn rewritten<'a>(&self, path: &'a str) -> Cow<'a, str> {
@@ -123,31 +125,30 @@ impl Route {
 impl Route {
     /// Converts a path from the upstream, as in `Location`, to the site's path. A path that is not
     /// below `rewrite`, or is already below `path`, stays as it is.
-    pub(crate) fn path_of_site<'a>(&self, path: &'a str) -> Cow<'a, str> {
+    pub(crate) fn to_public_path<'a>(&self, path: &'a str) -> Cow<'a, str> {
         let below = self
             .rewrite
             .as_deref()
             .and_then(|rewrite| path.strip_prefix(rewrite.trim_end_matches('/')));
         match below.filter(|rest| rest.is_empty() || rest.starts_with('/')) {
-            Some(rest) if !self.has(path) => {
+            Some(rest) if !self.matches(path) => {
                 Cow::Owned(format!("{}{rest}", self.path.trim_end_matches('/')))
             }
             _ => Cow::Borrowed(path),
         }
     }
 
-    /// Converts a path of the site to the upstream's path. `None` if servers could read it in two
-    /// ways.
-    pub(crate) fn path_of_upstream(&self, path: &str) -> Option<String> {
-        let literal = path::literal(path);
-        let is_plain = !path::depends_on_order(&literal) && path::decoded(&literal).is_none();
-        is_plain.then(|| self.rewritten(&literal).into_owned())
+    /// Converts a public path to the upstream's path. Returns `None` if the path is ambiguous.
+    pub(crate) fn to_upstream_path(&self, path: &str) -> Option<String> {
+        let normalized = path::normalize(path);
+        let is_plain = !path::depends_on_order(&normalized) && path::decoded(&normalized).is_none();
+        is_plain.then(|| self.rewritten(&normalized).into_owned())
     }
 }
 
-fn with_query(path: &str, query: Option<&str>) -> Result<PathAndQuery, Failure> {
+fn with_query(path: &str, query: Option<&str>) -> Result<PathAndQuery, ForwardError> {
     let whole = query.map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
-    PathAndQuery::try_from(whole).map_err(|_| Failure::BadRequest("the path is not valid"))
+    PathAndQuery::try_from(whole).map_err(|_| ForwardError::BadRequest("the path is not valid"))
 }
 
 #[cfg(test)]
@@ -173,7 +174,7 @@ mod tests {
     }
 
     /// Returns the route's path in its upstream's name, and the path that the upstream gets.
-    fn found(uri: &str) -> Result<String, Failure> {
+    fn found(uri: &str) -> Result<String, ForwardError> {
         let uri: Uri = uri.parse().unwrap();
         let routes = routes();
         let (route, path) = routes.find(&uri)?;
@@ -181,8 +182,8 @@ mod tests {
             Some(Upstream::Http(group)) => group.name().trim_start_matches("http://").to_owned(),
             _ => "site".to_owned(),
         };
-        let as_it_came = uri.path_and_query().unwrap().clone();
-        Ok(format!("{upstream} {}", path.unwrap_or(as_it_came)))
+        let original = uri.path_and_query().unwrap().clone();
+        Ok(format!("{upstream} {}", path.unwrap_or(original)))
     }
 
     #[test]
@@ -223,13 +224,13 @@ mod tests {
             ("/api", None, "/login", "/login"),
         ] {
             assert_eq!(
-                route(path, rewrite).path_of_site(written),
+                route(path, rewrite).to_public_path(written),
                 expected,
                 "{path} {rewrite:?} {written}"
             );
         }
-        assert_eq!(route("/dav", Some("/")).path_of_upstream("/dav/x/../b").unwrap(), "/b");
-        assert_eq!(route("/dav", Some("/")).path_of_upstream("/dav/..%2fb"), None);
+        assert_eq!(route("/dav", Some("/")).to_upstream_path("/dav/x/../b").unwrap(), "/b");
+        assert_eq!(route("/dav", Some("/")).to_upstream_path("/dav/..%2fb"), None);
     }
 
     #[test]
@@ -259,14 +260,18 @@ mod tests {
             "/x/..;a=b/admin",
             "/admin%00",
             "/admin%2f..%2f..%2fapi",
-            // These work with servers that cut at `;` before they decode slashes, that decode and
-            // don't cut, or that end at a null byte.
+            // These would bypass a route on servers that cut at `;` before decoding slashes, that
+            // decode without cutting, or that stop at a null byte.
             "/admin;%2f..",
             "/admin;x%2f..",
             "/admin%2f..;%2f..%2fsecret",
             "/admin%00%2f..",
         ] {
-            assert!(matches!(found(uri), Err(Failure::BadRequest(_))), "{uri}: {:?}", found(uri));
+            assert!(
+                matches!(found(uri), Err(ForwardError::BadRequest(_))),
+                "{uri}: {:?}",
+                found(uri)
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Chooses the server of a group that gets a request.
+//! Load balancing within a server group.
 
 use std::cell::{Cell, RefCell};
 use std::hash::{BuildHasher, RandomState};
@@ -6,11 +6,12 @@ use std::hash::{BuildHasher, RandomState};
 use super::group::ServerGroup;
 use crate::config::Balance;
 
-/// How much more than its share a server may have in flight before hashing skips it.
-const BOUND: f64 = 1.25;
+/// The load factor of bounded-load hashing: a server with more than this multiple of its share in
+/// flight is skipped.
+const MAX_LOAD_FACTOR: f64 = 1.25;
 
 /// Chooses servers for one worker's requests.
-pub(super) struct Chooser {
+pub(super) struct Balancer {
     /// The credit of each server, for smooth weighted round robin.
     credit: RefCell<Vec<f64>>,
     random: Random,
@@ -19,7 +20,7 @@ pub(super) struct Chooser {
 /// The properties of a request that influence the choice.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Affinity {
-    /// The hash of the request's address, header field or cookie, for `balance = "hash"`.
+    /// The hash of the request's address, header or cookie, for `balance = "hash"`.
     pub(super) hash: Option<u64>,
     /// The server that the request's sticky cookie names.
     pub(super) sticky_server: Option<usize>,
@@ -35,20 +36,20 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// How busy the server would be with another request.
+    /// The server's weighted load if it got one more request.
     fn load(&self) -> f64 {
         (f64::from(self.in_flight) + 1.0) / self.weight
     }
 }
 
-impl Chooser {
+impl Balancer {
     pub(super) fn new(group: &ServerGroup) -> Self {
         Self { credit: RefCell::new(vec![0.0; group.members.len()]), random: Random::new() }
     }
 
-    /// Chooses a server that was not `tried` yet. Servers that are up come first, then ejected
-    /// ones. `None` if all servers were tried, or are down according to their health checks.
-    /// `in_flight` returns how many requests of this worker a server has.
+    /// Chooses a server that is not in `tried`, preferring healthy servers to ejected ones. Returns
+    /// `None` if all servers were tried or fail their health checks. `in_flight` returns this
+    /// worker's number of requests to a server.
     pub(super) fn choose(
         &self,
         group: &ServerGroup,
@@ -82,16 +83,16 @@ impl Chooser {
             return Some(sticky_server);
         }
         match (group.balance, affinity.hash) {
-            (Balance::RoundRobin, _) => self.next_in_turn(&candidates),
+            (Balance::RoundRobin, _) => self.round_robin(&candidates),
             (Balance::LeastConnections, _) => self.least_busy(&candidates),
             (Balance::Hash, Some(hash)) => by_hash(&mut candidates, hash),
-            (Balance::PowerOfTwo | Balance::Hash, _) => self.better_of_two(candidates),
+            (Balance::PowerOfTwo | Balance::Hash, _) => self.power_of_two(candidates),
         }
     }
 
     /// Smooth weighted round robin, as in nginx: with weights 2 and 1, the order is A B A instead
     /// of A A B.
-    fn next_in_turn(&self, candidates: &[Candidate]) -> Option<usize> {
+    fn round_robin(&self, candidates: &[Candidate]) -> Option<usize> {
         let mut credit = self.credit.borrow_mut();
         let total: f64 = candidates.iter().map(|candidate| candidate.weight).sum();
         candidates.iter().for_each(|candidate| credit[candidate.at] += candidate.weight);
@@ -106,10 +107,10 @@ impl Chooser {
         let least = candidates.iter().map(Candidate::load).min_by(f64::total_cmp)?;
         let equals: Vec<_> =
             candidates.iter().filter(|candidate| candidate.load() <= least).copied().collect();
-        self.next_in_turn(&equals)
+        self.round_robin(&equals)
     }
 
-    fn better_of_two(&self, mut candidates: Vec<Candidate>) -> Option<usize> {
+    fn power_of_two(&self, mut candidates: Vec<Candidate>) -> Option<usize> {
         let first = candidates.swap_remove(self.draw(&candidates)?);
         let second = self.draw(&candidates).map(|at| candidates[at]);
         Some(second.filter(|second| second.load() < first.load()).unwrap_or(first).at)
@@ -138,11 +139,11 @@ fn by_hash(candidates: &mut [Candidate], hash: u64) -> Option<usize> {
     candidates.sort_by(|a, b| score(b).total_cmp(&score(a)));
     let in_flight: f64 = candidates.iter().map(|candidate| f64::from(candidate.in_flight)).sum();
     let weights: f64 = candidates.iter().map(|candidate| candidate.weight).sum();
-    let has_room = |candidate: &&Candidate| {
+    let has_capacity = |candidate: &&Candidate| {
         let share = (in_flight + 1.0) * candidate.weight / weights;
-        f64::from(candidate.in_flight) < (BOUND * share).ceil()
+        f64::from(candidate.in_flight) < (MAX_LOAD_FACTOR * share).ceil()
     };
-    candidates.iter().find(has_room).or(candidates.first()).map(|candidate| candidate.at)
+    candidates.iter().find(has_capacity).or(candidates.first()).map(|candidate| candidate.at)
 }
 
 /// A random number generator that only spreads load. It is not suitable for secrets.

@@ -3,22 +3,22 @@
 use std::cell::Cell;
 
 /// How much each request adds to the budget: five requests allow one retry.
-const EARNED: f64 = 0.2;
+const RETRY_RATIO: f64 = 0.2;
 
-/// The greatest budget, and the initial one. It is small, so that retries can't become a flood.
-const SAVED: f64 = 10.0;
+/// The maximum budget, and the initial one. It is small, so that retries can't become a flood.
+const MAX_BALANCE: f64 = 10.0;
 
 /// How many requests may be retried. Without a limit, retries would multiply the load of an
 /// upstream that fails.
-pub(super) struct Budget(Cell<f64>);
+pub(super) struct RetryBudget(Cell<f64>);
 
-impl Budget {
+impl RetryBudget {
     pub(super) fn new() -> Self {
-        Self(Cell::new(SAVED))
+        Self(Cell::new(MAX_BALANCE))
     }
 
     pub(super) fn earn(&self) {
-        self.0.set((self.0.get() + EARNED).min(SAVED));
+        self.0.set((self.0.get() + RETRY_RATIO).min(MAX_BALANCE));
     }
 
     /// Whether another retry is allowed. If so, it is subtracted from the budget.
@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn a_fifth_of_the_requests_may_be_retried_and_some_at_first() {
-        let budget = Budget::new();
+        let budget = RetryBudget::new();
         let mut retries = 0;
         for _ in 0..1000 {
             budget.earn();

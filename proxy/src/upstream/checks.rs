@@ -1,4 +1,4 @@
-//! Active health checks. One worker makes them for all, at fixed intervals.
+//! Active health checks, which one worker runs at fixed intervals on behalf of all.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,40 +13,40 @@ use super::Settings;
 use super::connect::Connection;
 use super::group::Server;
 use super::groups::ServerGroups;
-use super::resolve::Addresses;
-use super::send::framed;
+use super::resolve::AddressCache;
+use super::send::adapt_request;
 use crate::config::{HealthCheck, Limits, Timeouts, UpstreamPlace};
 use crate::http::body::RequestBody;
-use crate::http::respond::Failure;
+use crate::http::respond::ForwardError;
 
 /// How a server is checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Check {
-    pub(super) what: HealthCheck,
+    pub(super) kind: HealthCheck,
     /// The expected status of an HTTP check. If absent, any 2xx or 3xx is good.
     pub(super) status: Option<StatusCode>,
     pub(super) interval: Duration,
     /// The time limit for a check, from connecting to the head of the response.
     pub(super) timeout: Duration,
-    /// How many successes in a row bring a server back, and how many failures take it out.
+    /// How many consecutive successes mark a server as up, and how many failures mark it as down.
     pub(super) rise: u32,
     pub(super) fall: u32,
 }
 
 /// Why a check failed.
 #[derive(Debug, thiserror::Error)]
-enum Bad {
+enum CheckError {
     #[error("no answer within {0:?}")]
-    Late(Duration),
+    Timeout(Duration),
     #[error("it answers {0}")]
     Status(StatusCode),
     #[error(transparent)]
-    Failure(#[from] Failure),
+    ForwardError(#[from] ForwardError),
     #[error("its connection failed: {0}")]
     Lost(hyper::Error),
 }
 
-/// Checks the health of these servers until the returned set is dropped. Only one worker may do it.
+/// Runs health checks until the returned set is dropped. Only one worker may call this.
 pub(crate) fn check_health(
     upstreams: &ServerGroups,
     limits: &Limits,
@@ -58,55 +58,55 @@ pub(crate) fn check_health(
         if let Some(check) = server.options.check.clone() {
             let name = name.into();
             let server = Arc::clone(server);
-            checking.spawn_local(follow(name, server, check, Arc::clone(&settings)));
+            checking.spawn_local(monitor(name, server, check, Arc::clone(&settings)));
         }
     }
     checking
 }
 
-async fn follow(upstream: Box<str>, server: Arc<Server>, check: Check, settings: Arc<Settings>) {
-    let addresses = Addresses::new(server.options.resolve_interval);
+async fn monitor(upstream: Box<str>, server: Arc<Server>, check: Check, settings: Arc<Settings>) {
+    let addresses = AddressCache::new(server.options.resolve_interval);
     let mut ticks = interval(check.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // The number of results in a row that contradict the server's current state.
-    let mut row = 0;
+    // The number of consecutive results that contradict the server's current state.
+    let mut streak = 0;
     loop {
         ticks.tick().await;
         let found =
             match timeout(check.timeout, probe(&server, &addresses, &check, &settings)).await {
                 Ok(found) => found,
-                Err(_elapsed) => Err(Bad::Late(check.timeout)),
+                Err(_elapsed) => Err(CheckError::Timeout(check.timeout)),
             };
         let is_down = server.health.is_down();
-        row = if found.is_ok() == is_down { row + 1 } else { 0 };
+        streak = if found.is_ok() == is_down { streak + 1 } else { 0 };
         match found {
-            Ok(()) if row >= check.rise => {
-                server.health.came_back();
+            Ok(()) if streak >= check.rise => {
+                server.health.mark_up();
                 tracing::info!(%upstream, server = %server.url, "up again, says its health check");
             }
-            Err(reason) if row >= check.fall => {
-                server.health.went_down();
+            Err(reason) if streak >= check.fall => {
+                server.health.mark_down();
                 tracing::warn!(%upstream, server = %server.url, %reason, "down, says its health \
                     check");
             }
             _ => continue,
         }
-        row = 0;
+        streak = 0;
     }
 }
 
-/// Makes one check over a new connection: an idle one would not show whether the server accepts
+/// Runs one check over a new connection: an idle one would not show whether the server accepts
 /// connections.
 async fn probe(
     server: &Server,
-    addresses: &Addresses,
+    addresses: &AddressCache,
     check: &Check,
     settings: &Settings,
-) -> Result<(), Bad> {
-    let no_room = |_| Failure::NoRoom(check.timeout);
-    let room = Arc::new(Semaphore::new(1)).acquire_owned().await.map_err(no_room)?;
-    let mut connection = Connection::open(server, addresses, settings, None, room, false).await?;
-    let HealthCheck::Http(path) = &check.what else { return Ok(()) };
+) -> Result<(), CheckError> {
+    let limit_reached = |_| ForwardError::ConnectionLimit(check.timeout);
+    let permit = Arc::new(Semaphore::new(1)).acquire_owned().await.map_err(limit_reached)?;
+    let mut connection = Connection::open(server, addresses, settings, None, permit, false).await?;
+    let HealthCheck::Http(path) = &check.kind else { return Ok(()) };
     let mut request = Request::new(RequestBody::empty());
     *request.uri_mut() = Uri::from(path.clone());
     let headers = request.headers_mut();
@@ -118,14 +118,15 @@ async fn probe(
     headers.insert(HOST, host.unwrap_or(HeaderValue::from_static("localhost")));
     headers.insert(USER_AGENT, HeaderValue::from_static("hsm-proxy health check"));
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
-    framed(&mut request, &connection, server.url.scheme(), None)?;
-    let answer = connection.send(request).await.map_err(|error| Bad::Lost(error.into_error()))?;
+    adapt_request(&mut request, &connection, server.url.scheme(), None)?;
+    let answer =
+        connection.send(request).await.map_err(|error| CheckError::Lost(error.into_error()))?;
     let status = answer.status();
     let is_good = match check.status {
         Some(wanted) => status == wanted,
         None => status.is_success() || status.is_redirection(),
     };
-    if is_good { Ok(()) } else { Err(Bad::Status(status)) }
+    if is_good { Ok(()) } else { Err(CheckError::Status(status)) }
 }
 
 #[cfg(test)]

@@ -20,90 +20,90 @@ use tracing::debug;
 use super::Settings;
 use super::group::Server;
 use super::login::Login;
-use super::resolve::Addresses;
+use super::resolve::AddressCache;
 use super::send::Sent;
-use super::stream::{Busy, Resettable, Stream};
+use super::stream::{ExchangeTracker, Resettable, Stream};
 use crate::config::{UpstreamPlace, UpstreamScheme};
 use crate::http::body::RequestBody;
-use crate::http::respond::Failure;
-use crate::outgoing::trust::explained;
+use crate::http::respond::ForwardError;
+use crate::outgoing::trust::with_advice;
 use crate::peers::connection::ClientConnection;
-use crate::peers::proxy_protocol::own_header;
+use crate::peers::proxy_protocol::local_header;
 
-/// The greatest number of simultaneous requests on an HTTP/2 connection. If a server allows fewer,
+/// The maximum number of simultaneous requests on an HTTP/2 connection. If a server allows fewer,
 /// the others wait.
-const STREAMS: u32 = 100;
+const MAX_STREAMS: u32 = 100;
 
 /// An open connection: the handle for sending requests, and the task that reads and writes its
 /// bytes.
 pub(super) struct Connection {
     sender: Sender,
-    open: Rc<Open>,
+    open: Rc<Inner>,
 }
 
-/// The HTTP library's handle for sending requests.
+/// hyper's handle for sending requests.
 enum Sender {
-    Http1(http1::SendRequest<RequestBody>, Busy),
+    Http1(http1::SendRequest<RequestBody>, ExchangeTracker),
     /// Each request has a clone of it, since HTTP/2 can handle many at once.
     Http2(http2::SendRequest<RequestBody>),
 }
 
-/// The connection itself. It is closed when the last reference is dropped.
-struct Open {
+/// State shared by all handles of a connection. Dropping it closes the connection.
+struct Inner {
     /// The server's address, if the connection uses TCP.
     address: Option<SocketAddr>,
     task: AbortHandle,
     /// When the last request on this connection ended.
     used: Cell<Instant>,
-    /// The only client that it serves, if a PROXY header has named the client to the server.
+    /// The client that the connection is bound to, if it started with a PROXY header.
     client: Option<Weak<ClientConnection>>,
-    /// The login of the only client that it serves, if the connection is logged in.
+    /// The connection-based authentication that binds it to a client, if any.
     login: RefCell<Option<Rc<Login>>>,
-    /// How long the connection may stay unused, if the server has told it.
+    /// How long the connection may stay idle, if the server has announced a limit.
     idle_limit: Cell<Option<Duration>>,
-    /// Whether a response did not arrive in time. Then the connection gets no further requests.
+    /// Set after a response timeout. The connection then gets no further requests.
     is_retired: Cell<bool>,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Connection {
     /// Connects to the first address of the server that accepts, within the connect timeout. The
-    /// connection holds `room` until it is closed. `only_http1` is for requests that HTTP/2 can't
-    /// carry. If the server expects a PROXY header, it names `client`; without a client, the
-    /// connection is the proxy's own.
+    /// connection holds `permit` until it is closed. `only_http1` is for requests that HTTP/2 can't
+    /// carry. If the server expects a PROXY header, the header names `client`, or uses the `LOCAL`
+    /// command if there is none.
     pub(super) async fn open(
         server: &Server,
-        addresses: &Addresses,
+        addresses: &AddressCache,
         settings: &Settings,
         client: Option<&Rc<ClientConnection>>,
-        room: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
         only_http1: bool,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, ForwardError> {
         if only_http1 && server.url.scheme() == UpstreamScheme::H2c {
-            return Err(Failure::NoUpgrade);
+            return Err(ForwardError::NoUpgrade);
         }
         let header = match (server.options.sends_proxy_header, client) {
             (false, _) => Vec::new(),
-            (true, Some(client)) => client.header().map_err(Failure::Unreachable)?,
-            (true, None) => own_header().map_err(Failure::Unreachable)?,
+            (true, Some(client)) => client.header().map_err(ForwardError::Unreachable)?,
+            (true, None) => local_header().map_err(ForwardError::Unreachable)?,
         };
         let connected =
             timeout(settings.connect, connect(server, addresses, &header, only_http1)).await;
         let (stream, address) =
-            connected.map_err(|_| Failure::ConnectTimeout(settings.connect))??;
+            connected.map_err(|_| ForwardError::ConnectTimeout(settings.connect))??;
         let is_http2 = server.url.scheme() == UpstreamScheme::H2c || stream.has_chosen_http2();
         if is_http2 {
             stream.keep_alive();
         }
-        let busy = Busy::default();
-        let io = TokioIo::new(Resettable::new(stream, busy.clone()));
+        let tracker = ExchangeTracker::default();
+        let io = TokioIo::new(Resettable::new(stream, tracker.clone()));
         let url = server.url.clone();
         let (sender, task) = if is_http2 {
             if only_http1 {
-                return Err(Failure::NoUpgrade);
+                return Err(ForwardError::NoUpgrade);
             }
             let (sender, http) =
-                settings.http2.handshake(io).await.map_err(Failure::UpstreamLost)?;
+                settings.http2.handshake(io).await.map_err(ForwardError::UpstreamConnection)?;
             let task = spawn_local(async move {
                 if let Err(error) = http.await {
                     debug!(upstream = %url, %error, "upstream connection ended");
@@ -112,21 +112,22 @@ impl Connection {
             (Sender::Http2(sender), task)
         } else {
             let http1 = if server.options.keeps_header_case {
-                &settings.http1_as_written
+                &settings.http1_preserving_case
             } else {
                 &settings.http1
             };
-            let (sender, http) = http1.handshake(io).await.map_err(Failure::UpstreamLost)?;
+            let (sender, http) =
+                http1.handshake(io).await.map_err(ForwardError::UpstreamConnection)?;
             let task = spawn_local(async move {
                 if let Err(error) = http.with_upgrades().await {
                     debug!(upstream = %url, %error, "upstream connection ended");
                 }
             });
-            (Sender::Http1(sender, busy), task)
+            (Sender::Http1(sender, tracker), task)
         };
         let used = Cell::new(Instant::now());
         let client = client.filter(|_| server.options.sends_proxy_header).map(Rc::downgrade);
-        let open = Open {
+        let open = Inner {
             address,
             task: task.abort_handle(),
             used,
@@ -134,7 +135,7 @@ impl Connection {
             login: RefCell::default(),
             idle_limit: Cell::new(None),
             is_retired: Cell::new(false),
-            _room: room,
+            _permit: permit,
         };
         Ok(Self { sender, open: Rc::new(open) })
     }
@@ -152,7 +153,7 @@ impl Connection {
             Sender::Http1(sender, _) => sender.is_ready(),
             Sender::Http2(sender) => {
                 sender.is_ready()
-                    && self.streams() < STREAMS as usize
+                    && self.streams() < MAX_STREAMS as usize
                     && !self.open.is_retired.get()
             }
         }
@@ -161,13 +162,13 @@ impl Connection {
     /// Whether the connection may carry this client's requests.
     pub(super) fn serves(&self, client: &Rc<ClientConnection>) -> bool {
         self.open.client.as_ref().is_none_or(|only| only.as_ptr() == Rc::as_ptr(client))
-            && self.open.login.borrow().as_ref().is_none_or(|login| login.is_of(client))
+            && self.open.login.borrow().as_ref().is_none_or(|login| login.belongs_to(client))
     }
 
-    /// Whether the connection belonged to a client that has disconnected.
+    /// Whether the connection is bound to a client that has disconnected.
     pub(super) fn is_orphaned(&self) -> bool {
         self.open.client.as_ref().is_some_and(|only| only.strong_count() == 0)
-            || self.open.login.borrow().as_ref().is_some_and(|login| login.is_over())
+            || self.open.login.borrow().as_ref().is_some_and(|login| login.is_orphaned())
     }
 
     /// The login that the connection is bound to, if any.
@@ -175,9 +176,9 @@ impl Connection {
         &self.open.login
     }
 
-    /// Whether the connection is bound to a login for which `is_it` returns true.
-    pub(super) fn has_login(&self, is_it: impl Fn(&Login) -> bool) -> bool {
-        self.open.login.borrow().as_ref().is_some_and(|login| is_it(login))
+    /// Whether the connection is bound to a login for which `predicate` returns true.
+    pub(super) fn has_login(&self, predicate: impl Fn(&Login) -> bool) -> bool {
+        self.open.login.borrow().as_ref().is_some_and(|login| predicate(login))
     }
 
     /// Sets how long the server keeps the connection open without a request.
@@ -185,7 +186,8 @@ impl Connection {
         self.open.idle_limit.set(Some(time));
     }
 
-    /// Whether the server may already be closing the connection, if it is unused since this time.
+    /// Whether the server may already be closing the connection, given that it has been idle
+    /// `since`.
     pub(super) fn is_closing(&self, since: Instant) -> bool {
         self.open.idle_limit.get().is_some_and(|idle_limit| since.elapsed() >= idle_limit)
     }
@@ -200,7 +202,7 @@ impl Connection {
     /// HTTP/2.
     pub(super) fn last_head(&self) -> Vec<u8> {
         match &self.sender {
-            Sender::Http1(_, busy) => busy.last_head(),
+            Sender::Http1(_, tracker) => tracker.last_head(),
             Sender::Http2(_) => Vec::new(),
         }
     }
@@ -239,12 +241,12 @@ impl Connection {
     /// [`Self::request_done`] was called.
     pub(super) async fn send(&mut self, request: Request<RequestBody>) -> Sent {
         match &mut self.sender {
-            Sender::Http1(sender, busy) => {
-                busy.begin();
+            Sender::Http1(sender, tracker) => {
+                tracker.begin();
                 let sent = sender.try_send_request(request).await;
                 if matches!(&sent, Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS)
                 {
-                    busy.end();
+                    tracker.end();
                 }
                 sent
             }
@@ -252,10 +254,10 @@ impl Connection {
         }
     }
 
-    /// The response was read completely.
+    /// Records that the response was read completely.
     pub(super) fn request_done(&self) {
-        if let Sender::Http1(_, busy) = &self.sender {
-            busy.end();
+        if let Sender::Http1(_, tracker) = &self.sender {
+            tracker.end();
         }
     }
 }
@@ -266,7 +268,7 @@ impl Drop for Connection {
     }
 }
 
-impl Drop for Open {
+impl Drop for Inner {
     /// Closes the connection at once, so that an incomplete request or an unread response does not
     /// continue.
     fn drop(&mut self) {
@@ -276,18 +278,18 @@ impl Drop for Open {
 
 async fn connect(
     server: &Server,
-    addresses: &Addresses,
+    addresses: &AddressCache,
     header: &[u8],
     only_http1: bool,
-) -> Result<(Stream, Option<SocketAddr>), Failure> {
+) -> Result<(Stream, Option<SocketAddr>), ForwardError> {
     let (stream, address) = connect_to(server.url.place(), addresses, header).await?;
     let stream = match (stream, &server.tls, server.url.place()) {
         (Stream::Tcp(stream), Some(tls), UpstreamPlace::Tcp { authority, .. }) => {
             let tls = tls.connect(authority.host(), stream, only_http1).await;
             Stream::Tls(Box::new(tls.map_err(|error| match error {
-                // It is not the server's fault that it has no HTTP/1.1.
-                error if only_http1 && has_no_such_protocol(&error) => Failure::NoUpgrade,
-                error => Failure::UpstreamTls(explained(error)),
+                // Lacking HTTP/1.1 must not count against the server's health.
+                error if only_http1 && has_no_such_protocol(&error) => ForwardError::NoUpgrade,
+                error => ForwardError::UpstreamTls(with_advice(error)),
             })?))
         }
         (stream, ..) => stream,
@@ -295,29 +297,30 @@ async fn connect(
     Ok((stream, address))
 }
 
-/// Connects to this place, at the first of its addresses that accepts, and sends `header`. The
-/// header comes before TLS, because it is for the program that accepts the connection.
+/// Connects to the first address of `place` that accepts, and sends the PROXY `header`. It precedes
+/// TLS, because it is meant for the program that accepts the connection.
 pub(crate) async fn connect_to(
     place: &UpstreamPlace,
-    addresses: &Addresses,
+    addresses: &AddressCache,
     header: &[u8],
-) -> Result<(Stream, Option<SocketAddr>), Failure> {
+) -> Result<(Stream, Option<SocketAddr>), ForwardError> {
     let (mut stream, address) = match place {
         UpstreamPlace::Unix(path) => {
-            let stream = UnixStream::connect(path).await.map_err(Failure::Unreachable)?;
+            let stream = UnixStream::connect(path).await.map_err(ForwardError::Unreachable)?;
             (Stream::Unix(stream), None)
         }
         UpstreamPlace::Tcp { authority, port } => {
             let found = addresses.find(authority, *port).await?;
             let (stream, address) =
-                eyeballs::connect(&found).await.map_err(Failure::Unreachable)?;
+                eyeballs::connect(&found).await.map_err(ForwardError::Unreachable)?;
             addresses.answered(&found, address);
-            // Otherwise a small request would wait until the previous one is acknowledged.
+            // Otherwise Nagle's algorithm delays a small request until the previous one is
+            // acknowledged.
             let _ = stream.set_nodelay(true);
             (Stream::Tcp(stream), Some(address))
         }
     };
-    stream.write_all(header).await.map_err(Failure::Unreachable)?;
+    stream.write_all(header).await.map_err(ForwardError::Unreachable)?;
     Ok((stream, address))
 }
 

@@ -7,21 +7,21 @@ use http::{Request, Uri, Version};
 use crate::config::UpstreamScheme;
 use crate::http::body::RequestBody;
 use crate::http::headers;
-use crate::http::respond::Failure;
+use crate::http::respond::ForwardError;
 
-/// Converts a request to HTTP/2. The fields that frame it in HTTP/1.1 are removed, and the host
+/// Converts a request to HTTP/2. The headers that frame it in HTTP/1.1 are removed, and the host
 /// becomes the authority (RFC 9113, sections 8.2.2 and 8.3.1). `Expect` is removed, too, because
 /// the proxy can't receive `100 Continue` over HTTP/2.
 pub(super) fn for_http2(
     request: &mut Request<RequestBody>,
     scheme: UpstreamScheme,
-) -> Result<(), Failure> {
+) -> Result<(), ForwardError> {
     *request.version_mut() = Version::HTTP_2;
     let headers = request.headers_mut();
     [CONNECTION, TRANSFER_ENCODING, EXPECT].iter().for_each(|name| drop(headers.remove(name)));
     headers::detach(headers);
     let Some(host) = headers.remove(HOST) else { return Ok(()) };
-    let invalid = Failure::BadRequest("the Host header is not a host name");
+    let invalid = ForwardError::BadRequest("the Host header is not a host name");
     let Ok(authority) = Authority::try_from(host.as_bytes()) else { return Err(invalid) };
     let mut parts = std::mem::take(request.uri_mut()).into_parts();
     parts.scheme = Some(match scheme {

@@ -10,9 +10,9 @@ use http::HeaderMap;
 use http::header::COOKIE;
 
 use super::checks::Check;
-use super::health::{Health, Rules};
-use super::metrics::BrokenResponses;
-use super::tls::{ClientTls, Shown};
+use super::health::{Health, HealthPolicy};
+use super::metrics::AbortedResponses;
+use super::tls::{ClientCertLoader, ClientTls};
 use crate::config::{
     Balance, CookieName, HashBy, HostHeader, ProxyProtocol, UpstreamScheme, UpstreamSettings,
     UpstreamUrl,
@@ -48,29 +48,28 @@ pub(super) struct Server {
     pub(super) url: UpstreamUrl,
     pub(super) health: Health,
     pub(super) options: Options,
-    /// Counts responses that the server did not finish. Kept for the same URL, even if a reload
-    /// changes other settings.
-    pub(super) broken: Arc<BrokenResponses>,
-    /// How long the server took to respond. Kept like `broken`.
+    /// Counts incomplete responses. Survives a reload as long as the URL stays the same.
+    pub(super) aborted: Arc<AbortedResponses>,
+    /// The server's response times. Survives reloads like `aborted`.
     pub(super) times: Arc<RequestTimes>,
     /// Only for `https://`.
     pub(super) tls: Option<Arc<ClientTls>>,
-    rules: Rules,
+    policy: HealthPolicy,
 }
 
-/// How connections to a server are made.
+/// Connection settings of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Options {
-    /// The limit for each worker. If absent, the limit of the process's configuration applies.
+    /// The limit per worker. Defaults to `limits.upstream-connections`.
     pub(super) max_connections: Option<usize>,
     pub(super) max_pending: usize,
     pub(super) resolve_interval: Duration,
     pub(super) check: Option<Check>,
-    /// The `Host` field of requests, instead of the client's.
+    /// The `Host` header of requests, instead of the client's.
     pub(super) host: Option<HostHeader>,
     /// Whether connections begin with a PROXY header. Then each connection serves a single client.
     pub(super) sends_proxy_header: bool,
-    /// Whether HTTP/1.1 requests keep the client's upper and lower case in header names.
+    /// Whether HTTP/1.1 requests preserve the case of header names.
     pub(super) keeps_header_case: bool,
 }
 
@@ -81,46 +80,48 @@ impl ServerGroup {
     ///
     /// [`TrustError`] if the server needs TLS and the system has no trust anchors.
     pub fn to(url: UpstreamUrl) -> Result<Arc<Self>, TrustError> {
-        Self::of(&UpstreamSettings::of_one(url), None)
+        Self::from_settings(&UpstreamSettings::of_one(url), None)
     }
 
     /// Creates a group without servers, which answers every request with 503.
-    pub(super) fn none() -> Arc<Self> {
+    pub(super) fn empty() -> Arc<Self> {
         Arc::new(Self::build(&UpstreamSettings::empty(), None, None))
     }
 
-    /// Creates the group that `settings` describes. Servers that are in `before` with the same
-    /// settings are kept.
+    /// Creates the group that `settings` describes. Servers of `before` whose settings are
+    /// unchanged are reused.
     ///
     /// # Errors
     ///
     /// [`TrustError`] if there are no trust anchors for servers that need TLS.
-    pub(crate) fn of(
+    pub(crate) fn from_settings(
         settings: &UpstreamSettings,
         before: Option<&Self>,
     ) -> Result<Arc<Self>, TrustError> {
-        Self::showing(settings, None, before)
+        Self::with_client_cert(settings, None, before)
     }
 
-    /// Like [`Self::of`], for servers that need a client certificate. `shown` loads the
-    /// certificate.
+    /// Like [`Self::from_settings`], for servers that need a client certificate, which
+    /// `client_cert` loads.
     ///
     /// # Errors
     ///
     /// [`TrustError`], also if a certificate can't be read or its key is not available.
-    pub(crate) fn showing(
+    pub(crate) fn with_client_cert(
         settings: &UpstreamSettings,
-        shown: Option<Shown<'_, '_>>,
+        client_cert: Option<ClientCertLoader<'_, '_>>,
         before: Option<&Self>,
     ) -> Result<Arc<Self>, TrustError> {
         let tls = if settings.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https)
         {
             let name = settings.tls_name.as_ref().map(|name| name.0.clone());
-            let shown = match &settings.client_cert {
-                Some(path) => Some(shown.ok_or(TrustError::NoKeys)?(&settings.label(), path)?),
+            let client_cert = match &settings.client_cert {
+                Some(path) => {
+                    Some(client_cert.ok_or(TrustError::NoKeys)?(&settings.label(), path)?)
+                }
                 None => None,
             };
-            Some(Arc::new(ClientTls::new(settings.tls_ca.as_deref(), name, shown)?))
+            Some(Arc::new(ClientTls::new(settings.tls_ca.as_deref(), name, client_cert)?))
         } else {
             None
         };
@@ -137,7 +138,7 @@ impl ServerGroup {
         tls: Option<&Arc<ClientTls>>,
         before: Option<&Self>,
     ) -> Self {
-        let rules = Rules {
+        let policy = HealthPolicy {
             max_failures: settings.max_failures,
             eject: settings.eject,
             slow_start: settings.slow_start,
@@ -149,8 +150,8 @@ impl ServerGroup {
             host: settings.host_header.clone(),
             sends_proxy_header: settings.proxy_protocol == Some(ProxyProtocol::V2),
             keeps_header_case: settings.keep_header_case,
-            check: settings.health_check.clone().map(|what| Check {
-                what,
+            check: settings.health_check.clone().map(|kind| Check {
+                kind,
                 status: settings.health_status.map(|status| status.0),
                 interval: settings.health_interval,
                 timeout: settings.health_timeout,
@@ -164,14 +165,14 @@ impl ServerGroup {
                 before.into_iter().flat_map(|before| &before.members).map(|member| &member.server);
             let known = known.find(|server| server.url == *url);
             let is_same = |server: &&Arc<Server>| {
-                server.tls.as_ref() == tls && server.rules == rules && server.options == options
+                server.tls.as_ref() == tls && server.policy == policy && server.options == options
             };
             let server = match known.filter(is_same) {
                 Some(server) => Arc::clone(server),
                 None => Arc::new(Server {
-                    broken: known.map(|server| Arc::clone(&server.broken)).unwrap_or_default(),
+                    aborted: known.map(|server| Arc::clone(&server.aborted)).unwrap_or_default(),
                     times: known.map(|server| Arc::clone(&server.times)).unwrap_or_default(),
-                    ..Server::new(url.clone(), rules.clone(), options.clone(), tls.cloned())
+                    ..Server::new(url.clone(), policy.clone(), options.clone(), tls.cloned())
                 }),
             };
             Member { server, weight: settings.weight(at), hash: hash(url.to_string().as_bytes()) }
@@ -186,7 +187,7 @@ impl ServerGroup {
         }
     }
 
-    /// The `Host` field that the servers get instead of the client's.
+    /// The `Host` header that the servers get instead of the client's.
     pub(crate) fn host(&self) -> Option<&HostHeader> {
         self.members.first()?.server.options.host.as_ref()
     }
@@ -235,11 +236,25 @@ impl Member {
 }
 
 impl Server {
-    fn new(url: UpstreamUrl, rules: Rules, options: Options, tls: Option<Arc<ClientTls>>) -> Self {
+    fn new(
+        url: UpstreamUrl,
+        policy: HealthPolicy,
+        options: Options,
+        tls: Option<Arc<ClientTls>>,
+    ) -> Self {
         static IDS: AtomicU64 = AtomicU64::new(0);
         let id = IDS.fetch_add(1, Relaxed);
-        let health = Health::new(rules.clone());
-        Self { id, url, health, options, broken: Arc::default(), times: Arc::default(), tls, rules }
+        let health = Health::new(policy.clone());
+        Self {
+            id,
+            url,
+            health,
+            options,
+            aborted: Arc::default(),
+            times: Arc::default(),
+            tls,
+            policy,
+        }
     }
 }
 
@@ -274,7 +289,7 @@ mod tests {
             let keys = format!("balance = \"hash\"\nhash-by = \"{by}\"");
             let text = format!("[[upstream]]\nname = \"a\"\nservers = [\"http://b\"]\n{keys}");
             let settings = Config::parse(&text).unwrap().upstreams.remove(0);
-            ServerGroup::of(&settings, None).unwrap().hash_of(headers, client).unwrap()
+            ServerGroup::from_settings(&settings, None).unwrap().hash_of(headers, client).unwrap()
         };
         assert_ne!(of("client-address", &headers, one), of("client-address", &headers, other));
         for (by, name, value) in

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::group::{Server, ServerGroup};
 use super::health::ServerState;
-use super::tls::Shown;
+use super::tls::ClientCertLoader;
 use crate::config::{Config, Destination, UpstreamSettings, UpstreamUrl};
 use crate::outgoing::trust::TrustError;
 
@@ -25,19 +25,20 @@ impl ServerGroups {
     /// The name of the upstream whose servers' certificates can't be verified, and the reason.
     pub(crate) fn new(
         config: &Config,
-        mut shown: Option<Shown<'_, '_>>,
+        mut client_cert: Option<ClientCertLoader<'_, '_>>,
         before: Option<&Self>,
     ) -> Result<Self, (String, TrustError)> {
         let mut groups = HashMap::new();
-        let by_themselves = config.destinations().filter_map(|to| match to {
+        let standalone = config.destinations().filter_map(|to| match to {
             Destination::Server(url) => Some(UpstreamSettings::of_one(url.clone())),
             Destination::Upstream(_) | Destination::Redirect(_) => None,
         });
-        for settings in config.upstreams.iter().cloned().chain(by_themselves) {
+        for settings in config.upstreams.iter().cloned().chain(standalone) {
             let label: Box<str> = settings.label().into();
             let before = before.and_then(|before| before.0.get(&label)).map(|group| &**group);
             if let Entry::Vacant(vacant) = groups.entry(label) {
-                let group = ServerGroup::showing(&settings, shown.as_deref_mut(), before);
+                let group =
+                    ServerGroup::with_client_cert(&settings, client_cert.as_deref_mut(), before);
                 vacant.insert(group.map_err(|error| (settings.label(), error))?);
             }
         }
@@ -55,7 +56,7 @@ impl ServerGroups {
         self.servers().map(|(name, server)| (name, &server.url, server.health.state()))
     }
 
-    /// Whether any server gets header names in the client's upper and lower case.
+    /// Whether any server needs header names in their original case.
     pub(crate) fn keep_header_case(&self) -> bool {
         self.servers().any(|(_, server)| server.options.keeps_header_case)
     }
@@ -68,7 +69,7 @@ impl ServerGroups {
             Destination::Upstream(name) => self.0.get(name.as_str()),
             Destination::Redirect(_) => None,
         };
-        group.map_or_else(ServerGroup::none, Arc::clone)
+        group.map_or_else(ServerGroup::empty, Arc::clone)
     }
 }
 
@@ -91,7 +92,7 @@ mod tests {
             servers.find(|server| server.url.to_string().contains(host)).unwrap()
         };
         while server("b.example").health.failed().is_none() {}
-        server("c.example").health.went_down();
+        server("c.example").health.mark_down();
         server("c.example").times.observe(Duration::from_millis(1_200));
         let mut page = Page::default();
         groups.write(&mut page);

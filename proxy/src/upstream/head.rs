@@ -1,9 +1,9 @@
-//! Explains what is wrong with a response that the HTTP library refused.
+//! Explains what is wrong with a response that hyper refused.
 
 const NOT_HTTP: &str = "its response has a head that is not HTTP";
 
-/// Returns the rule that a response with this beginning violates, for the log.
-pub(super) fn fault(head: &[u8]) -> &'static str {
+/// Describes, for the log, what is wrong with a response that starts with `head`.
+pub(super) fn diagnose(head: &[u8]) -> &'static str {
     match head {
         [] => return NOT_HTTP,
         [0x15 | 0x16, 3, ..] => return "it speaks TLS: write https:// in its URL",
@@ -49,10 +49,14 @@ mod tests {
             ("a: b\r\n\r\n\x01", "not HTTP"),
         ] {
             let head = format!("HTTP/1.1 200 OK\r\nx: y\r\n{rest}");
-            assert!(fault(head.as_bytes()).contains(word), "{head:?}: {}", fault(head.as_bytes()));
+            assert!(
+                diagnose(head.as_bytes()).contains(word),
+                "{head:?}: {}",
+                diagnose(head.as_bytes())
+            );
         }
-        assert!(fault(b"\x15\x03\x03\0\x02\x02\x0a").contains("https://"));
-        assert!(fault(b"\0\0\x12\x04\0\0\0\0\0").contains("h2c://"));
-        assert!(fault(b"SSH-2.0-x\r\n").contains("begin"));
+        assert!(diagnose(b"\x15\x03\x03\0\x02\x02\x0a").contains("https://"));
+        assert!(diagnose(b"\0\0\x12\x04\0\0\0\0\0").contains("h2c://"));
+        assert!(diagnose(b"SSH-2.0-x\r\n").contains("begin"));
     }
 }

@@ -7,16 +7,16 @@ use tokio::time::Instant;
 
 use crate::labels::labels;
 
-/// The longest time for which a server is ejected.
-const LONGEST_EJECTION: Duration = Duration::from_secs(300);
+/// The maximum time for which a server is ejected.
+const MAX_EJECTION: Duration = Duration::from_secs(300);
 
-/// The part of its weight that a server has directly after it came back.
-const SLOWEST: f64 = 0.1;
+/// The fraction of its weight that a server has at the beginning of slow start.
+const MIN_WEIGHT_FACTOR: f64 = 0.1;
 
 /// The health of a server, as seen by the requests of all workers. It is read for each request, but
 /// written only when something changes.
 pub(super) struct Health {
-    rules: Rules,
+    policy: HealthPolicy,
     start: Instant,
     /// Failures since the last success.
     failures: AtomicU32,
@@ -29,10 +29,10 @@ pub(super) struct Health {
     down: AtomicBool,
 }
 
-/// When a server is ejected, and how it comes back.
+/// Settings for ejection and slow start.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Rules {
-    /// How many failures in a row eject a server; 0 means that it is never ejected.
+pub(super) struct HealthPolicy {
+    /// How many consecutive failures eject a server; 0 disables ejection.
     pub(super) max_failures: u32,
     /// How long the first ejection lasts.
     pub(super) eject: Duration,
@@ -44,7 +44,7 @@ labels! {
     pub(crate) enum ServerState {
         /// The server gets its share of requests.
         Up = "up",
-        /// The server came back a short time ago, and gets less than its share.
+        /// The server has recently recovered, and gets less than its share.
         SlowStart = "slow-start",
         /// The server gets no requests, because some have failed.
         Ejected = "ejected",
@@ -61,9 +61,9 @@ impl ServerState {
 }
 
 impl Health {
-    pub(super) fn new(rules: Rules) -> Self {
+    pub(super) fn new(policy: HealthPolicy) -> Self {
         Self {
-            rules,
+            policy,
             start: Instant::now(),
             failures: AtomicU32::new(0),
             ejections: AtomicU32::new(0),
@@ -86,7 +86,7 @@ impl Health {
     /// long.
     pub(super) fn failed(&self) -> Option<Duration> {
         let failures = self.failures.fetch_add(1, Relaxed).saturating_add(1);
-        let max = self.rules.max_failures;
+        let max = self.policy.max_failures;
         let now = self.now();
         if max == 0 || failures < max || now < self.ejected_until.load(Relaxed) {
             return None;
@@ -94,19 +94,18 @@ impl Health {
         // The failures are not reset. So a single failure after the ejection ejects the server
         // again.
         let before = self.ejections.fetch_add(1, Relaxed).min(16);
-        let time = self.rules.eject.saturating_mul(1 << before).min(LONGEST_EJECTION);
+        let time = self.policy.eject.saturating_mul(1 << before).min(MAX_EJECTION);
         self.ejected_until.store(now.saturating_add(millis(time)), Relaxed);
         Some(time)
     }
 
-    /// The server's health check has failed too often.
-    pub(super) fn went_down(&self) {
+    /// Marks the server as down after failed health checks.
+    pub(super) fn mark_down(&self) {
         self.down.store(true, Relaxed);
     }
 
-    /// The server's health check has succeeded often enough. Earlier failures of requests are
-    /// forgotten.
-    pub(super) fn came_back(&self) {
+    /// Marks the server as up after successful health checks, and resets its request failures.
+    pub(super) fn mark_up(&self) {
         self.failures.store(0, Relaxed);
         self.ejections.store(0, Relaxed);
         self.ejected_until.store(self.now().max(1), Relaxed);
@@ -141,15 +140,14 @@ impl Health {
         }
     }
 
-    /// The part of its weight that the server has now: greater than 0, and at most 1. It is less
-    /// than 1 for some time after the server came back.
+    /// The current fraction of the server's weight, in (0, 1]. It is below 1 during slow start.
     pub(super) fn share(&self) -> f64 {
         let until = self.ejected_until.load(Relaxed);
-        if until == 0 || self.rules.slow_start.is_zero() {
+        if until == 0 || self.policy.slow_start.is_zero() {
             return 1.0;
         }
         let back = Duration::from_millis(self.now().saturating_sub(until));
-        (back.as_secs_f64() / self.rules.slow_start.as_secs_f64()).clamp(SLOWEST, 1.0)
+        (back.as_secs_f64() / self.policy.slow_start.as_secs_f64()).clamp(MIN_WEIGHT_FACTOR, 1.0)
     }
 
     fn now(&self) -> u64 {
@@ -169,7 +167,7 @@ mod tests {
 
     fn health() -> Health {
         let slow_start = Duration::from_secs(20);
-        Health::new(Rules { max_failures: 3, eject: Duration::from_secs(10), slow_start })
+        Health::new(HealthPolicy { max_failures: 3, eject: Duration::from_secs(10), slow_start })
     }
 
     #[tokio::test(start_paused = true)]
@@ -203,11 +201,11 @@ mod tests {
         for _ in 0..3 {
             health.failed();
         }
-        health.went_down();
+        health.mark_down();
         advance(Duration::from_secs(3600)).await;
         assert!(health.is_down() && !health.is_up());
         assert_eq!(health.state(), ServerState::Down);
-        health.came_back();
+        health.mark_up();
         assert!(!health.is_down() && health.is_up());
         assert!((health.share() - 0.1).abs() < 1e-9, "slowly");
         assert_eq!(health.state(), ServerState::SlowStart);

@@ -8,8 +8,8 @@ use http::uri::PathAndQuery;
 
 use super::connect::Connection;
 use super::pool::InFlight;
-use crate::http::body::{Breach, Gate, Progress};
-use crate::http::respond::Failure;
+use crate::http::body::{AbortReason, ContinueGate, Progress};
+use crate::http::respond::ForwardError;
 
 /// An upstream connection while a request uses it. [`Lease::finish`] returns it to the pool;
 /// dropping the lease closes it.
@@ -17,12 +17,12 @@ pub(crate) struct Lease {
     // Dropped before `in_flight`, which may then give the connection's permit to another client.
     connection: Connection,
     in_flight: InFlight,
-    gate: Option<Gate>,
-    /// The progress of the request's body. If the body failed, the upstream is not to blame.
+    gate: Option<ContinueGate>,
+    /// The upload progress. If the request body failed, the upstream is not at fault.
     progress: Option<Rc<Progress>>,
     /// The requested path, for the log.
     pub(super) path: Option<PathAndQuery>,
-    pub(super) end: End,
+    pub(super) end: BodyEnd,
     pub(super) is_grpc: bool,
 }
 
@@ -30,14 +30,22 @@ impl Lease {
     pub(super) fn new(
         connection: Connection,
         in_flight: InFlight,
-        gate: Option<Gate>,
+        gate: Option<ContinueGate>,
         progress: Option<Rc<Progress>>,
     ) -> Self {
-        Self { connection, in_flight, gate, progress, path: None, end: End::Framed, is_grpc: false }
+        Self {
+            connection,
+            in_flight,
+            gate,
+            progress,
+            path: None,
+            end: BodyEnd::Framed,
+            is_grpc: false,
+        }
     }
 
-    /// Closes the connection. The request continues over another one.
-    pub(super) fn give_up(self) -> InFlight {
+    /// Closes the connection, so that the request can be retried on another one.
+    pub(super) fn release(self) -> InFlight {
         self.in_flight
     }
 
@@ -55,7 +63,7 @@ impl Lease {
         self.is_grpc
     }
 
-    /// The response was read completely, so the connection can be used for another request.
+    /// Returns the connection to the pool after the response was read completely.
     pub(crate) fn finish(self) {
         if let Some(gate) = &self.gate {
             gate.finished();
@@ -65,7 +73,7 @@ impl Lease {
     }
 
     /// Logs what is wrong with the response.
-    pub(crate) fn log_failure(&self, failure: &Failure) {
+    pub(crate) fn log_failure(&self, failure: &ForwardError) {
         self.in_flight.pool().log_failure(failure, self.path());
     }
 
@@ -73,60 +81,64 @@ impl Lease {
         self.path.as_ref().map_or("", PathAndQuery::path)
     }
 
-    /// Handles a response that broke off, or that was silent for too long. Closes the connection,
-    /// and logs the failure unless the client caused it. `missing` is the number of missing bytes,
-    /// if it is known.
+    /// Handles a response that was truncated or stalled. Closes the connection, and logs the error
+    /// unless the client caused it. `missing` is the number of missing bytes, if known.
     ///
-    /// Returns `None` if the response counts as complete: very old servers end it like this.
-    pub(crate) fn break_off(self, how: Broken<'_>, missing: Option<u64>) -> Option<Breach> {
+    /// Returns `None` if the response counts as complete, because very old servers end responses
+    /// this way.
+    pub(crate) fn abort(
+        self,
+        interruption: Interruption<'_>,
+        missing: Option<u64>,
+    ) -> Option<AbortReason> {
         if self.progress.as_ref().is_some_and(|progress| progress.failure().is_some()) {
-            return Some(Breach::Request);
+            return Some(AbortReason::Request);
         }
-        let (breach, reason) = match how {
-            Broken::Silent(stall) => {
-                (Breach::Stalled, format!("the upstream sent no more data for {stall:?}"))
+        let (abort_reason, reason) = match interruption {
+            Interruption::Stalled(stall) => {
+                (AbortReason::Stalled, format!("the upstream sent no more data for {stall:?}"))
             }
-            Broken::Closed(error) => {
-                let without_notice = self.end != End::Framed && is_unclean_end(error);
-                if without_notice && self.end == End::OfHttp10 {
+            Interruption::Closed(error) => {
+                let is_unclean = self.end != BodyEnd::Framed && is_unclean_end(error);
+                if is_unclean && self.end == BodyEnd::Http10Close {
                     return None;
                 }
                 let missing = missing.map(|missing| format!(", {missing} bytes before the end"));
                 let missing = missing.unwrap_or_default();
-                let hint = if without_notice {
+                let hint = if is_unclean {
                     "; without TLS's close_notify the response may be truncated (RFC 9112, \
                      section 9.8)"
                 } else {
                     ""
                 };
                 (
-                    Breach::Closed,
+                    AbortReason::Closed,
                     format!("the upstream closed early{missing}: {}{hint}", cause(error)),
                 )
             }
         };
-        self.in_flight.pool().broke_off(breach, &reason, self.path());
-        Some(breach)
+        self.in_flight.pool().record_abort(abort_reason, &reason, self.path());
+        Some(abort_reason)
     }
 }
 
-/// How the end of a response can be recognized.
+/// How the end of a response body is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum BodyEnd {
     /// By its length or its last chunk.
     Framed,
-    /// By the proper end of the connection.
+    /// By a clean close of the connection.
     Connection,
-    /// By the end of the connection, from an HTTP/1.0 server, which has no other way. Such old
-    /// servers often close TCP without ending TLS first.
-    OfHttp10,
+    /// By any close of the connection, because HTTP/1.0 has no alternative. Such old servers often
+    /// close TCP without sending `close_notify`.
+    Http10Close,
 }
 
-/// Why a response did not continue.
+/// Why a response body was interrupted.
 #[derive(Clone, Copy)]
-pub(crate) enum Broken<'a> {
-    /// Nothing arrived for this time.
-    Silent(Duration),
+pub(crate) enum Interruption<'a> {
+    /// No data arrived for this long.
+    Stalled(Duration),
     /// The connection or the stream was closed.
     Closed(&'a hyper::Error),
 }
@@ -140,7 +152,7 @@ fn cause(error: &hyper::Error) -> String {
     cause.to_string()
 }
 
-/// Whether TCP was closed without ending TLS first.
+/// Whether TCP was closed without a TLS `close_notify`.
 fn is_unclean_end(error: &hyper::Error) -> bool {
     let mut cause: Option<&dyn std::error::Error> = Some(error);
     while let Some(error) = cause {

@@ -1,9 +1,9 @@
-//! Logins that belong to a connection instead of a request: NTLM, NTLM inside Negotiate, and
-//! Negotiate with servers that keep the connection logged in.
+//! Connection-based authentication: NTLM, NTLM inside Negotiate, and Negotiate with servers that
+//! keep the connection authenticated.
 //!
 //! The server attributes every later request on such a connection to the same user. So the proxy
-//! binds it to the client's connection over which the login came: no other client gets it, the
-//! client's next requests use it, and it is closed when the client disconnects.
+//! binds the upstream connection to the client connection that logged in: no other client gets it,
+//! the client's next requests use it, and it is closed when the client disconnects.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -20,9 +20,9 @@ use tokio::time::Instant;
 use crate::peers::connection::{ClientConnection, Protocol};
 
 /// How long a connection is reserved for a client that must answer a challenge.
-const ANSWER: Duration = Duration::from_secs(10);
+const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The kind of credentials in a request, for logins that belong to a connection.
+/// The kind of connection-based credentials in a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Credentials {
     /// The first of several steps, as in NTLM.
@@ -30,39 +30,39 @@ pub(super) enum Credentials {
     /// The answer to a challenge. The server accepts it only on the same connection.
     Answer,
     /// Complete credentials: a Kerberos ticket.
-    Whole,
+    Complete,
 }
 
 impl Credentials {
     /// Finds the credentials in a request to an upstream. `Proxy-Authorization` is removed earlier.
-    pub(super) fn of(headers: &HeaderMap) -> Option<Self> {
-        // If there are several fields, it is unknown which one the server uses. So any of them
+    pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
+        // If there are several headers, it is unknown which one the server uses. So any of them
         // counts.
         let token =
             headers.get_all(AUTHORIZATION).iter().find_map(|value| token(value.as_bytes()))?;
-        // The beginnings, in Base64, of an NTLM answer and of every SPNEGO token after the first
-        // one (RFC 4178, section 4.2).
+        // The Base64 prefixes of an NTLM challenge response, and of every SPNEGO token after the
+        // first (RFC 4178, section 4.2).
         if token.starts_with(b"TlRMTVNTUAAD") || token.starts_with(b"o") {
             return Some(Self::Answer);
         }
         // NTLM tokens are short, so the first 512 characters are enough.
         let text = BASE64.decode(token.get(..token.len().min(512) / 4 * 4).unwrap_or_default());
         let is_ntlm = text.is_ok_and(|bytes| memmem::find(&bytes, b"NTLMSSP\0").is_some());
-        Some(if is_ntlm { Self::First } else { Self::Whole })
+        Some(if is_ntlm { Self::First } else { Self::Complete })
     }
 }
 
-/// What a server's response says about a login.
+/// The kind of authentication that a 401 response demands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Asked {
+enum Demand {
     /// The client should log in.
     Login,
     /// The client must answer a challenge.
     Answer,
 }
 
-impl Asked {
-    fn by<B>(response: &Response<B>) -> Option<Self> {
+impl Demand {
+    fn from_response<B>(response: &Response<B>) -> Option<Self> {
         if response.status() != StatusCode::UNAUTHORIZED {
             return None;
         }
@@ -75,9 +75,8 @@ impl Asked {
     }
 }
 
-/// Returns the token after the scheme's name, for schemes that log connections in, otherwise
-/// `None`. As in HAProxy, these are all schemes that begin with `NTLM` or `Nego`, since there is
-/// also `Nego2`.
+/// Returns the token after the scheme name, or `None` if the scheme is not connection-based. As in
+/// HAProxy, any scheme that starts with `NTLM` or `Nego` counts, since there is also `Nego2`.
 fn token(value: &[u8]) -> Option<&[u8]> {
     let value = value.trim_ascii();
     let scheme = value.get(..4)?;
@@ -100,24 +99,24 @@ enum State {
     /// The server has asked for a login.
     Asked,
     /// The login began at this time, and is not complete.
-    Begun(Instant),
+    Started(Instant),
     Done,
 }
 
 impl Drop for Login {
-    /// The connection is closed, so other requests need not wait for the login.
+    /// Wakes the requests that wait for this login, because its connection is closed.
     fn drop(&mut self) {
         self.changed.notify_waiters();
     }
 }
 
 impl Login {
-    pub(super) fn is_of(&self, client: &Rc<ClientConnection>) -> bool {
+    pub(super) fn belongs_to(&self, client: &Rc<ClientConnection>) -> bool {
         self.client.as_ptr() == Rc::as_ptr(client)
     }
 
     /// Whether the client has disconnected.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_orphaned(&self) -> bool {
         self.client.strong_count() == 0
     }
 
@@ -127,8 +126,8 @@ impl Login {
 
     /// Whether the server expects the answer to its challenge as the next request on this
     /// connection.
-    pub(super) fn is_under_way(&self) -> bool {
-        matches!(self.state.get(), State::Begun(since) if since.elapsed() < ANSWER)
+    pub(super) fn is_in_progress(&self) -> bool {
+        matches!(self.state.get(), State::Started(since) if since.elapsed() < CHALLENGE_TIMEOUT)
     }
 }
 
@@ -152,7 +151,7 @@ impl Logins {
 
     /// Whether a request should wait for the connection on which its client is logged in, instead
     /// of using another one. An HTTP/1 client has only one request at a time, so it never waits.
-    pub(super) fn waits(
+    pub(super) fn should_wait(
         &self,
         client: &Rc<ClientConnection>,
         credentials: Option<Credentials>,
@@ -162,26 +161,26 @@ impl Logins {
                 // If two logins ran at once, their answers could not be matched to their
                 // challenges. And an answer must use the connection of its challenge.
                 Some(Credentials::First | Credentials::Answer) => {
-                    self.any(client, Login::is_under_way)
+                    self.any(client, Login::is_in_progress)
                 }
-                Some(Credentials::Whole) => false,
+                Some(Credentials::Complete) => false,
                 None => self.any(client, Login::is_done),
             }
     }
 
-    fn any(&self, client: &Rc<ClientConnection>, is_it: impl Fn(&Login) -> bool) -> bool {
+    fn any(&self, client: &Rc<ClientConnection>, predicate: impl Fn(&Login) -> bool) -> bool {
         let by_client = self.by_client.borrow();
         let mut logins =
             by_client.get(&Rc::as_ptr(client)).into_iter().flatten().filter_map(Weak::upgrade);
-        // While a login exists, its client's address in memory is not reused. So the key is unique.
-        logins.any(|login| is_it(&login))
+        // The key is unique, because a login's `Weak` keeps the client's allocation alive.
+        logins.any(|login| predicate(&login))
     }
 
     /// Reserves the client's next login. Until the result is dropped, other logins of `client`
     /// wait, even if this one has no connection yet.
     pub(super) fn reserve(&self, client: &Rc<ClientConnection>) -> Rc<Login> {
         let login = self.begin(client);
-        login.state.set(State::Begun(Instant::now()));
+        login.state.set(State::Started(Instant::now()));
         login
     }
 
@@ -207,9 +206,13 @@ impl Logins {
 
     /// Records that credentials of `client` are about to be sent over the connection that `login`
     /// belongs to.
-    pub(super) fn sends(&self, login: &RefCell<Option<Rc<Login>>>, client: &Rc<ClientConnection>) {
+    pub(super) fn record_credentials(
+        &self,
+        login: &RefCell<Option<Rc<Login>>>,
+        client: &Rc<ClientConnection>,
+    ) {
         let mut login = login.borrow_mut();
-        login.get_or_insert_with(|| self.begin(client)).state.set(State::Begun(Instant::now()));
+        login.get_or_insert_with(|| self.begin(client)).state.set(State::Started(Instant::now()));
     }
 
     /// Records the server's response to a request with these credentials. Returns whether it
@@ -221,9 +224,9 @@ impl Logins {
         credentials: Option<Credentials>,
         response: &Response<B>,
     ) -> bool {
-        let state = match (Asked::by(response), credentials) {
-            (Some(Asked::Answer), _) => State::Begun(Instant::now()),
-            (Some(Asked::Login), _) => State::Asked,
+        let state = match (Demand::from_response(response), credentials) {
+            (Some(Demand::Answer), _) => State::Started(Instant::now()),
+            (Some(Demand::Login), _) => State::Asked,
             (None, Some(_)) if response.status() == StatusCode::UNAUTHORIZED => State::Asked,
             (None, Some(_)) => State::Done,
             (None, None) => return false,
@@ -242,7 +245,7 @@ mod tests {
     fn credentials_are_classified_by_their_token() {
         let of = |value: &str| {
             let value = HeaderValue::from_str(value).unwrap();
-            Credentials::of(&HeaderMap::from_iter([(AUTHORIZATION, value)]))
+            Credentials::from_headers(&HeaderMap::from_iter([(AUTHORIZATION, value)]))
         };
         let in_spnego = BASE64.encode(b"\x60\x48\x06\x06+\x06\x01\x05\x05\x02NTLMSSP\0\x01\0\0\0");
         let kerberos = BASE64
@@ -252,9 +255,9 @@ mod tests {
             ("ntlm TlRMTVNTUAADAAAAGAAYAEAAAAA=", Some(Credentials::Answer)),
             ("Negotiate TlRMTVNTUAABAAAAB4IIogAAAAA=", Some(Credentials::First)),
             (&format!("Negotiate {in_spnego}"), Some(Credentials::First)),
-            (&format!("Negotiate {kerberos}"), Some(Credentials::Whole)),
+            (&format!("Negotiate {kerberos}"), Some(Credentials::Complete)),
             ("Negotiate oYIBHTCCARmgAwoBAaE=", Some(Credentials::Answer)),
-            ("Nego2 x", Some(Credentials::Whole)),
+            ("Nego2 x", Some(Credentials::Complete)),
             ("Basic TlRMTVNTUAAB", None),
             ("Bearer nego", None),
             ("", None),
@@ -266,15 +269,15 @@ mod tests {
         for value in two {
             headers.append(AUTHORIZATION, value);
         }
-        assert_eq!(Credentials::of(&headers), Some(Credentials::First));
+        assert_eq!(Credentials::from_headers(&headers), Some(Credentials::First));
     }
 
     #[test]
     fn challenges_are_recognized_in_any_list_form() {
         for (status, fields, asked) in [
-            (401, &["Negotiate", "NTLM"][..], Some(Asked::Login)),
-            (401, &["Basic realm=\"a, b\", ntlm"], Some(Asked::Login)),
-            (401, &["NTLM TlRMTVNTUAACAAAA"], Some(Asked::Answer)),
+            (401, &["Negotiate", "NTLM"][..], Some(Demand::Login)),
+            (401, &["Basic realm=\"a, b\", ntlm"], Some(Demand::Login)),
+            (401, &["NTLM TlRMTVNTUAACAAAA"], Some(Demand::Answer)),
             (401, &["Basic realm=\"a\""], None),
             (200, &["Negotiate oYG2"], None),
         ] {
@@ -282,7 +285,11 @@ mod tests {
             for field in fields {
                 response = response.header(WWW_AUTHENTICATE, *field);
             }
-            assert_eq!(Asked::by(&response.body(()).unwrap()), asked, "{status} {fields:?}");
+            assert_eq!(
+                Demand::from_response(&response.body(()).unwrap()),
+                asked,
+                "{status} {fields:?}"
+            );
         }
     }
 }

@@ -1,12 +1,12 @@
-//! The metrics of the upstream servers.
+//! Upstream server metrics.
 
 use super::groups::ServerGroups;
 use super::health::ServerState;
-use crate::http::body::Breach;
+use crate::http::body::AbortReason;
 use crate::metrics::{Area, Counters, Page};
 
 /// Counts the responses that a server did not finish.
-pub(super) type BrokenResponses = Counters<Breach, { Breach::ALL.len() }>;
+pub(super) type AbortedResponses = Counters<AbortReason, { AbortReason::ALL.len() }>;
 
 impl Area for ServerGroups {
     fn write(&self, page: &mut Page) {
@@ -32,16 +32,16 @@ impl Area for ServerGroups {
                 states.series(&labels, u8::from(state == current));
             }
         }
-        let mut broken = page.counter(
+        let mut aborted = page.counter(
             "hsm_proxy_upstream_broken_responses_total",
             "Responses that a server began and did not finish.",
         );
         for (upstream, url, server) in &servers {
-            // If the client's request broke off, the server is not to blame, and the response is
-            // not counted.
-            for breach in [Breach::Closed, Breach::Stalled] {
-                let labels = [("upstream", *upstream), ("server", url), ("reason", breach.label())];
-                broken.series(&labels, server.broken.get(breach));
+            // A response that was aborted because of the client's request is not counted.
+            for abort_reason in [AbortReason::Closed, AbortReason::Stalled] {
+                let labels =
+                    [("upstream", *upstream), ("server", url), ("reason", abort_reason.label())];
+                aborted.series(&labels, server.aborted.get(abort_reason));
             }
         }
         let mut times = page.histogram(

@@ -1,4 +1,4 @@
-//! Connections to a server, kept for further requests.
+//! The connection pool of one upstream server.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -16,45 +16,45 @@ use super::Settings;
 use super::connect::Connection;
 use super::group::Server;
 use super::login::{Credentials, Login, Logins};
-use super::resolve::Addresses;
+use super::resolve::AddressCache;
 use crate::config::UpstreamScheme;
-use crate::http::body::Breach;
-use crate::http::respond::Failure;
+use crate::http::body::AbortReason;
+use crate::http::respond::ForwardError;
 use crate::peers::connection::{ClientConnection, Protocol};
 use crate::throttle::Throttle;
 
 /// How many characters of a path are logged. The path may have 64 KiB.
-const MOST_SHOWN: usize = 200;
+const MAX_LOGGED_PATH_CHARS: usize = 200;
 
 /// One worker's connections to one server.
 pub(super) struct Pool {
     server: Arc<Server>,
-    addresses: Addresses,
+    addresses: AddressCache,
     /// HTTP/2 connections, each of which serves many requests.
     shared: RefCell<Vec<Connection>>,
-    /// Locked while an HTTP/2 connection is being opened, so that new requests wait for it and
-    /// share it. There is one lock for all clients, or one for each client if connections are not
-    /// shared.
-    making: RefCell<HashMap<*const ClientConnection, Weak<Mutex<()>>>>,
+    /// Held while an HTTP/2 connection is being opened, so that new requests wait and then share
+    /// it. There is one lock for all clients, or one per client if connections are bound to
+    /// clients.
+    connect_lock: RefCell<HashMap<*const ClientConnection, Weak<Mutex<()>>>>,
     speaks_http2: Cell<bool>,
     /// Whether the server has refused an HTTP/2 request and demanded HTTP/1.1 for it.
     pub(super) wants_http1: Cell<bool>,
-    /// The clients that are logged in on connections of their own.
+    /// Connection-based logins.
     pub(super) logins: Logins,
-    /// Whether any connection of this worker belongs to a single client.
-    some_are_owned: Rc<Cell<bool>>,
+    /// Whether any connection of this worker is bound to a single client.
+    has_bound_connections: Rc<Cell<bool>>,
     /// The number of requests for this server, including those that wait for a connection.
     in_flight: Cell<u32>,
     waiting: Cell<usize>,
-    /// Unused HTTP/1.1 connections. The last used one is at the back and is taken first, so that
-    /// unneeded ones grow old at the front.
+    /// Idle HTTP/1.1 connections. The most recently used one is at the back and is taken first, so
+    /// that surplus ones expire at the front.
     idle: RefCell<VecDeque<Idle>>,
-    /// Permits for connections, whether used or not.
-    room: Arc<Semaphore>,
+    /// Limits the number of connections, both active and idle.
+    permits: Arc<Semaphore>,
     max_idle: usize,
     max_age: Duration,
     sweeping: Cell<bool>,
-    /// Limits the log lines about failed requests, of which there may be many.
+    /// Rate-limits log messages about failed requests.
     log_throttle: Throttle,
 }
 
@@ -67,25 +67,25 @@ impl Pool {
     pub(super) fn new(
         server: Arc<Server>,
         settings: &Settings,
-        some_are_owned: &Rc<Cell<bool>>,
+        has_bound_connections: &Rc<Cell<bool>>,
     ) -> Self {
         if server.options.sends_proxy_header {
-            some_are_owned.set(true);
+            has_bound_connections.set(true);
         }
         let connections = server.options.max_connections.unwrap_or(settings.connections);
         Self {
-            addresses: Addresses::new(server.options.resolve_interval),
+            addresses: AddressCache::new(server.options.resolve_interval),
             shared: RefCell::default(),
-            making: RefCell::default(),
+            connect_lock: RefCell::default(),
             speaks_http2: Cell::new(server.url.scheme() == UpstreamScheme::H2c),
             wants_http1: Cell::new(false),
             logins: Logins::default(),
-            some_are_owned: Rc::clone(some_are_owned),
+            has_bound_connections: Rc::clone(has_bound_connections),
             server,
             in_flight: Cell::new(0),
             waiting: Cell::new(0),
             idle: RefCell::default(),
-            room: Arc::new(Semaphore::new(connections)),
+            permits: Arc::new(Semaphore::new(connections)),
             max_idle: settings.idle_connections,
             max_age: settings.idle,
             sweeping: Cell::new(false),
@@ -119,35 +119,35 @@ impl Pool {
     }
 
     /// Returns a suitable HTTP/2 connection.
-    fn take_shared(&self, suits: impl Fn(&Connection) -> bool) -> Option<Connection> {
+    fn take_shared(&self, is_suitable: impl Fn(&Connection) -> bool) -> Option<Connection> {
         let mut shared = self.shared.borrow_mut();
         shared.retain(|connection| !connection.is_closed());
         shared
             .iter()
-            .find(|connection| suits(connection) && connection.is_ready())
+            .find(|connection| is_suitable(connection) && connection.is_ready())
             .and_then(Connection::share)
     }
 
     /// Returns the suitable HTTP/1.1 connection that was used last.
-    fn take_idle(&self, suits: impl Fn(&Connection) -> bool) -> Option<Connection> {
+    fn take_idle(&self, is_suitable: impl Fn(&Connection) -> bool) -> Option<Connection> {
         let mut idle = self.idle.borrow_mut();
         for index in (0..idle.len()).rev() {
             let Idle { connection, since } = &idle[index];
             if connection.is_closed() || connection.is_closing(*since) {
                 idle.remove(index);
-            } else if suits(connection) && connection.is_ready() {
+            } else if is_suitable(connection) && connection.is_ready() {
                 return idle.remove(index).map(|idle| idle.connection);
             }
-            // The connection suits, but is not ready: the response is complete, and the upstream
-            // still receives the rest of the request. So the connection stays in the pool.
+            // Otherwise the connection stays in the pool. It may be suitable but not ready, because
+            // the upstream is still receiving the rest of a request that it has answered.
         }
         None
     }
 
-    /// Like [`Self::take`], for clients that are logged in on connections of their own. Returns the
-    /// connection on which `client` is logged in, and waits some time for it. For a request with
-    /// credentials, the connection may also be a free one, which then becomes the client's own.
-    pub(super) async fn take_own(
+    /// Like [`Self::take`], for clients that use connection-based authentication. Returns the
+    /// connection on which `client` is logged in, waiting for it briefly if necessary. Falls back
+    /// to an unbound connection, which a request with credentials then binds to the client.
+    pub(super) async fn take_bound(
         &self,
         settings: &Settings,
         client: &Rc<ClientConnection>,
@@ -161,20 +161,20 @@ impl Pool {
         // An HTTP/1 client has only one request at a time. So the connection on which it logged in
         // last is the right one.
         let is_alone = client.protocol == Protocol::Http1;
-        let suits = |login: &Login| {
-            login.is_of(client)
+        let is_suitable = |login: &Login| {
+            login.belongs_to(client)
                 && match credentials {
                     _ if is_alone => true,
-                    Some(Credentials::Answer) => login.is_under_way(),
-                    Some(Credentials::First | Credentials::Whole) => !login.is_under_way(),
+                    Some(Credentials::Answer) => login.is_in_progress(),
+                    Some(Credentials::First | Credentials::Complete) => !login.is_in_progress(),
                     None => login.is_done(),
                 }
         };
         loop {
             let changed = self.logins.changed.notified();
-            let waits = self.logins.waits(client, credentials);
+            let waits = self.logins.should_wait(client, credentials);
             if credentials != Some(Credentials::First) || !waits {
-                let is_own = |connection: &Connection| connection.has_login(suits);
+                let is_own = |connection: &Connection| connection.has_login(is_suitable);
                 let own = if only_http1 { None } else { self.take_shared(is_own) };
                 if let Some(own) = own.or_else(|| self.take_idle(is_own)) {
                     return Some(own);
@@ -185,28 +185,28 @@ impl Pool {
             }
         }
         let is_free = |connection: &Connection| {
-            connection.serves(client) && (is_alone || !connection.has_login(Login::is_under_way))
+            connection.serves(client) && (is_alone || !connection.has_login(Login::is_in_progress))
         };
         let shares = credentials.is_none() && !only_http1 && self.speaks_http2.get();
         let shared = if shares { self.take_shared(is_free) } else { None };
         shared.or_else(|| self.take_idle(is_free))
     }
 
-    /// Opens a connection that belongs to `client` alone, for its login. It uses HTTP/1.1 if
-    /// possible, because servers support such logins only there.
+    /// Opens a connection that is bound to `client` for a login. It uses HTTP/1.1 if possible,
+    /// because servers support connection-based authentication only there.
     pub(super) async fn open_for_login(
         self: &Rc<Self>,
         settings: &Settings,
         client: &Rc<ClientConnection>,
         only_http1: bool,
-    ) -> Result<Connection, Failure> {
+    ) -> Result<Connection, ForwardError> {
         if self.server.url.scheme() == UpstreamScheme::Https {
-            match self.open_own(settings, client, true, true).await {
-                Err(Failure::NoUpgrade) if !only_http1 => {}
+            match self.open_new(settings, client, true, true).await {
+                Err(ForwardError::NoUpgrade) if !only_http1 => {}
                 opened => return opened,
             }
         }
-        self.open_own(settings, client, only_http1, true).await
+        self.open_new(settings, client, only_http1, true).await
     }
 
     /// Opens a connection for `client` as soon as the limits allow it. The result may also be an
@@ -216,75 +216,76 @@ impl Pool {
         settings: &Settings,
         client: &Rc<ClientConnection>,
         only_http1: bool,
-    ) -> Result<Connection, Failure> {
+    ) -> Result<Connection, ForwardError> {
         if only_http1 || !self.speaks_http2.get() {
-            return self.open_own(settings, client, only_http1, false).await;
+            return self.open_new(settings, client, only_http1, false).await;
         }
-        let making = self.making(client);
-        let _making = match making.try_lock() {
-            Ok(making) => making,
+        let connect_lock = self.connect_lock(client);
+        let _guard = match connect_lock.try_lock() {
+            Ok(connect_lock) => connect_lock,
             Err(_) => {
                 let _waiting = self.wait()?;
-                let making = timeout(settings.connect, making.lock()).await;
-                making.map_err(|_| Failure::ConnectTimeout(settings.connect))?
+                let connect_lock = timeout(settings.connect, connect_lock.lock()).await;
+                connect_lock.map_err(|_| ForwardError::ConnectTimeout(settings.connect))?
             }
         };
         match self.take(client, false) {
             Some(connection) => Ok(connection),
-            None => self.open_own(settings, client, false, false).await,
+            None => self.open_new(settings, client, false, false).await,
         }
     }
 
-    fn making(&self, client: &Rc<ClientConnection>) -> Rc<Mutex<()>> {
+    fn connect_lock(&self, client: &Rc<ClientConnection>) -> Rc<Mutex<()>> {
         let key = if self.server.options.sends_proxy_header {
             Rc::as_ptr(client)
         } else {
             std::ptr::null()
         };
-        let mut all = self.making.borrow_mut();
-        if let Some(making) = all.get(&key).and_then(Weak::upgrade) {
-            return making;
+        let mut all = self.connect_lock.borrow_mut();
+        if let Some(connect_lock) = all.get(&key).and_then(Weak::upgrade) {
+            return connect_lock;
         }
-        all.retain(|_, making| making.strong_count() > 0);
-        let making = Rc::default();
-        all.insert(key, Rc::downgrade(&making));
-        making
+        all.retain(|_, connect_lock| connect_lock.strong_count() > 0);
+        let connect_lock = Rc::default();
+        all.insert(key, Rc::downgrade(&connect_lock));
+        connect_lock
     }
 
     /// Counts a request that waits for a connection.
     ///
     /// # Errors
     ///
-    /// [`Failure::TooManyWait`] if `max-pending` requests are already waiting.
-    fn wait(&self) -> Result<Waiting<'_>, Failure> {
+    /// [`ForwardError::QueueFull`] if `max-pending` requests are already waiting.
+    fn wait(&self) -> Result<Waiting<'_>, ForwardError> {
         if self.waiting.get() >= self.server.options.max_pending {
-            return Err(Failure::TooManyWait);
+            return Err(ForwardError::QueueFull);
         }
         Ok(Waiting::begin(&self.waiting))
     }
 
-    async fn open_own(
+    async fn open_new(
         self: &Rc<Self>,
         settings: &Settings,
         client: &Rc<ClientConnection>,
         only_http1: bool,
         for_login: bool,
-    ) -> Result<Connection, Failure> {
-        let no_room = || Failure::NoRoom(settings.connect);
-        let room = match self.room_now() {
-            Some(room) => room,
+    ) -> Result<Connection, ForwardError> {
+        let limit_reached = || ForwardError::ConnectionLimit(settings.connect);
+        let permits = match self.try_acquire_permit() {
+            Some(permits) => permits,
             None => {
                 let _waiting = self.wait()?;
-                timeout(settings.connect, Arc::clone(&self.room).acquire_owned())
+                timeout(settings.connect, Arc::clone(&self.permits).acquire_owned())
                     .await
-                    .map_err(|_| no_room())?
-                    .map_err(|_| no_room())?
+                    .map_err(|_| limit_reached())?
+                    .map_err(|_| limit_reached())?
             }
         };
         let server = &self.server;
         let addresses = &self.addresses;
         let connection =
-            Connection::open(server, addresses, settings, Some(client), room, only_http1).await?;
+            Connection::open(server, addresses, settings, Some(client), permits, only_http1)
+                .await?;
         if for_login {
             // This must be done before the connection is shared.
             self.sends_credentials(&connection, client);
@@ -299,20 +300,20 @@ impl Pool {
         Ok(connection)
     }
 
-    /// Returns a permit for a connection, without waiting. If connections belong to single clients,
-    /// an unused one of another client may be closed to get it.
-    fn room_now(&self) -> Option<OwnedSemaphorePermit> {
-        let room = || Arc::clone(&self.room).try_acquire_owned().ok();
-        room().or_else(|| {
-            if self.has_owned() && self.evict() {
-                return room();
+    /// Acquires a connection permit without waiting. If connections are bound to clients, this may
+    /// close another client's idle connection.
+    fn try_acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
+        let permits = || Arc::clone(&self.permits).try_acquire_owned().ok();
+        permits().or_else(|| {
+            if self.has_bound() && self.evict() {
+                return permits();
             }
             None
         })
     }
 
-    /// Whether some connections belong to a single client.
-    fn has_owned(&self) -> bool {
+    /// Whether any connection is bound to a single client.
+    fn has_bound(&self) -> bool {
         self.server.options.sends_proxy_header || !self.logins.is_empty()
     }
 
@@ -320,25 +321,25 @@ impl Pool {
     /// whether there was one.
     fn evict(&self) -> bool {
         let mut idle = self.idle.borrow_mut();
-        let longest = idle.iter().position(|idle| !idle.connection.has_login(Login::is_under_way));
-        longest.and_then(|longest| idle.remove(longest)).is_some() || self.evict_shared()
+        let oldest = idle.iter().position(|idle| !idle.connection.has_login(Login::is_in_progress));
+        oldest.and_then(|oldest| idle.remove(oldest)).is_some() || self.evict_shared()
     }
 
     fn evict_shared(&self) -> bool {
         let mut shared = self.shared.borrow_mut();
         let unused = shared.iter().enumerate().filter(|(_, connection)| connection.streams() == 0);
-        let Some((longest, _)) = unused.min_by_key(|(_, connection)| connection.used()) else {
+        let Some((oldest, _)) = unused.min_by_key(|(_, connection)| connection.used()) else {
             return false;
         };
-        shared.swap_remove(longest);
+        shared.swap_remove(oldest);
         true
     }
 
-    /// After a request: if another request waits for a permit, closes an unused HTTP/2 connection,
-    /// provided that connections belong to single clients.
+    /// Closes an idle HTTP/2 connection if another request is waiting for a permit and connections
+    /// are bound to clients.
     fn request_ended(&self) {
-        let is_waited_for = self.waiting.get() > 0 && self.room.available_permits() == 0;
-        if is_waited_for && self.has_owned() {
+        let is_waited_for = self.waiting.get() > 0 && self.permits.available_permits() == 0;
+        if is_waited_for && self.has_bound() {
             self.evict_shared();
         }
     }
@@ -349,21 +350,22 @@ impl Pool {
             self.idle.borrow_mut().retain(|idle| !idle.connection.serves(client));
             self.shared.borrow_mut().retain(|shared| !shared.serves(client));
         } else if self.logins.has(client) {
-            let is_its =
-                |connection: &Connection| connection.has_login(|login| login.is_of(client));
-            self.idle.borrow_mut().retain(|idle| !is_its(&idle.connection));
-            self.shared.borrow_mut().retain(|shared| !is_its(shared));
+            let is_bound =
+                |connection: &Connection| connection.has_login(|login| login.belongs_to(client));
+            self.idle.borrow_mut().retain(|idle| !is_bound(&idle.connection));
+            self.shared.borrow_mut().retain(|shared| !is_bound(shared));
         }
         self.logins.forget(client);
     }
 
     pub(super) fn keep(self: &Rc<Self>, connection: Connection) {
-        // If no permits are left, requests may be waiting for the one of this connection. But
-        // closing it would end a login, and a login that is not complete would fail.
+        // If no permits are left, close the connection, because requests may be waiting for its
+        // permit. That would end a login, so close an authenticated connection only if a request is
+        // really waiting, and never during a login.
         let is_awaited = !connection.has_login(|_| true)
-            || (self.waiting.get() > 0 && !connection.has_login(Login::is_under_way));
-        let is_full = is_awaited && self.room.available_permits() == 0;
-        let moved = connection.address().is_some_and(|address| !self.addresses.still_has(&address));
+            || (self.waiting.get() > 0 && !connection.has_login(Login::is_in_progress));
+        let is_full = is_awaited && self.permits.available_permits() == 0;
+        let moved = connection.address().is_some_and(|address| !self.addresses.contains(&address));
         if connection.is_http2() {
             if moved {
                 // The connection gets no further requests, but its current ones continue.
@@ -399,33 +401,33 @@ impl Pool {
     }
 
     /// Logs that a request for this path failed, at most once a second.
-    pub(super) fn log_failure(&self, failure: &Failure, path: &str) {
+    pub(super) fn log_failure(&self, failure: &ForwardError, path: &str) {
         if let Some(more) = self.log_throttle.pass() {
-            let path = shown(path);
+            let path = truncate_path(path);
             warn!(upstream = %self.server.url, path, reason = %failure, more_before = more, "request failed");
         }
     }
 
     /// Counts and logs a response that the server did not finish.
-    pub(super) fn broke_off(&self, breach: Breach, reason: &str, path: &str) {
-        self.server.broken.count(breach);
+    pub(super) fn record_abort(&self, abort_reason: AbortReason, reason: &str, path: &str) {
+        self.server.aborted.count(abort_reason);
         if let Some(more) = self.log_throttle.pass() {
-            let path = shown(path);
+            let path = truncate_path(path);
             warn!(upstream = %self.server.url, path, reason, more_before = more, "response broken \
                 off");
         }
     }
 
-    /// Records that credentials of `client` are sent over the connection, which belongs to this
-    /// client from now on.
+    /// Records that credentials of `client` are sent over the connection, which binds it to this
+    /// client.
     pub(super) fn sends_credentials(&self, connection: &Connection, client: &Rc<ClientConnection>) {
-        self.some_are_owned.set(true);
-        self.logins.sends(connection.login(), client);
+        self.has_bound_connections.set(true);
+        self.logins.record_credentials(connection.login(), client);
     }
 
-    /// Records the server's response to a request of `client` with these credentials. If the server
-    /// asks for a login that belongs to the connection, the connection belongs to this client from
-    /// now on, unless it is shared with others.
+    /// Records the response to a request of `client` with these credentials. If the server demands
+    /// connection-based authentication, the connection is bound to this client, unless it is shared
+    /// with others.
     pub(super) fn answered<B>(
         &self,
         connection: &Connection,
@@ -437,16 +439,16 @@ impl Pool {
             return;
         }
         if self.logins.answered(connection.login(), client, credentials, response) {
-            self.some_are_owned.set(true);
+            self.has_bound_connections.set(true);
         }
     }
 }
 
-fn shown(path: &str) -> &str {
-    path.char_indices().nth(MOST_SHOWN).map_or(path, |(end, _)| &path[..end])
+fn truncate_path(path: &str) -> &str {
+    path.char_indices().nth(MAX_LOGGED_PATH_CHARS).map_or(path, |(end, _)| &path[..end])
 }
 
-/// Counts as a request that waits for a connection, until it is dropped.
+/// Guard that counts a request as waiting for a connection.
 struct Waiting<'a>(&'a Cell<usize>);
 
 impl<'a> Waiting<'a> {
@@ -462,7 +464,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Counts as a request in flight until the end of its response.
+/// Guard that counts a request as in flight until the end of its response.
 pub(super) struct InFlight(Rc<Pool>);
 
 impl InFlight {
@@ -483,7 +485,7 @@ impl Drop for InFlight {
     }
 }
 
-/// Closes connections that were unused for `max_age`. Ends when none are left.
+/// Closes connections that have been idle for `max_age`. Returns when none are left.
 async fn sweep(pool: Weak<Pool>, max_age: Duration) {
     loop {
         sleep(max_age / 2 + Duration::from_millis(1)).await;
@@ -492,8 +494,8 @@ async fn sweep(pool: Weak<Pool>, max_age: Duration) {
         let mut idle = pool.idle.borrow_mut();
         idle.retain(|idle| {
             let connection = &idle.connection;
-            // A client stays logged in as long as its own connection lives, which has a time limit
-            // of its own.
+            // Keep an authenticated connection for as long as its client stays connected. The
+            // client connection has its own timeout.
             let is_in_use = connection.has_login(Login::is_done) && !connection.is_orphaned();
             !connection.is_closed() && (is_in_use || now < idle.since + max_age)
         });
@@ -516,7 +518,7 @@ mod tests {
 
     #[test]
     fn long_paths_are_truncated_in_logs() {
-        assert_eq!(shown("/gr\u{fc}n"), "/gr\u{fc}n");
-        assert_eq!(shown(&"\u{fc}".repeat(60_000)), "\u{fc}".repeat(MOST_SHOWN));
+        assert_eq!(truncate_path("/gr\u{fc}n"), "/gr\u{fc}n");
+        assert_eq!(truncate_path(&"\u{fc}".repeat(60_000)), "\u{fc}".repeat(MAX_LOGGED_PATH_CHARS));
     }
 }

@@ -1,4 +1,4 @@
-//! Sends a request to one server, and repeats it over a new connection if that is safe.
+//! Sends a request to one server, and retries it on a new connection if that is safe.
 
 use std::error::Error;
 use std::future::Future;
@@ -15,13 +15,13 @@ use hyper::client::conn::TrySendError;
 use tokio::time::{Instant, sleep};
 
 use super::connect::Connection;
-use super::lease::{End, Lease};
+use super::lease::{BodyEnd, Lease};
 use super::login::Credentials;
 use super::pool::{InFlight, Pool};
-use super::{Answer, Settings, framing, head};
+use super::{Settings, UpstreamResponse, framing, head};
 use crate::config::UpstreamScheme;
-use crate::http::body::{Gate, Progress, RequestBody};
-use crate::http::respond::Failure;
+use crate::http::body::{ContinueGate, Progress, RequestBody};
+use crate::http::respond::ForwardError;
 use crate::observe::traces::Traced;
 use crate::peers::connection::ClientConnection;
 
@@ -31,52 +31,52 @@ pub(crate) struct Outgoing {
     /// The progress of the request's body; `None` if it has none.
     pub(crate) progress: Option<Rc<Progress>>,
     /// Holds the body back while the client waits for `100 Continue`.
-    pub(crate) gate: Option<Gate>,
+    pub(crate) gate: Option<ContinueGate>,
 }
 
 /// A request that got no response.
-pub(super) struct Unanswered {
-    pub(super) failure: Failure,
-    /// The request, if it may be sent to another server: nothing of it was sent, or repeating it
-    /// does no harm.
-    pub(super) again: Option<Outgoing>,
+pub(super) struct SendError {
+    pub(super) failure: ForwardError,
+    /// The request, if it can be retried on another server because it was not sent or is
+    /// idempotent.
+    pub(super) retry: Option<Outgoing>,
 }
 
 /// The result of sending a request over a connection. An error contains the request if nothing of
 /// it was sent.
 pub(super) type Sent = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
 
-/// Sends a request to one server, over the idle connection that was used last, or over a new one.
+/// Sends a request to one server, on the most recently used idle connection or on a new one.
 ///
-/// If an idle connection turns out to be closed, the request is repeated over a new one. This
-/// requires that nothing of it was sent, or that it has no body and is idempotent (RFC 9110,
-/// section 9.2.2). If there are `others`, which are servers to try next, a request that may be
-/// repeated is returned with the error. Each attempt is recorded in the request's trace, if there
-/// is one.
+/// If an idle connection turns out to be closed, the request is retried on a new one. This requires
+/// that nothing of it was sent, or that it has no body and is idempotent (RFC 9110, section 9.2.2).
+/// If `can_fail_over` is set, a retryable request is returned with the error, for the next server.
+/// Each attempt is recorded in the request's trace, if there is one.
 pub(super) async fn send(
     pool: &Rc<Pool>,
     settings: &Settings,
     client: &Rc<ClientConnection>,
     outgoing: Outgoing,
-    others: bool,
+    can_fail_over: bool,
     traced: Option<&Rc<Traced>>,
-) -> Result<Answer, Unanswered> {
+) -> Result<UpstreamResponse, SendError> {
     let Outgoing { mut request, progress, gate } = outgoing;
     let mut in_flight = InFlight::begin(pool);
     let mut only_http1 = pool.wants_http1.get() || request.headers().contains_key(UPGRADE);
-    let credentials = Credentials::of(request.headers());
-    let mut kept = if credentials.is_some() || pool.logins.has(client) {
+    let credentials = Credentials::from_headers(request.headers());
+    let mut reused = if credentials.is_some() || pool.logins.has(client) {
         // This is rare, so the future is boxed: otherwise every request would need memory for it.
-        Box::pin(pool.take_own(settings, client, credentials, only_http1)).await
+        Box::pin(pool.take_bound(settings, client, credentials, only_http1)).await
     } else {
         pool.take(client, only_http1)
     };
-    let _begins = (credentials == Some(Credentials::First)).then(|| pool.logins.reserve(client));
+    let _reservation =
+        (credentials == Some(Credentials::First)).then(|| pool.logins.reserve(client));
     if !pool.server().options.keeps_header_case {
         request.extensions_mut().clear();
     }
     loop {
-        let is_kept = kept.is_some();
+        let is_reused = reused.is_some();
         let attempt = traced.map(|traced| traced.attempt(&mut request, &pool.server().url));
         let failed = |failure| {
             if let Some(attempt) = &attempt {
@@ -84,7 +84,7 @@ pub(super) async fn send(
             }
             failure
         };
-        let connection = match kept.take() {
+        let connection = match reused.take() {
             Some(connection) => connection,
             None => {
                 let opened = if credentials.is_some() {
@@ -95,22 +95,26 @@ pub(super) async fn send(
                 match opened {
                     Ok(connection) => connection,
                     Err(failure) => {
-                        let again = Some(Outgoing { request, progress, gate });
-                        return Err(Unanswered { failure: failed(failure), again });
+                        let retry = Some(Outgoing { request, progress, gate });
+                        return Err(SendError { failure: failed(failure), retry });
                     }
                 }
             }
         };
         if let Err(failure) =
-            framed(&mut request, &connection, pool.server().url.scheme(), gate.as_ref())
+            adapt_request(&mut request, &connection, pool.server().url.scheme(), gate.as_ref())
         {
-            return Err(Unanswered { failure: failed(failure), again: None });
+            return Err(SendError { failure: failed(failure), retry: None });
         }
         if credentials.is_some() {
             pool.sends_credentials(&connection, client);
         }
         let is_http2 = connection.is_http2();
-        let again = if is_kept || others || is_http2 { Repeat::of(&request) } else { None };
+        let retry = if is_reused || can_fail_over || is_http2 {
+            RequestCopy::from_request(&request)
+        } else {
+            None
+        };
         let mut lease = Lease::new(connection, in_flight, gate.clone(), progress.clone());
         if let Some(gate) = gate.clone() {
             hyper::ext::on_informational(&mut request, move |response| {
@@ -120,7 +124,7 @@ pub(super) async fn send(
             });
         }
         let sent = lease.connection().send(request);
-        let mut error = match within(settings.response, progress.as_deref(), sent).await {
+        let mut error = match await_response(settings.response, progress.as_deref(), sent).await {
             Ok(Ok(response)) => {
                 if let Some(gate) = &gate {
                     gate.answered();
@@ -131,72 +135,72 @@ pub(super) async fn send(
                 if credentials.is_some() || response.status() == StatusCode::UNAUTHORIZED {
                     pool.answered(lease.connection(), client, credentials, &response);
                 }
-                apply_head(&response, &mut lease, is_kept);
+                apply_head(&response, &mut lease, is_reused);
                 return Ok((response, lease));
             }
             Ok(Err(error)) => error,
             Err(failure) => {
                 lease.connection().retire();
-                return Err(Unanswered { failure: failed(failure), again: None });
+                return Err(SendError { failure: failed(failure), retry: None });
             }
         };
         let head =
             if error.error().is_parse() { lease.connection().last_head() } else { Vec::new() };
-        in_flight = lease.give_up();
+        in_flight = lease.release();
         let wants_http1 = is_http2 && !only_http1 && wants_http1(error.error());
-        let may_repeat = wants_http1 || ((is_kept || others) && is_lost(error.error()));
-        let unsent = match (error.take_message(), again) {
+        let may_repeat = wants_http1 || ((is_reused || can_fail_over) && is_lost(error.error()));
+        let unsent = match (error.take_message(), retry) {
             (Some(unsent), _) => Some(unsent),
-            (None, Some(again)) if may_repeat => Some(again.request()),
+            (None, Some(retry)) if may_repeat => Some(retry.request()),
             (None, _) => None,
         };
-        let failure = failed(blame(error.into_error(), progress.as_deref(), &head));
+        let failure = failed(classify_error(error.into_error(), progress.as_deref(), &head));
         if wants_http1 {
             pool.wants_http1.set(true);
         }
         match unsent {
             Some(unsent) if wants_http1 => (request, only_http1) = (unsent, true),
             // The upstream may have closed an idle connection without any error.
-            Some(unsent) if is_kept => request = unsent,
+            Some(unsent) if is_reused => request = unsent,
             unsent => {
-                let again = unsent.map(|request| Outgoing { request, progress, gate });
-                return Err(Unanswered { failure, again });
+                let retry = unsent.map(|request| Outgoing { request, progress, gate });
+                return Err(SendError { failure, retry });
             }
         }
     }
 }
 
 /// Adapts a request to the HTTP version of its connection.
-pub(super) fn framed(
+pub(super) fn adapt_request(
     request: &mut Request<RequestBody>,
     connection: &Connection,
     scheme: UpstreamScheme,
-    gate: Option<&Gate>,
-) -> Result<(), Failure> {
+    gate: Option<&ContinueGate>,
+) -> Result<(), ForwardError> {
     if !connection.is_http2() {
         framing::for_http1(request);
         return Ok(());
     }
-    // `100 Continue` can't be received over HTTP/2, so the body is sent at once.
+    // `100 Continue` can't be received over HTTP/2, so the body is sent immediately.
     if let Some(gate) = gate {
         gate.open();
     }
     framing::for_http2(request, scheme)
 }
 
-/// What is needed to send a request again.
-struct Repeat {
+/// A copy of a request, for retrying it.
+struct RequestCopy {
     method: Method,
     uri: Uri,
     headers: HeaderMap,
     version: Version,
-    /// The upper and lower case of the header names, if it is preserved.
+    /// Holds the original case of the header names, if it is preserved.
     extensions: Extensions,
 }
 
-impl Repeat {
-    /// `None` if repeating the request might do harm, or if it has a body.
-    fn of(request: &Request<RequestBody>) -> Option<Self> {
+impl RequestCopy {
+    /// Returns `None` if the request is not idempotent or has a body.
+    fn from_request(request: &Request<RequestBody>) -> Option<Self> {
         let repeatable = request.method().is_idempotent() && request.body().is_empty();
         repeatable.then(|| Self {
             method: request.method().clone(),
@@ -218,14 +222,13 @@ impl Repeat {
     }
 }
 
-/// Waits for the head of the response. The time limit begins at the end of the request. Before
-/// that, it begins when the body last moved, and does not apply while the proxy waits for the
-/// client.
-async fn within<F: Future>(
+/// Waits for the response head. The timeout restarts whenever the request body makes progress, and
+/// does not apply while the proxy is waiting for the client.
+async fn await_response<F: Future>(
     limit: Duration,
     progress: Option<&Progress>,
     response: F,
-) -> Result<F::Output, Failure> {
+) -> Result<F::Output, ForwardError> {
     let mut response = pin!(response);
     let mut timer = pin!(sleep(limit));
     loop {
@@ -234,10 +237,10 @@ async fn within<F: Future>(
             response = response.as_mut() => return Ok(response),
             () = timer.as_mut() => {
                 let now = Instant::now();
-                match progress.map(Progress::moved) {
+                match progress.map(Progress::last_progress) {
                     Some(None) => timer.as_mut().reset(now + limit),
-                    Some(Some(moved)) if moved + limit > now => timer.as_mut().reset(moved + limit),
-                    _ => return Err(Failure::ResponseTimeout(limit)),
+                    Some(Some(last)) if last + limit > now => timer.as_mut().reset(last + limit),
+                    _ => return Err(ForwardError::ResponseTimeout(limit)),
                 }
             }
         }
@@ -255,8 +258,8 @@ fn wants_http1(error: &hyper::Error) -> bool {
     error.and_then(h2::Error::reason) == Some(h2::Reason::HTTP_1_1_REQUIRED)
 }
 
-/// Stores what a response's head says about its connection and about its own end.
-fn apply_head(response: &Response<Incoming>, lease: &mut Lease, is_kept: bool) {
+/// Updates the lease from the response head: content type, body framing and keep-alive timeout.
+fn apply_head(response: &Response<Incoming>, lease: &mut Lease, is_reused: bool) {
     let headers = response.headers();
     if lease.connection().is_http2() {
         let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
@@ -266,11 +269,14 @@ fn apply_head(response: &Response<Incoming>, lease: &mut Lease, is_kept: bool) {
         return;
     }
     if response.body().size_hint().exact().is_none() && !headers.contains_key(TRANSFER_ENCODING) {
-        lease.end =
-            if response.version() == Version::HTTP_10 { End::OfHttp10 } else { End::Connection };
+        lease.end = if response.version() == Version::HTTP_10 {
+            BodyEnd::Http10Close
+        } else {
+            BodyEnd::Connection
+        };
     }
-    // Servers repeat this field in each response, so only the first one is read.
-    if let Some(rest) = headers.get("keep-alive").filter(|_| !is_kept).and_then(idle_limit_of) {
+    // Servers repeat this header in each response, so only the first one is read.
+    if let Some(rest) = headers.get("keep-alive").filter(|_| !is_reused).and_then(idle_limit_of) {
         lease.connection().set_idle_limit(rest);
     }
 }
@@ -285,17 +291,19 @@ fn idle_limit_of(value: &HeaderValue) -> Option<Duration> {
     Some(timeout.saturating_sub(Duration::from_secs(1)).max(timeout / 2))
 }
 
-fn blame(error: hyper::Error, progress: Option<&Progress>, head: &[u8]) -> Failure {
+fn classify_error(error: hyper::Error, progress: Option<&Progress>, head: &[u8]) -> ForwardError {
     if let Some(failure) = progress.and_then(Progress::failure) {
         return failure;
     }
     if error.is_parse_too_large() {
-        return Failure::UpstreamBroken("its response's head has more than 256 fields or 128 KiB");
+        return ForwardError::UpstreamProtocol(
+            "its response's head has more than 256 fields or 128 KiB",
+        );
     }
     if error.is_parse() {
-        return Failure::UpstreamBroken(head::fault(head));
+        return ForwardError::UpstreamProtocol(head::diagnose(head));
     }
-    Failure::UpstreamLost(error)
+    ForwardError::UpstreamConnection(error)
 }
 
 #[cfg(test)]

@@ -14,8 +14,8 @@ use tokio_rustls::client::TlsStream;
 
 use crate::slices::poll_write_slices;
 
-/// After this time of silence, the kernel probes an HTTP/2 connection.
-const KEEP_ALIVE: Duration = Duration::from_secs(30);
+/// The idle time after which TCP keepalive probes an HTTP/2 connection.
+const KEEP_ALIVE_TIME: Duration = Duration::from_secs(30);
 
 /// The byte stream of a connection to an upstream.
 pub(crate) enum Stream {
@@ -31,16 +31,18 @@ impl Stream {
         matches!(self, Self::Tls(tls) if tls.get_ref().1.alpn_protocol() == Some(b"h2"))
     }
 
-    /// Makes the kernel check whether the server's machine is still there after some silence.
+    /// Enables TCP keepalive.
     pub(super) fn keep_alive(&self) {
         let tcp = match self {
             Self::Tcp(tcp) => tcp,
             Self::Tls(tls) => tls.get_ref().0,
             Self::Unix(_) => return,
         };
-        let probes =
-            TcpKeepalive::new().with_time(KEEP_ALIVE).with_interval(KEEP_ALIVE / 6).with_retries(3);
-        // If this fails, the next request finds out that the machine is gone.
+        let probes = TcpKeepalive::new()
+            .with_time(KEEP_ALIVE_TIME)
+            .with_interval(KEEP_ALIVE_TIME / 6)
+            .with_retries(3);
+        // If this fails, the next request detects the dead host.
         let _ = SockRef::from(tcp).set_tcp_keepalive(&probes);
     }
 
@@ -107,29 +109,29 @@ impl AsyncWrite for Stream {
 }
 
 /// How many bytes of each response are kept, to explain what is wrong if it is not HTTP.
-const HEAD: usize = 4096;
+const MAX_CAPTURED_HEAD: usize = 4096;
 
-/// A stream that is reset if it is dropped during an exchange, as [`Busy`] tells.
+/// A stream that is reset if it is dropped while [`ExchangeTracker`] shows an exchange in progress.
 ///
-/// So the server learns at once that its response is not needed any more, and the local port can be
-/// reused. After a normal close, the port would be blocked for a minute, and a client that cancels
-/// one request after the other could use up all ports.
+/// The server then learns immediately that its response is not needed, and the local port can be
+/// reused. A normal close would leave the port in `TIME_WAIT` for a minute, so a client that keeps
+/// cancelling requests could exhaust the ports.
 pub(super) struct Resettable {
     stream: Stream,
-    busy: Busy,
+    tracker: ExchangeTracker,
     /// The number of the exchange that `head` belongs to.
     exchange: u32,
     /// The first bytes of the response.
     head: Vec<u8>,
-    /// The number of the last exchange of which something was written.
+    /// The number of the last exchange for which any bytes were written.
     written: u32,
     /// Whether the server has closed while its request was still being written.
-    takes_no_more: bool,
+    is_write_closed: bool,
 }
 
-/// Whether an exchange uses a stream. The stream and its user share this.
+/// Tracks whether an exchange is in progress. Shared between a stream and its user.
 #[derive(Clone, Default)]
-pub(super) struct Busy(Arc<Shared>);
+pub(super) struct ExchangeTracker(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
@@ -140,14 +142,14 @@ struct Shared {
     last_head: Mutex<Vec<u8>>,
 }
 
-impl Busy {
-    /// An exchange begins.
+impl ExchangeTracker {
+    /// Marks the start of an exchange.
     pub(super) fn begin(&self) {
         self.0.is_busy.store(true, Relaxed);
         self.0.exchange.fetch_add(1, Relaxed);
     }
 
-    /// The exchange is complete.
+    /// Marks the end of an exchange.
     pub(super) fn end(&self) {
         self.0.is_busy.store(false, Relaxed);
     }
@@ -159,30 +161,30 @@ impl Busy {
 }
 
 impl Resettable {
-    pub(super) fn new(stream: Stream, busy: Busy) -> Self {
+    pub(super) fn new(stream: Stream, tracker: ExchangeTracker) -> Self {
         Self {
             stream,
-            busy,
+            tracker,
             exchange: 0,
             head: Vec::new(),
             written: u32::MAX,
-            takes_no_more: false,
+            is_write_closed: false,
         }
     }
 
     /// Handles the result of writing `length` bytes. A server may respond before it has read the
     /// whole request, for example with 413, and close the connection. Then the rest of the request
-    /// is discarded and counts as written. Otherwise the HTTP library would give up at the failed
-    /// write and never read the response.
+    /// is discarded and counts as written. Otherwise hyper would give up at the failed write and
+    /// never read the response.
     fn handle_write(&mut self, result: io::Result<usize>, length: usize) -> io::Result<usize> {
-        let exchange = self.busy.0.exchange.load(Relaxed);
+        let exchange = self.tracker.0.exchange.load(Relaxed);
         match result {
             Ok(written) => {
                 self.written = exchange;
                 Ok(written)
             }
             Err(error) if self.written == exchange && is_closed(&error) => {
-                self.takes_no_more = true;
+                self.is_write_closed = true;
                 Ok(length)
             }
             Err(error) => Err(error),
@@ -190,13 +192,13 @@ impl Resettable {
     }
 
     fn keep_head(&mut self, read: &[u8]) {
-        let exchange = self.busy.0.exchange.load(Relaxed);
+        let exchange = self.tracker.0.exchange.load(Relaxed);
         if self.exchange != exchange {
             self.exchange = exchange;
             self.head.clear();
         }
-        let room = HEAD - self.head.len();
-        self.head.extend_from_slice(&read[..read.len().min(room)]);
+        let remaining = MAX_CAPTURED_HEAD - self.head.len();
+        self.head.extend_from_slice(&read[..read.len().min(remaining)]);
     }
 }
 
@@ -206,10 +208,10 @@ fn is_closed(error: &io::Error) -> bool {
 
 impl Drop for Resettable {
     fn drop(&mut self) {
-        if self.busy.0.is_busy.load(Relaxed) {
+        if self.tracker.0.is_busy.load(Relaxed) {
             self.stream.reset_when_closed();
         }
-        *self.busy.0.last_head.lock().unwrap_or_else(PoisonError::into_inner) =
+        *self.tracker.0.last_head.lock().unwrap_or_else(PoisonError::into_inner) =
             std::mem::take(&mut self.head);
     }
 }
@@ -256,14 +258,14 @@ impl AsyncWrite for Resettable {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         match ready!(Pin::new(&mut this.stream).poll_flush(cx)) {
-            Err(error) if this.takes_no_more && is_closed(&error) => Poll::Ready(Ok(())),
+            Err(error) if this.is_write_closed && is_closed(&error) => Poll::Ready(Ok(())),
             flushed => Poll::Ready(flushed),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // The connection is closed properly, so no exchange is cut off.
-        self.busy.end();
+        self.tracker.end();
         Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
     }
 }
@@ -280,9 +282,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut server, _) = listener.accept().await.unwrap();
-        let busy = Busy::default();
-        busy.begin();
-        let mut stream = Resettable::new(Stream::Tcp(client), busy.clone());
+        let tracker = ExchangeTracker::default();
+        tracker.begin();
+        let mut stream = Resettable::new(Stream::Tcp(client), tracker.clone());
         stream.write_all(b"head and more").await.unwrap();
         server.read_exact(&mut [0; 4]).await.unwrap();
         server.write_all(b"answer").await.unwrap();
@@ -296,7 +298,7 @@ mod tests {
         stream.read_exact(&mut answer).await.unwrap();
         assert_eq!(&answer, b"answer");
 
-        busy.begin();
+        tracker.begin();
         assert!(stream.write_all(b"another head").await.is_err(), "it was not sent");
     }
 }

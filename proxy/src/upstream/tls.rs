@@ -14,70 +14,75 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::http::authority::without_brackets;
-use crate::outgoing::trust::{ServerVerifier, TrustError, anchors, none};
+use crate::outgoing::trust::{ServerVerifier, TrustError, anchors, no_anchors_error};
 use crate::signing::upstream_handshake;
 
 /// How many sessions are kept for resumption with one server.
-const SESSIONS: usize = 32;
+const MAX_SESSIONS: usize = 32;
 
 /// The TLS settings for the servers of one upstream.
 pub(super) struct ClientTls {
     /// Negotiates HTTP/2 if the server supports it.
-    either: Arc<ClientConfig>,
+    negotiating: Arc<ClientConfig>,
     /// For requests that HTTP/2 can't carry.
     http1: Arc<ClientConfig>,
     /// The name in SNI and in the server's certificate. If absent, the host of the URL.
     name: Option<ServerName<'static>>,
-    /// Whether the servers get a client certificate, whose key is in an engine.
-    signs: bool,
+    /// Whether a client certificate is used. Its key is in an engine.
+    has_client_cert: bool,
     /// The hash of the settings, to compare them.
-    source: [u8; 32],
+    fingerprint: [u8; 32],
 }
 
-/// A function that loads the client certificate for an upstream. It gets the upstream's name and
-/// the certificate's file.
-pub(crate) type Shown<'a, 'b> =
+/// Loads an upstream's client certificate, given the upstream's name and the certificate file.
+pub(crate) type ClientCertLoader<'a, 'b> =
     &'a mut (dyn FnMut(&str, &Path) -> Result<Arc<CertifiedKey>, TrustError> + 'b);
 
 impl ClientTls {
-    /// Trusts the anchors in the file `ca`, or those of the system. `shown` is the client
+    /// Trusts the anchors in the file `ca`, or those of the system. `client_cert` is the client
     /// certificate for the servers, if they need one.
     pub(super) fn new(
         ca: Option<&Path>,
         name: Option<ServerName<'static>>,
-        shown: Option<Arc<CertifiedKey>>,
+        client_cert: Option<Arc<CertifiedKey>>,
     ) -> Result<Self, TrustError> {
-        Self::trusting(anchors(ca)?, name, shown)?.ok_or_else(|| none(ca))
+        Self::from_anchors(anchors(ca)?, name, client_cert)?.ok_or_else(|| no_anchors_error(ca))
     }
 
     /// Returns `None` if none of the certificates can be used as a trust anchor.
-    fn trusting(
+    fn from_anchors(
         mut anchors: Vec<CertificateDer<'static>>,
         name: Option<ServerName<'static>>,
-        shown: Option<Arc<CertifiedKey>>,
+        client_cert: Option<Arc<CertifiedKey>>,
     ) -> Result<Option<Self>, TrustError> {
         // The order in which a directory lists the anchors does not matter.
         anchors.sort_unstable_by(|one, other| one.as_ref().cmp(other.as_ref()));
-        let mut source = format!("{name:?}").into_bytes();
+        let mut fingerprint = format!("{name:?}").into_bytes();
         anchors
             .iter()
-            .for_each(|anchor| source.extend_from_slice(digest(&SHA256, anchor).as_ref()));
+            .for_each(|anchor| fingerprint.extend_from_slice(digest(&SHA256, anchor).as_ref()));
         let Some(verifier) = ServerVerifier::new(&anchors)? else { return Ok(None) };
-        let signs = shown.is_some();
-        if let Some(shown) = &shown {
-            source.push(0);
-            for certificate in &shown.cert {
-                source.extend_from_slice(digest(&SHA256, certificate).as_ref());
+        let has_client_cert = client_cert.is_some();
+        if let Some(client_cert) = &client_cert {
+            fingerprint.push(0);
+            for certificate in &client_cert.cert {
+                fingerprint.extend_from_slice(digest(&SHA256, certificate).as_ref());
             }
         }
-        let mut config = verifier.client_config(shown)?;
-        config.resumption = Resumption::in_memory_sessions(SESSIONS);
+        let mut config = verifier.client_config(client_cert)?;
+        config.resumption = Resumption::in_memory_sessions(MAX_SESSIONS);
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let http1 = Arc::new(config.clone());
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let mut hash = [0; 32];
-        hash.copy_from_slice(digest(&SHA256, &source).as_ref());
-        Ok(Some(Self { either: Arc::new(config), http1, name, signs, source: hash }))
+        hash.copy_from_slice(digest(&SHA256, &fingerprint).as_ref());
+        Ok(Some(Self {
+            negotiating: Arc::new(config),
+            http1,
+            name,
+            has_client_cert,
+            fingerprint: hash,
+        }))
     }
 
     /// Returns the settings and the server name for a handshake. `host` is the host in the server's
@@ -92,20 +97,20 @@ impl ClientTls {
                 ServerName::try_from(without_brackets(host).to_owned()).map_err(io::Error::other)?
             }
         };
-        Ok((Arc::clone(&self.either), name))
+        Ok((Arc::clone(&self.negotiating), name))
     }
 
-    /// Makes the handshake with a server. `host` is the host in its URL.
+    /// Performs the handshake with a server. `host` is the host in its URL.
     pub(super) async fn connect(
         &self,
         host: &str,
         stream: TcpStream,
         only_http1: bool,
     ) -> io::Result<TlsStream<TcpStream>> {
-        let (either, name) = self.for_host(host)?;
-        let config = if only_http1 { Arc::clone(&self.http1) } else { either };
+        let (negotiating, name) = self.for_host(host)?;
+        let config = if only_http1 { Arc::clone(&self.http1) } else { negotiating };
         let handshake = TlsConnector::from(config).connect(name, stream);
-        if self.signs {
+        if self.has_client_cert {
             upstream_handshake::in_fibers(Box::pin(handshake), host.into()).await?
         } else {
             handshake.await
@@ -115,7 +120,7 @@ impl ClientTls {
 
 impl PartialEq for ClientTls {
     fn eq(&self, other: &Self) -> bool {
-        self.source == other.source
+        self.fingerprint == other.fingerprint
     }
 }
 
@@ -126,21 +131,23 @@ mod tests {
     #[test]
     fn equality_depends_on_anchors_and_name_but_not_order() {
         let [one, other] = ["one.test", "other.test"].map(|name| {
-            let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
-            made.cert.der().clone()
+            let generated = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+            generated.cert.der().clone()
         });
         let name = || Some(ServerName::try_from("a.test").unwrap());
-        let trusting = |anchors: &[&CertificateDer<'static>], name| {
+        let from_anchors = |anchors: &[&CertificateDer<'static>], name| {
             let anchors = anchors.iter().map(|&anchor| anchor.clone()).collect();
-            ClientTls::trusting(anchors, name, None).unwrap().unwrap()
+            ClientTls::from_anchors(anchors, name, None).unwrap().unwrap()
         };
-        let before = trusting(&[&one, &other], None);
-        assert!(before == trusting(&[&other, &one], None));
-        assert!(before != trusting(&[&one], None), "one was taken out of the system's");
-        assert!(before != trusting(&[&one, &other], name()));
-        assert!(trusting(&[&one], name()) == trusting(&[&one], name()));
+        let before = from_anchors(&[&one, &other], None);
+        assert!(before == from_anchors(&[&other, &one], None));
+        assert!(before != from_anchors(&[&one], None), "one was taken out of the system's");
+        assert!(before != from_anchors(&[&one, &other], name()));
+        assert!(from_anchors(&[&one], name()) == from_anchors(&[&one], name()));
         assert!(
-            ClientTls::trusting(vec![CertificateDer::from(vec![1])], None, None).unwrap().is_none()
+            ClientTls::from_anchors(vec![CertificateDer::from(vec![1])], None, None)
+                .unwrap()
+                .is_none()
         );
     }
 }

@@ -1,5 +1,5 @@
-//! Serves a client's connection: identifies the client, checks its limits, makes the handshake, and
-//! passes the connection on to HTTP.
+//! Serves a TCP connection: identifies the client, checks its limits, performs the handshake, and
+//! hands the connection to the forwarder.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -11,25 +11,25 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::server::TlsStream;
 
-use super::passed::ToPass;
-use super::{Serving, Worker};
+use super::passthrough::PassthroughConnection;
+use super::{Worker, WorkerGeneration};
 use crate::config::Entrance;
 use crate::forward::Role;
 use crate::generation::Generation;
 use crate::metrics::{HandshakeResult, Metrics, RefusedConnection};
 use crate::observe::traces::{HandshakeFacts, HandshakeFailure};
-use crate::peers::clients::Connected;
+use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
-use crate::peers::proxy_protocol::{self, Ends};
+use crate::peers::proxy_protocol::{self, Endpoints};
 use crate::peers::socket::Socket;
 use crate::tls::handshake::{Accepted, Gate, HandshakeError, Known};
 use crate::worker::listener;
 
 /// How many connections of a listening socket may wait for their PROXY header. They don't count for
-/// any client yet, and a load balancer sends the header at once.
-const AWAITED_HEADERS: usize = 1024;
+/// any client yet, and a load balancer sends the header immediately.
+const MAX_PENDING_HEADERS: usize = 1024;
 
-/// What all connections of a listening socket have in common.
+/// State shared by all connections of a listening socket.
 pub(super) struct ListenerInfo {
     entrance: Entrance,
     /// The proxy's address on all of these connections. `None` if it differs between them.
@@ -42,32 +42,32 @@ impl ListenerInfo {
     pub(super) fn new(entrance: Entrance, listener: &TcpListener) -> Self {
         Self {
             entrance,
-            local: listener::address_of_all(listener),
-            headers: Arc::new(Semaphore::new(AWAITED_HEADERS)),
+            local: listener::fixed_local_addr(listener),
+            headers: Arc::new(Semaphore::new(MAX_PENDING_HEADERS)),
         }
     }
 }
 
-/// Whether the limits for the client were already checked.
+/// Whether the client's limits have been checked.
 enum Admission {
-    /// They were, and the connection is counted.
-    Given(Option<Connected>),
-    /// Not yet, because the PROXY header will tell the client's address.
+    /// The client was admitted, and the connection is counted.
+    Granted(Option<ConnectionGuard>),
+    /// The check is deferred until the PROXY header reveals the client's address.
     AfterHeader(OwnedSemaphorePermit),
 }
 
-/// What happens to a connection after its ClientHello.
+/// The outcome of processing a ClientHello.
 enum AfterHello {
-    /// The proxy made the handshake.
+    /// The proxy performed the handshake.
     Accepted(Accepted<Socket>),
-    /// The connection is passed on, and the server behind the proxy makes the handshake.
-    ToPass(ToPass),
+    /// The connection is passed through, and the upstream performs the handshake.
+    PassthroughConnection(PassthroughConnection),
 }
 
-/// A connection after its handshake, or after its ClientHello if it is passed on.
+/// A connection after its handshake, or after its ClientHello if it is passed through.
 enum AfterHandshake {
     Client(Box<TlsStream<Gate<Socket>>>, Rc<ClientConnection>),
-    ToPass(Box<ToPass>),
+    PassthroughConnection(Box<PassthroughConnection>),
 }
 
 impl Worker {
@@ -89,10 +89,10 @@ impl Worker {
             }
         } else {
             let Ok(counted) = self.admit(&serving, remote) else { return };
-            Admission::Given(counted)
+            Admission::Granted(counted)
         };
         let Some(local) = listener_info.local.or_else(|| stream.local_addr().ok()) else { return };
-        let ends = Ends::new(remote, local);
+        let ends = Endpoints::new(remote, local);
         let worker = Rc::clone(self);
         let alive = alive.clone();
         let entrance = listener_info.entrance;
@@ -106,9 +106,9 @@ impl Worker {
     /// without a response, which would cost the proxy more than the client.
     pub(super) fn admit(
         &self,
-        serving: &Serving,
+        serving: &WorkerGeneration,
         remote: SocketAddr,
-    ) -> Result<Option<Connected>, RefusedConnection> {
+    ) -> Result<Option<ConnectionGuard>, RefusedConnection> {
         let generation = &serving.generation;
         generation
             .clients
@@ -128,16 +128,16 @@ impl Worker {
     async fn client(
         &self,
         mut stream: TcpStream,
-        mut ends: Ends,
+        mut ends: Endpoints,
         admission: Admission,
         entrance: Entrance,
-        serving: &Serving,
+        serving: &WorkerGeneration,
         permit: OwnedSemaphorePermit,
     ) {
-        let _open = Counted::new(&self.shared.metrics, permit);
+        let _open = OpenConnection::new(&self.shared.metrics, permit);
         let accepted = Instant::now();
         let _counted = match admission {
-            Admission::Given(counted) => counted,
+            Admission::Granted(counted) => counted,
             Admission::AfterHeader(waiting) => {
                 let deadline = accepted + serving.generation.timeouts.handshake;
                 let header = timeout_at(deadline, proxy_protocol::read(&mut stream)).await;
@@ -159,32 +159,32 @@ impl Worker {
     async fn tls_client(
         &self,
         stream: TcpStream,
-        ends: Ends,
+        ends: Endpoints,
         accepted: Instant,
-        serving: &Serving,
+        serving: &WorkerGeneration,
     ) {
         // The future is boxed, and dropped before requests are served. A handshake's state is
         // large, and there are many idle connections.
-        let Some(begun) = Box::pin(self.begin(stream, ends, accepted, serving)).await else {
+        let Some(begun) = Box::pin(self.establish(stream, ends, accepted, serving)).await else {
             return;
         };
         let (stream, connection) = match begun {
             AfterHandshake::Client(stream, connection) => (stream, connection),
-            AfterHandshake::ToPass(connection) => {
-                return Box::pin(self.pass(*connection, ends, serving)).await;
+            AfterHandshake::PassthroughConnection(connection) => {
+                return Box::pin(self.pass_through(*connection, ends, serving)).await;
             }
         };
         serving.forwarder.serve(stream, serving.connection(Role::Forward, connection)).await;
     }
 
-    /// Makes the handshake, and records it in metrics, logs and traces. Returns `None` if the
+    /// Performs the handshake, and records it in metrics, logs and traces. Returns `None` if the
     /// connection has ended.
-    async fn begin(
+    async fn establish(
         &self,
         stream: TcpStream,
-        ends: Ends,
+        ends: Endpoints,
         accepted: Instant,
-        serving: &Serving,
+        serving: &WorkerGeneration,
     ) -> Option<AfterHandshake> {
         let generation = &*serving.generation;
         let deadline = accepted + generation.timeouts.handshake;
@@ -193,11 +193,11 @@ impl Worker {
         let established = match handshake.unwrap_or(Err(HandshakeError::TimedOut)) {
             Ok(AfterHello::Accepted(Accepted::Client(established))) => *established,
             Ok(AfterHello::Accepted(Accepted::Authority)) => return None,
-            Ok(AfterHello::ToPass(connection)) => {
-                return Some(AfterHandshake::ToPass(Box::new(connection)));
+            Ok(AfterHello::PassthroughConnection(connection)) => {
+                return Some(AfterHandshake::PassthroughConnection(Box::new(connection)));
             }
             Err(error) => {
-                self.failed(serving, &known, accepted, ends, &error);
+                self.record_failed(serving, &known, accepted, ends, &error);
                 return None;
             }
         };
@@ -210,19 +210,19 @@ impl Worker {
             identity: established.identity,
             traced: None,
         };
-        let connection = self.established(serving, &known, accepted, connection);
+        let connection = self.record_established(serving, &known, accepted, connection);
         Some(AfterHandshake::Client(established.stream, connection))
     }
 
     /// Records a finished handshake in metrics and traces.
-    pub(super) fn established(
+    pub(super) fn record_established(
         &self,
-        serving: &Serving,
+        serving: &WorkerGeneration,
         known: &Known,
         accepted: Instant,
         connection: ClientConnection,
     ) -> Rc<ClientConnection> {
-        let ends = Ends { client: connection.remote, server: connection.local };
+        let ends = Endpoints { client: connection.remote, server: connection.local };
         let outcome = Ok((&connection.handshake, connection.protocol));
         let traced = serving.recorder.handshake(&facts(known, accepted, ends, outcome));
         let metrics = &self.shared.metrics;
@@ -237,20 +237,20 @@ impl Worker {
     }
 
     /// Records a failed handshake in metrics, logs and traces.
-    pub(super) fn failed(
+    pub(super) fn record_failed(
         &self,
-        serving: &Serving,
+        serving: &WorkerGeneration,
         known: &Known,
         accepted: Instant,
-        ends: Ends,
+        ends: Endpoints,
         error: &HandshakeError,
     ) {
         serving.recorder.handshake(&facts(known, accepted, ends, Err(error)));
         self.handshake_failed(ends.client, known.sni.as_deref(), error);
     }
 
-    /// Makes the handshake, unless another server has to make it. Facts are stored in `known` as
-    /// soon as they are available.
+    /// Performs the handshake, unless the connection is passed through. Details are stored in
+    /// `known` as soon as they are available.
     async fn handshake(
         &self,
         stream: TcpStream,
@@ -260,10 +260,15 @@ impl Worker {
         let hello = self.handshaker.hello(Socket::new(stream)).await?;
         let sni = hello.sni.clone();
         *known = Known { sni: sni.clone(), signature: Rc::clone(&hello.signature) };
-        if let Some(to) = sni.as_deref().and_then(|name| generation.sites.passed_on(name)) {
+        if let Some(to) = sni.as_deref().and_then(|name| generation.sites.find_passthrough(name)) {
             let (client, first_bytes) = hello.give_up()?;
             let client = client.into_inner();
-            return Ok(AfterHello::ToPass(ToPass { client, first_bytes, sni, to: Arc::clone(to) }));
+            return Ok(AfterHello::PassthroughConnection(PassthroughConnection {
+                client,
+                first_bytes,
+                sni,
+                to: Arc::clone(to),
+            }));
         }
         self.handshaker
             .accept(hello, &generation.tls, &generation.limits)
@@ -282,7 +287,7 @@ impl Worker {
     }
 
     /// Serves a client without TLS, which is redirected to HTTPS.
-    async fn plain_client(&self, stream: TcpStream, ends: Ends, serving: &Serving) {
+    async fn plain_client(&self, stream: TcpStream, ends: Endpoints, serving: &WorkerGeneration) {
         let role = Role::Redirect { port: serving.generation.redirect_port };
         let connection = Rc::new(ClientConnection::plain(ends.client, ends.server));
         serving.forwarder.serve(stream, serving.connection(role, connection)).await;
@@ -292,7 +297,7 @@ impl Worker {
 fn facts<'a>(
     known: &'a Known,
     accepted: Instant,
-    ends: Ends,
+    ends: Endpoints,
     outcome: Result<(&'a Handshake, Protocol), &'a HandshakeError>,
 ) -> HandshakeFacts<'a> {
     let outcome = outcome.map_err(|error| HandshakeFailure {
@@ -309,20 +314,20 @@ fn facts<'a>(
     }
 }
 
-/// Counts a connection as open until it is dropped, which also happens after a panic.
-pub(super) struct Counted<'a> {
+/// Guard that counts a connection as open. It is also dropped after a panic.
+pub(super) struct OpenConnection<'a> {
     metrics: &'a Metrics,
     _permit: OwnedSemaphorePermit,
 }
 
-impl<'a> Counted<'a> {
+impl<'a> OpenConnection<'a> {
     pub(super) fn new(metrics: &'a Metrics, permit: OwnedSemaphorePermit) -> Self {
         metrics.connections.accepted();
         Self { metrics, _permit: permit }
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for OpenConnection<'_> {
     fn drop(&mut self) {
         self.metrics.connections.closed();
     }

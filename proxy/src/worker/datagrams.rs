@@ -1,5 +1,5 @@
-//! Serves the clients of a UDP socket: decides which get a connection of QUIC, makes their
-//! handshakes, and passes them on to HTTP/3.
+//! Serves a UDP socket: admits QUIC connections, performs their handshakes, and hands them to
+//! HTTP/3.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -12,55 +12,56 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::{spawn_local, yield_now};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::client::Counted;
-use super::{Serving, Worker};
+use super::client::OpenConnection;
+use super::{Worker, WorkerGeneration};
 use crate::forward::{NewConnection, Role};
-use crate::peers::clients::Connected;
+use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Protocol};
-use crate::peers::proxy_protocol::Ends;
+use crate::peers::proxy_protocol::Endpoints;
 use crate::quic::{self, Attempt, Listener, Settings};
 use crate::shutdown::Shutdown;
 use crate::throttle::Throttle;
 use crate::tls::handshake::{EstablishedQuic, HandshakeError, Known, QuicTls};
 
-/// How long all clients have to prove their addresses after one was refused only after its
-/// handshake. Then a client above its limits is refused before anything is signed for it.
-const WARY: Duration = Duration::from_secs(10);
+/// How long address validation is required of all clients after one was refused only after its
+/// handshake. With validation, a client over its limits is refused before anything is signed.
+const FORCED_RETRY_PERIOD: Duration = Duration::from_secs(10);
 
-/// How many handshakes of unproven clients may fail before that: at once, and then one in this
-/// time. Each may have cost a signature that no client is charged for.
-const FAILURES: (u64, Duration) = (20, Duration::from_millis(100));
+/// Rate limit for failed handshakes of unvalidated clients, as burst size and interval. Exceeding
+/// it also forces address validation, because each failure may have cost a signature that no client
+/// is charged for.
+const FAILURE_RATE: (u64, Duration) = (20, Duration::from_millis(100));
 
-/// How long a connection that has ended may go on telling its client so.
-const CLOSING: Duration = Duration::from_secs(3);
+/// The maximum time that a closed connection keeps sending `CONNECTION_CLOSE`.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How many reads empty the kernel's queue of a socket that takes no more clients.
-const LAST_READS: usize = 256;
+/// The maximum number of reads that empty the kernel's queue when a socket stops accepting clients.
+const MAX_FINAL_READS: usize = 256;
 
-/// How often such a socket checks whether its last connection has ended.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// How often a draining socket checks whether its last connection has closed.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What a worker knows of its handshakes of QUIC.
+/// A worker's admission state for QUIC handshakes.
 pub(super) struct QuicLoad {
     handshakes: Cell<usize>,
-    wary_until: Cell<Option<Instant>>,
+    force_retry_until: Cell<Option<Instant>>,
     failures: Throttle,
 }
 
 impl Default for QuicLoad {
     fn default() -> Self {
-        let failures = Throttle::bursts(FAILURES.0, FAILURES.1);
-        Self { handshakes: Cell::default(), wary_until: Cell::default(), failures }
+        let failures = Throttle::bursts(FAILURE_RATE.0, FAILURE_RATE.1);
+        Self { handshakes: Cell::default(), force_retry_until: Cell::default(), failures }
     }
 }
 
 impl QuicLoad {
-    fn become_wary(&self) {
-        self.wary_until.set(Some(Instant::now() + WARY));
+    fn force_retry(&self) {
+        self.force_retry_until.set(Some(Instant::now() + FORCED_RETRY_PERIOD));
     }
 }
 
-/// Counts as a handshake in progress until it is dropped.
+/// Guard that counts a handshake as in progress.
 struct Handshaking<'a>(&'a QuicLoad);
 
 impl Drop for Handshaking<'_> {
@@ -69,14 +70,15 @@ impl Drop for Handshaking<'_> {
     }
 }
 
-/// A client that gets a handshake.
+/// A connection attempt that may proceed to the handshake.
 struct Admitted {
     attempt: Attempt,
     tls: QuicTls,
-    serving: Rc<Serving>,
+    serving: Rc<WorkerGeneration>,
     permit: OwnedSemaphorePermit,
-    /// `None` until its address is proven: anybody could use up the limits of a forged one.
-    counted: Option<Option<Connected>>,
+    /// `None` until the address is validated, because anyone could exhaust the limits of a spoofed
+    /// address.
+    counted: Option<Option<ConnectionGuard>>,
 }
 
 impl Worker {
@@ -102,8 +104,9 @@ impl Worker {
                 (settings, (tls, serving))
             };
             listener.read(settings, |attempt, (tls, serving)| {
-                // A client that comes back from a Retry can't know that another process serves now.
-                let alive = draining.upgrade().filter(|_| is_open || attempt.is_proven());
+                // A client that returns after a Retry can't know that another process has taken
+                // over.
+                let alive = draining.upgrade().filter(|_| is_open || attempt.is_validated());
                 let Some(alive) = alive else { return attempt.refuse() };
                 let Some(admitted) = self.admit_quic(attempt, tls, serving) else { return };
                 let worker = Rc::clone(&self);
@@ -120,36 +123,42 @@ impl Worker {
                 () = stopping.requested() => break,
                 _ = listener.readable() => read(&mut listener, true),
             };
-            // The connections take their datagrams before more are read.
+            // Let the connections process their datagrams before reading more.
             yield_now().await;
         }
-        for _ in (0..LAST_READS).take_while(|_| read(&mut listener, true)) {}
+        for _ in (0..MAX_FINAL_READS).take_while(|_| read(&mut listener, true)) {}
         drop(alive);
         while listener.has_connections() {
             tokio::select! {
                 _ = listener.readable() => drop(read(&mut listener, false)),
-                () = sleep(LOOK_AGAIN) => {}
+                () = sleep(DRAIN_POLL_INTERVAL) => {}
             }
             yield_now().await;
         }
     }
 
-    /// Has the client prove its address, refuses it, or counts its handshake.
-    fn admit_quic(&self, attempt: Attempt, tls: QuicTls, serving: Rc<Serving>) -> Option<Admitted> {
+    /// Sends a Retry, refuses the attempt, or admits it and counts its handshake.
+    fn admit_quic(
+        &self,
+        attempt: Attempt,
+        tls: QuicTls,
+        serving: Rc<WorkerGeneration>,
+    ) -> Option<Admitted> {
         let load = &self.quic;
         let limits = &serving.generation.limits;
         let share = |of_process: usize| of_process.div_ceil(self.shared.views.workers().max(1));
         let busy = load.handshakes.get();
-        let most = share(limits.handshakes);
-        let is_wary = load.wary_until.get().is_some_and(|until| Instant::now() < until);
-        // Forged clients get half of the handshakes at most.
-        let unproven = share(limits.quic_retry_above).min(most / 2);
-        if !attempt.is_proven() && (is_wary || busy >= unproven) {
+        let max = share(limits.handshakes);
+        let is_retry_forced =
+            load.force_retry_until.get().is_some_and(|until| Instant::now() < until);
+        // Unvalidated clients, which may be spoofed, get at most half of the handshakes.
+        let max_unvalidated = share(limits.quic_retry_above).min(max / 2);
+        if !attempt.is_validated() && (is_retry_forced || busy >= max_unvalidated) {
             attempt.retry();
             return None;
         }
-        let permit = self.shared.connections.try_acquire().ok().filter(|_| busy < most);
-        let counted = permit.as_ref().filter(|_| attempt.is_proven());
+        let permit = self.shared.connections.try_acquire().ok().filter(|_| busy < max);
+        let counted = permit.as_ref().filter(|_| attempt.is_validated());
         let counted = counted.map(|_| self.admit(&serving, attempt.remote())).transpose();
         let (Some(permit), Ok(counted)) = (permit, counted) else {
             attempt.refuse();
@@ -159,22 +168,23 @@ impl Worker {
         Some(Admitted { attempt, tls, serving, permit, counted })
     }
 
-    /// Serves one client from its first packet to its last. `stop` tells that its socket is closed.
+    /// Serves one QUIC client from its first packet to its last. `stop` signals that its socket is
+    /// closing.
     async fn quic_client(&self, admitted: Admitted, mut stop: Shutdown) {
         let Admitted { attempt, tls, serving, permit, counted } = admitted;
         let handshaking = Handshaking(&self.quic);
-        let _open = Counted::new(&self.shared.metrics, permit);
-        let begun = Box::pin(self.begin_quic(attempt, tls, &serving)).await;
+        let _open = OpenConnection::new(&self.shared.metrics, permit);
+        let begun = Box::pin(self.establish_quic(attempt, tls, &serving)).await;
         drop(handshaking);
         let Some((quic, connection)) = begun else {
             if counted.is_none() && self.quic.failures.pass().is_none() {
-                self.quic.become_wary();
+                self.quic.force_retry();
             }
             return;
         };
         let Ok(counted) = counted.map_or_else(|| self.admit(&serving, connection.remote), Ok)
         else {
-            return self.quic.become_wary();
+            return self.quic.force_retry();
         };
         let (finish, shutdown) = Shutdown::new();
         let new = NewConnection { shutdown, ..serving.connection(Role::Forward, connection) };
@@ -191,28 +201,28 @@ impl Worker {
             () = serving.forwarder.serve_http3(quic.clone(), new) => {}
             () = retire => {}
         }
-        // The client decides how long QUIC would wait here, and can make that for ever.
-        let _ = timeout(CLOSING, poll_fn(|cx| quic.poll_packets(cx))).await;
+        // The client controls QUIC's closing period and could make it unbounded.
+        let _ = timeout(CLOSE_TIMEOUT, poll_fn(|cx| quic.poll_packets(cx))).await;
         drop(counted);
     }
 
-    /// Makes the handshake, and records it. Returns `None` if it has failed.
-    async fn begin_quic(
+    /// Performs the handshake, and records it. Returns `None` if it has failed.
+    async fn establish_quic(
         &self,
         attempt: Attempt,
         tls: QuicTls,
-        serving: &Serving,
+        serving: &WorkerGeneration,
     ) -> Option<(quic::Connection, Rc<ClientConnection>)> {
         let generation = &*serving.generation;
         let accepted = Instant::now();
-        let ends = Ends::new(attempt.remote(), attempt.local());
+        let ends = Endpoints::new(attempt.remote(), attempt.local());
         let mut known = Known::default();
         let settings = (&*generation.tls, &generation.limits);
         let handshake = self.handshaker.accept_quic(attempt, tls, settings, &mut known);
         let handshake = timeout_at(accepted + generation.timeouts.handshake, handshake).await;
         let EstablishedQuic { transport, handshake, identity } = handshake
             .unwrap_or(Err(HandshakeError::TimedOut))
-            .inspect_err(|error| self.failed(serving, &known, accepted, ends, error))
+            .inspect_err(|error| self.record_failed(serving, &known, accepted, ends, error))
             .ok()?;
         let connection = ClientConnection {
             protocol: Protocol::Http3,
@@ -223,7 +233,7 @@ impl Worker {
         };
         Some((
             quic::Connection::new(transport),
-            self.established(serving, &known, accepted, connection),
+            self.record_established(serving, &known, accepted, connection),
         ))
     }
 }

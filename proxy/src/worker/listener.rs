@@ -60,10 +60,10 @@ pub(crate) fn share(
     let address = first.local_addr()?;
     let shares_port = SockRef::from(first).reuse_port()?;
     listeners.iter().try_for_each(|listener| configure(&SockRef::from(listener)))?;
-    let there = listeners.len();
-    for at in there..workers {
+    let existing = listeners.len();
+    for at in existing..workers {
         let another =
-            if shares_port { bind_one(address)? } else { listeners[at % there].try_clone()? };
+            if shares_port { bind_one(address)? } else { listeners[at % existing].try_clone()? };
         listeners.push(another);
     }
     Ok(listeners)
@@ -80,15 +80,15 @@ fn bind_one(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Sets the options that accepted connections inherit from the listening socket. With
-/// `TCP_NODELAY`, small writes are sent at once. Setting it for each connection would need another
-/// system call.
+/// `TCP_NODELAY`, small writes are sent immediately. Setting it for each connection would need
+/// another system call.
 fn configure(listener: &Socket) -> io::Result<()> {
     listener.set_tcp_nodelay(true)
 }
 
 /// Returns the proxy's address on all connections of this socket. `None` if it can differ: the
 /// socket listens on all addresses, or accepts connections to any address (`IP_TRANSPARENT`).
-pub(crate) fn address_of_all(listener: &tokio::net::TcpListener) -> Option<SocketAddr> {
+pub(crate) fn fixed_local_addr(listener: &tokio::net::TcpListener) -> Option<SocketAddr> {
     let address = listener.local_addr().ok()?;
     let is_transparent = SockRef::from(listener).ip_transparent_v4().unwrap_or(true);
     (!address.ip().is_unspecified() && !is_transparent).then_some(address)
@@ -123,9 +123,9 @@ mod tests {
     #[test]
     fn existing_listeners_are_extended_to_all_workers() {
         let address = "127.0.0.1:0".parse().unwrap();
-        let of_a_proxy = share(bind(address, 2).unwrap(), 3).unwrap();
-        let of_a_manager = share(vec![TcpListener::bind(address).unwrap()], 3).unwrap();
-        for listeners in [of_a_proxy, of_a_manager] {
+        let inherited = share(bind(address, 2).unwrap(), 3).unwrap();
+        let activated = share(vec![TcpListener::bind(address).unwrap()], 3).unwrap();
+        for listeners in [inherited, activated] {
             let first = listeners[0].local_addr().unwrap();
             assert_eq!(listeners.len(), 3);
             assert!(listeners.iter().all(|listener| listener.local_addr().unwrap() == first));
@@ -146,10 +146,10 @@ mod tests {
             })
         };
         let known = listening("127.0.0.1:0").unwrap();
-        assert_eq!(address_of_all(&known), known.local_addr().ok());
-        assert!(address_of_all(&listening("0.0.0.0:0").unwrap()).is_none());
+        assert_eq!(fixed_local_addr(&known), known.local_addr().ok());
+        assert!(fixed_local_addr(&listening("0.0.0.0:0").unwrap()).is_none());
         if let Ok(known) = listening("[::1]:0") {
-            assert_eq!(address_of_all(&known), known.local_addr().ok());
+            assert_eq!(fixed_local_addr(&known), known.local_addr().ok());
         }
     }
 
@@ -157,8 +157,8 @@ mod tests {
     fn accepted_connections_have_nodelay() {
         let address = "127.0.0.1:0".parse().unwrap();
         let ours = bind(address, 1).unwrap();
-        let of_a_manager = share(vec![TcpListener::bind(address).unwrap()], 2).unwrap();
-        for listener in ours.iter().chain(&of_a_manager) {
+        let activated = share(vec![TcpListener::bind(address).unwrap()], 2).unwrap();
+        for listener in ours.iter().chain(&activated) {
             let _client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             listener.set_nonblocking(false).unwrap();
             assert!(listener.accept().unwrap().0.nodelay().unwrap());

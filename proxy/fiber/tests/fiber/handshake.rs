@@ -133,13 +133,12 @@ async fn concurrent_handshakes_wait_for_signatures_and_fit_their_stacks() {
     }
 }
 
-/// The greatest used part of any mapping that has the size of a fiber's stack and a guard page
-/// below it. The guard page distinguishes stacks from memory that the allocator maps for other
-/// tests.
+/// The maximum used part of any mapping that has the size of a fiber's stack and a guard page below
+/// it. The guard page distinguishes stacks from memory that the allocator maps for other tests.
 fn deepest_stack_kib() -> u64 {
     let kib = |line: &str| line.split_ascii_whitespace().nth(1).unwrap().parse::<u64>().unwrap();
     let smaps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-    let mut is_forbidden = false;
+    let mut is_guard_page = false;
     let mut is_above_guard = false;
     let mut is_stack = false;
     let mut deepest = 0;
@@ -147,11 +146,11 @@ fn deepest_stack_kib() -> u64 {
         if let Some(permissions) =
             line.split(' ').nth(1).filter(|word| word.len() == 4 && word.ends_with('p'))
         {
-            is_above_guard = is_forbidden;
-            is_forbidden = permissions == "---p";
+            is_above_guard = is_guard_page;
+            is_guard_page = permissions == "---p";
         } else if line.starts_with("Size:") {
             is_stack = is_above_guard && kib(line) * 1024 == StackPool::STACK_SIZE as u64;
-            is_forbidden &= kib(line) < 64;
+            is_guard_page &= kib(line) < 64;
         } else if line.starts_with("Rss:") && is_stack {
             deepest = deepest.max(kib(line));
         }

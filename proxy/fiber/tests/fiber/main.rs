@@ -99,8 +99,8 @@ async fn a_thousand_fibers_wait_interleaved_and_each_gets_its_own_answer() {
 
 #[test]
 fn ten_thousand_suspended_fibers_are_dropped_and_share_one_stack() {
-    struct Tally(Rc<Cell<usize>>);
-    impl Drop for Tally {
+    struct DropCounter(Rc<Cell<usize>>);
+    impl Drop for DropCounter {
         fn drop(&mut self) {
             assert!(!in_fiber(), "a destructor of a dropped fiber can't wait");
             self.0.set(self.0.get() + 1);
@@ -110,12 +110,12 @@ fn ten_thousand_suspended_fibers_are_dropped_and_share_one_stack() {
     let stacks = StackPool::new(8);
     let dropped = Rc::new(Cell::new(0));
     for _ in 0..10_000 {
-        let in_the_future = Tally(Rc::clone(&dropped));
+        let in_the_future = DropCounter(Rc::clone(&dropped));
         let on_the_stack = Rc::clone(&dropped);
         let mut fiber = Fiber::new(&stacks, async move {
             let _in_the_future = in_the_future;
             let callback = move || {
-                let _on_the_stack = Tally(on_the_stack);
+                let _on_the_stack = DropCounter(on_the_stack);
                 wait(std::future::pending::<()>()).is_ok()
             };
             callback();
@@ -132,8 +132,8 @@ fn ten_thousand_suspended_fibers_are_dropped_and_share_one_stack() {
 
 #[test]
 fn destructors_run_on_the_stack_of_the_fiber() {
-    struct Where(Rc<Cell<usize>>);
-    impl Drop for Where {
+    struct StackProbe(Rc<Cell<usize>>);
+    impl Drop for StackProbe {
         fn drop(&mut self) {
             let here = 0u8;
             self.0.set((&raw const here).addr());
@@ -145,7 +145,7 @@ fn destructors_run_on_the_stack_of_the_fiber() {
     let inside_too = Rc::clone(&inside);
     let at_drop_too = Rc::clone(&at_drop);
     let mut fiber = Fiber::new(&stacks, async move {
-        let _where = Where(at_drop_too);
+        let _where = StackProbe(at_drop_too);
         let here = 0u8;
         inside_too.set((&raw const here).addr());
         let _ = wait(std::future::pending::<()>());

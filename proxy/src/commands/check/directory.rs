@@ -33,7 +33,7 @@ pub(super) fn check(
         file: Some(directory.to_owned()),
         ..SiteReport::default()
     };
-    if let Err(error) = TlsPolicy::of(&config.tls, site) {
+    if let Err(error) = TlsPolicy::from_settings(&config.tls, site) {
         about.errors.push(error.to_string());
     }
     let entries = match std::fs::read_dir(directory) {

@@ -15,7 +15,7 @@ use super::surroundings;
 use crate::config::Config;
 use crate::generation::{SharedResources, StartError};
 use crate::observe::access_log;
-use crate::quic::{Port, WANTED_BUFFER};
+use crate::quic::{Port, SOCKET_BUFFER_SIZE};
 use crate::signing::engine_keys::EngineKeys;
 use crate::worker::listener;
 
@@ -124,10 +124,10 @@ fn addresses(config: &Config, errors: &mut Vec<String>, warnings: &mut Vec<Strin
 
 fn small_udp_buffer() -> Option<String> {
     let most = std::fs::read_to_string("/proc/sys/net/core/rmem_max").ok()?;
-    let most = most.trim().parse().ok().filter(|most: &usize| *most < WANTED_BUFFER)?;
+    let most = most.trim().parse().ok().filter(|most: &usize| *most < SOCKET_BUFFER_SIZE)?;
     Some(format!(
         "proxy.http3: the kernel limits UDP socket buffers to {most} bytes, so packets are lost \
-         under load; run: sysctl net.core.rmem_max={WANTED_BUFFER}"
+         under load; run: sysctl net.core.rmem_max={SOCKET_BUFFER_SIZE}"
     ))
 }
 

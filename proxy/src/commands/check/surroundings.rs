@@ -15,7 +15,7 @@ use keycore_client::eyeballs::connect_blocking;
 use crate::config::{Config, Destination, UpstreamPlace, UpstreamScheme, UpstreamSettings};
 use crate::http::authority::without_brackets;
 use crate::observe::access_log::is_stream;
-use crate::upstream::Greeting;
+use crate::upstream::UpstreamProbe;
 
 /// How long the checks of all upstreams may take together.
 const REACH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -108,9 +108,10 @@ fn reach(server: &Server) -> Result<(), String> {
             let addresses: Vec<_> = (host, *port).to_socket_addrs().map_err(failed)?.collect();
             let stream = connect_blocking(&addresses, CONNECT).map_err(failed)?;
             let Some(upstream) = &server.upstream else { return Ok(()) };
-            let greeting = Greeting::of(upstream).map_err(|error| error.to_string())?;
+            let greeting =
+                UpstreamProbe::from_settings(upstream).map_err(|error| error.to_string())?;
             stream.set_read_timeout(Some(CONNECT)).map_err(failed)?;
-            greeting.greet(authority.host(), server.scheme, stream).map_err(failed)
+            greeting.run(authority.host(), server.scheme, stream).map_err(failed)
         }
     }
 }

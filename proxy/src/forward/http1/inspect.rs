@@ -21,29 +21,29 @@ use head::Head;
 
 use crate::forward::raw_target;
 
-/// Why a request is refused, and where.
+/// The reason and position of a framing violation.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Violation {
     /// The position of the offending byte.
     pub(crate) at: usize,
     pub(crate) reason: &'static str,
-    /// Whether the byte is in a request's head. Then hyper will respond if the byte is replaced by
-    /// one that no head may have.
+    /// Whether the byte is in a request head. If so, replacing it with an illegal byte makes hyper
+    /// respond with an error.
     pub(crate) in_head: bool,
 }
 
-/// Follows the requests of one connection.
+/// Tracks request framing on one connection.
 pub(crate) struct Inspector {
-    expects: Expects,
+    state: State,
     /// The beginning of an incomplete line.
     partial: Vec<u8>,
-    longest_line: usize,
+    max_line_len: usize,
     heads: u32,
     /// Positions in the last inspected bytes that must be percent-encoded.
     raw: Vec<usize>,
 }
 
-enum Expects {
+enum State {
     /// A line of a request's head.
     Head(Head),
     /// This many bytes of a body.
@@ -51,7 +51,7 @@ enum Expects {
     ChunkSize,
     /// This many bytes of a chunk.
     Chunk(u64),
-    /// The end of the line after a chunk.
+    /// The CRLF after a chunk.
     ChunkEnd,
     Trailers,
     /// Nothing more, because there was a violation.
@@ -59,11 +59,11 @@ enum Expects {
 }
 
 impl Inspector {
-    /// An inspector for a new connection. It ignores lines that are longer than `longest_line`,
-    /// because hyper refuses them.
-    pub(crate) fn new(longest_line: usize) -> Self {
-        let expects = Expects::Head(Head::default());
-        Self { expects, partial: Vec::new(), longest_line, heads: 0, raw: Vec::new() }
+    /// Creates an inspector. It ignores lines longer than `max_line_len`, because hyper rejects
+    /// them.
+    pub(crate) fn new(max_line_len: usize) -> Self {
+        let state = State::Head(Head::default());
+        Self { state, partial: Vec::new(), max_line_len, heads: 0, raw: Vec::new() }
     }
 
     /// Takes the positions in the last inspected bytes at which request targets must be
@@ -77,9 +77,9 @@ impl Inspector {
         self.heads
     }
 
-    /// Whether a request is incomplete, as far as its framing tells.
+    /// Whether the bytes so far end in the middle of a request.
     pub(crate) fn is_within_request(&self) -> bool {
-        !matches!(&self.expects, Expects::Head(head) if head.is_empty()) || !self.partial.is_empty()
+        !matches!(&self.state, State::Head(head) if head.is_empty()) || !self.partial.is_empty()
     }
 
     /// Inspects the next bytes.
@@ -91,36 +91,36 @@ impl Inspector {
         let mut at = 0;
         while at < bytes.len() {
             let rest = &bytes[at..];
-            at += match &mut self.expects {
-                Expects::Body(left) | Expects::Chunk(left) => {
+            at += match &mut self.state {
+                State::Body(left) | State::Chunk(left) => {
                     let taken = usize::try_from(*left).unwrap_or(usize::MAX).min(rest.len());
                     *left -= taken as u64;
-                    match self.expects {
-                        Expects::Body(0) => self.expects = Expects::Head(Head::default()),
-                        Expects::Chunk(0) => self.expects = Expects::ChunkEnd,
+                    match self.state {
+                        State::Body(0) => self.state = State::Head(Head::default()),
+                        State::Chunk(0) => self.state = State::ChunkEnd,
                         _ => {}
                     }
                     taken
                 }
-                Expects::Nothing => {
+                State::Nothing => {
                     return Err(self.refuse(at, "bytes after a rejected request", false));
                 }
                 _ => match memchr::memchr(b'\n', rest) {
                     Some(end) => {
-                        self.note_raw(at, &rest[..end], true);
-                        let in_head = matches!(self.expects, Expects::Head(_));
+                        self.record_raw(at, &rest[..end], true);
+                        let in_head = matches!(self.state, State::Head(_));
                         self.line(&rest[..end])
                             .map_err(|reason| self.refuse(at + end, reason, in_head))?;
                         end + 1
                     }
                     None => {
-                        if self.partial.len() + rest.len() > self.longest_line {
+                        if self.partial.len() + rest.len() > self.max_line_len {
                             // hyper refuses a line of this length, and nothing after it is read.
-                            self.expects = Expects::Nothing;
+                            self.state = State::Nothing;
                             self.partial = Vec::new();
                             return Ok(());
                         }
-                        self.note_raw(at, rest, false);
+                        self.record_raw(at, rest, false);
                         self.partial.extend_from_slice(rest);
                         rest.len()
                     }
@@ -130,11 +130,11 @@ impl Inspector {
         Ok(())
     }
 
-    /// Notes which bytes must be percent-encoded in a part of a request line. The part begins at
-    /// `at`.
-    fn note_raw(&mut self, at: usize, piece: &[u8], ends: bool) {
-        let reads_request_line = matches!(&self.expects, Expects::Head(head) if head.is_empty());
-        if !reads_request_line || !raw_target::is_suspicious(piece) {
+    /// Records which bytes of a request line fragment must be percent-encoded. The fragment starts
+    /// at offset `at`.
+    fn record_raw(&mut self, at: usize, piece: &[u8], ends: bool) {
+        let reads_request_line = matches!(&self.state, State::Head(head) if head.is_empty());
+        if !reads_request_line || !raw_target::may_need_encoding(piece) {
             return;
         }
         // The target begins after the first space. After the second one there is only the version
@@ -145,7 +145,7 @@ impl Inspector {
         };
         let in_query = self.partial.contains(&b'?');
         let is_whole = ends && self.partial.is_empty();
-        let raw = raw_target::raw_bytes(&piece[begins..], in_query, is_whole);
+        let raw = raw_target::illegal_positions(&piece[begins..], in_query, is_whole);
         self.raw.extend(raw.map(|position| at + begins + position));
     }
 
@@ -161,42 +161,42 @@ impl Inspector {
 
     fn whole_line(&mut self, line: &[u8]) -> Result<(), &'static str> {
         let Some(line) = line.strip_suffix(b"\r") else { return Err("a line ends without CR") };
-        let next = match &mut self.expects {
-            Expects::Head(head) if line.is_empty() => {
+        let next = match &mut self.state {
+            State::Head(head) if line.is_empty() => {
                 let body = mem::take(head).end()?;
                 self.heads = self.heads.wrapping_add(u32::from(body.is_some()));
-                body.map(Expects::of)
+                body.map(State::from_body)
             }
-            Expects::Head(head) => {
+            State::Head(head) => {
                 head.line(line)?;
                 None
             }
-            Expects::ChunkSize => Some(match chunk_size(line)? {
-                0 => Expects::Trailers,
-                size => Expects::Chunk(size),
+            State::ChunkSize => Some(match chunk_size(line)? {
+                0 => State::Trailers,
+                size => State::Chunk(size),
             }),
-            Expects::ChunkEnd if line.is_empty() => Some(Expects::ChunkSize),
-            Expects::ChunkEnd => return Err("a chunk is longer than its size"),
-            Expects::Trailers if line.is_empty() => Some(Expects::Head(Head::default())),
-            Expects::Trailers if line.starts_with(b" ") || line.starts_with(b"\t") => {
+            State::ChunkEnd if line.is_empty() => Some(State::ChunkSize),
+            State::ChunkEnd => return Err("a chunk is longer than its size"),
+            State::Trailers if line.is_empty() => Some(State::Head(Head::default())),
+            State::Trailers if line.starts_with(b" ") || line.starts_with(b"\t") => {
                 return Err("a trailer field is folded");
             }
-            Expects::Trailers | Expects::Body(_) | Expects::Chunk(_) | Expects::Nothing => None,
+            State::Trailers | State::Body(_) | State::Chunk(_) | State::Nothing => None,
         };
         if let Some(next) = next {
-            self.expects = next;
+            self.state = next;
         }
         Ok(())
     }
 
     fn refuse(&mut self, at: usize, reason: &'static str, in_head: bool) -> Violation {
-        self.expects = Expects::Nothing;
+        self.state = State::Nothing;
         Violation { at, reason, in_head }
     }
 }
 
-impl Expects {
-    fn of(body: head::Body) -> Self {
+impl State {
+    fn from_body(body: head::Body) -> Self {
         match body {
             head::Body::None => Self::Head(Head::default()),
             head::Body::Length(length) => Self::Body(length),

@@ -1,11 +1,11 @@
-//! Requests that the HTTP library refuses without passing them on. The library responds only with a
-//! status. This module replaces its response by one that tells what is wrong.
+//! Handles requests that hyper rejects without calling the service. hyper's built-in error
+//! responses have only a status, so they are replaced by responses that explain the problem.
 
 use std::io::IoSlice;
 
 use http::{Method, Request, StatusCode, Uri, Version};
 
-use crate::forward::raw_target::{encoded, raw_bytes};
+use crate::forward::raw_target::{illegal_positions, percent_encode};
 use crate::http::respond::closing_response;
 
 /// A request that was refused because its head could not be read.
@@ -16,39 +16,39 @@ pub(crate) struct Refusal {
     pub(crate) request: Request<()>,
 }
 
-/// How the library's own responses begin, after the version.
-const OWN_ANSWERS: [(&[u8], StatusCode); 3] = [
+/// The status lines of hyper's built-in error responses, without the version.
+const HYPER_ERRORS: [(&[u8], StatusCode); 3] = [
     (b" 400 Bad Request\r\n", StatusCode::BAD_REQUEST),
     (b" 414 URI Too Long\r\n", StatusCode::URI_TOO_LONG),
     (b" 431 Request Header Fields Too Large\r\n", StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE),
 ];
 
-/// The library's own responses are shorter than this.
-const LONGEST_ANSWER: usize = 160;
+/// Upper bound on the length of hyper's built-in error responses.
+const MAX_HYPER_ERROR_LEN: usize = 160;
 
-const VERSION: usize = b"HTTP/1.1".len();
+const VERSION_LEN: usize = b"HTTP/1.1".len();
 
-/// If the bytes to write end with one of the library's own responses, returns its length; otherwise
-/// 0.
-pub(crate) fn librarys_answer(slices: &[IoSlice<'_>]) -> usize {
+/// Returns the length of the built-in hyper error response at the end of `slices`, or 0 if there is
+/// none.
+pub(crate) fn hyper_error_response_len(slices: &[IoSlice<'_>]) -> usize {
     let Some(last) = slices.iter().rfind(|slice| !slice.is_empty()) else { return 0 };
-    let end = &last[last.len().saturating_sub(LONGEST_ANSWER)..];
+    let end = &last[last.len().saturating_sub(MAX_HYPER_ERROR_LEN)..];
     let Some(begins) = memchr::memmem::rfind(end, b"HTTP/1.") else { return 0 };
     let answer = &end[begins..];
-    if status_of(answer).is_some() && has_no_other_fields(answer) { answer.len() } else { 0 }
+    if status_of(answer).is_some() && has_only_hyper_headers(answer) { answer.len() } else { 0 }
 }
 
-/// Whether the library uses this status in its own responses.
-pub(crate) fn is_librarys_status(status: StatusCode) -> bool {
-    OWN_ANSWERS.iter().any(|(_, own)| *own == status)
+/// Whether hyper uses this status in its own responses.
+pub(crate) fn is_hyper_error_status(status: StatusCode) -> bool {
+    HYPER_ERRORS.iter().any(|(_, own)| *own == status)
 }
 
 fn status_of(answer: &[u8]) -> Option<StatusCode> {
-    let rest = answer.get(VERSION..)?;
-    OWN_ANSWERS.iter().find_map(|(begin, status)| rest.starts_with(begin).then_some(*status))
+    let rest = answer.get(VERSION_LEN..)?;
+    HYPER_ERRORS.iter().find_map(|(begin, status)| rest.starts_with(begin).then_some(*status))
 }
 
-fn has_no_other_fields(answer: &[u8]) -> bool {
+fn has_only_hyper_headers(answer: &[u8]) -> bool {
     let Some(head) =
         std::str::from_utf8(answer).ok().and_then(|text| text.strip_suffix("\r\n\r\n"))
     else {
@@ -61,8 +61,8 @@ fn has_no_other_fields(answer: &[u8]) -> bool {
 }
 
 impl Refusal {
-    /// Describes a refused request. `read` is what the library had read and not yet handled,
-    /// `violation` what the connection's inspector found, and `answer` the library's own response.
+    /// Describes a rejected request. `read` is hyper's unprocessed input, `violation` is the
+    /// inspector's finding, and `answer` is hyper's built-in error response.
     pub(crate) fn new(read: &[u8], violation: Option<&'static str>, answer: Option<&[u8]>) -> Self {
         let status = answer.and_then(status_of).unwrap_or(StatusCode::BAD_REQUEST);
         let reason = match status {
@@ -72,17 +72,17 @@ impl Refusal {
                  limits.header-bytes"
             }
             _ => violation
-                .or_else(|| fault_of(read))
+                .or_else(|| diagnose(read))
                 .unwrap_or("the request target is neither a path nor a URL"),
         };
-        Self { status, reason, request: request_of(read) }
+        Self { status, reason, request: parse_request_line(read) }
     }
 
     /// A request whose head did not arrive in time. The client gets no response, since it is still
     /// sending.
-    pub(crate) fn slow() -> Self {
+    pub(crate) fn timeout() -> Self {
         let reason = "the request head did not arrive within timeouts.header";
-        Self { status: StatusCode::REQUEST_TIMEOUT, reason, request: request_of(b"") }
+        Self { status: StatusCode::REQUEST_TIMEOUT, reason, request: parse_request_line(b"") }
     }
 
     /// Returns the response to the client, and the length of its body.
@@ -93,9 +93,9 @@ impl Refusal {
     }
 }
 
-/// Returns what is wrong with the first head in these bytes, as far as it has arrived. `None` if
-/// nothing is wrong.
-fn fault_of(read: &[u8]) -> Option<&'static str> {
+/// Describes what is wrong with the first, possibly incomplete, request head in `read`. Returns
+/// `None` if it finds nothing.
+fn diagnose(read: &[u8]) -> Option<&'static str> {
     let mut lines =
         read.split(|&byte| byte == b'\n').skip_while(|line| matches!(line, [] | [b'\r']));
     let first = lines.next()?;
@@ -130,16 +130,16 @@ fn fault_of(read: &[u8]) -> Option<&'static str> {
 }
 
 /// Returns the request at the beginning of these bytes, as far as it can be read.
-fn request_of(read: &[u8]) -> Request<()> {
+fn parse_request_line(read: &[u8]) -> Request<()> {
     let line = read
         .split(|byte| matches!(byte, b'\r' | b'\n' | 0))
         .find(|line| !line.is_empty())
         .unwrap_or_default();
     let mut parts = line.split(|&byte| byte == b' ');
     let method = parts.next().and_then(|method| Method::from_bytes(method).ok());
-    let target = parts
-        .next()
-        .and_then(|target| Uri::try_from(encoded(target, raw_bytes(target, false, true))).ok());
+    let target = parts.next().and_then(|target| {
+        Uri::try_from(percent_encode(target, illegal_positions(target, false, true))).ok()
+    });
     let mut request = Request::new(());
     let is_known = method.is_some() && target.is_some();
     *request.version_mut() =
@@ -159,10 +159,14 @@ mod tests {
     fn only_hyper_error_responses_are_recognized() {
         let own = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\
                     date: Sat, 19 Dec 2026 01:57:48 GMT\r\n\r\n";
-        assert_eq!(librarys_answer(&[IoSlice::new(own)]), own.len());
+        assert_eq!(hyper_error_response_len(&[IoSlice::new(own)]), own.len());
         let behind = [&b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi"[..], own].concat();
         assert_eq!(
-            librarys_answer(&[IoSlice::new(b"x"), IoSlice::new(&behind), IoSlice::new(b"")]),
+            hyper_error_response_len(&[
+                IoSlice::new(b"x"),
+                IoSlice::new(&behind),
+                IoSlice::new(b"")
+            ]),
             own.len()
         );
         for other in [
@@ -173,7 +177,7 @@ mod tests {
             b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n",
         ] {
             assert_eq!(
-                librarys_answer(&[IoSlice::new(other)]),
+                hyper_error_response_len(&[IoSlice::new(other)]),
                 0,
                 "{}",
                 String::from_utf8_lossy(other)

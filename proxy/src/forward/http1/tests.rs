@@ -1,4 +1,4 @@
-//! Connections that give up their memory between requests.
+//! Tests of HTTP/1 hibernation.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -11,7 +11,7 @@ use hyper::service::service_fn;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use super::super::activity::InFlight;
-use super::super::metered::Watch;
+use super::super::metered::Inspection;
 use super::super::recorder::Recorder;
 use super::super::response_body::Source;
 use super::super::tests::connection_from;
@@ -46,7 +46,7 @@ fn connection(
             let in_flight = InFlight::begin(&activity, !request.body().is_end_stream());
             let record = recorder.begin(&connection, &request);
             let body = ResponseBody::new(
-                Source::own("hi".into()),
+                Source::local("hi".into()),
                 Duration::from_secs(60),
                 in_flight,
                 record,
@@ -62,11 +62,11 @@ fn connection(
             }
         }
     });
-    let io = Metered::new(server, Arc::clone(&activity), Watch::Http1(Inspector::new(8192)));
+    let io = Metered::new(server, Arc::clone(&activity), Inspection::Http1(Inspector::new(8192)));
     (Http1::new(builder, io, service, &activity), client)
 }
 
-/// Polls twice, because a response is not ready at the first poll.
+/// Polls up to three times, because a response is not ready at the first poll.
 async fn poll<F: Future + Unpin>(connection: &mut F) -> Poll<F::Output> {
     for _ in 0..3 {
         let polled = poll_fn(|cx| Poll::Ready(Pin::new(&mut *connection).poll(cx))).await;
@@ -77,12 +77,12 @@ async fn poll<F: Future + Unpin>(connection: &mut F) -> Poll<F::Output> {
     Poll::Pending
 }
 
-fn rests<IO, S: HttpService<Incoming>>(connection: &Http1<'_, IO, S>) -> bool {
-    !connection.closing && matches!(connection.state, State::Resting(..))
+fn is_hibernating<IO, S: HttpService<Incoming>>(connection: &Http1<'_, IO, S>) -> bool {
+    !connection.closing && matches!(connection.state, State::Hibernating(..))
 }
 
 fn keeps_buffer<IO, S: HttpService<Incoming>>(connection: &Http1<'_, IO, S>) -> bool {
-    matches!(&connection.state, State::Resting(io, _) if io.keeps_buffer())
+    matches!(&connection.state, State::Hibernating(io, _) if io.keeps_buffer())
 }
 
 async fn answer(client: &mut DuplexStream) -> String {
@@ -96,15 +96,15 @@ async fn hibernates_between_requests_and_resumes() {
     let builder = Builder::new();
     let (mut http, mut client) = connection(&builder, 8192);
     assert!(poll(&mut http).await.is_pending());
-    assert!(rests(&http), "there was no request yet");
+    assert!(is_hibernating(&http), "there was no request yet");
     for blank in ["", "", "\r\n"] {
         client.write_all(blank.as_bytes()).await.unwrap();
         client.write_all(GET.as_bytes()).await.unwrap();
         assert!(poll(&mut http).await.is_pending());
         assert!(answer(&mut client).await.ends_with("\r\n\r\nhi"));
-        assert!(!rests(&http));
-        Pin::new(&mut http).rest();
-        assert!(rests(&http) && !keeps_buffer(&http));
+        assert!(!is_hibernating(&http));
+        Pin::new(&mut http).hibernate();
+        assert!(is_hibernating(&http) && !keeps_buffer(&http));
         assert!(poll(&mut http).await.is_pending());
     }
     drop(client);
@@ -114,18 +114,18 @@ async fn hibernates_between_requests_and_resumes() {
 #[tokio::test]
 async fn does_not_hibernate_during_a_request() {
     let builder = Builder::new();
-    for (there, missing) in [
+    for (received, missing) in [
         ("", "GET / HTTP/1.1\r\nHost: example.org\r\n\r\n"),
         (GET, ""),
         ("G", "ET / HTTP/1.1\r\nHost: example.org\r\n\r\n"),
         ("GET / HTTP/1.1\r\nHost: example.org\r\n\r", "\n"),
     ] {
         let (mut http, mut client) = connection(&builder, 8192);
-        client.write_all(format!("{GET}{there}").as_bytes()).await.unwrap();
+        client.write_all(format!("{GET}{received}").as_bytes()).await.unwrap();
         assert!(poll(&mut http).await.is_pending());
         let first = answer(&mut client).await;
-        Pin::new(&mut http).rest();
-        assert_eq!(rests(&http), there.is_empty() || there == GET, "{there:?}");
+        Pin::new(&mut http).hibernate();
+        assert_eq!(is_hibernating(&http), received.is_empty() || received == GET, "{received:?}");
         client.write_all(missing.as_bytes()).await.unwrap();
         assert!(poll(&mut http).await.is_pending());
         let all = if missing.is_empty() { first } else { first + &answer(&mut client).await };
@@ -147,7 +147,7 @@ async fn an_unread_body_is_not_parsed_as_a_request() {
     client.write_all(request.as_bytes()).await.unwrap();
     assert!(poll(&mut http).await.is_pending());
     assert!(answer(&mut client).await.ends_with("\r\n\r\nhi"));
-    Pin::new(&mut http).rest();
+    Pin::new(&mut http).hibernate();
     let _ = poll(&mut http).await;
     drop(http);
     assert_eq!(answer(&mut client).await, "", "there was one request");
@@ -161,13 +161,13 @@ async fn does_not_hibernate_before_the_response_is_flushed() {
     let mut got = String::new();
     for _ in 0..20 {
         assert!(poll(&mut http).await.is_pending());
-        Pin::new(&mut http).rest();
-        if rests(&http) {
+        Pin::new(&mut http).hibernate();
+        if is_hibernating(&http) {
             break;
         }
         got += &answer(&mut client).await;
     }
-    assert!(rests(&http));
+    assert!(is_hibernating(&http));
     got += &answer(&mut client).await;
     assert!(got.ends_with("\r\n\r\nhi"), "{got}");
 }
@@ -181,14 +181,14 @@ async fn a_closing_connection_does_not_hibernate() {
         let (mut http, mut client) = connection(&builder, 8192);
         client.write_all(request.as_bytes()).await.unwrap();
         let _ = poll(&mut http).await;
-        Pin::new(&mut http).rest();
-        assert!(!rests(&http), "{request}");
+        Pin::new(&mut http).hibernate();
+        assert!(!is_hibernating(&http), "{request}");
     }
     let (mut http, mut client) = connection(&builder, 8192);
     client.write_all(GET.as_bytes()).await.unwrap();
     assert!(poll(&mut http).await.is_pending());
     Pin::new(&mut http).close();
-    Pin::new(&mut http).rest();
+    Pin::new(&mut http).hibernate();
     assert!(matches!(poll(&mut http).await, Poll::Ready(Ok(()))));
 
     let (mut http, client) = connection(&builder, 8192);

@@ -1,105 +1,103 @@
-//! Limits the HTTP/2 frames that cost a server more than the client. The HTTP/2 library limits some
-//! kinds. It has no limits for `PING`, `SETTINGS`, `WINDOW_UPDATE` and `PRIORITY`, nor for streams
-//! that are reset after the library has passed them on.
+//! Rate-limits HTTP/2 frames that cost the server more than the client. h2 limits some frame types,
+//! but not `PING`, `SETTINGS`, `WINDOW_UPDATE` or `PRIORITY`, nor resets of streams that it has
+//! already handed to the proxy.
 //!
-//! Each kind of frame has an allowance, which grows with time and with what the proxy sends.
-//! Clients acknowledge what they receive, some of them each frame, and some measure the latency
-//! with a `PING` for each. So a client with a fast download may send many such frames, and a client
-//! without a download may not. The allowance has an upper limit, so that a download does not allow
-//! a flood long after it. A client can make the proxy send frames as small as it likes, by its flow
-//! control windows. So small frames don't allow window updates.
+//! Each frame type has a budget that refills over time and with the data that the proxy sends.
+//! Clients acknowledge what they receive, some after every frame, and some send a `PING` per frame
+//! to measure latency. A client with a fast download may therefore send many such frames, while an
+//! idle client may not. Budgets are capped, so that a download does not permit a flood much later.
+//! Small frames earn no window updates, because a client can use its flow control windows to make
+//! the proxy's frames arbitrarily small.
 
 use std::convert::Infallible;
 
-use crate::forward::budget::{Allowance, Budget, IDLE_FRAMES};
+use crate::forward::budget::{Budget, NOOP_FRAMES, Quota};
 use crate::peers::abuse::Abuse;
 
-use super::frames::{self, Frames, Head};
+use super::frames::{self, FrameHeader, FrameScanner};
 
 /// The error code of the `GOAWAY` frame (RFC 9113, section 7).
 const ENHANCE_YOUR_CALM: u32 = 11;
 
-/// A `DATA` frame with less than this does not allow window updates, unless it ends its stream.
-/// Otherwise a client could open its window by one byte, get a frame for it, and so be allowed the
-/// next window update.
-const SMALL_DATA: u32 = 256;
+/// A shorter `DATA` frame earns no window updates, unless it ends its stream. Otherwise a client
+/// could open its window by one byte, receive a frame, and thereby earn the next window update.
+const MIN_EARNING_DATA_LEN: u32 = 256;
 
-/// The allowances that are not configurable.
-const PINGS: Allowance = Allowance { per_second: 10, burst: 100 };
-const SETTINGS: Allowance = Allowance { per_second: 1, burst: 50 };
-const WINDOW_UPDATES: Allowance = Allowance { per_second: 200, burst: 2000 };
+/// Fixed quotas.
+const PINGS: Quota = Quota { per_second: 10, burst: 100 };
+const SETTINGS: Quota = Quota { per_second: 1, burst: 50 };
+const WINDOW_UPDATES: Quota = Quota { per_second: 200, burst: 2000 };
 
-/// Watches both directions of a client's HTTP/2 connection.
+/// Detects frame floods by inspecting both directions of an HTTP/2 connection.
 pub(crate) struct FloodGuard {
-    reads: Frames,
-    writes: Frames,
+    reads: FrameScanner,
+    writes: FrameScanner,
     resets: Budget,
     pings: Budget,
     settings: Budget,
     window_updates: Budget,
-    idle_frames: Budget,
-    /// When the budgets last grew, in milliseconds since the connection's start.
-    grown: u64,
-    /// The number of the last stream that the client opened.
+    noop_frames: Budget,
+    /// When the budgets were last refilled, in milliseconds since the start of the connection.
+    refilled_at: u64,
+    /// The highest stream id that the client has opened.
     last_stream: u32,
     abuse: Option<Abuse>,
 }
 
-/// A kind of frame that came too often.
+/// A frame type that exceeded its budget.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Flood {
-    /// Where in the inspected bytes the first frame beyond the limit begins.
+    /// The offset of the first excess frame in the inspected bytes.
     pub(crate) at: usize,
     pub(crate) abuse: Abuse,
 }
 
 impl FloodGuard {
-    /// A guard for a new connection, on which the client may cancel `resets` streams per second.
+    /// Creates a guard for a connection on which the client may reset `resets` streams per second.
     pub(crate) fn new(resets: u32) -> Self {
         Self {
-            reads: Frames::of_client(),
-            writes: Frames::of_server(),
-            resets: Budget::of_resets(resets),
+            reads: FrameScanner::for_client(),
+            writes: FrameScanner::for_server(),
+            resets: Budget::for_resets(resets),
             pings: Budget::new(PINGS),
             settings: Budget::new(SETTINGS),
             window_updates: Budget::new(WINDOW_UPDATES),
-            idle_frames: Budget::new(IDLE_FRAMES),
-            grown: 0,
+            noop_frames: Budget::new(NOOP_FRAMES),
+            refilled_at: 0,
             last_stream: 0,
             abuse: None,
         }
     }
 
-    /// The abuse for which the connection is ended, as found by this guard or by the HTTP/2
-    /// library.
+    /// The abuse for which the connection is being closed, as detected by this guard or by h2.
     pub(crate) fn abuse(&self) -> Option<Abuse> {
         self.abuse
     }
 
-    /// How many bytes of the next frame's head have arrived, if it is incomplete.
-    pub(crate) fn bytes_of_next_head(&self) -> usize {
-        self.reads.begun()
+    /// The number of bytes received of an incomplete frame header.
+    pub(crate) fn partial_header_len(&self) -> usize {
+        self.reads.partial_header_len()
     }
 
-    /// Inspects the next bytes from the client, `millis` after the connection's start. `see` is
-    /// called for each frame, with its position (0 if it began before these bytes), its head, and
-    /// the part of its payload that is in these bytes.
+    /// Inspects bytes from the client that arrived `millis` after the start of the connection.
+    /// Calls `visit` for each frame with its offset (0 if it started in an earlier read), its
+    /// header, and the part of its payload that is in `bytes`.
     ///
     /// # Errors
     ///
     /// [`Flood`]; the bytes from there on must be discarded.
-    pub(super) fn received_seeing(
+    pub(super) fn scan_received(
         &mut self,
         bytes: &[u8],
         millis: u64,
-        mut see: impl FnMut(usize, Head, &[u8]),
+        mut visit: impl FnMut(usize, FrameHeader, &[u8]),
     ) -> Result<(), Flood> {
-        let passed = millis.saturating_sub(self.grown);
+        let passed = millis.saturating_sub(self.refilled_at);
         if passed > 0 {
-            self.grown = millis;
-            let Self { resets, pings, settings, window_updates, idle_frames, .. } = self;
-            for budget in [resets, pings, settings, window_updates, idle_frames] {
-                budget.grow(passed);
+            self.refilled_at = millis;
+            let Self { resets, pings, settings, window_updates, noop_frames, .. } = self;
+            for budget in [resets, pings, settings, window_updates, noop_frames] {
+                budget.refill(passed);
             }
         }
         let Self {
@@ -108,13 +106,13 @@ impl FloodGuard {
             pings,
             settings,
             window_updates,
-            idle_frames,
+            noop_frames,
             last_stream,
             abuse,
             ..
         } = self;
-        reads.follow(bytes, |at, head, payload| {
-            see(at, head, payload);
+        reads.scan(bytes, |at, head, payload| {
+            visit(at, head, payload);
             let (budget, kind) = match head.kind {
                 frames::HEADERS => {
                     *last_stream = head.stream.max(*last_stream);
@@ -125,7 +123,7 @@ impl FloodGuard {
                 frames::PING => (&mut *pings, Abuse::Pings),
                 frames::SETTINGS => (&mut *settings, Abuse::Settings),
                 frames::WINDOW_UPDATE => (&mut *window_updates, Abuse::WindowUpdates),
-                _ => (&mut *idle_frames, Abuse::IdleFrames),
+                _ => (&mut *noop_frames, Abuse::IdleFrames),
             };
             if budget.spend() {
                 return Ok(());
@@ -135,16 +133,16 @@ impl FloodGuard {
         })
     }
 
-    /// Inspects the next bytes to the client. `see` is called for each frame, with its head and the
-    /// part of its payload that is in these bytes.
-    pub(super) fn sent_seeing(&mut self, bytes: &[u8], mut see: impl FnMut(Head, &[u8])) {
-        let Self { writes, resets, pings, window_updates, idle_frames, abuse, .. } = self;
-        let Ok(()) = writes.follow(bytes, |_, head, payload| -> Result<(), Infallible> {
-            see(head, payload);
+    /// Inspects bytes sent to the client. Calls `visit` for each frame with its header and the part
+    /// of its payload that is in `bytes`.
+    pub(super) fn scan_sent(&mut self, bytes: &[u8], mut visit: impl FnMut(FrameHeader, &[u8])) {
+        let Self { writes, resets, pings, window_updates, noop_frames, abuse, .. } = self;
+        let Ok(()) = writes.scan(bytes, |_, head, payload| -> Result<(), Infallible> {
+            visit(head, payload);
             match head.kind {
                 frames::DATA => {
                     pings.earn(1);
-                    if head.length < SMALL_DATA && !head.ends_stream() {
+                    if head.length < MIN_EARNING_DATA_LEN && !head.ends_stream() {
                         return Ok(());
                     }
                     // One update for the stream and one for the connection. Some clients return the
@@ -157,19 +155,19 @@ impl FloodGuard {
                     if head.ends_stream() {
                         window_updates.earn(2);
                     }
-                    idle_frames.earn(2);
+                    noop_frames.earn(2);
                 }
-                frames::GOAWAY => *abuse = abuse.or_else(|| calmed(&head, payload)),
+                frames::GOAWAY => *abuse = abuse.or_else(|| abuse_from_goaway(&head, payload)),
                 _ => {}
             }
             Ok(())
         });
     }
 
-    /// Returns the `GOAWAY` frame that ends the connection after a flood. `None` if the last frame
-    /// to the client is incomplete, so that no other can follow.
+    /// Returns the `GOAWAY` frame that closes the connection after a flood. Returns `None` if an
+    /// outgoing frame is only partly written, because no other frame can follow it.
     pub(crate) fn go_away(&self) -> Option<Vec<u8>> {
-        let abuse = self.abuse.filter(|_| self.writes.is_between())?;
+        let abuse = self.abuse.filter(|_| self.writes.is_at_boundary())?;
         let debug_data = abuse.label().as_bytes();
         let length = u8::try_from(8 + debug_data.len()).ok()?;
         let mut frame = vec![0, 0, length, frames::GOAWAY, 0, 0, 0, 0, 0];
@@ -180,9 +178,8 @@ impl FloodGuard {
     }
 }
 
-/// Returns the abuse for which the HTTP/2 library ends the connection, if this `GOAWAY` frame names
-/// one.
-fn calmed(head: &Head, payload: &[u8]) -> Option<Abuse> {
+/// Returns the abuse that h2 reports in this `GOAWAY` frame, if its code is `ENHANCE_YOUR_CALM`.
+fn abuse_from_goaway(head: &FrameHeader, payload: &[u8]) -> Option<Abuse> {
     let code = payload.get(4..8)?;
     let debug_data = &payload[8..];
     let is_calm = code == ENHANCE_YOUR_CALM.to_be_bytes();
@@ -204,11 +201,11 @@ mod tests {
 
     impl FloodGuard {
         fn received(&mut self, bytes: &[u8], millis: u64) -> Result<(), Flood> {
-            self.received_seeing(bytes, millis, |_, _, _| {})
+            self.scan_received(bytes, millis, |_, _, _| {})
         }
 
         fn sent(&mut self, bytes: &[u8]) {
-            self.sent_seeing(bytes, |_, _| {});
+            self.scan_sent(bytes, |_, _| {});
         }
     }
 
@@ -283,14 +280,14 @@ mod tests {
                 guard.sent(&frame(frames::HEADERS, 30));
                 guard.sent(&frame(frames::DATA, 1024));
             }
-            // The time that passes neither adds to the earned frames nor removes any.
+            // Elapsed time neither adds to the earned credit nor reduces it.
             guard.received(&frame(frames::DATA, 0), 1_000_000).unwrap();
             guard
         };
-        for (kind, most) in
+        for (kind, max) in
             [(frames::RST_STREAM, 2000), (frames::PING, 1000), (frames::SETTINGS, 50), (2, 10_000)]
         {
-            assert_eq!(passed(&mut sent(100), kind, 1_000_000), most, "{kind}");
+            assert_eq!(passed(&mut sent(100), kind, 1_000_000), max, "{kind}");
         }
         assert_eq!(passed(&mut sent(1), frames::RST_STREAM, 1_000_000), 1000);
         let updates = frame(frames::WINDOW_UPDATE, 4);

@@ -1,4 +1,4 @@
-//! Finds the frames in the bytes of an HTTP/2 connection.
+//! Incremental scanner for HTTP/2 frames.
 
 use std::convert::Infallible;
 
@@ -19,70 +19,70 @@ pub(super) const END_STREAM: u8 = 1;
 /// The flag of `HEADERS` and `CONTINUATION` that ends the header block.
 pub(super) const END_HEADERS: u8 = 4;
 
-/// The flag of `SETTINGS` and `PING` that acknowledges the other side's.
+/// The flag that marks `SETTINGS` or `PING` as an acknowledgement.
 pub(super) const ACK: u8 = 1;
 
-/// Flags of `HEADERS`: there is padding or a priority before the header fields.
+/// Flags of `HEADERS`: a pad length or priority precedes the header block fragment.
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
 
-/// The length of a frame's head, which comes before its payload.
-pub(super) const HEAD: usize = 9;
+/// The length of a frame header.
+pub(super) const FRAME_HEADER_LEN: usize = 9;
 
-/// The longest payload of a frame that the library reads (`SETTINGS_MAX_FRAME_SIZE`).
-pub(super) const LARGEST_PAYLOAD: u32 = 16_384;
+/// The largest frame payload that h2 accepts (`SETTINGS_MAX_FRAME_SIZE`).
+pub(super) const MAX_FRAME_SIZE: u32 = 16_384;
 
-/// What a client sends before its first frame (RFC 9113, section 3.4).
+/// The client connection preface (RFC 9113, section 3.4).
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Finds the frames in one direction of an HTTP/2 connection, without copying the bytes. A frame
-/// costs the same whatever the length of its payload. Only a head that is split over two reads is
-/// copied.
-pub(super) struct Frames {
-    /// How many bytes there are until the next head.
+/// Finds frame boundaries in one direction of an HTTP/2 connection. The cost per frame is
+/// independent of the payload length. Only frame headers are copied, so that they may be split
+/// across reads.
+pub(super) struct FrameScanner {
+    /// Bytes left until the next frame header.
     skip: u32,
-    head: [u8; HEAD],
+    head: [u8; FRAME_HEADER_LEN],
     /// How many bytes of `head` have arrived.
-    begun: usize,
+    filled: usize,
 }
 
-/// The head of a frame (RFC 9113, section 4.1).
+/// A frame header (RFC 9113, section 4.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct FrameHeader {
     pub(super) length: u32,
     pub(super) kind: u8,
     flags: u8,
     pub(super) stream: u32,
 }
 
-impl Frames {
-    /// The frames from the server, from its first byte.
-    pub(super) fn of_server() -> Self {
-        Self { skip: 0, head: [0; HEAD], begun: 0 }
+impl FrameScanner {
+    /// Creates a scanner for the bytes that the server sends.
+    pub(super) fn for_server() -> Self {
+        Self { skip: 0, head: [0; FRAME_HEADER_LEN], filled: 0 }
     }
 
-    /// The frames from the client, from its first byte.
-    pub(super) fn of_client() -> Self {
-        Self { skip: PREFACE.len() as u32, ..Self::of_server() }
+    /// Creates a scanner for the bytes that the client sends, including the preface.
+    pub(super) fn for_client() -> Self {
+        Self { skip: PREFACE.len() as u32, ..Self::for_server() }
     }
 
     /// Whether the last frame is complete.
-    pub(super) fn is_between(&self) -> bool {
-        self.skip == 0 && self.begun == 0
+    pub(super) fn is_at_boundary(&self) -> bool {
+        self.skip == 0 && self.filled == 0
     }
 
-    /// How many bytes of the next head have arrived.
-    pub(super) fn begun(&self) -> usize {
-        self.begun
+    /// The number of bytes received of the next frame header.
+    pub(super) fn partial_header_len(&self) -> usize {
+        self.filled
     }
 
-    /// Reads the next bytes. `see` is called for each frame, with its position (0 if it began
-    /// before these bytes), its head, and the part of its payload that is in these bytes. The first
-    /// error ends the search.
-    pub(super) fn follow<E>(
+    /// Scans the next bytes. Calls `visit` for each frame with its offset (0 if it started in an
+    /// earlier read), its header, and the part of its payload that is in `bytes`. Stops at the
+    /// first error.
+    pub(super) fn scan<E>(
         &mut self,
         bytes: &[u8],
-        mut see: impl FnMut(usize, Head, &[u8]) -> Result<(), E>,
+        mut visit: impl FnMut(usize, FrameHeader, &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut at = 0;
         while at < bytes.len() {
@@ -93,29 +93,33 @@ impl Frames {
                 at += taken as usize;
                 continue;
             }
-            let taken = (HEAD - self.begun).min(bytes.len() - at);
-            self.head[self.begun..self.begun + taken].copy_from_slice(&bytes[at..at + taken]);
-            self.begun += taken;
+            let taken = (FRAME_HEADER_LEN - self.filled).min(bytes.len() - at);
+            self.head[self.filled..self.filled + taken].copy_from_slice(&bytes[at..at + taken]);
+            self.filled += taken;
             at += taken;
-            if self.begun == HEAD {
-                let head = Head::of(&self.head);
-                (self.begun, self.skip) = (0, head.length);
+            if self.filled == FRAME_HEADER_LEN {
+                let head = FrameHeader::parse(&self.head);
+                (self.filled, self.skip) = (0, head.length);
                 let end = bytes.len().min(at + head.length as usize);
-                see(at.saturating_sub(HEAD), head, &bytes[at..end])?;
+                visit(at.saturating_sub(FRAME_HEADER_LEN), head, &bytes[at..end])?;
             }
         }
         Ok(())
     }
 
-    /// Like [`Self::follow`], but `see` is called for each part of a payload, with whether it is
-    /// the last. The preface counts as the payload of an empty `DATA` frame.
-    pub(super) fn follow_payloads(&mut self, bytes: &[u8], mut see: impl FnMut(Head, &[u8], bool)) {
+    /// Like [`Self::scan`], but calls `visit` for each payload fragment, with a flag for the last
+    /// one. The preface is reported as the payload of an empty `DATA` frame.
+    pub(super) fn scan_payloads(
+        &mut self,
+        bytes: &[u8],
+        mut visit: impl FnMut(FrameHeader, &[u8], bool),
+    ) {
         let rest = &bytes[..bytes.len().min(self.skip as usize)];
         if !rest.is_empty() {
-            see(Head::of(&self.head), rest, rest.len() == self.skip as usize);
+            visit(FrameHeader::parse(&self.head), rest, rest.len() == self.skip as usize);
         }
-        let Ok(()) = self.follow(bytes, |_, head, part| {
-            see(head, part, part.len() == head.length as usize);
+        let Ok(()) = self.scan(bytes, |_, head, part| {
+            visit(head, part, part.len() == head.length as usize);
             Ok::<_, Infallible>(())
         });
     }
@@ -129,34 +133,34 @@ pub(super) fn write_frame(kind: u8, flags: u8, stream: u32, payload: &[u8], to: 
     to.extend_from_slice(payload);
 }
 
-impl Head {
-    fn of(bytes: &[u8; HEAD]) -> Self {
+impl FrameHeader {
+    fn parse(bytes: &[u8; FRAME_HEADER_LEN]) -> Self {
         let [a, b, c, kind, flags, stream @ ..] = *bytes;
         let length = u32::from_be_bytes([0, a, b, c]);
         Self { length, kind, flags, stream: u32::from_be_bytes(stream) & 0x7fff_ffff }
     }
 
-    /// Where the header fields begin in the payload of `HEADERS`.
-    pub(super) fn fields_begin(&self) -> usize {
+    /// The offset of the header block fragment in a `HEADERS` payload.
+    pub(super) fn block_offset(&self) -> usize {
         usize::from(self.flags & PADDED != 0) + if self.flags & PRIORITY != 0 { 5 } else { 0 }
     }
 
-    /// The header fields in the whole payload of `HEADERS` or `CONTINUATION`. `None` if it is too
-    /// short for its padding.
-    pub(super) fn fields_in<'a>(&self, payload: &'a [u8]) -> Option<&'a [u8]> {
+    /// Returns the header block fragment of a complete `HEADERS` or `CONTINUATION` payload, or
+    /// `None` if the payload is too short for its padding.
+    pub(super) fn block_fragment<'a>(&self, payload: &'a [u8]) -> Option<&'a [u8]> {
         if self.kind == CONTINUATION {
             return Some(payload);
         }
         let padding = if self.flags & PADDED != 0 { *payload.first()? } else { 0 };
-        payload.get(self.fields_begin()..payload.len().checked_sub(padding.into())?)
+        payload.get(self.block_offset()..payload.len().checked_sub(padding.into())?)
     }
 
     /// Whether `HEADERS` or `CONTINUATION` is the last frame of its header block.
-    pub(super) fn ends_fields(&self) -> bool {
+    pub(super) fn ends_headers(&self) -> bool {
         self.flags & END_HEADERS != 0
     }
 
-    /// Whether `SETTINGS` acknowledges the other side's.
+    /// Whether a `SETTINGS` frame is an acknowledgement.
     pub(super) fn is_acknowledgement(&self) -> bool {
         self.flags & ACK != 0
     }
@@ -187,11 +191,11 @@ mod tests {
             bytes.extend(frame(kind, stream, &vec![7; length]));
         }
         for piece in 1..bytes.len() {
-            let mut frames = Frames::of_client();
+            let mut frames = FrameScanner::for_client();
             let mut seen = Vec::new();
             let mut at = 0;
             for part in bytes.chunks(piece) {
-                let noted = frames.follow(part, |begin, head, payload| {
+                let noted = frames.scan(part, |begin, head, payload| {
                     assert!(
                         payload.len() <= head.length as usize
                             && payload.iter().all(|&byte| byte == 7)
@@ -209,7 +213,7 @@ mod tests {
                 sent.map(|(kind, stream, length)| (kind, u32::from(stream), length)),
                 "{piece}"
             );
-            assert!(frames.is_between());
+            assert!(frames.is_at_boundary());
         }
     }
 }

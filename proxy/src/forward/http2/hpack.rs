@@ -1,5 +1,5 @@
-//! The part of HPACK (RFC 7541) that finds a request's path in a header block, without the
-//! dynamic table. QPACK has the same integers and strings.
+//! Just enough HPACK (RFC 7541) to find the `:path` in a header block without the dynamic table.
+//! QPACK reuses the integer and string encodings.
 
 mod table;
 
@@ -7,68 +7,65 @@ use std::borrow::Cow;
 
 pub(super) use table::{TABLE_SIZE, Table};
 
-/// A request's path that is written out in a header block.
+/// A `:path` that is encoded as a literal.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Path {
-    /// The positions in the block at which the path's string, including its length, begins and
-    /// ends.
+    /// The range of the string literal in the block, including its length prefix.
     pub(crate) begins: usize,
     pub(crate) ends: usize,
-    /// Whether client and library add the path to their dynamic tables, so that later requests can
-    /// refer to it.
-    pub(crate) is_kept: bool,
+    /// Whether the path is added to the dynamic table, so that later requests can refer to it.
+    pub(crate) is_indexed: bool,
     /// The path as the client wrote it.
     pub(crate) text: Vec<u8>,
 }
 
 /// The result of the search for a path.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Found {
-    /// The path has no bytes that the HTTP library refuses, as far as a quick check tells, or it
-    /// was written out in an earlier request.
+pub(crate) enum PathSearch {
+    /// A quick check found no bytes that h2 rejects, or the path is not a literal.
     Plain,
-    /// The path may have such bytes.
+    /// The path may contain bytes that h2 rejects.
     Suspicious(Path),
     /// The block ends before the path does.
-    Cut,
+    Truncated,
 }
 
-/// How many fields are searched. The path is one of the pseudo-header fields, which come first (RFC
-/// 9113, section 8.3.1). Changes of the table's size may precede them.
-const MOST_LOOKED_AT: usize = 8;
+/// How many fields are searched. Pseudo-headers such as `:path` come first (RFC 9113, section
+/// 8.3.1), preceded only by table size updates.
+const MAX_FIELDS_SEARCHED: usize = 8;
 
-/// Indexes of the static table: the entries for `:path`, the last pseudo-header field of requests,
-/// and the last entry.
-const PATHS: [usize; 2] = [4, 5];
+/// Indexes of the static table: the entries for `:path`, the last pseudo-header of requests, and
+/// the last entry.
+const PATH_INDEXES: [usize; 2] = [4, 5];
 const LAST_PSEUDO: usize = 7;
 const LAST_STATIC: usize = 61;
 
-/// Searches the path among the first fields of a header block.
-pub(crate) fn find_path(block: &[u8]) -> Found {
+/// Searches the first fields of a header block for `:path`.
+pub(crate) fn find_path(block: &[u8]) -> PathSearch {
     let mut rest = Reader { bytes: block, at: 0 };
-    for _ in 0..MOST_LOOKED_AT {
+    for _ in 0..MAX_FIELDS_SEARCHED {
         match rest.field() {
             Some(Field::Other) => {}
-            Some(Field::Ordinary) => return Found::Plain,
-            Some(Field::Path { begins, is_kept, is_huffman, value }) => {
+            Some(Field::Regular) => return PathSearch::Plain,
+            Some(Field::Path { begins, is_indexed, is_huffman, value }) => {
                 let ends = rest.at;
                 let suspicious = if is_huffman {
                     has_long_code(value)
                 } else {
-                    crate::forward::raw_target::is_suspicious(value)
+                    crate::forward::raw_target::may_need_encoding(value)
                 };
                 if !suspicious {
-                    return Found::Plain;
+                    return PathSearch::Plain;
                 }
                 let text = if is_huffman { huffman::decode(value) } else { Some(value.to_vec()) };
-                return text.map_or(Found::Plain, |text| {
-                    Found::Suspicious(Path { begins, ends, is_kept, text })
+                return text.map_or(PathSearch::Plain, |text| {
+                    PathSearch::Suspicious(Path { begins, ends, is_indexed, text })
                 });
             }
-            None => return Found::Cut,
+            None => return PathSearch::Truncated,
         }
     }
-    Found::Plain
+    PathSearch::Plain
 }
 
 /// Whether a complete header block has exactly one field.
@@ -83,11 +80,11 @@ pub(crate) fn write_string(text: &[u8], to: &mut Vec<u8>) {
     to.extend_from_slice(text);
 }
 
-/// Writes an integer into the last `prefix` bits of the byte `first`, and on (section 5.1).
+/// Writes an integer whose prefix is the low `prefix` bits of the byte `first` (section 5.1).
 pub(crate) fn write_integer(first: u8, prefix: u32, value: usize, to: &mut Vec<u8>) {
-    let most = (1 << prefix) - 1;
-    to.push(first | value.min(most) as u8);
-    if let Some(mut rest) = value.checked_sub(most) {
+    let max = (1 << prefix) - 1;
+    to.push(first | value.min(max) as u8);
+    if let Some(mut rest) = value.checked_sub(max) {
         while rest >= 128 {
             to.push(rest as u8 | 0x80);
             rest >>= 7;
@@ -99,18 +96,17 @@ pub(crate) fn write_integer(first: u8, prefix: u32, value: usize, to: &mut Vec<u
 enum Field<'a> {
     Path {
         begins: usize,
-        is_kept: bool,
+        is_indexed: bool,
         is_huffman: bool,
         value: &'a [u8],
     },
-    /// Another pseudo-header field, or a change of the table's size.
+    /// Another pseudo-header, or a table size update.
     Other,
-    /// An ordinary header field, which ends the pseudo-header fields; or a path from the static
-    /// table.
-    Ordinary,
+    /// A regular header, which ends the pseudo-headers, or a path from the static table.
+    Regular,
 }
 
-/// Reads integers and strings. Each method returns `None` if the bytes end too soon.
+/// Reads integers and strings. Each method returns `None` if the input is truncated.
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -125,7 +121,7 @@ impl<'a> Reader<'a> {
         self.bytes.get(self.at).copied()
     }
 
-    /// Reads and decodes a string whose length has the last `prefix` bits of its first byte.
+    /// Reads and decodes a string whose length has a `prefix`-bit prefix.
     pub(crate) fn text(&mut self, prefix: u32) -> Option<Cow<'a, [u8]>> {
         match self.string_with(prefix)? {
             (true, code) => huffman::decode(code).map(Cow::Owned),
@@ -139,7 +135,7 @@ impl<'a> Reader<'a> {
         let (prefix, has_value) = match first {
             0x80.. => (7, false),
             0x40.. => (6, true),
-            // A change of the table's size.
+            // Dynamic table size update.
             0x20.. => {
                 self.integer(5)?;
                 return Some(Field::Other);
@@ -148,9 +144,9 @@ impl<'a> Reader<'a> {
         };
         let index = self.integer(prefix)?;
         if !has_value {
-            let is_ordinary =
-                PATHS.contains(&index) || (index > LAST_PSEUDO && index <= LAST_STATIC);
-            return Some(if is_ordinary { Field::Ordinary } else { Field::Other });
+            let is_regular =
+                PATH_INDEXES.contains(&index) || (index > LAST_PSEUDO && index <= LAST_STATIC);
+            return Some(if is_regular { Field::Regular } else { Field::Other });
         }
         let is_path = if index == 0 {
             let (is_huffman, name) = self.string()?;
@@ -161,13 +157,13 @@ impl<'a> Reader<'a> {
                 is(name)
             }
         } else {
-            PATHS.contains(&index)
+            PATH_INDEXES.contains(&index)
         };
         let begins = self.at;
         let (is_huffman, value) = self.string()?;
         Some(match is_path {
-            true => Field::Path { begins, is_kept: first & 0xc0 == 0x40, is_huffman, value },
-            false if index > LAST_PSEUDO && index <= LAST_STATIC => Field::Ordinary,
+            true => Field::Path { begins, is_indexed: first & 0xc0 == 0x40, is_huffman, value },
+            false if index > LAST_PSEUDO && index <= LAST_STATIC => Field::Regular,
             false => Field::Other,
         })
     }
@@ -186,10 +182,10 @@ impl<'a> Reader<'a> {
 
     /// Reads an integer (section 5.1). Valid ones need at most three bytes after the first.
     pub(crate) fn integer(&mut self, prefix: u32) -> Option<usize> {
-        let most = (1_usize << prefix) - 1;
-        let mut value = usize::from(*self.bytes.get(self.at)?) & most;
+        let max = (1_usize << prefix) - 1;
+        let mut value = usize::from(*self.bytes.get(self.at)?) & max;
         self.at += 1;
-        if value < most {
+        if value < max {
             return Some(value);
         }
         for shift in [0, 7, 14, 21] {
@@ -200,14 +196,14 @@ impl<'a> Reader<'a> {
                 return Some(value);
             }
         }
-        // The library refuses such a number, or the field is longer than any block.
+        // Either h2 rejects this integer, or the field is longer than any block.
         Some(usize::MAX / 2)
     }
 }
 
-/// Whether there are seven ones in a row. The Huffman codes of all characters that are not allowed
-/// in a target begin like this. Few other combinations of characters contain it, apart from the
-/// padding at the end.
+/// Whether `value` contains seven consecutive one bits. The Huffman codes of all characters that
+/// are illegal in a request target start that way. Apart from the final padding, few other
+/// character sequences contain that pattern.
 fn has_long_code(value: &[u8]) -> bool {
     let mut bits = 0_u32;
     value.iter().any(|&byte| {
@@ -236,15 +232,15 @@ mod huffman {
         27, 28, 27, 27, 27, 27, 27, 26,
     ];
 
-    const LONGEST: usize = 30;
+    const MAX_CODE_LEN: usize = 30;
 
     /// The symbols in the order of their codes, and the number of codes of each length.
-    const TABLE: ([u8; 256], [u16; LONGEST + 1]) = {
+    const TABLE: ([u8; 256], [u16; MAX_CODE_LEN + 1]) = {
         let mut symbols = [0; 256];
-        let mut counts = [0; LONGEST + 1];
+        let mut counts = [0; MAX_CODE_LEN + 1];
         let mut length = 0;
         let mut placed = 0;
-        while length <= LONGEST {
+        while length <= MAX_CODE_LEN {
             let mut symbol = 0;
             while symbol < 256 {
                 if LENGTHS[symbol] as usize == length {
@@ -263,23 +259,23 @@ mod huffman {
     pub(super) fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
         let (symbols, counts) = &TABLE;
         let mut text = Vec::with_capacity(bytes.len() * 8 / 5);
-        // The bits of the current code, their number, the first code of this length, and the
-        // position of that code's symbol.
+        // `code` holds the `length` bits read so far. `first` is the first code of that length, and
+        // `index` the position of its symbol.
         let mut code = 0_u32;
         let mut length = 0;
         let mut first = 0;
-        let mut place = 0;
+        let mut index = 0;
         for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
             code = code << 1 | u32::from(bit);
             first <<= 1;
             length += 1;
             let count = u32::from(*counts.get(length)?);
             if code - first < count {
-                text.push(symbols[place + (code - first) as usize]);
-                (code, length, first, place) = (0, 0, 0, 0);
+                text.push(symbols[index + (code - first) as usize]);
+                (code, length, first, index) = (0, 0, 0, 0);
             } else {
                 first += count;
-                place += count as usize;
+                index += count as usize;
             }
         }
         // The padding consists of the first bits of the longest code.
@@ -295,14 +291,14 @@ mod tests {
     /// Uses blocks of RFC 7541, appendix C, and others.
     #[test]
     fn literal_paths_are_found() {
-        let path = |begins, ends, is_kept| {
-            Found::Suspicious(Path { begins, ends, is_kept, text: b"/?\"a\"".to_vec() })
+        let path = |begins, ends, is_indexed| {
+            PathSearch::Suspicious(Path { begins, ends, is_indexed, text: b"/?\"a\"".to_vec() })
         };
         // C.4.1, with `/` from the static table and a compressed host name.
         let indexed = b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
-        assert_eq!(find_path(indexed), Found::Plain);
+        assert_eq!(find_path(indexed), PathSearch::Plain);
         // C.2.2, and then the same with a suspicious path.
-        assert_eq!(find_path(b"\x04\x0c/sample/path"), Found::Plain);
+        assert_eq!(find_path(b"\x04\x0c/sample/path"), PathSearch::Plain);
         for (first, name) in [
             (0x04, &b""[..]),
             (0x44, b""),
@@ -318,11 +314,11 @@ mod tests {
                 "{first} {name:?}"
             );
             for end in 0..begins + 6 {
-                assert_eq!(find_path(&block[..end]), Found::Cut, "{first} {end}");
+                assert_eq!(find_path(&block[..end]), PathSearch::Truncated, "{first} {end}");
             }
         }
         // A path after the first ordinary field is not searched.
-        assert_eq!(find_path(b"\x82\x87\x50\x01x\x04\x02/\""), Found::Plain);
+        assert_eq!(find_path(b"\x82\x87\x50\x01x\x04\x02/\""), PathSearch::Plain);
     }
 
     #[test]
@@ -365,13 +361,13 @@ mod tests {
             let mut block = vec![0x04];
             write_string(&vec![b'<'; length], &mut block);
             let ends = block.len();
-            let expected = Found::Suspicious(Path {
+            let expected = PathSearch::Suspicious(Path {
                 begins: 1,
                 ends,
-                is_kept: false,
+                is_indexed: false,
                 text: vec![b'<'; length],
             });
-            assert_eq!(find_path(&block), if length == 0 { Found::Plain } else { expected });
+            assert_eq!(find_path(&block), if length == 0 { PathSearch::Plain } else { expected });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One request of an HTTP/2 connection, from its head to the end of its response.
+//! Serves one HTTP/2 stream, from the request head to the end of the response.
 
 use std::error::Error;
 use std::future::{Future, poll_fn};
@@ -14,13 +14,13 @@ use hyper::body::{Body, Frame, SizeHint};
 use tracing::debug;
 
 use crate::forward::response_body::ResponseBody;
-use crate::forward::stream::{Continue, announced_length, split};
+use crate::forward::stream::{Continue, content_length, split};
 use crate::forward::{Client, exchange};
 use crate::http::body::{BodyError, ClientBody, StallTimer};
 
-/// Answers a request in a task of its own.
+/// Answers a request in its own task.
 pub(super) fn spawn(client: Rc<Client>, request: Request<RecvStream>, reply: SendResponse<Bytes>) {
-    // Boxed at once, because the future is large, and a new task is copied several times.
+    // Boxed up front, because the future is large and spawning copies it several times.
     tokio::task::spawn_local(Box::pin(async move {
         if let Err(reason) = serve(client, request, reply).await {
             debug!(%reason, "stream ended early");
@@ -33,8 +33,8 @@ async fn serve(
     request: Request<RecvStream>,
     mut reply: SendResponse<Bytes>,
 ) -> Result<(), h2::Error> {
-    // A request and its reset often arrive together, and a connection that is being ended still
-    // passes on the requests that it has read. No upstream is asked for those.
+    // A request and its reset often arrive together, and a closing connection still yields the
+    // requests that it has read. Don't forward those.
     if let Poll::Ready(reset) = poll_fn(|cx| Poll::Ready(reply.poll_reset(cx))).await {
         exchange::cancelled(client, request);
         return Err(reset?.into());
@@ -42,10 +42,10 @@ async fn serve(
     let stall = StallTimer::new(client.forwarder.stream_stall);
     let is_head = request.method() == Method::HEAD;
     let (head, data) = request.into_parts();
-    let (body, mut proceed) = if data.is_end_stream() {
+    let (body, mut send_continue) = if data.is_end_stream() {
         (ClientBody::default(), Continue::default())
     } else {
-        Continue::before(Received { data, left: announced_length(&head.headers) }, &head.headers)
+        Continue::wrap(RecvBody { data, left: content_length(&head.headers) }, &head.headers)
     };
     let response = {
         let mut answer = pin!(exchange::exchange(client, Request::from_parts(head, body)));
@@ -54,11 +54,11 @@ async fn serve(
             if let Poll::Ready(Ok(response)) = answer.as_mut().poll(cx) {
                 return Poll::Ready(Ok(response));
             }
-            if let Poll::Ready(interim) = proceed.poll_due(cx) {
+            if let Poll::Ready(interim) = send_continue.poll_due(cx) {
                 reply.send_informational(interim)?;
             }
             if std::mem::take(&mut is_first) {
-                // The check above has asked to be woken by a reset.
+                // The check above has already registered the waker for a reset.
                 return Poll::Pending;
             }
             Poll::Ready(Err(h2::Error::from(ready!(reply.poll_reset(cx))?)))
@@ -70,28 +70,28 @@ async fn serve(
         .send_response(head, body.is_none())
         .inspect_err(|_| reply.send_reset(Reason::INTERNAL_ERROR))?;
     let Some(body) = body else { return Ok(()) };
-    let mut sending = Sending { body, to, next: None, stall };
+    let mut sending = BodyWriter { body, to, next: None, stall };
     poll_fn(|cx| sending.poll(cx)).await
 }
 
-/// A response's body on its way to the client.
-struct Sending {
+/// Writes a response body to a stream.
+struct BodyWriter {
     body: ResponseBody,
     to: SendStream<Bytes>,
-    /// A part that waits for the client's flow control window.
+    /// A chunk that is waiting for flow control capacity.
     next: Option<Bytes>,
-    /// Without it, a client could open streams and never open their windows. Each would hold a
-    /// response and an upstream connection, while pings keep the client's connection alive.
+    /// Without this timer, a client could open streams and never open their windows. Each would
+    /// hold a response and an upstream connection, while pings keep the client's connection alive.
     stall: StallTimer,
 }
 
-impl Sending {
+impl BodyWriter {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
         loop {
             if let Some(data) = self.next.take_if(|data| data.is_empty() || self.to.capacity() > 0)
             {
                 let is_last = self.body.is_end_stream();
-                self.stall.moved();
+                self.stall.reset();
                 self.to.send_data(data, is_last)?;
                 if is_last {
                     return Poll::Ready(Ok(()));
@@ -120,15 +120,15 @@ impl Sending {
         }
     }
 
-    /// Takes the next part of the body. Ready with whether the response is complete.
+    /// Polls the next frame of the body. Returns whether the response is complete.
     fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, h2::Error>> {
         Poll::Ready(match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             None => self.to.send_data(Bytes::new(), true).map(|()| true),
             Some(Err(error)) => Err(self.reset(reason_of(&error))),
             Some(Ok(frame)) => match frame.into_data().map_err(Frame::into_trailers) {
                 Ok(data) => {
-                    // Only data that is at hand claims a part of the connection's window. A claim
-                    // for data that never comes could keep all other streams waiting.
+                    // Reserve capacity only for data that is available. A reservation for data that
+                    // never arrives could starve all other streams.
                     self.to.reserve_capacity(1);
                     self.next = Some(data);
                     Ok(false)
@@ -145,20 +145,20 @@ impl Sending {
     }
 }
 
-/// The reason for which an HTTP/2 upstream has reset its stream, so that the client learns it.
+/// Returns the reason with which an HTTP/2 upstream reset its stream, to pass it on to the client.
 fn reason_of(error: &BodyError) -> Reason {
     std::iter::successors(error.source(), |cause| (*cause).source())
         .find_map(|cause| cause.downcast_ref::<h2::Error>()?.reason())
         .unwrap_or(Reason::INTERNAL_ERROR)
 }
 
-/// A request's body. The library checks that it has the announced length.
-struct Received {
+/// A request body. h2 verifies that it matches `Content-Length`.
+struct RecvBody {
     data: RecvStream,
     left: Option<u64>,
 }
 
-impl Body for Received {
+impl Body for RecvBody {
     type Data = Bytes;
     type Error = BodyError;
 

@@ -1,4 +1,4 @@
-//! Connections that rest between requests, with a client that must notice nothing of it.
+//! Tests that hibernation is invisible to the client.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -10,16 +10,16 @@ use tokio::task::{spawn_local, yield_now};
 
 use super::frames::{self, ACK, END_HEADERS, END_STREAM, write_frame};
 use super::*;
-use crate::forward::tests::{Proxy, on_worker, read_request, serving};
+use crate::forward::tests::{Proxy, on_worker, read_request, upstream_with};
 use crate::peers::connection::Protocol;
 
-/// A connection of the proxy that a test can make rest.
+/// A proxy-side connection that the test can hibernate.
 struct Served(Rc<RefCell<Http2<DuplexStream>>>, Rc<RefCell<Option<std::task::Waker>>>);
 
 impl Served {
     /// Its upstream answers with the request that it got.
     async fn new() -> (Self, DuplexStream) {
-        let upstream = serving(|mut stream| async move {
+        let upstream = upstream_with(|mut stream| async move {
             while let Some(request) = read_request(&mut stream).await {
                 let length = request.len();
                 let path = request.split(' ').nth(1).unwrap();
@@ -42,17 +42,17 @@ impl Served {
         (served, theirs)
     }
 
-    /// Whether it rests when all tasks have had their turns.
-    async fn rest(&self) -> bool {
+    /// Lets all tasks run, tries to hibernate the connection, and returns whether it did.
+    async fn hibernate(&self) -> bool {
         for _ in 0..20 {
             yield_now().await;
         }
         let mut connection = self.0.borrow_mut();
         let waker = self.1.borrow().clone().unwrap();
         assert!(Pin::new(&mut *connection).poll(&mut Context::from_waker(&waker)).is_pending());
-        Pin::new(&mut *connection).rest();
+        Pin::new(&mut *connection).hibernate();
         waker.wake();
-        matches!(connection.state, State::Resting)
+        matches!(connection.state, State::Hibernating)
     }
 }
 
@@ -76,7 +76,7 @@ async fn exchange(
     Response::from_parts(head, String::from_utf8(text).unwrap())
 }
 
-/// The client's library checks windows and tables, and would end the connection.
+/// The h2 client checks windows and HPACK tables, and would close the connection on a mismatch.
 #[test]
 fn repeated_hibernation_is_invisible_to_the_client() {
     for (window, table) in [(65_535, 4096), (15 << 20, 65_536), (65_535, 0), (100_000, 100)] {
@@ -87,7 +87,7 @@ fn repeated_hibernation_is_invisible_to_the_client() {
             let (mut sender, connection) = builder.handshake::<_, Bytes>(io).await.unwrap();
             spawn_local(connection);
             for round in 0..120_usize {
-                // Fields recur while they are in the table, and after they were dropped from it.
+                // Headers recur while they are in the table, and after they were dropped from it.
                 let fields = [
                     ("x-same".to_owned(), "same".to_owned()),
                     ("x-same-name".to_owned(), format!("{}", round % 7)),
@@ -107,7 +107,7 @@ fn repeated_hibernation_is_invisible_to_the_client() {
                     assert!(response.body().contains(&format!("{name}: {value}\r\n")), "{round}");
                 }
                 if round % 4 != 1 {
-                    assert!(served.rest().await, "{window} {table} {round}");
+                    assert!(served.hibernate().await, "{window} {table} {round}");
                 }
             }
         });
@@ -130,11 +130,11 @@ fn the_receive_window_survives_hibernation() {
             }
             sending.send_data(vec![0; 400_000].into(), true).unwrap();
             drop((response.await.unwrap(), sending));
-            let mut has_rested = false;
+            let mut has_hibernated = false;
             for _ in 0..50 {
-                has_rested = has_rested || served.rest().await;
+                has_hibernated = has_hibernated || served.hibernate().await;
             }
-            assert!(has_rested);
+            assert!(has_hibernated);
         }
     });
 }
@@ -145,7 +145,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Returns the kinds of frames up to the first that `is_last`, and the payload of that one.
+/// Reads frames until `is_last` matches. Returns their types and the last frame's payload.
 async fn until(io: &mut DuplexStream, is_last: impl Fn(u8, u8) -> bool) -> (Vec<u8>, Vec<u8>) {
     let mut kinds = Vec::new();
     loop {
@@ -170,9 +170,9 @@ fn partial_state_prevents_hibernation_and_late_frames_are_accepted() {
         let opening = [frames::PREFACE, &frame(frames::SETTINGS, 0, 0, &[])].concat();
         io.write_all(&[opening, frame(frames::HEADERS, WHOLE, 1, GET)].concat()).await.unwrap();
         until(&mut io, ends).await;
-        assert!(!served.rest().await, "the proxy's settings are not acknowledged");
+        assert!(!served.hibernate().await, "the proxy's settings are not acknowledged");
         io.write_all(&frame(frames::SETTINGS, ACK, 0, &[])).await.unwrap();
-        assert!(served.rest().await);
+        assert!(served.hibernate().await);
 
         // The host is the first entry of the table. The block is padded, and comes in two frames.
         let request = [
@@ -183,14 +183,15 @@ fn partial_state_prevents_hibernation_and_late_frames_are_accepted() {
         let (last, others) = request.split_last().unwrap();
         for (count, byte) in (1..).zip(others) {
             io.write_u8(*byte).await.unwrap();
-            // The first frame is held back until it is whole, because its path is looked for.
-            assert_eq!(served.rest().await, count < frames::HEAD + 5, "{count}");
+            // The first frame is held back until it is complete, because it is searched for the
+            // path.
+            assert_eq!(served.hibernate().await, count < frames::FRAME_HEADER_LEN + 5, "{count}");
         }
         io.write_u8(*last).await.unwrap();
         let (kinds, body) = until(&mut io, ends).await;
         assert_eq!(kinds, [frames::HEADERS, frames::DATA]);
         assert!(String::from_utf8(body).unwrap().contains("host: example.org"));
-        assert!(served.rest().await);
+        assert!(served.hibernate().await);
 
         let late = [
             frame(frames::WINDOW_UPDATE, 0, 1, &[0, 0, 0, 9]),
@@ -200,12 +201,12 @@ fn partial_state_prevents_hibernation_and_late_frames_are_accepted() {
         io.write_all(&late.concat()).await.unwrap();
         let answer = until(&mut io, |kind, _| kind == frames::PING).await;
         assert_eq!(answer, (vec![frames::PING], b"12345678".to_vec()));
-        assert!(served.rest().await);
+        assert!(served.hibernate().await);
 
-        // A stream's number can't be used again.
+        // Stream ids can't be reused.
         io.write_all(&frame(frames::HEADERS, WHOLE, 3, GET)).await.unwrap();
-        let (_, farewell) = until(&mut io, |kind, _| kind == frames::GOAWAY).await;
-        assert_eq!(farewell[..8], [0, 0, 0, 5, 0, 0, 0, 1]);
+        let (_, goaway) = until(&mut io, |kind, _| kind == frames::GOAWAY).await;
+        assert_eq!(goaway[..8], [0, 0, 0, 5, 0, 0, 0, 1]);
     });
 }
 
@@ -217,7 +218,7 @@ fn a_hibernating_connection_closes_gracefully() {
         let connection = spawn_local(connection);
         let request = Request::get("https://example.org/").body(()).unwrap();
         exchange(&mut sender, request, Bytes::new()).await;
-        assert!(served.rest().await);
+        assert!(served.hibernate().await);
         Pin::new(&mut *served.0.borrow_mut()).close();
         served.1.borrow().as_ref().unwrap().wake_by_ref();
         connection.await.unwrap().unwrap();

@@ -1,4 +1,4 @@
-//! A request's body on a stream of HTTP/3.
+//! HTTP/3 request bodies.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -13,13 +13,13 @@ use super::frames::{self, Reader};
 use super::{Shared, head};
 use crate::http::body::BodyError;
 
-/// What follows the head of a request. It fails unless it has the announced length.
-pub(super) struct Received {
+/// A request body and its trailers. Fails if the body does not match `Content-Length`.
+pub(super) struct RecvBody {
     shared: Rc<Shared>,
     frames: Reader,
     left: Option<u64>,
     state: State,
-    /// They are passed on when the stream has ended behind them.
+    /// Held back until the stream has ended.
     trailers: Option<HeaderMap>,
 }
 
@@ -31,7 +31,7 @@ enum State {
     Ended,
 }
 
-impl Received {
+impl RecvBody {
     pub(super) fn new(shared: Rc<Shared>, frames: Reader, length: Option<u64>) -> Self {
         Self { shared, frames, left: length, state: State::BetweenFrames, trailers: None }
     }
@@ -43,13 +43,14 @@ impl Received {
                 State::InData if self.frames.left() > 0 => return Poll::Ready(Ok(())),
                 State::Ended => return Poll::Ready(Ok(())),
                 State::InTrailers => {
-                    let most = self.shared.header_bytes();
-                    let section = ready!(self.frames.poll_payload(cx, most))?;
-                    self.trailers = Some(head::trailers(&section, most)?);
+                    let max = self.shared.header_bytes();
+                    let section = ready!(self.frames.poll_payload(cx, max))?;
+                    self.trailers = Some(head::trailers(&section, max)?);
                     State::BetweenFrames
                 }
                 State::BetweenFrames | State::InData => {
-                    // What is left of an unknown frame is no data.
+                    // Update the state first, so that the rest of an unknown frame is not mistaken
+                    // for data.
                     self.state = State::BetweenFrames;
                     let kind = ready!(self.frames.poll_frame(cx))?;
                     self.begin(kind)?
@@ -59,14 +60,15 @@ impl Received {
     }
 
     fn begin(&mut self, kind: Option<u64>) -> Result<State, Error> {
-        const OTHER_LENGTH: Error = Error::Malformed("its body does not match its Content-Length");
+        const LENGTH_MISMATCH: Error =
+            Error::Malformed("its body does not match its Content-Length");
         match kind {
-            None if self.left.is_some_and(|left| left > 0) => Err(OTHER_LENGTH),
+            None if self.left.is_some_and(|left| left > 0) => Err(LENGTH_MISMATCH),
             None => Ok(State::Ended),
             Some(kind) if !frames::is_known(kind) => Ok(State::BetweenFrames),
             Some(_) if self.trailers.is_some() => Err(frames::UNEXPECTED),
             Some(frames::DATA) if self.left.is_some_and(|left| left < self.frames.left()) => {
-                Err(OTHER_LENGTH)
+                Err(LENGTH_MISMATCH)
             }
             Some(frames::DATA) => Ok(State::InData),
             Some(frames::HEADERS) => Ok(State::InTrailers),
@@ -74,18 +76,18 @@ impl Received {
         }
     }
 
-    fn poll_part(&mut self, cx: &Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, Error>> {
+    fn poll_chunk(&mut self, cx: &Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, Error>> {
         ready!(self.poll_next(cx))?;
         if self.state == State::Ended {
             return Poll::Ready(Ok(self.trailers.take().map(Frame::trailers)));
         }
-        let data = ready!(self.frames.poll_part(cx))?;
+        let data = ready!(self.frames.poll_chunk(cx))?;
         self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
         Poll::Ready(Ok(Some(Frame::data(data))))
     }
 }
 
-impl Body for Received {
+impl Body for RecvBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -93,9 +95,9 @@ impl Body for Received {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let part = ready!(self.poll_part(cx)).map_err(|error| {
-            self.shared.failed(&error);
-            self.shared.wasted(error.abuse());
+        let part = ready!(self.poll_chunk(cx)).map_err(|error| {
+            self.shared.fail(&error);
+            self.shared.charge(error.abuse());
             BodyError::Stream(error.into())
         });
         Poll::Ready(part.transpose())

@@ -1,4 +1,4 @@
-//! Why a stream or a connection of HTTP/3 ends early.
+//! HTTP/3 stream and connection errors.
 
 use crate::peers::abuse::Abuse;
 use crate::quic::StreamError;
@@ -25,7 +25,7 @@ pub(in crate::forward) enum Code {
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub(in crate::forward) enum Error {
-    /// The whole connection is ended for it.
+    /// An error that closes the whole connection.
     #[error("{1}")]
     Connection(Code, &'static str),
     #[error("the HTTP/3 request is malformed: {0}")]
@@ -43,12 +43,12 @@ pub(in crate::forward) enum Error {
 }
 
 impl Error {
-    /// What it is held against the client as, if it comes too often.
+    /// The kind of abuse that this error counts as if it occurs too often.
     pub(super) fn abuse(&self) -> Abuse {
         if matches!(self, Self::Stream(_)) { Abuse::Resets } else { Abuse::StreamErrors }
     }
 
-    /// What the client is told.
+    /// The error code sent to the client.
     pub(super) fn code(&self) -> Code {
         match self {
             Self::Connection(code, _) => *code,

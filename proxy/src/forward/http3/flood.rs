@@ -1,32 +1,38 @@
 //! Flood protection for HTTP/3 connections.
 
-use crate::forward::budget::{Budget, IDLE_FRAMES};
+use crate::forward::budget::{Budget, NOOP_FRAMES};
 use crate::peers::abuse::Abuse;
 
-/// The same allowances for a connection of HTTP/3, whose other frames are QUIC's.
+/// Applies HTTP/2's quotas for resets and no-op frames to an HTTP/3 connection. The other frame
+/// types are handled by QUIC.
 pub(super) struct StreamGuard {
     /// Requests that were cancelled or malformed.
     resets: Budget,
     /// Frames and streams without an effect.
-    idle_frames: Budget,
-    grown: u64,
+    noop_frames: Budget,
+    refilled_at: u64,
 }
 
 impl StreamGuard {
     pub(super) fn new(resets: u32) -> Self {
-        Self { resets: Budget::of_resets(resets), idle_frames: Budget::new(IDLE_FRAMES), grown: 0 }
+        Self {
+            resets: Budget::for_resets(resets),
+            noop_frames: Budget::new(NOOP_FRAMES),
+            refilled_at: 0,
+        }
     }
 
-    /// A request gets its response.
+    /// Credits the budget for a response.
     pub(super) fn answered(&mut self) {
-        self.idle_frames.earn(2);
+        self.noop_frames.earn(2);
     }
 
-    /// Whether the client may do this once more, `millis` after the connection's start.
+    /// Charges one occurrence of `abuse`, `millis` after the start of the connection. Returns
+    /// whether it was within the budget.
     pub(super) fn allows(&mut self, abuse: Abuse, millis: u64) -> bool {
-        let passed = millis.saturating_sub(std::mem::replace(&mut self.grown, millis));
-        self.resets.grow(passed);
-        self.idle_frames.grow(passed);
-        if abuse == Abuse::IdleFrames { self.idle_frames.spend() } else { self.resets.spend() }
+        let passed = millis.saturating_sub(std::mem::replace(&mut self.refilled_at, millis));
+        self.resets.refill(passed);
+        self.noop_frames.refill(passed);
+        if abuse == Abuse::IdleFrames { self.noop_frames.spend() } else { self.resets.spend() }
     }
 }

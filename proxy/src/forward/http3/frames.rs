@@ -1,4 +1,4 @@
-//! The frames on a stream of HTTP/3 (RFC 9114, section 7).
+//! Reads and writes HTTP/3 frames (RFC 9114, section 7).
 
 use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
@@ -18,32 +18,33 @@ pub(super) const SETTINGS: u64 = 4;
 pub(super) const GOAWAY: u64 = 7;
 pub(super) const MAX_PUSH_ID: u64 = 13;
 
-/// A shorter payload is copied behind its head. Otherwise it would keep the whole buffer that it is
-/// a part of until the client acknowledges it.
-const COPIED: usize = 1024;
+/// Shorter payloads are copied into the buffer of the frame header. Otherwise they would keep their
+/// whole backing buffer alive until the client acknowledges them.
+const COPY_THRESHOLD: usize = 1024;
 
 pub(super) const UNEXPECTED: Error =
     Error::Connection(Code::FrameUnexpected, "a frame that is not allowed on this stream");
-const CUT: Error = Error::Connection(Code::Frame, "a stream ends inside a frame");
+const TRUNCATED: Error = Error::Connection(Code::Frame, "a stream ends inside a frame");
 
-/// Whether HTTP/3 defines this type, or forbids it because HTTP/2 has it. Others are skipped.
+/// Whether HTTP/3 defines this frame type, or reserves it because HTTP/2 uses it. Unknown types are
+/// skipped.
 pub(super) fn is_known(kind: u64) -> bool {
     matches!(kind, 0..=9 | MAX_PUSH_ID)
 }
 
-/// Reads a stream frame by frame. It keeps no more than it is asked for.
+/// Reads a stream frame by frame, and buffers only what the caller asks for.
 pub(super) struct Reader {
     stream: RecvStream,
-    arrived: Bytes,
-    /// The beginning of numbers, or of a payload that is wanted as a whole.
-    begun: Vec<u8>,
-    /// How much of the current frame's payload has not been taken.
+    buffered: Bytes,
+    /// A partial varint sequence, or a partial payload that is being collected.
+    partial: Vec<u8>,
+    /// The unread length of the current frame's payload.
     left: u64,
 }
 
 impl Reader {
     pub(super) fn new(stream: RecvStream) -> Self {
-        Self { stream, arrived: Bytes::new(), begun: Vec::new(), left: 0 }
+        Self { stream, buffered: Bytes::new(), partial: Vec::new(), left: 0 }
     }
 
     pub(super) fn stop(self, code: Code) {
@@ -54,85 +55,90 @@ impl Reader {
         self.left
     }
 
-    /// The type of the next frame; `None` at the end of the stream. What is left of the frame
-    /// before is skipped.
+    /// Skips the rest of the current frame and returns the type of the next one, or `None` at the
+    /// end of the stream.
     pub(super) fn poll_frame(&mut self, cx: &Context<'_>) -> Poll<Result<Option<u64>, Error>> {
         while self.left > 0 {
-            ready!(self.poll_part(cx))?;
+            ready!(self.poll_chunk(cx))?;
         }
-        let Some([kind, length]) = ready!(self.poll_numbers(cx))? else {
+        let Some([kind, length]) = ready!(self.poll_varints(cx))? else {
             return Poll::Ready(Ok(None));
         };
         self.left = length;
         Poll::Ready(Ok(Some(kind)))
     }
 
-    /// The next part of the payload, of which something must be left.
-    pub(super) fn poll_part(&mut self, cx: &Context<'_>) -> Poll<Result<Bytes, Error>> {
-        if !ready!(self.poll_arrived(cx))? {
-            return Poll::Ready(Err(CUT));
+    /// Returns the next chunk of the payload, which must not be exhausted.
+    pub(super) fn poll_chunk(&mut self, cx: &Context<'_>) -> Poll<Result<Bytes, Error>> {
+        if !ready!(self.poll_fill(cx))? {
+            return Poll::Ready(Err(TRUNCATED));
         }
-        let length = usize::try_from(self.left).unwrap_or(usize::MAX).min(self.arrived.len());
+        let length = usize::try_from(self.left).unwrap_or(usize::MAX).min(self.buffered.len());
         self.left -= length as u64;
-        Poll::Ready(Ok(self.arrived.split_to(length)))
+        Poll::Ready(Ok(self.buffered.split_to(length)))
     }
 
-    /// The whole payload, unless it is longer than `most`.
+    /// Returns the whole payload, or an error if it is longer than `max`.
     pub(super) fn poll_payload(
         &mut self,
         cx: &Context<'_>,
-        most: usize,
+        max: usize,
     ) -> Poll<Result<Bytes, Error>> {
-        if self.left + self.begun.len() as u64 > most as u64 {
+        if self.left + self.partial.len() as u64 > max as u64 {
             return Poll::Ready(Err(Error::TooLarge));
         }
         while self.left > 0 {
-            let part = ready!(self.poll_part(cx))?;
-            if self.left == 0 && self.begun.is_empty() {
+            let part = ready!(self.poll_chunk(cx))?;
+            if self.left == 0 && self.partial.is_empty() {
                 return Poll::Ready(Ok(part));
             }
-            self.begun.extend_from_slice(&part);
+            self.partial.extend_from_slice(&part);
         }
-        Poll::Ready(Ok(std::mem::take(&mut self.begun).into()))
+        Poll::Ready(Ok(std::mem::take(&mut self.partial).into()))
     }
 
-    /// The next `N` numbers (RFC 9000, section 16); `None` if the stream ends before the first.
-    pub(super) fn poll_numbers<const N: usize>(
+    /// Reads `N` varints (RFC 9000, section 16). Returns `None` if the stream ends before the
+    /// first.
+    pub(super) fn poll_varints<const N: usize>(
         &mut self,
         cx: &Context<'_>,
     ) -> Poll<Result<Option<[u64; N]>, Error>> {
         loop {
-            if !ready!(self.poll_arrived(cx))? {
-                return Poll::Ready(if self.begun.is_empty() { Ok(None) } else { Err(CUT) });
+            if !ready!(self.poll_fill(cx))? {
+                return Poll::Ready(if self.partial.is_empty() {
+                    Ok(None)
+                } else {
+                    Err(TRUNCATED)
+                });
             }
-            self.begun.push(self.arrived.get_u8());
-            if let Some(numbers) = numbers(&mut &self.begun[..]) {
-                self.begun.clear();
+            self.partial.push(self.buffered.get_u8());
+            if let Some(numbers) = decode_varints(&mut &self.partial[..]) {
+                self.partial.clear();
                 return Poll::Ready(Ok(Some(numbers)));
             }
         }
     }
 
-    /// Discards all up to the end of the stream.
+    /// Discards the rest of the stream.
     pub(super) async fn discard(&mut self) -> Result<(), Error> {
         while poll_fn(|cx| self.stream.poll_read(cx)).await?.is_some() {}
         Ok(())
     }
 
-    /// Ready with false at the end of the stream.
-    fn poll_arrived(&mut self, cx: &Context<'_>) -> Poll<Result<bool, Error>> {
-        while self.arrived.is_empty() {
+    /// Waits for buffered input. Returns false at the end of the stream.
+    fn poll_fill(&mut self, cx: &Context<'_>) -> Poll<Result<bool, Error>> {
+        while self.buffered.is_empty() {
             let Some(bytes) = ready!(self.stream.poll_read(cx))? else {
                 return Poll::Ready(Ok(false));
             };
-            self.arrived = bytes;
+            self.buffered = bytes;
         }
         Poll::Ready(Ok(true))
     }
 }
 
-/// Takes `N` numbers from the front of `bytes`; `None` if they are not all there.
-pub(super) fn numbers<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
+/// Decodes `N` varints from the front of `bytes`. Returns `None` if the input is truncated.
+pub(super) fn decode_varints<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
     let mut numbers = [0; N];
     for number in &mut numbers {
         *number = VarInt::decode(bytes).ok()?.into();
@@ -140,8 +146,8 @@ pub(super) fn numbers<const N: usize>(bytes: &mut &[u8]) -> Option<[u64; N]> {
     Some(numbers)
 }
 
-/// The bytes of these numbers, which must be below 2⁶².
-pub(super) fn bytes_of(numbers: &[u64]) -> Vec<u8> {
+/// Encodes varints, which must be below 2⁶².
+pub(super) fn encode_varints(numbers: &[u64]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(16);
     for &number in numbers {
         VarInt::from_u64(number).unwrap_or(VarInt::MAX).encode(&mut bytes);
@@ -149,7 +155,7 @@ pub(super) fn bytes_of(numbers: &[u64]) -> Vec<u8> {
     bytes
 }
 
-/// Writes frames to a client that must take something of them in each `stall`.
+/// Writes frames, and fails if the client accepts no data before `stall` expires.
 pub(super) struct Writer {
     pub(super) stream: SendStream,
     pub(super) stall: StallTimer,
@@ -157,8 +163,8 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) async fn frame(&mut self, kind: u64, mut payload: Bytes) -> Result<(), Error> {
-        let mut head = bytes_of(&[kind, payload.len() as u64]);
-        if payload.len() < COPIED {
+        let mut head = encode_varints(&[kind, payload.len() as u64]);
+        if payload.len() < COPY_THRESHOLD {
             head.extend_from_slice(&std::mem::take(&mut payload));
         }
         self.write([head.into(), payload]).await
@@ -171,11 +177,12 @@ impl Writer {
         poll_fn(|cx| {
             while let Some(first) = parts.iter().position(|part| !part.is_empty()) {
                 if self.stream.poll_write(cx, &mut parts[first..])?.is_pending() {
-                    // The library says that it is blocked before it says that it is cancelled.
+                    // quinn reports a blocked stream before it reports a stopped one, so check for
+                    // that too.
                     let _ = self.stream.poll_end(cx)?;
                     return self.stall.poll_stalled(cx).map(|()| Err(Error::Stalled));
                 }
-                self.stall.moved();
+                self.stall.reset();
             }
             Poll::Ready(Ok(()))
         })

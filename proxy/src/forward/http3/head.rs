@@ -1,4 +1,4 @@
-//! From the header fields of HTTP/3 to a request (RFC 9114, sections 4.2 and 4.3).
+//! Decodes HTTP/3 field sections into requests (RFC 9114, sections 4.2 and 4.3).
 
 use bytes::Bytes;
 use http::header::{HOST, TE};
@@ -7,15 +7,15 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version};
 
 use super::error::Error;
 use super::qpack;
-use crate::forward::raw_target::{encoded, raw_bytes};
-use crate::http::headers::is_of_http1;
+use crate::forward::raw_target::{illegal_positions, percent_encode};
+use crate::http::headers::is_connection_specific;
 
-/// Reads the head of a request, whose fields may count `most` bytes.
-pub(super) fn request(section: &[u8], most: usize) -> Result<Request<()>, Error> {
+/// Decodes a request head of at most `max` bytes.
+pub(super) fn request(section: &[u8], max: usize) -> Result<Request<()>, Error> {
     let mut method = None;
     let mut target = Parts::default();
     let mut fields = HeaderMap::new();
-    qpack::decode(section, most, |name, value| match name {
+    qpack::decode(section, max, |name, value| match name {
         [b':', ..] if !fields.is_empty() => {
             Err(Error::Malformed("a pseudo-header follows a regular header"))
         }
@@ -42,9 +42,9 @@ pub(super) fn request(section: &[u8], most: usize) -> Result<Request<()>, Error>
 }
 
 /// Reads the trailers of a request.
-pub(super) fn trailers(section: &[u8], most: usize) -> Result<HeaderMap, Error> {
+pub(super) fn trailers(section: &[u8], max: usize) -> Result<HeaderMap, Error> {
     let mut fields = HeaderMap::new();
-    qpack::decode(section, most, |name, value| add(&mut fields, name, value))?;
+    qpack::decode(section, max, |name, value| add(&mut fields, name, value))?;
     Ok(fields)
 }
 
@@ -55,12 +55,16 @@ fn set<T>(field: &mut Option<T>, value: Option<T>) -> Result<(), Error> {
         .map_or(Ok(()), |_| Err(Error::Malformed("a pseudo-header field is repeated")))
 }
 
-/// Reads a path. What clients send raw is encoded, as with the other versions of HTTP.
+/// Parses a path, and percent-encodes illegal characters as for the other HTTP versions.
 fn path(text: &[u8]) -> Option<PathAndQuery> {
     if !text.starts_with(b"/") && text != b"*" {
         return None;
     }
-    PathAndQuery::from_maybe_shared(Bytes::from(encoded(text, raw_bytes(text, false, true)))).ok()
+    PathAndQuery::from_maybe_shared(Bytes::from(percent_encode(
+        text,
+        illegal_positions(text, false, true),
+    )))
+    .ok()
 }
 
 fn add(fields: &mut HeaderMap, name: &[u8], value: &[u8]) -> Result<(), Error> {
@@ -68,7 +72,7 @@ fn add(fields: &mut HeaderMap, name: &[u8], value: &[u8]) -> Result<(), Error> {
     let (Some(name), Ok(value)) = (name, HeaderValue::from_bytes(value)) else {
         return Err(Error::Malformed("a header contains an invalid character"));
     };
-    if is_of_http1(&name) && !(name == TE && value == "trailers") {
+    if is_connection_specific(&name) && !(name == TE && value == "trailers") {
         return Err(Error::Malformed("it has a header that is only allowed in HTTP/1"));
     }
     fields.try_append(name, value).map(drop).map_err(|_| Error::TooLarge)

@@ -1,5 +1,5 @@
-//! Header fields as HTTP/3 writes them (RFC 9204). The proxy allows no dynamic table, which is the
-//! default: so fields are text, or entries of the static table.
+//! QPACK (RFC 9204) without a dynamic table, which is the default. Every field is a literal or
+//! refers to the static table.
 
 mod table;
 
@@ -11,30 +11,31 @@ use super::error::{Code, Error};
 use crate::forward::http2::hpack::{Reader, write_integer, write_string};
 use table::FIELDS;
 
-/// What a field counts besides its name and value (RFC 9114, section 4.2.2).
+/// The size of a field in addition to its name and value (RFC 9114, section 4.2.2).
 const OVERHEAD: usize = 32;
 
-const UNREADABLE: Error = Error::Connection(Code::Decompression, "header fields can't be decoded");
+const DECOMPRESSION_FAILED: Error =
+    Error::Connection(Code::Decompression, "header fields can't be decoded");
 
-/// Calls `see` with the name and value of each field. Together they may count `most` bytes.
+/// Calls `visit` with the name and value of each field. Their total size is limited to `max`.
 pub(super) fn decode(
     section: &[u8],
-    most: usize,
-    mut see: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
+    max: usize,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut rest = Reader::new(section);
-    // Nothing of a dynamic table is needed. The second number would refer to it.
+    // The Required Insert Count must be 0. The Base that follows is then irrelevant.
     if rest.integer(8) != Some(0) || rest.integer(7).is_none() {
-        return Err(UNREADABLE);
+        return Err(DECOMPRESSION_FAILED);
     }
     let mut size = 0;
     while let Some(first) = rest.peek() {
-        let (name, value) = field(first, &mut rest).ok_or(UNREADABLE)?;
+        let (name, value) = field(first, &mut rest).ok_or(DECOMPRESSION_FAILED)?;
         size += OVERHEAD + name.len() + value.len();
-        if size > most {
+        if size > max {
             return Err(Error::TooLarge);
         }
-        see(&name, &value)?;
+        visit(&name, &value)?;
     }
     Ok(())
 }
@@ -92,9 +93,9 @@ mod tests {
 
     use super::*;
 
-    fn decoded(section: &[u8], most: usize) -> Result<Vec<String>, Error> {
+    fn decoded(section: &[u8], max: usize) -> Result<Vec<String>, Error> {
         let mut lines = Vec::new();
-        decode(section, most, |name, value| {
+        decode(section, max, |name, value| {
             lines.push(format!("{}: {}", name.escape_ascii(), value.escape_ascii()));
             Ok(())
         })?;
@@ -156,7 +157,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_input_stays_within_the_limit(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
+        fn decoded_size_is_limited(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
             let lines = decoded(&[&[0, 0], &bytes[..]].concat(), 100);
             prop_assert!(lines.unwrap_or_default().len() <= 100 / OVERHEAD);
         }

@@ -1,4 +1,4 @@
-//! One request of an HTTP/3 connection, until its client has all of the response.
+//! Serves one HTTP/3 request stream, until the client has acknowledged the whole response.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -10,21 +10,21 @@ use hyper::body::{Body, Frame};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::body::Received;
+use super::body::RecvBody;
 use super::error::Error;
 use super::frames::{self, Reader, Writer};
 use super::{Shared, head, qpack};
 use crate::forward::activity::InFlight;
 use crate::forward::exchange;
 use crate::forward::response_body::ResponseBody;
-use crate::forward::stream::{Continue, announced_length, split};
+use crate::forward::stream::{Continue, content_length, split};
 use crate::http::body::{ClientBody, StallTimer};
 use crate::metrics::RefusedRequest;
 use crate::quic::{RecvStream, SendStream, StreamError};
 
-/// How many times `timeouts.stall` a client may take for the megabytes of a response that QUIC
-/// holds when the last byte was written.
-const STALLS_AT_THE_END: u32 = 4;
+/// The time that a client has to acknowledge a finished response, as a multiple of
+/// `timeouts.stall`. QUIC may still buffer megabytes after the last write.
+const DELIVERY_TIMEOUT_FACTOR: u32 = 4;
 
 /// Serves a stream that the client has opened.
 pub(super) async fn serve(shared: Rc<Shared>, to: SendStream, from: RecvStream) {
@@ -42,7 +42,9 @@ pub(super) async fn serve(shared: Rc<Shared>, to: SendStream, from: RecvStream) 
         }
         to.stream.finish();
         let delivered = poll_fn(|cx| to.stream.poll_end(cx));
-        Ok(timeout(stall * STALLS_AT_THE_END, delivered).await.map_err(|_| Error::Stalled)??)
+        Ok(timeout(stall * DELIVERY_TIMEOUT_FACTOR, delivered)
+            .await
+            .map_err(|_| Error::Stalled)??)
     };
     if let Err::<(), Error>(reason) = outcome.await {
         debug!(%reason, "stream ended early");
@@ -58,8 +60,8 @@ async fn answer(
 ) -> Result<(Response<()>, Option<ResponseBody>), Error> {
     let client = Rc::clone(&shared.client);
     let read = timeout(client.forwarder.timeouts.header, read(shared, from)).await;
-    let (request, mut proceed) = read.map_err(|_| Error::Incomplete)??;
-    // A request and its end often arrive together. No upstream is asked for those.
+    let (request, mut send_continue) = read.map_err(|_| Error::Incomplete)??;
+    // A request and its cancellation often arrive together. Don't forward those.
     if let Poll::Ready(Err(error)) = poll_fn(|cx| Poll::Ready(to.stream.poll_end(cx))).await {
         exchange::cancelled(client, request);
         return Err(error.into());
@@ -72,10 +74,10 @@ async fn answer(
                 return Poll::Ready(Ok(Err(response)));
             }
             let _ = to.stream.poll_end(cx)?;
-            proceed.poll_due(cx).map(|interim| Ok::<_, StreamError>(Ok(interim)))
+            send_continue.poll_due(cx).map(|interim| Ok::<_, StreamError>(Ok(interim)))
         });
         match interim.await? {
-            Ok(interim) => write_fields(to, Some(interim.status()), interim.headers()).await?,
+            Ok(interim) => write_headers(to, Some(interim.status()), interim.headers()).await?,
             Err(response) => return Ok(split(response, is_head)),
         }
     }
@@ -93,13 +95,13 @@ async fn read(
             None => return Err(Error::Incomplete),
         }
     }
-    let most = shared.header_bytes();
-    let request = head::request(&poll_fn(|cx| from.poll_payload(cx, most)).await?, most)?;
-    let length = announced_length(request.headers());
-    let mut body = Received::new(Rc::clone(shared), from, length);
-    // The end of a stream may come in a packet of its own, and a GET must not reach its upstream
-    // with an empty chunked body. Requests that mostly have bodies don't wait: those of gRPC may
-    // want a response first.
+    let max = shared.header_bytes();
+    let request = head::request(&poll_fn(|cx| from.poll_payload(cx, max)).await?, max)?;
+    let length = content_length(request.headers());
+    let mut body = RecvBody::new(Rc::clone(shared), from, length);
+    // The end of the stream may arrive in a separate packet. Wait for it, so that a GET is not
+    // forwarded with an empty chunked body. Don't wait for requests that usually have a body,
+    // because a gRPC client may expect a response first.
     let may_have_body = match length {
         Some(length) => length > 0,
         None => matches!(
@@ -113,18 +115,18 @@ async fn read(
         polled => polled,
     })
     .await?;
-    let (body, proceed) = if body.is_end_stream() {
+    let (body, send_continue) = if body.is_end_stream() {
         Default::default()
     } else {
-        Continue::before(body, request.headers())
+        Continue::wrap(body, request.headers())
     };
-    Ok((request.map(|()| body), proceed))
+    Ok((request.map(|()| body), send_continue))
 }
 
-/// Counts a stream that gets no upstream's response, and answers it if its head is too long.
+/// Records a request that was not forwarded, and responds with 431 if its head is too large.
 async fn refuse(shared: &Shared, to: &mut Writer, error: Error) -> Result<(), Error> {
-    shared.failed(&error);
-    shared.wasted(error.abuse());
+    shared.fail(&error);
+    shared.charge(error.abuse());
     let refused = match error {
         Error::Malformed(_) => RefusedRequest::Reset,
         Error::TooLarge => RefusedRequest::HeadTooLarge,
@@ -135,7 +137,7 @@ async fn refuse(shared: &Shared, to: &mut Writer, error: Error) -> Result<(), Er
     if refused == RefusedRequest::Reset {
         return Err(error);
     }
-    write_fields(to, Some(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE), &HeaderMap::new()).await
+    write_headers(to, Some(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE), &HeaderMap::new()).await
 }
 
 async fn respond(
@@ -143,8 +145,8 @@ async fn respond(
     head: Response<()>,
     body: Option<ResponseBody>,
 ) -> Result<(), Error> {
-    write_fields(to, Some(head.status()), head.headers()).await?;
-    // Its fields keep the buffer that they were read into.
+    write_headers(to, Some(head.status()), head.headers()).await?;
+    // The headers keep the buffer alive that they were read into.
     drop(head);
     let Some(mut body) = body else { return Ok(()) };
     while !body.is_end_stream() {
@@ -156,7 +158,7 @@ async fn respond(
         });
         match next.await?.map(|frame| frame.into_data().map_err(Frame::into_trailers)) {
             Some(Ok(data)) if !data.is_empty() => to.frame(frames::DATA, data).await?,
-            Some(Err(Ok(trailers))) => return write_fields(to, None, &trailers).await,
+            Some(Err(Ok(trailers))) => return write_headers(to, None, &trailers).await,
             Some(_) => {}
             None => break,
         }
@@ -164,7 +166,7 @@ async fn respond(
     Ok(())
 }
 
-async fn write_fields(
+async fn write_headers(
     to: &mut Writer,
     status: Option<StatusCode>,
     fields: &HeaderMap,

@@ -11,10 +11,10 @@ use crate::http::body::{BodyError, StallTimer};
 use crate::http::compression::{CompressorSlot, Encoder};
 
 /// How many compressed bytes are collected before they are sent, while the upstream keeps sending.
-const PIECE: usize = 16 * 1024;
+const CHUNK_SIZE: usize = 16 * 1024;
 
-/// How many bytes are compressed in one go before other connections get their turn.
-const INPUT_PER_POLL: usize = 256 * 1024;
+/// How many bytes are compressed before yielding to other connections.
+const MAX_INPUT_PER_POLL: usize = 256 * 1024;
 
 /// A body that is compressed while it is streamed. When the upstream pauses, everything before the
 /// pause is sent to the client. So server-sent events arrive without delay.
@@ -47,10 +47,11 @@ impl Compressed {
                     self.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))),
                 );
             };
-            if encoder.ready() >= PIECE || (taken >= INPUT_PER_POLL && encoder.ready() > 0) {
+            if encoder.ready() >= CHUNK_SIZE || (taken >= MAX_INPUT_PER_POLL && encoder.ready() > 0)
+            {
                 return Poll::Ready(Some(Ok(Frame::data(encoder.take()))));
             }
-            if taken >= INPUT_PER_POLL {
+            if taken >= MAX_INPUT_PER_POLL {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }

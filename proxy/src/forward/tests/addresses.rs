@@ -1,4 +1,4 @@
-//! The addresses of clients behind load balancers, and URLs that only one side can use.
+//! Client addresses behind load balancers, and URL rewriting.
 
 use super::*;
 use crate::config::Config;
@@ -16,23 +16,24 @@ fn config(proxy: &str, to: &str, site: &str) -> Config {
 }
 
 fn policy(site: &str) -> HttpPolicy {
-    HttpPolicy::of(&config("", "http://b", site).sites[0]).unwrap()
+    HttpPolicy::from_settings(&config("", "http://b", site).sites[0]).unwrap()
 }
 
 /// A proxy that trusts the load balancers in `keys` of `[proxy]`. Connections come from 192.0.2.7.
-fn behind(keys: &str, upstream: SocketAddr, limits: &Limits) -> Proxy {
+fn proxy_behind_balancer(keys: &str, upstream: SocketAddr, limits: &Limits) -> Proxy {
     let mut proxy = Proxy::limited(upstream, &Timeouts::default(), limits);
     let sites = Arc::get_mut(&mut proxy.sites).unwrap();
-    sites.load_balancers = LoadBalancers::of(&config(keys, "http://b", "").proxy);
+    sites.load_balancers = LoadBalancers::from_settings(&config(keys, "http://b", "").proxy);
     proxy
 }
 
 #[test]
 fn a_trusted_load_balancer_identifies_the_client() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let limits = Limits { requests_per_ip: Some("1/h".parse().unwrap()), ..Limits::default() };
-        let proxy = behind("accept-forwarded-from = [\"192.0.2.0/24\"]", upstream, &limits);
+        let proxy =
+            proxy_behind_balancer("accept-forwarded-from = [\"192.0.2.0/24\"]", upstream, &limits);
         let (mut client, _) = proxy.connect(Protocol::Http1);
         let mut answers = String::new();
         // All requests use one connection. Each client has its own rate limit, and upstreams learn
@@ -68,7 +69,7 @@ fn a_trusted_load_balancer_identifies_the_client() {
 #[test]
 fn other_peers_and_headers_are_not_trusted() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let request = "GET / HTTP/1.1\r\nHost: example.org\r\nX-Forwarded-For: 203.0.113.9\r\n\
                        CF-Connecting-IP: 198.51.100.1\r\nConnection: close\r\n\r\n";
         for (keys, expected) in [
@@ -84,7 +85,7 @@ fn other_peers_and_headers_are_not_trusted() {
                 "192.0.2.7",
             ),
         ] {
-            behind(keys, upstream, &Limits::default()).raw(request).await;
+            proxy_behind_balancer(keys, upstream, &Limits::default()).raw(request).await;
             assert!(
                 seen.last().contains(&format!("x-forwarded-for: {expected}\r\n")),
                 "{keys}\n{}",
@@ -99,10 +100,10 @@ fn a_redirect_to_the_upstreams_own_address_leads_to_the_site() {
     on_worker(async {
         let found = "HTTP/1.1 302 Found\r\nContent-Length: 0\r\n\
                      Location: http://localhost:8443/folder/\r\n\r\n";
-        let (upstream, _) = answering(found).await;
+        let (upstream, _) = mock_upstream(found).await;
         let request = "GET /folder HTTP/1.1\r\nHost: localhost:8443\r\nConnection: close\r\n\r\n";
         for (keys, expected) in [("", "https"), ("rewrite-location = false", "http")] {
-            let proxy = Proxy::changed(upstream, |site| {
+            let proxy = Proxy::with_site(upstream, |site| {
                 site.http = policy(keys);
                 site.hosts = vec!["localhost".parse().unwrap(), "example.org".parse().unwrap()];
             });
@@ -118,11 +119,11 @@ fn a_redirect_to_the_upstreams_own_address_leads_to_the_site() {
 #[test]
 fn webdav_destination_is_rewritten_if_configured() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let request = "MOVE /a HTTP/1.1\r\nHost: example.org\r\n\
                        Destination: https://example.org/b\r\nConnection: close\r\n\r\n";
         for (keys, expected) in [("", "https"), ("rewrite-destination = true", "http")] {
-            Proxy::changed(upstream, |site| site.http = policy(keys)).raw(request).await;
+            Proxy::with_site(upstream, |site| site.http = policy(keys)).raw(request).await;
             let line = format!("destination: {expected}://example.org/b\r\n");
             assert!(seen.last().contains(&line), "{}", seen.last());
         }
@@ -132,12 +133,12 @@ fn webdav_destination_is_rewritten_if_configured() {
 #[test]
 fn added_headers_expand_variables() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let keys = "add-request-headers = [\"X-Real-IP: $remote_addr\", \"X-Forwarded-Port: \
                     $server_port\"]";
         let request = "GET / HTTP/1.1\r\nHost: example.org:8443\r\nX-Real-IP: 6.6.6.6\r\n\
                        Connection: close\r\n\r\n";
-        Proxy::changed(upstream, |site| site.http = policy(keys)).raw(request).await;
+        Proxy::with_site(upstream, |site| site.http = policy(keys)).raw(request).await;
         let request = seen.last();
         assert!(
             request.contains("x-real-ip: 192.0.2.7\r\nx-forwarded-port: 8443\r\n"),
@@ -149,7 +150,7 @@ fn added_headers_expand_variables() {
 #[test]
 fn a_site_can_redirect() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         for (to, method, expected) in [
             (
                 "redirect:https://www.example.org",
@@ -162,9 +163,9 @@ fn a_site_can_redirect() {
             let config = config("", to, "hsts = \"max-age=5\"");
             let groups =
                 ServerGroups::new(&config, None, None).map_err(|(_, error)| error).unwrap();
-            let proxy = Proxy::changed(upstream, |site| {
-                site.upstream = Upstream::of(&config.sites[0].to, &groups);
-                site.http = HttpPolicy::of(&config.sites[0]).unwrap();
+            let proxy = Proxy::with_site(upstream, |site| {
+                site.upstream = Upstream::from_destination(&config.sites[0].to, &groups);
+                site.http = HttpPolicy::from_settings(&config.sites[0]).unwrap();
             });
             let request =
                 format!("{method} /x?y HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n");
@@ -185,12 +186,13 @@ fn the_host_header_can_be_overridden() {
     on_worker(async {
         let found =
             "HTTP/1.1 302 Found\r\nContent-Length: 0\r\nLocation: http://app.internal/x\r\n\r\n";
-        let (upstream, seen) = answering(found).await;
+        let (upstream, seen) = mock_upstream(found).await;
         let text = format!(
             "[[upstream]]\nname = \"app\"\nservers = [\"http://{upstream}\"]\n\
              host-header = \"app.internal\""
         );
-        let group = ServerGroup::of(&Config::parse(&text).unwrap().upstreams[0], None).unwrap();
+        let group =
+            ServerGroup::from_settings(&Config::parse(&text).unwrap().upstreams[0], None).unwrap();
         let proxy = Proxy::to_group(group, &Timeouts::default(), &Limits::default());
         let answer =
             proxy.raw("GET / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n").await;

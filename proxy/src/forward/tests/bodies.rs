@@ -12,9 +12,9 @@ use super::*;
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
 
 /// A body without a known length.
-struct Pieces(VecDeque<Bytes>);
+struct ChunkedBody(VecDeque<Bytes>);
 
-impl Body for Pieces {
+impl Body for ChunkedBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -27,8 +27,8 @@ impl Body for Pieces {
 }
 
 /// A proxy whose site accepts bodies of at most ten bytes.
-fn narrow(upstream: SocketAddr) -> Proxy {
-    Proxy::changed(upstream, |site| site.body_bytes = 10)
+fn size_limited_proxy(upstream: SocketAddr) -> Proxy {
+    Proxy::with_site(upstream, |site| site.body_bytes = 10)
 }
 
 fn post(fields: &str) -> String {
@@ -38,8 +38,8 @@ fn post(fields: &str) -> String {
 #[test]
 fn an_oversized_content_length_is_refused_before_the_body() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
-        let proxy = narrow(upstream);
+        let (upstream, seen) = mock_upstream(OK).await;
+        let proxy = size_limited_proxy(upstream);
         for fields in ["Content-Length: 11\r\n", "Content-Length: 11\r\nExpect: 100-continue\r\n"] {
             let answer = proxy.raw(post(fields)).await;
             assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
@@ -59,8 +59,8 @@ fn an_oversized_content_length_is_refused_before_the_body() {
 #[test]
 fn a_client_that_waits_for_100_continue_gets_it_only_if_its_body_fits() {
     on_worker(async {
-        let (upstream, _) = answering(OK).await;
-        let proxy = narrow(upstream);
+        let (upstream, _) = mock_upstream(OK).await;
+        let proxy = size_limited_proxy(upstream);
         for (length, first) in [(10, "HTTP/1.1 100 "), (11, "HTTP/1.1 413 ")] {
             let (mut client, _) = proxy.connect(Protocol::Http1);
             let head = post(&format!("Content-Length: {length}\r\nExpect: 100-continue\r\n"));
@@ -76,18 +76,18 @@ fn a_client_that_waits_for_100_continue_gets_it_only_if_its_body_fits() {
 fn a_chunked_body_is_counted_as_it_passes() {
     on_worker(async {
         let broken = Rc::new(std::cell::Cell::new(false));
-        let noted = Rc::clone(&broken);
-        let upstream = serving(move |mut stream| {
-            let noted = Rc::clone(&noted);
+        let recorded = Rc::clone(&broken);
+        let upstream = upstream_with(move |mut stream| {
+            let recorded = Rc::clone(&recorded);
             async move {
                 match read_request(&mut stream).await {
                     Some(_) => stream.write_all(OK.as_bytes()).await.unwrap(),
-                    None => noted.set(true),
+                    None => recorded.set(true),
                 }
             }
         })
         .await;
-        let proxy = narrow(upstream);
+        let proxy = size_limited_proxy(upstream);
         let chunked = post("Transfer-Encoding: chunked\r\nConnection: close\r\n");
         let answer = proxy.raw(format!("{chunked}5\r\n01234\r\n5\r\n56789\r\n0\r\n\r\n")).await;
         assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
@@ -103,8 +103,8 @@ fn a_chunked_body_is_counted_as_it_passes() {
 #[test]
 fn http2_bodies_are_limited_with_and_without_content_length() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
-        let proxy = narrow(upstream);
+        let (upstream, seen) = mock_upstream(OK).await;
+        let proxy = size_limited_proxy(upstream);
         for (body, status) in [("0123456789", 200), ("0123456789a", 413)] {
             let mut client = proxy.http2().await;
             let sized = http::Request::post("https://example.org/")
@@ -113,9 +113,10 @@ fn http2_bodies_are_limited_with_and_without_content_length() {
             assert_eq!(client.send_request(sized).await.unwrap().status(), status);
 
             let mut client = proxy.http2().await;
-            let pieces = Pieces(body.as_bytes().chunks(3).map(Bytes::copy_from_slice).collect());
-            let untold = http::Request::post("https://example.org/").body(pieces).unwrap();
-            assert_eq!(client.send_request(untold).await.unwrap().status(), status);
+            let pieces =
+                ChunkedBody(body.as_bytes().chunks(3).map(Bytes::copy_from_slice).collect());
+            let without_length = http::Request::post("https://example.org/").body(pieces).unwrap();
+            assert_eq!(client.send_request(without_length).await.unwrap().status(), status);
         }
         assert!(seen.all().iter().all(|request| !request.contains("0123456789a")));
     });

@@ -26,7 +26,7 @@ fn decoded(coding: &str, bytes: &[u8]) -> String {
     text
 }
 
-fn asking(coding: &str) -> http::Request<Full<Bytes>> {
+fn request_accepting(coding: &str) -> http::Request<Full<Bytes>> {
     let request = http::Request::get("https://example.org/").header("host", "example.org");
     request.header("accept-encoding", coding).body(Full::default()).unwrap()
 }
@@ -40,15 +40,15 @@ fn every_coding_round_trips_over_http1_and_http2() {
              \r\n{text}",
             text.len()
         );
-        let (upstream, _) = answering(response).await;
-        let proxy = Proxy::changed(upstream, compressing);
+        let (upstream, _) = mock_upstream(response).await;
+        let proxy = Proxy::with_site(upstream, compressing);
         let mut http1 = proxy.http1().await;
         let mut http2 = proxy.http2::<Full<Bytes>>().await;
         for coding in ["gzip", "br", "zstd"] {
             for version in 1..=2 {
                 let answer = match version {
-                    1 => http1.send_request(asking(coding)).await.unwrap(),
-                    _ => http2.send_request(asking(coding)).await.unwrap(),
+                    1 => http1.send_request(request_accepting(coding)).await.unwrap(),
+                    _ => http2.send_request(request_accepting(coding)).await.unwrap(),
                 };
                 assert_eq!(answer.headers()["content-encoding"], coding);
                 assert_eq!(answer.headers()["etag"], "W/\"x;z\"");
@@ -59,7 +59,7 @@ fn every_coding_round_trips_over_http1_and_http2() {
                 assert!(decoded(coding, &bytes) == text, "{coding} over HTTP/{version}");
             }
         }
-        let answer = http1.send_request(asking("identity")).await.unwrap();
+        let answer = http1.send_request(request_accepting("identity")).await.unwrap();
         assert_eq!(answer.headers()["content-length"], text.len().to_string());
         assert_eq!(answer.into_body().collect().await.unwrap().to_bytes().len(), text.len());
     });
@@ -69,7 +69,7 @@ fn every_coding_round_trips_over_http1_and_http2() {
 fn events_are_flushed_immediately_and_trailers_follow() {
     on_worker(async {
         let (go, mut wait) = tokio::sync::mpsc::channel::<()>(1);
-        let (ready, tell) = tokio::sync::oneshot::channel();
+        let (ready, finished) = tokio::sync::oneshot::channel();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let upstream = listener.local_addr().unwrap();
         spawn_local(async move {
@@ -83,15 +83,15 @@ fn events_are_flushed_immediately_and_trailers_follow() {
             stream.write_all(b"8\r\ndata: 2\n\r\n0\r\nX-Sum: 9\r\n\r\n").await.unwrap();
             let _ = ready.send(());
         });
-        let mut client = Proxy::changed(upstream, compressing).http2::<Full<Bytes>>().await;
-        let mut body = client.send_request(asking("gzip")).await.unwrap().into_body();
+        let mut client = Proxy::with_site(upstream, compressing).http2::<Full<Bytes>>().await;
+        let mut body = client.send_request(request_accepting("gzip")).await.unwrap().into_body();
         let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
         let mut text = [0; 8];
         flate2::read::GzDecoder::new(&first[..]).read_exact(&mut text).unwrap();
         assert_eq!(&text, b"data: 1\n", "while the upstream says nothing more");
 
         go.send(()).await.unwrap();
-        tell.await.unwrap();
+        finished.await.unwrap();
         let rest = body.collect().await.unwrap();
         assert_eq!(rest.trailers().unwrap()["x-sum"], "9");
         let whole = [&first[..], &rest.to_bytes()[..]].concat();
@@ -102,15 +102,15 @@ fn events_are_flushed_immediately_and_trailers_follow() {
 #[test]
 fn a_truncated_compressed_response_does_not_look_complete() {
     on_worker(async {
-        let upstream = serving(|mut stream| async move {
+        let upstream = upstream_with(|mut stream| async move {
             read_request(&mut stream).await.unwrap();
             let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 1000\r\n\r\n\
                         only this";
             stream.write_all(head.as_bytes()).await.unwrap();
         })
         .await;
-        let mut client = Proxy::changed(upstream, compressing).http1().await;
-        let answer = client.send_request(asking("gzip")).await.unwrap();
+        let mut client = Proxy::with_site(upstream, compressing).http1().await;
+        let answer = client.send_request(request_accepting("gzip")).await.unwrap();
         assert_eq!(answer.headers()["content-encoding"], "gzip");
         assert!(answer.into_body().collect().await.is_err());
     });
@@ -119,23 +119,24 @@ fn a_truncated_compressed_response_does_not_look_complete() {
 #[test]
 fn head_gets_compression_headers_and_uncompressed_responses_keep_their_length() {
     on_worker(async {
-        let (upstream, _) =
-            answering("HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 500\r\n\r\n")
-                .await;
-        let mut client = Proxy::changed(upstream, compressing).http1().await;
-        let mut request = asking("br");
+        let (upstream, _) = mock_upstream(
+            "HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 500\r\n\r\n",
+        )
+        .await;
+        let mut client = Proxy::with_site(upstream, compressing).http1().await;
+        let mut request = request_accepting("br");
         *request.method_mut() = http::Method::HEAD;
         let answer = client.send_request(request).await.unwrap();
         assert_eq!(answer.headers()["content-encoding"], "br");
         assert!(!answer.headers().contains_key("content-length"));
 
-        let (upstream, _) = answering(
+        let (upstream, _) = mock_upstream(
             "HTTP/1.1 200 OK\r\nContent-Type: image/png\r\nContent-Length: 20\r\n\r\n\
              01234567890123456789",
         )
         .await;
-        let mut client = Proxy::changed(upstream, compressing).http1().await;
-        let answer = client.send_request(asking("gzip")).await.unwrap();
+        let mut client = Proxy::with_site(upstream, compressing).http1().await;
+        let answer = client.send_request(request_accepting("gzip")).await.unwrap();
         assert_eq!(answer.headers()["content-length"], "20");
         assert!(
             !answer.headers().contains_key("content-encoding")

@@ -13,10 +13,14 @@ fn proxy(servers: &[String], keys: &str) -> Proxy {
     let settings = Config::parse(&text).unwrap().upstreams.remove(0);
     let timeouts =
         Timeouts { upstream_response: Duration::from_millis(200), ..Timeouts::default() };
-    Proxy::to_group(ServerGroup::of(&settings, None).unwrap(), &timeouts, &Limits::default())
+    Proxy::to_group(
+        ServerGroup::from_settings(&settings, None).unwrap(),
+        &timeouts,
+        &Limits::default(),
+    )
 }
 
-async fn nobody() -> SocketAddr {
+async fn unused_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }
 
@@ -27,8 +31,8 @@ fn request(method: &str, fields: &str) -> String {
 #[test]
 fn a_request_that_was_not_sent_goes_to_another_server_and_the_dead_one_is_ejected() {
     on_worker(async {
-        let (alive, seen) = answering(OK).await;
-        let servers = [format!("http://{}", nobody().await), format!("http://{alive}")];
+        let (alive, seen) = mock_upstream(OK).await;
+        let servers = [format!("http://{}", unused_address().await), format!("http://{alive}")];
         let proxy = proxy(&servers, "balance = \"round-robin\"");
         for count in 1..=8 {
             let answer = proxy.raw(request("POST", "Content-Length: 4\r\n") + "body").await;
@@ -44,12 +48,12 @@ fn a_lost_request_is_sent_again_only_if_that_is_safe() {
     on_worker(async {
         let losses = Rc::new(std::cell::Cell::new(0));
         let counted = Rc::clone(&losses);
-        let losing = serving(move |mut stream| {
+        let losing = upstream_with(move |mut stream| {
             counted.set(counted.get() + 1);
             async move { drop(read_request(&mut stream).await) }
         })
         .await;
-        let (alive, seen) = answering(OK).await;
+        let (alive, seen) = mock_upstream(OK).await;
         let servers = [format!("http://{losing}"), format!("http://{alive}")];
         for (method, body, status) in [("GET", "", "200"), ("POST", "", "502"), ("PUT", "x", "502")]
         {
@@ -68,7 +72,10 @@ fn a_lost_request_is_sent_again_only_if_that_is_safe() {
 #[test]
 fn ejected_servers_are_tried_if_all_are_ejected() {
     on_worker(async {
-        let servers = [format!("http://{}", nobody().await), format!("http://{}", nobody().await)];
+        let servers = [
+            format!("http://{}", unused_address().await),
+            format!("http://{}", unused_address().await),
+        ];
         let proxy = proxy(&servers, "");
         for _ in 0..5 {
             let answer = proxy.raw(request("GET", "")).await;
@@ -83,8 +90,8 @@ fn ejected_servers_are_tried_if_all_are_ejected() {
 #[test]
 fn retries_have_a_limit() {
     on_worker(async {
-        let (alive, seen) = answering(OK).await;
-        let servers = [format!("http://{}", nobody().await), format!("http://{alive}")];
+        let (alive, seen) = mock_upstream(OK).await;
+        let servers = [format!("http://{}", unused_address().await), format!("http://{alive}")];
         let proxy = proxy(&servers, "balance = \"round-robin\"\nretries = 0\n");
         let answer = proxy.raw(request("GET", "")).await;
         assert!(answer.starts_with("HTTP/1.1 502 "), "{answer}");
@@ -95,8 +102,8 @@ fn retries_have_a_limit() {
 #[test]
 fn sticky_cookies_select_the_same_server() {
     on_worker(async {
-        let (first, _) = answering("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n0").await;
-        let (second, _) = answering("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1").await;
+        let (first, _) = mock_upstream("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n0").await;
+        let (second, _) = mock_upstream("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1").await;
         let servers = [format!("http://{first}"), format!("http://{second}")];
         let proxy = proxy(&servers, "balance = \"round-robin\"\nsticky-cookie = \"route\"");
         for who in ["0", "1"] {
@@ -140,7 +147,7 @@ fn requests_beyond_max_pending_are_refused_at_once() {
     on_worker(async {
         let (release, released) = tokio::sync::watch::channel(false);
         let (arrived, mut arrival) = tokio::sync::mpsc::unbounded_channel();
-        let upstream = serving(move |mut stream| {
+        let upstream = upstream_with(move |mut stream| {
             let mut released = released.clone();
             let arrived = arrived.clone();
             async move {
@@ -155,7 +162,7 @@ fn requests_beyond_max_pending_are_refused_at_once() {
         let keys = "max-connections = 1\nmax-pending = 1";
         let text = format!("[[upstream]]\nname = \"a\"\nservers = [\"http://{upstream}\"]\n{keys}");
         let settings = Config::parse(&text).unwrap().upstreams.remove(0);
-        let group = ServerGroup::of(&settings, None).unwrap();
+        let group = ServerGroup::from_settings(&settings, None).unwrap();
         let proxy = Rc::new(Proxy::to_group(group, &Timeouts::default(), &Limits::default()));
         let ask = || {
             let proxy = Rc::clone(&proxy);

@@ -47,7 +47,7 @@ pub(super) async fn serve_http2(io: impl AsyncRead + AsyncWrite + Unpin + 'stati
 async fn h2c() -> (String, Rc<Cell<u32>>) {
     let connections = Rc::new(Cell::new(0));
     let counted = Rc::clone(&connections);
-    let address = serving(move |stream| {
+    let address = upstream_with(move |stream| {
         counted.set(counted.get() + 1);
         serve_http2(stream)
     })
@@ -61,11 +61,11 @@ async fn tls(
     protocols: &'static [&'static str],
     directory: &tempfile::TempDir,
 ) -> (String, String) {
-    let made = rcgen::generate_simple_self_signed(["upstream.test".to_owned()]).unwrap();
+    let generated = rcgen::generate_simple_self_signed(["upstream.test".to_owned()]).unwrap();
     let ca = directory.path().join("ca.pem");
-    std::fs::write(&ca, made.cert.pem()).unwrap();
-    let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
-    let chain: Vec<CertificateDer<'static>> = vec![made.cert.der().clone()];
+    std::fs::write(&ca, generated.cert.pem()).unwrap();
+    let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
+    let chain: Vec<CertificateDer<'static>> = vec![generated.cert.der().clone()];
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -73,7 +73,7 @@ async fn tls(
     let mut config = config.with_no_client_auth().with_single_cert(chain, key).unwrap();
     config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
     let acceptor = TlsAcceptor::from(Arc::new(config));
-    let address = serving(move |stream| {
+    let address = upstream_with(move |stream| {
         let acceptor = acceptor.clone();
         async move {
             let Ok(mut tls) = acceptor.accept(stream).await else { return };
@@ -103,7 +103,7 @@ async fn tls(
 fn proxy(server: &str, keys: &str) -> Proxy {
     let text = format!("[[upstream]]\nname = \"a\"\nservers = [{server:?}]\n{keys}");
     let settings = Config::parse(&text).unwrap().upstreams.remove(0);
-    let group = ServerGroup::of(&settings, None).unwrap();
+    let group = ServerGroup::from_settings(&settings, None).unwrap();
     Proxy::to_group(group, &Timeouts::default(), &Limits::default())
 }
 
@@ -231,14 +231,14 @@ fn missing_websocket_support_does_not_affect_health() {
     on_worker(async {
         let directory = tempfile::tempdir().unwrap();
         let (only_http2, keys) = tls(&["h2"], &directory).await;
-        let (other, _) = answering("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nother").await;
+        let (other, _) = mock_upstream("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nother").await;
         let text = format!(
             "[[upstream]]\nname = \"a\"\nservers = [{only_http2:?}, \"http://{other}\"]\n\
              max-failures = 1\n\
              balance = \"round-robin\"\ntls-name = \"upstream.test\"\n{keys}"
         );
         let settings = Config::parse(&text).unwrap().upstreams.remove(0);
-        let group = ServerGroup::of(&settings, None).unwrap();
+        let group = ServerGroup::from_settings(&settings, None).unwrap();
         let proxy = Proxy::to_group(group, &Timeouts::default(), &Limits::default());
         for _ in 0..4 {
             let upgrade = "GET / HTTP/1.1\r\nHost: example.org\r\nConnection: upgrade, close\r\n\
@@ -248,12 +248,12 @@ fn missing_websocket_support_does_not_affect_health() {
                 "the one that has HTTP/1.1 answers"
             );
         }
-        let mut of_other = 0;
+        let mut from_other = 0;
         for _ in 0..8 {
             let answer = proxy.raw(closing("GET", "")).await;
             assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-            of_other += usize::from(answer.ends_with("other"));
+            from_other += usize::from(answer.ends_with("other"));
         }
-        assert_eq!(of_other, 4, "the other half went to the server without");
+        assert_eq!(from_other, 4, "the other half went to the server without");
     });
 }

@@ -20,7 +20,7 @@ async fn waiting() -> (SocketAddr, oneshot::Receiver<()>, oneshot::Sender<()>) {
     let (asked, was_asked) = oneshot::channel();
     let (answer, may_answer) = oneshot::channel();
     let once = RefCell::new(Some((asked, may_answer)));
-    let address = serving(move |mut stream| {
+    let address = upstream_with(move |mut stream| {
         let once = once.take();
         async move {
             let Some((asked, may_answer)) = once else { return };
@@ -38,7 +38,7 @@ async fn waiting() -> (SocketAddr, oneshot::Receiver<()>, oneshot::Sender<()>) {
 #[test]
 fn a_slow_head_times_out() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let proxy = Proxy::with(upstream, &short(100, 10_000));
         for sent in ["", "GET / HTTP/1.1\r\nHost: ex"] {
             assert_eq!(proxy.raw(sent).await, "");
@@ -60,7 +60,7 @@ fn a_slow_head_times_out() {
 #[test]
 fn an_idle_connection_is_closed() {
     on_worker(async {
-        let (upstream, _) = answering(OK).await;
+        let (upstream, _) = mock_upstream(OK).await;
         let proxy = Proxy::with(upstream, &short(10_000, 100));
         let (mut client, task) = proxy.connect(Protocol::Http1);
         client.write_all(GET.as_bytes()).await.unwrap();
@@ -85,7 +85,7 @@ fn an_idle_connection_is_closed() {
 #[test]
 fn requests_may_be_pipelined() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let last = "GET /last HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n";
         let answer = Proxy::to(upstream).raw(format!("{GET}{GET}{last}{GET}")).await;
         assert_eq!(answer.matches("HTTP/1.1 200 OK").count(), 3, "{answer}");
@@ -140,7 +140,7 @@ fn a_drain_finishes_requests_and_accepts_no_more() {
 #[test]
 fn a_response_without_end_is_cut_off_after_the_drain() {
     on_worker(async {
-        let upstream = serving(async |mut stream: TcpStream| {
+        let upstream = upstream_with(async |mut stream: TcpStream| {
             read_request(&mut stream).await;
             stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
             while stream.write_all(b"more").await.is_ok() {}
@@ -162,7 +162,7 @@ fn a_response_without_end_is_cut_off_after_the_drain() {
 #[test]
 fn a_drain_closes_idle_connections_at_once() {
     on_worker(async {
-        let (upstream, _) = answering(OK).await;
+        let (upstream, _) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
         let (mut client, task) = proxy.connect(Protocol::Http1);
         client.write_all(GET.as_bytes()).await.unwrap();
@@ -197,7 +197,7 @@ async fn a_hibernated_connection_resumes_and_is_closed_when_idle() {
             assert_eq!(client.read(&mut answer).await.unwrap(), 0);
             assert_eq!(idle.elapsed().as_secs(), 60);
             task.await.unwrap();
-            // A request head that breaks off.
+            // A truncated request head.
             let (mut client, _) = proxy.connect(Protocol::Http1);
             client.write_all(get.as_bytes()).await.unwrap();
             assert!(client.read(&mut answer).await.unwrap() > 0);

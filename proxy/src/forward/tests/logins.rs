@@ -1,4 +1,4 @@
-//! Web servers such as IIS, which log a connection in instead of a request, by NTLM and Negotiate.
+//! Connection-based authentication with NTLM and Negotiate, as used by IIS.
 
 use std::cell::Cell;
 
@@ -18,7 +18,7 @@ const FIRST: &str = "NTLM TlRMTVNTUAAB";
 const CHALLENGE: &str = "NTLM TlRMTVNTUAAC";
 const ANSWER: &str = "NTLM TlRMTVNTUAAD";
 
-/// What all connections of some servers have received.
+/// A mock IIS, which records what its connections receive.
 #[derive(Clone, Default)]
 struct Iis {
     connections: Rc<Cell<u32>>,
@@ -77,7 +77,7 @@ impl Iis {
 
     async fn listen(&self) -> SocketAddr {
         let iis = self.clone();
-        serving(move |stream| iis.clone().serve(stream)).await
+        upstream_with(move |stream| iis.clone().serve(stream)).await
     }
 }
 
@@ -123,7 +123,7 @@ impl Browser {
         );
     }
 
-    async fn is_seen_as(&self, user: Option<&str>) {
+    async fn assert_user(&self, user: Option<&str>) {
         let (status, _, body) = self.ask(None).await;
         assert_eq!((status, &*body), if let Some(user) = user { (200, user) } else { (401, "") });
     }
@@ -135,7 +135,11 @@ fn proxy_of(servers: &[SocketAddr], keys: &str) -> Proxy {
     let settings = Config::parse(&text).unwrap().upstreams.remove(0);
     // The timeout is so long that no request gives up waiting for the connection of its login.
     let timeouts = Timeouts { upstream_connect: Duration::from_secs(300), ..Timeouts::default() };
-    Proxy::to_group(ServerGroup::of(&settings, None).unwrap(), &timeouts, &Limits::default())
+    Proxy::to_group(
+        ServerGroup::from_settings(&settings, None).unwrap(),
+        &timeouts,
+        &Limits::default(),
+    )
 }
 
 #[test]
@@ -144,14 +148,14 @@ fn a_login_is_bound_to_its_client_and_ends_on_disconnect() {
         let iis = Iis::default();
         let proxy = proxy_of(&[iis.listen().await], "");
         for browser in Browser::both(&proxy).await {
-            browser.is_seen_as(None).await;
+            browser.assert_user(None).await;
             browser.log_in("alice").await;
-            for stranger in Browser::both(&proxy).await {
-                stranger.is_seen_as(None).await;
-                browser.is_seen_as(Some("alice")).await;
-                stranger.log_in("bob").await;
-                stranger.is_seen_as(Some("bob")).await;
-                browser.is_seen_as(Some("alice")).await;
+            for other_client in Browser::both(&proxy).await {
+                other_client.assert_user(None).await;
+                browser.assert_user(Some("alice")).await;
+                other_client.log_in("bob").await;
+                other_client.assert_user(Some("bob")).await;
+                browser.assert_user(Some("alice")).await;
             }
         }
         while iis.ended.get() < iis.connections.get() {
@@ -175,9 +179,9 @@ fn concurrent_requests_are_all_authenticated() {
             }
         };
         all(|browser| Box::pin(async move { browser.log_in("alice").await })).await;
-        all(|browser| Box::pin(async move { browser.is_seen_as(Some("alice")).await })).await;
-        let [_, stranger] = Browser::both(&proxy).await;
-        stranger.is_seen_as(None).await;
+        all(|browser| Box::pin(async move { browser.assert_user(Some("alice")).await })).await;
+        let [_, other_client] = Browser::both(&proxy).await;
+        other_client.assert_user(None).await;
     });
 }
 
@@ -189,10 +193,10 @@ fn a_kerberos_ticket_authenticates_in_one_step() {
         let ticket = format!("Negotiate YII{}", "A".repeat(3001));
         for browser in Browser::both(&proxy).await {
             assert_eq!(browser.ask(Some(&ticket)).await.2, "kerberos");
-            for stranger in Browser::both(&proxy).await {
-                stranger.is_seen_as(None).await;
+            for other_client in Browser::both(&proxy).await {
+                other_client.assert_user(None).await;
             }
-            browser.is_seen_as(Some("kerberos")).await;
+            browser.assert_user(Some("kerberos")).await;
         }
     });
 }
@@ -208,7 +212,7 @@ fn all_steps_of_a_login_go_to_one_server_of_several() {
             for browser in Browser::both(&proxy).await {
                 browser.log_in("alice").await;
                 for _ in 0..4 {
-                    browser.is_seen_as(Some("alice")).await;
+                    browser.assert_user(Some("alice")).await;
                 }
             }
         }
@@ -219,20 +223,20 @@ fn all_steps_of_a_login_go_to_one_server_of_several() {
 fn http_1_1_required_triggers_a_retry_over_http1() {
     on_worker(async {
         let iis = Iis::default();
-        let made = rcgen::generate_simple_self_signed(["upstream.test".to_owned()]).unwrap();
+        let generated = rcgen::generate_simple_self_signed(["upstream.test".to_owned()]).unwrap();
         let directory = tempfile::tempdir().unwrap();
         let ca = directory.path().join("ca.pem");
-        std::fs::write(&ca, made.cert.pem()).unwrap();
-        let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
+        std::fs::write(&ca, generated.cert.pem()).unwrap();
+        let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config =
             ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config = config.unwrap().with_no_client_auth();
-        let mut config = config.with_single_cert(vec![made.cert.der().clone()], key).unwrap();
+        let mut config = config.with_single_cert(vec![generated.cert.der().clone()], key).unwrap();
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let served = iis.clone();
-        let address = serving(move |stream| {
+        let address = upstream_with(move |stream| {
             let acceptor = acceptor.clone();
             let iis = served.clone();
             async move {
@@ -256,12 +260,12 @@ fn http_1_1_required_triggers_a_retry_over_http1() {
              tls-name = \"upstream.test\"\n"
         );
         let settings = Config::parse(&text).unwrap().upstreams.remove(0);
-        let group = ServerGroup::of(&settings, None).unwrap();
+        let group = ServerGroup::from_settings(&settings, None).unwrap();
         let proxy = Proxy::to_group(group, &Timeouts::default(), &Limits::default());
         for browser in Browser::both(&proxy).await {
-            browser.is_seen_as(None).await;
+            browser.assert_user(None).await;
             browser.log_in("alice").await;
-            browser.is_seen_as(Some("alice")).await;
+            browser.assert_user(Some("alice")).await;
         }
     });
 }
@@ -269,7 +273,7 @@ fn http_1_1_required_triggers_a_retry_over_http1() {
 #[test]
 fn proxy_credentials_are_not_forwarded() {
     on_worker(async {
-        let (upstream, seen) = answering("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+        let (upstream, seen) = mock_upstream("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
         let request = format!(
             "GET / HTTP/1.1\r\nHost: example.org\r\nProxy-Authorization: {FIRST}\r\n\
              Connection: close\r\n\r\n"

@@ -1,5 +1,5 @@
-//! Clients that are common, old or slightly wrong. The proxy accepts what other servers accept, and
-//! tells the reason when it refuses something.
+//! Clients that are old or slightly non-conforming. The proxy accepts what other servers accept,
+//! and explains its rejections.
 
 use super::*;
 use crate::config::UpgradeProtocol;
@@ -17,12 +17,12 @@ impl Proxy {
 }
 
 /// How long a test waits to be sure that something does not happen.
-const A_MOMENT: Duration = Duration::from_millis(200);
+const QUIET_PERIOD: Duration = Duration::from_millis(200);
 
 #[test]
 fn raw_characters_in_a_target_arrive_in_their_encoded_form() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
         for (target, arrives) in [
             (&b"/db/_view?key=\"abc\""[..], "/db/_view?key=%22abc%22"),
@@ -56,7 +56,7 @@ fn raw_characters_in_a_target_arrive_in_their_encoded_form() {
 #[test]
 fn a_raw_target_may_come_in_pieces() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let request = "GET /a?\"b\"=<c> HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n";
         for cut in 1..22 {
             let proxy = Proxy::to(upstream);
@@ -82,7 +82,7 @@ fn a_raw_target_may_come_in_pieces() {
 #[test]
 fn a_refused_head_is_answered_with_the_reason() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
         let many = "X: y\r\n".repeat(Limits::default().headers);
         let long = "x".repeat(70_000);
@@ -142,7 +142,7 @@ fn a_refused_head_is_answered_with_the_reason() {
 #[test]
 fn a_broken_chunk_is_answered_with_the_reason() {
     on_worker(async {
-        let (upstream, _) = answering(OK).await;
+        let (upstream, _) = mock_upstream(OK).await;
         let request = "POST / HTTP/1.1\r\nHost: example.org\r\nTransfer-Encoding: chunked\r\n\r\n\
                        0x5\r\nhello\r\n0\r\n\r\n";
         let proxy = Proxy::to(upstream);
@@ -159,7 +159,7 @@ fn a_broken_chunk_is_answered_with_the_reason() {
 fn an_empty_upstream_error_is_forwarded_unchanged() {
     on_worker(async {
         let (upstream, _) =
-            answering("HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n").await;
+            mock_upstream("HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n").await;
         let proxy = Proxy::to(upstream);
         let request = "GET / HTTP/1.1\r\nHost: example.org\r\n";
         let answers = proxy.raw(format!("{request}\r\n{request}Connection: close\r\n\r\n")).await;
@@ -171,7 +171,7 @@ fn an_empty_upstream_error_is_forwarded_unchanged() {
 #[test]
 fn options_requests_honour_max_forwards() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
         let ask = async |left: &str| {
             let head = "OPTIONS / HTTP/1.1\r\nHost: example.org\r\nConnection: close";
@@ -199,12 +199,12 @@ const EXEC: &str = "POST /exec/7/start HTTP/1.1\r\nHost: example.org\r\nConnecti
 fn a_listed_upgrade_may_have_a_body() {
     on_worker(async {
         let seen = Seen::default();
-        let noted = seen.clone();
-        let upstream = serving(move |mut stream| {
-            let noted = noted.clone();
+        let recorded = seen.clone();
+        let upstream = upstream_with(move |mut stream| {
+            let recorded = recorded.clone();
             async move {
                 let request = read_request(&mut stream).await.unwrap();
-                noted.0.borrow_mut().push(request);
+                recorded.0.borrow_mut().push(request);
                 let answer = "HTTP/1.1 101 UPGRADED\r\nContent-Type: \
                               application/vnd.docker.raw-stream\r\n\
                               Connection: Upgrade\r\nUpgrade: tcp\r\n\r\n";
@@ -215,7 +215,7 @@ fn a_listed_upgrade_may_have_a_body() {
         })
         .await;
         let protocol: UpgradeProtocol = "TCP".parse().unwrap();
-        let proxy = Proxy::changed(upstream, |site| site.http.upgrades = vec![protocol]);
+        let proxy = Proxy::with_site(upstream, |site| site.http.upgrades = vec![protocol]);
         let (mut client, task) = proxy.connect(Protocol::Http1);
         client.write_all(EXEC.as_bytes()).await.unwrap();
         let mut head = Vec::new();
@@ -243,17 +243,17 @@ fn a_listed_upgrade_may_have_a_body() {
 #[test]
 fn an_unlisted_upgrade_with_a_body_is_refused() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let protocol: UpgradeProtocol = "SPDY/3.1".parse().unwrap();
         let answer =
-            Proxy::changed(upstream, |site| site.http.upgrades = vec![protocol]).raw(EXEC).await;
+            Proxy::with_site(upstream, |site| site.http.upgrades = vec![protocol]).raw(EXEC).await;
         assert!(answer.ends_with("400 Bad Request: an upgrade with a body\n"), "{answer}");
         assert_eq!(seen.count(), 0);
     });
 }
 
 /// An HTTP/2 client that writes its frames itself.
-struct Frames(DuplexStream);
+struct RawH2Client(DuplexStream);
 
 /// Frame types and flags.
 const DATA: u8 = 0;
@@ -264,7 +264,7 @@ const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-impl Frames {
+impl RawH2Client {
     async fn connect(proxy: &Proxy) -> Self {
         let (mut client, _) = proxy.connect(Protocol::Http2);
         client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
@@ -294,10 +294,10 @@ impl Frames {
     }
 }
 
-/// The header fields of a request. `method` is an index of the static table. With `remembers`, the
+/// The headers of a request. `method` is an index of the static table. With `is_indexed`, the
 /// client adds the path to its dynamic table.
-fn fields(method: u8, path: &[u8], remembers: bool) -> Vec<u8> {
-    let mut fields = vec![0x80 | method, 0x87, if remembers { 0x44 } else { 0x04 }];
+fn fields(method: u8, path: &[u8], is_indexed: bool) -> Vec<u8> {
+    let mut fields = vec![0x80 | method, 0x87, if is_indexed { 0x44 } else { 0x04 }];
     hpack::write_string(path, &mut fields);
     fields.extend(b"\x01\x0bexample.org");
     fields
@@ -309,8 +309,8 @@ const POST: u8 = 3;
 #[test]
 fn raw_http2_paths_work_as_literals_and_from_the_dynamic_table() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
-        let mut client = Frames::connect(&Proxy::to(upstream)).await;
+        let (upstream, seen) = mock_upstream(OK).await;
+        let mut client = RawH2Client::connect(&Proxy::to(upstream)).await;
         let path = b"/db/_view?key=\"abc\"";
         // The client adds the path of the second request to its dynamic table, and the third
         // request refers to it.
@@ -331,8 +331,8 @@ fn raw_http2_paths_work_as_literals_and_from_the_dynamic_table() {
 #[test]
 fn a_client_that_expects_100_gets_it_over_http2() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
-        let mut client = Frames::connect(&Proxy::to(upstream)).await;
+        let (upstream, seen) = mock_upstream(OK).await;
+        let mut client = RawH2Client::connect(&Proxy::to(upstream)).await;
         let mut head = fields(POST, b"/", false);
         head.extend(b"\x0f\x14\x0c100-continue");
         client.send(HEADERS, END_HEADERS, 1, &head).await;
@@ -349,7 +349,7 @@ fn a_client_that_expects_100_gets_it_over_http2() {
 fn an_early_answer_over_http2_is_not_followed_by_a_reset_at_once() {
     on_worker(async {
         // This server responds after the request's head, and closes.
-        let upstream = serving(|mut stream| async move {
+        let upstream = upstream_with(|mut stream| async move {
             let mut head = Vec::new();
             while !head.ends_with(b"\r\n\r\n") {
                 head.push(stream.read_u8().await.unwrap());
@@ -359,16 +359,18 @@ fn an_early_answer_over_http2_is_not_followed_by_a_reset_at_once() {
             stream.write_all(answer.as_bytes()).await.unwrap();
         })
         .await;
-        let of_upstream = Proxy::to(upstream);
-        let of_proxy = Proxy::changed(upstream, |site| site.body_bytes = 3);
-        for (proxy, length) in [(of_upstream, None), (of_proxy, Some(b"\x0f\x0d\x019"))] {
-            let mut client = Frames::connect(&proxy).await;
+        let refused_by_upstream = Proxy::to(upstream);
+        let refused_by_proxy = Proxy::with_site(upstream, |site| site.body_bytes = 3);
+        for (proxy, length) in
+            [(refused_by_upstream, None), (refused_by_proxy, Some(b"\x0f\x0d\x019"))]
+        {
+            let mut client = RawH2Client::connect(&proxy).await;
             let mut head = fields(POST, b"/", false);
             head.extend(length.into_iter().flatten());
             client.send(HEADERS, END_HEADERS, 1, &head).await;
             client.send(DATA, 0, 1, b"hello").await;
             while client.next().await.1 & END_STREAM == 0 {}
-            assert!(tokio::time::timeout(A_MOMENT, client.next()).await.is_err(), "a reset");
+            assert!(tokio::time::timeout(QUIET_PERIOD, client.next()).await.is_err(), "a reset");
             // The rest of the body is accepted, too.
             client.send(DATA, 0, 1, b"more").await;
             let (kind, _, reason) = client.next().await;
@@ -380,7 +382,7 @@ fn an_early_answer_over_http2_is_not_followed_by_a_reset_at_once() {
 #[test]
 fn a_client_that_stops_sending_gets_the_whole_error_response() {
     on_worker(async {
-        let upstream = serving(|mut stream| async move {
+        let upstream = upstream_with(|mut stream| async move {
             stream.read_exact(&mut [0; 16]).await.unwrap();
             stream.write_all(b"HTTP/1.1 413 Too Large\r\nContent-Length: 4\r\n\r\n").await.unwrap();
             // If the head came alone, the client would have time to read it.
@@ -388,7 +390,7 @@ fn a_client_that_stops_sending_gets_the_whole_error_response() {
             stream.write_all(b"much").await.unwrap();
         })
         .await;
-        let mut client = Frames::connect(&Proxy::to(upstream)).await;
+        let mut client = RawH2Client::connect(&Proxy::to(upstream)).await;
         let mut head = fields(POST, b"/", false);
         head.extend(b"\x0f\x0d\x019");
         client.send(HEADERS, END_HEADERS, 1, &head).await;
@@ -403,7 +405,7 @@ fn a_client_that_stops_sending_gets_the_whole_error_response() {
 #[test]
 fn an_error_response_truncated_before_its_body_does_not_look_complete() {
     on_worker(async {
-        let upstream = serving(|mut stream| async move {
+        let upstream = upstream_with(|mut stream| async move {
             stream.read_exact(&mut [0; 16]).await.unwrap();
             stream
                 .write_all(b"HTTP/1.1 413 Too Large\r\nTransfer-Encoding: chunked\r\n\r\n")
@@ -412,7 +414,7 @@ fn an_error_response_truncated_before_its_body_does_not_look_complete() {
             stream.shutdown().await.unwrap();
         })
         .await;
-        let mut client = Frames::connect(&Proxy::to(upstream)).await;
+        let mut client = RawH2Client::connect(&Proxy::to(upstream)).await;
         client.send(HEADERS, END_HEADERS, 1, &fields(POST, b"/", false)).await;
         client.send(DATA, 0, 1, b"hello").await;
         // The reset may arrive before the head was sent.
@@ -428,20 +430,20 @@ fn an_error_response_truncated_before_its_body_does_not_look_complete() {
 #[test]
 fn requests_rejected_by_h2_are_counted() {
     on_worker(async {
-        let (upstream, _) = answering(OK).await;
+        let (upstream, _) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
-        let mut client = Frames::connect(&proxy).await;
+        let mut client = RawH2Client::connect(&proxy).await;
         client.send(HEADERS, END_HEADERS | END_STREAM, 1, &fields(GET, b"/a b", false)).await;
         assert_eq!(client.next().await.0, RST_STREAM);
         assert!(proxy.has_counted("refused_requests_total{status=\"reset\"} 1"));
         assert!(proxy.has_counted("requests_total{site=\"\",status=\"4xx\"} 1"));
-        // More header fields than are allowed, each of them short.
+        // More headers than are allowed, each of them short.
         let many = [fields(GET, b"/", false), b"\x00\x01x\x01y".repeat(3000)].concat();
         client.send(HEADERS, END_HEADERS | END_STREAM, 3, &many).await;
         assert_eq!(client.next().await.0, HEADERS, "431");
         assert!(proxy.has_counted("refused_requests_total{status=\"431\"} 1"));
         assert!(proxy.has_counted("requests_total{site=\"\",status=\"4xx\"} 2"));
-        // One header field that is longer than all may be together.
+        // One header that is longer than all may be together.
         let mut long = [fields(GET, b"/", false), b"\x00\x01x".to_vec()].concat();
         hpack::write_string(&[b'y'; 70_000], &mut long);
         let (first, rest) = long.split_at(16_384);

@@ -20,7 +20,7 @@ use crate::upstream::Outgoing;
 fn group(server: &str, keys: &str) -> Arc<ServerGroup> {
     let text = format!("[[upstream]]\nname = \"a\"\nservers = [{server:?}]\n{keys}");
     let settings = Config::parse(&text).unwrap().upstreams.remove(0);
-    ServerGroup::of(&settings, None).unwrap()
+    ServerGroup::from_settings(&settings, None).unwrap()
 }
 
 fn closing(method: &str) -> String {
@@ -30,7 +30,7 @@ fn closing(method: &str) -> String {
 /// A server that answers the first request of each connection with these bytes, and then closes the
 /// connection.
 async fn closing_after(answer: &'static [u8]) -> SocketAddr {
-    serving(move |mut stream| async move {
+    upstream_with(move |mut stream| async move {
         read_request(&mut stream).await;
         let _ = stream.write_all(answer).await;
     })
@@ -70,9 +70,9 @@ fn a_malformed_response_head_is_refused_with_the_reason() {
 #[test]
 fn the_identity_transfer_coding_is_accepted() {
     on_worker(async {
-        // The server keeps its connections open, so only the length can tell the end.
+        // The server keeps its connections open, so only the length delimits the body.
         let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: identity\r\nContent-Length: 2\r\n\r\n";
-        let (upstream, _) = answering(format!("{head}hi")).await;
+        let (upstream, _) = mock_upstream(format!("{head}hi")).await;
         let proxy = Proxy::to(upstream);
         assert!(proxy.raw(closing("GET")).await.ends_with("\r\n\r\nhi"));
         assert_eq!(
@@ -80,7 +80,7 @@ fn the_identity_transfer_coding_is_accepted() {
                 .await,
             "hi"
         );
-        let (upstream, _) = answering(head).await;
+        let (upstream, _) = mock_upstream(head).await;
         assert!(Proxy::to(upstream).raw(closing("HEAD")).await.starts_with("HTTP/1.1 200 "));
     });
 }
@@ -89,18 +89,19 @@ fn the_identity_transfer_coding_is_accepted() {
 fn an_http10_response_may_end_without_close_notify() {
     on_worker(async {
         for (version, is_whole) in [("1.0", true), ("1.1", false)] {
-            let made = rcgen::generate_simple_self_signed(["upstream.test".to_owned()]).unwrap();
+            let generated =
+                rcgen::generate_simple_self_signed(["upstream.test".to_owned()]).unwrap();
             let directory = tempfile::tempdir().unwrap();
             let ca = directory.path().join("ca.pem");
-            std::fs::write(&ca, made.cert.pem()).unwrap();
-            let key = made.signing_key.serialize_der().try_into().unwrap();
+            std::fs::write(&ca, generated.cert.pem()).unwrap();
+            let key = generated.signing_key.serialize_der().try_into().unwrap();
             let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
             let config = rustls::ServerConfig::builder_with_provider(provider);
             let config =
                 config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-            let config = config.with_single_cert(vec![made.cert.der().clone()], key).unwrap();
+            let config = config.with_single_cert(vec![generated.cert.der().clone()], key).unwrap();
             let acceptor = TlsAcceptor::from(Arc::new(config));
-            let server = serving(move |stream| {
+            let server = upstream_with(move |stream| {
                 let acceptor = acceptor.clone();
                 async move {
                     let mut tls = acceptor.accept(stream).await.unwrap();
@@ -133,7 +134,7 @@ fn an_http10_response_may_end_without_close_notify() {
 fn header_case_is_preserved_if_configured() {
     on_worker(async {
         let (server, seen) =
-            answering("HTTP/1.1 200 OK\r\nX-ASPNet-VERSION: 1\r\nContent-Length: 2\r\n\r\nhi")
+            mock_upstream("HTTP/1.1 200 OK\r\nX-ASPNet-VERSION: 1\r\nContent-Length: 2\r\n\r\nhi")
                 .await;
         let request =
             "GET / HTTP/1.1\r\nHost: example.org\r\nSOAPAction: x\r\nConnection: close\r\n\r\n";
@@ -150,7 +151,7 @@ fn header_case_is_preserved_if_configured() {
             let forwarder =
                 Forwarder::new(&Limits::default(), &Timeouts::default(), &Arc::default());
             // A worker does the same if any upstream needs it.
-            proxy.forwarder = Rc::new(forwarder.keeping_header_case(true));
+            proxy.forwarder = Rc::new(forwarder.with_header_case(true));
             let answer = proxy.raw(request).await;
             assert!(answer.contains(answered), "{answer}");
             assert!(sent.iter().all(|field| seen.last().contains(field)), "{}", seen.last());
@@ -166,7 +167,7 @@ fn a_connection_that_its_server_is_about_to_close_is_not_used() {
         {
             let connections = Rc::new(Cell::new(0));
             let counted = Rc::clone(&connections);
-            let server = serving(move |mut stream| {
+            let server = upstream_with(move |mut stream| {
                 counted.set(counted.get() + 1);
                 async move {
                     while read_request(&mut stream).await.is_some() {
@@ -187,9 +188,9 @@ fn a_connection_that_its_server_is_about_to_close_is_not_used() {
 }
 
 /// A single gRPC message. Nothing follows, not even the end of the stream.
-struct Silent(Option<Bytes>);
+struct StalledBody(Option<Bytes>);
 
-impl hyper::body::Body for Silent {
+impl hyper::body::Body for StalledBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -203,9 +204,9 @@ impl hyper::body::Body for Silent {
 
 /// A server that answers with such a body.
 async fn silent_grpc() -> String {
-    let address = serving(|stream| async move {
+    let address = upstream_with(|stream| async move {
         let service = service_fn(|_: http::Request<hyper::body::Incoming>| async {
-            let body = Silent(Some(Bytes::from_static(b"\0\0\0\0\x01x")));
+            let body = StalledBody(Some(Bytes::from_static(b"\0\0\0\0\x01x")));
             http::Response::builder().header("content-type", "application/grpc+proto").body(body)
         });
         let _ =
@@ -234,8 +235,9 @@ fn a_stalled_grpc_call_ends_with_a_retryable_status() {
         assert_eq!(body.to_bytes().len(), 6, "what came before is there");
 
         // A site that allows more time.
-        let patient = |site: &mut Site| site.http.stall = Some(Duration::from_secs(3600));
-        let proxy = Proxy::made(group(&server, ""), &timeouts, &Limits::default(), patient);
+        let with_long_stall = |site: &mut Site| site.http.stall = Some(Duration::from_secs(3600));
+        let proxy =
+            Proxy::build(group(&server, ""), &timeouts, &Limits::default(), with_long_stall);
         let answer = proxy.http2().await.send_request(call()).await.unwrap();
         let mut body = answer.into_body();
         assert!(body.frame().await.unwrap().unwrap().is_data());

@@ -17,7 +17,7 @@ fn closing(method: &str, fields: &str) -> String {
 async fn closing_once() -> (SocketAddr, Rc<Cell<u32>>) {
     let connections = Rc::new(Cell::new(0));
     let counted = Rc::clone(&connections);
-    let upstream = serving(move |mut stream| {
+    let upstream = upstream_with(move |mut stream| {
         counted.set(counted.get() + 1);
         let is_first = counted.get() == 1;
         async move {
@@ -40,7 +40,7 @@ fn connections_are_reused() {
     on_worker(async {
         let connections = Rc::new(Cell::new(0));
         let counted = Rc::clone(&connections);
-        let upstream = serving(move |mut stream| {
+        let upstream = upstream_with(move |mut stream| {
             counted.set(counted.get() + 1);
             async move {
                 while read_request(&mut stream).await.is_some() {
@@ -93,7 +93,7 @@ fn a_request_on_a_dead_connection_is_sent_again_if_that_is_safe() {
 #[test]
 fn kept_connections_that_the_upstream_closed_are_not_used() {
     on_worker(async {
-        let upstream = serving(|mut stream| async move {
+        let upstream = upstream_with(|mut stream| async move {
             read_request(&mut stream).await;
             stream.write_all(OK.as_bytes()).await.unwrap();
         })
@@ -117,7 +117,7 @@ fn idle_connections_are_closed() {
     on_worker(async {
         let (ended, end) = tokio::sync::oneshot::channel();
         let ended = RefCell::new(Some(ended));
-        let upstream = serving(move |mut stream| {
+        let upstream = upstream_with(move |mut stream| {
             let ended = ended.take();
             async move {
                 read_request(&mut stream).await;
@@ -149,7 +149,7 @@ fn an_unreachable_upstream_is_a_bad_gateway() {
 #[test]
 fn an_unresponsive_upstream_is_a_gateway_timeout() {
     on_worker(async {
-        let upstream = serving(|mut stream| async move {
+        let upstream = upstream_with(|mut stream| async move {
             let mut sink = [0; 4096];
             while stream.read(&mut sink).await.is_ok_and(|count| count > 0) {}
         })
@@ -167,7 +167,7 @@ fn an_unresponsive_upstream_is_a_gateway_timeout() {
 #[test]
 fn a_stalled_request_body_times_out() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let timeouts = Timeouts {
             stall: Duration::from_millis(100),
             upstream_response: Duration::from_millis(10),
@@ -186,7 +186,7 @@ async fn on_demand() -> (SocketAddr, mpsc::UnboundedReceiver<()>, Rc<Semaphore>)
     let (asked, was_asked) = mpsc::unbounded_channel();
     let answers = Rc::new(Semaphore::new(0));
     let allowed = Rc::clone(&answers);
-    let upstream = serving(move |mut stream| {
+    let upstream = upstream_with(move |mut stream| {
         let asked = asked.clone();
         let allowed = Rc::clone(&allowed);
         async move {
@@ -205,9 +205,9 @@ async fn on_demand() -> (SocketAddr, mpsc::UnboundedReceiver<()>, Rc<Semaphore>)
 fn upstream_connections_are_limited() {
     on_worker(async {
         let limits = Limits { upstream_connections: 1, ..Limits::default() };
-        for (patience, second) in [(50, "503"), (10_000, "200")] {
+        for (connect_millis, second) in [(50, "503"), (10_000, "200")] {
             let (upstream, mut was_asked, answers) = on_demand().await;
-            let upstream_connect = Duration::from_millis(patience);
+            let upstream_connect = Duration::from_millis(connect_millis);
             let timeouts = Timeouts { upstream_connect, ..Timeouts::default() };
             let proxy = Rc::new(Proxy::limited(upstream, &timeouts, &limits));
             let ask = || {
@@ -244,7 +244,8 @@ fn requests_waiting_for_the_first_http2_connection_count_as_pending() {
         full.listen(0).unwrap();
         let _fillers: Vec<_> = (0..4).map(|_| tokio::spawn(TcpStream::connect(address))).collect();
         for _ in 0..20 {
-            tokio::task::yield_now().await; // a connection to this machine is in the queue, or is not, at once
+            // Loopback connections are queued or dropped immediately, so yielding is enough.
+            tokio::task::yield_now().await;
         }
         let text = format!(
             "[[upstream]]\nname = \"a\"\nservers = [\"h2c://{address}\"]\nmax-pending = 2\n\
@@ -254,13 +255,13 @@ fn requests_waiting_for_the_first_http2_connection_count_as_pending() {
         let timeouts =
             Timeouts { upstream_connect: Duration::from_millis(500), ..Timeouts::default() };
         let proxy = Proxy::to_group(
-            ServerGroup::of(&settings, None).unwrap(),
+            ServerGroup::from_settings(&settings, None).unwrap(),
             &timeouts,
             &Limits::default(),
         );
         let asking: Vec<_> = (0..6).map(|_| proxy.raw(closing("GET", ""))).collect();
         let mut statuses = Vec::new();
-        for answer in futures_of(asking).await {
+        for answer in join_all(asking).await {
             statuses.push(answer[9..12].to_owned());
         }
         statuses.sort();
@@ -269,7 +270,7 @@ fn requests_waiting_for_the_first_http2_connection_count_as_pending() {
 }
 
 /// Runs all futures at once, and returns their results.
-async fn futures_of(all: Vec<impl Future<Output = String>>) -> Vec<String> {
+async fn join_all(all: Vec<impl Future<Output = String>>) -> Vec<String> {
     let mut all: Vec<_> = all.into_iter().map(Box::pin).map(Some).collect();
     let mut done = Vec::new();
     std::future::poll_fn(|cx| {

@@ -3,7 +3,7 @@
 use super::*;
 
 async fn plain(proxy: &Proxy, request: impl AsRef<[u8]>) -> String {
-    let (mut client, server) = tokio::io::duplex(PIPE);
+    let (mut client, server) = tokio::io::duplex(PIPE_CAPACITY);
     let connection = connection_from("192.0.2.7:4711", Protocol::Http1);
     proxy.serve(server, Role::Redirect { port: 8443 }, connection);
     client.write_all(request.as_ref()).await.unwrap();
@@ -15,7 +15,7 @@ async fn plain(proxy: &Proxy, request: impl AsRef<[u8]>) -> String {
 #[test]
 fn clients_are_sent_to_https_and_nothing_is_forwarded() {
     on_worker(async {
-        let (upstream, seen) = answering("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+        let (upstream, seen) = mock_upstream("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
         let proxy = Proxy::to(upstream);
         for (request, status, location) in [
             (
@@ -51,8 +51,8 @@ fn clients_are_sent_to_https_and_nothing_is_forwarded() {
 #[test]
 fn challenges_of_acme_sites_are_not_redirected() {
     on_worker(async {
-        let (upstream, seen) = answering("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
-        let proxy = Proxy::changed(upstream, |site| site.challenges = Some(Arc::default()));
+        let (upstream, seen) = mock_upstream("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+        let proxy = Proxy::with_site(upstream, |site| site.challenges = Some(Arc::default()));
         for path in ["x", "LoqXcYV8q5ONbJQxbmR7SCTNo3tiAXDfowyjxAjEuX0"] {
             let request =
                 format!("GET /.well-known/acme-challenge/{path} HTTP/1.1\r\nHost: example.org\r\n");

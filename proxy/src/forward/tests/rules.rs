@@ -1,4 +1,4 @@
-//! What the proxy changes or refuses, whatever the site's settings are.
+//! Rewrites and rejections that apply regardless of a site's settings.
 
 use super::*;
 
@@ -8,7 +8,7 @@ const OK: &str =
 #[test]
 fn http1_requests_get_forwarding_headers() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
         let answer = proxy
             .raw(
@@ -37,7 +37,7 @@ fn http1_requests_get_forwarding_headers() {
 #[test]
 fn http2_requests_become_http1() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let mut client = Proxy::to(upstream).http2::<Full<Bytes>>().await;
         let request = http::Request::post("https://example.org/x?y")
             .header("cookie", "a=1")
@@ -59,7 +59,7 @@ fn http2_requests_become_http1() {
 #[test]
 fn requests_without_a_site_are_not_forwarded() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
         for (request, status) in [
             ("GET / HTTP/1.1\r\nHost: other.org\r\nConnection: close\r\n\r\n", "421"),
@@ -84,7 +84,7 @@ fn requests_without_a_site_are_not_forwarded() {
 #[test]
 fn a_handler_responds_locally() {
     on_worker(async {
-        let (upstream, _) = answering(OK).await;
+        let (upstream, _) = mock_upstream(OK).await;
         let request = "GET /p HTTP/1.1\r\nHost: page.example.org\r\nConnection: close\r\n\r\n";
         let answer = Proxy::to(upstream).raw(request).await;
         assert!(answer.ends_with("\r\n\r\n192.0.2.7 /p"), "{answer}");
@@ -100,7 +100,7 @@ fn responses_without_a_body_keep_their_headers() {
             ("GET", "HTTP/1.1 204 No Content\r\n\r\n", 204, None),
             ("GET", "HTTP/1.1 304 Not Modified\r\nETag: x\r\n\r\n", 304, None),
         ] {
-            let (upstream, seen) = answering(response).await;
+            let (upstream, seen) = mock_upstream(response).await;
             let proxy = Proxy::to(upstream);
             let mut http1 = proxy.http1().await;
             let mut http2 = proxy.http2::<Full<Bytes>>().await;
@@ -127,7 +127,7 @@ fn responses_without_a_body_keep_their_headers() {
 fn informational_responses_are_not_final() {
     on_worker(async {
         let response = format!("HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n{OK}");
-        let (upstream, _) = answering(response).await;
+        let (upstream, _) = mock_upstream(response).await;
         let mut client = Proxy::to(upstream).http1().await;
         assert_eq!(text(client.send_request(get("/")).await.unwrap()).await, "hi");
     });
@@ -136,7 +136,7 @@ fn informational_responses_are_not_final() {
 #[test]
 fn a_body_waits_for_the_upstream_to_ask_for_it() {
     on_worker(async {
-        let upstream = asking_for_bodies().await;
+        let upstream = continue_upstream().await;
         let proxy = Proxy::to(upstream);
         let head =
             "HTTP/1.1\r\nHost: example.org\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n";
@@ -161,7 +161,7 @@ fn trailers_go_both_ways() {
     on_worker(async {
         let response = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: x-sum\r\n\r\n\
                         2\r\nhi\r\n0\r\nX-Sum: 9\r\n\r\n";
-        let (upstream, seen) = answering(response).await;
+        let (upstream, seen) = mock_upstream(response).await;
         let proxy = Proxy::to(upstream);
         let answer = proxy
             .raw(
@@ -186,7 +186,7 @@ fn trailers_go_both_ways() {
 #[test]
 fn a_head_that_is_too_large_is_refused() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
         let many: String = (0..101).map(|field| format!("X-{field}: y\r\n")).collect();
         let long = format!("X: {}\r\n", "y".repeat(70_000));

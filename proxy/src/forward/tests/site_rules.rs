@@ -1,4 +1,4 @@
-//! What a site's own settings change: header fields, routes and error pages.
+//! Per-site settings: headers, routes and error pages.
 
 use super::*;
 use crate::http::policy::HttpPolicy;
@@ -10,20 +10,20 @@ const OK: &str =
 fn policy(keys: &str) -> HttpPolicy {
     let text =
         format!("[[site]]\nhost = \"example.org\"\ncert = \"/c\"\nto = \"http://b\"\n{keys}");
-    HttpPolicy::of(&Config::parse(&text).unwrap().sites[0]).unwrap()
+    HttpPolicy::from_settings(&Config::parse(&text).unwrap().sites[0]).unwrap()
 }
 
 #[test]
 fn headers_are_rewritten_in_both_directions() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let http = policy(
             "hsts = \"max-age=600\"\nadd-headers = [\"X-Frame-Options: DENY\"]\n\
              remove-headers = [\"Server\"]\n\
              add-request-headers = [\"X-Env: live\", \"X-Real-IP: none\"]\n\
              remove-request-headers = [\"Cookie\"]",
         );
-        let proxy = Proxy::changed(upstream, |site| site.http = http);
+        let proxy = Proxy::with_site(upstream, |site| site.http = http);
         let answer = proxy
             .raw(
                 "GET / HTTP/1.1\r\nHost: example.org\r\nCookie: a\r\nX-Env: mine\r\n\
@@ -54,8 +54,8 @@ fn proxy_errors_use_the_sites_page_and_headers() {
             "hsts = \"max-age=600\"\nerror-pages = {:?}",
             directory.path().display().to_string()
         ));
-        let (upstream, _) = answering("nonsense\r\n\r\n").await;
-        let proxy = Proxy::changed(upstream, |site| site.http = http);
+        let (upstream, _) = mock_upstream("nonsense\r\n\r\n").await;
+        let proxy = Proxy::with_site(upstream, |site| site.http = http);
         let request = "GET / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n";
         let answer = proxy.raw(request).await;
         assert!(
@@ -77,8 +77,8 @@ fn proxy_errors_use_the_sites_page_and_headers() {
 #[test]
 fn routes_select_their_upstream_and_ambiguous_paths_are_refused() {
     on_worker(async {
-        let (site, at_site) = answering(OK).await;
-        let (api, at_api) = answering(OK).await;
+        let (site, at_site) = mock_upstream(OK).await;
+        let (api, at_api) = mock_upstream(OK).await;
         let route = Route {
             path: "/api".into(),
             upstream: Upstream::Http(
@@ -86,7 +86,7 @@ fn routes_select_their_upstream_and_ambiguous_paths_are_refused() {
             ),
             rewrite: Some("/".into()),
         };
-        let proxy = Proxy::changed(site, |site| site.routes = Routes::new(vec![route]));
+        let proxy = Proxy::with_site(site, |site| site.routes = Routes::new(vec![route]));
         let get = |path: &str| {
             format!("GET {path} HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n")
         };

@@ -11,7 +11,7 @@ const SMUGGLED: &str = "GET /smuggled HTTP/1.1\r\nHost: example.org\r\n\r\n";
 #[test]
 fn ambiguous_framing_is_refused() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
         for (what, fields) in [
             ("two lengths", "Content-Length: 5\r\nContent-Length: 6\r\n"),
@@ -49,7 +49,7 @@ fn ambiguous_framing_is_refused() {
 #[test]
 fn an_ambiguous_head_is_refused() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
         for (what, head) in [
             ("LF alone", "GET / HTTP/1.1\nHost: example.org\n\n"),
@@ -91,7 +91,7 @@ fn an_ambiguous_head_is_refused() {
 #[test]
 fn an_ambiguous_request_is_refused_after_a_valid_one() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let request = "POST /good HTTP/1.1\r\nHost: example.org\r\nTransfer-Encoding: chunked\r\n\
                        \r\n\
                        2;x\r\nhi\r\n0\r\nX: y\r\n\r\n\
@@ -122,7 +122,7 @@ fn malformed_chunks_abort_the_request() {
             "5\r\nhelloXX0\r\n\r\n",
             "\r\nhello\r\n0\r\n\r\n",
         ] {
-            let (upstream, seen) = answering(OK).await;
+            let (upstream, seen) = mock_upstream(OK).await;
             let request = format!(
                 "POST / HTTP/1.1\r\nHost: example.org\r\nTransfer-Encoding: chunked\r\n\r\n\
                  {chunks}{SMUGGLED}"
@@ -143,7 +143,7 @@ fn malformed_chunks_abort_the_request() {
 #[test]
 fn the_connection_header_cannot_change_the_framing() {
     on_worker(async {
-        let (upstream, seen) = answering(OK).await;
+        let (upstream, seen) = mock_upstream(OK).await;
         let request = "POST / HTTP/1.1\r\nHost: example.org\r\nContent-Length: 5\r\n\
                        Connection: close, content-length, host, x-forwarded-for\r\n\r\nhello";
         let answer = Proxy::to(upstream).raw(request).await;
@@ -168,7 +168,7 @@ fn an_ambiguous_response_does_not_reach_the_client() {
             "nonsense\r\n\r\n",
             "HTTP/1.1 200 OK\r\nX : y\r\n\r\n",
         ] {
-            let (upstream, _) = answering(response).await;
+            let (upstream, _) = mock_upstream(response).await;
             let request = "GET / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n";
             let answer = Proxy::to(upstream).raw(request).await;
             assert!(answer.starts_with("HTTP/1.1 502 "), "{response:?}: {answer}");
@@ -176,7 +176,7 @@ fn an_ambiguous_response_does_not_reach_the_client() {
         }
         let both = "HTTP/1.1 200 OK\r\nContent-Length: 99\r\nTransfer-Encoding: chunked\r\n\r\n\
                     2\r\nhi\r\n0\r\n\r\n";
-        let (upstream, _) = answering(both).await;
+        let (upstream, _) = mock_upstream(both).await;
         let mut client = Proxy::to(upstream).http1().await;
         let response = client.send_request(get("/")).await.unwrap();
         assert!(!response.headers().contains_key("content-length"));

@@ -15,11 +15,11 @@ const TOTAL: u64 = 64 << 20;
 /// More than the capacity of all buffers on the way: pipe, flow control windows and sockets.
 const BUFFERED: u64 = 16 << 20;
 
-const PIECE: usize = 64 * 1024;
+const CHUNK_SIZE: usize = 64 * 1024;
 
 /// A long body that is created while it is read. Each byte is the number of its megabyte.
 #[derive(Clone, Default)]
-struct Long {
+struct LongBody {
     sent: Rc<Cell<u64>>,
 }
 
@@ -27,7 +27,7 @@ fn megabyte_of(position: u64) -> u8 {
     u8::try_from(position >> 20).unwrap()
 }
 
-impl Body for Long {
+impl Body for LongBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -39,8 +39,8 @@ impl Body for Long {
         if sent == TOTAL {
             return Poll::Ready(None);
         }
-        self.sent.set(sent + PIECE as u64);
-        Poll::Ready(Some(Ok(Frame::data(vec![megabyte_of(sent); PIECE].into()))))
+        self.sent.set(sent + CHUNK_SIZE as u64);
+        Poll::Ready(Some(Ok(Frame::data(vec![megabyte_of(sent); CHUNK_SIZE].into()))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -71,7 +71,7 @@ async fn settled(count: &Cell<u64>) -> u64 {
 async fn request_long(
     proxy: &Proxy,
     protocol: Protocol,
-    body: Long,
+    body: LongBody,
 ) -> http::Response<hyper::body::Incoming> {
     match protocol {
         Protocol::Http1 => {
@@ -99,21 +99,21 @@ fn a_slow_client_slows_the_upstream_down() {
         for protocol in [Protocol::Http1, Protocol::Http2] {
             let sent = Rc::new(Cell::new(0));
             let counted = Rc::clone(&sent);
-            let upstream = serving(move |mut stream| {
+            let upstream = upstream_with(move |mut stream| {
                 let counted = Rc::clone(&counted);
                 async move {
                     read_request(&mut stream).await;
                     let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {TOTAL}\r\n\r\n");
                     stream.write_all(head.as_bytes()).await.unwrap();
                     while counted.get() < TOTAL {
-                        stream.write_all(&[megabyte_of(counted.get()); PIECE]).await.unwrap();
-                        counted.set(counted.get() + PIECE as u64);
+                        stream.write_all(&[megabyte_of(counted.get()); CHUNK_SIZE]).await.unwrap();
+                        counted.set(counted.get() + CHUNK_SIZE as u64);
                     }
                 }
             })
             .await;
             let proxy = Proxy::to(upstream);
-            let none = Long { sent: Rc::new(Cell::new(TOTAL)) };
+            let none = LongBody { sent: Rc::new(Cell::new(TOTAL)) };
             let mut body = request_long(&proxy, protocol, none).await.into_body();
             let before = settled(&sent).await;
             assert!(before < BUFFERED, "{protocol:?}: {before} bytes in memory");
@@ -134,7 +134,7 @@ fn a_slow_upstream_slows_the_client_down() {
         for protocol in [Protocol::Http1, Protocol::Http2] {
             let go = Rc::new(Notify::new());
             let may_go = Rc::clone(&go);
-            let upstream = serving(move |mut stream| {
+            let upstream = upstream_with(move |mut stream| {
                 let may_go = Rc::clone(&may_go);
                 async move {
                     let mut head = Vec::new();
@@ -157,7 +157,7 @@ fn a_slow_upstream_slows_the_client_down() {
             })
             .await;
             let proxy = Proxy::to(upstream);
-            let body = Long::default();
+            let body = LongBody::default();
             let sent = Rc::clone(&body.sent);
             let response = spawn_local(async move { request_long(&proxy, protocol, body).await });
             let before = settled(&sent).await;
@@ -177,7 +177,7 @@ fn a_truncated_response_never_looks_complete() {
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\nnonsense\r\n",
         ] {
-            let upstream = serving(move |mut stream| async move {
+            let upstream = upstream_with(move |mut stream| async move {
                 read_request(&mut stream).await;
                 stream.write_all(response.as_bytes()).await.unwrap();
             })
@@ -200,7 +200,7 @@ fn a_truncated_response_never_looks_complete() {
 #[test]
 fn a_stalled_response_is_aborted() {
     on_worker(async {
-        let upstream = serving(|mut stream| async move {
+        let upstream = upstream_with(|mut stream| async move {
             read_request(&mut stream).await;
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhi").await.unwrap();
             let _ = stream.read(&mut [0]).await;
@@ -225,7 +225,7 @@ fn a_client_disconnect_cancels_the_upstream_request() {
             let (asked, was_asked) = oneshot::channel();
             let (closed, was_closed) = oneshot::channel();
             let once = RefCell::new(Some((asked, closed)));
-            let upstream = serving(move |mut stream| {
+            let upstream = upstream_with(move |mut stream| {
                 let (asked, closed) = once.take().expect("one request");
                 async move {
                     read_request(&mut stream).await;
@@ -277,16 +277,16 @@ fn a_client_disconnect_cancels_the_upstream_request() {
 fn a_response_may_come_before_the_request_has_ended() {
     on_worker(async {
         for protocol in [Protocol::Http1, Protocol::Http2] {
-            let upstream = serving(|mut stream| async move {
+            let upstream = upstream_with(|mut stream| async move {
                 stream.read_exact(&mut [0; 1000]).await.unwrap();
                 let early = "HTTP/1.1 413 Content Too Large\r\nContent-Length: 2\r\n\r\nno";
                 stream.write_all(early.as_bytes()).await.unwrap();
-                let mut sink = vec![0; PIECE];
+                let mut sink = vec![0; CHUNK_SIZE];
                 while stream.read(&mut sink).await.is_ok_and(|count| count > 0) {}
             })
             .await;
             let proxy = Proxy::to(upstream);
-            let response = request_long(&proxy, protocol, Long::default()).await;
+            let response = request_long(&proxy, protocol, LongBody::default()).await;
             assert_eq!(response.status(), 413, "{protocol:?}");
             assert_eq!(text(response).await, "no");
         }
@@ -296,7 +296,7 @@ fn a_response_may_come_before_the_request_has_ended() {
 #[test]
 fn a_refusal_reaches_a_client_that_is_still_sending() {
     on_worker(async {
-        let upstream = serving(|mut stream| async move {
+        let upstream = upstream_with(|mut stream| async move {
             stream.read_exact(&mut [0; 100]).await.unwrap();
             let refusal =
                 "HTTP/1.1 413 Content Too Large\r\nContent-Length: 2\r\nConnection: close\r\n\r\n\

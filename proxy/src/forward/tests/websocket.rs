@@ -18,19 +18,19 @@ async fn head(stream: &mut DuplexStream) -> String {
 /// An upstream that switches protocols, sends a greeting, and then echoes until the end.
 async fn echoing() -> (SocketAddr, Seen) {
     let seen = Seen::default();
-    let noted = seen.clone();
-    let address = serving(move |mut stream| {
-        let noted = noted.clone();
+    let recorded = seen.clone();
+    let address = upstream_with(move |mut stream| {
+        let recorded = recorded.clone();
         async move {
             let request = read_request(&mut stream).await.unwrap();
-            noted.0.borrow_mut().push(request);
+            recorded.0.borrow_mut().push(request);
             let answer = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\
                           Connection: Upgrade\r\n\
                           Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\nhello";
             stream.write_all(answer.as_bytes()).await.unwrap();
             let (mut read, mut write) = stream.split();
             let _ = tokio::io::copy(&mut read, &mut write).await;
-            noted.0.borrow_mut().push("closed".to_owned());
+            recorded.0.borrow_mut().push("closed".to_owned());
         }
     })
     .await;
@@ -80,7 +80,7 @@ fn bytes_go_both_ways_until_the_client_closes() {
 fn a_refusal_is_an_ordinary_response() {
     on_worker(async {
         let (upstream, _) =
-            answering("HTTP/1.1 403 Forbidden\r\nContent-Length: 2\r\n\r\nno").await;
+            mock_upstream("HTTP/1.1 403 Forbidden\r\nContent-Length: 2\r\n\r\nno").await;
         let proxy = Proxy::to(upstream);
         let (mut client, _task) = proxy.connect(Protocol::Http1);
         for _ in 0..2 {
@@ -117,7 +117,7 @@ fn a_tunnel_of_a_retired_generation_is_closed_after_the_drain() {
         client.read_exact(&mut [0; 5]).await.unwrap();
         let start = tokio::time::Instant::now();
         proxy.handle.request();
-        // The client goes on sending, so the connection isn't idle.
+        // The client keeps sending, so the connection isn't idle.
         while client.write_all(b"still here").await.is_ok()
             && client.read(&mut [0; 10]).await.is_ok_and(|n| n > 0)
         {}
@@ -129,7 +129,8 @@ fn a_tunnel_of_a_retired_generation_is_closed_after_the_drain() {
 #[test]
 fn other_protocols_are_not_offered() {
     on_worker(async {
-        let (upstream, seen) = answering("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi").await;
+        let (upstream, seen) =
+            mock_upstream("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi").await;
         let answer = Proxy::to(upstream)
             .raw(
                 "GET / HTTP/1.1\r\nHost: example.org\r\nUpgrade: h2c\r\n\

@@ -14,15 +14,15 @@ use tokio::time::timeout;
 use super::BodyError;
 
 /// How long the rest of a body that is no longer needed is read and discarded.
-const LINGER: Duration = Duration::from_secs(2);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A request's body as it comes from the client, by any version of HTTP.
+/// A request body from a client, for any HTTP version.
 ///
-/// Dropping the body of a stream before its end resets the stream. The reset would follow directly
-/// after an early response, such as `413 Content Too Large`, and some clients then report the reset
-/// instead of the response (curl 7.88: error 92). So the rest of the body is read and discarded for
-/// a while. This gives the client time to read the response and to stop sending. For HTTP/1, the
-/// whole connection is closed in a similar way.
+/// Dropping the body of an HTTP/2 or HTTP/3 stream before its end resets the stream. The reset
+/// would directly follow an early response such as `413 Content Too Large`, and some clients then
+/// report the reset instead of the response (curl 7.88: error 92). So the rest of the body is read
+/// and discarded for a while, which gives the client time to read the response and stop sending.
+/// HTTP/1 connections use a lingering close for the same purpose.
 #[derive(Default)]
 pub(crate) struct ClientBody(Source);
 
@@ -33,23 +33,23 @@ enum Source {
     Http1(Incoming),
     Stream {
         body: Pin<Box<dyn Body<Data = Bytes, Error = BodyError>>>,
-        wanted: Option<oneshot::Sender<()>>,
+        on_first_poll: Option<oneshot::Sender<()>>,
     },
 }
 
 impl ClientBody {
     /// The body of an HTTP/1 request. hyper sends `100 Continue` when it is first read.
-    pub(crate) fn of_http1(incoming: Incoming) -> Self {
+    pub(crate) fn from_http1(incoming: Incoming) -> Self {
         Self(Source::Http1(incoming))
     }
 
-    /// The body of a stream. `wanted` is told when it is first read. It must be dropped inside a
-    /// `LocalSet`.
-    pub(crate) fn of_stream(
+    /// The body of an HTTP/2 or HTTP/3 stream. `on_first_poll` is notified when it is first polled.
+    /// It must be dropped inside a `LocalSet`.
+    pub(crate) fn from_stream(
         body: impl Body<Data = Bytes, Error = BodyError> + 'static,
-        wanted: Option<oneshot::Sender<()>>,
+        on_first_poll: Option<oneshot::Sender<()>>,
     ) -> Self {
-        Self(Source::Stream { body: Box::pin(body), wanted })
+        Self(Source::Stream { body: Box::pin(body), on_first_poll })
     }
 }
 
@@ -64,10 +64,10 @@ impl Body for ClientBody {
         match &mut self.0 {
             Source::Empty => Poll::Ready(None),
             Source::Http1(incoming) => Pin::new(incoming).poll_frame(cx).map_err(BodyError::from),
-            Source::Stream { body, wanted } => {
-                if let Some(wanted) = wanted.take() {
+            Source::Stream { body, on_first_poll } => {
+                if let Some(on_first_poll) = on_first_poll.take() {
                     // The response may have begun meanwhile.
-                    let _ = wanted.send(());
+                    let _ = on_first_poll.send(());
                 }
                 body.as_mut().poll_frame(cx)
             }
@@ -97,8 +97,9 @@ impl Drop for ClientBody {
             && !body.is_end_stream()
         {
             let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
-            // The timer is made in the task: when a worker ends, bodies outlive its runtime.
-            spawn_local(async { timeout(LINGER, discard).await });
+            // Create the timer inside the task, because bodies outlive the runtime when a worker
+            // exits.
+            spawn_local(async { timeout(LINGER_TIMEOUT, discard).await });
         }
     }
 }

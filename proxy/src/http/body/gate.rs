@@ -1,15 +1,15 @@
-//! Passes `Expect: 100-continue` on from the upstream to the client.
+//! Relays `100 Continue` from the upstream to the client.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 /// Holds a request's body back until the upstream has asked for it. So a client does not send
-/// gigabytes to an upstream that refuses the request after reading only its header fields.
+/// gigabytes to an upstream that refuses the request after reading only its headers.
 ///
 /// It has a mutex because hyper reports the upstream's `100 Continue` through a `Send + Sync`
 /// closure. Only one thread uses it.
 #[derive(Clone, Default)]
-pub(crate) struct Gate(Arc<Mutex<Inner>>);
+pub(crate) struct ContinueGate(Arc<Mutex<Inner>>);
 
 #[derive(Default)]
 struct Inner {
@@ -30,19 +30,19 @@ enum State {
     Refused,
 }
 
-impl Gate {
-    /// The upstream asked for the body, or did not say anything within the time limit.
+impl ContinueGate {
+    /// Records that the upstream asked for the body, or did not respond in time.
     pub(crate) fn open(&self) {
         self.advance(State::Open);
     }
 
-    /// The upstream sent its final response. If it has not asked for the body by then, the body is
-    /// not sent.
+    /// Records the upstream's final response. Unless the gate is already open, the body is not
+    /// sent.
     pub(crate) fn answered(&self) {
         self.advance(State::Answered);
     }
 
-    /// The response is complete.
+    /// Records that the response is complete.
     pub(crate) fn finished(&self) {
         self.advance(State::Refused);
     }
@@ -59,7 +59,7 @@ impl Gate {
         }
     }
 
-    /// Whether the upstream has not decided yet, so that the client waits for this proxy.
+    /// Whether the upstream has not responded yet.
     pub(super) fn is_waiting(&self) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).state == State::Waiting
     }

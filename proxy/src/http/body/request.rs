@@ -1,4 +1,4 @@
-//! A request's body on its way to the upstream, with its limits on time and length.
+//! Streams a request body to the upstream, and enforces its time and size limits.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -12,9 +12,9 @@ use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::stall::StallTimer;
-use super::{BodyError, ClientBody, Gate};
+use super::{BodyError, ClientBody, ContinueGate};
 use crate::http::headers;
-use crate::http::respond::Failure;
+use crate::http::respond::ForwardError;
 
 /// How long a client waits for `100 Continue`. After that it may send its body, since an upstream
 /// may never send `100 Continue` (RFC 9110, section 10.1.1).
@@ -29,19 +29,19 @@ struct Stream {
     /// How many more bytes are allowed.
     left: u64,
     progress: Rc<Progress>,
-    gate: Option<(Gate, Pin<Box<Sleep>>)>,
+    gate: Option<(ContinueGate, Pin<Box<Sleep>>)>,
 }
 
-/// How far a request's body has been sent, for the code that waits for the response.
+/// The upload progress of a request body, shared with the code that waits for the response.
 pub(crate) struct Progress {
-    moved: Cell<Instant>,
-    /// The upstream could take more, but the client has not sent it yet.
+    last_progress: Cell<Instant>,
+    /// Whether the upstream is ready for more data than the client has sent.
     awaits_client: Cell<bool>,
-    failed: Cell<Option<Fault>>,
+    failed: Cell<Option<UploadError>>,
 }
 
 #[derive(Clone, Copy)]
-enum Fault {
+enum UploadError {
     Stalled,
     TooLarge,
     Broken,
@@ -53,22 +53,22 @@ impl RequestBody {
         Self(None)
     }
 
-    /// A body that fails if the client sends nothing for `stall`, or more than `most` bytes in
+    /// A body that fails if the client sends nothing for `stall`, or more than `max` bytes in
     /// total.
     pub(crate) fn streaming(
         incoming: ClientBody,
         stall: Duration,
-        most: u64,
-        gate: Option<Gate>,
+        max: u64,
+        gate: Option<ContinueGate>,
     ) -> (Self, Rc<Progress>) {
         let progress = Rc::new(Progress {
-            moved: Cell::new(Instant::now()),
+            last_progress: Cell::new(Instant::now()),
             awaits_client: Cell::new(false),
             failed: Cell::new(None),
         });
         let gate = gate.map(|gate| (gate, Box::pin(sleep(CONTINUE_TIMEOUT))));
         let stall = StallTimer::new(stall);
-        let stream = Stream { incoming, stall, left: most, progress: Rc::clone(&progress), gate };
+        let stream = Stream { incoming, stall, left: max, progress: Rc::clone(&progress), gate };
         (Self(Some(Box::new(stream))), progress)
     }
 
@@ -79,18 +79,18 @@ impl RequestBody {
 }
 
 impl Progress {
-    /// When the last part of the body was sent. `None` while the proxy waits for the client, which
-    /// has a time limit of its own.
-    pub(crate) fn moved(&self) -> Option<Instant> {
-        (!self.awaits_client.get()).then(|| self.moved.get())
+    /// When the last chunk was sent. `None` while waiting for the client, which has its own
+    /// timeout.
+    pub(crate) fn last_progress(&self) -> Option<Instant> {
+        (!self.awaits_client.get()).then(|| self.last_progress.get())
     }
 
     /// Why the body failed, if the client caused it.
-    pub(crate) fn failure(&self) -> Option<Failure> {
-        self.failed.get().map(|fault| match fault {
-            Fault::Stalled => Failure::BodyTimeout,
-            Fault::TooLarge => Failure::BodyTooLarge,
-            Fault::Broken => Failure::ClientGone,
+    pub(crate) fn failure(&self) -> Option<ForwardError> {
+        self.failed.get().map(|error| match error {
+            UploadError::Stalled => ForwardError::BodyTimeout,
+            UploadError::TooLarge => ForwardError::BodyTooLarge,
+            UploadError::Broken => ForwardError::ClientGone,
         })
     }
 }
@@ -120,14 +120,14 @@ impl Body for RequestBody {
         let progress = &stream.progress;
         match Pin::new(&mut stream.incoming).poll_frame(cx) {
             Poll::Ready(frame) => {
-                stream.stall.moved();
-                progress.moved.set(Instant::now());
+                stream.stall.reset();
+                progress.last_progress.set(Instant::now());
                 progress.awaits_client.set(false);
                 Poll::Ready(frame.map(|frame| match frame {
                     Ok(mut frame) => {
                         let length = frame.data_ref().map_or(0, |data| data.len() as u64);
                         let Some(left) = stream.left.checked_sub(length) else {
-                            progress.failed.set(Some(Fault::TooLarge));
+                            progress.failed.set(Some(UploadError::TooLarge));
                             return Err(BodyError::TooLarge);
                         };
                         stream.left = left;
@@ -135,7 +135,7 @@ impl Body for RequestBody {
                         Ok(frame)
                     }
                     Err(error) => {
-                        progress.failed.set(Some(Fault::Broken));
+                        progress.failed.set(Some(UploadError::Broken));
                         Err(error)
                     }
                 }))
@@ -143,7 +143,7 @@ impl Body for RequestBody {
             Poll::Pending => {
                 progress.awaits_client.set(true);
                 ready!(stream.stall.poll_stalled(cx));
-                progress.failed.set(Some(Fault::Stalled));
+                progress.failed.set(Some(UploadError::Stalled));
                 Poll::Ready(Some(Err(BodyError::Stalled)))
             }
         }

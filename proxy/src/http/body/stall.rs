@@ -1,4 +1,4 @@
-//! A timer for data that arrives in parts.
+//! An inactivity timer for streamed data.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Notices that nothing has arrived for too long. It costs nothing until the first wait, and then
-/// one clock read for each wait: the timer is moved only when it fires.
+/// Detects that no data has arrived for too long. It costs nothing until the first wait, and then
+/// one clock read per wait, because the timer is reset only when it fires.
 pub(crate) struct StallTimer {
     limit: Duration,
     /// The beginning of the current wait.
@@ -25,8 +25,8 @@ impl StallTimer {
         self.limit
     }
 
-    /// Data has arrived, which ends the current wait.
-    pub(crate) fn moved(&mut self) {
+    /// Records progress, which ends the current wait.
+    pub(crate) fn reset(&mut self) {
         self.since = None;
     }
 

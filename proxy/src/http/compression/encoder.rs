@@ -1,4 +1,4 @@
-//! Compresses a response piece by piece, as gzip, Brotli or zstd.
+//! Streaming gzip, Brotli and zstd encoders.
 
 use std::io::{self, Write};
 
@@ -14,7 +14,7 @@ const ZSTD_LEVEL: i32 = 3;
 
 /// The size of the window in which repetitions are found, as a power of two: 128 KiB. This limits
 /// the memory of each stream, here and at the client. RFC 9659 allows 8 MiB for zstd.
-const WINDOW: u32 = 17;
+const WINDOW_LOG: u32 = 17;
 
 /// Sizes of zstd's search tables, as powers of two: 256 KiB and 128 KiB.
 const ZSTD_HASH_LOG: u32 = 16;
@@ -39,11 +39,11 @@ impl Encoder {
                 out,
                 4096,
                 BROTLI_QUALITY,
-                WINDOW,
+                WINDOW_LOG,
             ))),
             Coding::Zstd => {
                 let mut encoder = zstd::stream::write::Encoder::new(out, ZSTD_LEVEL)?;
-                encoder.set_parameter(CParameter::WindowLog(WINDOW))?;
+                encoder.set_parameter(CParameter::WindowLog(WINDOW_LOG))?;
                 encoder.set_parameter(CParameter::HashLog(ZSTD_HASH_LOG))?;
                 encoder.set_parameter(CParameter::ChainLog(ZSTD_CHAIN_LOG))?;
                 Self::Zstd(encoder)
@@ -51,12 +51,12 @@ impl Encoder {
         })
     }
 
-    /// Compresses a piece of the response.
-    pub(crate) fn write(&mut self, piece: &[u8]) -> io::Result<()> {
+    /// Compresses a chunk of the response.
+    pub(crate) fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         match self {
-            Self::Gzip(encoder) => encoder.write_all(piece),
-            Self::Brotli(encoder) => encoder.write_all(piece),
-            Self::Zstd(encoder) => encoder.write_all(piece),
+            Self::Gzip(encoder) => encoder.write_all(chunk),
+            Self::Brotli(encoder) => encoder.write_all(chunk),
+            Self::Zstd(encoder) => encoder.write_all(chunk),
         }
     }
 

@@ -7,7 +7,7 @@ use http::header::{FORWARDED, HeaderName};
 
 use crate::config::{Network, ProxySettings};
 
-/// The load balancers that speak HTTP, and the field in which they name the client's address.
+/// The trusted HTTP load balancers, and the header in which they report the client's address.
 pub(crate) struct LoadBalancers {
     networks: Box<[Network]>,
     field: HeaderName,
@@ -15,12 +15,12 @@ pub(crate) struct LoadBalancers {
 
 impl Default for LoadBalancers {
     fn default() -> Self {
-        Self::of(&ProxySettings::default())
+        Self::from_settings(&ProxySettings::default())
     }
 }
 
 impl LoadBalancers {
-    pub(crate) fn of(settings: &ProxySettings) -> Self {
+    pub(crate) fn from_settings(settings: &ProxySettings) -> Self {
         Self {
             networks: settings.accept_forwarded_from.as_slice().into(),
             field: settings.forwarded_header.0.clone(),
@@ -28,7 +28,7 @@ impl LoadBalancers {
     }
 
     /// Whether this address belongs to a load balancer.
-    pub(crate) fn include(&self, address: IpAddr) -> bool {
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
         self.networks.iter().any(|network| network.contains(address))
     }
 
@@ -42,13 +42,13 @@ impl LoadBalancers {
         let is_standard = self.field == FORWARDED;
         let mut client = None;
         for value in headers.get_all(&self.field).iter().rev() {
-            for element in from_the_end(value.as_bytes(), b',', is_standard) {
+            for element in split_reversed(value.as_bytes(), b',', is_standard) {
                 let address = if is_standard { forwarded_for(element) } else { address(element) };
                 // An element without a valid address ends the search: earlier ones can't be trusted
                 // either.
                 let Some(address) = address else { return client };
                 client = Some(address);
-                if !self.include(address) {
+                if !self.contains(address) {
                     return client;
                 }
             }
@@ -57,11 +57,11 @@ impl LoadBalancers {
     }
 }
 
-/// Returns the parts of a field's value that are not empty, beginning with the last one. With
+/// Returns the parts of a header's value that are not empty, beginning with the last one. With
 /// `quotes`, separators between quotation marks are ignored (RFC 9110, section 5.6.4). Quotation
 /// marks are counted from the end: an unbalanced one that a client wrote at the beginning must not
 /// hide what a load balancer has added.
-fn from_the_end(value: &[u8], separator: u8, quotes: bool) -> impl Iterator<Item = &[u8]> {
+fn split_reversed(value: &[u8], separator: u8, quotes: bool) -> impl Iterator<Item = &[u8]> {
     let mut left = Some(value);
     let parts = std::iter::from_fn(move || {
         let value = left?;
@@ -82,7 +82,7 @@ fn from_the_end(value: &[u8], separator: u8, quotes: bool) -> impl Iterator<Item
 
 /// Returns the address in the `for` parameter of an element of `Forwarded` (RFC 7239, section 4).
 fn forwarded_for(element: &[u8]) -> Option<IpAddr> {
-    from_the_end(element, b';', true).find_map(|pair| {
+    split_reversed(element, b';', true).find_map(|pair| {
         let (name, value) = pair.split_at_checked(4)?;
         name.eq_ignore_ascii_case(b"for=").then(|| address(value))?
     })
@@ -111,7 +111,8 @@ mod tests {
             ..ProxySettings::default()
         };
         let name: HeaderName = field.parse().unwrap();
-        let balancers = LoadBalancers { field: name.clone(), ..LoadBalancers::of(&settings) };
+        let balancers =
+            LoadBalancers { field: name.clone(), ..LoadBalancers::from_settings(&settings) };
         let mut headers = HeaderMap::new();
         for value in values {
             headers.append(&name, HeaderValue::from_str(value).unwrap());

@@ -1,4 +1,4 @@
-//! Which header fields reach upstreams and clients.
+//! Which headers reach upstreams and clients.
 
 use super::*;
 
@@ -139,7 +139,7 @@ fn hop_by_hop_response_headers_are_removed() {
     let coded = || map(&[("transfer-encoding", "gzip, chunked")]);
     assert!(prepare_response(&mut coded(), None, false).is_err());
     assert!(prepare_response(&mut coded(), Some(0), false).is_ok(), "there is no body");
-    // This coding means nothing, but the HTTP library would wait for the end of the connection.
+    // This coding means nothing, but hyper would wait for the end of the connection.
     for (length, known, unknown) in [("5", None, Some(5)), ("5", Some(0), None), ("x", None, None)]
     {
         let mut headers = map(&[("transfer-encoding", "Identity"), ("content-length", length)]);
@@ -190,12 +190,12 @@ fn forwarding_headers_name_the_client_and_host() {
         ("[::ffff:192.0.2.1]:1", "192.0.2.1", r#"for=192.0.2.1;host="a.example:8443";proto=https"#),
     ] {
         let connection = crate::forward::tests::connection_from(remote, crate::Protocol::Http1);
-        let forwarding = Forwarding::of(&connection);
+        let forwarding = Forwarding::new(&connection);
         let mut headers = map(&[]);
-        forwarding.fields_for("b.example").unwrap().write(&mut headers, true);
+        forwarding.headers_for("b.example").unwrap().write(&mut headers, true);
         assert_eq!(headers["x-forwarded-host"], "b.example");
         assert!(!headers.contains_key(HOST));
-        forwarding.fields_for("a.example:8443").unwrap().write(&mut headers, false);
+        forwarding.headers_for("a.example:8443").unwrap().write(&mut headers, false);
         assert_eq!(
             fields(&headers),
             [

@@ -1,21 +1,20 @@
-//! Variables in the header fields that a site adds to requests. They have the same names as in
-//! nginx.
+//! Variables in the headers that a site adds to requests. They have the same names as in nginx.
 
 use http::HeaderValue;
 
 use crate::http::authority::host_and_port;
 use crate::peers::connection::ClientConnection;
 
-/// The facts about a request that variables can insert.
+/// The request properties that variables expand to.
 #[derive(Clone, Copy)]
-pub(crate) struct RequestFacts<'a> {
+pub(crate) struct RequestInfo<'a> {
     pub(crate) connection: &'a ClientConnection,
     /// The host and port as the client wrote them.
     pub(crate) authority: &'a str,
     pub(crate) site: &'a str,
 }
 
-/// The value of an added field.
+/// The value of an added header.
 pub(super) enum Value {
     /// The same for all requests.
     Fixed(HeaderValue),
@@ -53,24 +52,24 @@ const NAMES: [(&str, Variable); 9] = [
 ];
 
 impl Value {
-    /// Parses a value. A `$` without a variable's name behind it is ordinary text.
-    pub(super) fn of(value: &HeaderValue) -> Self {
+    /// Parses a value. A `$` that is not followed by a variable name is literal text.
+    pub(super) fn parse(value: &HeaderValue) -> Self {
         let mut parts = Vec::new();
         let mut text = Vec::new();
         let mut rest = value.as_bytes();
-        while let Some((&byte, behind)) = rest.split_first() {
-            let end = behind.iter().position(|byte| !is_of_name(*byte)).unwrap_or(behind.len());
+        while let Some((&byte, tail)) = rest.split_first() {
+            let end = tail.iter().position(|byte| !is_name_char(*byte)).unwrap_or(tail.len());
             let known =
-                NAMES.iter().find(|(name, _)| byte == b'$' && name.as_bytes() == &behind[..end]);
+                NAMES.iter().find(|(name, _)| byte == b'$' && name.as_bytes() == &tail[..end]);
             if let Some((_, variable)) = known {
                 if !text.is_empty() {
                     parts.push(Part::Text(std::mem::take(&mut text).into()));
                 }
                 parts.push(Part::Variable(*variable));
-                rest = &behind[end..];
+                rest = &tail[end..];
             } else {
                 text.push(byte);
-                rest = behind;
+                rest = tail;
             }
         }
         if parts.is_empty() {
@@ -83,8 +82,8 @@ impl Value {
     }
 
     /// Returns the value for one request. `None` if a variable contains characters that are not
-    /// allowed in a header field.
-    pub(super) fn for_request(&self, facts: RequestFacts<'_>) -> Option<HeaderValue> {
+    /// allowed in a header.
+    pub(super) fn for_request(&self, info: RequestInfo<'_>) -> Option<HeaderValue> {
         let parts = match self {
             Self::Fixed(value) => return Some(value.clone()),
             Self::Parts(parts) => parts,
@@ -93,20 +92,20 @@ impl Value {
         for part in parts {
             match part {
                 Part::Text(text) => value.extend_from_slice(text),
-                Part::Variable(variable) => variable.write(facts, &mut value),
+                Part::Variable(variable) => variable.write(info, &mut value),
             }
         }
         HeaderValue::from_bytes(&value).ok()
     }
 }
 
-fn is_of_name(byte: u8) -> bool {
+fn is_name_char(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_'
 }
 
 impl Variable {
-    fn write(self, facts: RequestFacts<'_>, out: &mut Vec<u8>) {
-        let RequestFacts { connection, authority, site } = facts;
+    fn write(self, info: RequestInfo<'_>, out: &mut Vec<u8>) {
+        let RequestInfo { connection, authority, site } = info;
         let (host, port) = host_and_port(authority);
         let text = match self {
             Self::RemoteAddr => {
@@ -135,8 +134,8 @@ mod tests {
     #[test]
     fn variables_are_replaced_and_other_text_stays() {
         let connection = connection_from("[::ffff:192.0.2.7]:4711", Protocol::Http2);
-        let facts =
-            |authority| RequestFacts { connection: &connection, authority, site: "*.example.org" };
+        let info =
+            |authority| RequestInfo { connection: &connection, authority, site: "*.example.org" };
         for (text, authority, expected) in [
             ("$remote_addr", "example.org", "192.0.2.7"),
             ("$server_port", "example.org", "443"),
@@ -153,9 +152,9 @@ mod tests {
             ("${host} $$host", "a", "${host} $a"),
         ] {
             let value =
-                Value::of(&HeaderValue::from_static(text)).for_request(facts(authority)).unwrap();
+                Value::parse(&HeaderValue::from_static(text)).for_request(info(authority)).unwrap();
             assert_eq!(value.to_str().unwrap(), expected, "{text}");
         }
-        assert!(matches!(Value::of(&HeaderValue::from_static("a $b")), Value::Fixed(_)));
+        assert!(matches!(Value::parse(&HeaderValue::from_static("a $b")), Value::Fixed(_)));
     }
 }

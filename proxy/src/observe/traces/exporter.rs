@@ -18,7 +18,7 @@ use super::span::Span;
 use crate::config::{CollectorUrl, TraceSettings};
 use crate::http::authority::without_brackets;
 use crate::metrics::{SpanResult, Spans};
-use crate::outgoing::one_request;
+use crate::outgoing::http_client;
 use crate::outgoing::trust::TrustError;
 
 /// How many batches may wait for the collector: some 4,000 spans, 20 MiB at the very most. Further
@@ -193,7 +193,7 @@ fn tls_of(
     settings: &TraceSettings,
     endpoint: &CollectorUrl,
 ) -> Result<Option<Arc<ClientConfig>>, TracesError> {
-    let tls = endpoint.is_secure().then(|| one_request::trusting(settings.ca.as_deref()));
+    let tls = endpoint.is_secure().then(|| http_client::trusting(settings.ca.as_deref()));
     Ok(tls.transpose()?)
 }
 

@@ -19,7 +19,7 @@ use super::encode;
 use super::span::Span;
 use crate::config::{CollectorUrl, TraceSettings};
 use crate::metrics::{SpanResult, Spans};
-use crate::outgoing::one_request::{self, exchange, retry_after};
+use crate::outgoing::http_client::{self, exchange, retry_after};
 use crate::throttle::Throttle;
 
 /// A request that has this many spans takes no further batch.
@@ -238,7 +238,7 @@ impl Sender {
             .uri(path)
             .header(HOST, endpoint.authority())
             .header(CONTENT_TYPE, "application/x-protobuf")
-            .header(USER_AGENT, one_request::AGENT)
+            .header(USER_AGENT, http_client::AGENT)
             .body(Full::new(body))
             .map_err(invalid)?;
         request.headers_mut().extend(self.headers.clone());

@@ -1,3 +1,5 @@
+//! Tests of server verification with pinned certificates.
+
 use rcgen::KeyPair;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -9,8 +11,8 @@ use rustls::{
 use super::*;
 use crate::certs::pinned::tests::{of_ca, version_1};
 
-/// Makes a handshake with a server that shows `certificate` and signs with `key`. The client trusts
-/// `anchor`.
+/// Performs a handshake with a server that presents `certificate` and signs with `key`. The client
+/// trusts `anchor`.
 fn handshake(
     certificate: &CertificateDer<'static>,
     key: &KeyPair,
@@ -22,10 +24,10 @@ fn handshake(
     let key = provider
         .key_provider
         .load_private_key(PrivateKeyDer::try_from(key.serialize_der()).unwrap());
-    let shown = CertifiedKey::new(vec![certificate.clone()], key.unwrap());
+    let client_cert = CertifiedKey::new(vec![certificate.clone()], key.unwrap());
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider));
     let server = server.with_protocol_versions(&[version]).unwrap().with_no_client_auth();
-    let server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(shown)));
+    let server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(client_cert)));
     let verifier = ServerVerifier::new(std::slice::from_ref(anchor)).unwrap().unwrap();
     let client =
         ClientConfig::builder_with_provider(provider).with_protocol_versions(&[version]).unwrap();
@@ -76,7 +78,8 @@ fn a_certificate_format_error_includes_advice() {
     for (certificate, reason) in
         [(of_ca(&key, "x", &["a.test"]), "CA:TRUE"), (version_1(&key, "a.test"), "version 1")]
     {
-        let error = explained(handshake(&certificate, &key, &other, "a.test", &TLS13).unwrap_err());
+        let error =
+            with_advice(handshake(&certificate, &key, &other, "a.test", &TLS13).unwrap_err());
         assert!(error.to_string().contains(reason), "{error}");
     }
 }

@@ -1,39 +1,40 @@
-//! What the proxies of a pool tell each other about their clients, so that a limit holds for all of
-//! them together.
+//! Usage reports that the proxies of a pool exchange, so that client limits apply to the pool as a
+//! whole.
 
 use std::time::Duration;
 
 use super::{Client, Clients, SHARDS, State, state_of};
 use crate::config::Limits;
 
-/// How long another proxy's count of connections is used unless it is repeated.
-const COUNT_HOLDS: Duration = Duration::from_secs(5);
+/// How long another proxy's connection count stays valid without a refresh.
+const COUNT_TTL: Duration = Duration::from_secs(5);
 
 /// How many other processes' counts are kept for one client.
-const MOST_PROXIES: usize = 64;
+const MAX_PROXIES: usize = 64;
 
 /// The length of a [`Report`] on the wire.
-pub(crate) const REPORT: usize = 21;
+pub(crate) const REPORT_LEN: usize = 21;
 
-/// What a client has done at one proxy.
+/// A client's usage at one proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Report {
     client: Client,
-    /// Since the last report.
+    /// Counted since the last report.
     requests: u32,
     new_connections: u32,
-    /// Now.
+    /// The number of currently open connections.
     connections: u32,
 }
 
 /// The part of a client's state that is about other proxies.
 #[derive(Default)]
 pub(super) struct PoolState {
-    /// What they were not told yet.
+    /// Usage that has not been reported yet.
     pub(super) requests: u32,
     pub(super) new_connections: u32,
-    told_connections: u32,
-    /// The id of a process, its connections of this client, and until when that counts.
+    reported_connections: u32,
+    /// Per remote process: its id, its connection count for this client, and when that count
+    /// expires.
     elsewhere: Vec<(u64, u32, Duration)>,
 }
 
@@ -45,8 +46,8 @@ impl PoolState {
 }
 
 impl Clients {
-    /// Returns reports about what has happened since the last call. Each `round` also repeats the
-    /// connections of another part of the clients.
+    /// Returns encoded reports of the usage since the last call. Each `round` also refreshes the
+    /// connection counts of one shard.
     pub(crate) fn reports(&self, round: usize) -> Vec<u8> {
         let mut reports = Vec::new();
         for at in 0..SHARDS {
@@ -58,7 +59,7 @@ impl Clients {
                     new_connections: std::mem::take(&mut pool.new_connections),
                     connections,
                 };
-                if std::mem::replace(&mut pool.told_connections, connections) != connections
+                if std::mem::replace(&mut pool.reported_connections, connections) != connections
                     || (report.requests, report.new_connections) != (0, 0)
                     || (connections > 0 && at == round % SHARDS)
                 {
@@ -69,8 +70,8 @@ impl Clients {
         reports
     }
 
-    /// Counts what the process `proxy` has reported as if it had happened here.
-    pub(crate) fn heed(&self, proxy: u64, reports: &[u8], limits: &Limits) {
+    /// Applies the reports of the process `proxy` to the local limits.
+    pub(crate) fn apply_reports(&self, proxy: u64, reports: &[u8], limits: &Limits) {
         let now = self.start.elapsed();
         for report in reports.as_chunks().0.iter().filter_map(Report::read) {
             let mut shard = self.shard(report.client);
@@ -83,8 +84,8 @@ impl Clients {
             }
             let elsewhere = &mut state.pool.elsewhere;
             elsewhere.retain(|(of, _, until)| *of != proxy && now < *until);
-            if report.connections > 0 && elsewhere.len() < MOST_PROXIES {
-                elsewhere.push((proxy, report.connections, now + COUNT_HOLDS));
+            if report.connections > 0 && elsewhere.len() < MAX_PROXIES {
+                elsewhere.push((proxy, report.connections, now + COUNT_TTL));
             }
         }
     }
@@ -103,7 +104,7 @@ impl Report {
         );
     }
 
-    fn read([version, rest @ ..]: &[u8; REPORT]) -> Option<Self> {
+    fn read([version, rest @ ..]: &[u8; REPORT_LEN]) -> Option<Self> {
         let (address, counts) = rest.split_first_chunk()?;
         let client = match (version, u64::from_be_bytes(*address)) {
             (4, bits) => Client::V4(bits.try_into().ok()?),
@@ -134,7 +135,7 @@ mod tests {
         };
         for address in ["192.0.2.1", "2001:db8::1"].map(|text| text.parse::<IpAddr>().unwrap()) {
             let [one, other] = [(); 2].map(|()| Arc::new(Clients::default()));
-            let tell = || other.heed(1, &one.reports(0), &limits);
+            let tell = || other.apply_reports(1, &one.reports(0), &limits);
             let held = [(); 2].map(|()| one.connect(address, &limits).unwrap());
             (0..6).for_each(|_| one.request(address, &limits).unwrap());
             tell();
@@ -158,12 +159,12 @@ mod tests {
         let _held = one.connect(address, &limits).unwrap();
         one.reports(0);
         let repeated: Vec<_> = (0..SHARDS).flat_map(|round| one.reports(round)).collect();
-        assert_eq!(repeated.len(), REPORT);
-        other.heed(1, &repeated, &limits);
-        let client = Client::of(address);
+        assert_eq!(repeated.len(), REPORT_LEN);
+        other.apply_reports(1, &repeated, &limits);
+        let client = Client::from_ip(address);
         let now = other.start.elapsed();
         let shard = other.shard(client);
         let counted = |at| shard.peek(&client).unwrap().pool.connections_elsewhere(at);
-        assert_eq!((counted(now), counted(now + COUNT_HOLDS)), (1, 0));
+        assert_eq!((counted(now), counted(now + COUNT_TTL)), (1, 0));
     }
 }

@@ -6,60 +6,60 @@ use ppp::{v1, v2};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use super::{Ends, HeaderError};
+use super::{Endpoints, HeaderError};
 
-/// The greatest length of a header of version 1, including the end of the line.
-const TEXT_MOST: usize = 107;
+/// The maximum length of a header of version 1, including the end of the line.
+const MAX_V1_LEN: usize = 107;
 
 /// The number of bytes that are read first. This is less than the shortest header of either
 /// version, and enough to distinguish the versions.
-const START: usize = v2::PROTOCOL_PREFIX.len();
+const PREFIX_LEN: usize = v2::PROTOCOL_PREFIX.len();
 
 /// The length of the fixed part of version 2, which ends with the length of the rest.
-const HEAD: usize = 16;
+const V2_FIXED_LEN: usize = 16;
 
 /// Version 2 and the command `LOCAL`, as the first byte after the prefix.
 const LOCAL: u8 = 0x20;
 
-/// The greatest accepted length of the rest: the addresses, and fields that the load balancer adds.
+/// The maximum accepted length of the rest: the addresses, and fields that the load balancer adds.
 /// The protocol allows 64 KiB.
-const BINARY_MOST: usize = 4096;
+const MAX_V2_PAYLOAD: usize = 4096;
 
-/// Reads the header at the beginning of a connection, and not a byte more. The caller must limit
-/// the time.
+/// Reads exactly the header at the beginning of a connection. The caller must apply a timeout.
 ///
-/// Returns `None` if the socket's own peer address counts. This is so if the sender opened the
-/// connection for itself (`LOCAL`, as for a health check), or if the header has no TCP addresses
-/// (`UNKNOWN`, `UNSPEC`, Unix sockets, UDP).
+/// Returns `None` if the socket's own peer address applies: the sender opened the connection for
+/// itself (`LOCAL`, as for a health check), or the header has no TCP addresses (`UNKNOWN`,
+/// `UNSPEC`, Unix sockets, UDP).
 ///
 /// # Errors
 ///
 /// [`HeaderError`]; the connection can't be used after it.
-pub(crate) async fn read(stream: &mut TcpStream) -> Result<Option<Ends>, HeaderError> {
-    let mut header = vec![0; START];
+pub(crate) async fn read(stream: &mut TcpStream) -> Result<Option<Endpoints>, HeaderError> {
+    let mut header = vec![0; PREFIX_LEN];
     stream.read_exact(&mut header).await?;
     if header == v2::PROTOCOL_PREFIX {
-        header.resize(HEAD, 0);
-        stream.read_exact(&mut header[START..]).await?;
-        let length = usize::from(u16::from_be_bytes([header[HEAD - 2], header[HEAD - 1]]));
-        if length > BINARY_MOST {
-            return Err(HeaderError::TooLong(HEAD + BINARY_MOST));
+        header.resize(V2_FIXED_LEN, 0);
+        stream.read_exact(&mut header[PREFIX_LEN..]).await?;
+        let length =
+            usize::from(u16::from_be_bytes([header[V2_FIXED_LEN - 2], header[V2_FIXED_LEN - 1]]));
+        if length > MAX_V2_PAYLOAD {
+            return Err(HeaderError::TooLong(V2_FIXED_LEN + MAX_V2_PAYLOAD));
         }
-        header.resize(HEAD + length, 0);
-        stream.read_exact(&mut header[HEAD..]).await?;
-        return of_binary(&header);
+        header.resize(V2_FIXED_LEN + length, 0);
+        stream.read_exact(&mut header[V2_FIXED_LEN..]).await?;
+        return parse_v2(&header);
     }
     if !header.starts_with(b"PROXY ") {
         return Err(HeaderError::Missing);
     }
     while !header.ends_with(b"\r\n") {
         let before = header.len();
-        if before >= TEXT_MOST {
-            return Err(HeaderError::TooLong(TEXT_MOST));
+        if before >= MAX_V1_LEN {
+            return Err(HeaderError::TooLong(MAX_V1_LEN));
         }
         // The data after the line is TLS or HTTP and must stay in the socket. So this only peeks at
         // it.
-        header.resize(TEXT_MOST, 0);
+        header.resize(MAX_V1_LEN, 0);
         let seen = stream.peek(&mut header[before..]).await?;
         let line = header[before..before + seen].iter().position(|&byte| byte == b'\n');
         header.truncate(before + line.map_or(seen.max(1), |at| at + 1));
@@ -68,10 +68,10 @@ pub(crate) async fn read(stream: &mut TcpStream) -> Result<Option<Ends>, HeaderE
             break;
         }
     }
-    of_text(&header)
+    parse_v1(&header)
 }
 
-fn of_text(header: &[u8]) -> Result<Option<Ends>, HeaderError> {
+fn parse_v1(header: &[u8]) -> Result<Option<Endpoints>, HeaderError> {
     // The rest of such a line must be ignored (section 2.1).
     if let Some(b" " | b"\r") = header.strip_prefix(b"PROXY UNKNOWN").and_then(|rest| rest.get(..1))
         && header.ends_with(b"\r\n")
@@ -81,20 +81,20 @@ fn of_text(header: &[u8]) -> Result<Option<Ends>, HeaderError> {
     let parsed = v1::Header::try_from(header)?;
     Ok(match parsed.addresses {
         v1::Addresses::Unknown => None,
-        v1::Addresses::Tcp4(ends) => Some(ends_of(
+        v1::Addresses::Tcp4(ends) => Some(endpoints(
             (ends.source_address, ends.source_port),
             (ends.destination_address, ends.destination_port),
         )),
-        v1::Addresses::Tcp6(ends) => Some(ends_of(
+        v1::Addresses::Tcp6(ends) => Some(endpoints(
             (ends.source_address, ends.source_port),
             (ends.destination_address, ends.destination_port),
         )),
     })
 }
 
-fn of_binary(header: &[u8]) -> Result<Option<Ends>, HeaderError> {
+fn parse_v2(header: &[u8]) -> Result<Option<Endpoints>, HeaderError> {
     // With `LOCAL`, the address family and the rest must be ignored (section 2.2).
-    if header[START] == LOCAL {
+    if header[PREFIX_LEN] == LOCAL {
         return Ok(None);
     }
     let parsed = v2::Header::try_from(header)?;
@@ -103,19 +103,19 @@ fn of_binary(header: &[u8]) -> Result<Option<Ends>, HeaderError> {
     }
     Ok(match parsed.addresses {
         v2::Addresses::Unspecified | v2::Addresses::Unix(_) => None,
-        v2::Addresses::IPv4(ends) => Some(ends_of(
+        v2::Addresses::IPv4(ends) => Some(endpoints(
             (ends.source_address, ends.source_port),
             (ends.destination_address, ends.destination_port),
         )),
-        v2::Addresses::IPv6(ends) => Some(ends_of(
+        v2::Addresses::IPv6(ends) => Some(endpoints(
             (ends.source_address, ends.source_port),
             (ends.destination_address, ends.destination_port),
         )),
     })
 }
 
-fn ends_of(client: impl Into<SocketAddr>, server: impl Into<SocketAddr>) -> Ends {
-    Ends::new(client.into(), server.into())
+fn endpoints(client: impl Into<SocketAddr>, server: impl Into<SocketAddr>) -> Endpoints {
+    Endpoints::new(client.into(), server.into())
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ppp::v2::{Addresses, Builder, Command, Protocol, Type, Version};
 
-use super::Ends;
+use super::Endpoints;
 
 /// Returns the header, of version 2, of a connection that is passed on for a client. If known, it
 /// includes the name that the client sent in SNI, and its protocol (ALPN).
@@ -13,8 +13,8 @@ use super::Ends;
 /// # Errors
 ///
 /// If the name is too long for the header. Every name that fits into SNI also fits here.
-pub(crate) fn header_of(
-    ends: Ends,
+pub(crate) fn encode_header(
+    ends: Endpoints,
     name: Option<&str>,
     alpn: Option<&[u8]>,
 ) -> io::Result<Vec<u8>> {
@@ -30,7 +30,7 @@ pub(crate) fn header_of(
 }
 
 /// Returns the header of a connection that the proxy opens for itself, for a health check.
-pub(crate) fn own_header() -> io::Result<Vec<u8>> {
+pub(crate) fn local_header() -> io::Result<Vec<u8>> {
     Builder::with_addresses(
         Version::Two | Command::Local,
         Protocol::Unspecified,
@@ -40,8 +40,8 @@ pub(crate) fn own_header() -> io::Result<Vec<u8>> {
 }
 
 /// Returns both addresses in the same family: IPv4 if both are, otherwise IPv6.
-fn addresses(ends: Ends) -> Addresses {
-    let Ends { client, server } = Ends::new(ends.client, ends.server);
+fn addresses(ends: Endpoints) -> Addresses {
+    let Endpoints { client, server } = Endpoints::new(ends.client, ends.server);
     if client.is_ipv4() == server.is_ipv4() {
         return (client, server).into();
     }
@@ -56,30 +56,30 @@ fn addresses(ends: Ends) -> Addresses {
 mod tests {
     use super::*;
 
-    fn ends(client: &str, server: &str) -> Ends {
-        Ends { client: client.parse().unwrap(), server: server.parse().unwrap() }
+    fn ends(client: &str, server: &str) -> Endpoints {
+        Endpoints { client: client.parse().unwrap(), server: server.parse().unwrap() }
     }
 
     #[test]
     fn headers_are_those_of_the_specification() {
-        const START: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
-        let header = header_of(ends("192.0.2.1:4660", "198.51.100.2:443"), None, None).unwrap();
+        const PREFIX: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+        let header = encode_header(ends("192.0.2.1:4660", "198.51.100.2:443"), None, None).unwrap();
         let expected =
-            [START, &[0x21, 0x11, 0, 12, 192, 0, 2, 1, 198, 51, 100, 2, 0x12, 0x34, 1, 0xbb]];
+            [PREFIX, &[0x21, 0x11, 0, 12, 192, 0, 2, 1, 198, 51, 100, 2, 0x12, 0x34, 1, 0xbb]];
         assert_eq!(header, expected.concat());
 
         let mapped = ends("[::ffff:192.0.2.1]:4660", "[::ffff:198.51.100.2]:443");
-        let header = header_of(mapped, Some("a.b"), Some(b"h2")).unwrap();
+        let header = encode_header(mapped, Some("a.b"), Some(b"h2")).unwrap();
         let expected = [
-            START,
+            PREFIX,
             &[0x21, 0x11, 0, 23, 192, 0, 2, 1, 198, 51, 100, 2, 0x12, 0x34, 1, 0xbb],
             &[1, 0, 2, b'h', b'2', 2, 0, 3, b'a', b'.', b'b'],
         ];
         assert_eq!(header, expected.concat());
 
-        let header = header_of(ends("192.0.2.1:80", "[2001:db8::1]:443"), None, None).unwrap();
+        let header = encode_header(ends("192.0.2.1:80", "[2001:db8::1]:443"), None, None).unwrap();
         assert_eq!(header[12..16], [0x21, 0x21, 0, 36]);
         assert_eq!(header[26..32], [0xff, 0xff, 192, 0, 2, 1]);
-        assert_eq!(own_header().unwrap(), [START, &[0x20, 0, 0, 0]].concat());
+        assert_eq!(local_header().unwrap(), [PREFIX, &[0x20, 0, 0, 0]].concat());
     }
 }

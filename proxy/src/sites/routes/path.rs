@@ -1,10 +1,10 @@
-//! Normalizes paths, and finds out how other servers could read them.
+//! Normalizes paths, and determines how other servers could read them.
 
 use std::borrow::Cow;
 
 /// Normalizes a path (RFC 3986, section 6.2.2). Percent-encoded letters, digits and `-._~` are
 /// decoded, and dot segments are resolved. Repeated slashes become one, as in most web servers.
-pub(super) fn literal(path: &str) -> Cow<'_, str> {
+pub(super) fn normalize(path: &str) -> Cow<'_, str> {
     let decoded = if path.contains('%') {
         Cow::Owned(decode(path, is_unreserved))
     } else {
@@ -19,11 +19,11 @@ pub(super) fn literal(path: &str) -> Cow<'_, str> {
 
 /// Returns the path as seen by a server that decodes `%2F`, treats backslashes like slashes, and
 /// cuts segments at `;` or a null byte. `None` if it has no such characters.
-pub(super) fn decoded(literal: &str) -> Option<String> {
-    if !literal.bytes().any(|byte| matches!(byte, b'%' | b'\\' | b';')) {
+pub(super) fn decoded(normalized: &str) -> Option<String> {
+    if !normalized.bytes().any(|byte| matches!(byte, b'%' | b'\\' | b';')) {
         return None;
     }
-    let decoded = decode(literal, |_| true).replace('\\', "/");
+    let decoded = decode(normalized, |_| true).replace('\\', "/");
     let cut = |segment: &str| segment.split([';', '\0']).next().unwrap_or_default().to_owned();
     let cut: Vec<String> = decoded.split('/').map(cut).collect();
     Some(without_dots(&cut.join("/")))
@@ -31,10 +31,10 @@ pub(super) fn decoded(literal: &str) -> Option<String> {
 
 /// Whether the path has encoded slashes (or backslashes) as well as characters that may end a
 /// segment. Servers handle them in different order, or only some of them, and get different paths.
-pub(super) fn depends_on_order(literal: &str) -> bool {
+pub(super) fn depends_on_order(normalized: &str) -> bool {
     let has = |plain: &[u8], encoded: &[&[u8]]| {
-        literal.bytes().any(|byte| plain.contains(&byte))
-            || literal
+        normalized.bytes().any(|byte| plain.contains(&byte))
+            || normalized
                 .as_bytes()
                 .windows(3)
                 .any(|three| encoded.iter().any(|code| three.eq_ignore_ascii_case(code)))
@@ -46,15 +46,15 @@ fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)
 }
 
-/// Decodes the bytes for which `is_meant` returns true. Invalid encodings stay as they are, and
-/// invalid UTF-8 becomes U+FFFD.
-fn decode(path: &str, is_meant: impl Fn(u8) -> bool) -> String {
+/// Decodes the bytes for which `should_decode` returns true. Invalid encodings stay as they are,
+/// and invalid UTF-8 becomes U+FFFD.
+fn decode(path: &str, should_decode: impl Fn(u8) -> bool) -> String {
     let bytes = path.as_bytes();
     let mut decoded = Vec::with_capacity(bytes.len());
     let mut at = 0;
     while at < bytes.len() {
         let encoded = match bytes[at..] {
-            [b'%', high, low, ..] => byte_of(high, low).filter(|&byte| is_meant(byte)),
+            [b'%', high, low, ..] => byte_of(high, low).filter(|&byte| should_decode(byte)),
             _ => None,
         };
         decoded.push(encoded.unwrap_or(bytes[at]));
@@ -111,7 +111,7 @@ mod tests {
             ("/..", "/"),
             ("/.a/..b", "/.a/..b"),
         ] {
-            assert_eq!(literal(path), expected, "{path}");
+            assert_eq!(normalize(path), expected, "{path}");
         }
         assert_eq!(decoded("/a/b"), None);
         assert_eq!(decoded("/a%2f..\\b;c/d").as_deref(), Some("/b/d"));
@@ -120,11 +120,11 @@ mod tests {
     proptest! {
         #[test]
         fn normalization_is_complete_and_idempotent(path in "/[a./%2eEfF;\\\\]{0,20}") {
-            let once = literal(&path).into_owned();
+            let once = normalize(&path).into_owned();
             prop_assert!(once.starts_with('/'));
             prop_assert!(!once.contains("//") && !once.split('/').any(|segment| segment == "." || segment == ".."), "{once}");
             if !once.contains('%') {
-                prop_assert_eq!(literal(&once).into_owned(), once.clone());
+                prop_assert_eq!(normalize(&once).into_owned(), once.clone());
             }
         }
     }

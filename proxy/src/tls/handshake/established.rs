@@ -59,7 +59,7 @@ where
     if let Some(clients) = clients.filter(|_| is_resumed) {
         still_good(clients, connection.peer_certificates()).map_err(HandshakeError::Tls)?;
     }
-    let identity = clients.map(|_| ClientIdentity::of(connection.peer_certificates()));
+    let identity = clients.map(|_| ClientIdentity::from_chain(connection.peer_certificates()));
     let (protocol, handshake) = (protocol(connection), facts(connection, signed_by));
     Ok(Accepted::Client(Box::new(Established { stream, sni, protocol, handshake, identity })))
 }

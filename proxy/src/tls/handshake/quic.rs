@@ -143,7 +143,7 @@ impl Handshaker {
         known.sni.clone_from(&sni);
         let choose = async {
             // Other servers get connections over TCP only.
-            if sni.as_deref().is_some_and(|name| tls.sites.passed_on(name).is_some()) {
+            if sni.as_deref().is_some_and(|name| tls.sites.find_passthrough(name).is_some()) {
                 return Err((UNRECOGNIZED_NAME, HandshakeError::UnknownName));
             }
             let offer = Offer::to(&hello, sni.as_deref(), tls, Carrier::Quic).await?;
@@ -175,7 +175,7 @@ fn establish(
     Ok(EstablishedQuic {
         transport,
         handshake: Handshake { signed_by: progress.take_signer(), ..handshake },
-        identity: clients.map(|_| ClientIdentity::of(certificates.as_deref())),
+        identity: clients.map(|_| ClientIdentity::from_chain(certificates.as_deref())),
     })
 }
 

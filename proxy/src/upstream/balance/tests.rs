@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Affinity, Chooser};
+use super::{Affinity, Balancer};
 use crate::config::{Config, UpstreamSettings};
 use crate::upstream::group::ServerGroup;
 
@@ -13,7 +13,7 @@ fn settings(keys: &str, servers: usize) -> UpstreamSettings {
 }
 
 fn group(keys: &str, servers: usize) -> Arc<ServerGroup> {
-    ServerGroup::of(&settings(keys, servers), None).unwrap()
+    ServerGroup::from_settings(&settings(keys, servers), None).unwrap()
 }
 
 fn counts(
@@ -22,10 +22,10 @@ fn counts(
     affinity: impl Fn(u64) -> Affinity,
     busy: &[u32],
 ) -> Vec<u32> {
-    let chooser = Chooser::new(group);
+    let balancer = Balancer::new(group);
     let mut counts = vec![0; group.members.len()];
     for request in 0..requests {
-        counts[chooser.choose(group, affinity(request), &[], |at| busy[at]).unwrap()] += 1;
+        counts[balancer.choose(group, affinity(request), &[], |at| busy[at]).unwrap()] += 1;
     }
     counts
 }
@@ -49,9 +49,9 @@ fn eject(group: &ServerGroup, at: usize) {
 async fn round_robin_keeps_the_weights_and_spreads_them() {
     let group = group("balance = \"round-robin\"\nweights = [2, 1, 1]", 3);
     assert_eq!(counts(&group, 400, any, &[0; 3]), [200, 100, 100]);
-    let chooser = Chooser::new(&group);
+    let balancer = Balancer::new(&group);
     let order: Vec<_> =
-        (0..4).map(|_| chooser.choose(&group, Affinity::default(), &[], |_| 0).unwrap()).collect();
+        (0..4).map(|_| balancer.choose(&group, Affinity::default(), &[], |_| 0).unwrap()).collect();
     assert_eq!(order, [0, 1, 2, 0]);
 }
 
@@ -78,8 +78,8 @@ async fn hashing_moves_only_the_requests_of_a_lost_server() {
     let group = group("balance = \"hash\"\nweights = [1, 1, 2]", 3);
     let spread = counts(&group, 10_000, hashed, &[0; 3]);
     assert!((2200..2800).contains(&spread[0]) && (4700..5300).contains(&spread[2]), "{spread:?}");
-    let chooser = Chooser::new(&group);
-    let choose = |request| chooser.choose(&group, hashed(request), &[], |_| 0).unwrap();
+    let balancer = Balancer::new(&group);
+    let choose = |request| balancer.choose(&group, hashed(request), &[], |_| 0).unwrap();
     let before: Vec<_> = (0..1000).map(choose).collect();
     eject(&group, 1);
     for (request, at) in (0..).zip(before) {
@@ -113,14 +113,14 @@ async fn an_ejected_server_gets_nothing_unless_all_are() {
         eject(&group, 2);
         assert_eq!(counts(&group, 300, hashed, &[0; 3]).iter().sum::<u32>(), 300, "{balance}");
         assert_eq!(counts(&group, 3, stuck, &[0; 3])[0], 3, "{balance}");
-        let chooser = Chooser::new(&group);
+        let balancer = Balancer::new(&group);
         assert_eq!(
-            chooser.choose(&group, Affinity::default(), &[2, 0], |_| 0),
+            balancer.choose(&group, Affinity::default(), &[2, 0], |_| 0),
             Some(1),
             "{balance}"
         );
         assert_eq!(
-            chooser.choose(&group, Affinity::default(), &[2, 0, 1], |_| 0),
+            balancer.choose(&group, Affinity::default(), &[2, 0, 1], |_| 0),
             None,
             "{balance}"
         );
@@ -131,12 +131,12 @@ async fn an_ejected_server_gets_nothing_unless_all_are() {
 async fn a_server_that_is_down_gets_nothing_even_if_all_are() {
     for servers in 1..=3 {
         let group = group("", servers);
-        let chooser = Chooser::new(&group);
+        let balancer = Balancer::new(&group);
         for at in 0..servers {
-            assert!(chooser.choose(&group, Affinity::default(), &[], |_| 0).is_some());
-            group.members[at].server.health.went_down();
+            assert!(balancer.choose(&group, Affinity::default(), &[], |_| 0).is_some());
+            group.members[at].server.health.mark_down();
             for _ in 0..20 {
-                let chosen = chooser.choose(
+                let chosen = balancer.choose(
                     &group,
                     Affinity { hash: None, sticky_server: Some(0) },
                     &[],
@@ -145,7 +145,7 @@ async fn a_server_that_is_down_gets_nothing_even_if_all_are() {
                 assert!(chosen.is_none_or(|chosen| chosen > at), "{chosen:?}");
             }
         }
-        assert_eq!(chooser.choose(&group, Affinity::default(), &[], |_| 0), None);
+        assert_eq!(balancer.choose(&group, Affinity::default(), &[], |_| 0), None);
     }
 }
 
@@ -153,9 +153,10 @@ async fn a_server_that_is_down_gets_nothing_even_if_all_are() {
 async fn a_reload_keeps_unchanged_servers() {
     let before = group("", 3);
     eject(&before, 1);
-    let after = ServerGroup::of(&settings("weights = [1, 2, 3, 4]", 4), Some(&before)).unwrap();
-    assert!(!after.members[1].server.health.is_up(), "the same server goes on");
+    let after =
+        ServerGroup::from_settings(&settings("weights = [1, 2, 3, 4]", 4), Some(&before)).unwrap();
+    assert!(!after.members[1].server.health.is_up(), "the server is reused");
     assert_eq!(after.members[1].weight, 2);
-    let other = ServerGroup::of(&settings("max-pending = 1", 3), Some(&before)).unwrap();
+    let other = ServerGroup::from_settings(&settings("max-pending = 1", 3), Some(&before)).unwrap();
     assert!(other.members[1].server.health.is_up(), "another way to connect is another server");
 }

@@ -23,7 +23,7 @@ fn group(server: &str, keys: &str) -> Arc<ServerGroup> {
         "[[upstream]]\nname = \"a\"\nservers = [{server:?}]\nhealth-interval = \"5ms\"\n\
          health-timeout = \"2s\"\n{keys}"
     );
-    ServerGroup::of(&Config::parse(&text).unwrap().upstreams.remove(0), None).unwrap()
+    ServerGroup::from_settings(&Config::parse(&text).unwrap().upstreams.remove(0), None).unwrap()
 }
 
 async fn answering(status: Status, seen: Rc<Cell<u32>>) -> String {
@@ -48,8 +48,8 @@ async fn answering(status: Status, seen: Rc<Cell<u32>>) -> String {
     url
 }
 
-async fn until(what: impl Fn() -> bool) {
-    while !what() {
+async fn until(condition: impl Fn() -> bool) {
+    while !condition() {
         sleep(Duration::from_millis(1)).await;
     }
 }
@@ -63,7 +63,7 @@ fn on_worker(test: impl Future<Output = ()>) {
 fn start(group: &ServerGroup) -> Arc<Server> {
     let settings = Arc::new(Settings::new(&Limits::default(), &Timeouts::default()));
     let server = Arc::clone(&group.members[0].server);
-    spawn_local(follow(
+    spawn_local(monitor(
         "a".into(),
         Arc::clone(&server),
         server.options.check.clone().unwrap(),

@@ -1,4 +1,4 @@
-//! Finds out from a request's head where its body ends.
+//! Determines the framing of a request body from the request head.
 
 /// The parts of a request's head that determine where its body ends. hyper checks the rest.
 #[derive(Default)]
@@ -10,7 +10,7 @@ pub(super) struct Head {
     codings: u32,
 }
 
-/// How a request continues after its head.
+/// The framing of a request body.
 #[derive(Clone, Copy)]
 pub(super) enum Body {
     None,
@@ -75,8 +75,8 @@ impl Head {
     }
 }
 
-/// Returns the value of the field in `line` if it has this lower-case name, without the surrounding
-/// white space.
+/// Returns the value of the header in `line` if it has this lower-case name, without the
+/// surrounding white space.
 fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let (found, rest) = line.split_at_checked(name.len())?;
     if !found.eq_ignore_ascii_case(name) {

@@ -1,4 +1,4 @@
-//! A copy of the table of header fields that a client refers to (RFC 7541, section 2.3.2).
+//! A mirror of the client's HPACK dynamic table (RFC 7541, section 2.3.2).
 
 use std::collections::VecDeque;
 
@@ -7,17 +7,17 @@ use super::{LAST_STATIC, Reader, huffman};
 /// The size of the table, which the proxy never changes (`SETTINGS_HEADER_TABLE_SIZE`).
 pub(crate) const TABLE_SIZE: u16 = 4096;
 
-/// What an entry counts besides its name and value (section 4.1).
+/// The size of an entry in addition to its name and value (section 4.1).
 const OVERHEAD: usize = 32;
 
-/// The first bits of a field that is added to the table (section 6.2.1).
-const ADDED: u8 = 0x40;
+/// The bit pattern of a literal field with incremental indexing (section 6.2.1).
+const INCREMENTAL_INDEXING: u8 = 0x40;
 
-/// The entries of a client's table, as it has written them.
+/// The entries of a client's dynamic table, still in encoded form.
 ///
-/// Nothing is decoded while requests come, so sizes are only known to be at least so much, and
-/// there may be older entries than the client has. Those do no harm: entries are numbered from the
-/// newest.
+/// Nothing is decoded on the request path, so entry sizes are only lower bounds, and the mirror may
+/// retain entries that the client has evicted. That is harmless, because entries are indexed from
+/// the newest.
 #[derive(Default)]
 pub(crate) struct Table {
     /// The newest is at the front.
@@ -26,22 +26,22 @@ pub(crate) struct Table {
 }
 
 struct Entry {
-    /// The field that adds this entry, without a reference to another.
+    /// The encoded field that adds this entry, with no reference to other dynamic entries.
     field: Box<[u8]>,
-    /// Where its value begins.
+    /// The offset of the value in `field`.
     value_at: usize,
     size: usize,
 }
 
 impl Table {
-    /// Adds what a complete header block adds. `None` if it is malformed.
-    pub(crate) fn follow(&mut self, block: &[u8]) -> Option<()> {
+    /// Applies the insertions of a complete header block. Returns `None` if the block is malformed.
+    pub(crate) fn update(&mut self, block: &[u8]) -> Option<()> {
         let mut rest = Reader { bytes: block, at: 0 };
         while let Some(&first) = block.get(rest.at) {
             let prefix = match first {
                 0x80.. => 7,
-                ADDED.. => 6,
-                // A smaller size only drops old entries.
+                INCREMENTAL_INDEXING.. => 6,
+                // A size update only evicts old entries, so it can be ignored.
                 0x20.. => 5,
                 _ => 4,
             };
@@ -64,7 +64,7 @@ impl Table {
 
     fn add(&mut self, index: usize, name: &[u8], value: &[u8]) -> Option<()> {
         let field = match index.checked_sub(LAST_STATIC + 1) {
-            None => [&[ADDED | index as u8], name, value].concat(),
+            None => [&[INCREMENTAL_INDEXING | index as u8], name, value].concat(),
             Some(at) => {
                 let named = self.entries.get(at)?;
                 [&named.field[..named.value_at], value].concat()
@@ -75,21 +75,21 @@ impl Table {
         entry.size = entry.size_by(|code| (code.len() * 8).saturating_sub(7) / 30);
         self.size += entry.size;
         self.entries.push_front(entry);
-        self.drop_oldest();
+        self.evict();
         Some(())
     }
 
-    /// Drops the entries that turn out to be too old when all are decoded.
+    /// Computes the decoded entry sizes, and evicts the entries that no longer fit.
     pub(crate) fn trim(&mut self) {
         for entry in &mut self.entries {
             entry.size = entry.size_by(|code| huffman::decode(code).map_or(0, |text| text.len()));
         }
         self.size = self.entries.iter().map(|entry| entry.size).sum();
-        self.drop_oldest();
+        self.evict();
         self.entries.shrink_to_fit();
     }
 
-    fn drop_oldest(&mut self) {
+    fn evict(&mut self) {
         while self.size > TABLE_SIZE.into()
             && let Some(oldest) = self.entries.pop_back()
         {
@@ -104,7 +104,8 @@ impl Table {
 }
 
 impl Entry {
-    /// The size without a name from the static table, if compressed strings have these lengths.
+    /// Returns the entry's size, using `length_of` for Huffman-coded strings. A name from the
+    /// static table is not counted.
     fn size_by(&self, length_of: impl Fn(&[u8]) -> usize) -> usize {
         let mut rest = Reader { bytes: &self.field, at: 1 };
         let lengths = std::iter::from_fn(|| rest.string())

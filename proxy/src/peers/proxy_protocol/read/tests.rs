@@ -10,7 +10,7 @@ use super::*;
 const BINARY: &[u8] = v2::PROTOCOL_PREFIX;
 
 /// Sends these pieces over a connection. Returns the result of [`read`], and what remains unread.
-async fn outcome(pieces: &[&[u8]]) -> (Result<Option<Ends>, HeaderError>, Vec<u8>) {
+async fn outcome(pieces: &[&[u8]]) -> (Result<Option<Endpoints>, HeaderError>, Vec<u8>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut sender = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     sender.set_nodelay(true).unwrap();
@@ -41,8 +41,8 @@ fn binary(command: u8, family: u8, content: &[u8]) -> Vec<u8> {
     [BINARY, &[command, family], &length, content].concat()
 }
 
-fn ends(client: &str, server: &str) -> Ends {
-    Ends { client: client.parse().unwrap(), server: server.parse().unwrap() }
+fn ends(client: &str, server: &str) -> Endpoints {
+    Endpoints { client: client.parse().unwrap(), server: server.parse().unwrap() }
 }
 
 #[tokio::test]
@@ -53,16 +53,16 @@ async fn exactly_the_header_is_consumed_across_any_split() {
     let mapped =
         [&[0; 10][..], &[0xff, 0xff], &v4[..4], &[0; 10], &[0xff, 0xff], &v4[4..]].concat();
     let with_additions = [&v4[..], &[1, 0, 2, b'h', b'2'], &[0x20, 0, 5], &[7; 5]].concat();
-    let of_v4 = ends("192.0.2.1:4660", "198.51.100.2:443");
-    let of_v6 = ends("[2001:db8::1]:80", "[::1]:443");
+    let v4_endpoints = ends("192.0.2.1:4660", "198.51.100.2:443");
+    let v6_endpoints = ends("[2001:db8::1]:80", "[::1]:443");
     for (header, expected) in [
-        (b"PROXY TCP4 192.0.2.1 198.51.100.2 4660 443\r\n".to_vec(), Some(of_v4)),
-        (b"PROXY TCP6 2001:db8::1 ::1 80 443\r\n".to_vec(), Some(of_v6)),
+        (b"PROXY TCP4 192.0.2.1 198.51.100.2 4660 443\r\n".to_vec(), Some(v4_endpoints)),
+        (b"PROXY TCP6 2001:db8::1 ::1 80 443\r\n".to_vec(), Some(v6_endpoints)),
         (b"PROXY UNKNOWN\r\n".to_vec(), None),
         (b"PROXY UNKNOWN ffff:f...f:ffff ffff:f...f:ffff 65535 65535\r\n".to_vec(), None),
-        (binary(0x21, 0x11, &v4), Some(of_v4)),
-        (binary(0x21, 0x11, &with_additions), Some(of_v4)),
-        (binary(0x21, 0x21, &v6), Some(of_v6)),
+        (binary(0x21, 0x11, &v4), Some(v4_endpoints)),
+        (binary(0x21, 0x11, &with_additions), Some(v4_endpoints)),
+        (binary(0x21, 0x21, &v6), Some(v6_endpoints)),
         (binary(0x20, 0x00, b""), None),
         (binary(0x20, 0x11, &v4), None),
         (binary(0x20, 0x11, b""), None),
@@ -70,9 +70,15 @@ async fn exactly_the_header_is_consumed_across_any_split() {
         (binary(0x20, 0xff, &[1; 3]), None),
         (b"PROXY UNKNOWN \r\n".to_vec(), None),
         (b"PROXY UNKNOWN whatever  this\tis, \xff up to the line's end\r\n".to_vec(), None),
-        ([b"PROXY UNKNOWN ".to_vec(), vec![b'x'; TEXT_MOST - 16], b"\r\n".to_vec()].concat(), None),
-        (b"PROXY TCP6 ::ffff:192.0.2.1 ::ffff:198.51.100.2 4660 443\r\n".to_vec(), Some(of_v4)),
-        (binary(0x21, 0x21, &mapped), Some(of_v4)),
+        (
+            [b"PROXY UNKNOWN ".to_vec(), vec![b'x'; MAX_V1_LEN - 16], b"\r\n".to_vec()].concat(),
+            None,
+        ),
+        (
+            b"PROXY TCP6 ::ffff:192.0.2.1 ::ffff:198.51.100.2 4660 443\r\n".to_vec(),
+            Some(v4_endpoints),
+        ),
+        (binary(0x21, 0x21, &mapped), Some(v4_endpoints)),
         (binary(0x21, 0x00, &[9; 100]), None),
         (binary(0x21, 0x12, &v4), None),
         (binary(0x21, 0x31, &[1; 216]), None),
@@ -95,7 +101,7 @@ async fn exactly_the_header_is_consumed_across_any_split() {
 #[tokio::test]
 async fn invalid_headers_are_refused() {
     let endless = [b"PROXY UNKNOWN ".to_vec(), vec![b'x'; 200]].concat();
-    let long = binary(0x21, 0x11, &[0; BINARY_MOST + 1]);
+    let long = binary(0x21, 0x11, &[0; MAX_V2_PAYLOAD + 1]);
     for bad in [
         &b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\x00\x00"[..],
         b"GET / HTTP/1.1\r\n\r\n",

@@ -1,4 +1,4 @@
-//! Replaced paths and reported refusals, frame by frame.
+//! Tests of path replacement and rejection reports.
 
 use super::*;
 
@@ -11,37 +11,37 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     [&[0][..], &length, &[kind, flags, 0, 0, 0, stream], payload].concat()
 }
 
-/// The header fields of a GET request for this path, with scheme `https` and some others.
+/// The headers of a GET request for this path, with scheme `https` and some others.
 fn fields(path: &[u8]) -> Vec<u8> {
     let mut fields = vec![0x82, 0x87, 0x04];
     hpack::write_string(path, &mut fields);
     [&fields[..], b"\x41\x01a", b"\x00\x01x\x01\""].concat()
 }
 
-fn watch() -> Http2Watch {
-    Http2Watch::new(FloodGuard::new(100))
+fn watch() -> Http2Inspector {
+    Http2Inspector::new(FloodGuard::new(100))
 }
 
-/// Returns what the library gets if these bytes arrive in pieces of this size.
-fn given(bytes: &[u8], size: usize, paths: &RawPaths) -> Vec<u8> {
+/// Returns what h2 gets if these bytes arrive in pieces of this size.
+fn forwarded(bytes: &[u8], size: usize, paths: &RawPaths) -> Vec<u8> {
     let mut watch = watch();
-    let mut given = Vec::new();
+    let mut forwarded = Vec::new();
     for piece in bytes.chunks(size) {
         match watch.received(piece, 0, || paths) {
-            Received::AsTheyAre => given.extend_from_slice(piece),
-            Received::Changed(changed) => given.extend(changed),
+            Received::Unchanged => forwarded.extend_from_slice(piece),
+            Received::Changed(changed) => forwarded.extend(changed),
             Received::Flood(flood) => panic!("{flood:?}"),
         }
     }
     assert!(watch.held.is_empty(), "pieces of {size}");
-    given
+    forwarded
 }
 
 #[test]
 fn raw_paths_are_replaced_across_any_split() {
     let paths = RawPaths::default();
     let raw = b"/db?key=\"abc\"";
-    let stand_in = paths.stand_in_for(raw, false).unwrap();
+    let placeholder = paths.placeholder_for(raw, false).unwrap();
     let padded = |path: &[u8]| [&[3, 0, 0, 0, 0, 16][..], &fields(path), &[0; 3]].concat();
     let connection = |path: &[u8]| {
         [
@@ -57,7 +57,7 @@ fn raw_paths_are_replaced_across_any_split() {
     };
     let sent = connection(raw);
     for size in 1..=sent.len() {
-        assert_eq!(given(&sent, size, &paths), connection(&stand_in), "pieces of {size}");
+        assert_eq!(forwarded(&sent, size, &paths), connection(&placeholder), "pieces of {size}");
     }
 }
 
@@ -68,10 +68,10 @@ fn a_compressed_path_is_replaced_by_a_longer_string() {
     let compressed = [0b0110_0011, 0b1111_1001, 0b1111_1111, 0b1011_1111];
     let block = [&[0x82, 0x87, 0x44, 0x84][..], &compressed, b"\x41\x01a"].concat();
     let sent = [PREFACE, &frame(frames::HEADERS, END_HEADERS | END_STREAM, 1, &block)].concat();
-    let stand_in = paths.stand_in_for(b"/\">", true).unwrap();
-    let block = [&[0x82, 0x87, 0x44, 3][..], &stand_in, b"\x41\x01a"].concat();
+    let placeholder = paths.placeholder_for(b"/\">", true).unwrap();
+    let block = [&[0x82, 0x87, 0x44, 3][..], &placeholder, b"\x41\x01a"].concat();
     let expected = [PREFACE, &frame(frames::HEADERS, END_HEADERS | END_STREAM, 1, &block)].concat();
-    assert_eq!(given(&sent, sent.len(), &paths), expected);
+    assert_eq!(forwarded(&sent, sent.len(), &paths), expected);
 }
 
 /// A frame can announce 16 MiB and never send its path.
@@ -79,16 +79,16 @@ fn a_compressed_path_is_replaced_by_a_longer_string() {
 fn oversized_frames_are_not_buffered() {
     let mut watch = watch();
     let paths = RawPaths::default();
-    assert_eq!(watch.received(PREFACE, 0, || &paths), Received::AsTheyAre);
+    assert_eq!(watch.received(PREFACE, 0, || &paths), Received::Unchanged);
     let head = |length: u32| {
         [&length.to_be_bytes()[1..], &[frames::HEADERS, END_HEADERS, 0, 0, 0, 1]].concat()
     };
     // The beginning of a path of 16 MB that does not end.
-    let begun =
+    let partial =
         [head(0xff_ffff), b"\x82\x87\x04\x7f\xff\xff\xff\x07".to_vec(), vec![b'"'; 1000]].concat();
-    assert_eq!(watch.received(&begun, 0, || &paths), Received::AsTheyAre);
+    assert_eq!(watch.received(&partial, 0, || &paths), Received::Unchanged);
     for _ in 0..10 {
-        assert_eq!(watch.received(&[b'"'; 16_384], 0, || &paths), Received::AsTheyAre);
+        assert_eq!(watch.received(&[b'"'; 16_384], 0, || &paths), Received::Unchanged);
     }
     assert!(watch.held.is_empty());
 }
@@ -96,20 +96,24 @@ fn oversized_frames_are_not_buffered() {
 #[test]
 fn requests_rejected_by_h2_are_reported() {
     let mut watch = watch();
-    let mut told = |sent: &[Vec<u8>]| {
-        let mut told = Vec::new();
-        watch.sent(&sent.concat(), |refused| told.push(refused));
-        told
+    let mut reported = |sent: &[Vec<u8>]| {
+        let mut reported = Vec::new();
+        watch.sent(&sent.concat(), |refused| reported.push(refused));
+        reported
     };
     let reset = |stream, code| frame(frames::RST_STREAM, 0, stream, &[0, 0, 0, code]);
     let answer = |stream, fields| frame(frames::HEADERS, END_HEADERS | END_STREAM, stream, fields);
     let with_date = &[0x88, 0xbe];
-    assert_eq!(told(&[reset(1, 1)]), [Refused::Malformed]);
-    assert_eq!(told(&[answer(3, &[0xbf]), reset(3, 1)]), [Refused::TooLong]);
-    assert_eq!(told(&[answer(5, with_date), reset(5, 0), reset(7, 8)]), []);
-    assert_eq!(told(&[answer(9, with_date), reset(9, 1)]), [], "its client stopped at the answer");
+    assert_eq!(reported(&[reset(1, 1)]), [Refused::Malformed]);
+    assert_eq!(reported(&[answer(3, &[0xbf]), reset(3, 1)]), [Refused::TooLong]);
+    assert_eq!(reported(&[answer(5, with_date), reset(5, 0), reset(7, 8)]), []);
+    assert_eq!(
+        reported(&[answer(9, with_date), reset(9, 1)]),
+        [],
+        "its client stopped at the answer"
+    );
     let go_away = |code| frame(frames::GOAWAY, 0, 0, &[0, 0, 0, 7, 0, 0, 0, code]);
-    assert_eq!(told(&[go_away(0)]), []);
-    assert_eq!(told(&[go_away(1)]), [Refused::Malformed]);
-    assert_eq!(told(&[go_away(9)]), [Refused::TooLong]);
+    assert_eq!(reported(&[go_away(0)]), []);
+    assert_eq!(reported(&[go_away(1)]), [Refused::Malformed]);
+    assert_eq!(reported(&[go_away(9)]), [Refused::TooLong]);
 }

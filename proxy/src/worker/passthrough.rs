@@ -1,4 +1,4 @@
-//! Passes a connection on to another server without TLS termination.
+//! Relays a connection to another server without TLS termination.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,20 +8,20 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use super::{Serving, Worker};
-use crate::forward::relay::{Moved, RelayTimeouts, relay};
-use crate::http::respond::Failure;
+use super::{Worker, WorkerGeneration};
+use crate::forward::relay::{RelayTimeouts, Transferred, relay};
+use crate::http::respond::ForwardError;
 use crate::metrics::Passed;
 use crate::observe::access_log::PassedEntry;
-use crate::peers::proxy_protocol::{Ends, header_of};
+use crate::peers::proxy_protocol::{Endpoints, encode_header};
 use crate::sites::passthrough::Passthrough;
-use crate::upstream::{Addresses, Stream, connect_to};
+use crate::upstream::{AddressCache, Stream, connect_to};
 
 /// How long the addresses of a server's host name are used before it is looked up again.
-const RESOLVE: Duration = Duration::from_secs(10);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A connection that is about to be passed on.
-pub(super) struct ToPass {
+/// A connection that is about to be passed through.
+pub(super) struct PassthroughConnection {
     pub(super) client: TcpStream,
     /// The bytes that were read from the client: its ClientHello.
     pub(super) first_bytes: Vec<u8>,
@@ -31,20 +31,25 @@ pub(super) struct ToPass {
 
 /// Counts and logs a connection when it has ended, for whatever reason.
 struct Record<'a> {
-    serving: &'a Serving,
+    serving: &'a WorkerGeneration,
     worker: &'a Worker,
     to: &'a Passthrough,
-    client: Ends,
+    client: Endpoints,
     sni: &'a str,
     start: Instant,
     received: OffsetDateTime,
-    moved: Moved,
+    transferred: Transferred,
     passed: Passed,
 }
 
 impl Worker {
-    pub(super) async fn pass(&self, connection: ToPass, ends: Ends, serving: &Serving) {
-        let ToPass { client, first_bytes, sni, to } = connection;
+    pub(super) async fn pass_through(
+        &self,
+        connection: PassthroughConnection,
+        ends: Endpoints,
+        serving: &WorkerGeneration,
+    ) {
+        let PassthroughConnection { client, first_bytes, sni, to } = connection;
         let sni = sni.as_deref().unwrap_or_default();
         let mut record = Record {
             serving,
@@ -54,14 +59,15 @@ impl Worker {
             sni,
             start: Instant::now(),
             received: OffsetDateTime::now_utc(),
-            moved: Moved::default(),
+            transferred: Transferred::default(),
             passed: Passed::Unreachable,
         };
         let timeouts = &serving.generation.timeouts;
         let connected =
-            timeout(timeouts.upstream_connect, reach(&to, ends, sni, &first_bytes, serving)).await;
+            timeout(timeouts.upstream_connect, connect(&to, ends, sni, &first_bytes, serving))
+                .await;
         let server = match connected
-            .unwrap_or(Err(Failure::ConnectTimeout(timeouts.upstream_connect)))
+            .unwrap_or(Err(ForwardError::ConnectTimeout(timeouts.upstream_connect)))
         {
             Ok(server) => server,
             Err(error) => {
@@ -73,7 +79,7 @@ impl Worker {
                 return;
             }
         };
-        record.moved.from_client.set(first_bytes.len() as u64);
+        record.transferred.from_client.set(first_bytes.len() as u64);
         record.passed = Passed::Broken;
         drop(first_bytes);
         let relay_timeouts = RelayTimeouts {
@@ -81,7 +87,7 @@ impl Worker {
             drain: timeouts.drain,
             retired: serving.retired.clone(),
         };
-        match relay(client, server, relay_timeouts, &record.moved).await {
+        match relay(client, server, relay_timeouts, &record.transferred).await {
             Ok(()) => record.passed = Passed::Ok,
             Err(error) => {
                 tracing::debug!(client = %ends.client, %error, "passed connection ended early");
@@ -91,29 +97,29 @@ impl Worker {
 }
 
 /// Connects to the server, and sends it everything that the client has sent.
-async fn reach(
+async fn connect(
     to: &Arc<Passthrough>,
-    ends: Ends,
+    ends: Endpoints,
     sni: &str,
     first_bytes: &[u8],
-    serving: &Serving,
-) -> Result<Stream, Failure> {
+    serving: &WorkerGeneration,
+) -> Result<Stream, ForwardError> {
     let header = if to.sends_proxy_header {
-        header_of(ends, Some(sni), None).map_err(Failure::Unreachable)?
+        encode_header(ends, Some(sni), None).map_err(ForwardError::Unreachable)?
     } else {
         Vec::new()
     };
     let addresses = serving.addresses_of(to);
     let (mut server, _) = connect_to(to.to.place(), &addresses, &header).await?;
-    server.write_all(first_bytes).await.map_err(Failure::Unreachable)?;
+    server.write_all(first_bytes).await.map_err(ForwardError::Unreachable)?;
     Ok(server)
 }
 
-impl Serving {
-    /// Returns this worker's list of the server's addresses.
-    fn addresses_of(&self, to: &Arc<Passthrough>) -> std::rc::Rc<Addresses> {
+impl WorkerGeneration {
+    /// Returns this worker's address cache for a passthrough target.
+    fn addresses_of(&self, to: &Arc<Passthrough>) -> std::rc::Rc<AddressCache> {
         let mut known = self.addresses.borrow_mut();
-        let new = || std::rc::Rc::new(Addresses::new(RESOLVE));
+        let new = || std::rc::Rc::new(AddressCache::new(RESOLVE_INTERVAL));
         // The generation keeps all passthroughs, so their addresses in memory are unique.
         std::rc::Rc::clone(known.entry(Arc::as_ptr(to)).or_insert_with(new))
     }
@@ -121,8 +127,8 @@ impl Serving {
 
 impl Drop for Record<'_> {
     fn drop(&mut self) {
-        let from_client = self.moved.from_client.get();
-        let to_client = self.moved.to_client.get();
+        let from_client = self.transferred.from_client.get();
+        let to_client = self.transferred.to_client.get();
         self.worker.shared.metrics.passthroughs.count(self.passed, from_client, to_client);
         self.serving.recorder.passed(&PassedEntry {
             received: self.received,

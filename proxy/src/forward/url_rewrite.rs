@@ -1,5 +1,5 @@
-//! Rewrites URLs in header fields that only one side can use. Clients reach the site by HTTPS. The
-//! web server behind it knows it by HTTP, and perhaps by another name, port or path.
+//! Rewrites URLs in headers between the site's public address and the upstream's address. Clients
+//! reach the site over HTTPS, while the upstream may use HTTP and a different host, port or path.
 
 use std::borrow::Cow;
 
@@ -11,9 +11,9 @@ use crate::sites::routes::Route;
 
 const DESTINATION: HeaderName = HeaderName::from_static("destination");
 
-/// The addresses by which the client and the upstream know a resource.
+/// Maps between the URLs under which the client and the upstream know a resource.
 #[derive(Clone, Copy)]
-pub(crate) struct Addresses<'a> {
+pub(crate) struct UrlRewriter<'a> {
     /// The site's host and port as the client wrote them.
     pub(crate) site: &'a str,
     /// The route that serves the request, if any.
@@ -22,24 +22,24 @@ pub(crate) struct Addresses<'a> {
     pub(crate) host_header: Option<&'a HostHeader>,
 }
 
-impl Addresses<'_> {
-    /// Rewrites `Location`, `Content-Location` and `Refresh` to the site's address if they name the
-    /// server's own address, or the site by HTTP or with a port that clients don't know. URLs of
-    /// other hosts, and relative ones, stay as they are.
+impl UrlRewriter<'_> {
+    /// Rewrites `Location`, `Content-Location` and `Refresh` to the site's public address if they
+    /// point to the upstream itself, or to the site with the wrong scheme or port. Relative URLs
+    /// and URLs of other hosts are left unchanged.
     pub(crate) fn rewrite_response(self, headers: &mut HeaderMap, server: &UpstreamUrl) {
-        // Few responses have any of these fields. Comparing all names costs less than one lookup.
+        // Few responses have any of these headers. Comparing all names costs less than one lookup.
         if !headers.keys().any(|name| [LOCATION, CONTENT_LOCATION, REFRESH].contains(name)) {
             return;
         }
         for name in [LOCATION, CONTENT_LOCATION] {
-            self.rewrite(headers, name, |url| self.of_site(url, server));
+            self.rewrite(headers, name, |url| self.public_url(url, server));
         }
         self.rewrite(headers, REFRESH, |value| {
             let at = value.to_ascii_lowercase().find("url=")? + "url=".len();
             let (before, url) = value.split_at(at);
             let unquoted = url.trim_start_matches(['"', '\'']);
             let quote = &url[..url.len() - unquoted.len()];
-            Some(format!("{before}{quote}{}", self.of_site(unquoted, server)?))
+            Some(format!("{before}{quote}{}", self.public_url(unquoted, server)?))
         });
     }
 
@@ -47,12 +47,12 @@ impl Addresses<'_> {
     /// it with the request's own address (RFC 4918, section 9.8.5).
     pub(crate) fn rewrite_destination(self, headers: &mut HeaderMap, upstream_has_tls: bool) {
         self.rewrite(headers, DESTINATION, |url| {
-            let url = Url::of(url)?;
+            let url = Url::parse(url)?;
             if !url.host().eq_ignore_ascii_case(host_and_port(self.site).0) {
                 return None;
             }
             let path = match self.route {
-                Some(route) => Cow::Owned(route.path_of_upstream(url.path)?),
+                Some(route) => Cow::Owned(route.to_upstream_path(url.path)?),
                 None => Cow::Borrowed(url.path),
             };
             let scheme = if upstream_has_tls { "https" } else { "http" };
@@ -74,9 +74,9 @@ impl Addresses<'_> {
         }
     }
 
-    /// Returns the URL as the site's clients know it. `None` if it needs no change.
-    fn of_site(self, url: &str, server: &UpstreamUrl) -> Option<String> {
-        let url = Url::of(url)?;
+    /// Returns the public form of `url`, or `None` if it needs no change.
+    fn public_url(self, url: &str, server: &UpstreamUrl) -> Option<String> {
+        let url = Url::parse(url)?;
         let port = url.port()?;
         let (site, site_port) = host_and_port(self.site);
         let site_port: u16 = site_port.map_or(Some(443), |port| port.parse().ok())?;
@@ -85,22 +85,25 @@ impl Addresses<'_> {
             UpstreamPlace::Unix(_) => None,
         };
         // Another port on the same host may be another service.
-        let has_port = |its: Option<u16>| {
-            url.has_no_port() || its == Some(port) || server.is_some_and(|(_, its)| port == its)
+        let has_port = |other: Option<u16>| {
+            url.has_no_port()
+                || other == Some(port)
+                || server.is_some_and(|(_, other)| port == other)
         };
         let is_host_header = self.host_header.is_some_and(|sent| {
-            let (host, its) = host_and_port(sent.as_str());
-            url.host().eq_ignore_ascii_case(host) && has_port(its.and_then(|its| its.parse().ok()))
+            let (host, other) = host_and_port(sent.as_str());
+            url.host().eq_ignore_ascii_case(host)
+                && has_port(other.and_then(|other| other.parse().ok()))
         });
-        let is_server =
-            server.is_some_and(|(host, its)| url.host().eq_ignore_ascii_case(host) && port == its);
+        let is_server = server
+            .is_some_and(|(host, other)| url.host().eq_ignore_ascii_case(host) && port == other);
         let path = if is_server || is_host_header {
-            self.route.map_or(Cow::Borrowed(url.path), |route| route.path_of_site(url.path))
+            self.route.map_or(Cow::Borrowed(url.path), |route| route.to_public_path(url.path))
         } else {
             let is_site =
                 url.host().trim_end_matches('.').eq_ignore_ascii_case(site.trim_end_matches('.'));
-            let is_right = url.has_tls && port == site_port;
-            if !is_site || is_right || !has_port(Some(site_port)) {
+            let is_public = url.has_tls && port == site_port;
+            if !is_site || is_public || !has_port(Some(site_port)) {
                 return None;
             }
             Cow::Borrowed(url.path)
@@ -119,17 +122,15 @@ struct Url<'a> {
 }
 
 impl<'a> Url<'a> {
-    fn of(text: &'a str) -> Option<Self> {
-        let (scheme, behind) = text.split_once("://")?;
+    fn parse(text: &'a str) -> Option<Self> {
+        let (scheme, tail) = text.split_once("://")?;
         let has_tls = scheme.eq_ignore_ascii_case("https");
         if !has_tls && !scheme.eq_ignore_ascii_case("http") {
             return None;
         }
-        let (authority, behind) =
-            behind.split_at(behind.find(['/', '?', '#']).unwrap_or(behind.len()));
-        let (path, rest) = behind.split_at(behind.find(['?', '#']).unwrap_or(behind.len()));
-        // The authority must not contain a user name: the actual host follows after it, and may be
-        // another one.
+        let (authority, tail) = tail.split_at(tail.find(['/', '?', '#']).unwrap_or(tail.len()));
+        let (path, rest) = tail.split_at(tail.find(['?', '#']).unwrap_or(tail.len()));
+        // Reject user information, which could disguise the actual host.
         (!authority.contains('@') && !authority.is_empty()).then_some(Self {
             has_tls,
             authority,
@@ -172,7 +173,7 @@ mod tests {
     ) -> String {
         let mut headers = HeaderMap::new();
         headers.insert(name, HeaderValue::from_str(value).unwrap());
-        Addresses { site, route, host_header: None }
+        UrlRewriter { site, route, host_header: None }
             .rewrite_response(&mut headers, &server.parse().unwrap());
         headers[name].to_str().unwrap().to_owned()
     }
@@ -274,7 +275,8 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(DESTINATION, HeaderValue::from_static(destination));
-            Addresses { site, route, host_header: None }.rewrite_destination(&mut headers, has_tls);
+            UrlRewriter { site, route, host_header: None }
+                .rewrite_destination(&mut headers, has_tls);
             assert_eq!(headers[DESTINATION], expected, "{destination}");
         }
     }

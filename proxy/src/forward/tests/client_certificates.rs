@@ -17,16 +17,16 @@ use crate::config::Config;
 use crate::signing::keys::{KeyError, KeySource};
 use crate::signing::upstream_handshake::asked_server;
 
-/// A key that signs like an engine, which means that the fiber has to wait; or that fails to sign.
+/// A key that suspends the fiber while it signs, like a key in an engine. It can be made to fail.
 #[derive(Debug, Clone)]
-struct Elsewhere {
+struct RemoteKey {
     key: Arc<dyn SigningKey>,
     works: bool,
     /// The names of the servers for which a signature was requested.
     asked: Arc<Mutex<Vec<String>>>,
 }
 
-impl KeySource for Elsewhere {
+impl KeySource for RemoteKey {
     fn signing_key(
         &self,
         spki: &SubjectPublicKeyInfoDer<'_>,
@@ -36,9 +36,9 @@ impl KeySource for Elsewhere {
     }
 }
 
-impl SigningKey for Elsewhere {
+impl SigningKey for RemoteKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        Some(Box::new(Signing { signer: self.key.choose_scheme(offered)?, by: self.clone() }))
+        Some(Box::new(RemoteSigner { signer: self.key.choose_scheme(offered)?, by: self.clone() }))
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
@@ -47,14 +47,15 @@ impl SigningKey for Elsewhere {
 }
 
 #[derive(Debug)]
-struct Signing {
+struct RemoteSigner {
     signer: Box<dyn Signer>,
-    by: Elsewhere,
+    by: RemoteKey,
 }
 
-impl Signer for Signing {
+impl Signer for RemoteSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
-        handshake_fiber::wait(tokio::time::sleep(Duration::from_millis(1))) // an engine takes its time
+        // Simulates the latency of an engine.
+        handshake_fiber::wait(tokio::time::sleep(Duration::from_millis(1)))
             .map_err(|_| rustls::Error::General("this would block the worker".to_owned()))?;
         self.by.asked.lock().unwrap().push(asked_server().unwrap().to_string());
         if self.by.works {
@@ -71,19 +72,19 @@ impl Signer for Signing {
 
 /// An upstream that accepts only clients with the right certificate, and the configuration keys for
 /// it.
-struct Made {
+struct TestUpstream {
     settings: String,
-    keys: Elsewhere,
+    keys: RemoteKey,
     _directory: tempfile::TempDir,
 }
 
-async fn upstream(version: &'static SupportedProtocolVersion, works: bool) -> Made {
+async fn upstream(version: &'static SupportedProtocolVersion, works: bool) -> TestUpstream {
     let directory = tempfile::tempdir().unwrap();
     let server = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let client = rcgen::generate_simple_self_signed(["proxy.test".to_owned()]).unwrap();
-    let [ca, shown] = ["ca.pem", "shown.pem"].map(|name| directory.path().join(name));
+    let [ca, client_cert] = ["ca.pem", "shown.pem"].map(|name| directory.path().join(name));
     std::fs::write(&ca, server.cert.pem()).unwrap();
-    std::fs::write(&shown, client.cert.pem()).unwrap();
+    std::fs::write(&client_cert, client.cert.pem()).unwrap();
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(client.cert.der().clone()).unwrap();
@@ -101,7 +102,7 @@ async fn upstream(version: &'static SupportedProtocolVersion, works: bool) -> Ma
         .unwrap();
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let expected = client.cert.der().clone();
-    let address = serving(move |stream| {
+    let address = upstream_with(move |stream| {
         let acceptor = acceptor.clone();
         let expected = expected.clone();
         async move {
@@ -118,22 +119,26 @@ async fn upstream(version: &'static SupportedProtocolVersion, works: bool) -> Ma
     .await;
     let settings = format!(
         "[[upstream]]\nname = \"a\"\nservers = [\"https://localhost:{}\"]\ntls-ca = {ca:?}\n\
-         client-cert = {shown:?}\n",
+         client-cert = {client_cert:?}\n",
         address.port()
     );
     let key = PrivateKeyDer::try_from(client.signing_key.serialize_der()).unwrap();
     let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).unwrap();
-    Made { settings, keys: Elsewhere { key, works, asked: Arc::default() }, _directory: directory }
+    TestUpstream {
+        settings,
+        keys: RemoteKey { key, works, asked: Arc::default() },
+        _directory: directory,
+    }
 }
 
-async fn answer(made: &Made) -> String {
-    let settings = Config::parse(&made.settings).unwrap().upstreams.remove(0);
-    let mut shown = |_: &str, path: &Path| {
+async fn answer(fixture: &TestUpstream) -> String {
+    let settings = Config::parse(&fixture.settings).unwrap().upstreams.remove(0);
+    let mut client_cert = |_: &str, path: &Path| {
         let chain = Chain::load(path)?;
-        let key = made.keys.signing_key(chain.spki())?;
+        let key = fixture.keys.signing_key(chain.spki())?;
         Ok(Arc::new(CertifiedKey::new(chain.certificates().to_vec(), key)))
     };
-    let group = ServerGroup::showing(&settings, Some(&mut shown), None).unwrap();
+    let group = ServerGroup::with_client_cert(&settings, Some(&mut client_cert), None).unwrap();
     let proxy = Proxy::to_group(group, &Timeouts::default(), &Limits::default());
     proxy.raw("GET / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n".to_owned()).await
 }
@@ -141,32 +146,32 @@ async fn answer(made: &Made) -> String {
 #[test]
 fn signing_with_the_client_key_does_not_block_the_worker() {
     on_worker(async {
-        let made = upstream(&rustls::version::TLS13, true).await;
-        let answer = answer(&made).await;
+        let fixture = upstream(&rustls::version::TLS13, true).await;
+        let answer = answer(&fixture).await;
         assert!(answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("one"), "{answer}");
-        assert_eq!(*made.keys.asked.lock().unwrap(), ["localhost"]);
+        assert_eq!(*fixture.keys.asked.lock().unwrap(), ["localhost"]);
     });
 }
 
 #[test]
 fn without_a_signature_or_tls13_the_upstream_is_not_reached() {
     on_worker(async {
-        let made = upstream(&rustls::version::TLS13, false).await;
-        let refused = answer(&made).await;
+        let fixture = upstream(&rustls::version::TLS13, false).await;
+        let refused = answer(&fixture).await;
         assert!(refused.starts_with("HTTP/1.1 502 "), "{refused}");
-        let made = upstream(&rustls::version::TLS12, true).await;
-        let refused = answer(&made).await;
+        let fixture = upstream(&rustls::version::TLS12, true).await;
+        let refused = answer(&fixture).await;
         assert!(refused.starts_with("HTTP/1.1 502 "), "{refused}");
-        assert!(made.keys.asked.lock().unwrap().is_empty(), "nothing is signed for TLS 1.2");
+        assert!(fixture.keys.asked.lock().unwrap().is_empty(), "nothing is signed for TLS 1.2");
     });
 }
 
 #[test]
 fn a_client_certificate_requires_a_key_source() {
     on_worker(async {
-        let made = upstream(&rustls::version::TLS13, true).await;
-        let settings = Config::parse(&made.settings).unwrap().upstreams.remove(0);
-        let error = ServerGroup::of(&settings, None).err().unwrap().to_string();
+        let fixture = upstream(&rustls::version::TLS13, true).await;
+        let settings = Config::parse(&fixture.settings).unwrap().upstreams.remove(0);
+        let error = ServerGroup::from_settings(&settings, None).err().unwrap().to_string();
         assert!(error.contains("client-cert"), "{error}");
     });
 }

@@ -1,4 +1,4 @@
-//! The bytes that the HTTP/2 library reads and writes.
+//! The I/O object that successive h2 instances of a connection share.
 
 use std::cell::{RefCell, RefMut};
 use std::io::{self, IoSlice};
@@ -9,75 +9,74 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::agreed::Agreed;
+use super::tracker::FrameTracker;
 use crate::forward::client_stream::ClientStream;
 use crate::forward::metered::Metered;
 
-/// A client's connection, which outlives the library's. Clones are handles on the same one.
-pub(super) struct Wire<IO>(Rc<RefCell<Inner<IO>>>);
+/// A shared handle to a client connection, which outlives each h2 instance.
+pub(super) struct SharedIo<IO>(Rc<RefCell<Inner<IO>>>);
 
 struct Inner<IO> {
     io: Metered<IO>,
-    agreed: Agreed,
-    /// Whether the library has read all that has arrived.
+    tracker: FrameTracker,
+    /// Whether h2 has read all available input.
     is_drained: bool,
-    /// Whether anything was read since [`Wire::take_heard`].
-    heard: bool,
-    /// During a rehearsal: what the library reads. What it writes is discarded.
+    /// Whether anything was read since [`SharedIo::take_activity`].
+    had_activity: bool,
+    /// The input for h2 during a replay. Meanwhile its output is discarded.
     script: Option<Bytes>,
 }
 
-impl<IO> Wire<IO> {
+impl<IO> SharedIo<IO> {
     pub(super) fn new(io: Metered<IO>) -> Self {
-        let agreed = Agreed::new();
+        let tracker = FrameTracker::new();
         Self(Rc::new(RefCell::new(Inner {
             io,
-            agreed,
+            tracker,
             is_drained: false,
-            heard: false,
+            had_activity: false,
             script: None,
         })))
     }
 
-    /// The connection itself, for the time without a library.
-    pub(super) fn io(&self) -> RefMut<'_, Metered<IO>> {
+    /// Returns the underlying connection, for use while there is no h2 instance.
+    pub(super) fn inner(&self) -> RefMut<'_, Metered<IO>> {
         RefMut::map(self.0.borrow_mut(), |inner| &mut inner.io)
     }
 
-    pub(super) fn agreed(&self) -> RefMut<'_, Agreed> {
-        RefMut::map(self.0.borrow_mut(), |inner| &mut inner.agreed)
+    pub(super) fn tracker(&self) -> RefMut<'_, FrameTracker> {
+        RefMut::map(self.0.borrow_mut(), |inner| &mut inner.tracker)
     }
 
-    /// Whether another connection of the library could go on from here. If so, frees what that one
-    /// won't need.
-    pub(super) fn settle(&self) -> bool {
+    /// Returns whether a new h2 instance could resume from here. If so, releases spare memory.
+    pub(super) fn prepare_hibernation(&self) -> bool {
         let mut inner = self.0.borrow_mut();
-        inner.is_drained && inner.agreed.settle()
+        inner.is_drained && inner.tracker.prepare_hibernation()
     }
 
     /// Whether the client has sent anything since the last call.
-    pub(super) fn take_heard(&self) -> bool {
-        std::mem::take(&mut self.0.borrow_mut().heard)
+    pub(super) fn take_activity(&self) -> bool {
+        std::mem::take(&mut self.0.borrow_mut().had_activity)
     }
 
-    /// Cuts the library off from the client, and lets it read these bytes instead.
-    pub(super) fn rehearse(&self, script: Vec<u8>) {
+    /// Detaches h2 from the client, and feeds it `script` instead.
+    pub(super) fn start_replay(&self, script: Vec<u8>) {
         self.0.borrow_mut().script = Some(script.into());
     }
 
-    /// Connects the library with the client again. Returns whether it has read all of the script.
-    pub(super) fn end_rehearsal(&self) -> bool {
+    /// Reattaches h2 to the client. Returns whether it has consumed the whole script.
+    pub(super) fn end_replay(&self) -> bool {
         self.0.borrow_mut().script.take().is_some_and(|left| left.is_empty())
     }
 }
 
-impl<IO> Clone for Wire<IO> {
+impl<IO> Clone for SharedIo<IO> {
     fn clone(&self) -> Self {
         Self(Rc::clone(&self.0))
     }
 }
 
-impl<IO: ClientStream> AsyncRead for Wire<IO> {
+impl<IO: ClientStream> AsyncRead for SharedIo<IO> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -94,13 +93,13 @@ impl<IO: ClientStream> AsyncRead for Wire<IO> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut inner.io).poll_read(cx, buffer);
         inner.is_drained = read.is_pending();
-        inner.heard |= read.is_ready();
-        inner.agreed.received(&buffer.filled()[before..]);
+        inner.had_activity |= read.is_ready();
+        inner.tracker.received(&buffer.filled()[before..]);
         read
     }
 }
 
-impl<IO: ClientStream> AsyncWrite for Wire<IO> {
+impl<IO: ClientStream> AsyncWrite for SharedIo<IO> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -122,7 +121,7 @@ impl<IO: ClientStream> AsyncWrite for Wire<IO> {
         let mut left = written;
         for slice in slices {
             let taken = left.min(slice.len());
-            inner.agreed.sent(&slice[..taken]);
+            inner.tracker.sent(&slice[..taken]);
             left -= taken;
         }
         Poll::Ready(Ok(written))

@@ -25,7 +25,7 @@ fn proxy(server: &str, keys: &str) -> Proxy {
         "[[upstream]]\nname = \"a\"\nservers = [{server:?}]\nproxy-protocol = \"v2\"\n{keys}"
     );
     let settings = Config::parse(&text).unwrap().upstreams.remove(0);
-    let group = ServerGroup::of(&settings, None).unwrap();
+    let group = ServerGroup::from_settings(&settings, None).unwrap();
     Proxy::to_group(group, &Timeouts::default(), &Limits::default())
 }
 
@@ -49,7 +49,7 @@ async fn serve(mut stream: impl AsyncRead + tokio::io::AsyncWrite + Unpin, seen:
 
 async fn tcp(seen: &Connections) -> String {
     let seen = Rc::clone(seen);
-    format!("http://{}", serving(move |stream| serve(stream, Rc::clone(&seen))).await)
+    format!("http://{}", upstream_with(move |stream| serve(stream, Rc::clone(&seen))).await)
 }
 
 async fn ask(client: &mut http1::SendRequest<Full<Bytes>>) {
@@ -57,7 +57,7 @@ async fn ask(client: &mut http1::SendRequest<Full<Bytes>>) {
     assert_eq!(text(client.send_request(get("/")).await.unwrap()).await, "hi");
 }
 
-fn of(seen: &Connections) -> Vec<(u32, bool)> {
+fn snapshot(seen: &Connections) -> Vec<(u32, bool)> {
     seen.borrow().values().copied().collect()
 }
 
@@ -72,13 +72,17 @@ fn each_connection_names_its_client_and_serves_only_that_client() {
             ask(&mut first).await;
             ask(&mut second).await;
         }
-        assert_eq!(of(&seen), [(3, false), (3, false)]);
+        assert_eq!(snapshot(&seen), [(3, false), (3, false)]);
         drop(first);
         while !seen.borrow()[&0].1 {
             tokio::task::yield_now().await;
         }
         ask(&mut second).await;
-        assert_eq!(of(&seen), [(3, true), (4, false)], "that of the client that is gone is closed");
+        assert_eq!(
+            snapshot(&seen),
+            [(3, true), (4, false)],
+            "that of the client that is gone is closed"
+        );
     });
 }
 
@@ -103,26 +107,26 @@ fn unix_sockets_get_the_header_too() {
         let listener = UnixListener::bind(&path).unwrap();
         let seen = Connections::default();
         let proxy = proxy(&format!("unix:{}", path.display()), "");
-        let noted = Rc::clone(&seen);
+        let recorded = Rc::clone(&seen);
         spawn_local(async move {
             let (stream, _) = listener.accept().await.unwrap();
-            serve(stream, noted).await;
+            serve(stream, recorded).await;
         });
         ask(&mut proxy.http1().await).await;
-        assert_eq!(of(&seen)[0].0, 1);
+        assert_eq!(snapshot(&seen)[0].0, 1);
     });
 }
 
 /// An HTTP/2 server, and the headers that its connections began with.
 async fn h2c() -> (String, Rc<RefCell<Vec<[u8; HEADER.len() - 6]>>>) {
     let headers = Rc::new(RefCell::new(Vec::new()));
-    let noted = Rc::clone(&headers);
-    let server = serving(move |mut stream| {
-        let noted = Rc::clone(&noted);
+    let recorded = Rc::clone(&headers);
+    let server = upstream_with(move |mut stream| {
+        let recorded = Rc::clone(&recorded);
         async move {
             let mut header = [0; HEADER.len() - 6];
             stream.read_exact(&mut header).await.unwrap();
-            noted.borrow_mut().push(header);
+            recorded.borrow_mut().push(header);
             http2_upstreams::serve_http2(stream).await;
         }
     })
@@ -131,9 +135,9 @@ async fn h2c() -> (String, Rc<RefCell<Vec<[u8; HEADER.len() - 6]>>>) {
 }
 
 /// A request's body that ends when the sender is used.
-struct Held(tokio::sync::oneshot::Receiver<()>);
+struct PendingBody(tokio::sync::oneshot::Receiver<()>);
 
-impl hyper::body::Body for Held {
+impl hyper::body::Body for PendingBody {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 
@@ -171,7 +175,7 @@ fn a_waiting_request_gets_the_permit_when_an_http2_connection_becomes_idle() {
         let first = proxy.http2().await;
         let mut second = proxy.http2().await;
         let (end, body) = tokio::sync::oneshot::channel::<()>();
-        let request = http::Request::post("https://example.org/").body(Held(body)).unwrap();
+        let request = http::Request::post("https://example.org/").body(PendingBody(body)).unwrap();
         // The first client stays connected afterwards.
         let mut asking = first.clone();
         let held =

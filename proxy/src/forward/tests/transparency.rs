@@ -1,4 +1,4 @@
-//! What the proxy passes on unchanged, for every combination of HTTP versions.
+//! Messages that the proxy forwards unchanged, for every combination of HTTP versions.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn ranges_pass_in_both_directions() {
     on_worker(async {
         let part = "HTTP/1.1 206 Partial Content\r\nContent-Range: bytes 2-3/10\r\nETag: \"x\"\r\n\
                     Content-Length: 2\r\n\r\ncd";
-        let (upstream, seen) = answering(part).await;
+        let (upstream, seen) = mock_upstream(part).await;
         let proxy = Proxy::to(upstream);
         let mut request = get("/");
         request.headers_mut().insert("range", "bytes=2-3".parse().unwrap());
@@ -26,7 +26,7 @@ fn ranges_pass_in_both_directions() {
 
         let none = "HTTP/1.1 416 Range Not Satisfiable\r\nContent-Range: bytes */10\r\n\
                     Content-Length: 0\r\n\r\n";
-        let (upstream, _) = answering(none).await;
+        let (upstream, _) = mock_upstream(none).await;
         let mut client = Proxy::to(upstream).http2::<Full<Bytes>>().await;
         let request = http::Request::get("https://example.org/").header("range", "bytes=99-");
         let answer = client.send_request(request.body(Full::default()).unwrap()).await.unwrap();
@@ -41,7 +41,7 @@ fn ranges_pass_in_both_directions() {
 fn large_headers_pass_in_both_directions() {
     on_worker(async {
         let large = "y".repeat(20_000);
-        let (upstream, seen) = answering(format!(
+        let (upstream, seen) = mock_upstream(format!(
             "HTTP/1.1 200 OK\r\nX-Large: {large}\r\nContent-Length: 2\r\n\r\nhi"
         ))
         .await;
@@ -51,8 +51,8 @@ fn large_headers_pass_in_both_directions() {
         let answer = proxy.http1().await.send_request(request).await.unwrap();
         assert_eq!(answer.headers()["x-large"].len(), large.len());
         assert!(seen.last().contains(&format!("x-large: {large}\r\n")));
-        // This client accepts at most 16 KiB of header fields, but sends more.
-        let (upstream, seen) = answering("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+        // This client accepts at most 16 KiB of headers, but sends more.
+        let (upstream, seen) = mock_upstream("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
         let mut client = Proxy::to(upstream).http2::<Full<Bytes>>().await;
         let request = http::Request::get("https://example.org/").header("x-large", &large);
         let answer = client.send_request(request.body(Full::default()).unwrap()).await.unwrap();
@@ -65,7 +65,7 @@ fn large_headers_pass_in_both_directions() {
 fn an_http10_client_gets_no_chunks() {
     on_worker(async {
         let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n";
-        let (upstream, seen) = answering(chunked).await;
+        let (upstream, seen) = mock_upstream(chunked).await;
         let request = "GET / HTTP/1.0\r\nHost: example.org\r\nConnection: keep-alive\r\n\r\n";
         let answer = Proxy::to(upstream).raw(request).await;
         assert!(answer.starts_with("HTTP/1.") && answer.contains(" 200 OK\r\n"), "{answer}");
@@ -77,7 +77,7 @@ fn an_http10_client_gets_no_chunks() {
 #[test]
 fn an_http2_client_that_expects_100_continue_is_answered_either_way() {
     on_worker(async {
-        let upstream = asking_for_bodies().await;
+        let upstream = continue_upstream().await;
         let mut client = Proxy::to(upstream).http2::<Full<Bytes>>().await;
         for (path, status) in [("wanted", 200), ("refused", 401)] {
             let request = http::Request::put(format!("https://example.org/{path}"))

@@ -1,47 +1,45 @@
-//! Inspects and changes the frames of a client's HTTP/2 connection, before the library reads them
-//! and after it has written them:
+//! Inspects and rewrites HTTP/2 frames before h2 reads them and after it writes them:
 //!
-//! * It ends connections that flood ([`FloodGuard`]).
-//! * It replaces paths that the library would refuse ([`RawPaths`]).
-//! * It reports malformed requests. The library resets their streams without telling the proxy.
+//! * Closes connections that flood ([`FloodGuard`]).
+//! * Replaces paths that h2 would reject ([`RawPaths`]).
+//! * Reports malformed requests, which h2 resets without notifying the proxy.
 
 use super::flood::{Flood, FloodGuard};
-use super::frames::{self, Head, LARGEST_PAYLOAD};
-use super::hpack::{self, Found};
+use super::frames::{self, FrameHeader, MAX_FRAME_SIZE};
+use super::hpack::{self, PathSearch};
 use super::raw_paths::RawPaths;
 
 /// Error codes of `RST_STREAM` and `GOAWAY` (RFC 9113, section 7).
 const PROTOCOL_ERROR: [u8; 4] = [0, 0, 0, 1];
 
-/// The error code with which the library ends a connection if the header fields are too long to be
-/// read completely.
+/// The error code with which h2 closes a connection if a header block is too long to decode.
 const COMPRESSION_ERROR: [u8; 4] = [0, 0, 0, 9];
 
-/// Watches both directions of a client's HTTP/2 connection.
-pub(crate) struct Http2Watch {
+/// Detects frame floods by inspecting both directions of an HTTP/2 connection.
+pub(crate) struct Http2Inspector {
     guard: FloodGuard,
-    /// The beginning of a frame that can't be passed on yet: an incomplete head, or a request up to
-    /// an incomplete path.
+    /// A partial frame that is held back: an incomplete frame header, or `HEADERS` up to an
+    /// incomplete path.
     held: Vec<u8>,
-    /// The head of the frame in `held`, if it is complete.
-    held_head: Option<Head>,
-    /// The streams that were answered last, in a ring buffer. If one of them is reset, its request
-    /// was not refused.
+    /// The header of the frame in `held`, if it is complete.
+    held_head: Option<FrameHeader>,
+    /// Ring buffer of the most recently answered streams. A reset of one of these is not a
+    /// rejection.
     answered: [u32; 16],
     next_answered: usize,
 }
 
-/// What happens to the bytes that were read.
+/// The result of inspecting received bytes.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Received {
-    AsTheyAre,
-    /// These bytes replace them.
+    Unchanged,
+    /// The bytes must be replaced by these.
     Changed(Vec<u8>),
-    /// The connection is ended at the first frame beyond the limit.
+    /// The connection must be closed at the first excess frame.
     Flood(Flood),
 }
 
-/// A request that the library refused.
+/// A request that h2 refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refused {
     Malformed,
@@ -49,7 +47,7 @@ pub(crate) enum Refused {
     TooLong,
 }
 
-impl Http2Watch {
+impl Http2Inspector {
     pub(crate) fn new(guard: FloodGuard) -> Self {
         Self { guard, held: Vec::new(), held_head: None, answered: [0; 16], next_answered: 0 }
     }
@@ -69,65 +67,70 @@ impl Http2Watch {
         let before = self.held.len();
         let held_head = self.held_head.take();
         let head_is_split = before > 0 && held_head.is_none();
-        // `HEADERS` frames whose path must be examined, with their positions in the held and the
-        // new bytes together.
-        let mut requests: Vec<(usize, Head)> =
+        // `HEADERS` frames whose path must be examined, with their offsets in the held bytes
+        // followed by the new ones.
+        let mut requests: Vec<(usize, FrameHeader)> =
             held_head.map(|head| (0, head)).into_iter().collect();
-        let followed = self.guard.received_seeing(read, millis, |at, head, payload| {
+        let scanned = self.guard.scan_received(read, millis, |at, head, payload| {
             if head.kind == frames::HEADERS {
-                let block = &payload[head.fields_begin().min(payload.len())..];
-                let is_cut = payload.len() < head.length as usize;
-                // The library refuses the frame because of its length. It is not held back,
-                // because it could grow to 16 MiB.
-                let is_too_large = head.length > LARGEST_PAYLOAD;
+                let block = &payload[head.block_offset().min(payload.len())..];
+                let is_truncated = payload.len() < head.length as usize;
+                // h2 rejects an oversized frame anyway. Don't hold it back, because it could grow
+                // to 16 MiB.
+                let is_too_large = head.length > MAX_FRAME_SIZE;
                 match hpack::find_path(block) {
-                    Found::Plain => {}
+                    PathSearch::Plain => {}
                     _ if is_too_large => {}
-                    Found::Cut if !is_cut => {}
-                    Found::Cut | Found::Suspicious(_) => {
+                    PathSearch::Truncated if !is_truncated => {}
+                    PathSearch::Truncated | PathSearch::Suspicious(_) => {
                         let begins = if at == 0 && head_is_split { 0 } else { before + at };
                         requests.push((begins, head));
                     }
                 }
             }
         });
-        if let Err(flood) = followed {
+        if let Err(flood) = scanned {
             return Received::Flood(flood);
         }
-        let begun = self.guard.bytes_of_next_head();
-        if before == 0 && begun == 0 && requests.is_empty() {
-            return Received::AsTheyAre;
+        let partial = self.guard.partial_header_len();
+        if before == 0 && partial == 0 && requests.is_empty() {
+            return Received::Unchanged;
         }
         let mut all = std::mem::take(&mut self.held);
         all.extend_from_slice(read);
-        Received::Changed(self.change(&all, &requests, begun, paths()))
+        Received::Changed(self.rewrite(&all, &requests, partial, paths()))
     }
 
-    /// Returns these bytes with replaced paths in the frames that begin at `requests`. An
-    /// incomplete frame at the end is held back if it can't be decided yet.
-    fn change(
+    /// Returns `all` with the paths replaced in the frames listed in `requests`. A trailing partial
+    /// frame is held back if more bytes are needed to decide.
+    fn rewrite(
         &mut self,
         all: &[u8],
-        requests: &[(usize, Head)],
-        begun: usize,
+        requests: &[(usize, FrameHeader)],
+        partial: usize,
         paths: &RawPaths,
     ) -> Vec<u8> {
         let mut changed = Vec::with_capacity(all.len() + 64);
         let mut done = 0;
         for &(begins, head) in requests {
-            let payload = begins + frames::HEAD;
+            let payload = begins + frames::FRAME_HEADER_LEN;
             let ends = all.len().min(payload + head.length as usize);
-            let block = payload + head.fields_begin();
-            let found = if block < ends { hpack::find_path(&all[block..ends]) } else { Found::Cut };
+            let block = payload + head.block_offset();
+            let found = if block < ends {
+                hpack::find_path(&all[block..ends])
+            } else {
+                PathSearch::Truncated
+            };
             match found {
-                Found::Suspicious(path) => {
-                    let Some(stand_in) = paths.stand_in_for(&path.text, path.is_kept) else {
+                PathSearch::Suspicious(path) => {
+                    let Some(placeholder) = paths.placeholder_for(&path.text, path.is_indexed)
+                    else {
                         continue;
                     };
-                    let mut string = Vec::with_capacity(stand_in.len() + 4);
-                    hpack::write_string(&stand_in, &mut string);
+                    let mut string = Vec::with_capacity(placeholder.len() + 4);
+                    hpack::write_string(&placeholder, &mut string);
                     let length = head.length as usize + string.len() - (path.ends - path.begins);
-                    if length > LARGEST_PAYLOAD as usize {
+                    if length > MAX_FRAME_SIZE as usize {
                         continue;
                     }
                     changed.extend_from_slice(&all[done..begins]);
@@ -136,31 +139,30 @@ impl Http2Watch {
                     changed.extend_from_slice(&string);
                     done = block + path.ends;
                 }
-                Found::Cut if ends < payload + head.length as usize => {
+                PathSearch::Truncated if ends < payload + head.length as usize => {
                     changed.extend_from_slice(&all[done..begins]);
                     self.held = all[begins..].to_vec();
                     self.held_head = Some(head);
                     return changed;
                 }
-                Found::Cut | Found::Plain => {}
+                PathSearch::Truncated | PathSearch::Plain => {}
             }
         }
-        let ends = all.len() - begun;
+        let ends = all.len() - partial;
         changed.extend_from_slice(&all[done..ends]);
         self.held = all[ends..].to_vec();
         changed
     }
 
-    /// Inspects the next bytes to the client. `refused` is called for each request that the library
-    /// refuses by them.
+    /// Inspects bytes sent to the client. Calls `refused` for each request that h2 rejects in them.
     pub(crate) fn sent(&mut self, bytes: &[u8], mut refused: impl FnMut(Refused)) {
         let Self { guard, answered, next_answered, .. } = self;
-        guard.sent_seeing(bytes, |head, payload| match head.kind {
+        guard.scan_sent(bytes, |head, payload| match head.kind {
             frames::HEADERS => {
                 answered[*next_answered] = head.stream;
                 *next_answered = (*next_answered + 1) % answered.len();
-                // If a request's head is too long, the library responds with a status only. All
-                // other responses have at least a date.
+                // If a request's head is too long, h2 responds with a status only. All other
+                // responses have at least a date.
                 if head.ends_stream() && hpack::has_one_field(payload) {
                     refused(Refused::TooLong);
                 }

@@ -1,5 +1,5 @@
-//! Sends a request of the proxy itself to a server that is no upstream: by HTTP/1.1, over a
-//! connection of its own, with a limit on the response's size.
+//! A minimal HTTP/1.1 client for the proxy's own requests. It opens one connection per request, and
+//! limits the response size.
 
 use std::io;
 use std::path::Path;
@@ -21,16 +21,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
 use crate::http::authority::without_brackets;
-use crate::outgoing::trust::{ServerVerifier, TrustError, explained};
+use crate::outgoing::trust::{ServerVerifier, TrustError, with_advice};
 
 /// The proxy's name in `User-Agent`.
 pub(crate) const AGENT: HeaderValue =
     HeaderValue::from_static(concat!("hsm-proxy/", env!("CARGO_PKG_VERSION")));
 
-/// The longest time that a server may ask for by `Retry-After`.
-const LONGEST_PAUSE: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The maximum time that a server may ask for by `Retry-After`.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// TLS for HTTP/1.1 that trusts the anchors in the file `ca`, or the system's.
+/// Returns a TLS configuration for HTTP/1.1 that trusts the anchors in the file `ca`, or the
+/// system's.
 ///
 /// # Errors
 ///
@@ -41,9 +42,9 @@ pub(crate) fn trusting(ca: Option<&Path>) -> Result<Arc<ClientConfig>, TrustErro
     Ok(Arc::new(config))
 }
 
-/// Sends a request, and reads the whole response. A body of more than `longest` bytes is an error,
-/// but if the status is no success, only the body is left out. `host` may be an IPv6 address in
-/// brackets. There is no time limit: the caller has to set one.
+/// Sends a request and reads the whole response. A body of more than `max_len` bytes is an error,
+/// except that the body of a non-success response is just omitted. `host` may be an IPv6 address in
+/// brackets. The caller must apply a timeout.
 ///
 /// # Errors
 ///
@@ -53,30 +54,30 @@ pub(crate) async fn exchange(
     host: &str,
     port: u16,
     request: Request<Full<Bytes>>,
-    longest: usize,
+    max_len: usize,
 ) -> io::Result<Response<Bytes>> {
     let host = without_brackets(host);
     let (stream, _) = eyeballs::connect(&eyeballs::lookup(host, port).await?).await?;
-    let Some(tls) = tls else { return over(stream, request, longest).await };
+    let Some(tls) = tls else { return send(stream, request, max_len).await };
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let stream =
-        TlsConnector::from(Arc::clone(tls)).connect(name, stream).await.map_err(explained)?;
-    over(stream, request, longest).await
+        TlsConnector::from(Arc::clone(tls)).connect(name, stream).await.map_err(with_advice)?;
+    send(stream, request, max_len).await
 }
 
-async fn over(
+async fn send(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
-    longest: usize,
+    max_len: usize,
 ) -> io::Result<Response<Bytes>> {
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     let exchange = async {
         let response = sender.send_request(request).await.map_err(io::Error::other)?;
         let (parts, body) = response.into_parts();
-        let body = match Limited::new(body, longest).collect().await {
+        let body = match Limited::new(body, max_len).collect().await {
             Ok(body) => body.to_bytes(),
-            // The status of a refusal is still useful without its text.
+            // The status of an error response is useful even without its body.
             Err(_) if !parts.status.is_success() => Bytes::new(),
             Err(error) => return Err(io::Error::other(error)),
         };
@@ -108,7 +109,7 @@ fn retry_after_at(text: &str, now: SystemTime) -> Option<Duration> {
             at.duration_since(now).unwrap_or_default()
         }
     };
-    Some(pause.min(LONGEST_PAUSE))
+    Some(pause.min(MAX_RETRY_AFTER))
 }
 
 #[cfg(test)]
