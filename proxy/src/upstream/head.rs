@@ -44,8 +44,8 @@ mod tests {
             ("a: b\r\n c\r\n\r\n", "folded"),
             ("a: b\x01c\r\n\r\n", "control byte"),
             ("a\r\n\r\n", "without a colon"),
-            ("a b: c\r\n\r\n", "blank"),
-            ("a : c\r\n\r\n", "blank"),
+            ("a b: c\r\n\r\n", "a space"),
+            ("a : c\r\n\r\n", "a space"),
             ("a: b\r\n\r\n\x01", "not HTTP"),
         ] {
             let head = format!("HTTP/1.1 200 OK\r\nx: y\r\n{rest}");

@@ -80,7 +80,7 @@ fn ejected_servers_are_tried_if_all_are_ejected() {
         for _ in 0..5 {
             let answer = proxy.raw(request("GET", "")).await;
             assert!(
-                answer.starts_with("HTTP/1.1 502 ") && answer.contains("can't be reached"),
+                answer.starts_with("HTTP/1.1 502 ") && answer.contains("is unreachable"),
                 "{answer}"
             );
         }

@@ -195,7 +195,7 @@ fn a_tls_upstream_is_verified_and_chooses_its_protocol() {
         for keys in [format!("{trust}{name}"), old_trust] {
             let answer = proxy(&server, &keys).raw(closing("GET", "")).await;
             assert!(
-                answer.starts_with("HTTP/1.1 502 ") && answer.contains("can't be reached"),
+                answer.starts_with("HTTP/1.1 502 ") && answer.contains("is unreachable"),
                 "{answer}"
             );
         }

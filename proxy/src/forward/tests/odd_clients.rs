@@ -99,7 +99,7 @@ fn a_refused_head_is_answered_with_the_reason() {
             (
                 "GET x HTTP/1.1\r\nHost: example.org\r\n\r\n".to_owned(),
                 "400 Bad Request",
-                "no path",
+                "not a path",
             ),
             (
                 "GET /#x HTTP/1.1\r\nHost: example.org\r\n\r\n".to_owned(),

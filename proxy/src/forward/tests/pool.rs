@@ -140,7 +140,7 @@ fn an_unreachable_upstream_is_a_bad_gateway() {
         let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let answer = Proxy::to(upstream).raw(closing("GET", "")).await;
         assert!(answer.starts_with("HTTP/1.1 502 "), "{answer}");
-        assert!(answer.contains("can't be reached") && !answer.contains("127.0.0.1"), "{answer}");
+        assert!(answer.contains("is unreachable") && !answer.contains("127.0.0.1"), "{answer}");
         let answer = Proxy::to(upstream).raw(closing("HEAD", "")).await;
         assert!(answer.starts_with("HTTP/1.1 502 ") && answer.ends_with("\r\n\r\n"), "{answer}");
     });
