@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use clap::{Args, CommandFactory, Parser};
+use clap::{Args, Parser};
 use hsm_kms_records::AccessKey;
-use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use keycore_service::manual::{Manual, WriteError};
 use tokio::task::{LocalSet, spawn_local};
 
 use crate::cluster::{EnginesError, Gateway};
-use crate::config::{Address, Config, ConfigError, LogFormat};
+use crate::config::{Address, Config, ConfigError};
 use crate::error::Error;
 use crate::server::{self, ListenError};
 use crate::upkeep;
@@ -25,10 +25,8 @@ pub(crate) enum Command {
     Run(ConfigFile),
     /// Check the configuration: log in, encrypt and decrypt with a test key, read the access keys
     Check(ConfigFile),
-    /// Print a shell completion script
-    Completions { shell: clap_complete::Shell },
-    /// Write the manual pages into a directory
-    Man { directory: PathBuf },
+    #[command(flatten)]
+    Manual(Manual),
 }
 
 #[derive(Args)]
@@ -43,17 +41,11 @@ impl Command {
         match self {
             Self::Run(file) => {
                 let config = Config::load(&file.config)?;
-                start_log(&config);
+                keycore_service::log::init(&config.log, config.log_format);
                 with_gateway(config, serve)
             }
             Self::Check(file) => with_gateway(Config::load(&file.config)?, check),
-            Self::Completions { shell } => {
-                clap_complete::generate(shell, &mut Self::command(), "hsm-kms", &mut io::stdout());
-                Ok(())
-            }
-            Self::Man { directory } => std::fs::create_dir_all(&directory)
-                .and_then(|()| clap_mangen::generate_to(Self::command(), &directory))
-                .map_err(|source| Failure::Write { directory, source }),
+            Self::Manual(manual) => Ok(manual.try_run::<Self>()?),
         }
     }
 }
@@ -75,8 +67,8 @@ pub(crate) enum Failure {
         rustix::process::geteuid().as_raw()
     )]
     Check(#[from] Error),
-    #[error("can't write into {}: {source}", .directory.display())]
-    Write { directory: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Write(#[from] WriteError),
     #[error("can't start: {0}")]
     System(#[from] io::Error),
 }
@@ -88,7 +80,7 @@ impl Failure {
             Self::Config(_) | Self::Engines(_) => 64,
             Self::Check(_) => 69,
             Self::Listen(_) | Self::System(_) => 71,
-            Self::Write { .. } => 73,
+            Self::Write(_) => 73,
         }
     }
 }
@@ -97,8 +89,7 @@ fn with_gateway(
     config: Config,
     job: impl AsyncFnOnce(Rc<Gateway>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    // No core dumps, and no debuggers of the same user.
-    set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(io::Error::from)?;
+    keycore_service::lockdown::protect_memory()?;
     // The one further thread makes key pairs.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .max_blocking_threads(1)
@@ -146,16 +137,4 @@ async fn check(gateway: Rc<Gateway>) -> Result<(), Failure> {
         }
     }
     Ok(())
-}
-
-fn start_log(config: &Config) {
-    let log = tracing_subscriber::fmt().with_env_filter(&config.log).with_writer(io::stderr);
-    match config.log_format {
-        LogFormat::Text => log.with_target(false).with_ansi(false).init(),
-        LogFormat::Json => log.with_target(false).json().flatten_event(true).init(),
-    }
-    // The message of a panic may quote a request.
-    std::panic::set_hook(Box::new(|panic| {
-        tracing::error!(at = panic.location().map(ToString::to_string), "panic");
-    }));
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use hsm_kms_records::{Account, Region};
 use keycore_client::{EngineAddress, SOCKET_DIRECTORY, TlsName};
 use keycore_files::{MAX_CONFIG_FILE, key_on_line, nearest, unknown_key, whole_number};
+use keycore_service::log::LogFormat;
 use keycore_wire::{UserName, ZoneName};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
@@ -30,7 +31,7 @@ pub(crate) struct Config {
     pub(crate) forget_after: Duration,
     #[serde(deserialize_with = "whole_number::<1, 1_000_000, _, _>")]
     pub(crate) max_connections: u32,
-    #[serde(deserialize_with = "log_filter")]
+    #[serde(deserialize_with = "keycore_service::log::deserialize_filter")]
     pub(crate) log: String,
     pub(crate) log_format: LogFormat,
     pub(crate) hsm: HsmSettings,
@@ -126,13 +127,6 @@ impl Default for HsmSettings {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum LogFormat {
-    Text,
-    Json,
-}
-
 /// Where the gateway listens.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Address {
@@ -217,10 +211,6 @@ fn duration<'de, const MIN_MS: u64, const MAX_MS: u64, D: Deserializer<'de>>(
 ) -> Result<Duration, D::Error> {
     let bounds = Duration::from_millis(MIN_MS)..=Duration::from_millis(MAX_MS);
     keycore_files::duration(&String::deserialize(source)?, bounds).map_err(D::Error::custom)
-}
-
-fn log_filter<'de, D: Deserializer<'de>>(source: D) -> Result<String, D::Error> {
-    keycore_files::log_filter(&String::deserialize(source)?).map_err(D::Error::custom)
 }
 
 #[cfg(test)]

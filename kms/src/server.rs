@@ -12,6 +12,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use keycore_service::notify;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::spawn_local;
@@ -87,7 +88,7 @@ impl Server {
             tracing::info!("{what} on {}", listener.address());
             accepting.push(spawn_local(Rc::clone(&self.shared).accept(listener, purpose, places)));
         }
-        if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        if let Err(error) = notify::send(notify::READY) {
             tracing::warn!(%error, "can't notify systemd that the gateway is ready");
         }
         tokio::select! {

@@ -8,5 +8,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    hsm_loadtest::run(&keycore_manual::parse_with_version(keycore_version::version!()))
+    hsm_loadtest::run(&keycore_service::manual::parse_with_version(keycore_version::version!()))
 }

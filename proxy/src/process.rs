@@ -11,7 +11,6 @@ pub(crate) mod upgrade;
 use std::io;
 use std::process::Command;
 
-use rustix::process::{DumpableBehavior, Resource, Rlimit, set_dumpable_behavior, setrlimit};
 use rustix::process::{Gid, Uid};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, set_capabilities, set_keep_capabilities, set_thread_gid,
@@ -67,8 +66,7 @@ pub(crate) fn become_user(name: &str) -> Result<(), BecomeError> {
 /// the secrets of sessions (`PR_SET_DUMPABLE` 0, `RLIMIT_CORE` 0). To be called before there are
 /// such secrets.
 pub(crate) fn lock_down() {
-    let core = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
-    if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable).and(core) {
+    if let Err(error) = keycore_service::lockdown::protect_memory() {
         tracing::warn!(
             %error,
             "can't disable core dumps and debugger access to protect this process's secrets"
@@ -95,7 +93,9 @@ pub(crate) fn raise_file_limit(connections: usize) {
 
 #[cfg(test)]
 mod tests {
-    use rustix::process::{dumpable_behavior, getrlimit};
+    use rustix::process::{
+        DumpableBehavior, Resource, Rlimit, dumpable_behavior, getrlimit, setrlimit,
+    };
 
     use super::*;
 

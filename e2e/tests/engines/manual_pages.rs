@@ -46,3 +46,22 @@ fn each_program_prints_its_version_and_commit() {
         );
     }
 }
+
+#[test]
+fn a_full_disk_is_an_error_and_not_a_panic() {
+    for (program, code) in [
+        ("hsm-proxy", 1),
+        ("hsm-engine", 1),
+        ("hsm-store-link", 1),
+        ("hsm-loadtest", 1),
+        ("hsm-kms", 73),
+    ] {
+        let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+        let mut command = Command::new(binary(program));
+        let output = command.args(["completions", "bash"]).stdout(full).output().unwrap();
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{message}");
+        let expected = format!("{program}: can't write to standard output");
+        assert!(message.starts_with(&expected), "{message}");
+    }
+}

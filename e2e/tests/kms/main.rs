@@ -6,6 +6,7 @@ mod clients;
 mod files;
 mod fixture;
 mod front;
+mod process;
 mod released_cluster;
 mod smoke;
 mod tables;

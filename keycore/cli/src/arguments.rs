@@ -92,7 +92,7 @@ pub(crate) enum Command {
     /// Print a completion script for a shell
     Completions {
         /// The shell
-        shell: clap_complete::Shell,
+        shell: keycore_service::manual::Shell,
     },
     /// Write the manual pages into a directory
     Man {

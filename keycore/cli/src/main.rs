@@ -45,7 +45,7 @@ fn main() -> ExitCode {
     let Cli { connection, output, command } = Cli::parse();
     // Passwords and imported keys are in memory, so core dumps and debuggers are disabled. hsm
     // works even if the kernel refuses that.
-    let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
+    let _ = keycore_service::lockdown::protect_memory();
     output.print(run(&connection, output, command))
 }
 

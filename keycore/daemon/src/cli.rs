@@ -8,7 +8,7 @@ use clap::{Parser, Subcommand};
 use crate::config::Config;
 use crate::exit::StartError;
 use crate::store_command::StoreCommand;
-use crate::{check, logging, replica, supervisor};
+use crate::{check, replica, supervisor};
 
 /// The HSM engine: stores private keys and uses them on behalf of authorized clients.
 ///
@@ -50,7 +50,7 @@ enum Command {
     #[command(subcommand)]
     Store(StoreCommand),
     #[command(flatten)]
-    Manual(keycore_manual::Manual),
+    Manual(keycore_service::manual::Manual),
     /// Run one replica. The supervisor starts it, and it exits when its standard input is closed.
     #[command(hide = true)]
     Replica {
@@ -68,7 +68,7 @@ enum Command {
 pub fn run(cli: &Cli) -> ExitCode {
     let outcome = match &cli.command {
         Command::Run { config, exit_with_stdin } => with_config(config, |loaded| {
-            logging::start(&loaded);
+            keycore_service::log::init(&loaded.log, loaded.log_format);
             supervisor::run(&loaded, config, *exit_with_stdin)
         }),
         Command::Check { config } => match check::as_the_owner(config) {
@@ -87,7 +87,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         },
         Command::Manual(manual) => return manual.run::<Cli>(),
         Command::Replica { config, index, give_way } => with_config(config, |loaded| {
-            logging::start(&loaded);
+            keycore_service::log::init(&loaded.log, loaded.log_format);
             replica::run(&loaded, *index, *give_way)
         }),
     };

@@ -6,6 +6,7 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+pub use keycore_service::log::LogFormat;
 use keycore_wire::ZoneName;
 use serde::Deserialize;
 
@@ -116,7 +117,7 @@ pub struct Config {
     pub accept_audit_loss: Vec<AuditLoss>,
     /// Level of the log: `"error"`, `"warn"`, `"info"`, `"debug"`, or a filter such as
     /// `"info,hsm_engine=debug"`.
-    #[serde(deserialize_with = "value::log_filter")]
+    #[serde(deserialize_with = "keycore_service::log::deserialize_filter")]
     pub log: String,
     /// Format of the log.
     pub log_format: LogFormat,
@@ -188,16 +189,6 @@ impl TryFrom<String> for AuditLoss {
             })
             .ok_or_else(|| format!("expected \"REPLICA@RECORD\" with two numbers, got {text:?}"))
     }
-}
-
-/// Format of the log on standard error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum LogFormat {
-    /// One line of text for each event.
-    Text,
-    /// One JSON object for each event.
-    Json,
 }
 
 const TWO: NonZeroUsize = NonZeroUsize::MIN.saturating_add(1);

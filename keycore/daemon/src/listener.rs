@@ -3,9 +3,10 @@
 use std::fs::{self, Permissions};
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use keycore_service::{StaleSocketError, remove_stale_socket};
 use mio::net::{TcpListener, UnixListener, UnixStream};
 
 use crate::exit::StartError;
@@ -94,23 +95,12 @@ impl Drop for SocketFile {
 }
 
 fn remove_stale(path: &Path) -> Result<(), StartError> {
-    match fs::symlink_metadata(path) {
-        Ok(found) if found.file_type().is_socket() => {}
-        Ok(_) => {
-            let not_ours = io::Error::other("a file that is no socket is in the way; move it");
-            return Err(StartError::at("listen at", path)(not_ours));
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(StartError::at("look at", path)(error)),
-    }
-    // Doesn't block: a listener with a full queue gives WouldBlock, and so is alive.
-    match UnixStream::connect(path) {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            fs::remove_file(path).map_err(StartError::at("remove the stale socket", path))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        _ => Err(StartError::SocketInUse { path: path.to_owned() }),
-    }
+    remove_stale_socket(path).map_err(|error| match error {
+        StaleSocketError::InUse => StartError::SocketInUse { path: path.to_owned() },
+        StaleSocketError::Inspect(error) => StartError::at("look at", path)(error),
+        StaleSocketError::Remove(error) => StartError::at("remove the stale socket", path)(error),
+        other => StartError::at("listen at", path)(io::Error::other(other)),
+    })
 }
 
 #[cfg(test)]

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    hsm_engine::run(&keycore_manual::parse_with_version(keycore_version::version!()))
+    hsm_engine::run(&keycore_service::manual::parse_with_version(keycore_version::version!()))
 }

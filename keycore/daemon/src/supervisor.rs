@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
+use keycore_service::notify;
 use mio::net::UnixStream;
 use mio::{Events, Interest, Poll, Token};
-use sd_notify::NotifyState;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGSYS, SIGUSR2};
 
 mod backoff;
@@ -264,7 +264,7 @@ impl<'a> Supervisor<'a> {
             let State::Running(process) = &mut replica.state else { continue };
             if let Some(after) = process.became_ready() {
                 if !self.ever_ready
-                    && let Err(error) = sd_notify::notify(&[NotifyState::Ready])
+                    && let Err(error) = notify::send(notify::READY)
                 {
                     tracing::warn!(
                         "can't tell the service manager that an engine is ready: {error}"

@@ -78,6 +78,7 @@ impl Lockdown {
 /// reached later, because that would make allocations of a running engine fail. So it takes an
 /// unlimited RLIMIT_MEMLOCK, or CAP_IPC_LOCK in the first user namespace, the only one where it
 /// counts.
+#[expect(clippy::disallowed_methods, reason = "reports each measure separately")]
 pub fn lock_down_process() -> Lockdown {
     let mut gaps = Vec::new();
     let mut note = |measure, outcome: Result<(), Errno>| {

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use sd_notify::NotifyState;
+use keycore_service::notify::{self, Notifier};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::LocalSet;
@@ -20,7 +20,7 @@ use crate::exit::StartError;
 use crate::link::{About, Link};
 use crate::postgres::Postgres;
 use crate::shared::Surveyed;
-use crate::{check, logging, remove, sandbox};
+use crate::{check, remove, sandbox};
 
 /// How often certificates and passwords are checked for their expiry.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_mins(1);
@@ -44,7 +44,7 @@ enum AnyCommand {
     #[command(flatten)]
     WithConfig(Command),
     #[command(flatten)]
-    Manual(keycore_manual::Manual),
+    Manual(keycore_service::manual::Manual),
 }
 
 #[derive(Debug, Subcommand)]
@@ -104,9 +104,13 @@ fn execute(command: &Command) -> Result<(), StartError> {
     | Command::Remove { config: path, .. }) = command;
     let mut config = Config::load(path)?;
     match command {
-        Command::Run { .. } => logging::start(&config),
+        Command::Run { .. } => keycore_service::log::init(&config.log, config.log_format),
         Command::Check { .. } => {}
         Command::Remove { cluster, .. } => config.cluster = cluster.clone(),
+    }
+    // Before the password and the TLS key are read.
+    if let Err(error) = keycore_service::lockdown::protect_memory() {
+        tracing::warn!("can't disable core dumps and debugger access: {error}");
     }
     match (&config.etcd, &config.postgres) {
         (Some(etcd), _) => {
@@ -151,6 +155,8 @@ fn serve<S: Surveyed + 'static>(config: &Config, store: S) -> Result<(), StartEr
         format!("{}, cluster \"{}\"", S::NAME, config.cluster),
         config.socket_dir.clone(),
     );
+    // The sandbox forbids connecting to an abstract socket.
+    let notifier = Notifier::from_env();
     // Before the first thread, so that all are confined.
     sandbox::confine(config);
     LocalSet::new().block_on(&runtime()?, async {
@@ -158,7 +164,7 @@ fn serve<S: Surveyed + 'static>(config: &Config, store: S) -> Result<(), StartEr
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let hangup = signal(SignalKind::hangup())?;
-        if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
+        if let Err(error) = notifier.and_then(|notifier| notifier.send(notify::READY)) {
             tracing::warn!("can't notify the service manager of startup: {error}");
         }
         let link = Link::new(store, about);

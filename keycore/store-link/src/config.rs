@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub use keycore_service::log::LogFormat;
 use serde::Deserialize;
 
 use crate::cluster_name::ClusterName;
@@ -26,7 +27,7 @@ pub struct Config {
     #[serde(deserialize_with = "value::path")]
     pub socket_dir: PathBuf,
     /// Level of the log, or a filter such as `"info,hsm_store_link=debug"`.
-    #[serde(deserialize_with = "value::log_filter")]
+    #[serde(deserialize_with = "keycore_service::log::deserialize_filter")]
     pub log: String,
     /// Format of the log.
     pub log_format: LogFormat,
@@ -102,16 +103,6 @@ impl PostgresConfig {
     fn default_name() -> String {
         "hsm".to_owned()
     }
-}
-
-/// Format of the log on standard error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum LogFormat {
-    /// One line of text for each event.
-    Text,
-    /// One JSON object for each event.
-    Json,
 }
 
 impl Default for Config {

@@ -18,7 +18,6 @@ mod exit;
 mod host_and_port;
 mod last_changes;
 mod link;
-mod logging;
 mod postgres;
 mod printable;
 mod remove;

@@ -6,11 +6,11 @@
 
 use std::path::{Path, PathBuf, absolute};
 
+use keycore_service::lockdown::FORBIDDEN_SYSCALLS;
 use landlock::{
     ABI, Access, AccessFs, AccessNet, CompatLevel, Compatible, NetPort, Ruleset, RulesetAttr,
     RulesetCreatedAttr, RulesetError, RulesetStatus, Scope, path_beneath_rules,
 };
-use libc::c_long;
 use seccompiler::{BackendError, BpfProgram, SeccompAction, SeccompFilter, TargetArch};
 
 use crate::config::Config;
@@ -38,36 +38,6 @@ const NAMES: [&str; 9] = [
 
 /// The port of name servers, for answers that are too long for UDP.
 const NAME_SERVER: u16 = 53;
-
-/// Calls that only an attacker would make. They kill the process.
-const DEADLY: &[c_long] = &[
-    libc::SYS_execve,
-    libc::SYS_execveat,
-    libc::SYS_listen,
-    libc::SYS_ptrace,
-    libc::SYS_process_vm_readv,
-    libc::SYS_process_vm_writev,
-    libc::SYS_pidfd_getfd,
-    libc::SYS_memfd_create,
-    libc::SYS_setuid,
-    libc::SYS_setgid,
-    libc::SYS_setresuid,
-    libc::SYS_setresgid,
-    libc::SYS_capset,
-    libc::SYS_mount,
-    libc::SYS_pivot_root,
-    libc::SYS_chroot,
-    libc::SYS_unshare,
-    libc::SYS_setns,
-    libc::SYS_bpf,
-    libc::SYS_io_uring_setup,
-    libc::SYS_perf_event_open,
-    libc::SYS_userfaultfd,
-    libc::SYS_keyctl,
-    libc::SYS_init_module,
-    libc::SYS_finit_module,
-    libc::SYS_kexec_load,
-];
 
 /// The files and ports that are needed, as the configuration says.
 #[derive(Debug, PartialEq, Eq)]
@@ -167,7 +137,7 @@ fn confine_files(needs: &Needs) -> Result<(), Gap> {
 }
 
 fn confine_system_calls() -> Result<(), Gap> {
-    let rules = DEADLY.iter().map(|&call| (call, Vec::new())).collect();
+    let rules = FORBIDDEN_SYSCALLS.iter().map(|&call| (call, Vec::new())).collect();
     let architecture = TargetArch::try_from(std::env::consts::ARCH)?;
     let filter =
         SeccompFilter::new(rules, SeccompAction::Allow, SeccompAction::KillProcess, architecture)?;

@@ -2,8 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
-use std::path::Path;
+use std::os::unix::fs::PermissionsExt;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, UnixListener};
@@ -28,7 +27,7 @@ impl Listener {
     fn open(address: &Address) -> io::Result<Self> {
         match address {
             Address::Unix(path) => {
-                remove_abandoned(path)?;
+                keycore_service::remove_stale_socket(path).map_err(io::Error::other)?;
                 let socket = Socket::Unix(UnixListener::bind(path)?);
                 fs::set_permissions(path, Permissions::from_mode(0o660))?;
                 Ok(Self { socket, address: address.clone() })
@@ -70,12 +69,4 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
 pub(crate) struct ListenError {
     address: Address,
     source: io::Error,
-}
-
-/// Removes the socket of a gateway that has ended, and nothing else.
-fn remove_abandoned(path: &Path) -> io::Result<()> {
-    let is_abandoned = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket())
-        && std::os::unix::net::UnixStream::connect(path)
-            .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-    if is_abandoned { fs::remove_file(path) } else { Ok(()) }
 }

@@ -1,30 +1,19 @@
-//! What is logged and counted of requests.
+//! Request logging and metrics.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use keycore_client::Pool;
+use keycore_service::Throttle;
+use keycore_service::metrics::{Buckets, Histogram, Page};
 
 use crate::error::{Error, Kind, Result};
 use crate::message::{Request, Response};
 
-/// Upper bounds of the histogram, in seconds.
-const BUCKETS: [f64; 7] = [0.001, 0.005, 0.025, 0.1, 0.25, 1.0, f64::INFINITY];
-
-/// One warning of each sort in this time: strangers must not fill the log.
-const QUIET: Duration = Duration::from_secs(1);
-
-/// Counts by API and outcome.
+/// Logs and counts requests, by API and outcome.
 #[derive(Default)]
-pub(super) struct Observer(RefCell<BTreeMap<(&'static str, &'static str), Counts>>);
-
-#[derive(Default)]
-struct Counts {
-    within: [u64; BUCKETS.len()],
-    time: Duration,
-    last_warning: Option<Instant>,
-}
+pub(super) struct Observer(RefCell<BTreeMap<(&'static str, &'static str), Series>>);
 
 impl Observer {
     pub(super) fn observe(
@@ -43,17 +32,13 @@ impl Observer {
             _ => ("refused", false),
         };
         let mut all = self.0.borrow_mut();
-        let counts = all.entry((api, outcome)).or_default();
-        counts.time += took;
-        for (count, bound) in counts.within.iter_mut().zip(BUCKETS) {
-            *count += u64::from(took.as_secs_f64() <= bound);
-        }
+        let series = all.entry((api, outcome)).or_default();
+        series.durations.observe(took);
         let (id, problem) = (request.id, error.map(Error::for_operators));
         let asked = request.field("x-amz-target").unwrap_or(request.head.uri.path());
         let asked = &asked[..asked.floor_char_boundary(300)];
-        if deserves_warning && counts.last_warning.is_none_or(|at| at.elapsed() >= QUIET) {
-            counts.last_warning = Some(Instant::now());
-            tracing::warn!(api, asked, %id, ?took, problem, "request {outcome}");
+        if deserves_warning && let Some(more) = series.warnings.pass() {
+            tracing::warn!(api, asked, %id, ?took, problem, more, "request {outcome}");
         } else {
             tracing::debug!(api, asked, %id, ?took, problem, "request {outcome}");
         }
@@ -62,23 +47,29 @@ impl Observer {
     /// The page for Prometheus.
     pub(super) fn metrics(&self, pool: &Pool) -> String {
         let usable = pool.status().iter().filter(|engine| engine.state.is_usable()).count();
-        let name = "hsm_kms_request_seconds";
-        let mut page = format!(
-            "# HELP hsm_kms_usable_engines Engines that take requests.\n\
-             # TYPE hsm_kms_usable_engines gauge\n\
-             hsm_kms_usable_engines {usable}\n\
-             # HELP {name} Time from the head of a request to its response.\n\
-             # TYPE {name} histogram\n"
+        let mut page = Page::default();
+        page.gauge("hsm_kms_usable_engines", "Engines that take requests.").value(usable);
+        let mut durations = page.histogram(
+            "hsm_kms_request_seconds",
+            "Time from the head of a request to its response.",
         );
-        for ((api, outcome), Counts { within: within @ [.., all], time, .. }) in &*self.0.borrow() {
-            let labels = format!("api=\"{api}\",outcome=\"{outcome}\"");
-            for (count, bound) in within.iter().zip(BUCKETS) {
-                let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".to_owned() };
-                page += &format!("{name}_bucket{{{labels},le=\"{bound}\"}} {count}\n");
-            }
-            page += &format!("{name}_sum{{{labels}}} {}\n", time.as_secs_f64());
-            page += &format!("{name}_count{{{labels}}} {all}\n");
+        for (&(api, outcome), series) in &*self.0.borrow() {
+            series.durations.write(&[("api", api), ("outcome", outcome)], &mut durations);
         }
-        page
+        page.into_text()
     }
+}
+
+/// The state for one combination of API and outcome.
+#[derive(Default)]
+struct Series {
+    durations: Histogram<RequestBuckets, 6>,
+    /// One warning per second, so that unauthenticated clients can't flood the log.
+    warnings: Throttle,
+}
+
+struct RequestBuckets;
+
+impl Buckets<6> for RequestBuckets {
+    const BOUNDS: &'static [u64; 6] = &[1_000, 5_000, 25_000, 100_000, 250_000, 1_000_000];
 }

@@ -33,7 +33,7 @@ pub(super) enum Command {
     /// it.
     Drill(DrillArgs),
     #[command(flatten)]
-    Manual(keycore_manual::Manual),
+    Manual(keycore_service::manual::Manual),
 }
 
 #[derive(Debug, Args)]

@@ -1,6 +1,6 @@
 //! The command line of `hsm-proxy`.
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use clap::{Parser, Subcommand};
 use time::OffsetDateTime;
-use tracing_subscriber::EnvFilter;
 
 use crate::commands::dev::{self, DevOptions};
 use crate::commands::drill;
@@ -61,7 +60,7 @@ enum Command {
     /// exits.
     Dev(Dev),
     #[command(flatten)]
-    Manual(keycore_manual::Manual),
+    Manual(keycore_service::manual::Manual),
 }
 
 #[derive(Debug, clap::Args)]
@@ -116,7 +115,7 @@ pub fn main() -> ExitCode {
 
 /// Like [`main`], but `--version` prints `version`.
 pub fn main_with_version(version: &'static str) -> ExitCode {
-    let arguments: Arguments = match keycore_manual::try_parse_with_version(version) {
+    let arguments: Arguments = match keycore_service::manual::try_parse_with_version(version) {
         Ok(arguments) => arguments,
         Err(error) => {
             // A failed write is ignored: nobody reads the output.
@@ -160,13 +159,12 @@ const TALKATIVE: [&str; 5] = ["rustls", "tokio_rustls", "h2", "hyper", "quinn_pr
 
 /// Logs to stderr. `RUST_LOG` chooses what.
 fn start_logging(default: &str) {
-    let wanted = std::env::var(EnvFilter::DEFAULT_ENV).unwrap_or_default();
-    let filter = EnvFilter::try_new(log_filter(&wanted))
+    let filter = std::env::var("RUST_LOG")
         .ok()
-        .filter(|_| !wanted.is_empty())
-        .unwrap_or_else(|| EnvFilter::new(log_filter(default)));
-    let format = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    format.with_ansi(std::io::stderr().is_terminal()).init();
+        .filter(|requested| !requested.is_empty())
+        .map(|requested| log_filter(&requested))
+        .filter(|filter| keycore_service::log::is_valid_filter(filter));
+    keycore_service::log::init_with_targets(&filter.unwrap_or_else(|| log_filter(default)));
 }
 
 /// The filter `wanted`. Of the [talkative](TALKATIVE) libraries it lets only errors through, unless
@@ -277,7 +275,7 @@ mod tests {
             log_filter("info,h2=debug"),
             "info,h2=debug,rustls=error,tokio_rustls=error,hyper=error,quinn_proto=error"
         );
-        assert!(EnvFilter::try_new(log_filter("info")).is_ok());
+        assert!(keycore_service::log::is_valid_filter(&log_filter("info")));
     }
 
     #[test]
@@ -285,6 +283,28 @@ mod tests {
         assert!(address("[::1]:0").is_ok());
         for bad in ["8443", "localhost", "127.0.0.1", ":8443"] {
             assert_eq!(address(bad), Err(InvalidAddress), "{bad}");
+        }
+    }
+
+    /// The hook is global, so the panic happens in a second process that runs only this test.
+    #[test]
+    fn formatted_panic_message_is_withheld() {
+        const SECRET: &str = "HSM_TEST_PANIC_SECRET";
+        if let Ok(secret) = std::env::var(SECRET) {
+            start_logging("info");
+            panic!("the password is {secret}");
+        }
+        // The second filter excludes the hook's own target.
+        for filter in ["info", "hsm_proxy=info"] {
+            let output = std::process::Command::new(std::env::current_exe().unwrap())
+                .args(["--nocapture", "formatted_panic_message_is_withheld"])
+                .env(SECRET, "swordfish")
+                .env("RUST_LOG", filter)
+                .output()
+                .unwrap();
+            let log = String::from_utf8_lossy(&output.stderr);
+            assert!(log.contains("panic: (message withheld)") && log.contains(file!()), "{log}");
+            assert!(!log.contains("swordfish"), "{log}");
         }
     }
 }

@@ -1,8 +1,8 @@
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::page::Family;
 use crate::labels::Label;
+use keycore_service::metrics::Family;
 
 /// A counter for each value of the enumeration `L`, of which there are `N`.
 pub(crate) struct Counters<L, const N: usize>([AtomicU64; N], PhantomData<L>);

@@ -1,59 +1,38 @@
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+//! The proxy's latency histograms.
+
 use std::time::Duration;
 
-use super::page::Family;
+use keycore_service::metrics::{self, Buckets, Family};
+
 use super::spread::{Spread, Spreads};
 
-/// The upper ends of the buckets, in microseconds. One more bucket has all longer times.
-const ENDS: [u64; 15] = [
-    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
-    1_000_000, 2_500_000, 5_000_000,
-];
+/// A histogram of request durations.
+pub(crate) type RequestTimes = metrics::Histogram<RequestBuckets, 12>;
 
-/// The upper ends for requests, which take longer than handshakes. Each site has such a histogram,
-/// so it has fewer buckets.
-const REQUEST_ENDS: [u64; 12] = [
-    1_000, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
-    10_000_000, 60_000_000,
-];
+/// Buckets for requests, which take longer than handshakes. There are fewer of them because each
+/// site has its own histogram.
+pub(crate) struct RequestBuckets;
 
-/// How long requests took, as Prometheus counts it.
-#[derive(Default)]
-pub(crate) struct RequestTimes {
-    buckets: [AtomicU64; REQUEST_ENDS.len() + 1],
-    microseconds: AtomicU64,
+impl Buckets<12> for RequestBuckets {
+    const BOUNDS: &'static [u64; 12] = &[
+        1_000, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
+        10_000_000, 60_000_000,
+    ];
 }
 
-impl RequestTimes {
-    pub(crate) fn observe(&self, took: Duration) {
-        observe(&self.buckets, &REQUEST_ENDS, &self.microseconds, took);
-    }
-
-    /// Whether nothing was observed yet.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.buckets.iter().all(|bucket| bucket.load(Relaxed) == 0)
-    }
-
-    /// Writes the series with these labels.
-    pub(crate) fn write(&self, labels: &[(&str, &str)], family: &mut Family<'_>) {
-        write(&self.buckets, &REQUEST_ENDS, &self.microseconds, labels, family);
-    }
-}
-
-/// How long something took, as Prometheus counts it.
+/// A histogram of handshake or signature durations that also provides quantiles.
 #[derive(Default)]
 pub(crate) struct Histogram {
-    /// These counts are not cumulative, unlike those on the page.
-    buckets: [AtomicU64; ENDS.len() + 1],
-    microseconds: AtomicU64,
-    /// The same times in finer steps.
+    exported: metrics::Histogram<HandshakeBuckets, 15>,
+    /// The same durations at a finer resolution.
     spread: Spread,
 }
 
 impl Histogram {
-    pub(crate) fn observe(&self, took: Duration) {
-        let microseconds = observe(&self.buckets, &ENDS, &self.microseconds, took);
-        self.spread.observe(microseconds);
+    pub(crate) fn observe(&self, duration: Duration) {
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        self.exported.observe_micros(micros);
+        self.spread.observe(micros);
     }
 
     /// Returns the counts until now. The difference of two such values gives the quantiles of the
@@ -64,41 +43,17 @@ impl Histogram {
 
     /// Writes the series with these labels.
     pub(super) fn write(&self, labels: &[(&str, &str)], family: &mut Family<'_>) {
-        write(&self.buckets, &ENDS, &self.microseconds, labels, family);
+        self.exported.write(labels, family);
     }
 }
 
-/// Counts a time in its bucket and in the sum. Returns it in microseconds.
-fn observe(buckets: &[AtomicU64], ends: &[u64], sum: &AtomicU64, took: Duration) -> u64 {
-    let microseconds = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-    buckets[ends.partition_point(|&end| end < microseconds)].fetch_add(1, Relaxed);
-    sum.fetch_add(microseconds, Relaxed);
-    microseconds
-}
+struct HandshakeBuckets;
 
-fn write(
-    buckets: &[AtomicU64],
-    ends: &[u64],
-    sum: &AtomicU64,
-    labels: &[(&str, &str)],
-    family: &mut Family<'_>,
-) {
-    let mut bucket = |end: &str, count: u64| {
-        let labels: Vec<_> = labels.iter().copied().chain([("le", end)]).collect();
-        family.suffixed("_bucket", &labels, count);
-    };
-    let mut below = 0;
-    for (count, &end) in buckets.iter().zip(ends) {
-        below += count.load(Relaxed);
-        bucket(&Duration::from_micros(end).as_secs_f64().to_string(), below);
-    }
-    // Other threads may count meanwhile. The total is made of the same numbers as the buckets
-    // above, so that it is never less than one of them.
-    let all = below + buckets[ends.len()].load(Relaxed);
-    bucket("+Inf", all);
-    let sum = Duration::from_micros(sum.load(Relaxed)).as_secs_f64();
-    family.suffixed("_sum", labels, sum);
-    family.suffixed("_count", labels, all);
+impl Buckets<15> for HandshakeBuckets {
+    const BOUNDS: &'static [u64; 15] = &[
+        100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
+        1_000_000, 2_500_000, 5_000_000,
+    ];
 }
 
 #[cfg(test)]

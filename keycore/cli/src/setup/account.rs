@@ -107,8 +107,7 @@ impl Account {
                     )
                 })?;
             // The change of user has set this back to the system's default.
-            let no_dumps = rustix::process::DumpableBehavior::NotDumpable;
-            let _ = rustix::process::set_dumpable_behavior(no_dumps);
+            let _ = keycore_service::lockdown::protect_memory();
             work()
         };
         std::thread::scope(|scope| scope.spawn(as_user).join())

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::de::{Deserialize, Deserializer, Error, Unexpected, Visitor};
-use tracing_subscriber::EnvFilter;
 
 /// A path that is not empty and has no zero byte.
 pub(super) fn path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
@@ -78,15 +77,5 @@ impl<'de> Deserialize<'de> for Uid {
             }
         }
         deserializer.deserialize_any(Number)
-    }
-}
-
-/// A valid filter for the log.
-pub(super) fn log_filter<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    let text =
-        keycore_files::log_filter(&String::deserialize(deserializer)?).map_err(D::Error::custom)?;
-    match EnvFilter::builder().parse(&text) {
-        Ok(_) => Ok(text),
-        Err(error) => Err(D::Error::custom(format_args!("not a log filter: {error}"))),
     }
 }

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use keycore_service::lockdown::FORBIDDEN_SYSCALLS;
 use libc::c_long;
 use rustix::thread::SecureComputingMode;
 use seccompiler::{
@@ -134,38 +135,8 @@ const ALLOWED_OF_OLD: &[c_long] = &[
 #[cfg(not(target_arch = "x86_64"))]
 const ALLOWED_OF_OLD: &[c_long] = &[];
 
-/// Calls that only an attacker would make. They kill the process.
-const DEADLY: &[c_long] = &[
-    libc::SYS_execve,
-    libc::SYS_execveat,
-    libc::SYS_socket,
-    libc::SYS_connect,
-    libc::SYS_bind,
-    libc::SYS_listen,
-    libc::SYS_ptrace,
-    libc::SYS_process_vm_readv,
-    libc::SYS_process_vm_writev,
-    libc::SYS_pidfd_getfd,
-    libc::SYS_memfd_create,
-    libc::SYS_setuid,
-    libc::SYS_setgid,
-    libc::SYS_setresuid,
-    libc::SYS_setresgid,
-    libc::SYS_capset,
-    libc::SYS_mount,
-    libc::SYS_pivot_root,
-    libc::SYS_chroot,
-    libc::SYS_unshare,
-    libc::SYS_setns,
-    libc::SYS_bpf,
-    libc::SYS_io_uring_setup,
-    libc::SYS_perf_event_open,
-    libc::SYS_userfaultfd,
-    libc::SYS_keyctl,
-    libc::SYS_init_module,
-    libc::SYS_finit_module,
-    libc::SYS_kexec_load,
-];
+/// Calls that kill a replica, in addition to [`FORBIDDEN_SYSCALLS`].
+const FORBIDDEN_SOCKET_CALLS: &[c_long] = &[libc::SYS_socket, libc::SYS_connect, libc::SYS_bind];
 
 /// The `errno` of calls that are not in the list.
 const NOT_PERMITTED: u32 = libc::EPERM.unsigned_abs();
@@ -189,7 +160,11 @@ pub(super) fn confine() -> Result<(), Gap> {
 }
 
 fn deadly() -> Result<BpfProgram, BackendError> {
-    let rules = DEADLY.iter().map(|&call| (call, Vec::new())).collect();
+    let rules = FORBIDDEN_SYSCALLS
+        .iter()
+        .chain(FORBIDDEN_SOCKET_CALLS)
+        .map(|&call| (call, Vec::new()))
+        .collect();
     program(rules, SeccompAction::Allow, SeccompAction::KillProcess)
 }
 
@@ -217,7 +192,9 @@ fn allowed() -> Result<BpfProgram, BackendError> {
     // `clone3` is decided by a filter of its own. It must be allowed here, because the stricter
     // answer counts.
     rules.insert(libc::SYS_clone3, Vec::new());
-    rules.extend(DEADLY.iter().map(|&call| (call, Vec::new())));
+    rules.extend(
+        FORBIDDEN_SYSCALLS.iter().chain(FORBIDDEN_SOCKET_CALLS).map(|&call| (call, Vec::new())),
+    );
     program(rules, SeccompAction::Errno(NOT_PERMITTED), SeccompAction::Allow)
 }
 

@@ -6,6 +6,9 @@ use std::path::Path;
 
 const PAGE: &str = include_str!("../../../../docs/engine-log.md");
 
+/// The only source file outside this crate that logs.
+const PANIC_HOOK: &str = include_str!("../../../service/src/panic.rs");
+
 /// What a `FailureLog` is made with is logged with an error behind it.
 const FAILURE_LOG: &str = "FailureLog::new(";
 
@@ -25,8 +28,6 @@ fn sources(directory: &Path, found: &mut Vec<String>) {
 
 /// Returns the first string literal behind a macro's parenthesis, with `…` for what is filled in.
 fn message(arguments: &str) -> String {
-    // A field's value, not the message.
-    let arguments = arguments.replace("unwrap_or(\"unnamed\")", "");
     let (_, literal) = arguments.split_once('"').expect("a message");
     let mut text = String::new();
     let mut characters = literal.chars();
@@ -48,7 +49,7 @@ fn message(arguments: &str) -> String {
 
 /// Returns level and message of each line that the program can log.
 fn logged() -> BTreeSet<(String, String)> {
-    let mut files = Vec::new();
+    let mut files = vec![PANIC_HOOK.to_owned()];
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut files);
     let mut logged = BTreeSet::new();
     for file in &files {

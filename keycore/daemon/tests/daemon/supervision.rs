@@ -1,5 +1,9 @@
 //! The supervisor and its replicas start and stop together.
 
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::Duration;
+
 use keycore_wire::ClusterInfo;
 use rustix::process::Signal;
 
@@ -140,4 +144,15 @@ fn a_new_supervisor_takes_over_from_a_killed_one() {
         daemon.await_replica(index, Some(before[usize::from(index)]));
         daemon.connect(index).greet().ping();
     }
+}
+
+#[test]
+fn readiness_is_reported_to_an_abstract_socket() {
+    let name = format!("hsm-engine-test-{}", std::process::id());
+    let manager = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+    manager.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let _daemon = Daemon::start_under(&["env", &format!("NOTIFY_SOCKET=@{name}")], "replicas = 1");
+    let mut message = [0; 32];
+    let length = manager.recv(&mut message).unwrap();
+    assert_eq!(&message[..length], b"READY=1");
 }

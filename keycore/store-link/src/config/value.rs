@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use serde::de::{Deserialize, Deserializer, Error};
-use tracing_subscriber::EnvFilter;
 
 /// A path that is not empty and has no zero byte.
 pub(super) fn path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
@@ -42,14 +41,4 @@ pub(super) fn sql_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Str
         return Err(D::Error::custom("expected a single-line name of 1 to 63 bytes"));
     }
     Ok(name)
-}
-
-/// A valid filter for the log.
-pub(super) fn log_filter<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    let text =
-        keycore_files::log_filter(&String::deserialize(deserializer)?).map_err(D::Error::custom)?;
-    match EnvFilter::builder().parse(&text) {
-        Ok(_) => Ok(text),
-        Err(error) => Err(D::Error::custom(format_args!("not a log filter: {error}"))),
-    }
 }

@@ -8,6 +8,7 @@ mod credentials;
 mod etcd;
 mod patient;
 mod postgres;
+mod process;
 mod program;
 mod relay;
 mod samples;

@@ -1,30 +1,30 @@
-//! The page that Prometheus reads: its text format, version 0.0.4.
+//! A writer for the text of `/metrics`.
 
 use std::fmt::{Display, Write};
 
-/// The part of the text of `/metrics` that is written so far.
+/// The text of `/metrics`, built one metric family at a time.
 #[derive(Default)]
-pub(crate) struct Page(String);
+pub struct Page(String);
 
-/// One metric on the page, to which series are added.
-pub(crate) struct Family<'a> {
+/// A metric family on a [`Page`], to which series are added.
+pub struct Family<'a> {
     name: &'static str,
     page: &'a mut String,
 }
 
 impl Page {
-    /// Begins a metric that only grows. `help` says in one line what it counts.
-    pub(crate) fn counter(&mut self, name: &'static str, help: &str) -> Family<'_> {
+    /// Starts a counter family. `help` is its one-line description.
+    pub fn counter(&mut self, name: &'static str, help: &str) -> Family<'_> {
         self.family(name, "counter", help)
     }
 
-    /// Begins a metric that goes up and down.
-    pub(crate) fn gauge(&mut self, name: &'static str, help: &str) -> Family<'_> {
+    /// Starts a gauge family.
+    pub fn gauge(&mut self, name: &'static str, help: &str) -> Family<'_> {
         self.family(name, "gauge", help)
     }
 
-    /// Begins a metric of how long something takes, in seconds.
-    pub(crate) fn histogram(&mut self, name: &'static str, help: &str) -> Family<'_> {
+    /// Starts a histogram family, for [`Histogram::write`](super::Histogram::write).
+    pub fn histogram(&mut self, name: &'static str, help: &str) -> Family<'_> {
         self.family(name, "histogram", help)
     }
 
@@ -34,36 +34,38 @@ impl Page {
         Family { name, page: &mut self.0 }
     }
 
-    pub(crate) fn into_text(self) -> String {
+    /// Returns the finished text.
+    pub fn into_text(self) -> String {
         self.0
     }
 }
 
 impl Family<'_> {
     /// Writes the value of a metric without labels.
-    pub(crate) fn value(&mut self, value: impl Display) {
+    pub fn value(&mut self, value: impl Display) {
         let _ = writeln!(self.page, "{} {value}", self.name);
     }
 
     /// Writes the value of the series with these labels.
-    pub(crate) fn series(&mut self, labels: &[(&str, &str)], value: impl Display) {
+    pub fn series(&mut self, labels: &[(&str, &str)], value: impl Display) {
         self.suffixed("", labels, value);
     }
 
     /// Writes the value of one of the series that make up a histogram, like `_sum`.
     pub(super) fn suffixed(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Display) {
         let _ = write!(self.page, "{}{suffix}", self.name);
-        for (at, (label, text)) in labels.iter().enumerate() {
-            let separator = if at == 0 { '{' } else { ',' };
+        for (index, (label, text)) in labels.iter().enumerate() {
+            let separator = if index == 0 { '{' } else { ',' };
             let _ = write!(self.page, "{separator}{label}={}", quoted(text));
         }
-        let _ = writeln!(self.page, "}} {value}");
+        let close = if labels.is_empty() { "" } else { "}" };
+        let _ = writeln!(self.page, "{close} {value}");
     }
 }
 
-/// Returns a label's value in quotation marks. The same escapes serve for a JSON string without
-/// control characters.
-pub(crate) fn quoted(text: &str) -> String {
+/// Quotes and escapes a label value. Control characters become spaces, so the result is also a
+/// valid JSON string.
+pub fn quoted(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');
     for c in text.chars() {
@@ -82,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_family_has_its_help_its_type_and_its_series() {
+    fn family_has_help_type_and_series() {
         let mut page = Page::default();
         let mut family = page.counter("x_total", "What x counts.");
         family.series(&[("site", "a.example"), ("status", "\"2xx\"\n")], 7);

@@ -1,0 +1,26 @@
+//! Start-up code shared by `hsm-proxy`, `hsm-engine`, `hsm-store-link` and `hsm-kms`. Linux only.
+//!
+//! * [`log`]: logging to standard error, with a panic hook that withholds formatted messages
+//! * [`Throttle`]: a rate limit for log lines
+//! * [`lockdown`]: protection of a process's memory, and the system calls that sandboxes forbid
+//! * [`notify`]: messages to the service manager
+//! * [`remove_stale_socket`]: clean-up before binding a Unix socket
+//! * [`metrics`]: the Prometheus text format
+//! * [`manual`]: man pages, shell completions and `--version`
+//!
+//! Both the proxy and the engine link this crate, so it must depend neither on an engine crate nor
+//! on an async runtime.
+
+#![forbid(unsafe_code)]
+
+pub mod lockdown;
+pub mod log;
+pub mod manual;
+pub mod metrics;
+pub mod notify;
+mod panic;
+mod stale_socket;
+mod throttle;
+
+pub use stale_socket::{StaleSocketError, remove_stale_socket};
+pub use throttle::Throttle;
