@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hsm_kms_records::{Account, Region};
 use keycore_client::{EngineAddress, SOCKET_DIRECTORY, TlsName};
-use keycore_files::{MAX_CONFIG_FILE, key_on_line, nearest, unknown_key, whole_number};
+use keycore_files::{MAX_CONFIG_FILE, TomlError, whole_number};
 use keycore_service::log::LogFormat;
 use keycore_wire::{UserName, ZoneName};
 use serde::de::Error as _;
@@ -47,8 +47,8 @@ impl Config {
             ))
         })?;
         let text = keycore_files::text(&bytes).map_err(|error| failed(error.to_string()))?;
-        let mut config: Self =
-            toml::from_str(&text).map_err(|error| failed(describe(&text, &error)))?;
+        let mut config: Self = toml::from_str(&text)
+            .map_err(|error| failed(TomlError::new::<Self>(&text, &error).to_string()))?;
         for named in config.paths() {
             *named = path.with_file_name(&named);
         }
@@ -163,22 +163,6 @@ pub(crate) struct ConfigError {
     problem: String,
 }
 
-fn describe(text: &str, error: &toml::de::Error) -> String {
-    let (span, message) = (error.span().unwrap_or_default(), error.message().trim());
-    let line = 1 + text.bytes().take(span.start).filter(|&byte| byte == b'\n').count();
-    if let Some((key, known)) = unknown_key(message)
-        && let Some(meant) = nearest(key, known)
-    {
-        return format!("line {line}: unknown key `{key}`; did you mean `{meant}`?");
-    }
-    let key = key_on_line(text, span.start).map(|key| format!(", `{key}`")).unwrap_or_default();
-    let correction = keycore_files::correction(text, span, message, |changed| {
-        let parsed = toml::from_str::<Config>(changed).map(drop);
-        parsed.map_err(|it| (it.span().unwrap_or_default().start, it.message().to_owned()))
-    });
-    format!("line {line}{key}: {}", correction.as_deref().unwrap_or(message))
-}
-
 fn local_addresses<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<Address>, D::Error> {
     let addresses = parsed_list(source)?;
     match addresses.iter().find(|it| matches!(it, Address::Tcp(at) if !at.ip().is_loopback())) {
@@ -235,7 +219,8 @@ mod tests {
             ("forget-after = \"1h\"", "15m"),
         ] {
             let text = format!("\n{line}\n");
-            let problem = describe(&text, &toml::from_str::<Config>(&text).unwrap_err());
+            let error = toml::from_str::<Config>(&text).unwrap_err();
+            let problem = TomlError::new::<Config>(&text, &error).to_string();
             assert!(problem.starts_with("line 2") && problem.contains(said), "{problem}");
         }
     }

@@ -2,21 +2,17 @@
 
 use core::fmt;
 use std::ffi::OsString;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use keycore_files::{Kind, PemBlock, PemError, pem_blocks, pem_of_kind};
+use keycore_files::{Kind, PemBlock, PemError, Readers, SecretFileError, pem_blocks, pem_of_kind};
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use zeroize::Zeroizing;
 
 use crate::endpoint::{Endpoint, EngineAddress, TcpEndpoint, TlsName};
-use crate::system::{Exposure, open_to_read, other_readers};
-
-/// Longest file, in bytes.
-const LONGEST: u64 = 256 * 1024;
 
 /// The PEM files that are needed for engines at `tcp://` addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -221,7 +217,7 @@ fn unusable(what: &'static str, path: &Path) -> impl Fn(rustls::Error) -> TlsErr
 
 /// The first private key.
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = read("key", path, true)?;
+    let text = read("key", path, Readers::OwnerOrSystemd)?;
     let not_pem = |source| TlsError::NotPem { what: "private key", path: path.to_owned(), source };
     let blocks = pem_blocks(&text).map_err(not_pem)?;
     if blocks
@@ -241,7 +237,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 
 /// All certificates in a file; there must be at least one.
 fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = read(what, path, false)?;
+    let text = read(what, path, Readers::Anyone)?;
     let found = pem_of_kind(&text, Kind::Certificate).map_err(|source| TlsError::NotPem {
         what,
         path: path.to_owned(),
@@ -250,25 +246,15 @@ fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'s
     Ok(found.into_iter().map(|der| CertificateDer::from(der.to_vec())).collect())
 }
 
-/// Reads a file. All checks are made on the opened file.
-fn read(what: &'static str, path: &Path, is_secret: bool) -> Result<Zeroizing<Vec<u8>>, TlsError> {
-    let unreadable = |source| TlsError::Unreadable { what, path: path.to_owned(), source };
-    let file = open_to_read(path).map_err(unreadable)?;
-    let metadata = file.metadata().map_err(unreadable)?;
-    if !metadata.is_file() || metadata.len() > LONGEST {
-        return Err(unreadable(io::Error::other("it is not a regular file of at most 256 KiB")));
-    }
-    if is_secret && let Some(exposure) = other_readers(&file).map_err(unreadable)? {
-        return Err(match exposure {
-            Exposure::Mode(mode) => TlsError::TooOpen { path: path.to_owned(), mode },
-            Exposure::Group(group) => TlsError::OpenToGroup { path: path.to_owned(), group },
-        });
-    }
-    // One allocation, so that no copy of a key is left in freed memory.
-    let capacity = usize::try_from(metadata.len()).unwrap_or(0) + 1;
-    let mut content = Zeroizing::new(Vec::with_capacity(capacity));
-    file.take(metadata.len()).read_to_end(&mut content).map_err(unreadable)?;
-    Ok(content)
+fn read(what: &'static str, path: &Path, readers: Readers) -> Result<Zeroizing<Vec<u8>>, TlsError> {
+    keycore_files::read_credential_file(path, readers).map_err(|error| {
+        let path = path.to_owned();
+        match error {
+            SecretFileError::TooOpen(mode) => TlsError::TooOpen { path, mode },
+            SecretFileError::OpenToGroup(group) => TlsError::OpenToGroup { path, group },
+            other => TlsError::Unreadable { what, path, source: other.into() },
+        }
+    })
 }
 
 #[cfg(test)]
@@ -316,7 +302,9 @@ mod tests {
         assert!(error.contains("openssl x509 -inform DER"), "{error}");
         fs::write(dir.path().join("key.pem"), "x").unwrap();
         fs::set_permissions(dir.path().join("key.pem"), Permissions::from_mode(0o644)).unwrap();
-        let error = read("key", &dir.path().join("key.pem"), true).unwrap_err().to_string();
+        let error = read("key", &dir.path().join("key.pem"), Readers::OwnerOrSystemd)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("chmod 600"), "{error}");
     }
 

@@ -16,6 +16,7 @@ mod open_files;
 mod password;
 mod pem;
 mod read;
+mod secret_file;
 mod settings;
 mod stamp;
 mod text;
@@ -30,9 +31,10 @@ pub use pem::{Kind, PemBlock, PemError, pem_blocks, pem_of_kind};
 pub use read::{
     MAX_CERTIFICATE_FILE, MAX_CONFIG_FILE, MAX_STATE_FILE, open, read, read_secret, read_to_string,
 };
+pub use secret_file::{Readers, SecretFileError, open_secret_file, read_credential_file};
 pub use settings::{
-    InvalidDuration, UnknownLogLevel, correction, duration, duration_text, key_on_line, log_filter,
-    nearest, typed_as, unknown_key, whole_number,
+    InvalidDuration, TomlError, UnknownLogLevel, correction, duration, duration_text, key_on_line,
+    log_filter, nearest, typed_as, unknown_key, whole_number,
 };
 pub use stamp::FileStamp;
 pub use text::{NotText, line, text, utf8};

@@ -1,18 +1,14 @@
 //! Credentials: whom this program trusts, and the certificate or password that it shows.
 
 use std::fmt::Display;
-use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use keycore_files::{Kind, PemBlock, PemError, pem_blocks, pem_of_kind};
+use keycore_files::{Kind, PemBlock, PemError, Readers, SecretFileError, pem_blocks, pem_of_kind};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use zeroize::Zeroizing;
-
-/// Longest file, in bytes.
-const LONGEST: u64 = 256 * 1024;
 
 /// The PEM files for TLS to a shared store.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,8 +61,8 @@ pub enum TlsError {
     },
     /// The private key is protected by a password.
     #[error(
-        "the private key in {path} is encrypted: (umask 077; openssl pkey -in {path} -out \
-         new.pem) writes an unencrypted copy",
+        "the private key in {path} is encrypted: (umask 077; openssl pkey -in FILE -out new.pem) \
+         writes an unencrypted copy",
         path = .0.display()
     )]
     Encrypted(PathBuf),
@@ -108,7 +104,7 @@ impl TlsFiles {
 
 /// The password in a file, without the end of its line.
 pub(crate) fn read_password(path: &Path) -> Result<Zeroizing<Vec<u8>>, TlsError> {
-    let password = keycore_files::password(&read(path, true)?);
+    let password = keycore_files::password(&read(path, Readers::OwnerOrSystemd)?);
     if password.is_empty() {
         let source = io::Error::other("it contains no password");
         return Err(TlsError::Unreadable { path: path.to_owned(), source });
@@ -150,7 +146,7 @@ fn unusable(path: &Path) -> impl Fn(rustls::Error) -> TlsError {
 
 /// The first private key in a file.
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = read(path, true)?;
+    let text = read(path, Readers::OwnerOrSystemd)?;
     let not_pem = |source| TlsError::NotPem { path: path.to_owned(), source };
     let blocks = pem_blocks(&text).map_err(not_pem)?;
     let key = blocks.iter().find(|block| block.kind() == Kind::PrivateKey);
@@ -167,29 +163,16 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 
 /// All certificates in a file; there is at least one.
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found = pem_of_kind(&read(path, false)?, Kind::Certificate)
+    let found = pem_of_kind(&read(path, Readers::Anyone)?, Kind::Certificate)
         .map_err(|source| TlsError::NotPem { path: path.to_owned(), source })?;
     Ok(found.into_iter().map(|der| CertificateDer::from(der.to_vec())).collect())
 }
 
-/// Reads a file. The checks are made on the opened file.
-fn read(path: &Path, is_secret: bool) -> Result<Zeroizing<Vec<u8>>, TlsError> {
-    let unreadable = |source| TlsError::Unreadable { path: path.to_owned(), source };
-    let file = keycore_files::open(path).map_err(unreadable)?;
-    let metadata = file.metadata().map_err(unreadable)?;
-    if !metadata.is_file() || metadata.len() > LONGEST {
-        return Err(unreadable(io::Error::other("it is not a regular file of at most 256 KiB")));
-    }
-    // systemd's credentials are root:root with mode 0440.
-    let forbidden = if metadata.uid() == 0 && metadata.gid() == 0 { 0o037 } else { 0o077 };
-    if is_secret && metadata.mode() & forbidden != 0 {
-        return Err(TlsError::TooOpen { path: path.to_owned(), mode: metadata.mode() & 0o7777 });
-    }
-    // One allocation, so that no copy of a key is left in freed memory.
-    let capacity = usize::try_from(metadata.len()).unwrap_or(0) + 1;
-    let mut content = Zeroizing::new(Vec::with_capacity(capacity));
-    file.take(metadata.len()).read_to_end(&mut content).map_err(unreadable)?;
-    Ok(content)
+fn read(path: &Path, readers: Readers) -> Result<Zeroizing<Vec<u8>>, TlsError> {
+    keycore_files::read_credential_file(path, readers).map_err(|error| match error {
+        SecretFileError::TooOpen(mode) => TlsError::TooOpen { path: path.to_owned(), mode },
+        other => TlsError::Unreadable { path: path.to_owned(), source: other.into() },
+    })
 }
 
 #[cfg(test)]

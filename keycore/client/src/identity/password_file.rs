@@ -3,11 +3,9 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use keycore_files::FileStamp;
+use keycore_files::{FileStamp, Readers, SecretFileError, open_secret_file};
 use keycore_wire::Secret;
 use zeroize::Zeroizing;
-
-use crate::system::{Exposure, open_to_read, other_readers};
 
 /// Longest password, with its newline, in bytes.
 const LONGEST: usize = 1024;
@@ -98,20 +96,15 @@ pub fn read_password(source: impl Read) -> io::Result<Option<Secret>> {
 /// Reads the password and the version of the file. All checks are made on the opened file.
 pub(super) fn read(path: &Path) -> Result<(Secret, FileStamp), IdentityError> {
     let unreadable = |source| IdentityError::Unreadable { path: path.to_owned(), source };
-    let file = open_to_read(path).map_err(unreadable)?;
-    let metadata = file.metadata().map_err(unreadable)?;
-    if !metadata.is_file() {
-        return Err(IdentityError::NotAPassword { path: path.to_owned() });
-    }
-    match other_readers(&file).map_err(unreadable)? {
-        Some(Exposure::Mode(mode)) => {
-            return Err(IdentityError::TooOpen { path: path.into(), mode });
+    let (file, metadata) = open_secret_file(path, Readers::OwnerOrSystemd).map_err(|error| {
+        let path = path.to_owned();
+        match error {
+            SecretFileError::NotRegular => IdentityError::NotAPassword { path },
+            SecretFileError::TooOpen(mode) => IdentityError::TooOpen { path, mode },
+            SecretFileError::OpenToGroup(group) => IdentityError::OpenToGroup { path, group },
+            other => unreadable(other.into()),
         }
-        Some(Exposure::Group(group)) => {
-            return Err(IdentityError::OpenToGroup { path: path.into(), group });
-        }
-        None => {}
-    }
+    })?;
     match read_password(file).map_err(unreadable)? {
         Some(password) => Ok((password, FileStamp::from(&metadata))),
         None => Err(IdentityError::NotAPassword { path: path.to_owned() }),

@@ -1,10 +1,8 @@
-//! Sockets and secrets' files on Unix.
+//! Sockets on Unix.
 
 use core::ffi::c_int;
-use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 pub(crate) use std::os::unix::net::UnixStream as LocalStream;
 use std::path::Path;
 use std::time::Duration;
@@ -16,8 +14,6 @@ use rustix::net::{
 };
 #[cfg(feature = "pool")]
 pub(crate) use tokio::net::UnixStream as AsyncLocalStream;
-
-use super::Exposure;
 
 /// A blocking socket.
 pub(crate) trait Socket: AsFd + Read {
@@ -62,20 +58,4 @@ pub(crate) fn connect_local(socket: &LocalStream, path: &Path, limit: Duration) 
 #[cfg(feature = "pool")]
 pub(crate) async fn connect_local_async(path: &Path) -> io::Result<AsyncLocalStream> {
     AsyncLocalStream::connect(path).await
-}
-
-pub(crate) fn open_to_read(path: &Path) -> io::Result<File> {
-    // Without O_NONBLOCK, a FIFO at that path would hang the program.
-    let flags = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).unwrap_or(0);
-    File::options().read(true).custom_flags(flags).open(path)
-}
-
-/// `None` if only the owner may read the file.
-pub(crate) fn other_readers(file: &File) -> io::Result<Option<Exposure>> {
-    let metadata = file.metadata()?;
-    // systemd gives the unit's user access to its credentials by an ACL, which shows as a
-    // permission of the group: the files belong to root:root and have mode 0440.
-    let root_only = metadata.uid() == 0 && metadata.gid() == 0;
-    let forbidden = if root_only { 0o037 } else { 0o077 };
-    Ok((metadata.mode() & forbidden != 0).then(|| Exposure::Mode(metadata.mode() & 0o7777)))
 }

@@ -1,16 +1,12 @@
-//! Sockets and secrets' files on Windows. No engine runs there, so all are reached by TCP.
+//! Sockets on Windows. No engine runs there, so all are reached by TCP.
 
 use core::ffi::c_int;
-use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-use keycore_windows::{Right, broad_group_with};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-
-use super::Exposure;
 
 /// Stands in for a Unix socket. None is ever made.
 pub(crate) type LocalStream = TcpStream;
@@ -76,13 +72,4 @@ pub(crate) async fn connect_local_async(_: &Path) -> io::Result<AsyncLocalStream
 
 fn only_tcp() -> io::Error {
     io::Error::new(ErrorKind::Unsupported, "on Windows, an engine's address is tcp://name:port")
-}
-
-pub(crate) fn open_to_read(path: &Path) -> io::Result<File> {
-    File::open(path)
-}
-
-/// `None` unless a built-in group such as Everyone or Users may read the file.
-pub(crate) fn other_readers(file: &File) -> io::Result<Option<Exposure>> {
-    Ok(broad_group_with(Right::Read, file)?.map(Exposure::Group))
 }

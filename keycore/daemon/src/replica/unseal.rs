@@ -1,10 +1,10 @@
 //! Reading the unseal secret.
 
 use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use keycore_engine::UnsealSecret;
+use keycore_files::{Readers, SecretFileError, open_secret_file};
 use keycore_secmem::SecretBytes;
 
 use crate::config::{Config, Unseal};
@@ -32,19 +32,17 @@ pub(crate) fn has_source(config: &Config) -> bool {
 fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
     // systemd gives the service's user access to a credential by an ACL, which shows as group
     // permissions.
-    let (path, forbidden) = match &config.unseal_file {
-        Some(path) => (path.clone(), 0o077),
-        None => (credential().ok_or(StartError::NoUnsealFile)?, 0o007),
+    let (path, readers) = match &config.unseal_file {
+        Some(path) => (path.clone(), Readers::Owner),
+        None => (credential().ok_or(StartError::NoUnsealFile)?, Readers::OwnerAndGroup),
     };
     let failed = || StartError::at("read the unseal secret", &path);
-    let mut file = keycore_files::open(&path).map_err(failed())?;
-    let found = file.metadata().map_err(failed())?;
-    if !found.is_file() {
-        return Err(failed()(io::Error::other("it is not a regular file")));
-    }
-    if found.mode() & forbidden != 0 {
-        return Err(StartError::TooOpen { path, mode: found.mode() & 0o7777, wanted: 0o600 });
-    }
+    let (mut file, _) = open_secret_file(&path, readers).map_err(|error| match error {
+        SecretFileError::TooOpen(mode) => {
+            StartError::TooOpen { path: path.clone(), mode, wanted: 0o600 }
+        }
+        other => failed()(other.into()),
+    })?;
     // One byte more than allowed, to notice a file that is too long. Read directly into locked
     // memory, so that no buffer has a copy.
     let mut buffer = SecretBytes::zeroed(MAX + 1)?;
@@ -123,5 +121,14 @@ mod tests {
         let config =
             Config { unseal_file: Some("/nonexistent/unseal".into()), ..Config::default() };
         assert!(read(&config).err().unwrap().to_string().contains("/nonexistent/unseal"));
+    }
+
+    #[test]
+    fn a_fifo_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("unseal");
+        rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RUSR).unwrap();
+        let config = Config { unseal_file: Some(path), ..Config::default() };
+        assert!(read(&config).err().unwrap().to_string().contains("not a regular file"));
     }
 }

@@ -1,8 +1,6 @@
 //! Mistakes in a configuration file, with their lines.
 
-use std::ops::Range;
-
-use keycore_files::{correction, key_on_line, nearest, unknown_key};
+use keycore_files::TomlError;
 
 use super::Config;
 
@@ -46,38 +44,9 @@ pub enum ConfigError {
 impl ConfigError {
     /// Converts an error of the parser.
     pub(super) fn new(text: &str, error: &toml::de::Error) -> Self {
-        let start = error.span().map_or(0, |span| span.start.min(text.len()));
-        let line = 1 + text.as_bytes()[..start].iter().filter(|&&byte| byte == b'\n').count();
-        let mut message = error.message().trim().replace('\n', ", ");
-        if let Some((key, valid)) = unknown_key(&message) {
-            return Self::UnknownKey { line, key: key.to_owned(), advice: advice(key, &valid) };
-        }
-        if let Some(correction) = error.span().and_then(|span| corrected(text, span, &message)) {
-            message = correction;
-        }
-        if let Some(key) = error.span().and_then(|span| key_on_line(text, span.start)) {
-            message = format!("{message} (key `{key}`)");
-        }
-        Self::Invalid { line, message }
-    }
-}
-
-/// Advice how to write a value that has the wrong type.
-fn corrected(text: &str, value: Range<usize>, message: &str) -> Option<String> {
-    correction(text, value, message, |changed| {
-        let error = toml::from_str::<Config>(changed).err();
-        error.map_or(Ok(()), |error| {
-            Err((error.span().map_or(0, |span| span.start), error.message().to_owned()))
-        })
-    })
-}
-
-fn advice(key: &str, valid: &[&str]) -> String {
-    match nearest(key, valid.iter().copied()) {
-        Some(meant) => format!("did you mean `{meant}`?"),
-        None => {
-            let all: Vec<_> = valid.iter().map(|valid| format!("`{valid}`")).collect();
-            format!("the keys are {}", all.join(", "))
+        match TomlError::new::<Config>(text, error) {
+            TomlError::UnknownKey { line, key, advice } => Self::UnknownKey { line, key, advice },
+            TomlError::Invalid { line, message } => Self::Invalid { line, message },
         }
     }
 }
