@@ -1,4 +1,4 @@
-//! Finds out whose request it is.
+//! Authenticates requests by SigV4 signature or Transit token.
 
 use std::rc::Rc;
 
@@ -11,56 +11,63 @@ use crate::error::{Error, Kind, Result};
 use crate::message::Request;
 use crate::sigv4::Signature;
 
-/// A principal whose access key has proved the request. Only this module makes one.
+/// An authenticated principal and its access key. Only this module can construct one.
 pub(crate) struct Caller {
     access_key: Rc<Stored<AccessKey>>,
     principal: Rc<Stored<Principal>>,
 }
 
 impl Caller {
-    /// Checks a request to the KMS API, or to the XKS API if it has an `xks_prefix`.
-    pub(crate) async fn by_signature(
+    /// Authenticates a request to the KMS API, or to the XKS API if `xks_prefix` is given.
+    pub(crate) async fn from_signature(
         cluster: Cluster<'_>,
         request: &Request,
         body: &[u8],
         xks_prefix: Option<&str>,
     ) -> Result<Self> {
         let service = if xks_prefix.is_some() { "kms-xks-proxy" } else { "kms" };
-        let signature = Signature::read(request, body, service, OffsetDateTime::now_utc())?;
-        let access_key = find(cluster, signature.access_key).await?;
+        let signature = Signature::parse(request, body, service, OffsetDateTime::now_utc())?;
+        let access_key = find_access_key(cluster, signature.access_key).await?;
         let credential = &access_key.record.credential;
-        let secret = credential.secret().ok_or_else(|| for_another_api(credential))?;
-        signature.verify(&cluster.day_key(secret, signature.day).await?.ok_or_else(unknown)?)?;
+        let secret = credential.secret().ok_or_else(|| wrong_api(credential))?;
+        signature.verify(
+            &cluster.day_key(secret, signature.day).await?.ok_or_else(invalid_credentials)?,
+        )?;
         match (credential, xks_prefix) {
             (Credential::Kms { .. }, None) => {}
-            (Credential::Xks { prefix, .. }, Some(asked)) if prefix.as_str() == asked => {}
+            (Credential::Xks { prefix, .. }, Some(requested)) if prefix.as_str() == requested => {}
             (Credential::Xks { prefix, .. }, Some(_)) => {
-                let why = format!("This access key is for the path {prefix}/kms/xks/v1.");
-                return Err(Kind::UnknownOperation.because(why));
+                let reason = format!("This access key is for the path {prefix}/kms/xks/v1.");
+                return Err(Kind::UnknownOperation.because(reason));
             }
-            _ => return Err(for_another_api(credential)),
+            _ => return Err(wrong_api(credential)),
         }
-        Self::of(cluster, access_key).await
+        Self::from_access_key(cluster, access_key).await
     }
 
-    /// Checks a request to the Transit API.
-    pub(crate) async fn by_token(cluster: Cluster<'_>, request: &Request) -> Result<Self> {
-        let bearer = || request.field("authorization")?.strip_prefix("Bearer ");
-        let token = request.field("x-vault-token").or_else(bearer);
+    /// Authenticates a request to the Transit API.
+    pub(crate) async fn from_token(cluster: Cluster<'_>, request: &Request) -> Result<Self> {
+        let bearer = || request.header("authorization")?.strip_prefix("Bearer ");
+        let token = request.header("x-vault-token").or_else(bearer);
         let token = token.ok_or_else(|| Kind::NoCredentials.because("missing client token"))?;
-        let access_key = find(cluster, token.split_once('.').ok_or_else(unknown)?.0).await?;
+        let access_key =
+            find_access_key(cluster, token.split_once('.').ok_or_else(invalid_credentials)?.0)
+                .await?;
         let Credential::Transit { token_hash } = &access_key.record.credential else {
-            return Err(for_another_api(&access_key.record.credential));
+            return Err(wrong_api(&access_key.record.credential));
         };
         if token_hash.ct_ne(&Credential::token_hash(token)).into() {
-            return Err(unknown());
+            return Err(invalid_credentials());
         }
-        Self::of(cluster, access_key).await
+        Self::from_access_key(cluster, access_key).await
     }
 
-    async fn of(cluster: Cluster<'_>, access_key: Rc<Stored<AccessKey>>) -> Result<Self> {
+    async fn from_access_key(
+        cluster: Cluster<'_>,
+        access_key: Rc<Stored<AccessKey>>,
+    ) -> Result<Self> {
         let principal = cluster.record(access_key.record.principal.as_str()).await?;
-        Ok(Self { access_key, principal: principal.ok_or_else(unknown)? })
+        Ok(Self { access_key, principal: principal.ok_or_else(invalid_credentials)? })
     }
 
     pub(crate) fn principal(&self) -> &Principal {
@@ -72,22 +79,23 @@ impl Caller {
     }
 }
 
-/// All access keys are read together, so that made-up ids cost the engines nothing.
-async fn find(cluster: Cluster<'_>, id: &str) -> Result<Rc<Stored<AccessKey>>> {
-    id.parse::<AccessKeyId>().map_err(|_| unknown())?;
+/// Looks up an access key. All of them are cached as one group, so requests with invented ids cause
+/// no per-id lookups in the engines.
+async fn find_access_key(cluster: Cluster<'_>, id: &str) -> Result<Rc<Stored<AccessKey>>> {
+    id.parse::<AccessKeyId>().map_err(|_| invalid_credentials())?;
     if let Some(found) = cluster.group("").await?.get(id) {
         return Ok(Rc::clone(found));
     }
-    // It may have been made a moment ago.
-    cluster.refresh_for_stranger().await?;
-    cluster.group("").await?.get(id).cloned().ok_or_else(unknown)
+    // The key may have been created since the cache was filled.
+    cluster.refresh_on_unknown_key().await?;
+    cluster.group("").await?.get(id).cloned().ok_or_else(invalid_credentials)
 }
 
-fn unknown() -> Error {
+fn invalid_credentials() -> Error {
     Kind::UnknownClient.because("The access key or token is not valid.")
 }
 
-fn for_another_api(credential: &Credential) -> Error {
+fn wrong_api(credential: &Credential) -> Error {
     Kind::UnknownClient
         .because(format!("This access key was created with --for {}.", credential.api()))
 }

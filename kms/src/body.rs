@@ -1,4 +1,4 @@
-//! Reads and parses the bodies of requests, and limits the memory that they take together.
+//! Reads and parses request bodies, and limits their total memory.
 
 use std::time::Duration;
 
@@ -10,30 +10,31 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::error::{Kind, Result};
 
-/// Longest body of a request to the KMS and XKS APIs. It is read before its signature is checked.
-pub(crate) const MAX_SIGNED: usize = 256 * 1024;
+/// Size limit of a KMS or XKS request body, which is read before the signature is verified.
+pub(crate) const MAX_SIGNED_BODY: usize = 256 * 1024;
 
-/// So much memory any request may take, so that large requests don't hold up the usual ones.
-const SMALL: usize = MAX_SIGNED;
+/// Memory that a request may use without a permit, so that large requests don't delay small ones.
+const MAX_UNRESERVED: usize = MAX_SIGNED_BODY;
 
-/// Most memory of one parsed body.
+/// Memory limit of one parsed body.
 const MAX_PARSED: usize = 64 << 20;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Large bodies that are being read.
-static READING: Semaphore = Semaphore::const_new(32);
+/// Limits the number of large bodies that are read concurrently.
+static LARGE_READS: Semaphore = Semaphore::const_new(32);
 
-/// Bytes of memory for large bodies that are parsed.
-static PARSED: Semaphore = Semaphore::const_new(4 * MAX_PARSED);
+/// Limits the total memory of large parsed bodies. One permit is one byte.
+static PARSE_MEMORY: Semaphore = Semaphore::const_new(4 * MAX_PARSED);
 
 pub(crate) async fn read(body: Incoming, limit: usize) -> Result<Bytes> {
-    let is_large = limit > SMALL && body.size_hint().upper().is_none_or(|it| it > SMALL as u64);
+    let is_large = limit > MAX_UNRESERVED
+        && body.size_hint().upper().is_none_or(|it| it > MAX_UNRESERVED as u64);
     let reading = async {
-        let _place = if is_large { Some(READING.acquire().await) } else { None };
-        gather(Limited::new(body, limit)).await
+        let _permit = if is_large { Some(LARGE_READS.acquire().await) } else { None };
+        collect_chunks(Limited::new(body, limit)).await
     };
-    match tokio::time::timeout(TIMEOUT, reading).await {
+    match tokio::time::timeout(READ_TIMEOUT, reading).await {
         Ok(Ok(body)) => Ok(body),
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
             Err(Kind::TooLarge.because(format!("The request body must be at most {limit} bytes.")))
@@ -42,39 +43,41 @@ pub(crate) async fn read(body: Incoming, limit: usize) -> Result<Bytes> {
     }
 }
 
-/// Copies each piece as it comes. A piece keeps a whole read buffer of hyper alive, so a body that
-/// is sent byte by byte would take thousands of times its length.
-async fn gather<B: Body<Data = Bytes> + Unpin>(
+/// Collects a body, copying each chunk as it arrives. A chunk keeps hyper's whole read buffer
+/// alive, so retaining the chunks of a body sent byte by byte would use thousands of times its
+/// length.
+async fn collect_chunks<B: Body<Data = Bytes> + Unpin>(
     mut body: B,
 ) -> core::result::Result<Bytes, B::Error> {
-    let mut whole = Vec::new();
+    let mut collected = Vec::new();
     while let Some(frame) = body.frame().await {
-        whole.extend_from_slice(frame?.data_ref().map_or(&[], |piece| piece));
+        collected.extend_from_slice(frame?.data_ref().map_or(&[], |chunk| chunk));
     }
-    Ok(whole.into())
+    Ok(collected.into())
 }
 
-pub(crate) struct Parsed {
+pub(crate) struct ParsedBody {
     pub(crate) fields: Map<String, Value>,
-    _room: Option<SemaphorePermit<'static>>,
+    _permit: Option<SemaphorePermit<'static>>,
 }
 
-/// An empty body has no fields.
-pub(crate) fn parse(body: &[u8]) -> Result<Parsed> {
-    let room = room_for(body)?;
+/// Parses a JSON object. An empty body counts as an empty object.
+pub(crate) fn parse(body: &[u8]) -> Result<ParsedBody> {
+    let permit = reserve_memory(body)?;
     let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
     match serde_json::from_slice(if body.is_empty() { b"null" } else { body }) {
-        Ok(Value::Object(fields)) => Ok(Parsed { fields, _room: room }),
-        Ok(Value::Null) => Ok(Parsed { fields: Map::new(), _room: room }),
-        Ok(_) => Err(Kind::NotJson.because("The body must be a JSON object.")),
+        Ok(Value::Object(fields)) => Ok(ParsedBody { fields, _permit: permit }),
+        Ok(Value::Null) => Ok(ParsedBody { fields: Map::new(), _permit: permit }),
+        Ok(_) => Err(Kind::InvalidJson.because("The body must be a JSON object.")),
         Err(error) => {
-            Err(Kind::NotJson.because(format!("The body is not valid UTF-8 JSON: {error}.")))
+            Err(Kind::InvalidJson.because(format!("The body is not valid UTF-8 JSON: {error}.")))
         }
     }
 }
 
-/// Parsed, `{"a":0}` takes a hundred times its length. The estimate also counts marks in strings.
-fn room_for(body: &[u8]) -> Result<Option<SemaphorePermit<'static>>> {
+/// Reserves memory for parsing `body`. A parsed `{"a":0}` uses a hundred times its length. The
+/// estimate is conservative: it also counts brackets and commas inside strings.
+fn reserve_memory(body: &[u8]) -> Result<Option<SemaphorePermit<'static>>> {
     let cost = |byte: &u8| match byte {
         b'{' => 700,
         b'[' | b',' => 150,
@@ -82,9 +85,9 @@ fn room_for(body: &[u8]) -> Result<Option<SemaphorePermit<'static>>> {
     };
     let busy = |_| Kind::Throttled.because("Too many large requests are in progress; try again.");
     match body.iter().map(cost).sum() {
-        ..=SMALL => Ok(None),
+        ..=MAX_UNRESERVED => Ok(None),
         bytes if bytes <= MAX_PARSED => {
-            PARSED.try_acquire_many(bytes as u32).map(Some).map_err(busy)
+            PARSE_MEMORY.try_acquire_many(bytes as u32).map(Some).map_err(busy)
         }
         _ => Err(Kind::TooLarge.because("The body has too many JSON values; send fewer at once.")),
     }
@@ -100,7 +103,7 @@ mod tests {
 
     use super::*;
 
-    /// Hands out its buffer byte by byte, and checks that nobody has kept an earlier byte.
+    /// Yields its buffer byte by byte, and checks that no earlier chunk is still alive.
     struct Trickle {
         buffer: Bytes,
         sent: usize,
@@ -116,14 +119,14 @@ mod tests {
         ) -> Poll<Option<core::result::Result<Frame<Bytes>, Infallible>>> {
             assert!(self.buffer.is_unique(), "a piece keeps the read buffer alive");
             self.sent += 1;
-            let piece = (self.sent <= self.buffer.len()).then(|| self.sent - 1..self.sent);
-            Poll::Ready(piece.map(|piece| Ok(Frame::data(self.buffer.slice(piece)))))
+            let chunk = (self.sent <= self.buffer.len()).then(|| self.sent - 1..self.sent);
+            Poll::Ready(chunk.map(|chunk| Ok(Frame::data(self.buffer.slice(chunk)))))
         }
     }
 
     #[tokio::test]
-    async fn a_body_in_pieces_keeps_no_read_buffer() {
+    async fn chunked_body_retains_no_read_buffer() {
         let body = Trickle { buffer: b"{ }".to_vec().into(), sent: 0 };
-        assert_eq!(gather(body).await.unwrap(), "{ }");
+        assert_eq!(collect_chunks(body).await.unwrap(), "{ }");
     }
 }

@@ -1,4 +1,4 @@
-//! One operation for an authenticated caller: its attempts, and its outcome.
+//! Runs one operation for an authenticated caller, with retries and auditing.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -12,38 +12,39 @@ use crate::config::Config;
 use crate::error::{Error, Kind, Result};
 
 mod audit;
-mod rights;
-mod uses;
+mod authorization;
+mod crypto;
 
-pub(crate) use rights::NO_CONTEXT;
+pub(crate) use authorization::NO_CONTEXT;
 
-/// Pauses before further attempts. The first has fresh facts about the keys. The others wait for a
-/// replica that has not yet followed a change.
-const PAUSES_MS: [u64; 7] = [0, 10, 20, 40, 80, 200, 1000];
+/// Delays before retries. The first retry only bypasses the cache. Later ones wait for a replica
+/// that has not yet applied a change.
+const RETRY_DELAYS_MS: [u64; 7] = [0, 10, 20, 40, 80, 200, 1000];
 
+/// The context of one authenticated API call.
 pub(crate) struct Call<'a> {
     pub(crate) cluster: Cluster<'a>,
     pub(crate) caller: Caller,
     principal_arn: String,
     action: &'a str,
     request_id: &'a str,
-    /// Names errors for the audit log.
-    name_of: fn(Kind) -> &'static str,
+    /// Maps an error to its name in the audit log.
+    error_name: fn(Kind) -> &'static str,
     parameters: RefCell<Map<String, Value>>,
-    /// Whether cached facts about keys will do.
-    may_be_cached: Cell<bool>,
-    /// Whether an engine has recorded a use of a key for this attempt.
+    /// Whether cached key metadata may be used.
+    allow_cached: Cell<bool>,
+    /// Whether an engine has already audited this attempt as a key use.
     is_recorded: Cell<bool>,
-    /// What was wrong with an input of this attempt, which has a reply all the same.
+    /// The error of a failed input, if this attempt still returns a reply (as a batch does).
     failed_input: Cell<Option<Kind>>,
 }
 
-/// What an operation does, which decides how it is run.
+/// The class of an operation, which determines caching and retries.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Uses keys. It relies on caches, and is repeated if they were wrong.
+    /// Uses keys. Relies on cached metadata, and is retried if that was stale.
     Use,
-    /// Describes or changes keys, as they are now.
+    /// Describes or changes keys. Always reads current metadata, and is not retried.
     Manage,
 }
 
@@ -53,7 +54,7 @@ impl<'a> Call<'a> {
         caller: Caller,
         action: &'a str,
         request_id: &'a str,
-        name_of: fn(Kind) -> &'static str,
+        error_name: fn(Kind) -> &'static str,
     ) -> Self {
         let parameters = [("accessKeyId".to_owned(), caller.access_key().id.as_str().into())];
         Self {
@@ -62,41 +63,41 @@ impl<'a> Call<'a> {
             caller,
             action: &action[..action.floor_char_boundary(64)],
             request_id: &request_id[..request_id.floor_char_boundary(256)],
-            name_of,
+            error_name,
             parameters: RefCell::new(parameters.into_iter().collect()),
-            may_be_cached: Cell::new(false),
+            allow_cached: Cell::new(false),
             is_recorded: Cell::new(false),
             failed_input: Cell::new(None),
         }
     }
 
-    /// Runs the operation, and sees that it is on record.
+    /// Runs the operation, and ensures that it is audited.
     pub(crate) async fn run<T>(
         &self,
         effect: Effect,
         operation: impl AsyncFn() -> Result<T>,
     ) -> Result<T> {
-        self.may_be_cached.set(effect == Effect::Use);
+        self.allow_cached.set(effect == Effect::Use);
         if effect == Effect::Manage {
             self.cluster.refresh().await?;
         }
-        // A refusal is a better answer than a timeout, so an attempt must have time left.
-        let mut pauses = PAUSES_MS.into_iter().map(Duration::from_millis).filter(|&pause| {
-            effect == Effect::Use && Instant::now() + 2 * pause < self.cluster.deadline
+        // Retry only if enough time is left: the original error is more useful than a timeout.
+        let mut delays = RETRY_DELAYS_MS.into_iter().map(Duration::from_millis).filter(|&delay| {
+            effect == Effect::Use && Instant::now() + 2 * delay < self.cluster.deadline
         });
         let outcome = loop {
             self.is_recorded.set(false);
             self.failed_input.set(None);
             let outcome = operation().await;
-            let is_worth_it = outcome.as_ref().is_err_and(|error| self.is_worth_repeating(error));
-            let Some(pause) = is_worth_it.then(|| pauses.next()).flatten() else { break outcome };
+            let should_retry = outcome.as_ref().is_err_and(|error| self.is_retryable(error));
+            let Some(delay) = should_retry.then(|| delays.next()).flatten() else { break outcome };
             self.bypass_cache();
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
         };
         match (&outcome, self.failed_input.get()) {
             (Err(error), _) if error.is_outage() && effect == Effect::Use => {}
             (&Err(Error { kind, .. }), _) | (_, Some(kind)) => {
-                self.record((self.name_of)(kind)).await;
+                self.record((self.error_name)(kind)).await;
             }
             (Ok(_), None) if self.is_recorded.get() => {}
             (Ok(_), None) => self.record("").await,
@@ -104,33 +105,33 @@ impl<'a> Call<'a> {
         outcome
     }
 
-    /// Passes on the result of a step before [`Call::run`], and sees that a refusal is on record.
-    pub(crate) async fn check<T>(&self, result: Result<T>) -> Result<T> {
+    /// Returns the result of a step that precedes [`Call::run`], and audits it if it is an error.
+    pub(crate) async fn audit_error<T>(&self, result: Result<T>) -> Result<T> {
         if let Err(error) = &result {
-            self.record((self.name_of)(error.kind)).await;
+            self.record((self.error_name)(error.kind)).await;
         }
         result
     }
 
-    /// Has the call recorded as refused, although it has a reply.
+    /// Marks the call as failed in the audit log, although it returns a reply.
     pub(crate) fn fail_input(&self, kind: Kind) {
         self.failed_input.set(Some(kind));
     }
 
-    /// Whether fresh facts about the keys could change the outcome. A version that the gateway does
-    /// not know may have been made through another one.
-    pub(crate) fn is_worth_repeating(&self, error: &Error) -> bool {
+    /// Returns whether current key metadata could change the outcome. An unknown key version may
+    /// have been created through another gateway.
+    pub(crate) fn is_retryable(&self, error: &Error) -> bool {
         let is_unknown_version = error.kind == Kind::WrongCiphertext && error.refusal().is_none();
-        error.is_disagreement() || is_unknown_version && self.may_be_cached()
+        error.is_key_state_mismatch() || is_unknown_version && self.allow_cached()
     }
 
-    /// From now on, keys are looked up anew.
+    /// Makes all further key lookups of this call bypass the cache.
     pub(crate) fn bypass_cache(&self) {
-        self.may_be_cached.set(false);
+        self.allow_cached.set(false);
     }
 
-    pub(crate) fn may_be_cached(&self) -> bool {
-        self.may_be_cached.get()
+    pub(crate) fn allow_cached(&self) -> bool {
+        self.allow_cached.get()
     }
 
     pub(crate) fn config(&self) -> &'a Config {

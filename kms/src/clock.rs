@@ -1,4 +1,4 @@
-//! The time of day, in the forms that the APIs have.
+//! Wall-clock time, and its formats in the APIs.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,7 +12,7 @@ pub(crate) fn now() -> UnixMillis {
     UnixMillis(0).plus(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
-/// Seconds since 1970, as the KMS API has them.
+/// Returns seconds since the Unix epoch, the timestamp format of the KMS API.
 pub(crate) fn seconds(at: UnixMillis) -> f64 {
     at.0 as f64 / 1000.0
 }

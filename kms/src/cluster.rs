@@ -1,5 +1,4 @@
-//! The cluster as the gateway sees it: engines, records and keys. The gateway has no state of its
-//! own, only caches.
+//! Access to the cluster's engines, records and keys. The gateway's only state is its caches.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -23,24 +22,26 @@ mod versions;
 pub(crate) use engines::EnginesError;
 pub(crate) use key::{Key, Material};
 
-/// The first key of SigV4's derivation; none if the secret is gone or disabled.
+/// The first key in SigV4's derivation chain (`DateKey`). `None` if the secret is deleted or
+/// disabled.
 type DayKey = Option<Rc<[u8]>>;
 
-/// A day key and when it was asked for. It is locked meanwhile, so that one request asks for all.
-type Derivation = Rc<Mutex<Option<(DayKey, Instant)>>>;
+/// A cached day key and the time of its derivation. The lock is held while deriving, so concurrent
+/// requests share one call to the engines.
+type DayKeySlot = Rc<Mutex<Option<(DayKey, Instant)>>>;
 
-/// What all requests share.
+/// State shared by all requests.
 pub(crate) struct Gateway {
     pub(crate) config: Config,
     pub(crate) pool: Pool,
     records: records::Cache,
     versions: versions::Cache,
-    /// At most two days for each access key, because no other days pass the check of the time.
-    day_keys: RefCell<HashMap<(KeyId, String), Derivation>>,
+    /// Holds at most two days per access key, because the clock skew check rejects all others.
+    day_keys: RefCell<HashMap<(KeyId, String), DayKeySlot>>,
 }
 
 impl Gateway {
-    /// Begins to connect to the engines, which need not be running yet.
+    /// Starts connecting to the engines, which need not be running yet.
     pub(crate) fn start(config: Config) -> core::result::Result<Rc<Self>, EnginesError> {
         Ok(Rc::new(Self {
             pool: engines::connect(&config.hsm)?,
@@ -51,64 +52,69 @@ impl Gateway {
         }))
     }
 
-    /// The cluster, for work that may take so long from now.
-    pub(crate) fn within(&self, time: Duration) -> Cluster<'_> {
-        let began = Instant::now();
-        Cluster { gateway: self, began, deadline: began + time }
+    /// Returns a handle to the cluster whose calls must finish within `timeout` from now.
+    pub(crate) fn with_timeout(&self, timeout: Duration) -> Cluster<'_> {
+        let started_at = Instant::now();
+        Cluster { gateway: self, started_at, deadline: started_at + timeout }
     }
 
-    /// Drops the keys that check signatures. Records go too: a store that was restored from a
-    /// backup may differ without saying so.
-    pub(crate) fn forget(&self) {
+    /// Drops the cached day keys and records. Records are included because a store restored from a
+    /// backup may have changed without a new revision.
+    pub(crate) fn clear_caches(&self) {
         self.day_keys.take();
         self.records.clear();
     }
 }
 
-/// The way to the cluster for one request or task.
+/// A handle to the cluster for one request or task, with its deadline.
 #[derive(Clone, Copy)]
 pub(crate) struct Cluster<'a> {
     pub(crate) gateway: &'a Gateway,
-    began: Instant,
+    started_at: Instant,
     pub(crate) deadline: Instant,
 }
 
 impl Cluster<'_> {
-    pub(crate) async fn ask<T: Operation>(self, operation: &T) -> Result<T::Reply> {
+    pub(crate) async fn send<T: Operation>(self, operation: &T) -> Result<T::Reply> {
         Ok(self.gateway.pool.call(operation, self.deadline).await?)
     }
 
-    /// An engine derives it, so that the secret of an access key never is in this process.
+    /// Returns the day key of a secret. An engine derives it, so the secret access key never enters
+    /// this process.
     pub(crate) async fn day_key(self, secret: KeyId, day: &str) -> Result<DayKey> {
         let name = (secret, day.to_owned());
-        let derivation = Rc::clone(self.gateway.day_keys.borrow_mut().entry(name).or_default());
-        let mut known = self.turn(&derivation).await?;
-        // A secret that is missing may be on its way from another machine, or be enabled again.
-        if let Some((key, asked)) = &*known
-            && (key.is_some() || asked.elapsed() < records::MAX_AGE)
+        let slot = Rc::clone(self.gateway.day_keys.borrow_mut().entry(name).or_default());
+        let mut cached = self.lock(&slot).await?;
+        // A missing secret is cached only briefly: it may still be replicating, or be enabled
+        // again.
+        if let Some((key, derived_at)) = &*cached
+            && (key.is_some() || derived_at.elapsed() < records::MAX_AGE)
         {
             return Ok(key.clone());
         }
         let mechanism = SignMechanism::Hmac(Hash::Sha256);
         let request = SignData { key: secret, mechanism, prehashed: false, data: day.as_bytes() };
-        let key = match self.ask(&SignInContext { context: own("DeriveDayKey"), request }).await {
+        let key = match self
+            .send(&SignInContext { context: internal_context("DeriveDayKey"), request })
+            .await
+        {
             Ok(signature) => Some(signature.bytes.into()),
-            Err(error) if error.is_disagreement() => None,
+            Err(error) if error.is_key_state_mismatch() => None,
             Err(error) => return Err(error),
         };
-        *known = Some((key.clone(), Instant::now()));
+        *cached = Some((key.clone(), Instant::now()));
         Ok(key)
     }
 
-    async fn turn<T>(self, lock: &Mutex<T>) -> Result<MutexGuard<'_, T>> {
+    async fn lock<T>(self, lock: &Mutex<T>) -> Result<MutexGuard<'_, T>> {
         Ok(timeout_at(self.deadline, lock.lock())
             .await
             .map_err(|_| ClientError::DeadlineExceeded)?)
     }
 }
 
-/// The audit context of what the gateway does for itself.
-fn own(action: &str) -> AuditContext<'_> {
+/// Returns the audit context for an operation that the gateway performs on its own behalf.
+fn internal_context(action: &str) -> AuditContext<'_> {
     AuditContext { service: "kms", action, ..AuditContext::default() }
 }
 

@@ -1,4 +1,4 @@
-//! The command line, and the process from its start to its end.
+//! The command line, and the start-up of the process.
 
 use std::io;
 use std::path::PathBuf;
@@ -13,8 +13,8 @@ use tokio::task::{LocalSet, spawn_local};
 use crate::cluster::{EnginesError, Gateway};
 use crate::config::{Address, Config, ConfigError};
 use crate::error::Error;
+use crate::maintenance;
 use crate::server::{self, ListenError};
-use crate::upkeep;
 
 /// Serves the APIs of AWS KMS, its external key stores (XKS) and Vault Transit, with keys in the
 /// HSM engines
@@ -37,7 +37,7 @@ pub(crate) struct ConfigFile {
 }
 
 impl Command {
-    pub(crate) fn run(self) -> Result<(), Failure> {
+    pub(crate) fn run(self) -> Result<(), CommandError> {
         match self {
             Self::Run(file) => {
                 let config = Config::load(&file.config)?;
@@ -50,9 +50,9 @@ impl Command {
     }
 }
 
-/// Why a command has failed.
+/// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum CommandError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error("[hsm]: {0}")]
@@ -63,7 +63,7 @@ pub(crate) enum Failure {
         "{}\n         check `engines` and `user` in [hsm], and `hsm cluster info`. Without a \
          password, run this as the gateway's user (sudo -u hsm-kms): the uid, which is {} now, \
          must be the crypto user's --peer-uid",
-        .0.for_operators(),
+        .0.log_message(),
         rustix::process::geteuid().as_raw()
     )]
     Check(#[from] Error),
@@ -73,8 +73,8 @@ pub(crate) enum Failure {
     System(#[from] io::Error),
 }
 
-impl Failure {
-    /// As in `sysexits.h`.
+impl CommandError {
+    /// Returns the exit code, as defined in `sysexits.h`.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Self::Config(_) | Self::Engines(_) => 64,
@@ -87,37 +87,38 @@ impl Failure {
 
 fn with_gateway(
     config: Config,
-    job: impl AsyncFnOnce(Rc<Gateway>) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    job: impl AsyncFnOnce(Rc<Gateway>) -> Result<(), CommandError>,
+) -> Result<(), CommandError> {
     keycore_service::lockdown::protect_memory()?;
-    // The one further thread makes key pairs.
+    // The single blocking thread generates data key pairs.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .max_blocking_threads(1)
         .enable_all()
         .build()?;
-    let (tasks, period) = (LocalSet::new(), config.forget_after);
+    let tasks = LocalSet::new();
+    let period = config.forget_after;
     let gateway = tasks.block_on(&runtime, async { Gateway::start(config) })?;
     let mut job = Box::pin(job(Rc::clone(&gateway)));
     loop {
-        let turn = async { tokio::time::timeout(period, &mut job).await };
-        if let Ok(outcome) = tasks.block_on(&runtime, turn) {
+        let one_period = async { tokio::time::timeout(period, &mut job).await };
+        if let Ok(outcome) = tasks.block_on(&runtime, one_period) {
             return outcome;
         }
-        gateway.forget();
-        // Only outside of the runtime is all of the stack free that requests have used.
+        gateway.clear_caches();
+        // Wipe the stack here, outside the runtime, where no frame that handled a request is live.
         zeroize::zeroize_stack::<{ 1 << 20 }>();
     }
 }
 
-async fn serve(gateway: Rc<Gateway>) -> Result<(), Failure> {
+async fn serve(gateway: Rc<Gateway>) -> Result<(), CommandError> {
     let server = server::Server::bind(&gateway)?;
-    spawn_local(upkeep::run(gateway));
+    spawn_local(maintenance::run(gateway));
     Ok(server.run().await?)
 }
 
-async fn check(gateway: Rc<Gateway>) -> Result<(), Failure> {
-    let cluster = gateway.within(Duration::from_secs(30));
-    cluster.prove_health().await?;
+async fn check(gateway: Rc<Gateway>) -> Result<(), CommandError> {
+    let cluster = gateway.with_timeout(Duration::from_secs(30));
+    cluster.check_health().await?;
     let access_keys = cluster.group::<AccessKey>("").await?.len();
     println!("ok: the engines encrypt and decrypt for {}", gateway.config.hsm.user);
     match access_keys {

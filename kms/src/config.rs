@@ -19,7 +19,7 @@ use serde::{Deserialize, Deserializer};
 pub(crate) struct Config {
     #[serde(deserialize_with = "local_addresses")]
     pub(crate) listen: Vec<Address>,
-    #[serde(deserialize_with = "parsed")]
+    #[serde(deserialize_with = "from_string")]
     pub(crate) metrics_listen: Option<Address>,
     pub(crate) region: Region,
     pub(crate) account: Account,
@@ -49,8 +49,8 @@ impl Config {
         let text = keycore_files::text(&bytes).map_err(|error| failed(error.to_string()))?;
         let mut config: Self = toml::from_str(&text)
             .map_err(|error| failed(TomlError::new::<Self>(&text, &error).to_string()))?;
-        for named in config.paths() {
-            *named = path.with_file_name(&named);
+        for relative in config.paths() {
+            *relative = path.with_file_name(&relative);
         }
         Ok(config)
     }
@@ -73,7 +73,7 @@ impl Config {
         paths
     }
 
-    /// The ARN of `key/ID` or `alias/NAME`.
+    /// Returns the ARN of `key/ID` or `alias/NAME`.
     pub(crate) fn arn(&self, resource: impl fmt::Display) -> String {
         format!("arn:aws:kms:{}:{}:{resource}", self.region, self.account)
     }
@@ -101,13 +101,13 @@ impl Default for Config {
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct HsmSettings {
     pub(crate) user: UserName,
-    #[serde(deserialize_with = "parsed_list")]
+    #[serde(deserialize_with = "from_strings")]
     pub(crate) engines: Vec<EngineAddress>,
     pub(crate) password_file: Option<PathBuf>,
     pub(crate) tls_ca: Option<PathBuf>,
     pub(crate) tls_certificate: Option<PathBuf>,
     pub(crate) tls_key: Option<PathBuf>,
-    #[serde(deserialize_with = "parsed")]
+    #[serde(deserialize_with = "from_string")]
     pub(crate) tls_name: Option<TlsName>,
     pub(crate) zone: Option<ZoneName>,
 }
@@ -127,7 +127,7 @@ impl Default for HsmSettings {
     }
 }
 
-/// Where the gateway listens.
+/// A listening address.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Address {
     Unix(PathBuf),
@@ -164,30 +164,30 @@ pub(crate) struct ConfigError {
 }
 
 fn local_addresses<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<Address>, D::Error> {
-    let addresses = parsed_list(source)?;
+    let addresses = from_strings(source)?;
     match addresses.iter().find(|it| matches!(it, Address::Tcp(at) if !at.ip().is_loopback())) {
-        Some(open) => Err(D::Error::custom(format!(
-            "{open} would send data keys over the network without TLS; listen on 127.0.0.1 or a \
+        Some(public) => Err(D::Error::custom(format!(
+            "{public} would send data keys over the network without TLS; listen on 127.0.0.1 or a \
              Unix socket, and put an hsm-proxy in front"
         ))),
         None => Ok(addresses),
     }
 }
 
-fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display>>(
+fn from_string<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display>>(
     source: D,
 ) -> Result<Option<T>, D::Error> {
     String::deserialize(source)?.parse().map(Some).map_err(D::Error::custom)
 }
 
-fn parsed_list<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display>>(
+fn from_strings<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display>>(
     source: D,
 ) -> Result<Vec<T>, D::Error> {
-    let texts = Vec::<String>::deserialize(source)?;
-    if texts.is_empty() {
+    let strings = Vec::<String>::deserialize(source)?;
+    if strings.is_empty() {
         return Err(D::Error::custom("specify at least one, or omit the key"));
     }
-    texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
+    strings.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
 }
 
 fn duration<'de, const MIN_MS: u64, const MAX_MS: u64, D: Deserializer<'de>>(
@@ -210,8 +210,8 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_line() {
-        for (line, said) in [
+    fn errors_name_their_line() {
+        for (line, expected) in [
             ("acount = \"1\"", "did you mean `account`?"),
             ("account = \"1\"", "12 digits"),
             ("listen = [\"0.0.0.0:80\"]", "without TLS"),
@@ -221,7 +221,7 @@ mod tests {
             let text = format!("\n{line}\n");
             let error = toml::from_str::<Config>(&text).unwrap_err();
             let problem = TomlError::new::<Config>(&text, &error).to_string();
-            assert!(problem.starts_with("line 2") && problem.contains(said), "{problem}");
+            assert!(problem.starts_with("line 2") && problem.contains(expected), "{problem}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Why a request fails. Each API has its own names and statuses for the kinds.
+//! Request errors. Each API maps their kinds to its own error names and status codes.
 
 use keycore_client::Error as ClientError;
 use keycore_wire::{Blame, RefusalCode};
@@ -9,9 +9,9 @@ pub(crate) type Result<T> = core::result::Result<T, Error>;
 #[error("{message}")]
 pub(crate) struct Error {
     pub(crate) kind: Kind,
-    /// For the client. It never quotes plaintext.
+    /// The message for the client. It never contains plaintext.
     pub(crate) message: String,
-    /// What the engines said. It may name their sockets, so it is for the log only.
+    /// The error from the engines. It may contain socket paths, so it is only logged.
     cause: Option<Box<ClientError>>,
 }
 
@@ -23,37 +23,39 @@ impl Error {
         }
     }
 
-    /// The same error with other words for the client.
-    pub(crate) fn saying(self, message: &str) -> Self {
+    /// Replaces the message for the client.
+    pub(crate) fn with_message(self, message: &str) -> Self {
         Self { message: message.to_owned(), ..self }
     }
 
-    /// Whether an engine's view of a key differs from the gateway's.
-    pub(crate) fn is_disagreement(&self) -> bool {
+    /// Returns whether an engine refused because a key is not in the state that the gateway
+    /// assumed.
+    pub(crate) fn is_key_state_mismatch(&self) -> bool {
         use RefusalCode::{KeyDisabled, KeyNotSuitable, KeyPendingDeletion, NotFound};
         matches!(self.refusal(), Some(KeyDisabled | KeyPendingDeletion | KeyNotSuitable | NotFound))
     }
 
-    /// Whether the engines could not serve the request.
+    /// Returns whether the engines were unable to serve the request.
     pub(crate) fn is_outage(&self) -> bool {
-        self.kind.is_of_cluster() && self.cause.is_some()
+        self.kind.is_cluster_error() && self.cause.is_some()
     }
 
-    /// For a usage that no rotation takes away: if a version lacks it, no further attempt helps.
-    pub(crate) fn final_if_unsuitable(self) -> Self {
+    /// Makes `KeyNotSuitable` non-retryable. Use it for decryption and verification: rotation never
+    /// removes those usages, so stale metadata can't be the cause.
+    pub(crate) fn no_retry_if_unsuitable(self) -> Self {
         match self.refusal() {
             Some(RefusalCode::KeyNotSuitable) => Self { cause: None, ..self },
             _ => self,
         }
     }
 
-    /// Whether a change met another one or lost its engine, and may be made anew.
+    /// Returns whether an update hit a conflict or lost its engine, and can be retried.
     pub(crate) fn is_interrupted_change(&self) -> bool {
         self.refusal() == Some(RefusalCode::ChangedMeanwhile)
             || matches!(self.cause.as_deref(), Some(ClientError::OutcomeUnknown { .. }))
     }
 
-    pub(crate) fn for_operators(&self) -> String {
+    pub(crate) fn log_message(&self) -> String {
         self.cause.as_ref().map_or_else(|| self.message.clone(), ToString::to_string)
     }
 }
@@ -61,7 +63,7 @@ impl Error {
 impl From<ClientError> for Error {
     fn from(cause: ClientError) -> Self {
         let kind = match &cause {
-            ClientError::Refused(refusal) => Kind::of(refusal.code),
+            ClientError::Refused(refusal) => Kind::from_refusal(refusal.code),
             ClientError::DeadlineExceeded => Kind::Timeout,
             ClientError::TooManyWaiting => Kind::Throttled,
             ClientError::TooLarge { .. } => Kind::TooLarge,
@@ -92,25 +94,25 @@ impl From<aws_lc_rs::error::Unspecified> for Error {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
-    // Who asks.
+    // Authentication and authorization. The order matters: see `is_authentication_error`.
     NoCredentials,
     IncompleteSignature,
     UnknownClient,
     WrongRequestSignature,
     AccessDenied,
-    // The form of the request.
+    // Malformed requests.
     UnknownOperation,
     WrongMethod,
-    NotJson,
+    InvalidJson,
     Invalid,
     TooLarge,
-    NotOffered,
+    Unsupported,
     InvalidAlias,
     InvalidGrantToken,
     InvalidMarker,
     InvalidTag,
     MalformedPolicy,
-    // What it asks for.
+    // Errors about the requested resource.
     NotFound,
     AlreadyExists,
     Disabled,
@@ -122,29 +124,29 @@ pub(crate) enum Kind {
     WrongMac,
     LimitReached,
     DryRun,
-    // The cluster.
+    // Cluster errors. These must come last: see `is_cluster_error`.
     Throttled,
     Timeout,
     Internal,
 }
 
 impl Kind {
-    /// Messages quote names from the request, which can have any length.
+    /// Creates an error of this kind. The message is truncated, because it may quote the request.
     pub(crate) fn because(self, message: impl Into<String>) -> Error {
         let mut message = message.into();
         message.truncate(message.floor_char_boundary(1024));
         Error { kind: self, message, cause: None }
     }
 
-    pub(crate) fn is_of_authentication(self) -> bool {
+    pub(crate) fn is_authentication_error(self) -> bool {
         self < Self::AccessDenied
     }
 
-    pub(crate) fn is_of_cluster(self) -> bool {
+    pub(crate) fn is_cluster_error(self) -> bool {
         self >= Self::Throttled
     }
 
-    fn of(code: RefusalCode) -> Self {
+    fn from_refusal(code: RefusalCode) -> Self {
         use RefusalCode as Code;
         match code {
             Code::NotFound => Self::NotFound,
@@ -163,13 +165,13 @@ impl Kind {
     }
 }
 
-/// Turns one expected kind of error into `None`.
-pub(crate) trait Except<T> {
-    fn except(self, kind: Kind) -> Result<Option<T>>;
+/// Extends [`Result`] with a conversion of one expected error kind to `None`.
+pub(crate) trait ResultExt<T> {
+    fn none_if(self, kind: Kind) -> Result<Option<T>>;
 }
 
-impl<T> Except<T> for Result<T> {
-    fn except(self, kind: Kind) -> Result<Option<T>> {
+impl<T> ResultExt<T> for Result<T> {
+    fn none_if(self, kind: Kind) -> Result<Option<T>> {
         match self {
             Err(error) if error.kind == kind => Ok(None),
             other => other.map(Some),

@@ -1,4 +1,5 @@
-//! The fields of a request. Errors name the field and never its value, which may be plaintext.
+//! Typed access to the JSON fields of a request. Errors name the field but never its value, which
+//! may be plaintext.
 
 use core::ops::RangeInclusive;
 
@@ -12,14 +13,14 @@ use crate::error::{Error, Kind, Result};
 pub(crate) struct Fields<'a>(pub(crate) &'a Map<String, Value>);
 
 impl<'a> Fields<'a> {
-    pub(crate) fn of(name: &str, value: &'a Value) -> Result<Self> {
+    pub(crate) fn from_value(name: &str, value: &'a Value) -> Result<Self> {
         value.as_object().map(Self).ok_or_else(|| must_be(name, "an object"))
     }
 
-    /// Refuses all fields but these, so that none is ignored.
-    pub(crate) fn only(self, names: &[&str]) -> Result<()> {
+    /// Rejects any field that is not in `names`, so that none is silently ignored.
+    pub(crate) fn deny_unknown(self, names: &[&str]) -> Result<()> {
         match self.0.iter().find(|(name, value)| !value.is_null() && !names.contains(&&***name)) {
-            Some((other, _)) => Err(not_offered(format_args!("The parameter {other}"))),
+            Some((other, _)) => Err(unsupported(format_args!("The parameter {other}"))),
             None => Ok(()),
         }
     }
@@ -28,31 +29,33 @@ impl<'a> Fields<'a> {
         self.0.get(name).filter(|value| !value.is_null())
     }
 
-    pub(crate) fn optional_text(self, name: &str) -> Result<Option<&'a str>> {
+    pub(crate) fn optional_string(self, name: &str) -> Result<Option<&'a str>> {
         self.read(name, "a string", Value::as_str)
     }
 
-    pub(crate) fn text(self, name: &str) -> Result<&'a str> {
-        self.optional_text(name)?.ok_or_else(|| missing(name))
+    pub(crate) fn string(self, name: &str) -> Result<&'a str> {
+        self.optional_string(name)?.ok_or_else(|| missing(name))
     }
 
-    /// Bytes in Base64. An absent field has none. Line breaks are skipped, as `base64` makes them.
+    /// Decodes a Base64 field. An absent field is empty. Line breaks, as written by `base64`, are
+    /// ignored.
     pub(crate) fn bytes(self, name: &str, length: RangeInclusive<usize>) -> Result<Vec<u8>> {
-        let text = self.optional_text(name)?.unwrap_or_default();
+        let text = self.optional_string(name)?.unwrap_or_default();
         let bytes = BASE64
             .decode(text.as_bytes())
             .or_else(|_| BASE64.decode(text.replace(['\r', '\n'], "").as_bytes()))
             .map_err(|_| must_be(name, "in Base64"))?;
-        let ((least, most), has) = (length.into_inner(), bytes.len());
-        let kind = match has {
-            _ if has < least => Kind::Invalid,
-            _ if has > most => Kind::TooLarge,
+        let (min, max) = length.into_inner();
+        let len = bytes.len();
+        let kind = match len {
+            _ if len < min => Kind::Invalid,
+            _ if len > max => Kind::TooLarge,
             _ => return Ok(bytes),
         };
-        Err(kind.because(format!("{name} must have {least} to {most} bytes, and has {has}.")))
+        Err(kind.because(format!("{name} must have {min} to {max} bytes, and has {len}.")))
     }
 
-    /// A whole number, also in quotes, as Vault's command line sends it.
+    /// Returns an integer field. It may be quoted, as Vault's CLI sends it.
     pub(crate) fn number(self, name: &str, bounds: RangeInclusive<u32>) -> Result<Option<u32>> {
         let expected = format_args!("a number from {} to {}", bounds.start(), bounds.end());
         self.read(name, expected, |value| {
@@ -73,15 +76,16 @@ impl<'a> Fields<'a> {
         Ok(self.read(name, "a list", Value::as_array)?.map_or(&[], Vec::as_slice))
     }
 
-    /// What a table has for the field's text. An absent field has the first row.
+    /// Looks up the field's string in `table`. An absent field selects the first row.
     pub(crate) fn choice<T: Copy>(self, name: &str, table: &[(&str, T)]) -> Result<T> {
-        let text = self.optional_text(name)?;
-        let row = table.iter().find(|(word, _)| text.is_none_or(|text| text == *word));
-        row.map(|(_, meaning)| *meaning).ok_or_else(|| {
-            let mut words: Vec<_> = table.iter().map(|(word, _)| *word).collect();
-            words.dedup();
-            let (text, words) = (text.unwrap_or_default(), words.join(", "));
-            Kind::NotOffered.because(format!("{name} {text} is not offered; these are: {words}."))
+        let text = self.optional_string(name)?;
+        let row = table.iter().find(|(option, _)| text.is_none_or(|text| text == *option));
+        row.map(|(_, value)| *value).ok_or_else(|| {
+            let mut names: Vec<_> = table.iter().map(|(option, _)| *option).collect();
+            names.dedup();
+            let text = text.unwrap_or_default();
+            let names = names.join(", ");
+            Kind::Unsupported.because(format!("{name} {text} is not offered; these are: {names}."))
         })
     }
 
@@ -103,6 +107,6 @@ pub(crate) fn must_be(name: &str, expected: impl core::fmt::Display) -> Error {
     Kind::Invalid.because(format!("{name} must be {expected}."))
 }
 
-pub(crate) fn not_offered(what: impl core::fmt::Display) -> Error {
-    Kind::NotOffered.because(format!("{what} is not offered by hsm-kms."))
+pub(crate) fn unsupported(what: impl core::fmt::Display) -> Error {
+    Kind::Unsupported.because(format!("{what} is not offered by hsm-kms."))
 }

@@ -12,7 +12,7 @@ use crate::body;
 use crate::call::{Call, Effect};
 use crate::cluster::Gateway;
 use crate::error::{Error, Kind, Result};
-use crate::fields::{Fields, not_offered};
+use crate::fields::{Fields, unsupported};
 use crate::message::{Request, Response, json_bytes, respond};
 
 mod algorithms;
@@ -27,11 +27,12 @@ mod rotation;
 mod signing;
 mod tags;
 
-/// How long a request may wait for the engines. SDKs wait for a minute, and RSA-4096 takes seconds.
-const DEADLINE: Duration = Duration::from_secs(50);
+/// Timeout for the engine calls of a request. SDKs wait for a minute, and generating an RSA-4096
+/// key takes seconds.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Parameters that the audit log has as they were sent. None is a secret.
-const RECORDED: [&str; 25] = [
+/// Parameters that are copied verbatim to the audit log. None is secret.
+const AUDITED_PARAMETERS: [&str; 25] = [
     "AliasName",
     "BypassPolicyLockoutSafetyCheck",
     "Description",
@@ -59,26 +60,26 @@ const RECORDED: [&str; 25] = [
     "TargetKeyId",
 ];
 
-/// Makes `perform` from a table: effect, operation, function, and the parameters that it takes.
+/// Generates `dispatch` from a table of effect, operation name, handler and accepted parameters.
 macro_rules! operations {
     ($($effect:ident $name:ident $function:path [$($parameter:ident)*];)*) => {
-        async fn perform(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Value> {
+        async fn dispatch(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Value> {
             let (effect, parameters): (_, &[&str]) = match name {
                 $(stringify!($name) => (Effect::$effect, &[$(stringify!($parameter)),*]),)*
-                _ => return call.check(Err(unknown(name))).await,
+                _ => return call.audit_error(Err(unknown_operation(name))).await,
             };
             let operation = async || {
-                fields.only(parameters)?;
+                fields.deny_unknown(parameters)?;
                 if !fields.list("GrantTokens")?.is_empty() {
                     return Err(Kind::InvalidGrantToken.because("Grants are not offered."));
                 }
                 if fields.flag("DryRun")? {
-                    // No engine will be asked to use the key, and tell that its state has changed.
+                    // A dry run never uses the key, so no engine would report stale metadata.
                     call.bypass_cache();
                 }
                 match name {
                     $(stringify!($name) => Box::pin($function(call, fields)).await,)*
-                    _ => Err(unknown(name)),
+                    _ => Err(unknown_operation(name)),
                 }
             };
             call.run(effect, operation).await
@@ -141,33 +142,35 @@ operations! {
     Manage ListKeyPolicies policies::list [KeyId Limit Marker];
 }
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     gateway: &Gateway,
     request: &Request,
     body: Incoming,
 ) -> Result<Response> {
     let is_post = request.head.method == Method::POST && request.head.uri.query().is_none();
-    let name = request.field("x-amz-target").and_then(|it| it.strip_prefix("TrentService."));
+    let name = request.header("x-amz-target").and_then(|it| it.strip_prefix("TrentService."));
     let Some(name) = name.filter(|_| is_post) else {
-        let why = "This is hsm-kms. Send POST / with X-Amz-Target: TrentService.OPERATION.";
-        return Err(Kind::UnknownOperation.because(why));
+        let reason = "This is hsm-kms. Send POST / with X-Amz-Target: TrentService.OPERATION.";
+        return Err(Kind::UnknownOperation.because(reason));
     };
-    let body = body::read(body, body::MAX_SIGNED).await?;
-    let cluster = gateway.within(DEADLINE);
-    let caller = Caller::by_signature(cluster, request, &body, None).await?;
+    let body = body::read(body, body::MAX_SIGNED_BODY).await?;
+    let cluster = gateway.with_timeout(REQUEST_TIMEOUT);
+    let caller = Caller::from_signature(cluster, request, &body, None).await?;
     let id = request.id.to_string();
     let call = Call::new(cluster, caller, name, &id, exception);
-    let body = call.check(body::parse(&body)).await?;
-    for (name, value) in body.fields.iter().filter(|(name, _)| RECORDED.contains(&name.as_str())) {
-        // CloudTrail spells them with a small first letter.
-        call.note(&(name[..1].to_ascii_lowercase() + &name[1..]), value.clone());
+    let body = call.audit_error(body::parse(&body)).await?;
+    for (name, value) in
+        body.fields.iter().filter(|(name, _)| AUDITED_PARAMETERS.contains(&name.as_str()))
+    {
+        // CloudTrail writes parameter names in lower camel case.
+        call.audit_parameter(&(name[..1].to_ascii_lowercase() + &name[1..]), value.clone());
     }
-    let mut reply = perform(&call, name, Fields(&body.fields)).await?;
+    let mut reply = dispatch(&call, name, Fields(&body.fields)).await?;
     drop_nulls(&mut reply);
     Ok(response(StatusCode::OK, id, &reply))
 }
 
-pub(crate) fn refusal(request: &Request, error: &Error) -> Response {
+pub(crate) fn error_response(request: &Request, error: &Error) -> Response {
     let status = match error.kind {
         Kind::Timeout | Kind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
         _ => StatusCode::BAD_REQUEST,
@@ -184,7 +187,7 @@ fn response(status: StatusCode, id: String, body: &Value) -> Response {
     response
 }
 
-/// AWS leaves out the fields that have no value.
+/// Removes null fields, which AWS omits.
 fn drop_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -196,9 +199,9 @@ fn drop_nulls(value: &mut Value) {
     }
 }
 
-fn unknown(operation: &str) -> Error {
+fn unknown_operation(operation: &str) -> Error {
     match Action::NOT_OFFERED.contains(&operation) {
-        true => not_offered(operation),
+        true => unsupported(operation),
         false => Kind::UnknownOperation.because(format!("There is no operation {operation}.")),
     }
 }
@@ -211,9 +214,9 @@ pub(crate) fn exception(kind: Kind) -> &'static str {
         Kind::WrongRequestSignature => "InvalidSignatureException",
         Kind::AccessDenied => "AccessDeniedException",
         Kind::UnknownOperation | Kind::WrongMethod => "UnknownOperationException",
-        Kind::NotJson => "SerializationException",
+        Kind::InvalidJson => "SerializationException",
         Kind::Invalid | Kind::TooLarge => "ValidationException",
-        Kind::NotOffered => "UnsupportedOperationException",
+        Kind::Unsupported => "UnsupportedOperationException",
         Kind::InvalidAlias => "InvalidAliasNameException",
         Kind::InvalidGrantToken => "InvalidGrantTokenException",
         Kind::InvalidMarker => "InvalidMarkerException",

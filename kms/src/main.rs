@@ -11,11 +11,11 @@ mod config;
 mod error;
 mod fields;
 mod kms;
+mod maintenance;
 mod message;
 mod server;
 mod sigv4;
 mod transit;
-mod upkeep;
 mod xks;
 
 use std::alloc::System;
@@ -32,9 +32,9 @@ static ALLOCATOR: ZeroAlloc<System> = ZeroAlloc(System);
 fn main() -> ExitCode {
     match commands::Command::parse().run() {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("hsm-kms: {failure}");
-            ExitCode::from(failure.exit_code())
+        Err(error) => {
+            eprintln!("hsm-kms: {error}");
+            ExitCode::from(error.exit_code())
         }
     }
 }

@@ -1,9 +1,10 @@
-//! Requests and responses, as the three APIs see them.
+//! The HTTP request and response types shared by the three APIs.
 
 use bytes::Bytes;
 use hsm_kms_records::Uuid;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::request::Parts;
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderValue, StatusCode};
 use http_body_util::Full;
 use serde_json::Value;
 
@@ -15,8 +16,8 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// The text of a header field that is there exactly once.
-    pub(crate) fn field(&self, name: &str) -> Option<&str> {
+    /// Returns the value of a header that occurs exactly once.
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         let mut values = self.head.headers.get_all(name).iter();
         let first = values.next().filter(|_| values.next().is_none())?;
         str::from_utf8(first.as_bytes()).ok()
@@ -26,10 +27,10 @@ impl Request {
 pub(crate) fn respond(status: StatusCode, content_type: &'static str, body: Bytes) -> Response {
     let mut response = Response::new(Full::new(body));
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    // A proxy in front must not compress plaintext: its length would tell about its content.
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    // A reverse proxy must not compress plaintext: the compressed length would leak information.
     let caching = HeaderValue::from_static("no-store, no-transform");
-    response.headers_mut().insert(header::CACHE_CONTROL, caching);
+    response.headers_mut().insert(CACHE_CONTROL, caching);
     response
 }
 

@@ -1,4 +1,4 @@
-//! Accepts connections, and hands each request to its API.
+//! Accepts connections, and routes each request to its API.
 
 use std::io;
 use std::pin::pin;
@@ -23,23 +23,24 @@ use crate::message::{Request, Response, respond};
 use crate::{kms, transit, xks};
 
 mod listener;
-mod observer;
+mod telemetry;
 
 pub(crate) use listener::ListenError;
 use listener::{Listener, Stream};
-use observer::Observer;
+use telemetry::Telemetry;
 
-/// How long requests may go on after a signal.
-const DRAIN: Duration = Duration::from_secs(10);
+/// How long requests may keep running after a shutdown signal.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longer than any request takes with its body. A client that reads no response is dropped then.
-const LAST_REQUEST: Duration = Duration::from_mins(2);
+/// The time allowed for the last request of a connection, including its body. A client that doesn't
+/// read the response is disconnected after it.
+const LAST_REQUEST_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Longest head of a request.
-const MAX_HEAD: usize = 64 * 1024;
+/// Size limit of a request's headers.
+const MAX_HEADER_SIZE: usize = 64 * 1024;
 
-/// Connections for metrics, apart from the others: their address may be open to the network.
-const METRICS_CONNECTIONS: usize = 16;
+/// A separate connection limit for the metrics listener, which may be exposed to the network.
+const MAX_METRICS_CONNECTIONS: usize = 16;
 
 pub(crate) struct Server {
     listeners: Vec<(Listener, Purpose)>,
@@ -54,7 +55,7 @@ enum Purpose {
 
 struct Shared {
     gateway: Rc<Gateway>,
-    observer: Observer,
+    telemetry: Telemetry,
     is_stopping: watch::Sender<bool>,
 }
 
@@ -67,26 +68,27 @@ impl Server {
         let listeners = all.map(|(address, purpose)| Ok((Listener::bind(address)?, purpose)));
         let shared = Shared {
             gateway: Rc::clone(gateway),
-            observer: Observer::default(),
+            telemetry: Telemetry::default(),
             is_stopping: watch::Sender::new(false),
         };
         Ok(Self { listeners: listeners.collect::<Result<_, _>>()?, shared: Rc::new(shared) })
     }
 
-    /// Serves until a signal comes, and then finishes the requests that have begun.
+    /// Serves until SIGTERM or SIGINT, then drains the requests in progress.
     pub(crate) async fn run(self) -> io::Result<()> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let most = self.shared.gateway.config.max_connections;
-        let places = Arc::new(Semaphore::new(most as usize));
-        let mut accepting = Vec::new();
+        let max_connections = self.shared.gateway.config.max_connections;
+        let permits = Arc::new(Semaphore::new(max_connections as usize));
+        let mut accept_tasks = Vec::new();
         for (listener, purpose) in self.listeners {
-            let (what, places) = match purpose {
-                Purpose::Apis => ("listening", Arc::clone(&places)),
-                Purpose::Metrics => ("metrics", Arc::new(Semaphore::new(METRICS_CONNECTIONS))),
+            let (label, permits) = match purpose {
+                Purpose::Apis => ("listening", Arc::clone(&permits)),
+                Purpose::Metrics => ("metrics", Arc::new(Semaphore::new(MAX_METRICS_CONNECTIONS))),
             };
-            tracing::info!("{what} on {}", listener.address());
-            accepting.push(spawn_local(Rc::clone(&self.shared).accept(listener, purpose, places)));
+            tracing::info!("{label} on {}", listener.address());
+            accept_tasks
+                .push(spawn_local(Rc::clone(&self.shared).accept(listener, purpose, permits)));
         }
         if let Err(error) = notify::send(notify::READY) {
             tracing::warn!(%error, "can't notify systemd that the gateway is ready");
@@ -95,21 +97,22 @@ impl Server {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        accepting.iter().for_each(tokio::task::JoinHandle::abort);
+        accept_tasks.iter().for_each(tokio::task::JoinHandle::abort);
         self.shared.is_stopping.send_replace(true);
-        let is_drained = timeout(DRAIN, places.acquire_many(most)).await.is_ok();
+        let is_drained =
+            timeout(DRAIN_TIMEOUT, permits.acquire_many(max_connections)).await.is_ok();
         tracing::info!(is_drained, "stopped");
         Ok(())
     }
 }
 
 impl Shared {
-    async fn accept(self: Rc<Self>, listener: Listener, purpose: Purpose, places: Arc<Semaphore>) {
+    async fn accept(self: Rc<Self>, listener: Listener, purpose: Purpose, permits: Arc<Semaphore>) {
         loop {
             match listener.accept().await {
                 Ok(stream) => {
-                    let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
-                    spawn_local(Rc::clone(&self).serve(stream, purpose, Rc::new(place)));
+                    let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
+                    spawn_local(Rc::clone(&self).serve(stream, purpose, Rc::new(permit)));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "can't accept a connection");
@@ -119,61 +122,68 @@ impl Shared {
         }
     }
 
-    /// The buffers of a connection keep plaintext until it ends, so it must not last.
+    /// Serves one connection. Its lifetime is limited, because its buffers retain plaintext until
+    /// it closes.
     async fn serve(
         self: Rc<Self>,
         stream: Box<dyn Stream>,
         purpose: Purpose,
-        place: Rc<OwnedSemaphorePermit>,
+        permit: Rc<OwnedSemaphorePermit>,
     ) {
-        let (opened, lifetime) = (Instant::now(), self.gateway.config.forget_after);
+        let opened = Instant::now();
+        let lifetime = self.gateway.config.forget_after;
         let service = service_fn(|request| {
-            let (shared, place) = (Rc::clone(&self), Rc::clone(&place));
-            // A task of its own: a client that hangs up must not cut a change off from its record.
+            let shared = Rc::clone(&self);
+            let permit = Rc::clone(&permit);
+            // Spawned, so that a client disconnect can't cancel a request between a change and its
+            // audit record.
             spawn_local(async move {
-                let mut response = shared.answer(request, purpose).await;
+                let mut response = shared.handle(request, purpose).await;
                 if opened.elapsed() >= lifetime {
                     let close = HeaderValue::from_static("close");
                     response.headers_mut().insert(header::CONNECTION, close);
                 }
-                drop(place);
+                drop(permit);
                 response
             })
         });
         let mut http = http1::Builder::new();
-        http.timer(TokioTimer::new()).header_read_timeout(lifetime).max_buf_size(MAX_HEAD);
-        // libmongocrypt finds `Content-Length` only in these letters.
+        http.timer(TokioTimer::new()).header_read_timeout(lifetime).max_buf_size(MAX_HEADER_SIZE);
+        // libmongocrypt matches `Content-Length` case-sensitively.
         http.title_case_headers(true);
         let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
         let mut is_stopping = self.is_stopping.subscribe();
-        // However a connection ends, there is nobody to tell.
+        // Connection errors are ignored: there is no client left to report them to.
         tokio::select! {
-            _ = timeout(2 * lifetime + LAST_REQUEST, &mut connection) => return,
+            _ = timeout(2 * lifetime + LAST_REQUEST_TIMEOUT, &mut connection) => return,
             _ = is_stopping.wait_for(|is_stopping| *is_stopping) => {}
         }
         connection.as_mut().graceful_shutdown();
         let _ = connection.await;
     }
 
-    async fn answer(&self, request: http::Request<Incoming>, purpose: Purpose) -> Response {
-        let (gateway, began) = (&*self.gateway, Instant::now());
+    async fn handle(&self, request: http::Request<Incoming>, purpose: Purpose) -> Response {
+        let gateway = &*self.gateway;
+        let started_at = Instant::now();
         let (head, body) = request.into_parts();
         let request = &Request { id: Uuid::from_random(random().unwrap_or_default()), head };
-        let (api, outcome, refusal): (_, _, fn(&_, &_) -> _) =
+        let (api, outcome, error_response): (_, _, fn(&_, &_) -> _) =
             match (purpose, request.head.uri.path()) {
                 (_, "/healthz") => return self.health(),
                 (Purpose::Metrics, "/metrics") => {
-                    return text(StatusCode::OK, self.observer.metrics(&gateway.pool));
+                    return text(StatusCode::OK, self.telemetry.metrics(&gateway.pool));
                 }
                 (Purpose::Metrics, _) => return text(StatusCode::NOT_FOUND, "see /metrics\n"),
-                (_, "/") => ("kms", kms::answer(gateway, request, body).await, kms::refusal),
-                (_, path) if path.starts_with("/v1/") && !path.contains(xks::ROOT) => {
-                    ("transit", transit::answer(gateway, request, body).await, transit::refusal)
-                }
-                _ => ("xks", xks::answer(gateway, request, body).await, xks::refusal),
+                (_, "/") => ("kms", kms::handle(gateway, request, body).await, kms::error_response),
+                (_, path) if path.starts_with("/v1/") && !path.contains(xks::ROOT) => (
+                    "transit",
+                    transit::handle(gateway, request, body).await,
+                    transit::error_response,
+                ),
+                _ => ("xks", xks::handle(gateway, request, body).await, xks::error_response),
             };
-        self.observer.observe(api, request, &outcome, began.elapsed());
-        outcome.unwrap_or_else(|error| refusal(request, &error))
+        self.telemetry.observe(api, request, &outcome, started_at.elapsed());
+        outcome.unwrap_or_else(|error| error_response(request, &error))
     }
 
     fn health(&self) -> Response {

@@ -22,32 +22,33 @@ mod signing;
 
 use batch::Reply;
 
-const DEADLINE: Duration = Duration::from_secs(50);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Longest body. It is read only for a client with a valid token.
+/// Size limit of a body. It is read only after the token has been verified.
 const MAX_BODY: usize = 4 << 20;
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     gateway: &Gateway,
     request: &Request,
     body: Incoming,
 ) -> Result<Response> {
-    let cluster = gateway.within(DEADLINE);
-    let caller = Caller::by_token(cluster, request).await?;
+    let cluster = gateway.with_timeout(REQUEST_TIMEOUT);
+    let caller = Caller::from_token(cluster, request).await?;
     let body = body::read(body, MAX_BODY).await.and_then(|body| body::parse(&body));
-    let (route, id) = (Route::of(request), request.id.to_string());
+    let route = Route::from_request(request);
+    let id = request.id.to_string();
     let action =
         route.as_ref().map_or_else(|_| "Unknown".into(), |it| format!("{:?}", it.operation));
     let call = &Call::new(cluster, caller, &action, &id, crate::kms::exception);
-    let route = route.inspect_err(|_| call.note("path", request.head.uri.path()));
-    let Route { operation, name, last } = call.check(route).await?;
-    call.note("name", name);
-    let mut body = call.check(body).await?;
-    // hvac repeats the name, and Vault takes the one in the path.
+    let route = route.inspect_err(|_| call.audit_parameter("path", request.head.uri.path()));
+    let Route { operation, name, path_parameter } = call.audit_error(route).await?;
+    call.audit_parameter("name", name);
+    let mut body = call.audit_error(body).await?;
+    // hvac repeats the name in the body. Vault uses the one in the path.
     body.fields.remove("name");
-    body.fields.extend(last.map(|(field, value)| (field.to_owned(), value.into())));
-    let perform = async || operation.perform(call, name, Fields(&body.fields)).await;
-    let Reply { status, data } = call.run(operation.effect(), perform).await?;
+    body.fields.extend(path_parameter.map(|(field, value)| (field.to_owned(), value.into())));
+    let dispatch = async || operation.dispatch(call, name, Fields(&body.fields)).await;
+    let Reply { status, data } = call.run(operation.effect(), dispatch).await?;
     let envelope = json!({
         "request_id": id,
         "lease_id": "",
@@ -64,10 +65,10 @@ pub(crate) async fn answer(
     })
 }
 
-pub(crate) fn refusal(request: &Request, error: &Error) -> Response {
+pub(crate) fn error_response(request: &Request, error: &Error) -> Response {
     let is_read = matches!(request.head.method.as_str(), "GET" | "LIST");
     let status = match error.kind {
-        kind if kind.is_of_authentication() => StatusCode::FORBIDDEN,
+        kind if kind.is_authentication_error() => StatusCode::FORBIDDEN,
         Kind::AccessDenied => StatusCode::FORBIDDEN,
         Kind::NotFound if is_read => StatusCode::NOT_FOUND,
         Kind::UnknownOperation => StatusCode::NOT_FOUND,
@@ -82,7 +83,7 @@ pub(crate) fn refusal(request: &Request, error: &Error) -> Response {
     respond(status, "application/json", json_bytes(&json!({ "errors": [message] })))
 }
 
-/// The names are those of the events in the audit log.
+/// A Transit operation. The variant names are the action names in the audit log.
 #[derive(Debug, Clone, Copy)]
 enum Operation {
     Encrypt,
@@ -115,8 +116,9 @@ impl Operation {
         }
     }
 
-    /// Each is boxed, so that a request allocates and wipes only the state of its own operation.
-    async fn perform(self, call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
+    /// Runs the handler. Each future is boxed, so that a request allocates and wipes only the state
+    /// of its own operation.
+    async fn dispatch(self, call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
         match self {
             Self::Encrypt => Box::pin(cipher::encrypt(call, name, fields)).await,
             Self::Decrypt => Box::pin(cipher::decrypt(call, name, fields)).await,
@@ -141,32 +143,37 @@ impl Operation {
 
 struct Route<'a> {
     operation: Operation,
-    /// Of the key; empty if the operation has none.
+    /// The key's name; empty if the operation has no key.
     name: &'a str,
-    /// A parameter that is the last part of the path.
-    last: Option<(&'static str, &'a str)>,
+    /// The name and value of a parameter that is given as the last path segment.
+    path_parameter: Option<(&'static str, &'a str)>,
 }
 
 impl<'a> Route<'a> {
-    fn of(request: &'a Request) -> Result<Self> {
+    fn from_request(request: &'a Request) -> Result<Self> {
         use Operation as Op;
-        // Who sets these expects another key, or a reply that only its recipient can open.
+        // These headers can't be ignored: they select another namespace's key, or request a wrapped
+        // response.
         for field in ["x-vault-namespace", "x-vault-wrap-ttl"] {
             if request.head.headers.get(field).is_some_and(|value| !value.is_empty()) {
-                return Err(fields::not_offered(field));
+                return Err(fields::unsupported(field));
             }
         }
-        let (asked, uri) = (request.head.method.as_str(), &request.head.uri);
-        let method = match (asked, uri.query()) {
+        let http_method = request.head.method.as_str();
+        let uri = &request.head.uri;
+        let method = match (http_method, uri.query()) {
             ("GET" | "LIST", Some("list=true" | "list=1")) => "LIST",
-            (_, Some(_)) => return Err(fields::not_offered("A query other than list=true")),
+            (_, Some(_)) => return Err(fields::unsupported("A query other than list=true")),
             ("PUT", None) => "POST",
             (other, None) => other,
         };
         let parts: Vec<_> = uri.path().split('/').filter(|part| !part.is_empty()).collect();
-        let route = |operation, name| Self { operation, name, last: None };
-        let with =
-            |operation, name, field, last| Self { operation, name, last: Some((field, last)) };
+        let route = |operation, name| Self { operation, name, path_parameter: None };
+        let with = |operation, name, field, path_parameter| Self {
+            operation,
+            name,
+            path_parameter: Some((field, path_parameter)),
+        };
         Ok(match (method, parts.strip_prefix(&["v1", "transit"]).unwrap_or(&parts)) {
             ("POST", &["encrypt", name]) => route(Op::Encrypt, name),
             ("POST", &["decrypt", name]) => route(Op::Decrypt, name),
@@ -190,7 +197,7 @@ impl<'a> Route<'a> {
             ("GET", ["v1", "auth", "token", "lookup-self"]) => route(Op::LookUpToken, ""),
             _ => {
                 return Err(Kind::UnknownOperation.because(format!(
-                    "{asked} {} is not offered by hsm-kms. Below /v1/transit/ it has keys, \
+                    "{http_method} {} is not offered by hsm-kms. Below /v1/transit/ it has keys, \
                      encrypt, decrypt, rewrap, datakey, sign, verify and hmac.",
                     uri.path()
                 )));
@@ -199,7 +206,7 @@ impl<'a> Route<'a> {
     }
 }
 
-/// Clients ask this to learn whether their token is valid, and when to renew it: never.
+/// Implements `lookup-self`, which clients call to validate a token. Tokens never need renewal.
 fn describe_token(caller: &Caller) -> Value {
     let access_key = caller.access_key();
     json!({

@@ -1,5 +1,5 @@
-//! The External Key Store Proxy API, version 1 (`aws/aws-kms-xksproxy-api-spec`): AWS KMS itself
-//! calls it. Unknown fields are taken, because KMS may add some.
+//! The External Key Store Proxy API, version 1 (`aws/aws-kms-xksproxy-api-spec`), which AWS KMS
+//! calls. Unknown fields are ignored, because KMS may add new ones.
 
 use hsm_kms_records::{Action, Pattern, XksPrefix};
 use http::{HeaderValue, Method, StatusCode, header};
@@ -18,40 +18,40 @@ use crate::message::{Request, Response, json_bytes, respond};
 
 mod cipher;
 
-/// What all paths have behind their prefix.
+/// The part of every path that follows the optional prefix.
 pub(crate) const ROOT: &str = "/kms/xks/v1/";
 
 const METADATA: &str = "requestMetadata";
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     gateway: &Gateway,
     request: &Request,
     body: Incoming,
 ) -> Result<Response> {
-    let Route { prefix, name, target } = Route::of(request).ok_or_else(|| {
+    let Route { prefix, name, target } = Route::from_request(request).ok_or_else(|| {
         Kind::UnknownOperation.because("Paths must have the form [/PREFIX]/kms/xks/v1/health.")
     })?;
     if request.head.method != Method::POST {
         return Err(Kind::WrongMethod.because("Requests must use POST."));
     }
-    let body = body::read(body, body::MAX_SIGNED).await?;
-    let cluster = gateway.within(gateway.config.xks_deadline);
-    let caller = Caller::by_signature(cluster, request, &body, Some(prefix)).await?;
+    let body = body::read(body, body::MAX_SIGNED_BODY).await?;
+    let cluster = gateway.with_timeout(gateway.config.xks_deadline);
+    let caller = Caller::from_signature(cluster, request, &body, Some(prefix)).await?;
     let body = body::parse(&body);
     let id = body.as_ref().ok().and_then(|it| it.fields.get(METADATA)?["kmsRequestId"].as_str());
     let id = id.map_or_else(|| request.id.to_string(), str::to_owned);
     let call = &Call::new(cluster, caller, name, &id, |kind| exception(kind).1);
-    let body = call.check(body).await?;
+    let body = call.audit_error(body).await?;
     let fields = Fields(&body.fields);
-    let metadata = call.check(metadata(fields)).await?;
-    call.note(METADATA, metadata.0.clone());
+    let metadata = call.audit_error(metadata(fields)).await?;
+    call.audit_parameter(METADATA, metadata.0.clone());
     let effect = match target {
         Some((Action::DescribeKey, _)) => Effect::Manage,
         _ => Effect::Use,
     };
     let operation = async || {
         let Some((action, id)) = target else { return health(call).await };
-        let key = key_for(call, action, id, metadata).await?;
+        let key = authorized_key(call, action, id, metadata).await?;
         match action {
             Action::Encrypt => cipher::encrypt(call, &key, fields).await,
             Action::Decrypt => cipher::decrypt(call, &key, fields).await,
@@ -62,7 +62,7 @@ pub(crate) async fn answer(
     Ok(respond(StatusCode::OK, "application/json", json_bytes(&reply)))
 }
 
-pub(crate) fn refusal(_request: &Request, error: &Error) -> Response {
+pub(crate) fn error_response(_request: &Request, error: &Error) -> Response {
     let (status, name) = exception(error.kind);
     let printable = error.message.chars().map(|c| if matches!(c, ' '..='~') { c } else { '?' });
     let body = json!({ "errorName": name, "errorMessage": String::from_iter(printable.take(511)) });
@@ -76,7 +76,9 @@ pub(crate) fn refusal(_request: &Request, error: &Error) -> Response {
 fn exception(kind: Kind) -> (StatusCode, &'static str) {
     use StatusCode as Status;
     match kind {
-        _ if kind.is_of_authentication() => (Status::UNAUTHORIZED, "AuthenticationFailedException"),
+        _ if kind.is_authentication_error() => {
+            (Status::UNAUTHORIZED, "AuthenticationFailedException")
+        }
         Kind::AccessDenied => (Status::FORBIDDEN, "AccessDeniedException"),
         Kind::UnknownOperation => (Status::NOT_FOUND, "InvalidUriPathException"),
         Kind::WrongMethod => (Status::METHOD_NOT_ALLOWED, "UnsupportedOperationException"),
@@ -96,12 +98,12 @@ struct Route<'a> {
     prefix: &'a str,
     /// The operation's name in the specification.
     name: &'static str,
-    /// What is done, and the id of the external key; none for the health check.
+    /// The action and the external key id; `None` for the health check.
     target: Option<(Action, &'a str)>,
 }
 
 impl<'a> Route<'a> {
-    fn of(request: &'a Request) -> Option<Self> {
+    fn from_request(request: &'a Request) -> Option<Self> {
         let (prefix, rest) = request.head.uri.path().rsplit_once(ROOT)?;
         if prefix.parse::<XksPrefix>().is_err() || request.head.uri.query().is_some() {
             return None;
@@ -118,15 +120,16 @@ impl<'a> Route<'a> {
 }
 
 fn metadata(fields: Fields<'_>) -> Result<Fields<'_>> {
-    let metadata = Fields::of(METADATA, fields.value(METADATA).ok_or_else(|| missing(METADATA))?)?;
-    metadata.text("kmsOperation")?;
-    metadata.text("kmsRequestId")?;
+    let metadata =
+        Fields::from_value(METADATA, fields.value(METADATA).ok_or_else(|| missing(METADATA))?)?;
+    metadata.string("kmsOperation")?;
+    metadata.string("kmsRequestId")?;
     Ok(metadata)
 }
 
-/// The id of an external key is its label. The labels of KMS keys and of secrets have a slash, so
-/// this API can't name them.
-async fn key_for(
+/// Looks up and authorizes an external key, whose id is its label. Labels of KMS keys and of
+/// secrets contain a slash, so this API can't address them.
+async fn authorized_key(
     call: &Call<'_>,
     action: Action,
     id: &str,
@@ -136,26 +139,26 @@ async fn key_for(
     if !(1..=128).contains(&id.len()) || !id.bytes().all(is_allowed) {
         return Err(must_be("externalKeyId", "1 to 128 letters, digits or characters of ._-"));
     }
-    call.note("externalKeyId", id);
-    metadata.text("awsPrincipalArn")?;
+    call.audit_parameter("externalKeyId", id);
+    metadata.string("awsPrincipalArn")?;
     // GetKeyMetadata has neither kmsKeyArn nor kmsViaService: AWS KMS sends it for CreateKey.
     let uses_key = action != Action::DescribeKey;
     if uses_key {
-        metadata.text("kmsKeyArn")?;
+        metadata.string("kmsKeyArn")?;
     }
-    call.permit_on(action, &format!("xks/{id}"))?;
-    permit_value(metadata, "awsPrincipalArn", &call.caller.principal().aws_principals)?;
+    call.authorize_resource(action, &format!("xks/{id}"))?;
+    authorize_value(metadata, "awsPrincipalArn", &call.caller.principal().aws_principals)?;
     if uses_key {
-        permit_value(metadata, "kmsViaService", &call.caller.principal().via_services)?;
+        authorize_value(metadata, "kmsViaService", &call.caller.principal().via_services)?;
     }
     let not_found = || Kind::NotFound.because(format!("No key has the label {id}."));
     let label = id.parse().map_err(|_| not_found())?;
-    let key = call.cluster.versions(&label, call.may_be_cached()).await?.ok_or_else(not_found)?;
+    let key = call.cluster.versions(&label, call.allow_cached()).await?.ok_or_else(not_found)?;
     Ok(Material { name: format!("The key {id}"), key })
 }
 
-fn permit_value(metadata: Fields<'_>, name: &str, allowed: &[Pattern]) -> Result<()> {
-    let value = metadata.optional_text(name)?.unwrap_or_default();
+fn authorize_value(metadata: Fields<'_>, name: &str, allowed: &[Pattern]) -> Result<()> {
+    let value = metadata.optional_string(name)?.unwrap_or_default();
     if allowed.is_empty() || value.len() <= 2048 && allowed.iter().any(|it| it.matches(value)) {
         return Ok(());
     }
@@ -164,13 +167,15 @@ fn permit_value(metadata: Fields<'_>, name: &str, allowed: &[Pattern]) -> Result
 
 fn describe(material: &Material) -> Value {
     let key = &material.key.current;
-    let capitals = |name: &str| name.to_ascii_uppercase().replace('-', "_");
+    let upper_snake_case = |name: &str| name.to_ascii_uppercase().replace('-', "_");
     let spec = match key.algorithm {
         KeyAlgorithm::Aes256 => "AES_256".to_owned(),
-        other => capitals(&other.to_string()),
+        other => upper_snake_case(&other.to_string()),
     };
-    let usages = key.attributes.and(Attributes::USAGES).iter().map(|it| capitals(it.name()));
-    // KMS can't wait for people to approve each use.
+    let usages =
+        key.attributes.and(Attributes::USAGES).iter().map(|it| upper_snake_case(it.name()));
+    // A key whose use requires quorum approval is reported as disabled: KMS can't wait for
+    // approvers.
     let is_usable = material.key.state == KeyState::Enabled && key.quorum_usage < 2;
     json!({
         "keySpec": spec,
@@ -180,9 +185,10 @@ fn describe(material: &Material) -> Value {
 }
 
 async fn health(call: &Call<'_>) -> Result<Value> {
-    call.cluster.prove_health().await?;
+    call.cluster.check_health().await?;
     let mut engines = call.cluster.gateway.pool.status();
-    // Only ten can be listed. If all of those were unavailable, KMS would give the key store up.
+    // At most ten engines can be listed. Usable ones come first, or KMS might consider the key
+    // store down.
     engines.sort_by_key(|engine| !engine.state.is_usable());
     let details = engines.iter().take(10).map(|engine| {
         let status = match engine.state {

@@ -2,7 +2,7 @@
 
 macro_rules! actions {
     ($($action:ident)*) => {
-        /// Something that needs a permission. The names are those of AWS KMS.
+        /// An action that requires permission. The names are those of AWS KMS.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Action {
             $(#[doc = concat!("`kms:", stringify!($action), "`")] $action,)*
@@ -12,7 +12,7 @@ macro_rules! actions {
             /// All actions.
             pub const ALL: &[Self] = &[$(Self::$action),*];
 
-            /// The name, without `kms:`.
+            /// Returns the name, without `kms:`.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$action => stringify!($action),)*
@@ -36,7 +36,7 @@ actions! {
 }
 
 impl Action {
-    /// The other actions of AWS KMS. Nobody can do them here, so policies may name them.
+    /// The AWS KMS actions that are not supported. Policies may name them, without effect.
     pub const NOT_OFFERED: &[&str] = &[
         "ConnectCustomKeyStore",
         "CreateCustomKeyStore",

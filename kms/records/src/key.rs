@@ -1,4 +1,4 @@
-//! What the gateway notes about a key. Its material, versions and state are the engines' own.
+//! Metadata of keys and aliases. Key material, versions and state are stored by the engines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,34 +9,35 @@ use crate::names::{AliasName, PrincipalName, Uuid};
 use crate::policy::Policy;
 use crate::record::Record;
 
-/// Makes the key with the label [`Uuid::label`] a key of the KMS and Transit APIs.
+/// The record that exposes the engine key labelled [`Uuid::label`] through the KMS and Transit
+/// APIs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyRecord {
     /// The id in its ARN.
     pub id: Uuid,
-    /// Its first version, which tells a deleted key from one that has lost its label.
+    /// The first version. It distinguishes a deleted key from one whose label was changed.
     pub first: KeyId,
-    /// When the record was made.
+    /// The creation time of the record.
     pub created_at: UnixMillis,
-    /// Who made the key; nobody if it was adopted.
+    /// The principal that created the key; `None` for an adopted key.
     pub creator: Option<PrincipalName>,
-    /// Any text.
+    /// A free-form description.
     pub description: String,
-    /// Its tags.
+    /// The tags.
     pub tags: BTreeMap<String, String>,
-    /// Without one, the rights of principals decide alone.
+    /// The key policy. Without one, only the principal's own permissions apply.
     pub policy: Option<Policy>,
-    /// Set while it is rotated automatically.
+    /// The rotation schedule, if automatic rotation is enabled.
     pub rotation: Option<Rotation>,
-    /// The numbers of the versions that were made automatically.
+    /// The numbers of the versions created by automatic rotation.
     pub automatic_versions: BTreeSet<u32>,
     /// The settings that the Transit API configures.
     pub transit: TransitSettings,
 }
 
 impl KeyRecord {
-    /// A record with nothing noted yet.
+    /// Creates a record with default settings.
     pub fn new(id: Uuid, first: KeyId, created_at: UnixMillis) -> Self {
         Self {
             id,
@@ -52,7 +53,8 @@ impl KeyRecord {
         }
     }
 
-    /// Sets the period of automatic rotation; 0 turns it off. The time since the last one counts.
+    /// Sets the period of automatic rotation; 0 disables it. An existing schedule keeps its start
+    /// time.
     pub fn rotate_every(&mut self, period_secs: u32, now: UnixMillis) {
         let since = self.rotation.map_or(now, |schedule| schedule.since);
         self.rotation = (period_secs > 0).then_some(Rotation { period_secs, since });
@@ -77,12 +79,12 @@ impl Record for KeyRecord {
 pub struct Rotation {
     /// Time between two rotations.
     pub period_secs: u32,
-    /// When the key was last rotated automatically, or else when the schedule began.
+    /// The time of the last automatic rotation or, before the first, the start of the schedule.
     pub since: UnixMillis,
 }
 
 impl Rotation {
-    /// When the next rotation is due.
+    /// Returns the time of the next rotation.
     pub fn due_at(self) -> UnixMillis {
         self.since.plus(core::time::Duration::from_secs(self.period_secs.into()))
     }
@@ -92,19 +94,19 @@ impl Rotation {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransitSettings {
-    /// Whether that API has made the key.
+    /// Whether the key was created through the Transit API.
     pub is_origin: bool,
-    /// Whether that API may delete it.
+    /// Whether the Transit API may delete the key.
     pub deletion_allowed: bool,
-    /// Older versions neither decrypt nor verify, in any API.
+    /// The oldest version that may decrypt and verify, in any API.
     pub min_decryption_version: u32,
-    /// Older versions neither encrypt, sign nor make HMACs, in any API.
+    /// The oldest version that may encrypt, sign and compute HMACs, in any API.
     pub min_encryption_version: u32,
-    /// No later version has a secret for HMACs, which is made at its first use.
+    /// The newest version that may have an HMAC secret. Those are generated on first use.
     pub last_hmac_version: u32,
 }
 
-/// Another name of a key.
+/// An alias of a key.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Alias {
@@ -112,14 +114,14 @@ pub struct Alias {
     pub name: AliasName,
     /// The key.
     pub key: Uuid,
-    /// When it was made.
+    /// The creation time.
     pub created_at: UnixMillis,
-    /// When it got this key.
+    /// The time at which the target key was last set.
     pub updated_at: UnixMillis,
 }
 
 impl Alias {
-    /// An alias that is made now.
+    /// Creates an alias with both timestamps set to `now`.
     pub fn new(name: AliasName, key: Uuid, now: UnixMillis) -> Self {
         Self { name, key, created_at: now, updated_at: now }
     }

@@ -1,8 +1,8 @@
-//! What `hsm-kms` keeps in the cluster, and who may do what by it.
+//! The records that `hsm-kms` stores in the cluster, and the authorization rules that they express.
 //!
-//! Each [`Record`] is an object of the gateway's crypto user, so it is sealed, replicated and in
-//! backups. `hsm kms` writes principals and access keys; the gateway writes keys and aliases. This
-//! crate does no I/O.
+//! Each [`Record`] is an object of the gateway's crypto user, so it is sealed, replicated and
+//! backed up. `hsm kms` writes principals and access keys; the gateway writes keys and aliases.
+//! This crate does no I/O.
 
 #![deny(missing_docs)]
 
@@ -19,7 +19,11 @@ pub use action::Action;
 pub use key::{Alias, KeyRecord, Rotation, TransitSettings};
 pub use names::{AccessKeyId, Account, AliasName, Invalid, PrincipalName, Region, Uuid, XksPrefix};
 pub use pattern::{ActionPattern, KeyPattern, Pattern};
-pub use policy::{EncryptionContext, MalformedPolicy, Policy, Question, Verdict};
+pub use policy::{AccessRequest, EncryptionContext, MalformedPolicy, Policy, Verdict};
 pub use principal::{AccessKey, Credential, Principal};
 pub use record::{Record, Stored, UnreadableRecord, idempotency_key_of};
 pub use spec::{KeySpec, KeyUsage};
+
+/// The former name of [`AccessRequest`].
+#[deprecated(note = "renamed to `AccessRequest`")]
+pub type Question<'a> = AccessRequest<'a>;

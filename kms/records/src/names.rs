@@ -1,4 +1,4 @@
-//! Names and ids, checked where they come in.
+//! Validated names and identifiers.
 
 use core::fmt;
 use core::ops::RangeInclusive;
@@ -7,13 +7,13 @@ use core::str::FromStr;
 use keycore_wire::{KeyId, KeyLabel};
 use serde::{Deserialize, Serialize};
 
-/// A text that is not what it should be. The message says what is expected.
+/// A parse error. The message describes the expected format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Invalid(pub(crate) String);
 
-/// Lets serde read and write a type by its `FromStr` and `Display`.
-macro_rules! as_text {
+/// Implements `Serialize` and `Deserialize` through `Display` and `FromStr`.
+macro_rules! serde_as_string {
     ($name:ident) => {
         impl Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
@@ -28,7 +28,7 @@ macro_rules! as_text {
         }
     };
 }
-pub(crate) use as_text;
+pub(crate) use serde_as_string;
 
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $rule:literal, |$text:ident| $is_valid:expr) => {
@@ -37,7 +37,7 @@ macro_rules! name {
         pub struct $name(Box<str>);
 
         impl $name {
-            /// The text.
+            /// Returns the name as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -57,7 +57,7 @@ macro_rules! name {
             }
         }
 
-        as_text!($name);
+        serde_as_string!($name);
     };
 }
 
@@ -65,32 +65,32 @@ name! {
     /// The name of a principal: the end of `arn:aws:iam::ACCOUNT:user/NAME`.
     PrincipalName,
     "a principal name must have 1 to 64 letters, digits or characters from +=.@_-",
-    |text| is_word(text, 1..=64, "+=.@_-")
+    |text| has_valid_chars(text, 1..=64, "+=.@_-")
 }
 name! {
-    /// `alias/` and a name. Unlike at AWS it may have dots, as names of Transit keys do.
+    /// `alias/` followed by a name. Unlike in AWS, it may contain dots, as Transit key names do.
     AliasName,
     "an alias must be alias/ followed by 1 to 250 letters, digits or characters from /_-. and \
      must not begin with alias/aws/",
     |text| text
         .strip_prefix("alias/")
-        .is_some_and(|name| is_word(name, 1..=250, "/_-.") && !name.starts_with("aws/"))
+        .is_some_and(|name| has_valid_chars(name, 1..=250, "/_-.") && !name.starts_with("aws/"))
 }
 name! {
-    /// The public half of an access key, in the form that XKS demands.
+    /// The public identifier of an access key, in the format that XKS requires.
     AccessKeyId,
     "an access key id has 20 to 30 capital letters or digits from 2 to 7",
     |text| (20..=30).contains(&text.len())
         && text.bytes().all(|byte| matches!(byte, b'A'..=b'Z' | b'2'..=b'7'))
 }
 name! {
-    /// What the paths of an external key store have before `/kms/xks/v1`; may be empty.
+    /// The part of an external key store's paths before `/kms/xks/v1`; may be empty.
     #[derive(Default)]
     XksPrefix,
     "a prefix must look like /eu/payments: at most 117 letters, digits or characters from /_- \
      with a slash before each segment",
     |text| text.is_empty()
-        || is_word(text, 2..=117, "/_-")
+        || has_valid_chars(text, 2..=117, "/_-")
             && text.starts_with('/')
             && !text.ends_with('/')
             && !text.contains("//")
@@ -105,7 +105,7 @@ name! {
     /// The region in ARNs.
     Region,
     "a region has 1 to 32 letters, digits or hyphens, such as us-east-1",
-    |text| is_word(text, 1..=32, "-")
+    |text| has_valid_chars(text, 1..=32, "-")
 }
 
 impl Default for Account {
@@ -121,37 +121,37 @@ impl Default for Region {
 }
 
 impl PrincipalName {
-    /// The name in key policies and audit records.
+    /// Returns the ARN used in key policies and audit records.
     pub fn arn(&self, account: &Account) -> String {
         format!("arn:aws:iam::{account}:user/{self}")
     }
 }
 
 impl AccessKeyId {
-    /// The label of its secret in the engines.
+    /// Returns the label of the access key's secret in the engines.
     pub fn label(&self) -> KeyLabel {
         label(&format!("sigv4/{self}"))
     }
 }
 
-/// The id of a KMS key, which stays when the key is rotated, or of a request.
+/// The id of a request or a KMS key. A key keeps its id when it is rotated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Uuid(pub [u8; 16]);
 
 impl Uuid {
-    /// Makes a UUID of version 4 (RFC 9562) from random bytes.
+    /// Creates a version 4 UUID (RFC 9562) from random bytes.
     pub fn from_random(mut bytes: [u8; 16]) -> Self {
         bytes[6] = bytes[6] & 0x0f | 0x40;
         bytes[8] = bytes[8] & 0x3f | 0x80;
         Self(bytes)
     }
 
-    /// The label that the key's newest version has in the engines.
+    /// Returns the label of the key's newest version in the engines.
     pub fn label(self) -> KeyLabel {
         label(&format!("kms/{self}"))
     }
 
-    /// The label of the secret for Transit's HMACs that goes with a version of the key.
+    /// Returns the label of the Transit HMAC secret that belongs to a version of the key.
     pub fn hmac_label(self, version: u32) -> KeyLabel {
         label(&format!("kms/{self}/hmac-{version}"))
     }
@@ -179,11 +179,11 @@ impl fmt::Display for Uuid {
     }
 }
 
-as_text!(Uuid);
+serde_as_string!(Uuid);
 
-fn is_word(text: &str, length: RangeInclusive<usize>, others: &str) -> bool {
+fn has_valid_chars(text: &str, length: RangeInclusive<usize>, punctuation: &str) -> bool {
     length.contains(&text.len())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
 }
 
 fn label(text: &str) -> KeyLabel {
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_uuid_is_read_as_it_is_written() {
+    fn uuid_round_trips() {
         let text = "0b7c52e1-0f0a-4c3d-9e55-0041d8c07f19";
         let uuid: Uuid = text.parse().unwrap();
         assert_eq!(uuid.to_string(), text);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_are_whole_parts_of_a_path() {
+    fn prefix_consists_of_whole_path_segments() {
         for (text, is_valid) in
             [("", true), ("/a/b-c", true), ("/", false), ("a", false), ("/a/", false)]
         {

@@ -1,4 +1,4 @@
-//! Patterns with `*` for any text and `?` for one character.
+//! Wildcard patterns: `*` matches any string, and `?` one character.
 
 use core::fmt;
 use core::str::FromStr;
@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 use wildmatch::WildMatch;
 
 use crate::action::Action;
-use crate::names::{Invalid, as_text};
+use crate::names::{Invalid, serde_as_string};
 
-/// A pattern for any text. Case counts.
+/// A case-sensitive wildcard pattern.
 #[derive(Debug, Clone)]
 pub struct Pattern(WildMatch);
 
 impl Pattern {
-    /// Longest pattern in bytes. A match can cost the product of both lengths.
-    const MAX: usize = 512;
+    /// Size limit in bytes. Matching can take time proportional to the product of both lengths.
+    const MAX_LEN: usize = 512;
 
     /// Whether the whole text matches.
     pub fn matches(&self, text: &str) -> bool {
@@ -27,8 +27,8 @@ impl FromStr for Pattern {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        if text.len() > Self::MAX {
-            return Err(Invalid(format!("a pattern has at most {} bytes", Self::MAX)));
+        if text.len() > Self::MAX_LEN {
+            return Err(Invalid(format!("a pattern has at most {} bytes", Self::MAX_LEN)));
         }
         Ok(Self(WildMatch::new(text)))
     }
@@ -40,9 +40,10 @@ impl fmt::Display for Pattern {
     }
 }
 
-as_text!(Pattern);
+serde_as_string!(Pattern);
 
-/// Actions such as `kms:GenerateDataKey*`. Case does not count, and `kms:` may be left out.
+/// A pattern of actions, such as `kms:GenerateDataKey*`. It is case-insensitive, and `kms:` is
+/// optional.
 #[derive(Debug, Clone)]
 pub struct ActionPattern {
     name: Box<str>,
@@ -50,7 +51,7 @@ pub struct ActionPattern {
 }
 
 impl ActionPattern {
-    /// Whether the action is among them.
+    /// Returns whether the pattern covers `action`.
     pub fn matches(&self, action: Action) -> bool {
         self.actions.contains(&action)
     }
@@ -59,7 +60,7 @@ impl ActionPattern {
 impl FromStr for ActionPattern {
     type Err = Invalid;
 
-    /// A pattern that matches no action is refused: a misspelled denial would deny nothing.
+    /// Rejects a pattern that matches no action, because a misspelled denial would deny nothing.
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let name = match text.trim().split_once(':') {
             Some((service, name)) if service.eq_ignore_ascii_case("kms") => name,
@@ -70,8 +71,8 @@ impl FromStr for ActionPattern {
         let all = Action::ALL.iter().copied();
         let actions: Vec<_> = all.clone().filter(|action| matches(action.name())).collect();
         if actions.is_empty() && !Action::NOT_OFFERED.iter().copied().any(matches) {
-            let meant = keycore_files::nearest(name, all.map(Action::name).chain(["ReEncrypt*"]));
-            let advice = meant.map(|it| format!("; did you mean kms:{it}?")).unwrap_or_default();
+            let similar = keycore_files::nearest(name, all.map(Action::name).chain(["ReEncrypt*"]));
+            let advice = similar.map(|it| format!("; did you mean kms:{it}?")).unwrap_or_default();
             return Err(Invalid(format!("{text:?} is not a KMS action{advice}")));
         }
         Ok(Self { name: name.into(), actions })
@@ -84,14 +85,14 @@ impl fmt::Display for ActionPattern {
     }
 }
 
-as_text!(ActionPattern);
+serde_as_string!(ActionPattern);
 
-/// Keys that a principal may use.
+/// A pattern of the keys that a principal may use.
 #[derive(Debug, Clone)]
 pub enum KeyPattern {
-    /// Those that it has created.
+    /// The keys that the principal has created.
     Own,
-    /// Those with a matching name: `key/ID`, `alias/NAME` or `xks/LABEL`.
+    /// The keys with a matching name: `key/ID`, `alias/NAME` or `xks/LABEL`.
     Named(Pattern),
 }
 
@@ -100,10 +101,10 @@ impl FromStr for KeyPattern {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let text = text.trim();
-        let fits_id = |letter| matches!(letter, '0'..='9' | 'a'..='f' | '-' | '*' | '?');
+        let is_id_char = |letter| matches!(letter, '0'..='9' | 'a'..='f' | '-' | '*' | '?');
         match (text, text.split_once('/')) {
             ("own", _) => Ok(Self::Own),
-            (_, Some(("key", id))) if !id.chars().all(fits_id) => Err(Invalid(format!(
+            (_, Some(("key", id))) if !id.chars().all(is_id_char) => Err(Invalid(format!(
                 "{text:?} can't match a key id, which is a lowercase UUID; for a name, use \
                  alias/NAME"
             ))),
@@ -124,4 +125,4 @@ impl fmt::Display for KeyPattern {
     }
 }
 
-as_text!(KeyPattern);
+serde_as_string!(KeyPattern);

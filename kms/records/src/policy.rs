@@ -1,7 +1,8 @@
-//! Key policies in the language of IAM. A policy means what it means at AWS, or it is refused.
+//! Key policies in the IAM policy language. A policy either has the same meaning as in AWS, or is
+//! rejected.
 //!
-//! Earlier releases accepted some policies that are refused now. Such a policy still loads from
-//! its record, because its key would be unusable otherwise; see [`Policy::defect`].
+//! Earlier releases accepted some policies that are now rejected. Such a policy still loads from
+//! its record, because its key would otherwise be unusable; see [`Policy::defect`].
 
 use core::fmt;
 use core::str::FromStr;
@@ -20,12 +21,13 @@ mod json;
 mod tests;
 
 use condition::Condition;
-use json::{each, elements, texts};
+use json::{elements, one_or_many, strings};
 
-/// Pairs that a ciphertext is bound to, sorted by their keys.
+/// The key-value pairs that a ciphertext is bound to, sorted by key.
 pub type EncryptionContext<'a> = BTreeMap<&'a str, &'a str>;
 
-/// Most [`Condition::cost`] of a policy, so that no request holds up the others for long.
+/// The limit of a policy's total [`Condition::cost`], so that evaluating it can't stall other
+/// requests.
 const MAX_COST: usize = 512;
 
 /// `arn:PARTITION:SERVICE:REGION:ACCOUNT:RESOURCE`. The last component may contain colons.
@@ -48,39 +50,40 @@ impl Policy {
         self.defect.as_ref()
     }
 
-    /// Decides a request.
-    pub fn decide(&self, question: &Question<'_>) -> Verdict {
-        if self.conditions().any(|condition| condition.is_ambiguous(question)) {
+    /// Evaluates the policy for a request.
+    pub fn decide(&self, request: &AccessRequest<'_>) -> Verdict {
+        if self.conditions().any(|condition| condition.is_ambiguous(request)) {
             return Verdict::Denied;
         }
-        let verdicts = self.statements.iter().map(|statement| statement.decide(question));
+        let verdicts = self.statements.iter().map(|statement| statement.decide(request));
         verdicts.max().unwrap_or(Verdict::NotAllowed)
     }
 
-    /// Checks that each statement is about the key with this ARN.
+    /// Checks that each statement applies to the key with this ARN.
     ///
     /// # Errors
     ///
     /// [`MalformedPolicy`] if one would never apply, as in a policy copied from another key.
     pub fn check_resources(&self, key: &str) -> Result<(), MalformedPolicy> {
-        match (1..).zip(&self.statements).find(|(_, statement)| !statement.is_about(key)) {
-            Some((at, _)) => {
-                Err(malformed(format!("statement {at}: no Resource matches this key; write \"*\"")))
-            }
+        match (1..).zip(&self.statements).find(|(_, statement)| !statement.covers_key(key)) {
+            Some((number, _)) => Err(malformed(format!(
+                "statement {number}: no Resource matches this key; write \"*\""
+            ))),
             None => Ok(()),
         }
     }
 
-    /// The accounts that it names, each with the principal if it names one.
+    /// Returns the accounts that the policy names, each with the user if one is named.
     pub fn principals(&self) -> impl Iterator<Item = (&Account, Option<&PrincipalName>)> {
-        self.statements.iter().flat_map(|it| &it.principals).filter_map(|who| match who {
-            Who::Anyone => None,
-            Who::Account(account) => Some((account, None)),
-            Who::User(account, name) => Some((account, Some(name))),
+        self.statements.iter().flat_map(|it| &it.principals).filter_map(|entry| match entry {
+            PolicyPrincipal::Anyone => None,
+            PolicyPrincipal::Account(account) => Some((account, None)),
+            PolicyPrincipal::User(account, name) => Some((account, Some(name))),
         })
     }
 
-    /// The text of the policy that leaves all to the rights of principals.
+    /// Returns the default policy, which delegates every decision to the principal's own
+    /// permissions.
     pub fn default_text(account: &Account) -> String {
         let statement = serde_json::json!({
             "Sid": "Enable IAM User Permissions",
@@ -101,11 +104,12 @@ impl Policy {
         }
         let mut defect = id.filter(|id| !id.is_string()).map(|_| malformed("Id must be a string"));
         let mut statements = Vec::new();
-        for (at, statement) in (1..).zip(each("Statement", listed)?) {
-            let located = |why: MalformedPolicy| malformed(format!("statement {at}: {why}"));
+        for (number, statement) in (1..).zip(one_or_many("Statement", listed)?) {
+            let with_position =
+                |reason: MalformedPolicy| malformed(format!("statement {number}: {reason}"));
             let mut defects = Defects::default();
-            statements.push(Statement::parse(statement, &mut defects).map_err(located)?);
-            defect = defect.or(defects.first.map(located));
+            statements.push(Statement::parse(statement, &mut defects).map_err(with_position)?);
+            defect = defect.or(defects.first.map(with_position));
         }
         let policy = Self { text: text.into(), statements, defect };
         if policy.conditions().map(Condition::cost).sum::<usize>() > MAX_COST {
@@ -155,35 +159,35 @@ impl<'de> Deserialize<'de> for Policy {
     }
 }
 
-/// A request, as far as policies can look at it.
+/// The attributes of a request that a policy can evaluate.
 #[derive(Debug, Clone, Copy)]
-pub struct Question<'a> {
+pub struct AccessRequest<'a> {
     /// The gateway's account.
     pub account: &'a Account,
-    /// Who asks.
+    /// The caller.
     pub principal: &'a PrincipalName,
-    /// What for.
+    /// The requested action.
     pub action: Action,
     /// The ARN of the key.
     pub key: &'a str,
-    /// Empty if the request has none.
+    /// The encryption context; empty if the request has none.
     pub context: &'a EncryptionContext<'a>,
 }
 
-/// What a policy says. Of several statements, the one that comes later in this list counts.
+/// The result of evaluating a policy. If statements disagree, the later variant takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// No statement allows it.
+    /// No statement allows the request.
     NotAllowed,
-    /// It is allowed to the account, so the principal's own rights decide.
+    /// The request is allowed for the account, so the principal's own permissions decide.
     LeftToPrincipal,
-    /// It is allowed to this principal, or to all.
+    /// The request is allowed for this principal, or for everyone.
     Allowed,
-    /// A statement denies it.
+    /// A statement denies the request.
     Denied,
 }
 
-/// Why a policy is refused.
+/// The reason why a policy is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct MalformedPolicy(String);
@@ -194,7 +198,7 @@ impl From<Invalid> for MalformedPolicy {
     }
 }
 
-/// Mistakes in a statement that are errors in a new policy, and tolerated in a stored one.
+/// Problems in a statement that are errors in a new policy, but tolerated in a stored one.
 ///
 /// A new restriction must be reported here and not as an `Err`, or stored keys become unreadable.
 #[derive(Default)]
@@ -203,18 +207,18 @@ struct Defects {
 }
 
 impl Defects {
-    fn report(&mut self, why: impl Into<String>) {
-        self.first.get_or_insert_with(|| malformed(why));
+    fn report(&mut self, reason: impl Into<String>) {
+        self.first.get_or_insert_with(|| malformed(reason));
     }
 }
 
 #[derive(Debug, Clone)]
 struct Statement {
     denies: bool,
-    principals: Vec<Who>,
+    principals: Vec<PolicyPrincipal>,
     actions: Vec<ActionPattern>,
-    /// Whether it is about all actions but those.
-    excepts_actions: bool,
+    /// Whether `actions` came from `NotAction`.
+    is_not_action: bool,
     resources: Vec<Pattern>,
     conditions: Vec<Condition>,
 }
@@ -232,7 +236,7 @@ impl Statement {
         if action.is_some() && not_action.is_some() {
             return Err(malformed("write Action or NotAction, but not both"));
         }
-        let resources = texts("Resource", resource)?;
+        let resources = strings("Resource", resource)?;
         // Such a statement would never apply, which is dangerous if it denies.
         let is_key = |it: &str| it == "*" || it.starts_with("arn:") && !it.contains(":alias/");
         if let Some(other) = resources.iter().find(|it| !is_key(it)) {
@@ -244,7 +248,7 @@ impl Statement {
                  arn:aws:kms:REGION:ACCOUNT:key/ID"
             ));
         }
-        let actions = texts("Action", action.or(not_action))?;
+        let actions = strings("Action", action.or(not_action))?;
         if let Some(other) = actions.iter().find(|it| !is_qualified_action(it)) {
             defects
                 .report(format!("the action {other:?} must be \"*\" or kms:NAME, without spaces"));
@@ -252,27 +256,27 @@ impl Statement {
         if sid.is_some_and(|sid| !sid.is_string()) {
             defects.report("Sid must be a string");
         }
-        let conditions = condition.map(|block| Condition::all_in(block, denies, defects));
+        let conditions = condition.map(|block| Condition::parse_element(block, denies, defects));
         Ok(Self {
             denies,
-            principals: Who::all_in(principal, defects)?,
+            principals: PolicyPrincipal::parse_element(principal, defects)?,
             actions: parse_all(&actions)?,
-            excepts_actions: not_action.is_some(),
+            is_not_action: not_action.is_some(),
             resources: parse_all(&resources)?,
             conditions: conditions.transpose()?.unwrap_or_default(),
         })
     }
 
-    fn is_about(&self, key: &str) -> bool {
+    fn covers_key(&self, key: &str) -> bool {
         self.resources.iter().any(|pattern| pattern.matches(key))
     }
 
-    fn decide(&self, question: &Question<'_>) -> Verdict {
-        let is_listed = self.actions.iter().any(|pattern| pattern.matches(question.action));
-        let applies = is_listed != self.excepts_actions
-            && self.is_about(question.key)
-            && self.conditions.iter().all(|condition| condition.holds(question));
-        match self.principals.iter().filter_map(|who| who.allowing(question)).max() {
+    fn decide(&self, request: &AccessRequest<'_>) -> Verdict {
+        let is_listed = self.actions.iter().any(|pattern| pattern.matches(request.action));
+        let applies = is_listed != self.is_not_action
+            && self.covers_key(request.key)
+            && self.conditions.iter().all(|condition| condition.is_satisfied(request));
+        match self.principals.iter().filter_map(|entry| entry.allow_verdict(request)).max() {
             Some(_) if applies && self.denies => Verdict::Denied,
             Some(verdict) if applies => verdict,
             _ => Verdict::NotAllowed,
@@ -280,17 +284,18 @@ impl Statement {
     }
 }
 
-/// Whom a statement is about.
+/// An entry of a statement's `Principal` element.
 #[derive(Debug, Clone)]
-enum Who {
+enum PolicyPrincipal {
     Anyone,
     Account(Account),
     User(Account, PrincipalName),
 }
 
-impl Who {
-    /// Services of AWS never call the gateway, so a statement about one is about nobody.
-    fn all_in(
+impl PolicyPrincipal {
+    /// Parses a `Principal` element. AWS services never call the gateway, so `Service` entries
+    /// match no caller.
+    fn parse_element(
         principal: Option<&Value>,
         defects: &mut Defects,
     ) -> Result<Vec<Self>, MalformedPolicy> {
@@ -300,14 +305,15 @@ impl Who {
         }
         let [aws, service] = elements(principal, ["AWS", "Service"])?;
         let is_host = |name: &String| name.contains('.') && !name.contains(['*', '?', ':', ' ']);
-        if service.is_some() && !texts("Service", service).is_ok_and(|it| it.iter().all(is_host)) {
+        if service.is_some() && !strings("Service", service).is_ok_and(|it| it.iter().all(is_host))
+        {
             defects
                 .report("a Service must be a name such as logs.amazonaws.com, without wildcards");
         }
         if aws.is_none() && service.is_some() {
             return Ok(Vec::new());
         }
-        texts("AWS", aws)?.iter().map(|text| Self::parse(text)).collect()
+        strings("AWS", aws)?.iter().map(|text| Self::parse(text)).collect()
     }
 
     fn parse(text: &str) -> Result<Self, MalformedPolicy> {
@@ -326,15 +332,15 @@ impl Who {
         }
     }
 
-    /// What an `Allow` for it means to the caller; none if that is somebody else.
-    fn allowing(&self, question: &Question<'_>) -> Option<Verdict> {
+    /// Returns the verdict of an `Allow` statement for this entry; `None` if it doesn't match the
+    /// caller.
+    fn allow_verdict(&self, request: &AccessRequest<'_>) -> Option<Verdict> {
         match self {
             Self::Anyone => Some(Verdict::Allowed),
             Self::Account(account) => {
-                (account == question.account).then_some(Verdict::LeftToPrincipal)
+                (account == request.account).then_some(Verdict::LeftToPrincipal)
             }
-            Self::User(account, name) => (account == question.account
-                && name == question.principal)
+            Self::User(account, name) => (account == request.account && name == request.principal)
                 .then_some(Verdict::Allowed),
         }
     }
@@ -359,10 +365,10 @@ fn has_valid_wildcards(resource: &str) -> bool {
             && (is_complete || components.iter().all(|it| is_literal(it.trim_end_matches('*'))))
 }
 
-fn parse_all<T: FromStr<Err = Invalid>>(texts: &[String]) -> Result<Vec<T>, Invalid> {
-    texts.iter().map(|text| text.parse()).collect()
+fn parse_all<T: FromStr<Err = Invalid>>(strings: &[String]) -> Result<Vec<T>, Invalid> {
+    strings.iter().map(|text| text.parse()).collect()
 }
 
-fn malformed(why: impl Into<String>) -> MalformedPolicy {
-    MalformedPolicy(why.into())
+fn malformed(reason: impl Into<String>) -> MalformedPolicy {
+    MalformedPolicy(reason.into())
 }

@@ -1,4 +1,4 @@
-//! Who calls the gateway, and how that is proved.
+//! Principals and their access keys.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use keycore_wire::{KeyId, UnixMillis};
@@ -9,34 +9,35 @@ use crate::names::{AccessKeyId, PrincipalName, XksPrefix};
 use crate::pattern::{ActionPattern, KeyPattern, Pattern};
 use crate::record::Record;
 
-/// A caller with its rights: what a user of IAM with its policies is at AWS.
+/// A caller and its permissions, like an IAM user with its policies in AWS.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Principal {
-    /// Its name.
+    /// The name.
     pub name: PrincipalName,
-    /// What it may do.
+    /// The permitted actions.
     pub actions: Vec<ActionPattern>,
-    /// With which keys.
+    /// The keys on which those actions are permitted.
     pub keys: Vec<KeyPattern>,
-    /// XKS: the callers for whom AWS KMS may ask; any if it is empty.
+    /// XKS: the AWS principals on whose behalf AWS KMS may call. Empty allows all.
     pub aws_principals: Vec<Pattern>,
-    /// XKS: the services through which they may encrypt and decrypt; any, or none, if it is empty.
+    /// XKS: the AWS services through which they may encrypt and decrypt. Empty allows all services,
+    /// and direct calls.
     pub via_services: Vec<Pattern>,
 }
 
 impl Principal {
-    /// Whether the action is among its actions.
+    /// Returns whether one of the action patterns covers `action`.
     pub fn may(&self, action: Action) -> bool {
         self.actions.iter().any(|pattern| pattern.matches(action))
     }
 
-    /// Whether a name such as `alias/orders` is among its keys.
+    /// Returns whether one of the key patterns matches a name such as `alias/orders`.
     pub fn has_key(&self, name: &str) -> bool {
         self.keys.iter().any(|it| matches!(it, KeyPattern::Named(pattern) if pattern.matches(name)))
     }
 
-    /// Whether the keys that `creator` has made are among its keys.
+    /// Returns whether the pattern `own` covers keys created by `creator`.
     pub fn has_keys_of(&self, creator: Option<&PrincipalName>) -> bool {
         creator == Some(&self.name) && self.keys.iter().any(|it| matches!(it, KeyPattern::Own))
     }
@@ -50,17 +51,17 @@ impl Record for Principal {
     }
 }
 
-/// A way for a principal to prove who it is, to one of the APIs. The record has no secret.
+/// A principal's credential for one of the APIs. The record contains no secret.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AccessKey {
-    /// What requests name it by.
+    /// The identifier sent in requests.
     pub id: AccessKeyId,
-    /// Whose it is.
+    /// The owner.
     pub principal: PrincipalName,
-    /// When it was made.
+    /// The creation time.
     pub created_at: UnixMillis,
-    /// What requests are checked against.
+    /// The data used to authenticate requests.
     pub credential: Credential,
 }
 
@@ -72,20 +73,20 @@ impl Record for AccessKey {
     }
 }
 
-/// What proves an access key.
+/// The data used to authenticate requests with an access key.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "lowercase")]
 pub enum Credential {
-    /// Signatures of requests to the KMS API.
+    /// SigV4 for the KMS API.
     Kms {
-        /// The key in the engines that is `AWS4` and the secret.
+        /// The engine's HMAC key, whose value is `AWS4` followed by the secret access key.
         secret: KeyId,
     },
-    /// Signatures of requests to the XKS API.
+    /// SigV4 for the XKS API.
     Xks {
-        /// The key in the engines that is `AWS4` and the secret.
+        /// The engine's HMAC key, whose value is `AWS4` followed by the secret access key.
         secret: KeyId,
-        /// The path that it is good for.
+        /// The path prefix for which the access key is valid.
         prefix: XksPrefix,
     },
     /// A token for the Transit API: the id, a dot, and the secret.
@@ -96,13 +97,14 @@ pub enum Credential {
 }
 
 impl Credential {
-    /// SHA-256 of a token. A token has 256 random bits, so it needs no salt and no slow hash.
+    /// Returns the SHA-256 of a token. A token has 256 random bits, so it needs no salt or slow
+    /// hash.
     pub fn token_hash(token: &str) -> [u8; 32] {
         let hash = digest(&SHA256, token.as_bytes());
         core::array::from_fn(|at| hash.as_ref()[at])
     }
 
-    /// The name of its API.
+    /// Returns the name of the credential's API.
     pub fn api(&self) -> &'static str {
         match self {
             Self::Kms { .. } => "kms",
@@ -111,7 +113,7 @@ impl Credential {
         }
     }
 
-    /// Its key in the engines, if it has one.
+    /// Returns the engine's HMAC key, for SigV4 credentials.
     pub fn secret(&self) -> Option<KeyId> {
         match self {
             Self::Kms { secret } | Self::Xks { secret, .. } => Some(*secret),

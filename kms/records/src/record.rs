@@ -1,4 +1,4 @@
-//! How a record becomes an object in the engines, and how it is found again.
+//! Stores records as data objects in the engines, and finds them again.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use keycore_wire::{
@@ -8,22 +8,24 @@ use keycore_wire::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Something that is kept as JSON in a data object.
+/// A value that is stored as JSON in a data object.
 ///
-/// Records refuse unknown fields: a gateway must not overlook a restriction that a newer one wrote.
+/// Records reject unknown fields, so that a gateway can't ignore a restriction written by a newer
+/// version.
 pub trait Record: Serialize + DeserializeOwned + Clone + 'static {
-    /// What its label begins with.
+    /// The prefix of the object's label.
     const KIND: &'static str;
 
-    /// Its name, which is unique within the kind.
+    /// Returns the name, which is unique within the kind.
     fn name(&self) -> String;
 
-    /// Records of one kind and group can be listed together.
+    /// Returns the group. Records of the same kind and group can be listed together.
     fn group(&self) -> String {
         String::new()
     }
 
-    /// Whether the permission to change it also holds for another state of it.
+    /// Returns whether an update that was authorized for this state of the record is also
+    /// authorized for the other state.
     fn is_guarded_like(&self, _other: &Self) -> bool {
         true
     }
@@ -38,17 +40,17 @@ pub trait Record: Serialize + DeserializeOwned + Clone + 'static {
         ObjectsWanted::WithId(given_id::<Self>(group))
     }
 
-    /// The request that stores it.
+    /// Returns the request that creates the record.
     ///
-    /// The idempotency key follows from the name, so the engines make one record of a name at most.
-    /// If there is one, they refuse with `AlreadyExists`, or reply with its content.
+    /// The idempotency key is derived from the name, so the engines create at most one record per
+    /// name. If it exists, they refuse with `AlreadyExists`, or reply with its content.
     fn creation(&self) -> CreateObject {
         let content = content(self);
         CreateObject { idempotency_key: idempotency_key_of(content.label.as_str()), content }
     }
 }
 
-/// A record as it was read.
+/// A record, with the id and version of the object that it was read from.
 #[derive(Debug, Clone)]
 pub struct Stored<R> {
     /// The object that holds it.
@@ -59,7 +61,7 @@ pub struct Stored<R> {
 }
 
 impl<R: Record> Stored<R> {
-    /// Reads the records of this kind among some objects.
+    /// Parses the records of this kind in `objects`, and skips other objects.
     pub fn among(objects: &[ObjectInfo]) -> impl Iterator<Item = Result<Self, UnreadableRecord>> {
         let of_kind = objects.iter().filter(|it| it.content.label.as_str().starts_with(R::KIND));
         let read = |object: &ObjectInfo| match serde_json::from_slice(&object.content.value) {
@@ -69,14 +71,15 @@ impl<R: Record> Stored<R> {
         of_kind.map(read)
     }
 
-    /// The request that stores the changed record, unless another change came first.
+    /// Returns the request that stores the modified record. It fails if the object has changed
+    /// since it was read.
     pub fn replacement(&self) -> ReplaceObject {
         let content = content(&self.record);
         ReplaceObject { object: self.object, expected: self.version, content }
     }
 }
 
-/// An object that another program wrote, or a newer version of this one.
+/// An object that can't be parsed, probably written by another program or a newer version.
 #[derive(Debug, thiserror::Error)]
 #[error("the object {label} can't be read: {source}; was it written by a newer version?")]
 pub struct UnreadableRecord {
@@ -84,7 +87,8 @@ pub struct UnreadableRecord {
     source: serde_json::Error,
 }
 
-/// The idempotency key of a change that several programs may attempt, and that must be made once.
+/// Derives the idempotency key of a change that several processes may attempt, but that must be
+/// applied once.
 pub fn idempotency_key_of(change: &str) -> IdempotencyKey {
     let hash = digest(&SHA256, change.as_bytes());
     IdempotencyKey(core::array::from_fn(|at| hash.as_ref()[at]))
@@ -100,7 +104,7 @@ fn content<R: Record>(record: &R) -> ObjectContent {
     }
 }
 
-/// The longest aliases don't fit into a label, which then has their hash.
+/// Returns the object's label. A name that is too long for a label is replaced by its hash.
 fn label<R: Record>(name: &str) -> GivenLabel {
     GivenLabel::try_from(format!("{}{name}", R::KIND))
         .or_else(|_| format!("{}#{}", R::KIND, KeyId(idempotency_key_of(name).0)).try_into())

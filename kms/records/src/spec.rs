@@ -1,20 +1,20 @@
-//! The sorts of keys, with their names in the KMS and Transit APIs.
+//! Key specs and usages, with their names in the KMS and Transit APIs.
 
 use keycore_wire::{Attributes, KeyAlgorithm, KeyInfo};
 
-/// A sort of key.
+/// The type and size of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeySpec {
     /// `KeySpec` of the KMS API.
     pub name: &'static str,
-    /// `type` of the Transit API, if it has one for this.
+    /// `type` of the Transit API, if that API supports the spec.
     pub transit_type: Option<&'static str>,
-    /// What it is in the engines.
+    /// The algorithm in the engines.
     pub algorithm: KeyAlgorithm,
 }
 
 impl KeySpec {
-    /// All that are offered.
+    /// All supported specs.
     pub const ALL: [Self; 16] = [
         Self::new("SYMMETRIC_DEFAULT", Some("aes256-gcm96"), KeyAlgorithm::Aes256),
         Self::new("RSA_2048", Some("rsa-2048"), KeyAlgorithm::Rsa2048),
@@ -42,19 +42,19 @@ impl KeySpec {
         Self { name, transit_type, algorithm }
     }
 
-    /// Sort and usage of a key of the engines; none if it can't be a KMS key.
+    /// Returns the spec and usage of an engine key; `None` if it can't be used as a KMS key.
     pub fn of(key: &KeyInfo) -> Option<(Self, KeyUsage)> {
         let spec = Self::ALL.into_iter().find(|spec| spec.algorithm == key.algorithm)?;
         let usage = spec.usages().iter().find(|it| key.attributes.has_any(it.attributes()))?;
         Some((spec, *usage))
     }
 
-    /// Whether it is the symmetric key for encryption.
+    /// Returns whether this is `SYMMETRIC_DEFAULT`.
     pub fn is_symmetric(self) -> bool {
         self.algorithm == KeyAlgorithm::Aes256
     }
 
-    /// What such a key can be made for; never empty. Transit makes it for the first.
+    /// Returns the possible usages; never empty. The Transit API creates keys with the first.
     pub fn usages(self) -> &'static [KeyUsage] {
         match self.algorithm {
             KeyAlgorithm::Aes256 => &[KeyUsage::Encrypt],
@@ -65,14 +65,14 @@ impl KeySpec {
     }
 }
 
-/// The one purpose of a key.
+/// The usage of a key. Each key has exactly one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyUsage {
     /// Encrypts and decrypts.
     Encrypt,
     /// Signs and verifies.
     Sign,
-    /// Makes and verifies HMACs.
+    /// Computes and verifies HMACs.
     Mac,
 }
 
@@ -86,7 +86,7 @@ impl KeyUsage {
         }
     }
 
-    /// The usages in the engines.
+    /// Returns the corresponding key attributes in the engines.
     pub fn attributes(self) -> Attributes {
         match self {
             Self::Encrypt => Attributes::ENCRYPT,

@@ -1,4 +1,4 @@
-//! What the audit log has of a call.
+//! Builds and writes the audit record of a call.
 
 use std::time::Duration;
 
@@ -10,29 +10,32 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Call;
 
-/// The engines keep 2,048 bytes of a context together with the name of an error.
+/// The engines store at most 2,048 bytes for an audit context and an error name together.
 const MAX_CONTEXT: usize = 2048 - 40;
 
-/// How long an event waits for the engines.
-const DEADLINE: Duration = Duration::from_secs(10);
+/// Timeout for delivering an audit event to the engines.
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Call<'_> {
-    /// Adds a parameter to the audit record. It must be no secret.
-    pub(crate) fn note(&self, name: &str, value: impl Into<Value>) {
+    /// Adds a parameter to the audit record. The value must not be secret.
+    pub(crate) fn audit_parameter(&self, name: &str, value: impl Into<Value>) {
         self.parameters.borrow_mut().insert(name.to_owned(), value.into());
     }
 
-    /// A change can't be taken back if this fails, and the engines have their own record of it.
+    /// Writes an audit event. A failure is only logged: a change can't be rolled back, and the
+    /// engines audit their part of it themselves.
     pub(super) async fn record(&self, error: &'static str) {
         let AuditContext { service, action, principal, request_id, .. } = self.context("");
-        let texts = [service, action, principal, request_id, &self.parameters()].map(str::to_owned);
+        let strings =
+            [service, action, principal, request_id, &self.parameters()].map(str::to_owned);
         let pool = self.cluster.gateway.pool.clone();
-        // It outlives the request: a change that ran out of time may have been made all the same.
+        // The task outlives the request, because a change that timed out may still have been
+        // applied.
         let recording = tokio::task::spawn_local(async move {
-            let [service, action, principal, request_id, parameters] = &texts;
+            let [service, action, principal, request_id, parameters] = &strings;
             let context = AuditContext { service, action, principal, request_id, parameters };
             let event = RecordEvent { context, error };
-            if let Err(problem) = pool.call(&event, Instant::now() + DEADLINE).await {
+            if let Err(problem) = pool.call(&event, Instant::now() + AUDIT_TIMEOUT).await {
                 let what = "a request is missing in the audit log";
                 tracing::error!(action, principal, request = request_id, %problem, "{what}");
             }
@@ -40,17 +43,19 @@ impl Call<'_> {
         let _ = timeout_at(self.cluster.deadline, recording).await;
     }
 
-    /// The engines would cut the end off, so a caller could hide the key behind a long value. Long
-    /// texts become their hashes instead, and whole parameters if that is not enough.
+    /// Serializes the parameters so that they fit the size limit. The engines would truncate them,
+    /// which would let a caller push the key's name out with a long value. Instead, long strings
+    /// are replaced by their hashes, and then whole parameters if necessary.
     pub(super) fn parameters(&self) -> String {
-        let (all, room) = (self.parameters.borrow(), MAX_CONTEXT - self.context("").size());
+        let all = self.parameters.borrow();
+        let available = MAX_CONTEXT - self.context("").size();
         let mut text = serde_json::to_string(&*all).unwrap_or_default();
-        for only_texts in [true, false] {
-            for most in [1024, 512, 256, 128] {
-                if text.len() <= room {
+        for strings_only in [true, false] {
+            for max_len in [1024, 512, 256, 128] {
+                if text.len() <= available {
                     return text;
                 }
-                text = Shortening { most, only_texts }.fields(&all).to_string();
+                text = Abbreviator { max_len, strings_only }.fields(&all).to_string();
             }
         }
         text
@@ -68,26 +73,26 @@ impl Call<'_> {
 }
 
 #[derive(Clone, Copy)]
-struct Shortening {
-    /// Bytes of JSON that a value may keep.
-    most: usize,
-    only_texts: bool,
+struct Abbreviator {
+    /// The longest JSON value, in bytes, that is kept unchanged.
+    max_len: usize,
+    strings_only: bool,
 }
 
-impl Shortening {
+impl Abbreviator {
     fn fields(self, fields: &Map<String, Value>) -> Value {
         fields.iter().map(|(name, value)| (name, self.value(value))).collect()
     }
 
     fn value(self, value: &Value) -> Value {
         let json = match value {
-            Value::Object(fields) if self.only_texts => return self.fields(fields),
-            Value::Array(all) if self.only_texts => {
+            Value::Object(fields) if self.strings_only => return self.fields(fields),
+            Value::Array(all) if self.strings_only => {
                 return all.iter().map(|item| self.value(item)).collect();
             }
             _ => value.to_string(),
         };
-        if json.len() <= self.most {
+        if json.len() <= self.max_len {
             return value.clone();
         }
         let hash = digest(&SHA256, value.as_str().unwrap_or(&json).as_bytes());

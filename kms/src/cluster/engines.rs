@@ -1,4 +1,4 @@
-//! Connects to the engines, and follows those that come and go.
+//! Connects to the engines, and tracks changes in cluster membership.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use keycore_client::{
 
 use crate::config::HsmSettings;
 
-/// A file that the settings name can't be used.
+/// An unusable password or TLS file in `[hsm]`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EnginesError {
     #[error(transparent)]
@@ -19,7 +19,8 @@ pub(crate) enum EnginesError {
 }
 
 pub(super) fn connect(settings: &HsmSettings) -> Result<Pool, EnginesError> {
-    let (user, name) = (settings.user.clone(), settings.tls_name.as_ref());
+    let user = settings.user.clone();
+    let name = settings.tls_name.as_ref();
     let identity = match settings.password_file.clone().or_else(password_credential) {
         Some(file) => Identity::from_file(user, &file)?,
         None => Identity::of_this_process(user),
@@ -34,45 +35,48 @@ pub(super) fn connect(settings: &HsmSettings) -> Result<Pool, EnginesError> {
     let pool = Pool::start(PoolOptions {
         identity: Some(identity),
         client_name: concat!("hsm-kms/", env!("CARGO_PKG_VERSION")).to_owned(),
-        // An XKS request asks several times in a row, and has 250 ms even if an engine is frozen.
+        // An XKS request makes several calls in sequence, and must finish in 250 ms even if an
+        // engine hangs.
         hedging: Some(Hedging {
             ceiling: Duration::from_millis(25),
             burst: 512,
             ..Hedging::default()
         }),
-        ..PoolOptions::new(with_sockets(&configured))
+        ..PoolOptions::new(expand_directories(&configured))
     });
-    let (followed, zone) = (pool.clone(), settings.zone.clone());
+    let updated_pool = pool.clone();
+    let zone = settings.zone.clone();
     tokio::task::spawn_local(async move {
         let mut members = Members::default();
         loop {
             tokio::time::sleep(Duration::from_millis(500)).await;
-            let named = with_sockets(&configured);
-            let placed = match &access {
+            let endpoints = expand_directories(&configured);
+            let located = match &access {
                 Some(access) => {
-                    for (from, list) in followed.machine_lists() {
+                    for (from, list) in updated_pool.machine_lists() {
                         members.learn(&from, &list);
                     }
-                    members.engines(&named, access, zone.as_ref())
+                    members.engines(&endpoints, access, zone.as_ref())
                 }
-                None => named.into_iter().map(|engine| (engine, Distance::Near)).collect(),
+                None => endpoints.into_iter().map(|engine| (engine, Distance::Near)).collect(),
             };
             let engine = |(endpoint, distance)| PoolEngine { endpoint, distance };
-            followed.set_engines(&placed.into_iter().map(engine).collect::<Vec<_>>());
+            updated_pool.set_engines(&located.into_iter().map(engine).collect::<Vec<_>>());
         }
     });
     Ok(pool)
 }
 
-/// Replaces directories by their sockets. One that has none yet stays, so that errors name it.
-fn with_sockets(configured: &[Endpoint]) -> Vec<Endpoint> {
+/// Replaces each directory by the sockets in it. An empty directory is kept, so that errors name
+/// it.
+fn expand_directories(configured: &[Endpoint]) -> Vec<Endpoint> {
     let sockets = |endpoint: &Endpoint| match endpoint {
         Endpoint::Unix(path) => sockets_in(path).ok().filter(|found| !found.is_empty()),
         _ => None,
     };
-    let each = configured.iter().flat_map(|endpoint| match sockets(endpoint) {
+    let expanded = configured.iter().flat_map(|endpoint| match sockets(endpoint) {
         Some(found) => found.into_iter().map(Endpoint::Unix).collect(),
         None => vec![endpoint.clone()],
     });
-    each.collect()
+    expanded.collect()
 }

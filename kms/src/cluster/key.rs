@@ -1,4 +1,4 @@
-//! A key as the APIs see it, and what its state and its usage allow.
+//! A KMS key, and the checks of its state, usage and versions.
 
 use std::rc::Rc;
 
@@ -28,25 +28,28 @@ impl Key {
         &self.stored.record
     }
 
-    /// The newest version, if the key is enabled and can be used so.
-    pub(crate) fn ready(&self, usage: KeyUsage, attribute: Attribute) -> Result<KeyId> {
+    /// Returns the newest version, if the key is enabled and has this usage and attribute.
+    pub(crate) fn usable_version(&self, usage: KeyUsage, attribute: Attribute) -> Result<KeyId> {
         if self.usage != usage {
-            let (arn, has, needs) = (self.arn(), self.usage.name(), usage.name());
-            let why = format!("{arn} has the key usage {has}, and this operation needs {needs}.");
-            return Err(Kind::WrongUsage.because(why));
+            let arn = self.arn();
+            let actual = self.usage.name();
+            let required = usage.name();
+            let reason =
+                format!("{arn} has the key usage {actual}, and this operation needs {required}.");
+            return Err(Kind::WrongUsage.because(reason));
         }
-        self.material.ready(attribute)
+        self.material.usable_version(attribute)
     }
 
-    /// The number of the oldest version that may decrypt and verify, in any API.
+    /// Returns the number of the oldest version that may decrypt and verify, in any API.
     pub(crate) fn oldest_readable(&self) -> u32 {
         self.record().transit.min_decryption_version.max(1)
     }
 
-    /// The versions that may decrypt and verify, the newest first.
+    /// Returns the versions that may decrypt and verify, newest first.
     pub(crate) fn readable_versions(&self) -> impl Iterator<Item = KeyId> {
         let numbers = self.oldest_readable()..=self.material.latest();
-        numbers.rev().filter_map(|number| self.material.numbered(number))
+        numbers.rev().filter_map(|number| self.material.version_id(number))
     }
 
     /// Returns the version with this number if it may decrypt and verify. A version below
@@ -55,36 +58,40 @@ impl Key {
         let version = self.version(number)?;
         let oldest = self.oldest_readable();
         if number < oldest {
-            let why = format!("Version {number} is too old: min_decryption_version is {oldest}.");
-            return Err(too_old.because(why));
+            let reason =
+                format!("Version {number} is too old: min_decryption_version is {oldest}.");
+            return Err(too_old.because(reason));
         }
         Ok(version)
     }
 
-    /// Checks that the settings let a version encrypt, sign and make HMACs. The newest version
-    /// always may, and an unreadable one never: nobody could decrypt or verify its output.
+    /// Checks that the settings allow a version to encrypt, sign and compute HMACs. The newest
+    /// version always may. An unreadable one never may, because its output could not be decrypted
+    /// or verified.
     pub(crate) fn check_writable(&self, number: u32) -> Result<()> {
         self.readable_version(number, Kind::Invalid)?;
         let oldest = self.record().transit.min_encryption_version;
         if number < oldest {
-            let why = format!("Version {number} is too old: min_encryption_version is {oldest}.");
-            return Err(Kind::Invalid.because(why));
+            let reason =
+                format!("Version {number} is too old: min_encryption_version is {oldest}.");
+            return Err(Kind::Invalid.because(reason));
         }
         Ok(())
     }
 
     fn version(&self, number: u32) -> Result<KeyId> {
         let unknown = || Kind::WrongCiphertext.because(format!("The key has no version {number}."));
-        self.material.numbered(number).ok_or_else(unknown)
+        self.material.version_id(number).ok_or_else(unknown)
     }
 
-    /// As at AWS, the KMS API rotates symmetric keys only: its clients keep a key's public half.
+    /// Checks that the key can be rotated. As in AWS, asymmetric keys of the KMS API can't be,
+    /// because clients store their public keys.
     pub(crate) fn check_rotatable(&self) -> Result<()> {
         let current = &self.material.key.current;
-        let (kind, why) = if !current.attributes.has(Attribute::Local) {
-            (Kind::NotOffered, "it was imported")
+        let (kind, reason) = if !current.attributes.has(Attribute::Local) {
+            (Kind::Unsupported, "it was imported")
         } else if !self.spec.is_symmetric() && !self.record().transit.is_origin {
-            (Kind::NotOffered, "it is not symmetric, and was not created through the Transit API")
+            (Kind::Unsupported, "it is not symmetric, and was not created through the Transit API")
         } else if !current.attributes.has(Attribute::Modifiable) {
             (Kind::WrongState, "it is not modifiable")
         } else if current.quorum_management > 1 {
@@ -92,20 +99,20 @@ impl Key {
         } else {
             return Ok(());
         };
-        Err(kind.because(format!("{} can't be rotated: {why}.", self.arn())))
+        Err(kind.because(format!("{} can't be rotated: {reason}.", self.arn())))
     }
 }
 
-/// What the engines have of a key.
+/// The versions and state of a key in the engines.
 pub(crate) struct Material {
-    /// What messages call it: an ARN, or the id of an external key.
+    /// The name used in messages: an ARN, or the id of an external key.
     pub(crate) name: String,
     pub(crate) key: Rc<KeyVersions>,
 }
 
 impl Material {
-    /// The newest version, if the key is enabled and has this usage.
-    pub(crate) fn ready(&self, attribute: Attribute) -> Result<KeyId> {
+    /// Returns the newest version, if the key is enabled and has this attribute.
+    pub(crate) fn usable_version(&self, attribute: Attribute) -> Result<KeyId> {
         self.check_enabled()?;
         if !self.key.current.attributes.has(attribute) {
             return Err(Kind::WrongUsage.because(format!("{} can't {attribute}.", self.name)));
@@ -133,22 +140,22 @@ impl Material {
 
     /// Returns the number of the version that a ciphertext names. Without this check, a ciphertext
     /// could name any key of the user.
-    pub(crate) fn number_of(&self, version: KeyId) -> Result<u32> {
+    pub(crate) fn version_number(&self, version: KeyId) -> Result<u32> {
         let found = (1..).zip(&self.key.versions).find(|(_, known)| known.id == version);
-        found.map(|(number, _)| number).ok_or_else(|| self.foreign_ciphertext())
+        found.map(|(number, _)| number).ok_or_else(|| self.wrong_key_error())
     }
 
-    pub(crate) fn foreign_ciphertext(&self) -> Error {
+    pub(crate) fn wrong_key_error(&self) -> Error {
         Kind::WrongCiphertext
             .because(format!("The ciphertext was not encrypted with {}.", self.name))
     }
 
-    /// The number of the newest version; the first has 1.
+    /// Returns the number of the newest version. Numbers start at 1.
     pub(crate) fn latest(&self) -> u32 {
         self.key.versions.len().try_into().unwrap_or(u32::MAX)
     }
 
-    fn numbered(&self, number: u32) -> Option<KeyId> {
+    fn version_id(&self, number: u32) -> Option<KeyId> {
         Some(self.key.versions.get(number.checked_sub(1)? as usize)?.id)
     }
 }

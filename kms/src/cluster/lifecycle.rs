@@ -1,4 +1,4 @@
-//! Finds, makes, rotates and removes keys. Callers have checked the permission.
+//! Finds, creates, rotates and deletes keys. Callers are responsible for authorization.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,39 +13,44 @@ use keycore_wire::{
 };
 
 use super::records::check_size;
-use super::{Cluster, Key, Material, own, random};
+use super::{Cluster, Key, Material, internal_context, random};
 use crate::clock;
-use crate::error::{Except, Kind, Result};
+use crate::error::{Kind, Result, ResultExt};
 
-/// A record without a key is left alone while it is this young: an engine on another machine may
-/// not have heard of the key yet.
-const YOUNG: Duration = Duration::from_hours(1);
+/// The minimum age at which a record without a key is removed. Before that, the key may not have
+/// replicated to this machine yet.
+const MIN_ORPHAN_AGE: Duration = Duration::from_hours(1);
 
 impl Cluster<'_> {
-    pub(crate) async fn key(self, id: Uuid, may_be_cached: bool) -> Result<Option<Key>> {
+    pub(crate) async fn key(self, id: Uuid, allow_cached: bool) -> Result<Option<Key>> {
         match self.record(&id.to_string()).await? {
-            Some(stored) => self.key_of(stored, may_be_cached).await,
+            Some(stored) => self.key_from_record(stored, allow_cached).await,
             None => Ok(None),
         }
     }
 
-    /// The key of a record. If the engines have deleted it, the record goes, too.
-    pub(crate) async fn key_of(
+    /// Returns the key of a record. If the engines have deleted the key, removes the record too.
+    pub(crate) async fn key_from_record(
         self,
         stored: Rc<Stored<KeyRecord>>,
-        may_be_cached: bool,
+        allow_cached: bool,
     ) -> Result<Option<Key>> {
         let id = stored.record.id;
-        let Some(key) = self.versions(&id.label(), may_be_cached).await? else {
+        let Some(key) = self.versions(&id.label(), allow_cached).await? else {
             Box::pin(self.remove_if_deleted(&stored)).await?;
             return Ok(None);
         };
         let name = self.gateway.config.arn(format_args!("key/{id}"));
-        let sort = KeySpec::of(&key.current);
-        Ok(sort.map(|(spec, usage)| Key { stored, material: Material { name, key }, spec, usage }))
+        let spec_and_usage = KeySpec::of(&key.current);
+        Ok(spec_and_usage.map(|(spec, usage)| Key {
+            stored,
+            material: Material { name, key },
+            spec,
+            usage,
+        }))
     }
 
-    /// A record for [`Cluster::create_key`], which fills in the first version.
+    /// Returns a new record for [`Cluster::create_key`], which fills in the first version.
     pub(crate) fn draft() -> Result<KeyRecord> {
         Ok(KeyRecord::new(Uuid::from_random(random()?), KeyId([0xff; 16]), clock::now()))
     }
@@ -57,14 +62,16 @@ impl Cluster<'_> {
         usage: KeyUsage,
     ) -> Result<Key> {
         check_size(&draft.creation().content)?;
-        draft.first = self.provide(draft.id.label(), spec.algorithm, usage.attributes()).await?;
+        draft.first =
+            self.get_or_generate(draft.id.label(), spec.algorithm, usage.attributes()).await?;
         if let Err(error) = self.create(&draft).await {
             if error.kind == Kind::LimitReached {
                 self.delete_labelled(&draft.id.label()).await?;
             }
             return Err(error);
         }
-        // Ends at the deadline. An engine on another machine hears of the key a moment later.
+        // An engine on another machine sees the key only after replication. The deadline ends this
+        // loop.
         loop {
             match self.key(draft.id, false).await? {
                 Some(key) => return Ok(key),
@@ -73,55 +80,58 @@ impl Cluster<'_> {
         }
     }
 
-    /// Deletes a key that no client has been told of.
+    /// Deletes a new key that was never returned to a client.
     pub(crate) async fn discard(self, key: &Key) -> Result<()> {
         self.delete(&key.stored).await?;
         self.delete_labelled(&key.id().label()).await
     }
 
     pub(crate) async fn set_state(self, key: &Key, change: StateChange) -> Result<KeyState> {
-        let (current, seen) = (&key.material.key.current, key.material.key.revision);
-        let changed = self.ask(&SetKeyState { key: current.id, change, seen }).await;
+        let current = &key.material.key.current;
+        let seen = key.material.key.revision;
+        let changed = self.send(&SetKeyState { key: current.id, change, seen }).await;
         self.gateway.versions.remove(&current.label);
         Ok(changed?.state)
     }
 
-    /// Requests that meet at the same version rotate it once, and all succeed.
+    /// Rotates a key. Concurrent requests that saw the same version rotate it once, and all
+    /// succeed.
     pub(crate) async fn rotate(self, key: &Key) -> Result<()> {
         let name = format!("rotation of {}", key.material.key.current.id);
         self.rotate_once(key, idempotency_key_of(&name)).await
     }
 
-    /// Makes the rotation that is due: once, however many gateways try, and wherever one dies.
+    /// Performs a due rotation exactly once, even if several gateways try or one crashes midway.
     pub(crate) async fn rotate_as_scheduled(self, key: &Key, schedule: Rotation) -> Result<()> {
         let name = format!("rotation of {} after {}", key.id(), schedule.since.0);
-        let made = self.rotate_once(key, idempotency_key_of(&name)).await;
-        let is_new = made.except(Kind::AlreadyExists)?.is_some();
-        let (version, since) = (key.material.latest() + u32::from(is_new), clock::now());
-        let note = |record: &mut KeyRecord| {
+        let created = self.rotate_once(key, idempotency_key_of(&name)).await;
+        let is_new = created.none_if(Kind::AlreadyExists)?.is_some();
+        let version = key.material.latest() + u32::from(is_new);
+        let since = clock::now();
+        let mark_rotated = |record: &mut KeyRecord| {
             if record.rotation == Some(schedule) {
                 record.rotation = Some(Rotation { since, ..schedule });
                 record.automatic_versions.insert(version);
             }
             Ok(())
         };
-        self.change(&key.stored, note).await
+        self.update(&key.stored, mark_rotated).await
     }
 
     async fn rotate_once(self, key: &Key, idempotency_key: IdempotencyKey) -> Result<()> {
         let current = &key.material.key.current;
-        let rotated = self.ask(&RotateAndKeep { idempotency_key, key: current.id }).await;
+        let rotated = self.send(&RotateAndKeep { idempotency_key, key: current.id }).await;
         self.gateway.versions.remove(&current.label);
         rotated.map(drop)
     }
 
-    /// The SubjectPublicKeyInfo of a version.
+    /// Returns the SubjectPublicKeyInfo of a version.
     pub(crate) async fn public_key(self, version: KeyId) -> Result<Vec<u8>> {
-        Ok(self.ask(&PublicKey { key: KeySelector::Id(version) }).await?.spki)
+        Ok(self.send(&PublicKey { key: KeySelector::Id(version) }).await?.spki)
     }
 
-    /// The key with this label, which is made if there is none.
-    pub(crate) async fn provide(
+    /// Returns the key with this label, generating it if it doesn't exist.
+    pub(crate) async fn get_or_generate(
         self,
         label: KeyLabel,
         algorithm: KeyAlgorithm,
@@ -132,19 +142,20 @@ impl Cluster<'_> {
         }
         let idempotency_key = idempotency_key_of(label.as_str());
         let template = KeyTemplate::new(label, usage);
-        Ok(self.ask(&GenerateKey { idempotency_key, algorithm, template }).await?.id)
+        Ok(self.send(&GenerateKey { idempotency_key, algorithm, template }).await?.id)
     }
 
-    /// Encrypts and decrypts with a test key, which no API can name.
-    pub(crate) async fn prove_health(self) -> Result<()> {
+    /// Encrypts and decrypts with a test key that is not addressable through any API.
+    pub(crate) async fn check_health(self) -> Result<()> {
         let label = "kms/health".parse().expect("a valid label");
-        let key = self.provide(label, KeyAlgorithm::Aes256, Attributes::ENCRYPT).await?;
-        let (context, mechanism) = (own("CheckHealth"), CipherMechanism::AesGcm { aad: &[] });
+        let key = self.get_or_generate(label, KeyAlgorithm::Aes256, Attributes::ENCRYPT).await?;
+        let context = internal_context("CheckHealth");
+        let mechanism = CipherMechanism::AesGcm { aad: &[] };
         let data = &random()?;
         let request = Encrypt { key, mechanism, iv: &[], data };
-        let sealed = self.ask(&EncryptInContext { context, request }).await?;
-        let request = Decrypt { key, mechanism, iv: &sealed.iv, data: &sealed.bytes };
-        match self.ask(&DecryptInContext { context, request }).await?.bytes.expose() == data {
+        let encrypted = self.send(&EncryptInContext { context, request }).await?;
+        let request = Decrypt { key, mechanism, iv: &encrypted.iv, data: &encrypted.bytes };
+        match self.send(&DecryptInContext { context, request }).await?.bytes.expose() == data {
             true => Ok(()),
             false => Err(Kind::Internal.because("The test key does not decrypt what it encrypts.")),
         }
@@ -152,8 +163,10 @@ impl Cluster<'_> {
 
     async fn remove_if_deleted(self, stored: &Stored<KeyRecord>) -> Result<()> {
         let KeyRecord { id, first, created_at, transit, .. } = &stored.record;
-        let first = self.ask(&FindKey { key: KeySelector::Id(*first) }).await;
-        if first.except(Kind::NotFound)?.is_some() || clock::now() < created_at.plus(YOUNG) {
+        let first = self.send(&FindKey { key: KeySelector::Id(*first) }).await;
+        if first.none_if(Kind::NotFound)?.is_some()
+            || clock::now() < created_at.plus(MIN_ORPHAN_AGE)
+        {
             return Ok(());
         }
         for version in 1..=transit.last_hmac_version {
@@ -169,7 +182,7 @@ impl Cluster<'_> {
 
     async fn delete_labelled(self, label: &KeyLabel) -> Result<()> {
         if let Some(key) = self.versions(label, false).await? {
-            self.ask(&DeleteKey { key: key.current.id }).await.except(Kind::NotFound)?;
+            self.send(&DeleteKey { key: key.current.id }).await.none_if(Kind::NotFound)?;
             self.gateway.versions.remove(label);
         }
         Ok(())

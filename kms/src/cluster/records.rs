@@ -1,7 +1,7 @@
-//! Reads and changes records.
+//! Reads, caches and updates records.
 //!
-//! What was read is kept until any record changes. One request to an engine tells whether one has,
-//! and it is made at most once a second, and only while clients ask.
+//! Records stay cached until any record changes. A single request to an engine detects that. It is
+//! sent at most once a second, and only while there are client requests.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -20,85 +20,85 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::Cluster;
-use crate::error::{Except, Kind, Result};
+use crate::error::{Kind, Result, ResultExt};
 
-/// How long a change by another program can go unnoticed.
+/// The longest time for which a change by another process can go unnoticed.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(1);
 
-/// Requests with unknown access keys make the gateway look for changes this often at most.
-const STRANGERS_INTERVAL: Duration = Duration::from_millis(50);
+/// The minimum interval between polls that are triggered by unknown access keys.
+const UNKNOWN_KEY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const CAPACITY: NonZeroUsize = NonZeroUsize::new(32_768).expect("not zero");
 
-/// Records by their names.
+/// Records, keyed by name.
 pub(crate) type Records<R> = BTreeMap<String, Rc<Stored<R>>>;
 
 pub(super) struct Cache {
-    /// The values are [`Records`] of the kind.
-    found: RefCell<LruCache<SearchOfKind, Rc<dyn Any>>>,
-    /// None after a change of the gateway's own.
-    look: Cell<Option<Look>>,
-    /// Counts the clearings, so that an answer from before one is not kept after it.
-    clearings: Cell<u64>,
-    looking: Mutex<()>,
-    reading: Mutex<()>,
+    /// Each value is a [`Records`] of the query's record kind.
+    entries: RefCell<LruCache<CacheKey, Rc<dyn Any>>>,
+    /// `None` after this gateway has changed a record.
+    last_poll: Cell<Option<Poll>>,
+    /// Incremented by each `clear`, so that a reply requested before it is not cached after it.
+    generation: Cell<u64>,
+    poll_lock: Mutex<()>,
+    reload_lock: Mutex<()>,
 }
 
 impl Cache {
     pub(super) fn new() -> Self {
         Self {
-            found: RefCell::new(LruCache::new(CAPACITY)),
-            look: Cell::default(),
-            clearings: Cell::default(),
-            looking: Mutex::default(),
-            reading: Mutex::default(),
+            entries: RefCell::new(LruCache::new(CAPACITY)),
+            last_poll: Cell::default(),
+            generation: Cell::default(),
+            poll_lock: Mutex::default(),
+            reload_lock: Mutex::default(),
         }
     }
 
     pub(super) fn clear(&self) {
-        self.found.borrow_mut().clear();
-        self.look.set(None);
-        self.clearings.update(|count| count + 1);
+        self.entries.borrow_mut().clear();
+        self.last_poll.set(None);
+        self.generation.update(|count| count + 1);
     }
 }
 
-/// A [`Record::KIND`], and what was searched among its records.
-type SearchOfKind = (&'static str, Search);
+/// A [`Record::KIND`] and a query for records of that kind.
+type CacheKey = (&'static str, Query);
 
 #[derive(PartialEq, Eq, Hash)]
-enum Search {
+enum Query {
     Name(String),
     Group(String),
 }
 
-/// The state of the store that the cache agrees with.
+/// The state of the store at the last poll. The cache is consistent with it.
 #[derive(Clone, Copy)]
-struct Look {
-    began: Instant,
+struct Poll {
+    started_at: Instant,
     revision: u64,
     total: u64,
 }
 
 impl Cluster<'_> {
     pub(crate) async fn record<R: Record>(self, name: &str) -> Result<Option<Rc<Stored<R>>>> {
-        Ok(self.search(Search::Name(name.to_owned())).await?.get(name).cloned())
+        Ok(self.query(Query::Name(name.to_owned())).await?.get(name).cloned())
     }
 
     pub(crate) async fn group<R: Record>(self, group: &str) -> Result<Rc<Records<R>>> {
-        self.search(Search::Group(group.to_owned())).await
+        self.query(Query::Group(group.to_owned())).await
     }
 
-    /// Up to `limit` records behind an object, and the object to go on behind if there are more.
+    /// Returns up to `limit` records following `after`, and the next cursor if there are more.
     pub(crate) async fn page<R: Record>(
         self,
-        which: ObjectsWanted,
+        selector: ObjectsWanted,
         mut after: Option<ObjectId>,
         limit: usize,
     ) -> Result<(Vec<Stored<R>>, Option<ObjectId>)> {
         let mut found = Vec::new();
         loop {
-            let page = self.list(which.clone(), after, MAX_PAGE).await?;
-            found.extend(readable(&page));
+            let page = self.list(selector.clone(), after, MAX_PAGE).await?;
+            found.extend(parse_records(&page));
             if found.len() > limit {
                 found.truncate(limit);
                 let next = found.last().map(|last| last.object);
@@ -115,17 +115,17 @@ impl Cluster<'_> {
     pub(crate) async fn create<R: Record>(self, record: &R) -> Result<()> {
         let creation = record.creation();
         check_size(&creation.content)?;
-        let made = self.ask(&creation).await;
+        let created = self.send(&creation).await;
         self.gateway.records.clear();
-        match made.except(Kind::AlreadyExists)? {
-            Some(made) if made.content == creation.content => Ok(()),
+        match created.none_if(Kind::AlreadyExists)? {
+            Some(created) if created.content == creation.content => Ok(()),
             _ => Err(Kind::AlreadyExists.because(format!("{} already exists.", record.name()))),
         }
     }
 
-    /// Changes a record. `edit` runs again if another change came first or an engine died, so it
-    /// must do no harm on its own result.
-    pub(crate) async fn change<R: Record>(
+    /// Updates a record. `edit` must be idempotent: it runs again after a conflicting change or the
+    /// loss of an engine.
+    pub(crate) async fn update<R: Record>(
         self,
         stored: &Stored<R>,
         edit: impl Fn(&mut R) -> Result<()>,
@@ -135,75 +135,83 @@ impl Cluster<'_> {
             edit(&mut changed.record)?;
             let replacement = changed.replacement();
             check_size(&replacement.content)?;
-            let replaced = self.ask(&replacement).await;
+            let replaced = self.send(&replacement).await;
             self.gateway.records.clear();
             match replaced {
                 Err(error) if error.is_interrupted_change() => {}
                 other => return other.map(drop),
             }
-            let gone = || Kind::NotFound.because(format!("{} was deleted.", stored.record.name()));
+            let deleted =
+                || Kind::NotFound.because(format!("{} was deleted.", stored.record.name()));
             let (mut found, _) = self.page(ObjectsWanted::One(stored.object), None, 1).await?;
-            let wanted = core::mem::replace(&mut changed, found.pop().ok_or_else(gone)?);
-            // The caller's permission was checked with the record as it was.
-            if ![stored, &wanted].iter().any(|it| it.record.is_guarded_like(&changed.record)) {
-                let why = format!("{} was modified concurrently; try again.", stored.record.name());
-                return Err(Kind::Throttled.because(why));
+            let attempted = core::mem::replace(&mut changed, found.pop().ok_or_else(deleted)?);
+            // The caller was authorized against the earlier state of the record.
+            if ![stored, &attempted].iter().any(|it| it.record.is_guarded_like(&changed.record)) {
+                let reason =
+                    format!("{} was modified concurrently; try again.", stored.record.name());
+                return Err(Kind::Throttled.because(reason));
             }
         }
     }
 
     pub(crate) async fn delete<R>(self, stored: &Stored<R>) -> Result<()> {
         loop {
-            let deleted = self.ask(&DeleteObject { object: stored.object }).await;
+            let deleted = self.send(&DeleteObject { object: stored.object }).await;
             self.gateway.records.clear();
             match deleted {
                 Err(error) if error.is_interrupted_change() => {}
-                other => return other.except(Kind::NotFound).map(drop),
+                other => return other.none_if(Kind::NotFound).map(drop),
             }
         }
     }
 
-    /// Notices all changes that were made before this request began.
+    /// Picks up all changes made before this request began.
     pub(crate) async fn refresh(self) -> Result<()> {
-        self.look(Duration::ZERO).await.map(drop)
+        self.poll(Duration::ZERO).await.map(drop)
     }
 
-    /// The same for a request that has proved nothing yet.
-    pub(crate) async fn refresh_for_stranger(self) -> Result<()> {
-        if let Some(last) = self.gateway.records.look.get().filter(|it| it.began < self.began) {
-            sleep_until(last.began + STRANGERS_INTERVAL).await;
+    /// Like [`Self::refresh`], but rate-limited, because the request is not authenticated yet.
+    pub(crate) async fn refresh_on_unknown_key(self) -> Result<()> {
+        if let Some(last) =
+            self.gateway.records.last_poll.get().filter(|it| it.started_at < self.started_at)
+        {
+            sleep_until(last.started_at + UNKNOWN_KEY_POLL_INTERVAL).await;
         }
         self.refresh().await
     }
 
-    async fn search<R: Record>(self, search: Search) -> Result<Rc<Records<R>>> {
-        let (cache, name) = (&self.gateway.records, (R::KIND, search));
-        let known = || cache.found.borrow_mut().get(&name).cloned()?.downcast().ok();
-        self.look(MAX_AGE).await?;
-        if let Some(known) = known() {
-            return Ok(known);
+    async fn query<R: Record>(self, query: Query) -> Result<Rc<Records<R>>> {
+        let cache = &self.gateway.records;
+        let key = (R::KIND, query);
+        let cached = || cache.entries.borrow_mut().get(&key).cloned()?.downcast().ok();
+        self.poll(MAX_AGE).await?;
+        if let Some(cached) = cached() {
+            return Ok(cached);
         }
-        // After a change, all requests miss the access keys at once. One reads them for all.
-        let is_for_all = matches!(&name.1, Search::Group(group) if group.is_empty());
-        let _turn = if is_for_all { Some(self.turn(&cache.reading).await?) } else { None };
-        let look = self.look(MAX_AGE).await?;
-        if let Some(known) = known() {
-            return Ok(known);
+        // After a change, all requests miss the cached access keys at once. Only one of them
+        // reloads the group.
+        let is_whole_kind = matches!(&key.1, Query::Group(group) if group.is_empty());
+        let _guard = if is_whole_kind { Some(self.lock(&cache.reload_lock).await?) } else { None };
+        let poll = self.poll(MAX_AGE).await?;
+        if let Some(cached) = cached() {
+            return Ok(cached);
         }
-        let (which, is_group) = match &name.1 {
-            Search::Name(name) => (R::named(name), false),
-            Search::Group(group) => (R::in_group(group), true),
+        let (selector, is_group) = match &key.1 {
+            Query::Name(name) => (R::named(name), false),
+            Query::Group(group) => (R::in_group(group), true),
         };
-        let (mut found, mut after) = (Records::new(), None);
-        let (clearings, mut fits_look) = (cache.clearings.get(), true);
+        let mut found = Records::new();
+        let mut after = None;
+        let generation = cache.generation.get();
+        let mut is_cacheable = true;
         loop {
-            let page = self.list(which.clone(), after, MAX_PAGE).await?;
-            // The next look tells nothing about what is older than the last one, nor about an
-            // object that has come and gone since.
-            fits_look &= page.revision >= look.revision
-                && page.objects.iter().all(|object| object.version <= look.revision);
+            let page = self.list(selector.clone(), after, MAX_PAGE).await?;
+            // Cache only results that match the poll. The next poll could not invalidate data older
+            // than this one, nor an object created and deleted in between.
+            is_cacheable &= page.revision >= poll.revision
+                && page.objects.iter().all(|object| object.version <= poll.revision);
             let records = match is_group {
-                true => readable(&page),
+                true => parse_records(&page),
                 false => {
                     Stored::<R>::among(&page.objects).collect::<core::result::Result<_, _>>()?
                 }
@@ -215,27 +223,28 @@ impl Cluster<'_> {
             }
         }
         let found = Rc::new(found);
-        // A name that is missing is searched again: another gateway may be about to make it.
-        if fits_look && clearings == cache.clearings.get() && (is_group || !found.is_empty()) {
-            cache.found.borrow_mut().put(name, Rc::<Records<R>>::clone(&found));
+        // A missing name is not cached, because another gateway may be about to create it.
+        if is_cacheable && generation == cache.generation.get() && (is_group || !found.is_empty()) {
+            cache.entries.borrow_mut().put(key, Rc::<Records<R>>::clone(&found));
         }
         Ok(found)
     }
 
-    /// Looks for changes, unless that was done at most `max_age` before this request.
-    async fn look(self, max_age: Duration) -> Result<Look> {
+    /// Polls for changes, unless the last poll began at most `max_age` before this request.
+    async fn poll(self, max_age: Duration) -> Result<Poll> {
         let cache = &self.gateway.records;
-        let recent = || cache.look.get().filter(|look| look.began + max_age >= self.began);
-        if let Some(look) = recent() {
-            return Ok(look);
+        let recent =
+            || cache.last_poll.get().filter(|poll| poll.started_at + max_age >= self.started_at);
+        if let Some(poll) = recent() {
+            return Ok(poll);
         }
-        let _turn = self.turn(&cache.looking).await?;
-        if let Some(look) = recent() {
-            return Ok(look);
+        let _guard = self.lock(&cache.poll_lock).await?;
+        if let Some(poll) = recent() {
+            return Ok(poll);
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut unchanged = None;
-        if let Some(last) = cache.look.get() {
+        if let Some(last) = cache.last_poll.get() {
             let page = self.list(ObjectsWanted::ChangedSince(last.revision), None, 1).await?;
             let is_same = page.total == last.total && page.revision >= last.revision;
             unchanged = (is_same && page.objects.is_empty()).then_some(page);
@@ -248,23 +257,24 @@ impl Cluster<'_> {
                 page
             }
         };
-        let look = Look { began, revision, total };
-        cache.look.set(Some(look));
-        Ok(look)
+        let poll = Poll { started_at, revision, total };
+        cache.last_poll.set(Some(poll));
+        Ok(poll)
     }
 
     async fn list(
         self,
-        which: ObjectsWanted,
+        selector: ObjectsWanted,
         after: Option<ObjectId>,
         limit: u16,
     ) -> Result<ObjectPage> {
-        self.ask(&ListObjects { which, after, limit }).await
+        self.send(&ListObjects { which: selector, after, limit }).await
     }
 }
 
-/// A record that is left out allows nothing, and so the others go on to work.
-fn readable<R: Record>(page: &ObjectPage) -> Vec<Stored<R>> {
+/// Returns the records that can be parsed. Skipping the others is safe, because a missing record
+/// grants nothing.
+fn parse_records<R: Record>(page: &ObjectPage) -> Vec<Stored<R>> {
     let warn = |problem: UnreadableRecord| tracing::warn!(%problem, "skipping a record");
     Stored::among(&page.objects).filter_map(|read| read.map_err(warn).ok()).collect()
 }

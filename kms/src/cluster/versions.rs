@@ -1,7 +1,7 @@
-//! Finds the versions and the state of a key by its label.
+//! Looks up and caches the versions and state of a key by its label.
 //!
-//! The engines check the state at each use, so what is cached here allows nothing. It only spares
-//! a request the search for the label.
+//! The engines check a key's state on every use, so a stale entry grants nothing. The cache only
+//! saves the label lookup.
 
 use std::cell::RefCell;
 use std::num::NonZeroUsize;
@@ -13,14 +13,14 @@ use lru::LruCache;
 use tokio::time::Instant;
 
 use super::Cluster;
-use crate::error::{Except, Kind, Result};
+use crate::error::{Kind, Result, ResultExt};
 
-/// How long a label is taken to name the same key, while the engines use that key.
+/// How long a label is assumed to name the same key, as long as the engines accept that key.
 const MAX_AGE: Duration = Duration::from_secs(10);
 
 const CAPACITY: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
 
-/// Enabled keys, with the time at which they were asked for.
+/// Enabled keys, with the time of their lookup.
 pub(super) struct Cache(RefCell<LruCache<KeyLabel, (Instant, Rc<KeyVersions>)>>);
 
 impl Cache {
@@ -37,20 +37,20 @@ impl Cluster<'_> {
     pub(crate) async fn versions(
         self,
         label: &KeyLabel,
-        may_be_cached: bool,
+        allow_cached: bool,
     ) -> Result<Option<Rc<KeyVersions>>> {
         let cache = &self.gateway.versions;
-        if may_be_cached
-            && let Some((asked, known)) = cache.0.borrow_mut().get(label)
-            && *asked + MAX_AGE >= self.began
+        if allow_cached
+            && let Some((fetched_at, cached)) = cache.0.borrow_mut().get(label)
+            && *fetched_at + MAX_AGE >= self.started_at
         {
-            return Ok(Some(Rc::clone(known)));
+            return Ok(Some(Rc::clone(cached)));
         }
         let request = ListKeyVersions { key: KeySelector::Label(label.clone()) };
-        let found = self.ask(&request).await.except(Kind::NotFound)?.map(Rc::new);
+        let found = self.send(&request).await.none_if(Kind::NotFound)?.map(Rc::new);
         match &found {
             Some(key) if key.state == KeyState::Enabled => {
-                cache.0.borrow_mut().put(label.clone(), (self.began, Rc::clone(key)));
+                cache.0.borrow_mut().put(label.clone(), (self.started_at, Rc::clone(key)));
             }
             _ => cache.remove(label),
         }

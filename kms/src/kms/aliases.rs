@@ -1,5 +1,5 @@
-//! Aliases. They decide which principals may use a key, so a change needs the permission for the
-//! alias and for each key that it touches.
+//! Alias operations. Aliases determine which principals may use a key, so a change must be
+//! authorized for the alias and for each key involved.
 
 use std::rc::Rc;
 
@@ -7,14 +7,14 @@ use hsm_kms_records::{Action, Alias, AliasName, Record, Stored};
 use keycore_wire::ObjectsWanted;
 use serde_json::{Value, json};
 
-use super::parameters::{Page, managed_key, no_alias, no_key, resolve};
+use super::parameters::{Page, alias_not_found, key_not_found, managed_key, resolve};
 use crate::call::{Call, NO_CONTEXT};
 use crate::clock::{self, seconds};
 use crate::cluster::Key;
 use crate::error::{Kind, Result};
 use crate::fields::Fields;
 
-/// Most aliases of one key. A request may have to compare each with the principal's patterns.
+/// The limit of aliases per key. Authorization may compare each with the principal's patterns.
 const MAX_ALIASES: usize = 100;
 
 pub(super) async fn create(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
@@ -32,11 +32,11 @@ pub(super) async fn update(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
         return Err(Kind::Invalid
             .because("An alias can only be moved to a key of the same type and usage."));
     }
-    let change = call.cluster.change(&alias, |alias| {
+    let update = call.cluster.update(&alias, |alias| {
         (alias.key, alias.updated_at) = (key.id(), clock::now());
         Ok(())
     });
-    change.await.map(|()| json!({}))
+    update.await.map(|()| json!({}))
 }
 
 pub(super) async fn delete(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
@@ -45,12 +45,12 @@ pub(super) async fn delete(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
 }
 
 pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    call.permit(Action::ListAliases)?;
-    let Page { limit, after } = Page::of(fields)?;
+    call.authorize(Action::ListAliases)?;
+    let Page { limit, after } = Page::from_fields(fields)?;
     let mut which = ObjectsWanted::All;
-    if let Some(name) = fields.optional_text("KeyId")? {
+    if let Some(name) = fields.optional_string("KeyId")? {
         let id = resolve(call, name).await?;
-        call.cluster.key(id, true).await?.ok_or_else(|| no_key(call, id))?;
+        call.cluster.key(id, true).await?.ok_or_else(|| key_not_found(call, id))?;
         which = Alias::in_group(&id.to_string());
     }
     let (aliases, next) = call.cluster.page::<Alias>(which, after, limit).await?;
@@ -67,13 +67,13 @@ pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
 }
 
 fn name(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<AliasName> {
-    let name = fields.text("AliasName")?.parse::<AliasName>();
-    let name = name.map_err(|why| Kind::InvalidAlias.because(format!("AliasName: {why}")))?;
-    call.permit_on(action, name.as_str())?;
+    let name = fields.string("AliasName")?.parse::<AliasName>();
+    let name = name.map_err(|reason| Kind::InvalidAlias.because(format!("AliasName: {reason}")))?;
+    call.authorize_resource(action, name.as_str())?;
     Ok(name)
 }
 
-/// An alias, and its key unless that is deleted.
+/// Returns an alias, and its key unless that has been deleted.
 async fn existing(
     call: &Call<'_>,
     action: Action,
@@ -81,13 +81,13 @@ async fn existing(
 ) -> Result<(Rc<Stored<Alias>>, Option<Key>)> {
     let name = name(call, action, fields)?;
     let alias = call.cluster.record::<Alias>(name.as_str()).await?;
-    let alias = alias.ok_or_else(|| no_alias(call, name.as_str()))?;
-    let key = call.key_for(action, alias.record.key, NO_CONTEXT).await?;
+    let alias = alias.ok_or_else(|| alias_not_found(call, name.as_str()))?;
+    let key = call.authorized_key(action, alias.record.key, NO_CONTEXT).await?;
     Ok((alias, key))
 }
 
 async fn target(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Key> {
-    let key = managed_key(call, action, fields.text("TargetKeyId")?).await?;
+    let key = managed_key(call, action, fields.string("TargetKeyId")?).await?;
     key.material.check_not_pending()?;
     if call.cluster.group::<Alias>(&key.id().to_string()).await?.len() >= MAX_ALIASES {
         return Err(

@@ -1,5 +1,5 @@
-//! The ciphertext of a symmetric key: format (1 byte), key (16), version (16), nonce (12),
-//! ciphertext, tag (16). Clients keep it for ever, so this format must stay readable.
+//! The ciphertext format of symmetric keys: format (1 byte), key (16), version (16), nonce (12),
+//! ciphertext, tag (16). Clients store these blobs permanently, so the format must stay readable.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
@@ -8,10 +8,11 @@ use keycore_wire::{Ciphertext, KeyId};
 
 const FORMAT: u8 = 1;
 
-/// Begins the AAD. That of XKS begins with a length, and can't have these first bytes.
+/// The domain separator at the start of the AAD. An XKS AAD starts with a length that can't be
+/// 0xffff.
 const DOMAIN: &[u8] = b"\xff\xffkms\0";
 
-/// Which key has made a blob.
+/// Identifies the key and version that encrypted a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) key: Uuid,
@@ -19,7 +20,7 @@ pub(super) struct Header {
 }
 
 impl Header {
-    /// Takes a blob apart: the header, the nonce, and the ciphertext with its tag.
+    /// Splits a blob into the header, the nonce, and the ciphertext with its tag.
     pub(super) fn split(blob: &[u8]) -> Option<(Self, &[u8], &[u8])> {
         let (key, rest) = blob.strip_prefix(&[FORMAT])?.split_first_chunk()?;
         let (version, rest) = rest.split_first_chunk()?;
@@ -31,11 +32,11 @@ impl Header {
         ))
     }
 
-    pub(super) fn join(self, sealed: &Ciphertext) -> Vec<u8> {
-        [&[FORMAT][..], &self.key.0, &self.version.0, &sealed.iv, &sealed.bytes].concat()
+    pub(super) fn join(self, encrypted: &Ciphertext) -> Vec<u8> {
+        [&[FORMAT][..], &self.key.0, &self.version.0, &encrypted.iv, &encrypted.bytes].concat()
     }
 
-    /// Each text has its length before it, so `{a: bc}` does not open `{ab: c}`.
+    /// Returns the AAD. Each string is length-prefixed, so that `{a: bc}` differs from `{ab: c}`.
     pub(super) fn aad(self, context: &EncryptionContext<'_>) -> Vec<u8> {
         let mut aad = [DOMAIN, &[FORMAT], &self.key.0, &self.version.0].concat();
         for text in context.iter().flat_map(|(key, value)| [key, value]) {
@@ -46,7 +47,7 @@ impl Header {
     }
 }
 
-/// `KeyMaterialId` of a version: 64 hexadecimal digits.
+/// Returns the `KeyMaterialId` of a version: 64 hexadecimal digits.
 pub(super) fn material_id(version: KeyId) -> String {
     HEXLOWER.encode(digest(&SHA256, &version.0).as_ref())
 }
@@ -56,12 +57,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_of_format_1_stay_as_they_are() {
+    fn format_1_is_stable() {
         let header = Header { key: Uuid([b'k'; 16]), version: KeyId([b'v'; 16]) };
-        let sealed = Ciphertext { iv: vec![b'n'; 12], bytes: vec![b'c'; 17] };
+        let encrypted = Ciphertext { iv: vec![b'n'; 12], bytes: vec![b'c'; 17] };
         let blob = b"\x01kkkkkkkkkkkkkkkkvvvvvvvvvvvvvvvvnnnnnnnnnnnnccccccccccccccccc";
-        assert_eq!(header.join(&sealed), blob);
-        assert_eq!(Header::split(blob), Some((header, &*sealed.iv, &*sealed.bytes)));
+        assert_eq!(header.join(&encrypted), blob);
+        assert_eq!(Header::split(blob), Some((header, &*encrypted.iv, &*encrypted.bytes)));
         assert!((0..blob.len()).all(|length| Header::split(&blob[..length]).is_none()));
         let pairs = b"\0\0\0\x01a\0\0\0\x02bc\0\0\0\x01z\0\0\0\0";
         let expected = [b"\xff\xffkms\0", &blob[..33], pairs].concat();

@@ -7,19 +7,19 @@ use serde_json::{Value, json};
 
 use super::algorithms::{self, SYMMETRIC};
 use super::blob::{Header, material_id};
-use super::parameters::{self, end_dry_run};
+use super::parameters::{self, stop_if_dry_run};
 use crate::call::Call;
 use crate::cluster::Key;
-use crate::error::{Except, Kind, Result};
+use crate::error::{Kind, Result, ResultExt};
 use crate::fields::{Fields, missing};
 
 pub(super) async fn encrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     let plaintext = fields.bytes("Plaintext", 1..=4096)?;
     let to = Cipher::for_encryption(call, Action::Encrypt, fields).await?;
-    end_dry_run(fields)?;
-    let sealed = call.encrypt(to.version, to.mechanism(), &plaintext).await?;
+    stop_if_dry_run(fields)?;
+    let encrypted = call.encrypt(to.version, to.mechanism(), &plaintext).await?;
     Ok(json!({
-        "CiphertextBlob": to.blob(&sealed),
+        "CiphertextBlob": to.blob(&encrypted),
         "KeyId": to.key.arn(),
         "EncryptionAlgorithm": to.algorithm,
     }))
@@ -28,8 +28,8 @@ pub(super) async fn encrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Value
 pub(super) async fn decrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     let blob = fields.bytes("CiphertextBlob", 1..=6144)?;
     let from = Cipher::for_decryption(call, Action::Decrypt, fields, &blob).await?;
-    end_dry_run(fields)?;
-    let plaintext = from.open(&blob, async |opening| call.decrypt(opening).await).await?;
+    stop_if_dry_run(fields)?;
+    let plaintext = from.try_decrypt(&blob, async |request| call.decrypt(request).await).await?;
     Ok(json!({
         "Plaintext": BASE64.encode(plaintext.expose()),
         "KeyId": from.key.arn(),
@@ -42,12 +42,12 @@ pub(super) async fn re_encrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Va
     let blob = fields.bytes("CiphertextBlob", 1..=6144)?;
     let from = Cipher::for_decryption(call, Action::ReEncryptFrom, fields, &blob).await?;
     let to = Cipher::for_encryption(call, Action::ReEncryptTo, fields).await?;
-    end_dry_run(fields)?;
-    let seal =
-        async |opening: Decrypt<'_>| call.re_encrypt(opening, to.version, to.mechanism()).await;
-    let sealed = from.open(&blob, seal).await?;
+    stop_if_dry_run(fields)?;
+    let re_encrypt =
+        async |request: Decrypt<'_>| call.re_encrypt(request, to.version, to.mechanism()).await;
+    let encrypted = from.try_decrypt(&blob, re_encrypt).await?;
     Ok(json!({
-        "CiphertextBlob": to.blob(&sealed),
+        "CiphertextBlob": to.blob(&encrypted),
         "SourceKeyId": from.key.arn(),
         "SourceEncryptionAlgorithm": from.algorithm,
         "SourceKeyMaterialId": from.material_id(),
@@ -57,13 +57,14 @@ pub(super) async fn re_encrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Va
     }))
 }
 
-/// A version of a key that the caller may use, with an algorithm and an encryption context.
+/// An authorized key version, with an algorithm and an encryption context.
 pub(super) struct Cipher<'a> {
     pub(super) key: Key,
     pub(super) version: KeyId,
     pub(super) aad: Vec<u8>,
     algorithm: &'a str,
-    /// Set for RSA, whose ciphertexts are bare, as anyone with the public key makes them.
+    /// The OAEP hash, for RSA. RSA ciphertexts have no header, because anyone with the public key
+    /// can produce them.
     oaep: Option<Hash>,
 }
 
@@ -73,10 +74,10 @@ impl<'a> Cipher<'a> {
         action: Action,
         fields: Fields<'a>,
     ) -> Result<Self> {
-        let asked = Asked::of(action, fields)?;
-        let key = asked.named_key(call).await?;
-        let version = key.ready(KeyUsage::Encrypt, Attribute::Encrypt)?;
-        Self::new(key, version, &asked)
+        let requested = KeyParameters::from_fields(action, fields)?;
+        let key = requested.named_key(call).await?;
+        let version = key.usable_version(KeyUsage::Encrypt, Attribute::Encrypt)?;
+        Self::new(key, version, &requested)
     }
 
     async fn for_decryption(
@@ -85,11 +86,11 @@ impl<'a> Cipher<'a> {
         fields: Fields<'a>,
         blob: &[u8],
     ) -> Result<Self> {
-        let asked = Asked::of(action, fields)?;
-        if asked.algorithm != SYMMETRIC {
-            let key = asked.named_key(call).await?;
-            let version = key.ready(KeyUsage::Encrypt, Attribute::Decrypt)?;
-            return Self::new(key, version, &asked);
+        let requested = KeyParameters::from_fields(action, fields)?;
+        if requested.algorithm != SYMMETRIC {
+            let key = requested.named_key(call).await?;
+            let version = key.usable_version(KeyUsage::Encrypt, Attribute::Decrypt)?;
+            return Self::new(key, version, &requested);
         }
         let (header, ..) = Header::split(blob).ok_or_else(|| {
             Kind::WrongCiphertext.because(
@@ -97,33 +98,35 @@ impl<'a> Cipher<'a> {
                  the key and the encryption algorithm.",
             )
         })?;
-        if let Some(name) = asked.key
+        if let Some(name) = requested.key
             && parameters::resolve(call, name).await? != header.key
         {
             return Err(
                 Kind::WrongKey.because(format!("The ciphertext was not encrypted with {name}."))
             );
         }
-        let key = call.key_for(action, header.key, &asked.context).await?.ok_or_else(|| {
-            // Clients know these words of AWS.
-            Kind::AccessDenied.because(
-                "The ciphertext refers to a customer master key that does not exist, does not \
+        let key = call.authorized_key(action, header.key, &requested.context).await?.ok_or_else(
+            || {
+                // Clients match on this exact AWS message.
+                Kind::AccessDenied.because(
+                    "The ciphertext refers to a customer master key that does not exist, does not \
                  exist in this region, or you are not allowed to access.",
-            )
-        })?;
-        key.ready(KeyUsage::Encrypt, Attribute::Decrypt)?;
-        let number = key.material.number_of(header.version)?;
+                )
+            },
+        )?;
+        key.usable_version(KeyUsage::Encrypt, Attribute::Decrypt)?;
+        let number = key.material.version_number(header.version)?;
         let version = key.readable_version(number, Kind::WrongCiphertext)?;
-        Self::new(key, version, &asked)
+        Self::new(key, version, &requested)
     }
 
-    fn new(key: Key, version: KeyId, asked: &Asked<'a>) -> Result<Self> {
-        let oaep = algorithms::find(&key, algorithms::of_encryption(&key), asked.algorithm)?;
-        if oaep.is_some() && !asked.context.is_empty() {
+    fn new(key: Key, version: KeyId, requested: &KeyParameters<'a>) -> Result<Self> {
+        let oaep = algorithms::find(&key, algorithms::for_encryption(&key), requested.algorithm)?;
+        if oaep.is_some() && !requested.context.is_empty() {
             return Err(Kind::Invalid.because("RSA keys do not support an encryption context."));
         }
-        let aad = Header { key: key.id(), version }.aad(&asked.context);
-        Ok(Self { key, version, aad, algorithm: asked.algorithm, oaep })
+        let aad = Header { key: key.id(), version }.aad(&requested.context);
+        Ok(Self { key, version, aad, algorithm: requested.algorithm, oaep })
     }
 
     pub(super) fn mechanism(&self) -> CipherMechanism<'_> {
@@ -133,11 +136,11 @@ impl<'a> Cipher<'a> {
         }
     }
 
-    pub(super) fn blob(&self, sealed: &Ciphertext) -> String {
+    pub(super) fn blob(&self, encrypted: &Ciphertext) -> String {
         match self.oaep {
-            Some(_) => BASE64.encode(&sealed.bytes),
+            Some(_) => BASE64.encode(&encrypted.bytes),
             None => {
-                BASE64.encode(&Header { key: self.key.id(), version: self.version }.join(sealed))
+                BASE64.encode(&Header { key: self.key.id(), version: self.version }.join(encrypted))
             }
         }
     }
@@ -146,18 +149,18 @@ impl<'a> Cipher<'a> {
         self.oaep.is_none().then(|| material_id(self.version))
     }
 
-    /// Makes an `attempt` with the version that the blob names. A ciphertext of RSA names none, so
-    /// each version is tried, the newest first: `hsm key rotate --keep` rotates such keys, too.
-    async fn open<T>(
+    /// Calls `attempt` with the version that the blob names. An RSA ciphertext names none, so each
+    /// version is tried, newest first. RSA keys get versions from `hsm key rotate --keep`.
+    async fn try_decrypt<T>(
         &self,
         blob: &[u8],
         attempt: impl AsyncFn(Decrypt<'_>) -> Result<T>,
     ) -> Result<T> {
         let mechanism = self.mechanism();
         if let (None, Some((_, iv, data))) = (self.oaep, Header::split(blob)) {
-            let opened = attempt(Decrypt { key: self.version, mechanism, iv, data }).await;
-            return opened.map_err(|error| match error.kind {
-                Kind::WrongCiphertext => error.saying(
+            let decrypted = attempt(Decrypt { key: self.version, mechanism, iv, data }).await;
+            return decrypted.map_err(|error| match error.kind {
+                Kind::WrongCiphertext => error.with_message(
                     "The encryption context does not match the one used to encrypt, or the \
                      ciphertext was modified.",
                 ),
@@ -165,17 +168,17 @@ impl<'a> Cipher<'a> {
             });
         }
         for key in self.key.readable_versions() {
-            let opened = attempt(Decrypt { key, mechanism, iv: &[], data: blob }).await;
-            if let Some(opened) = opened.except(Kind::WrongCiphertext)? {
-                return Ok(opened);
+            let decrypted = attempt(Decrypt { key, mechanism, iv: &[], data: blob }).await;
+            if let Some(decrypted) = decrypted.none_if(Kind::WrongCiphertext)? {
+                return Ok(decrypted);
             }
         }
-        Err(self.key.material.foreign_ciphertext())
+        Err(self.key.material.wrong_key_error())
     }
 }
 
-/// What a request says about one of its keys.
-struct Asked<'a> {
+/// The parameters of a request that refer to one of its keys.
+struct KeyParameters<'a> {
     action: Action,
     key_field: &'static str,
     key: Option<&'a str>,
@@ -183,8 +186,8 @@ struct Asked<'a> {
     algorithm: &'a str,
 }
 
-impl<'a> Asked<'a> {
-    fn of(action: Action, fields: Fields<'a>) -> Result<Self> {
+impl<'a> KeyParameters<'a> {
+    fn from_fields(action: Action, fields: Fields<'a>) -> Result<Self> {
         let [key_field, context, algorithm] = match action {
             Action::ReEncryptFrom => {
                 ["SourceKeyId", "SourceEncryptionContext", "SourceEncryptionAlgorithm"]
@@ -199,9 +202,9 @@ impl<'a> Asked<'a> {
         Ok(Self {
             action,
             key_field,
-            key: fields.optional_text(key_field)?,
+            key: fields.optional_string(key_field)?,
             context: parameters::context(fields, context)?,
-            algorithm: fields.optional_text(algorithm)?.unwrap_or(SYMMETRIC),
+            algorithm: fields.optional_string(algorithm)?.unwrap_or(SYMMETRIC),
         })
     }
 

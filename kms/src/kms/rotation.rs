@@ -9,7 +9,7 @@ use crate::call::Call;
 use crate::clock::{self, DAY_SECS, seconds};
 use crate::cluster::Key;
 use crate::error::Result;
-use crate::fields::{Fields, not_offered};
+use crate::fields::{Fields, unsupported};
 
 pub(super) async fn enable(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     let days = fields.number("RotationPeriodInDays", 90..=2560)?.unwrap_or(365);
@@ -21,7 +21,7 @@ pub(super) async fn disable(call: &Call<'_>, fields: Fields<'_>) -> Result<Value
 }
 
 pub(super) async fn status(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let key = managed_key(call, Action::GetKeyRotationStatus, fields.text("KeyId")?).await?;
+    let key = managed_key(call, Action::GetKeyRotationStatus, fields.string("KeyId")?).await?;
     let schedule = key.record().rotation.filter(|_| key.material.check_not_pending().is_ok());
     Ok(json!({
         "KeyId": key.arn(),
@@ -40,37 +40,37 @@ pub(super) async fn on_demand(call: &Call<'_>, fields: Fields<'_>) -> Result<Val
 pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     let skipped = [("ROTATIONS_ONLY", 1), ("ALL_KEY_MATERIAL", 0)];
     let skipped = fields.choice("IncludeKeyMaterial", &skipped)?;
-    let key = managed_key(call, Action::ListKeyRotations, fields.text("KeyId")?).await?;
+    let key = managed_key(call, Action::ListKeyRotations, fields.string("KeyId")?).await?;
     let entries = (1..).zip(&key.material.key.versions).skip(skipped).map(|(number, version)| {
         let is_automatic = key.record().automatic_versions.contains(&number);
-        let how = if is_automatic { "AUTOMATIC" } else { "ON_DEMAND" };
+        let rotation_type = if is_automatic { "AUTOMATIC" } else { "ON_DEMAND" };
         let state = if number == key.material.latest() { "CURRENT" } else { "NON_CURRENT" };
         let entry = json!({
             "KeyId": key.arn(),
             "KeyMaterialId": material_id(version.id),
             "KeyMaterialState": state,
             "RotationDate": (number > 1).then(|| seconds(version.created_at)),
-            "RotationType": (number > 1).then_some(how),
+            "RotationType": (number > 1).then_some(rotation_type),
         });
         (number, entry)
     });
-    Ok(Page::of(fields)?.cut("Rotations", entries))
+    Ok(Page::from_fields(fields)?.paginate("Rotations", entries))
 }
 
 async fn rotatable(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Key> {
-    let key = managed_key(call, action, fields.text("KeyId")?).await?;
+    let key = managed_key(call, action, fields.string("KeyId")?).await?;
     key.material.check_enabled()?;
     if !key.spec.is_symmetric() {
-        return Err(not_offered(format_args!("Rotation of {} keys", key.spec.name)));
+        return Err(unsupported(format_args!("Rotation of {} keys", key.spec.name)));
     }
     key.check_rotatable()?;
     Ok(key)
 }
 
 async fn schedule(call: &Call<'_>, key: &Key, days: u32) -> Result<Value> {
-    let change = call.cluster.change(&key.stored, |record| {
+    let update = call.cluster.update(&key.stored, |record| {
         record.rotate_every(days * DAY_SECS, clock::now());
         Ok(())
     });
-    change.await.map(|()| json!({}))
+    update.await.map(|()| json!({}))
 }

@@ -12,7 +12,7 @@ use crate::error::{Kind, Result};
 use crate::fields::{Fields, must_be};
 
 pub(super) async fn sign(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    SIGNATURE.make(call, Action::Sign, fields).await
+    SIGNATURE.generate(call, Action::Sign, fields).await
 }
 
 pub(super) async fn verify(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
@@ -20,37 +20,37 @@ pub(super) async fn verify(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
 }
 
 pub(super) async fn generate_mac(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    MAC.make(call, Action::GenerateMac, fields).await
+    MAC.generate(call, Action::GenerateMac, fields).await
 }
 
 pub(super) async fn verify_mac(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     MAC.check(call, Action::VerifyMac, fields).await
 }
 
-/// Signatures and MACs differ only in these.
-struct Proof {
+/// The differences between the signature and the MAC operations.
+struct Scheme {
     usage: KeyUsage,
     field: &'static str,
     algorithm_field: &'static str,
     mismatch: Kind,
 }
 
-const SIGNATURE: Proof = Proof {
+const SIGNATURE: Scheme = Scheme {
     usage: KeyUsage::Sign,
     field: "Signature",
     algorithm_field: "SigningAlgorithm",
     mismatch: Kind::WrongSignature,
 };
 
-const MAC: Proof = Proof {
+const MAC: Scheme = Scheme {
     usage: KeyUsage::Mac,
     field: "Mac",
     algorithm_field: "MacAlgorithm",
     mismatch: Kind::WrongMac,
 };
 
-impl Proof {
-    async fn make(&self, call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Value> {
+impl Scheme {
+    async fn generate(&self, call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Value> {
         let message = fields.bytes("Message", 1..=4096)?;
         let (_, request, mut reply) = self.prepare(call, action, fields, &message).await?;
         reply[self.field] = BASE64.encode(&call.sign(request).await?).into();
@@ -59,24 +59,25 @@ impl Proof {
 
     async fn check(&self, call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Value> {
         let message = fields.bytes("Message", 1..=4096)?;
-        let proof = fields.bytes(self.field, 1..=6144)?;
+        let signature = fields.bytes(self.field, 1..=6144)?;
         let (key, request, mut reply) = self.prepare(call, action, fields, &message).await?;
-        // The Transit API and `hsm` rotate such keys, and a proof of this API names no version.
+        // The Transit API and `hsm` can rotate these keys, and a KMS signature or MAC names no
+        // version.
         for version in key.readable_versions() {
-            if call.verify(SignData { key: version, ..request }, &proof).await? {
+            if call.verify(SignData { key: version, ..request }, &signature).await? {
                 reply[format!("{}Valid", self.field)] = true.into();
                 return Ok(reply);
             }
         }
-        if call.may_be_cached() {
-            // A newer version may have been made elsewhere.
+        if call.allow_cached() {
+            // A newer version may have been created through another gateway.
             call.bypass_cache();
             return Box::pin(self.check(call, action, fields)).await;
         }
         Err(self.mismatch.because(format!("{} does not match Message.", self.field)))
     }
 
-    /// The key, what is signed, and what each reply says.
+    /// Returns the key, the request for the engine, and the fields common to all replies.
     async fn prepare<'a>(
         &self,
         call: &Call<'_>,
@@ -85,13 +86,15 @@ impl Proof {
         data: &'a [u8],
     ) -> Result<(Key, SignData<'a>, Value)> {
         let prehashed = fields.choice("MessageType", &[("RAW", false), ("DIGEST", true)])?;
-        let algorithm = fields.text(self.algorithm_field)?;
-        let key = parameters::key(call, action, fields.text("KeyId")?, NO_CONTEXT).await?;
+        let algorithm = fields.string(self.algorithm_field)?;
+        let key = parameters::key(call, action, fields.string("KeyId")?, NO_CONTEXT).await?;
         let version = match action {
-            Action::Sign | Action::GenerateMac => key.ready(self.usage, Attribute::Sign)?,
-            _ => key.ready(self.usage, Attribute::Verify)?,
+            Action::Sign | Action::GenerateMac => {
+                key.usable_version(self.usage, Attribute::Sign)?
+            }
+            _ => key.usable_version(self.usage, Attribute::Verify)?,
         };
-        let mechanism = algorithms::find(&key, algorithms::of_signing(&key), algorithm)?;
+        let mechanism = algorithms::find(&key, algorithms::for_signing(&key), algorithm)?;
         if prehashed {
             use SignMechanism::{Ecdsa, RsaPkcs1, RsaPss};
             let (RsaPkcs1(hash) | RsaPss(hash) | Ecdsa(hash, _)) = mechanism else {
@@ -102,7 +105,7 @@ impl Proof {
                 return Err(must_be("Message", expected));
             }
         }
-        parameters::end_dry_run(fields)?;
+        parameters::stop_if_dry_run(fields)?;
         let reply = json!({ "KeyId": key.arn(), self.algorithm_field: algorithm });
         Ok((key, SignData { key: version, mechanism, prehashed, data }, reply))
     }

@@ -1,11 +1,11 @@
-//! Tags of keys.
+//! Key tag operations.
 
 use data_encoding::HEXLOWER;
 use hsm_kms_records::{Action, KeyRecord};
 use serde_json::{Value, json};
 
 use super::keys::edit;
-use super::parameters::{Page, managed_key, wrong_marker};
+use super::parameters::{Page, invalid_marker, managed_key};
 use crate::call::Call;
 use crate::error::{Kind, Result};
 use crate::fields::{Fields, missing, must_be};
@@ -29,24 +29,25 @@ pub(super) async fn remove(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
 }
 
 pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let key = managed_key(call, Action::ListResourceTags, fields.text("KeyId")?).await?;
-    // Markers must be in Latin-1, and tags need not be. Hexadecimal digits keep their order.
+    let key = managed_key(call, Action::ListResourceTags, fields.string("KeyId")?).await?;
+    // Markers must be Latin-1, but tags need not be. Hex encoding preserves their order.
     let entries = key.record().tags.iter().map(|(name, value)| {
         (HEXLOWER.encode(name.as_bytes()), json!({ "TagKey": name, "TagValue": value }))
     });
-    let page = Page::<String>::of(fields)?;
+    let page = Page::<String>::from_fields(fields)?;
     if page.after.as_ref().is_some_and(|marker| HEXLOWER.decode(marker.as_bytes()).is_err()) {
-        return Err(wrong_marker());
+        return Err(invalid_marker());
     }
-    Ok(page.cut("Tags", entries))
+    Ok(page.paginate("Tags", entries))
 }
 
 /// Adds the tags of a request to a record.
 pub(super) fn merge(record: &mut KeyRecord, fields: Fields<'_>) -> Result<()> {
     for tag in fields.list("Tags")? {
-        let tag = Fields::of("A tag", tag)?;
-        tag.only(&["TagKey", "TagValue"])?;
-        let (name, value) = (tag.text("TagKey")?, tag.text("TagValue")?);
+        let tag = Fields::from_value("A tag", tag)?;
+        tag.deny_unknown(&["TagKey", "TagValue"])?;
+        let name = tag.string("TagKey")?;
+        let value = tag.string("TagValue")?;
         let is_reserved = name.to_ascii_lowercase().starts_with("aws:");
         if is_reserved || !(1..=128).contains(&name.chars().count()) || value.chars().count() > 256
         {

@@ -35,7 +35,7 @@ impl Listener {
             Address::Tcp(at) => {
                 let socket = if at.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
                 socket.set_reuseaddr(true)?;
-                // Accepted connections inherit it.
+                // Accepted connections inherit `TCP_NODELAY`.
                 socket.set_nodelay(true)?;
                 socket.bind(*at)?;
                 let address = Address::Tcp(socket.local_addr()?);
@@ -44,7 +44,7 @@ impl Listener {
         }
     }
 
-    /// With the port that the kernel has chosen, if 0 was asked for.
+    /// Returns the bound address, with the actual port if port 0 was configured.
     pub(super) fn address(&self) -> &Address {
         &self.address
     }

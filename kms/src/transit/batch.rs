@@ -21,31 +21,36 @@ impl From<Value> for Reply {
     }
 }
 
-/// The inputs of a request, whose parameters have been checked.
+/// The inputs of a request, after unknown parameters have been rejected.
 pub(super) struct Batch<'a> {
     request: Fields<'a>,
-    /// None if the request itself is the one input.
+    /// `None` if the request has no `batch_input`, and is itself the only input.
     inputs: Option<Vec<Fields<'a>>>,
 }
 
 impl<'a> Batch<'a> {
-    /// `of_each` are the parameters of an input, `of_all` those that only the request has.
-    pub(super) fn of(request: Fields<'a>, of_each: &[&str], of_all: &[&str]) -> Result<Self> {
+    /// `per_input` lists the parameters of each input, `per_request` those of the request as a
+    /// whole.
+    pub(super) fn parse(
+        request: Fields<'a>,
+        per_input: &[&str],
+        per_request: &[&str],
+    ) -> Result<Self> {
         if request.value("batch_input").is_none() {
-            parameters::only(request, &[of_each, of_all])?;
+            parameters::deny_unknown(request, &[per_input, per_request])?;
             return Ok(Self { request, inputs: None });
         }
-        // Old versions of hvac demand the first parameter of an input even beside a batch.
-        let own = ["batch_input", "partial_failure_response_code", of_each[0]];
-        parameters::only(request, &[of_all, &own])?;
+        // Old versions of hvac require an input's first parameter even if `batch_input` is given.
+        let batch_parameters = ["batch_input", "partial_failure_response_code", per_input[0]];
+        parameters::deny_unknown(request, &[per_request, &batch_parameters])?;
         let inputs = request.list("batch_input")?;
         if !(1..=MAX_BATCH).contains(&inputs.len()) {
             return Err(must_be("batch_input", format_args!("a list of 1 to {MAX_BATCH} inputs")));
         }
         let checked = inputs.iter().map(|input| {
-            let input = Fields::of("Each of batch_input", input)?;
-            input.optional_text("reference")?;
-            parameters::only(input, &[of_each, &["reference"]]).map(|()| input)
+            let input = Fields::from_value("Each of batch_input", input)?;
+            input.optional_string("reference")?;
+            parameters::deny_unknown(input, &[per_input, &["reference"]]).map(|()| input)
         });
         Ok(Self { request, inputs: Some(checked.collect::<Result<_>>()?) })
     }
@@ -54,32 +59,35 @@ impl<'a> Batch<'a> {
         self.inputs.iter().flatten().next().copied().unwrap_or(self.request)
     }
 
-    /// In a batch, a wrong input gets its error and the others their results.
-    pub(super) async fn answer(
+    /// Runs `process` on each input. In a batch, an invalid input gets an error entry, and the
+    /// others are still processed.
+    pub(super) async fn run(
         &self,
         call: &Call<'_>,
-        one: impl AsyncFn(Fields<'a>) -> Result<Value>,
+        process: impl AsyncFn(Fields<'a>) -> Result<Value>,
     ) -> Result<Reply> {
-        let Some(inputs) = &self.inputs else { return Ok(one(self.request).await?.into()) };
-        let if_partly = self.request.number("partial_failure_response_code", 200..=599)?;
-        let (mut results, mut failures) = (Vec::new(), 0);
+        let Some(inputs) = &self.inputs else { return Ok(process(self.request).await?.into()) };
+        let partial_failure_status =
+            self.request.number("partial_failure_response_code", 200..=599)?;
+        let mut results = Vec::new();
+        let mut failures = 0;
         for &input in inputs {
-            let mut result = match one(input).await {
+            let mut result = match process(input).await {
                 Ok(result) => result,
-                Err(error) if error.kind.is_of_cluster() || call.is_worth_repeating(&error) => {
+                Err(error) if error.kind.is_cluster_error() || call.is_retryable(&error) => {
                     return Err(error);
                 }
                 Err(error) => {
                     failures += 1;
                     call.fail_input(error.kind);
-                    call.note("failedInputs", failures);
+                    call.audit_parameter("failedInputs", failures);
                     json!({ "error": error.message })
                 }
             };
             result["reference"] = input.value("reference").cloned().unwrap_or_else(|| "".into());
             results.push(result);
         }
-        let status = match (failures, if_partly) {
+        let status = match (failures, partial_failure_status) {
             (0, _) => 200,
             (_, Some(status)) if failures < inputs.len() => status as u16,
             _ => 400,

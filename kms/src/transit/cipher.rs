@@ -7,64 +7,69 @@ use serde_json::{Value, json};
 
 use super::batch::{Batch, Reply};
 use super::keys;
-use super::parameters::{self, Versioned, asked_version, check_is_latest};
+use super::parameters::{self, Versioned, check_is_latest, requested_version};
 use crate::call::{Call, NO_CONTEXT};
 use crate::cluster::Key;
 use crate::error::{Kind, Result};
-use crate::fields::{Fields, must_be, not_offered};
+use crate::fields::{Fields, must_be, unsupported};
 
-/// Begins the AAD, so that this API opens no ciphertext of the KMS API: policies that demand an
-/// encryption context there could be avoided here.
+/// The domain separator at the start of the AAD. Without it, this API could decrypt KMS
+/// ciphertexts, and bypass policies that require an encryption context.
 const DOMAIN: &[u8] = b"\xff\xfftransit\0";
 
-const NONCE: usize = 12;
+const NONCE_LEN: usize = 12;
 
 pub(super) async fn encrypt(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    let batch = Batch::of(fields, &["plaintext", "associated_data", "key_version"], &["type"])?;
+    let batch = Batch::parse(fields, &["plaintext", "associated_data", "key_version"], &["type"])?;
     let key = match parameters::key(call, Action::Encrypt, name).await {
-        // As in Vault, a client that may create the key does so by its first encryption.
-        Err(error) if error.kind == Kind::NotFound && keys::permit_creation(call, name).is_ok() => {
+        // As in Vault, encrypting with an unknown name creates the key, if the client may do so.
+        Err(error)
+            if error.kind == Kind::NotFound && keys::authorize_creation(call, name).is_ok() =>
+        {
             fields.choice("type", &[("aes256-gcm96", ())])?;
-            Box::pin(keys::provide(call, name, fields)).await?;
+            Box::pin(keys::create_if_absent(call, name, fields)).await?;
             parameters::key(call, Action::Encrypt, name).await?
         }
         found => found?,
     };
-    let version = key.ready(KeyUsage::Encrypt, Attribute::Encrypt)?;
-    let one = async |input: Fields<'_>| {
-        check_is_latest(&key, asked_version(&key, input)?)?;
-        input.text("plaintext")?;
+    let version = key.usable_version(KeyUsage::Encrypt, Attribute::Encrypt)?;
+    let process = async |input: Fields<'_>| {
+        check_is_latest(&key, requested_version(&key, input)?)?;
+        input.string("plaintext")?;
         let plaintext = input.bytes("plaintext", 0..=MAX_CRYPTO_INPUT)?;
-        let aad = Aad::of(&key, input)?;
+        let aad = Aad::new(&key, input)?;
         Ok(result(&key, &call.encrypt(version, aad.mechanism(), &plaintext).await?))
     };
-    batch.answer(call, one).await
+    batch.run(call, process).await
 }
 
 pub(super) async fn decrypt(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    let batch = Batch::of(fields, &["ciphertext", "associated_data"], &[])?;
+    let batch = Batch::parse(fields, &["ciphertext", "associated_data"], &[])?;
     let key = parameters::key(call, Action::Decrypt, name).await?;
-    key.ready(KeyUsage::Encrypt, Attribute::Decrypt)?;
-    let one = async |input: Fields<'_>| {
-        let sealed = Versioned::read(&key, input, "ciphertext", &BASE64)?;
-        let plaintext = call.decrypt(Aad::of(&key, input)?.opening(&sealed)?).await?;
+    key.usable_version(KeyUsage::Encrypt, Attribute::Decrypt)?;
+    let process = async |input: Fields<'_>| {
+        let encrypted = Versioned::parse(&key, input, "ciphertext", &BASE64)?;
+        let plaintext = call.decrypt(Aad::new(&key, input)?.decrypt_request(&encrypted)?).await?;
         Ok(json!({ "plaintext": BASE64.encode(plaintext.expose()) }))
     };
-    batch.answer(call, one).await
+    batch.run(call, process).await
 }
 
 pub(super) async fn rewrap(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    let batch = Batch::of(fields, &["ciphertext", "associated_data", "key_version"], &[])?;
+    let batch = Batch::parse(fields, &["ciphertext", "associated_data", "key_version"], &[])?;
     let key = parameters::key(call, Action::ReEncryptTo, name).await?;
-    call.permit_with(Action::ReEncryptFrom, key.record(), NO_CONTEXT).await?;
-    let version = key.ready(KeyUsage::Encrypt, Attribute::Encrypt)?;
-    let one = async |input: Fields<'_>| {
-        check_is_latest(&key, asked_version(&key, input)?)?;
-        let sealed = Versioned::read(&key, input, "ciphertext", &BASE64)?;
-        let aad = Aad::of(&key, input)?;
-        Ok(result(&key, &call.re_encrypt(aad.opening(&sealed)?, version, aad.mechanism()).await?))
+    call.authorize_key(Action::ReEncryptFrom, key.record(), NO_CONTEXT).await?;
+    let version = key.usable_version(KeyUsage::Encrypt, Attribute::Encrypt)?;
+    let process = async |input: Fields<'_>| {
+        check_is_latest(&key, requested_version(&key, input)?)?;
+        let encrypted = Versioned::parse(&key, input, "ciphertext", &BASE64)?;
+        let aad = Aad::new(&key, input)?;
+        Ok(result(
+            &key,
+            &call.re_encrypt(aad.decrypt_request(&encrypted)?, version, aad.mechanism()).await?,
+        ))
     };
-    batch.answer(call, one).await
+    batch.run(call, process).await
 }
 
 pub(super) async fn data_key(
@@ -73,7 +78,7 @@ pub(super) async fn data_key(
     fields: Fields<'_>,
     with_plaintext: bool,
 ) -> Result<Reply> {
-    parameters::only(fields, &[&["bits", "associated_data", "key_version"]])?;
+    parameters::deny_unknown(fields, &[&["bits", "associated_data", "key_version"]])?;
     let bits @ (128 | 256 | 512) = fields.number("bits", 128..=512)?.unwrap_or(256) else {
         return Err(must_be("bits", "128, 256 or 512"));
     };
@@ -82,32 +87,33 @@ pub(super) async fn data_key(
         false => Action::GenerateDataKeyWithoutPlaintext,
     };
     let key = parameters::key(call, action, name).await?;
-    let version = key.ready(KeyUsage::Encrypt, Attribute::Encrypt)?;
-    check_is_latest(&key, asked_version(&key, fields)?)?;
-    let aad = Aad::of(&key, fields)?.0.ok_or_else(|| not_offered("datakey with an RSA key"))?;
-    let made = call.data_key(version, &aad, bits as u16 / 8, with_plaintext).await?;
-    let mut result = result(&key, &made.ciphertext);
-    if let Some(plaintext) = made.plaintext {
+    let version = key.usable_version(KeyUsage::Encrypt, Attribute::Encrypt)?;
+    check_is_latest(&key, requested_version(&key, fields)?)?;
+    let aad = Aad::new(&key, fields)?.0.ok_or_else(|| unsupported("datakey with an RSA key"))?;
+    let created = call.data_key(version, &aad, bits as u16 / 8, with_plaintext).await?;
+    let mut result = result(&key, &created.ciphertext);
+    if let Some(plaintext) = created.plaintext {
         result["plaintext"] = BASE64.encode(plaintext.expose()).into();
     }
     Ok(result.into())
 }
 
-fn result(key: &Key, sealed: &Ciphertext) -> Value {
-    let (number, bytes) = (key.material.latest(), [&sealed.iv[..], &sealed.bytes].concat());
-    json!({ "ciphertext": Versioned::text(number, &bytes, &BASE64), "key_version": number })
+fn result(key: &Key, encrypted: &Ciphertext) -> Value {
+    let number = key.material.latest();
+    let bytes = [&encrypted.iv[..], &encrypted.bytes].concat();
+    json!({ "ciphertext": Versioned::encode(number, &bytes, &BASE64), "key_version": number })
 }
 
-/// What GCM authenticates; none for RSA.
+/// The additional authenticated data for GCM; `None` for RSA.
 struct Aad(Option<Vec<u8>>);
 
 impl Aad {
-    fn of(key: &Key, input: Fields<'_>) -> Result<Self> {
-        let theirs = input.bytes("associated_data", 0..=8192)?;
+    fn new(key: &Key, input: Fields<'_>) -> Result<Self> {
+        let client_aad = input.bytes("associated_data", 0..=8192)?;
         match key.spec.is_symmetric() {
-            true => Ok(Self(Some([DOMAIN, &theirs].concat()))),
-            false if theirs.is_empty() => Ok(Self(None)),
-            false => Err(not_offered("associated_data with an RSA key")),
+            true => Ok(Self(Some([DOMAIN, &client_aad].concat()))),
+            false if client_aad.is_empty() => Ok(Self(None)),
+            false => Err(unsupported("associated_data with an RSA key")),
         }
     }
 
@@ -118,9 +124,9 @@ impl Aad {
         }
     }
 
-    fn opening<'a>(&'a self, sealed: &'a Versioned) -> Result<Decrypt<'a>> {
-        let parts = sealed.bytes.split_at_checked(if self.0.is_some() { NONCE } else { 0 });
+    fn decrypt_request<'a>(&'a self, encrypted: &'a Versioned) -> Result<Decrypt<'a>> {
+        let parts = encrypted.bytes.split_at_checked(if self.0.is_some() { NONCE_LEN } else { 0 });
         let (iv, data) = parts.ok_or_else(|| Kind::Invalid.because("ciphertext is too short."))?;
-        Ok(Decrypt { key: sealed.version, mechanism: self.mechanism(), iv, data })
+        Ok(Decrypt { key: encrypted.version, mechanism: self.mechanism(), iv, data })
     }
 }

@@ -1,4 +1,4 @@
-//! Making, describing, configuring, rotating and deleting keys.
+//! Operations that create, describe, configure, rotate and delete keys.
 
 use std::time::Duration;
 
@@ -13,45 +13,54 @@ use super::parameters;
 use crate::call::{Call, NO_CONTEXT};
 use crate::clock::{self, DAY_SECS};
 use crate::cluster::{Cluster, Key};
-use crate::error::{Except, Kind, Result};
+use crate::error::{Kind, Result, ResultExt};
 use crate::fields::{Fields, must_be};
 
 const NO_CONTENT: Reply = Reply { status: StatusCode::NO_CONTENT, data: Value::Null };
 
-/// Settings that decide what can be done with a key. They need the right to change its policy.
-const RULES: [&str; 3] = ["deletion_allowed", "min_decryption_version", "min_encryption_version"];
+/// Settings that restrict the use of a key. Changing them requires `PutKeyPolicy`.
+const RESTRICTIONS: [&str; 3] =
+    ["deletion_allowed", "min_decryption_version", "min_encryption_version"];
 
 const PERIOD: &str = "auto_rotate_period";
 
 pub(super) async fn create(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    parameters::only(fields, &[&["type", "key_size", PERIOD]])?;
-    provide(call, name, fields).await?;
-    after_change(call, name).await
+    parameters::deny_unknown(fields, &[&["type", "key_size", PERIOD]])?;
+    create_if_absent(call, name, fields).await?;
+    read_if_permitted(call, name).await
 }
 
-pub(super) fn permit_creation(call: &Call<'_>, name: &str) -> Result<AliasName> {
+pub(super) fn authorize_creation(call: &Call<'_>, name: &str) -> Result<AliasName> {
     let alias = parameters::alias(name)?;
-    call.permit(Action::CreateKey)?;
-    call.permit_on(Action::CreateAlias, alias.as_str())?;
+    call.authorize(Action::CreateKey)?;
+    call.authorize_resource(Action::CreateAlias, alias.as_str())?;
     Ok(alias)
 }
 
-/// Makes the key, unless there is one of this name.
-pub(super) async fn provide(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<()> {
-    let (alias, spec, cluster) = (permit_creation(call, name)?, spec(fields)?, call.cluster);
+/// Creates the key, unless one with this name exists.
+pub(super) async fn create_if_absent(
+    call: &Call<'_>,
+    name: &str,
+    fields: Fields<'_>,
+) -> Result<()> {
+    let alias = authorize_creation(call, name)?;
+    let spec = spec(fields)?;
+    let cluster = call.cluster;
     let period = period(fields)?;
     if period > Some(0) {
-        call.permit(Action::EnableKeyRotation)?;
+        call.authorize(Action::EnableKeyRotation)?;
     }
-    let is_as_asked = |key: &Key| {
+    let matches_request = |key: &Key| {
         (key.spec == spec || fields.value("type").is_none())
             && period
                 .is_none_or(|secs| secs == key.record().rotation.map_or(0, |it| it.period_secs))
     };
     let exists = async || {
-        let Some(known) = cluster.record::<Alias>(alias.as_str()).await? else { return Ok(false) };
-        match cluster.key(known.record.key, false).await? {
-            Some(key) if is_as_asked(&key) => Ok(true),
+        let Some(existing) = cluster.record::<Alias>(alias.as_str()).await? else {
+            return Ok(false);
+        };
+        match cluster.key(existing.record.key, false).await? {
+            Some(key) if matches_request(&key) => Ok(true),
             _ => Err(Kind::AlreadyExists.because(format!(
                 "{alias} names a deleted key, or one of another type or {PERIOD}."
             ))),
@@ -65,15 +74,15 @@ pub(super) async fn provide(call: &Call<'_>, name: &str, fields: Fields<'_>) -> 
     draft.transit.is_origin = true;
     draft.rotate_every(period.unwrap_or(0), clock::now());
     let key = cluster.create_key(draft, spec, spec.usages()[0]).await?;
-    let named = cluster.create(&Alias::new(alias.clone(), key.id(), clock::now())).await;
-    match &named {
-        Ok(()) => call.note("createdKeyArn", key.arn()),
-        // The alias may have been made all the same.
+    let alias_result = cluster.create(&Alias::new(alias.clone(), key.id(), clock::now())).await;
+    match &alias_result {
+        Ok(()) => call.audit_parameter("createdKeyArn", key.arn()),
+        // The alias may have been created despite the error, so the key is kept.
         Err(error) if error.is_outage() => {}
         Err(_) => cluster.discard(&key).await?,
     }
-    if named.except(Kind::AlreadyExists)?.is_none() {
-        // Another request has made a key of this name meanwhile.
+    if alias_result.none_if(Kind::AlreadyExists)?.is_none() {
+        // A concurrent request has created a key with this name.
         exists().await?;
     }
     Ok(())
@@ -81,9 +90,10 @@ pub(super) async fn provide(call: &Call<'_>, name: &str, fields: Fields<'_>) -> 
 
 pub(super) async fn read(call: &Call<'_>, name: &str) -> Result<Reply> {
     let key = parameters::key(call, Action::DescribeKey, name).await?;
-    let (KeyRecord { transit, rotation, .. }, material) = (key.record(), &key.material.key);
+    let KeyRecord { transit, rotation, .. } = key.record();
+    let material = &key.material.key;
     if material.current.spki_sha256.is_some() {
-        call.permit_with(Action::GetPublicKey, key.record(), NO_CONTEXT).await?;
+        call.authorize_key(Action::GetPublicKey, key.record(), NO_CONTEXT).await?;
         key.material.check_enabled()?;
     }
     let oldest = key.oldest_readable();
@@ -93,7 +103,7 @@ pub(super) async fn read(call: &Call<'_>, name: &str) -> Result<Reply> {
     }
     Ok(Reply::from(json!({
         "name": name,
-        "type": type_of(&key),
+        "type": transit_type(&key),
         "keys": versions,
         "latest_version": key.material.latest(),
         "min_available_version": 0,
@@ -113,7 +123,7 @@ pub(super) async fn read(call: &Call<'_>, name: &str) -> Result<Reply> {
 }
 
 pub(super) async fn list(call: &Call<'_>) -> Result<Reply> {
-    call.permit(Action::ListAliases)?;
+    call.authorize(Action::ListAliases)?;
     let (aliases, _) = call.cluster.page::<Alias>(ObjectsWanted::All, None, usize::MAX).await?;
     let names = aliases.iter().filter_map(|it| it.record.name.as_str().strip_prefix("alias/"));
     let mut names: Vec<_> = names.filter(|name| !name.contains('/')).collect();
@@ -125,8 +135,8 @@ pub(super) async fn list(call: &Call<'_>) -> Result<Reply> {
 }
 
 pub(super) async fn configure(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    parameters::only(fields, &[&RULES, &[PERIOD]])?;
-    call.note("settings", fields.0.clone());
+    parameters::deny_unknown(fields, &[&RESTRICTIONS, &[PERIOD]])?;
+    call.audit_parameter("settings", fields.0.clone());
     let period = period(fields)?;
     let action = match period {
         None => Action::PutKeyPolicy,
@@ -134,8 +144,8 @@ pub(super) async fn configure(call: &Call<'_>, name: &str, fields: Fields<'_>) -
         Some(_) => Action::EnableKeyRotation,
     };
     let key = parameters::key(call, action, name).await?;
-    if RULES.iter().any(|rule| fields.value(rule).is_some()) {
-        call.permit_with(Action::PutKeyPolicy, key.record(), NO_CONTEXT).await?;
+    if RESTRICTIONS.iter().any(|name| fields.value(name).is_some()) {
+        call.authorize_key(Action::PutKeyPolicy, key.record(), NO_CONTEXT).await?;
     }
     match period {
         Some(_) => key.material.check_enabled()?,
@@ -145,13 +155,16 @@ pub(super) async fn configure(call: &Call<'_>, name: &str, fields: Fields<'_>) -
         key.check_rotatable()?;
     }
     let version = |name| fields.number(name, 0..=key.material.latest());
-    let change = call.cluster.change(&key.stored, |record| {
-        let rules = &mut record.transit;
-        let [deletion, decryption, encryption] = RULES;
-        rules.deletion_allowed = fields.optional_flag(deletion)?.unwrap_or(rules.deletion_allowed);
-        rules.min_decryption_version = version(decryption)?.unwrap_or(rules.min_decryption_version);
-        rules.min_encryption_version = version(encryption)?.unwrap_or(rules.min_encryption_version);
-        if (1..rules.min_decryption_version).contains(&rules.min_encryption_version) {
+    let update = call.cluster.update(&key.stored, |record| {
+        let settings = &mut record.transit;
+        let [deletion, decryption, encryption] = RESTRICTIONS;
+        settings.deletion_allowed =
+            fields.optional_flag(deletion)?.unwrap_or(settings.deletion_allowed);
+        settings.min_decryption_version =
+            version(decryption)?.unwrap_or(settings.min_decryption_version);
+        settings.min_encryption_version =
+            version(encryption)?.unwrap_or(settings.min_encryption_version);
+        if (1..settings.min_decryption_version).contains(&settings.min_encryption_version) {
             return Err(must_be(encryption, format_args!("0, or at least {decryption}")));
         }
         if let Some(period) = period {
@@ -159,32 +172,34 @@ pub(super) async fn configure(call: &Call<'_>, name: &str, fields: Fields<'_>) -
         }
         Ok(())
     });
-    change.await?;
-    after_change(call, name).await
+    update.await?;
+    read_if_permitted(call, name).await
 }
 
 pub(super) async fn rotate(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    parameters::only(fields, &[])?;
+    parameters::deny_unknown(fields, &[])?;
     let key = parameters::key(call, Action::RotateKeyOnDemand, name).await?;
     key.material.check_enabled()?;
     key.check_rotatable()?;
     call.cluster.rotate(&key).await?;
-    after_change(call, name).await
+    read_if_permitted(call, name).await
 }
 
-/// The name is free at once. The key waits as long as the KMS API demands at least, so that no API
-/// destroys a key beyond recall.
+/// Frees the name immediately, and schedules the key's deletion with the minimum waiting period of
+/// the KMS API. So no API can destroy a key without a chance to recover it.
 pub(super) async fn delete(call: &Call<'_>, name: &str) -> Result<Reply> {
     let alias = parameters::alias(name)?;
-    call.permit_on(Action::DeleteAlias, alias.as_str())?;
+    call.authorize_resource(Action::DeleteAlias, alias.as_str())?;
     let Some(alias) = call.cluster.record::<Alias>(alias.as_str()).await? else {
         return Err(Kind::NotFound.because(format!("encryption key not found: {name}")));
     };
-    if let Some(key) = call.key_for(Action::DeleteAlias, alias.record.key, NO_CONTEXT).await? {
-        call.permit_with(Action::ScheduleKeyDeletion, key.record(), NO_CONTEXT).await?;
+    if let Some(key) =
+        call.authorized_key(Action::DeleteAlias, alias.record.key, NO_CONTEXT).await?
+    {
+        call.authorize_key(Action::ScheduleKeyDeletion, key.record(), NO_CONTEXT).await?;
         if !key.record().transit.deletion_allowed {
-            let why = "deletion is not allowed for this key: set deletion_allowed in its config";
-            return Err(Kind::WrongState.because(why));
+            let reason = "deletion is not allowed for this key: set deletion_allowed in its config";
+            return Err(Kind::WrongState.because(reason));
         }
         check_is_last_alias(call, &key, &alias.record).await?;
         let change = StateChange::ScheduleDeletion { after_secs: 7 * DAY_SECS };
@@ -209,8 +224,8 @@ async fn check_is_last_alias(call: &Call<'_>, key: &Key, alias: &Alias) -> Resul
     Ok(())
 }
 
-/// The key as it is now, if the caller may read that.
-async fn after_change(call: &Call<'_>, name: &str) -> Result<Reply> {
+/// Returns the key's current description, or no content if the caller may not read it.
+async fn read_if_permitted(call: &Call<'_>, name: &str) -> Result<Reply> {
     match read(call, name).await {
         Err(error) if matches!(error.kind, Kind::AccessDenied | Kind::Disabled) => Ok(NO_CONTENT),
         other => other,
@@ -228,22 +243,23 @@ fn spec(fields: Fields<'_>) -> Result<KeySpec> {
     sized.ok_or_else(|| must_be("key_size", "32, 48 or 64 for the type hmac, and else absent"))
 }
 
-/// In seconds; 0 turns automatic rotation off.
+/// Parses `auto_rotate_period` to seconds. 0 disables automatic rotation.
 fn period(fields: Fields<'_>) -> Result<Option<u32>> {
-    let most = 3650 * DAY_SECS;
+    let max_secs = 3650 * DAY_SECS;
     let with_unit = |text| {
         let period =
-            keycore_files::duration(text, Duration::ZERO..=Duration::from_secs(most.into()));
+            keycore_files::duration(text, Duration::ZERO..=Duration::from_secs(max_secs.into()));
         period.ok().map(|period| period.as_secs() as u32)
     };
     let Some(value) = fields.value(PERIOD) else { return Ok(None) };
-    match fields.number(PERIOD, 0..=most).ok().flatten().or_else(|| with_unit(value.as_str()?)) {
+    match fields.number(PERIOD, 0..=max_secs).ok().flatten().or_else(|| with_unit(value.as_str()?))
+    {
         Some(seconds @ (0 | 3600..)) => Ok(Some(seconds)),
         _ => Err(must_be(PERIOD, "0, or from 1h to 3650d, in seconds or with one unit")),
     }
 }
 
-fn type_of(key: &Key) -> &'static str {
+fn transit_type(key: &Key) -> &'static str {
     key.spec.transit_type.unwrap_or(key.spec.name)
 }
 
@@ -260,7 +276,7 @@ async fn describe_version(call: &Call<'_>, key: &Key, version: &KeyVersion) -> R
         }
     };
     Ok(json!({
-        "name": type_of(key).replace("ecdsa-p", "P-"),
+        "name": transit_type(key).replace("ecdsa-p", "P-"),
         "creation_time": clock::rfc3339(version.created_at),
         "public_key": public_key,
     }))

@@ -1,4 +1,4 @@
-//! Parameters that many operations have: names of keys, and versions.
+//! Parameters shared by many operations: key names and versions.
 
 use data_encoding::Encoding;
 use hsm_kms_records::{Action, Alias, AliasName};
@@ -8,15 +8,15 @@ use serde_json::Value;
 use crate::call::{Call, NO_CONTEXT};
 use crate::cluster::Key;
 use crate::error::{Kind, Result};
-use crate::fields::{Fields, must_be, not_offered};
+use crate::fields::{Fields, must_be, unsupported};
 
-/// Refuses parameters that are in none of the lists. Clients send those of features that they don't
-/// use as empty or false, and these ask for nothing.
-pub(super) fn only(fields: Fields<'_>, lists: &[&[&str]]) -> Result<()> {
+/// Rejects parameters that are in none of the lists. Empty and false values are ignored, because
+/// clients send them for features that they don't use.
+pub(super) fn deny_unknown(fields: Fields<'_>, lists: &[&[&str]]) -> Result<()> {
     let is_off = |it: &Value| it.is_null() || it == false || it == "false" || it == "" || it == 0;
     let is_known = |name: &str| lists.iter().any(|list| list.contains(&name));
     match fields.0.iter().find(|(name, value)| !is_off(value) && !is_known(name)) {
-        Some((other, _)) => Err(not_offered(format_args!("In this place, the parameter {other}"))),
+        Some((other, _)) => Err(unsupported(format_args!("In this place, the parameter {other}"))),
         None => Ok(()),
     }
 }
@@ -26,27 +26,27 @@ pub(super) fn alias(name: &str) -> Result<AliasName> {
     alias.map_err(|_| must_be("A key's name", "1 to 250 letters, digits or characters of _-."))
 }
 
-/// Finds a key by its name, and checks the permission.
+/// Finds a key by its name, and authorizes `action`.
 pub(super) async fn key(call: &Call<'_>, action: Action, name: &str) -> Result<Key> {
     let alias = alias(name)?;
     if let Some(found) = call.cluster.record::<Alias>(alias.as_str()).await?
-        && let Some(key) = call.key_for(action, found.record.key, NO_CONTEXT).await?
+        && let Some(key) = call.authorized_key(action, found.record.key, NO_CONTEXT).await?
     {
         return Ok(key);
     }
-    call.permit_on(action, alias.as_str())?;
+    call.authorize_resource(action, alias.as_str())?;
     Err(Kind::NotFound.because(format!("encryption key not found: {name}")))
 }
 
-/// The number of the version that is to encrypt or sign: `key_version`, or else the newest.
-pub(super) fn asked_version(key: &Key, fields: Fields<'_>) -> Result<u32> {
+/// Returns the version to encrypt or sign with: `key_version`, or the newest by default.
+pub(super) fn requested_version(key: &Key, fields: Fields<'_>) -> Result<u32> {
     match fields.number("key_version", 0..=u32::MAX)? {
         None | Some(0) => Ok(key.material.latest()),
         Some(number) => key.check_writable(number).map(|()| number),
     }
 }
 
-/// The engines let only the newest version encrypt and sign.
+/// Rejects older versions, because the engines encrypt and sign only with the newest.
 pub(super) fn check_is_latest(key: &Key, number: u32) -> Result<()> {
     match key.material.latest() {
         latest if latest == number => Ok(()),
@@ -62,13 +62,13 @@ pub(super) struct Versioned {
 }
 
 impl Versioned {
-    pub(super) fn read(
+    pub(super) fn parse(
         key: &Key,
         input: Fields<'_>,
         name: &str,
         base64: &Encoding,
     ) -> Result<Self> {
-        let parts = input.text(name)?.trim().strip_prefix("vault:v").and_then(|rest| {
+        let parts = input.string(name)?.trim().strip_prefix("vault:v").and_then(|rest| {
             let (number, bytes) = rest.split_once(':')?;
             Some((number.parse().ok()?, base64.decode(bytes.as_bytes()).ok()?))
         });
@@ -76,7 +76,7 @@ impl Versioned {
         Ok(Self { number, version: key.readable_version(number, Kind::Invalid)?, bytes })
     }
 
-    pub(super) fn text(number: u32, bytes: &[u8], base64: &Encoding) -> String {
+    pub(super) fn encode(number: u32, bytes: &[u8], base64: &Encoding) -> String {
         format!("vault:v{number}:{}", base64.encode(bytes))
     }
 }

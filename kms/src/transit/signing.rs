@@ -10,17 +10,17 @@ use keycore_wire::{
 use serde_json::json;
 
 use super::batch::{Batch, Reply};
-use super::parameters::{self, Versioned, asked_version, check_is_latest};
+use super::parameters::{self, Versioned, check_is_latest, requested_version};
 use crate::call::Call;
 use crate::cluster::Key;
 use crate::error::{Kind, Result};
-use crate::fields::{Fields, must_be, not_offered};
+use crate::fields::{Fields, must_be, unsupported};
 
-/// The parameters that choose the hash.
-const OF_HASH: &[&str] = &["algorithm", "hash_algorithm"];
+/// The parameters that select the hash.
+const HASH_PARAMETERS: &[&str] = &["algorithm", "hash_algorithm"];
 
-/// The further parameters of a signature's [`Scheme`].
-const OF_SIGNATURE: &[&str] =
+/// The other parameters of a signature's [`Scheme`].
+const SIGNATURE_PARAMETERS: &[&str] =
     &["marshaling_algorithm", "prehashed", "salt_length", "signature_algorithm"];
 
 static HASHES: [(&str, (Hash, &Algorithm)); 4] = [
@@ -34,43 +34,53 @@ static MARSHALINGS: [(&str, (EcdsaEncoding, &Encoding)); 2] =
     [("asn1", (EcdsaEncoding::Der, &BASE64)), ("jws", (EcdsaEncoding::Fixed, &BASE64URL_NOPAD))];
 
 pub(super) async fn sign(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    let batch = Batch::of(fields, &["input"], &[OF_HASH, OF_SIGNATURE, &["key_version"]].concat())?;
+    let batch = Batch::parse(
+        fields,
+        &["input"],
+        &[HASH_PARAMETERS, SIGNATURE_PARAMETERS, &["key_version"]].concat(),
+    )?;
     let key = parameters::key(call, Action::Sign, name).await?;
-    let version = key.ready(KeyUsage::Sign, Attribute::Sign)?;
-    let (number, scheme) = (asked_version(&key, fields)?, Scheme::of_signature(&key, fields)?);
+    let version = key.usable_version(KeyUsage::Sign, Attribute::Sign)?;
+    let number = requested_version(&key, fields)?;
+    let scheme = Scheme::for_signature(&key, fields)?;
     check_is_latest(&key, number)?;
-    let one = async |input: Fields<'_>| {
+    let process = async |input: Fields<'_>| {
         let signature = scheme.sign(call, number, version, input).await?;
         Ok(json!({ "signature": signature, "key_version": number }))
     };
-    batch.answer(call, one).await
+    batch.run(call, process).await
 }
 
 pub(super) async fn hmac(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    let batch = Batch::of(fields, &["input"], &["algorithm", "key_version"])?;
+    let batch = Batch::parse(fields, &["input"], &["algorithm", "key_version"])?;
     let key = key_for_hmac(call, Action::GenerateMac, name).await?;
-    let (number, scheme) = (asked_version(&key, fields)?, Scheme::of_hmac(fields)?);
+    let number = requested_version(&key, fields)?;
+    let scheme = Scheme::for_hmac(fields)?;
     let secret = match key.usage {
-        KeyUsage::Mac => check_is_latest(&key, number).and(key.material.ready(Attribute::Sign))?,
-        _ => provide_hmac_secret(call, &key, number).await?,
+        KeyUsage::Mac => {
+            check_is_latest(&key, number).and(key.material.usable_version(Attribute::Sign))?
+        }
+        _ => hmac_secret(call, &key, number).await?,
     };
-    let one = async |input| Ok(json!({ "hmac": scheme.sign(call, number, secret, input).await? }));
-    batch.answer(call, one).await
+    let process =
+        async |input| Ok(json!({ "hmac": scheme.sign(call, number, secret, input).await? }));
+    batch.run(call, process).await
 }
 
 pub(super) async fn verify(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    let of_each = ["input", "signature", "hmac"];
-    let batch = Batch::of(fields, &of_each, &[OF_HASH, OF_SIGNATURE].concat())?;
+    let per_input = ["input", "signature", "hmac"];
+    let batch =
+        Batch::parse(fields, &per_input, &[HASH_PARAMETERS, SIGNATURE_PARAMETERS].concat())?;
     let has = |input: Fields<'_>, field| input.value(field).is_some_and(|value| value != "");
     let is_hmac = has(batch.first(), "hmac");
     let (scheme, key, field, other) = if is_hmac {
-        Batch::of(fields, &of_each, OF_HASH)?;
+        Batch::parse(fields, &per_input, HASH_PARAMETERS)?;
         let key = key_for_hmac(call, Action::VerifyMac, name).await?;
-        (Scheme::of_hmac(fields)?, key, "hmac", "signature")
+        (Scheme::for_hmac(fields)?, key, "hmac", "signature")
     } else {
         let key = parameters::key(call, Action::Verify, name).await?;
-        key.ready(KeyUsage::Sign, Attribute::Verify)?;
-        (Scheme::of_signature(&key, fields)?, key, "signature", "hmac")
+        key.usable_version(KeyUsage::Sign, Attribute::Verify)?;
+        (Scheme::for_signature(&key, fields)?, key, "signature", "hmac")
     };
     let verdict = |is_valid: bool| {
         if !is_valid {
@@ -78,24 +88,25 @@ pub(super) async fn verify(call: &Call<'_>, name: &str, fields: Fields<'_>) -> R
         }
         json!({ "valid": is_valid })
     };
-    let one = async |input: Fields<'_>| {
+    let process = async |input: Fields<'_>| {
         if has(input, other) {
             return Err(must_be(other, format_args!("absent in a request with {field}")));
         }
-        let mut proof = Versioned::read(&key, input, field, scheme.base64)?;
+        let mut signature = Versioned::parse(&key, input, field, scheme.base64)?;
         if is_hmac && key.usage != KeyUsage::Mac {
-            match call.cluster.versions(&key.id().hmac_label(proof.number), true).await? {
-                Some(secret) => proof.version = secret.current.id,
+            match call.cluster.versions(&key.id().hmac_label(signature.number), true).await? {
+                Some(secret) => signature.version = secret.current.id,
                 None => return Ok(verdict(false)),
             }
         }
         let data = scheme.data(input)?;
-        Ok(verdict(call.verify(scheme.request(proof.version, &data), &proof.bytes).await?))
+        Ok(verdict(call.verify(scheme.request(signature.version, &data), &signature.bytes).await?))
     };
-    batch.answer(call, one).await
+    batch.run(call, process).await
 }
 
-/// The engines don't know that a secret for HMACs belongs to the key, so its state is read anew.
+/// Looks up the key without the cache. The engines can't enforce its state, because they don't know
+/// that the HMAC secret belongs to it.
 async fn key_for_hmac(call: &Call<'_>, action: Action, name: &str) -> Result<Key> {
     call.bypass_cache();
     let key = parameters::key(call, action, name).await?;
@@ -103,20 +114,21 @@ async fn key_for_hmac(call: &Call<'_>, action: Action, name: &str) -> Result<Key
     Ok(key)
 }
 
-/// In Vault each version of any key has a secret for HMACs. Here it is made at its first use.
-async fn provide_hmac_secret(call: &Call<'_>, key: &Key, number: u32) -> Result<KeyId> {
+/// Returns the HMAC secret of a key version, generating it on first use. In Vault, every version of
+/// every key has one.
+async fn hmac_secret(call: &Call<'_>, key: &Key, number: u32) -> Result<KeyId> {
     if key.record().transit.last_hmac_version < number {
-        let note = call.cluster.change(&key.stored, |record| {
+        let update = call.cluster.update(&key.stored, |record| {
             record.transit.last_hmac_version = number.max(record.transit.last_hmac_version);
             Ok(())
         });
-        note.await?;
+        update.await?;
     }
     let label = key.id().hmac_label(number);
-    call.cluster.provide(label, KeyAlgorithm::GenericSecret(32), Attributes::SIGN).await
+    call.cluster.get_or_generate(label, KeyAlgorithm::GenericSecret(32), Attributes::SIGN).await
 }
 
-/// How the inputs of a request are signed.
+/// The signing parameters of a request.
 struct Scheme {
     mechanism: SignMechanism,
     input: Input,
@@ -124,24 +136,24 @@ struct Scheme {
 }
 
 enum Input {
-    /// The engine gets the whole message.
+    /// The engine receives the whole message.
     Message,
-    /// The gateway hashes it, so it may be longer than the engine takes.
+    /// The gateway hashes the message, so it may exceed the engine's size limit.
     ToHash(&'static Algorithm),
-    /// The client has hashed it to so many bytes.
+    /// The client sends a digest of this length.
     Digest(usize),
 }
 
 impl Scheme {
-    fn of_hmac(fields: Fields<'_>) -> Result<Self> {
+    fn for_hmac(fields: Fields<'_>) -> Result<Self> {
         let mechanism = SignMechanism::Hmac(hash(fields)?.0);
         Ok(Self { mechanism, input: Input::Message, base64: const { &BASE64 } })
     }
 
-    fn of_signature(key: &Key, fields: Fields<'_>) -> Result<Self> {
+    fn for_signature(key: &Key, fields: Fields<'_>) -> Result<Self> {
         let (hash, function) = hash(fields)?;
         let (encoding, base64) = fields.choice("marshaling_algorithm", &MARSHALINGS)?;
-        // The salt is as long as the hash, which those who verify with `auto` accept, too.
+        // The salt always has the length of the hash, which verifiers that use `auto` also accept.
         fields.choice("salt_length", &[("auto", ()), ("hash", ())])?;
         let rsa =
             [("pss", SignMechanism::RsaPss(hash)), ("pkcs1v15", SignMechanism::RsaPkcs1(hash))];
@@ -149,10 +161,14 @@ impl Scheme {
         let hashed =
             if prehashed { Input::Digest(hash.digest_len()) } else { Input::ToHash(function) };
         let (mechanism, input) = match key.spec.algorithm {
-            sort if sort.is_rsa() => (fields.choice("signature_algorithm", &rsa)?, hashed),
-            sort if sort.is_ec() => (SignMechanism::Ecdsa(hash, encoding), hashed),
-            sort if prehashed => return Err(not_offered(format_args!("prehashed with {sort}"))),
-            sort if sort.is_ml_dsa() => (SignMechanism::MlDsa, Input::Message),
+            algorithm if algorithm.is_rsa() => {
+                (fields.choice("signature_algorithm", &rsa)?, hashed)
+            }
+            algorithm if algorithm.is_ec() => (SignMechanism::Ecdsa(hash, encoding), hashed),
+            algorithm if prehashed => {
+                return Err(unsupported(format_args!("prehashed with {algorithm}")));
+            }
+            algorithm if algorithm.is_ml_dsa() => (SignMechanism::MlDsa, Input::Message),
             _ => (SignMechanism::Ed25519, Input::Message),
         };
         Ok(Self { mechanism, input, base64 })
@@ -166,11 +182,11 @@ impl Scheme {
         input: Fields<'_>,
     ) -> Result<String> {
         let signature = call.sign(self.request(key, &self.data(input)?)).await?;
-        Ok(Versioned::text(number, &signature, self.base64))
+        Ok(Versioned::encode(number, &signature, self.base64))
     }
 
     fn data(&self, input: Fields<'_>) -> Result<Vec<u8>> {
-        input.text("input")?;
+        input.string("input")?;
         match self.input {
             Input::Message => input.bytes("input", 0..=MAX_CRYPTO_INPUT),
             Input::Digest(length) => input.bytes("input", length..=length),

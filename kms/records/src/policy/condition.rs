@@ -5,25 +5,25 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::json::{each, object, texts};
-use super::{ARN_COMPONENTS, Defects, MalformedPolicy, Question, malformed, parse_all};
+use super::json::{object, one_or_many, strings};
+use super::{ARN_COMPONENTS, AccessRequest, Defects, MalformedPolicy, malformed, parse_all};
 use crate::pattern::Pattern;
 
 /// One operator with one condition key.
 #[derive(Debug, Clone)]
 pub(super) struct Condition {
-    key: Key,
-    test: Test,
+    key: ConditionKey,
+    matcher: Matcher,
     is_negated: bool,
-    /// Whether all of the request's values must pass, and not just one.
-    needs_all: bool,
+    /// Whether all of the request's values must match, rather than at least one.
+    match_all: bool,
     /// The result for a request that has no value.
     if_absent: bool,
 }
 
 impl Condition {
-    /// Parses the `Condition` element of an `Allow` statement, or of one that `denies`.
-    pub(super) fn all_in(
+    /// Parses a `Condition` element. `denies` is true for a `Deny` statement.
+    pub(super) fn parse_element(
         block: &Value,
         denies: bool,
         defects: &mut Defects,
@@ -40,11 +40,17 @@ impl Condition {
                     defects.report(format!("{operator} has {name:?} twice, ignoring case"));
                 }
                 // The parser does not keep the spelling: 1.10 would be compared as "1.1".
-                if each(name, Some(values))?.iter().any(Value::is_f64) {
+                if one_or_many(name, Some(values))?.iter().any(Value::is_f64) {
                     defects.report(format!("put the number for {name:?} in quotes"));
                 }
-                let key = Key::parse(name, defects)?;
-                all.push(Self::parse(operator, key, texts(name, Some(values))?, denies, defects)?);
+                let key = ConditionKey::parse(name, defects)?;
+                all.push(Self::parse(
+                    operator,
+                    key,
+                    strings(name, Some(values))?,
+                    denies,
+                    defects,
+                )?);
             }
         }
         Ok(all)
@@ -52,7 +58,7 @@ impl Condition {
 
     fn parse(
         operator: &str,
-        key: Key,
+        key: ConditionKey,
         values: Vec<String>,
         denies: bool,
         defects: &mut Defects,
@@ -61,8 +67,9 @@ impl Condition {
             let Some(Ok(if_absent)) = (values.len() == 1).then(|| values[0].parse()) else {
                 return Err(malformed("Null takes true or false"));
             };
-            let (test, is_negated) = (Test::Exists, if_absent);
-            return Ok(Self { key, test, is_negated, needs_all: false, if_absent });
+            let matcher = Matcher::Exists;
+            let is_negated = if_absent;
+            return Ok(Self { key, matcher, is_negated, match_all: false, if_absent });
         }
         let unknown = || format!("the condition operator {operator:?} is not offered");
         let (set, name) = operator.split_once(':').unwrap_or(("", operator));
@@ -70,19 +77,21 @@ impl Condition {
             defects.report(unknown());
         }
         let if_exists = name.ends_with("IfExists");
-        let test = match name.strip_suffix("IfExists").unwrap_or(name) {
-            "StringEquals" | "StringNotEquals" => Test::Equals(values),
-            "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" => Test::ignoring_case(&values),
-            "StringLike" | "StringNotLike" => Test::Like(parse_all(&values)?),
-            "ArnEquals" | "ArnNotEquals" | "ArnLike" | "ArnNotLike" => {
-                Test::from_arns(&key, &values, defects)?
+        let matcher = match name.strip_suffix("IfExists").unwrap_or(name) {
+            "StringEquals" | "StringNotEquals" => Matcher::Equals(values),
+            "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" => {
+                Matcher::ignoring_case(&values)
             }
-            "Bool" => Test::from_booleans(&key, &values, defects),
+            "StringLike" | "StringNotLike" => Matcher::Like(parse_all(&values)?),
+            "ArnEquals" | "ArnNotEquals" | "ArnLike" | "ArnNotLike" => {
+                Matcher::from_arns(&key, &values, defects)?
+            }
+            "Bool" => Matcher::from_booleans(&key, &values, defects),
             _ => return Err(malformed(unknown())),
         };
         let is_negated = name.contains("Not");
-        let (needs_all, if_absent) = match (set, &key) {
-            ("", Key::ContextKeys) => {
+        let (match_all, if_absent) = match (set, &key) {
+            ("", ConditionKey::ContextKeys) => {
                 defects.report(format!(
                     "kms:EncryptionContextKeys has several values; write ForAnyValue:{name} or \
                      ForAllValues:{name}"
@@ -90,7 +99,7 @@ impl Condition {
                 (!denies, is_negated || if_exists)
             }
             ("", _) => (is_negated, is_negated || if_exists),
-            ("ForAllValues", Key::Context(_)) => {
+            ("ForAllValues", ConditionKey::Context(_)) => {
                 defects.report(format!(
                     "OverlyPermissiveCondition: {operator} with kms:EncryptionContext:NAME matches \
                      every request without NAME; remove ForAllValues"
@@ -109,53 +118,57 @@ impl Condition {
             ("ForAnyValue", _) => (false, false),
             _ => return Err(malformed(unknown())),
         };
-        Ok(Self { key, test, is_negated, needs_all, if_absent })
+        Ok(Self { key, matcher, is_negated, match_all, if_absent })
     }
 
-    /// Most steps that it takes for each byte of an encryption context.
+    /// Returns the worst-case number of matching steps per byte of an encryption context.
     pub(super) fn cost(&self) -> usize {
-        let patterns = match (&self.key, &self.test) {
-            (Key::Context(_) | Key::ContextKeys, Test::Like(patterns)) => patterns.as_slice(),
-            (Key::Context(_) | Key::ContextKeys, Test::ArnLike(parts)) => parts.as_flattened(),
+        let patterns = match (&self.key, &self.matcher) {
+            (ConditionKey::Context(_) | ConditionKey::ContextKeys, Matcher::Like(patterns)) => {
+                patterns.as_slice()
+            }
+            (ConditionKey::Context(_) | ConditionKey::ContextKeys, Matcher::ArnLike(parts)) => {
+                parts.as_flattened()
+            }
             _ => return 0,
         };
         patterns.iter().map(|it| it.to_string().trim_start_matches(|c| c != '*').len()).sum()
     }
 
-    /// Whether the context has its key in several spellings. The condition could hold for one of
-    /// them, while the reader of the data believes another.
-    pub(super) fn is_ambiguous(&self, question: &Question<'_>) -> bool {
-        matches!(self.key, Key::Context(_)) && self.key.values(question).len() > 1
+    /// Returns whether the context contains the condition's key in several spellings that differ
+    /// only in case. The condition could match one of them while the application reads another.
+    pub(super) fn is_ambiguous(&self, request: &AccessRequest<'_>) -> bool {
+        matches!(self.key, ConditionKey::Context(_)) && self.key.values(request).len() > 1
     }
 
-    pub(super) fn holds(&self, question: &Question<'_>) -> bool {
-        let values = self.key.values(question);
-        let mut results = values.iter().map(|value| self.test.passes(value) != self.is_negated);
-        match (values.is_empty(), self.needs_all) {
+    pub(super) fn is_satisfied(&self, request: &AccessRequest<'_>) -> bool {
+        let values = self.key.values(request);
+        let mut results = values.iter().map(|value| self.matcher.matches(value) != self.is_negated);
+        match (values.is_empty(), self.match_all) {
             (true, _) => self.if_absent,
-            (false, true) => results.all(|passes| passes),
-            (false, false) => results.any(|passes| passes),
+            (false, true) => results.all(|matches| matches),
+            (false, false) => results.any(|matches| matches),
         }
     }
 }
 
 #[derive(Debug, Clone)]
-enum Test {
+enum Matcher {
     Exists,
     Equals(Vec<String>),
-    EqualsInLowerCase(Vec<String>),
+    EqualsIgnoreCase(Vec<String>),
     Like(Vec<Pattern>),
     /// Patterns for both parts of [`split_arn`].
     ArnLike(Vec<[Pattern; 2]>),
 }
 
-impl Test {
+impl Matcher {
     fn ignoring_case(values: &[String]) -> Self {
-        Self::EqualsInLowerCase(values.iter().map(|it| it.to_lowercase()).collect())
+        Self::EqualsIgnoreCase(values.iter().map(|it| it.to_lowercase()).collect())
     }
 
-    fn from_booleans(key: &Key, values: &[String], defects: &mut Defects) -> Self {
-        if !matches!(key, Key::GrantIsForResource) {
+    fn from_booleans(key: &ConditionKey, values: &[String], defects: &mut Defects) -> Self {
+        if !matches!(key, ConditionKey::GrantIsForResource) {
             defects.report("Bool requires a Boolean condition key; use StringEquals");
         }
         if !values.iter().all(|it| matches!(&*it.to_ascii_lowercase(), "true" | "false")) {
@@ -165,16 +178,24 @@ impl Test {
     }
 
     fn from_arns(
-        key: &Key,
+        key: &ConditionKey,
         values: &[String],
         defects: &mut Defects,
     ) -> Result<Self, MalformedPolicy> {
-        if matches!(key, Key::Account | Key::UserName | Key::ViaService | Key::GrantIsForResource) {
+        if matches!(
+            key,
+            ConditionKey::Account
+                | ConditionKey::UserName
+                | ConditionKey::ViaService
+                | ConditionKey::GrantIsForResource
+        ) {
             defects.report("an Arn operator requires a condition key that is an ARN");
         }
         let Some(arns) = values.iter().map(|it| split_arn(it)).collect::<Option<Vec<_>>>() else {
             // `*` is unambiguous where every value of the key is an ARN.
-            if values != ["*"] || !matches!(key, Key::PrincipalArn | Key::SourceArn) {
+            if values != ["*"]
+                || !matches!(key, ConditionKey::PrincipalArn | ConditionKey::SourceArn)
+            {
                 defects.report(
                     "an Arn operator requires all six components, as in \
                      arn:aws:iam::*:user/NAME; StringLike matches any text",
@@ -189,11 +210,11 @@ impl Test {
         Ok(Self::ArnLike(patterns))
     }
 
-    fn passes(&self, value: &str) -> bool {
+    fn matches(&self, value: &str) -> bool {
         match self {
             Self::Exists => true,
-            Self::Equals(texts) => texts.iter().any(|text| text == value),
-            Self::EqualsInLowerCase(texts) => texts.contains(&value.to_lowercase()),
+            Self::Equals(strings) => strings.iter().any(|text| text == value),
+            Self::EqualsIgnoreCase(strings) => strings.contains(&value.to_lowercase()),
             Self::Like(patterns) => patterns.iter().any(|pattern| pattern.matches(value)),
             Self::ArnLike(patterns) => split_arn(value).is_some_and(|[prefix, resource]| {
                 patterns.iter().any(|[head, tail]| head.matches(prefix) && tail.matches(resource))
@@ -202,9 +223,9 @@ impl Test {
     }
 }
 
-/// What a condition looks at. In the names of condition keys, case does not count.
+/// A condition key. Their names are case-insensitive.
 #[derive(Debug, Clone)]
-enum Key {
+enum ConditionKey {
     /// The name is in [`lowercase`].
     Context(String),
     ContextKeys,
@@ -218,7 +239,7 @@ enum Key {
     SourceAccount,
 }
 
-impl Key {
+impl ConditionKey {
     fn parse(name: &str, defects: &mut Defects) -> Result<Self, MalformedPolicy> {
         let lower = name.to_ascii_lowercase();
         if let Some(key) = lower.strip_prefix("kms:encryptioncontext:") {
@@ -240,17 +261,17 @@ impl Key {
         }
     }
 
-    fn values<'a>(&self, question: &Question<'a>) -> Vec<Cow<'a, str>> {
-        let pairs = question.context.iter();
+    fn values<'a>(&self, request: &AccessRequest<'a>) -> Vec<Cow<'a, str>> {
+        let pairs = request.context.iter();
         match self {
             Self::Context(wanted) => pairs
                 .filter(|(key, _)| lowercase(key).eq(wanted.chars()))
                 .map(|(_, value)| Cow::from(*value))
                 .collect(),
             Self::ContextKeys => pairs.map(|(key, _)| Cow::from(*key)).collect(),
-            Self::Account => vec![question.account.as_str().into()],
-            Self::PrincipalArn => vec![question.principal.arn(question.account).into()],
-            Self::UserName => vec![question.principal.as_str().into()],
+            Self::Account => vec![request.account.as_str().into()],
+            Self::PrincipalArn => vec![request.principal.arn(request.account).into()],
+            Self::UserName => vec![request.principal.as_str().into()],
             Self::ViaService | Self::GrantIsForResource | Self::SourceArn | Self::SourceAccount => {
                 Vec::new()
             }

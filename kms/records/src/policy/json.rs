@@ -1,4 +1,4 @@
-//! Reads the JSON of a policy so that no part of it is overlooked.
+//! Strict JSON parsing for policies, so that no element is silently ignored.
 
 use core::fmt;
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use super::{MalformedPolicy, malformed};
 
-/// Parses a document in which no object has a name twice.
+/// Parses a document, and rejects duplicate names in an object.
 pub(super) fn parse(text: &str) -> Result<Value, MalformedPolicy> {
     let text = text.trim_start_matches('\u{feff}');
     serde_json::from_str(text)
@@ -20,7 +20,7 @@ pub(super) fn object(value: &Value) -> Result<&Map<String, Value>, MalformedPoli
     value.as_object().ok_or_else(|| malformed(format!("expected an object instead of {value}")))
 }
 
-/// The elements of an object, which may have no others.
+/// Returns the named elements of an object, and rejects all others.
 pub(super) fn elements<'a, const N: usize>(
     value: &'a Value,
     names: [&str; N],
@@ -35,8 +35,8 @@ pub(super) fn elements<'a, const N: usize>(
     }
 }
 
-/// An element that is one value, or a list of at least one.
-pub(super) fn each<'a>(
+/// Returns the values of an element, which is either a single value or a non-empty list.
+pub(super) fn one_or_many<'a>(
     name: &str,
     element: Option<&'a Value>,
 ) -> Result<&'a [Value], MalformedPolicy> {
@@ -48,8 +48,8 @@ pub(super) fn each<'a>(
     }
 }
 
-/// The same as texts. IAM takes numbers and booleans without quotes.
-pub(super) fn texts(name: &str, element: Option<&Value>) -> Result<Vec<String>, MalformedPolicy> {
+/// Like [`one_or_many`], as strings. IAM accepts unquoted numbers and booleans.
+pub(super) fn strings(name: &str, element: Option<&Value>) -> Result<Vec<String>, MalformedPolicy> {
     let text = |value: &Value| match value {
         Value::String(text) if text.contains("${") => {
             Err(malformed(format!("policy variables are not offered: {text:?}")))
@@ -58,11 +58,11 @@ pub(super) fn texts(name: &str, element: Option<&Value>) -> Result<Vec<String>, 
         Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
         _ => Err(malformed(format!("{name} must be a string, or a list of strings"))),
     };
-    each(name, element)?.iter().map(text).collect()
+    one_or_many(name, element)?.iter().map(text).collect()
 }
 
-/// Any JSON without repeated names. `Value` would keep the last of two conditions, and drop the
-/// first.
+/// Deserializes any JSON without duplicate names. `Value` would silently keep only the last of two
+/// conditions.
 struct UniqueNames;
 
 impl<'de> Deserialize<'de> for UniqueNames {

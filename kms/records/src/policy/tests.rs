@@ -1,3 +1,5 @@
+//! Tests of policy parsing and evaluation.
+
 use serde_json::json;
 
 use super::*;
@@ -6,7 +8,7 @@ const APP: &str = "arn:aws:iam::000000000000:user/app";
 const TENANT: &str = "kms:EncryptionContext:tenant";
 const KEYS: &str = "kms:EncryptionContextKeys";
 
-/// A statement that allows all to all, but for the changes.
+/// Returns a statement that allows everything for everyone, with `changes` applied.
 fn statement(changes: &Value) -> Value {
     let mut statement =
         json!({ "Effect": "Allow", "Principal": "*", "Action": "kms:*", "Resource": "*" });
@@ -55,7 +57,7 @@ fn assert_holds<const N: usize>(changes: &Value, contexts: [&[(&str, &str)]; N],
 }
 
 fn decrypt_by_app(policy: &Policy, context: &[(&str, &str)]) -> Verdict {
-    policy.decide(&Question {
+    policy.decide(&AccessRequest {
         account: &Account::default(),
         principal: &"app".parse().unwrap(),
         action: Action::Decrypt,
@@ -102,7 +104,8 @@ fn a_statement_applies_by_principal_action_and_resource() {
 #[test]
 fn conditions_hold_as_in_iam() {
     let contexts: [&[_]; 3] = [&[], &[("team", "red")], &[("Team", "blue"), ("x", "y")]];
-    let (team, keys) = ("kms:EncryptionContext:team", "kms:EncryptionContextKeys");
+    let team = "kms:EncryptionContext:team";
+    let keys = "kms:EncryptionContextKeys";
     for (operator, key, value, expected) in [
         ("StringEquals", team, "red", [false, true, false]),
         ("StringEquals", team, "RED", [false, false, false]),
@@ -125,8 +128,8 @@ fn conditions_hold_as_in_iam() {
 }
 
 #[test]
-fn what_would_not_be_enforced_is_refused_by_name() {
-    for (changes, named) in [
+fn unsupported_elements_are_rejected_by_name() {
+    for (changes, expected) in [
         (json!({ "NotPrincipal": "*" }), "NotPrincipal"),
         (json!({ "Resource": null, "NotResource": "*" }), "NotResource"),
         (json!({ "NotAction": "kms:Sign" }), "not both"),
@@ -148,7 +151,7 @@ fn what_would_not_be_enforced_is_refused_by_name() {
         (json!({ "Condition": { "StringLike": { "aws:username": "${x}" } } }), "variables"),
     ] {
         let error = parse(&[json!({}), changes]).unwrap_err().to_string();
-        assert!(error.starts_with("statement 2: ") && error.contains(named), "{error}");
+        assert!(error.starts_with("statement 2: ") && error.contains(expected), "{error}");
     }
     let twice = r#"{"Statement": [{"Condition": {"Null": {}, "Null": {}}}]}"#.parse::<Policy>();
     assert!(twice.unwrap_err().to_string().contains("\"Null\" is there twice"));
@@ -210,7 +213,7 @@ fn set_operators_on_a_multivalued_key() {
 }
 
 #[test]
-fn keys_of_the_caller_and_of_services() {
+fn caller_and_service_condition_keys() {
     for (operator, key, value, holds) in [
         ("StringEquals", "AWS:USERNAME", "app", 1),
         ("StringEquals", "kms:CallerAccount", "000000000000", 1),
@@ -271,7 +274,7 @@ fn all_conditions_of_a_statement_must_hold() {
 fn a_defect_is_refused_in_a_new_policy_and_tolerated_in_a_stored_one() {
     let a = &json!("a");
     let twice = json!({ TENANT: "a", "kms:EncryptionContext:Tenant": "b" });
-    for (changes, named) in [
+    for (changes, expected) in [
         (condition("ForAllValues:StringEquals", TENANT, a), "OverlyPermissiveCondition"),
         (condition("ForAllValues:StringNotLikeIfExists", TENANT, a), "OverlyPermissiveCondition"),
         (condition("ForAnyValue:StringEqualsIfExists", KEYS, a), "remove IfExists"),
@@ -301,7 +304,7 @@ fn a_defect_is_refused_in_a_new_policy_and_tolerated_in_a_stored_one() {
     ] {
         let statements = [json!({}), changes];
         let error = parse(&statements).unwrap_err();
-        assert!(error.0.starts_with("statement 2: ") && error.0.contains(named), "{error}");
+        assert!(error.0.starts_with("statement 2: ") && error.0.contains(expected), "{error}");
         let stored = load(&statements);
         assert_eq!(stored.defect(), Some(&error));
         assert_eq!(json!(stored), json!(document(&statements)));

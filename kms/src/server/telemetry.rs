@@ -13,38 +13,39 @@ use crate::message::{Request, Response};
 
 /// Logs and counts requests, by API and outcome.
 #[derive(Default)]
-pub(super) struct Observer(RefCell<BTreeMap<(&'static str, &'static str), Series>>);
+pub(super) struct Telemetry(RefCell<BTreeMap<(&'static str, &'static str), Series>>);
 
-impl Observer {
+impl Telemetry {
     pub(super) fn observe(
         &self,
         api: &'static str,
         request: &Request,
-        answer: &Result<Response>,
+        result: &Result<Response>,
         took: Duration,
     ) {
-        let error = answer.as_ref().err();
-        let (outcome, deserves_warning) = match error.map(|error| error.kind) {
-            None if answer.as_ref().is_ok_and(|it| it.status().is_success()) => ("ok", false),
+        let error = result.as_ref().err();
+        let (outcome, should_warn) = match error.map(|error| error.kind) {
+            None if result.as_ref().is_ok_and(|it| it.status().is_success()) => ("ok", false),
             Some(Kind::AccessDenied) => ("denied", true),
-            Some(kind) if kind.is_of_authentication() => ("unauthenticated", true),
-            Some(kind) if kind.is_of_cluster() => ("failed", true),
+            Some(kind) if kind.is_authentication_error() => ("unauthenticated", true),
+            Some(kind) if kind.is_cluster_error() => ("failed", true),
             _ => ("refused", false),
         };
         let mut all = self.0.borrow_mut();
         let series = all.entry((api, outcome)).or_default();
         series.durations.observe(took);
-        let (id, problem) = (request.id, error.map(Error::for_operators));
-        let asked = request.field("x-amz-target").unwrap_or(request.head.uri.path());
+        let id = request.id;
+        let problem = error.map(Error::log_message);
+        let asked = request.header("x-amz-target").unwrap_or(request.head.uri.path());
         let asked = &asked[..asked.floor_char_boundary(300)];
-        if deserves_warning && let Some(more) = series.warnings.pass() {
+        if should_warn && let Some(more) = series.warnings.pass() {
             tracing::warn!(api, asked, %id, ?took, problem, more, "request {outcome}");
         } else {
             tracing::debug!(api, asked, %id, ?took, problem, "request {outcome}");
         }
     }
 
-    /// The page for Prometheus.
+    /// Renders the metrics for Prometheus.
     pub(super) fn metrics(&self, pool: &Pool) -> String {
         let usable = pool.status().iter().filter(|engine| engine.state.is_usable()).count();
         let mut page = Page::default();

@@ -1,5 +1,4 @@
-//! What the gateway does without being asked: rotations that are due, and removing the records of
-//! keys that the engines have deleted.
+//! Background maintenance: performs due rotations, and removes the records of deleted keys.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,60 +12,65 @@ use crate::error::Result;
 
 const INTERVAL: Duration = Duration::from_mins(10);
 
-/// Each key is looked up in one of so many rounds: once a day.
-const ROUNDS_A_DAY: u32 = 144;
+/// The number of rounds between full scans, which look up every key. This gives one scan a day.
+const ROUNDS_PER_FULL_SCAN: u32 = 144;
 
-const AFTER_FAILURE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-const TIME_FOR_A_STEP: Duration = Duration::from_mins(1);
+const STEP_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) async fn run(gateway: Rc<Gateway>) {
-    for number in (0..ROUNDS_A_DAY).cycle() {
+    for number in (0..ROUNDS_PER_FULL_SCAN).cycle() {
         let mut last_problem = String::new();
         while let Err(error) = round(&gateway, number == 0).await {
-            let problem = error.for_operators();
+            let problem = error.log_message();
             if problem != last_problem {
                 tracing::warn!(problem, "the cluster can't be used; trying again");
             }
             last_problem = problem;
-            tokio::time::sleep(AFTER_FAILURE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         tracing::debug!("upkeep is done");
         tokio::time::sleep(INTERVAL).await;
     }
 }
 
-async fn round(gateway: &Gateway, looks_at_all: bool) -> Result<()> {
+async fn round(gateway: &Gateway, is_full_scan: bool) -> Result<()> {
     let mut after = None;
     loop {
-        let cluster = gateway.within(TIME_FOR_A_STEP);
+        let cluster = gateway.with_timeout(STEP_TIMEOUT);
         let (records, next) =
             cluster.page::<KeyRecord>(KeyRecord::in_group(""), after, 1000).await?;
         for stored in records {
             let key = stored.record.id;
             let defect = stored.record.policy.as_ref().and_then(Policy::defect);
-            if let Some(defect) = defect.filter(|_| looks_at_all) {
+            if let Some(defect) = defect.filter(|_| is_full_scan) {
                 let problem = defect.to_string();
                 tracing::warn!(%key, problem, "invalid key policy; replace it with PutKeyPolicy");
             }
-            if let Err(error) = look_after(gateway, stored, looks_at_all).await {
-                let problem = error.for_operators();
+            if let Err(error) = maintain_key(gateway, stored, is_full_scan).await {
+                let problem = error.log_message();
                 tracing::warn!(%key, problem, "failed to rotate or remove a key");
             }
         }
         after = next;
         if after.is_none() {
-            // Makes the test key, for which the first request of AWS KMS would have no time.
-            return gateway.within(TIME_FOR_A_STEP).prove_health().await;
+            // This also generates the test key, for which the first XKS health check would have no
+            // time.
+            return gateway.with_timeout(STEP_TIMEOUT).check_health().await;
         }
     }
 }
 
-async fn look_after(gateway: &Gateway, stored: Stored<KeyRecord>, anyway: bool) -> Result<()> {
-    let cluster = gateway.within(TIME_FOR_A_STEP);
+async fn maintain_key(
+    gateway: &Gateway,
+    stored: Stored<KeyRecord>,
+    is_full_scan: bool,
+) -> Result<()> {
+    let cluster = gateway.with_timeout(STEP_TIMEOUT);
     let due = stored.record.rotation.filter(|schedule| schedule.due_at() <= clock::now());
-    if (anyway || due.is_some())
-        && let Some(key) = cluster.key_of(Rc::new(stored), false).await?
+    if (is_full_scan || due.is_some())
+        && let Some(key) = cluster.key_from_record(Rc::new(stored), false).await?
         && let Some(schedule) = due
         && key.material.key.state == KeyState::Enabled
     {

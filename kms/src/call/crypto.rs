@@ -1,4 +1,4 @@
-//! Uses of keys. The engine records each with the caller and the parameters of the call.
+//! Cryptographic operations. The engine audits each with the call's principal and parameters.
 
 use keycore_wire::{
     Attribute, CipherMechanism, Ciphertext, DataKey, Decrypt, DecryptInContext, Encrypt,
@@ -7,7 +7,7 @@ use keycore_wire::{
 };
 
 use super::Call;
-use crate::error::{Error, Except, Kind, Result};
+use crate::error::{Error, Kind, Result, ResultExt};
 
 impl Call<'_> {
     pub(crate) async fn encrypt(
@@ -23,11 +23,11 @@ impl Call<'_> {
     pub(crate) async fn decrypt(&self, request: Decrypt<'_>) -> Result<Secret> {
         let parameters = self.parameters();
         let context = self.context(&parameters);
-        let opened = self.use_key(&DecryptInContext { context, request }).await;
-        Ok(opened.map_err(Error::final_if_unsuitable)?.bytes)
+        let decrypted = self.use_key(&DecryptInContext { context, request }).await;
+        Ok(decrypted.map_err(Error::no_retry_if_unsuitable)?.bytes)
     }
 
-    /// The plaintext stays in the engine.
+    /// Re-encrypts inside the engine, so the gateway never sees the plaintext.
     pub(crate) async fn re_encrypt(
         &self,
         from: Decrypt<'_>,
@@ -35,15 +35,16 @@ impl Call<'_> {
         mechanism: CipherMechanism<'_>,
     ) -> Result<Ciphertext> {
         let parameters = self.parameters();
-        let (context, source) = (self.context(&parameters), KeySelector::Id(from.key));
+        let context = self.context(&parameters);
+        let source = KeySelector::Id(from.key);
         match self.use_key(&ReEncrypt { context, from, to, mechanism }).await {
-            // Either key can be the unsuitable one.
+            // Either the source or the destination key may lack its usage.
             Err(error) if error.kind == Kind::WrongUsage => {
-                let usages = self.cluster.ask(&FindKey { key: source }).await?.attributes;
+                let usages = self.cluster.send(&FindKey { key: source }).await?.attributes;
                 Err(if usages.has(Attribute::Decrypt) {
                     error
                 } else {
-                    error.final_if_unsuitable()
+                    error.no_retry_if_unsuitable()
                 })
             }
             other => other,
@@ -68,7 +69,7 @@ impl Call<'_> {
         Ok(self.use_key(&SignInContext { context, request }).await?.bytes)
     }
 
-    /// Whether the signature could have come of `signed`.
+    /// Returns whether `signature` is valid for `signed`.
     pub(crate) async fn verify(&self, signed: SignData<'_>, signature: &[u8]) -> Result<bool> {
         let SignData { key, mechanism, prehashed, data } = signed;
         let request =
@@ -76,12 +77,12 @@ impl Call<'_> {
         let parameters = self.parameters();
         let context = self.context(&parameters);
         let verified = self.use_key(&VerifyInContext { context, request }).await;
-        Ok(verified.map_err(Error::final_if_unsuitable).except(Kind::WrongSignature)?.is_some())
+        Ok(verified.map_err(Error::no_retry_if_unsuitable).none_if(Kind::WrongSignature)?.is_some())
     }
 
     async fn use_key<T: Operation>(&self, operation: &T) -> Result<T::Reply> {
-        let reply = self.cluster.ask(operation).await;
-        // Engines leave out refusals when there are many, so the gateway records those itself.
+        let reply = self.cluster.send(operation).await;
+        // The engines throttle audit records of refusals, so the gateway audits those itself.
         self.is_recorded.set(reply.is_ok());
         reply
     }
