@@ -340,7 +340,7 @@ impl Identity {
         let state = self.state();
         let password =
             state.password.as_ref().filter(|_| refusal.code == RefusalCode::BadCredentials);
-        match password.and_then(|password| keycore_files::password_doubt(password.expose())) {
+        match password.and_then(|password| keycore_files::password_hint(password.expose())) {
             Some(doubt) => {
                 Refusal::new(refusal.code, format!("{refusal}; of the password given: {doubt}"))
             }

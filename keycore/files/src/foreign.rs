@@ -1,3 +1,5 @@
+//! Recognizes common file formats that are mistaken for PEM.
+
 use core::fmt;
 
 use memchr::memmem;
@@ -12,15 +14,15 @@ pub enum Foreign {
     Certificate,
     /// A private key in DER: PKCS#8, PKCS#1 or SEC 1.
     PrivateKey,
-    /// A request for a certificate in DER.
+    /// A certificate signing request in DER.
     Request,
     /// Certificates in PKCS#7, in DER.
     Pkcs7,
     /// A key with its certificates in PKCS#12 (`.p12`, `.pfx`).
     Pkcs12,
-    /// A keystore of Java (JKS or JCEKS).
+    /// A Java keystore (JKS or JCEKS).
     JavaKeystore,
-    /// A private key in PuTTY's form.
+    /// A private key in PuTTY's format.
     Putty,
     /// A public key for OpenSSH.
     SshPublicKey,
@@ -30,11 +32,11 @@ pub enum Foreign {
     OtherDer,
     /// A web page, perhaps an error message.
     Html,
-    /// PEM that is encoded as a whole in Base64, as Kubernetes keeps secrets.
+    /// PEM that is Base64-encoded again, as in Kubernetes secrets.
     EncodedPem,
     /// DER in Base64, without the `BEGIN` and `END` lines of PEM.
     BareBase64,
-    /// A ZIP archive, as some authorities send certificates.
+    /// A ZIP archive, which some CAs use to deliver certificates.
     Zip,
     /// Compressed by gzip.
     Gzip,
@@ -58,13 +60,13 @@ impl Foreign {
             _ if memmem::find(text, b"LS0tLS1CRUdJT").is_some() => Self::EncodedPem, // -----BEGIN
             // A sequence of 128 bytes or more.
             _ if text.starts_with(b"MI") && text.iter().all(is_base64) => Self::BareBase64,
-            _ => Self::of_der(sequence(bytes)?),
+            _ => Self::from_der(sequence(bytes)?),
         })
     }
 
-    /// Returns the type by the first fields of the outer sequence (RFC 5280, 5958, 8017, 5915,
-    /// 2986, 5652, 7292).
-    fn of_der(fields: &[u8]) -> Self {
+    /// Classifies DER by the first fields of its outer sequence (RFC 5280, 5958, 8017, 5915, 2986,
+    /// 5652, 7292).
+    fn from_der(fields: &[u8]) -> Self {
         match fields {
             [0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x07, 0x02, ..] => Self::Pkcs7,
             [0x02, 0x01, 0x03, 0x30, ..] => Self::Pkcs12,
@@ -134,10 +136,10 @@ fn is_base64(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || byte.is_ascii_whitespace() || matches!(byte, b'+' | b'/' | b'=')
 }
 
-/// Returns the content of the DER sequence that `bytes` begin with. It may be cut off.
+/// Returns the content of the DER sequence at the start of `bytes`. It may be truncated.
 fn sequence(bytes: &[u8]) -> Option<&[u8]> {
     match bytes {
-        [0x30, 0x80, content @ ..] // PKCS#12 and PKCS#7 may leave the length open (BER)
+        [0x30, 0x80, content @ ..] // PKCS#12 and PKCS#7 may use BER's indefinite length
         | [0x30, 0x81, _, content @ ..]
         | [0x30, 0x82, _, _, content @ ..]
         | [0x30, 0x83, _, _, _, content @ ..]
@@ -151,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_bytes_tell() {
+    fn format_is_detected_from_the_first_bytes() {
         for (bytes, expected) in [
             (&b" \r\n"[..], Some(Foreign::Empty)),
             (b"\xfe\xed\xfe\xed\0\0\0\x02", Some(Foreign::JavaKeystore)),

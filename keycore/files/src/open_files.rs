@@ -1,8 +1,10 @@
+//! Raises the limit of open file descriptors.
+
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Lets this process, and those that it starts from now on, open `wanted` files at a time, or as
-/// many as its hard limit allows (`RLIMIT_NOFILE`). The usual soft limit of 1,024 exists for
-/// programs that use `select(2)`. Returns the limit that holds now; `u64::MAX` if there is none.
+/// Raises the soft `RLIMIT_NOFILE` to `wanted`, or to the hard limit if that is lower. Child
+/// processes inherit it. The usual soft limit of 1,024 only exists for programs that use
+/// `select(2)`. Returns the resulting limit; `u64::MAX` means unlimited.
 pub fn raise_open_files(wanted: u64) -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let current = current.unwrap_or(u64::MAX);
@@ -16,12 +18,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_is_raised_as_far_as_it_may_and_never_lowered() {
+    fn limit_is_raised_up_to_the_hard_limit_and_never_lowered() {
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-        let few = current.map_or(64, |current| current.min(64));
-        setrlimit(Resource::Nofile, Rlimit { current: Some(few), maximum }).unwrap();
-        assert_eq!(raise_open_files(few - 1), few);
-        assert_eq!(raise_open_files(few + 1), maximum.map_or(few + 1, |most| most.min(few + 1)));
+        let low = current.map_or(64, |current| current.min(64));
+        setrlimit(Resource::Nofile, Rlimit { current: Some(low), maximum }).unwrap();
+        assert_eq!(raise_open_files(low - 1), low);
+        assert_eq!(raise_open_files(low + 1), maximum.map_or(low + 1, |hard| hard.min(low + 1)));
         assert_eq!(raise_open_files(u64::MAX), maximum.unwrap_or(u64::MAX));
         assert_eq!(getrlimit(Resource::Nofile).current, maximum);
     }

@@ -1,35 +1,37 @@
+//! Normalizes passwords, and diagnoses common mistakes in password files.
+
 use unicode_normalization::UnicodeNormalization;
 use zeroize::Zeroizing;
 
 use crate::text::utf8;
 
-/// Returns the normal form of a password, however it was typed or saved. Removes a byte order mark
-/// and the end of the line, converts UTF-16 to UTF-8, and composes letters (Unicode's NFC), because
-/// macOS types `ä` as two characters. Bytes that are no text stay as they are.
+/// Normalizes a password, so that it doesn't depend on how it was typed or saved. Removes a byte
+/// order mark and trailing newlines, converts UTF-16 to UTF-8, and applies Unicode NFC, because
+/// macOS enters `ä` as two code points. Bytes that are not text are left unchanged.
 ///
-/// To check a password, try the original bytes first: a password that was set with such bytes in it
-/// must still work.
+/// When verifying a password, try the original bytes first: a password that was set with such bytes
+/// must keep working.
 pub fn password(given: &[u8]) -> Zeroizing<Vec<u8>> {
-    let mut plain = utf8(given);
-    while let Some(b'\n' | b'\r') = plain.last() {
-        plain.pop();
+    let mut decoded = utf8(given);
+    while let Some(b'\n' | b'\r') = decoded.last() {
+        decoded.pop();
     }
-    let Ok(text) = core::str::from_utf8(&plain) else { return plain };
+    let Ok(text) = core::str::from_utf8(&decoded) else { return decoded };
     if text.is_ascii() {
-        return plain;
+        return decoded;
     }
     // NFC is at most three times as long (UAX #15, "Maximum expansion"). So the vector never grows,
     // which would leave a copy of the password in memory.
-    let mut composed = Zeroizing::new(Vec::with_capacity(plain.len() * 3));
+    let mut composed = Zeroizing::new(Vec::with_capacity(decoded.len() * 3));
     for character in text.nfc() {
         composed.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
     }
     composed
 }
 
-/// Returns a hint at what may be wrong with a refused password, for the person who saved it. It
-/// describes the form of the file, and reveals nothing of the password itself.
-pub fn password_doubt(given: &[u8]) -> Option<&'static str> {
+/// Returns a hint why a password may have been rejected. It describes the file's format, and
+/// reveals nothing about the password itself.
+pub fn password_hint(given: &[u8]) -> Option<&'static str> {
     let password = password(given);
     let Ok(text) = core::str::from_utf8(&password) else {
         return Some(
@@ -54,12 +56,18 @@ pub fn password_doubt(given: &[u8]) -> Option<&'static str> {
     }
 }
 
+/// The former name of [`password_hint`].
+#[deprecated(note = "renamed to `password_hint`")]
+pub fn password_doubt(given: &[u8]) -> Option<&'static str> {
+    password_hint(given)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_one_however_it_was_saved() {
+    fn encoding_and_line_ending_are_normalized() {
         for saved in [
             &b"Abcdefgh-1234567"[..],
             b"Abcdefgh-1234567\n",
@@ -74,13 +82,13 @@ mod tests {
     }
 
     #[test]
-    fn a_letter_in_two_pieces_is_the_letter() {
+    fn combining_characters_are_composed() {
         assert_eq!(*password("Schlu\u{308}ssel".as_bytes()), *"Schl\u{fc}ssel".as_bytes());
     }
 
     #[test]
-    fn what_may_not_belong_to_it_is_said() {
-        for (given, doubt) in [
+    fn likely_mistakes_get_a_hint() {
+        for (given, hint) in [
             (&b"M\xfcller 1234\n"[..], "UTF-8"),
             (b"\xef\xbb\xbf\r\n", "empty"),
             (b"# of web\nAbcdefgh\n", "lines"),
@@ -90,15 +98,15 @@ mod tests {
             ("Abcd\u{a0}efgh".as_bytes(), "non-breaking"),
             (b"Abcdefgh\0", "invisible"),
         ] {
-            assert!(password_doubt(given).unwrap().contains(doubt), "{doubt}");
+            assert!(password_hint(given).unwrap().contains(hint), "{hint}");
         }
-        for good in [&b"Abcdefgh\r\n"[..], b"two words", b"it's", "Schl\u{fc}ssel".as_bytes()] {
-            assert_eq!(password_doubt(good), None);
+        for valid in [&b"Abcdefgh\r\n"[..], b"two words", b"it's", "Schl\u{fc}ssel".as_bytes()] {
+            assert_eq!(password_hint(valid), None);
         }
     }
 
     #[test]
-    fn blanks_and_other_bytes_belong_to_it() {
+    fn spaces_and_non_utf8_bytes_are_preserved() {
         assert_eq!(*password(b" two words "), *b" two words ");
         assert_eq!(*password(b"M\xfcller"), *b"M\xfcller");
     }

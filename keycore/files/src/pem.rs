@@ -1,3 +1,5 @@
+//! A PEM parser (RFC 7468) that tolerates copy-and-paste damage, and explains what it rejects.
+
 use core::fmt;
 
 use data_encoding::BASE64;
@@ -5,19 +7,19 @@ use memchr::memmem;
 use zeroize::Zeroizing;
 
 use crate::foreign::Foreign;
-use crate::text::{utf8, utf8_throughout};
+use crate::text::{mixed_to_utf8, utf8};
 
-/// The type of a block of PEM.
+/// The type of a PEM block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Kind {
     /// A certificate, also as `X509 CERTIFICATE` and as OpenSSL's `TRUSTED CERTIFICATE`.
     Certificate,
-    /// A request for a certificate, also as `NEW CERTIFICATE REQUEST` (RFC 7468, section 7).
+    /// A certificate signing request, also as `NEW CERTIFICATE REQUEST` (RFC 7468, section 7).
     Request,
-    /// A list of revoked certificates.
+    /// A certificate revocation list.
     Crl,
-    /// A private key of any form, encrypted or not.
+    /// A private key in any format, encrypted or not.
     PrivateKey,
     /// A public key.
     PublicKey,
@@ -25,18 +27,19 @@ pub enum Kind {
     Other,
 }
 
-/// One block of PEM, as it stands in the file.
+/// A PEM block whose body has not been decoded yet.
 pub struct PemBlock {
     label: String,
     line: usize,
     body: Zeroizing<Vec<u8>>,
 }
 
-/// Why nothing could be read from a file that should be PEM.
+/// An error in a file that should be PEM.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PemError {
-    /// Another program changed the hyphens, or some were lost in copying.
+    /// A `BEGIN` or `END` line has the wrong hyphens, probably from a word processor or from
+    /// copying.
     #[error(
         "line {line}: `{label}` needs exactly five hyphens on each side, as in -----{label}-----"
     )]
@@ -46,7 +49,7 @@ pub enum PemError {
         /// `BEGIN` or `END`, and the label.
         label: String,
     },
-    /// The block has no end.
+    /// The block has no `END` line.
     #[error("line {line}: the block has no line -----END {label}-----; the file may be truncated")]
     NoEnd {
         /// The line on which the block begins, counted from 1.
@@ -54,7 +57,7 @@ pub enum PemError {
         /// The label of the block.
         label: String,
     },
-    /// There is an end without a beginning.
+    /// An `END` line has no `BEGIN` line.
     #[error(
         "line {line}: -----END {label}----- ends nothing; the line -----BEGIN {label}----- is \
          missing"
@@ -72,10 +75,10 @@ pub enum PemError {
         line: usize,
         /// The label of the block.
         label: String,
-        /// The first character that does not belong there; `None` if some are missing.
+        /// The first invalid character; `None` if the length is wrong.
         found: Option<char>,
     },
-    /// Lines are missing between beginning and end.
+    /// The content is shorter than its DER header states.
     #[error(
         "line {line}: the block {label} is damaged: only {length} of its {expected} bytes are there"
     )]
@@ -84,9 +87,9 @@ pub enum PemError {
         line: usize,
         /// The label of the block.
         label: String,
-        /// How many bytes there are.
+        /// The actual length in bytes.
         length: usize,
-        /// How many bytes there should be, according to the header of the DER.
+        /// The length in bytes according to the DER header.
         expected: usize,
     },
     /// The file is PEM, but has no block of the wanted type.
@@ -97,15 +100,15 @@ pub enum PemError {
         /// The labels of its blocks.
         found: String,
     },
-    /// It is another kind of file.
+    /// The file has another known format.
     #[error("it holds no {wanted}: it is {found}{}", advice(*found))]
     Foreign {
         /// The wanted type.
         wanted: Kind,
-        /// What it is.
+        /// The detected format.
         found: Foreign,
     },
-    /// The file has no block of PEM, and is of no known type.
+    /// The file has no PEM block and no known format.
     #[error("it holds no {wanted}: no line begins with -----BEGIN")]
     NotPem {
         /// The wanted type.
@@ -130,7 +133,7 @@ fn advice_on_blocks(found: &str) -> &'static str {
 }
 
 impl PemError {
-    /// Whether the file seems to hold a private key, though none can be read from it.
+    /// Returns whether the file appears to contain a private key, although none could be read.
     pub fn is_private_key(&self) -> bool {
         match self {
             Self::Boundary { label, .. }
@@ -149,7 +152,7 @@ impl PemError {
 }
 
 impl Kind {
-    fn of(label: &str) -> Self {
+    fn from_label(label: &str) -> Self {
         match label {
             "CERTIFICATE" | "X509 CERTIFICATE" | "TRUSTED CERTIFICATE" => Self::Certificate,
             "CERTIFICATE REQUEST" | "NEW CERTIFICATE REQUEST" => Self::Request,
@@ -182,7 +185,7 @@ impl PemBlock {
 
     /// Returns the type of the block.
     pub fn kind(&self) -> Kind {
-        Kind::of(&self.label)
+        Kind::from_label(&self.label)
     }
 
     /// Returns the line on which it begins, counted from 1.
@@ -190,18 +193,18 @@ impl PemBlock {
         self.line
     }
 
-    /// Whether it is a private key that a password protects.
+    /// Returns whether the block is a password-protected private key.
     pub fn is_encrypted(&self) -> bool {
         self.label == "ENCRYPTED PRIVATE KEY" || memmem::find(&self.body, b"ENCRYPTED").is_some()
     }
 
-    /// Returns its content. Of a `TRUSTED CERTIFICATE`, this is only the certificate.
+    /// Decodes the block. For a `TRUSTED CERTIFICATE`, returns only the certificate.
     ///
     /// # Errors
     ///
     /// [`PemError::NotBase64`] or [`PemError::Short`].
     pub fn der(&self) -> Result<Zeroizing<Vec<u8>>, PemError> {
-        let text = base64_of(&self.body);
+        let text = extract_base64(&self.body);
         let mut der =
             Zeroizing::new(vec![0; BASE64.decode_len(text.len()).map_err(|_| self.not_base64())?]);
         let length = BASE64.decode_mut(&text, &mut der).map_err(|_| self.not_base64())?;
@@ -213,7 +216,7 @@ impl PemBlock {
         let is_der = self.kind() != Kind::Other
             && !self.label.starts_with("OPENSSH")
             && !self.is_encrypted();
-        if let Some(expected) = first_sequence(&der).filter(|_| is_der) {
+        if let Some(expected) = declared_length(&der).filter(|_| is_der) {
             if expected > length {
                 return Err(PemError::Short {
                     line: self.line,
@@ -233,11 +236,9 @@ impl PemBlock {
         let mut rest = without_headers(&self.body);
         let found = loop {
             rest = match rest {
-                [b'\\', b'n' | b'r', behind @ ..] => behind,
-                [b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'+' | b'/' | b'=', behind @ ..] => {
-                    behind
-                }
-                [byte, behind @ ..] if byte.is_ascii_whitespace() => behind,
+                [b'\\', b'n' | b'r', after @ ..] => after,
+                [b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'+' | b'/' | b'=', after @ ..] => after,
+                [byte, after @ ..] if byte.is_ascii_whitespace() => after,
                 _ => break String::from_utf8_lossy(&rest[..rest.len().min(4)]).chars().next(),
             }
         };
@@ -247,27 +248,27 @@ impl PemBlock {
     }
 }
 
-/// Returns all blocks of PEM in a file, in their order. Text outside of them is ignored, whatever
-/// its encoding is (RFC 7468, section 2). Two blocks may share a line.
+/// Returns all PEM blocks of a file, in order. Text outside them is ignored, whatever its encoding
+/// (RFC 7468, section 2). Two blocks may share a line.
 ///
 /// # Errors
 ///
 /// [`PemError`] if a line looks like the beginning or the end of a block, but is damaged or has no
 /// counterpart. So no block is skipped silently.
 pub fn pem_blocks(bytes: &[u8]) -> Result<Vec<PemBlock>, PemError> {
-    let bytes = without_web_blanks(&utf8_throughout(bytes));
+    let bytes = normalize_spaces(&mixed_to_utf8(bytes));
     let mut blocks = Vec::new();
     let mut open: Option<Boundary> = None;
-    let mut lines = LineCount::default();
+    let mut lines = LineCounter::default();
     for at in memchr::memchr_iter(b'N', &bytes) {
-        let Some(mut boundary) = Boundary::around(&bytes, at) else { continue };
-        let line = lines.at(&bytes, boundary.start);
+        let Some(mut boundary) = Boundary::parse_at(&bytes, at) else { continue };
+        let line = lines.line_at(&bytes, boundary.start);
         boundary.line = line;
-        if !boundary.whole {
-            let word = if boundary.begins { "BEGIN" } else { "END" };
+        if !boundary.is_well_formed {
+            let word = if boundary.is_begin { "BEGIN" } else { "END" };
             return Err(PemError::Boundary { line, label: format!("{word} {}", boundary.label) });
         }
-        open = match (open, boundary.begins) {
+        open = match (open, boundary.is_begin) {
             (None, true) => Some(boundary),
             (Some(begin), false) if begin.label == boundary.label => {
                 // If the two lines share their hyphens, the block is empty.
@@ -292,7 +293,7 @@ pub fn pem_blocks(bytes: &[u8]) -> Result<Vec<PemBlock>, PemError> {
 ///
 /// # Errors
 ///
-/// [`PemError`] as of [`pem_blocks`], or one that says what the file holds instead.
+/// Those of [`pem_blocks`], or an error that says what the file contains instead.
 pub fn pem_of_kind(bytes: &[u8], wanted: Kind) -> Result<Vec<Zeroizing<Vec<u8>>>, PemError> {
     let blocks = pem_blocks(bytes)?;
     let found: Vec<_> = blocks
@@ -315,117 +316,117 @@ pub fn pem_of_kind(bytes: &[u8], wanted: Kind) -> Result<Vec<Zeroizing<Vec<u8>>>
     Err(PemError::Others { wanted, found: labels.join(", ") })
 }
 
-/// The line that a block begins or ends with.
+/// An encapsulation boundary: a `BEGIN` or `END` line.
 struct Boundary {
-    begins: bool,
+    is_begin: bool,
     label: String,
-    /// From its first hyphen to behind its last.
+    /// The byte range from the first hyphen to just after the last.
     start: usize,
     end: usize,
     line: usize,
     /// Whether it has the right number of hyphens.
-    whole: bool,
+    is_well_formed: bool,
 }
 
 impl Boundary {
-    /// Longest label, in bytes. The longest known one has 23.
-    const LABEL: usize = 64;
+    /// The maximum length of a label in bytes. The longest known label has 23.
+    const MAX_LABEL_LEN: usize = 64;
 
     /// Returns the boundary whose `BEGIN` or `END` has its N at `at`.
-    fn around(bytes: &[u8], at: usize) -> Option<Self> {
-        let (before, behind) = bytes.split_at(at);
-        let (begins, before) = if let Some(before) = before.strip_suffix(b"BEGI") {
+    fn parse_at(bytes: &[u8], at: usize) -> Option<Self> {
+        let (before, after) = bytes.split_at(at);
+        let (is_begin, before) = if let Some(before) = before.strip_suffix(b"BEGI") {
             (true, before)
         } else {
             (false, before.strip_suffix(b"E")?)
         };
-        let behind = behind.strip_prefix(if begins { b"N ".as_slice() } else { b"ND " })?;
-        // Some programs put a blank between the hyphens and the word.
+        let after = after.strip_prefix(if is_begin { b"N ".as_slice() } else { b"ND " })?;
+        // Some programs put a space between the hyphens and the keyword.
         let before = before.strip_suffix(b" ").unwrap_or(before);
-        let hyphens = count(before.iter().rev());
+        let hyphens = count_hyphens(before.iter().rev());
         if hyphens == 0 && !ends_with_dash(before) {
             return None;
         }
-        let label = behind.iter().take(Self::LABEL);
+        let label = after.iter().take(Self::MAX_LABEL_LEN);
         let length =
             label.take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b' ').count();
-        let label = core::str::from_utf8(&behind[..length]).ok()?.trim_end();
+        let label = core::str::from_utf8(&after[..length]).ok()?.trim_end();
         let known =
             ["CERTIFICATE", "KEY", "REQUEST", "CRL"].iter().any(|word| label.ends_with(word));
-        let closing = count(behind[length..].iter());
-        // On the side of the block's content there are exactly five. On the other side, the hyphens
-        // of another block may follow.
-        let inner = if begins { closing } else { hyphens };
-        let whole = hyphens >= 5 && closing >= 5 && inner == 5;
+        let closing = count_hyphens(after[length..].iter());
+        // The side facing the block's content has exactly five hyphens. On the other side, those of
+        // an adjacent block may follow.
+        let inner = if is_begin { closing } else { hyphens };
+        let is_well_formed = hyphens >= 5 && closing >= 5 && inner == 5;
         // SSH's own public keys have four hyphens on each side (RFC 4716).
-        if !whole && (!known || label.starts_with("SSH2 ")) {
+        if !is_well_formed && (!known || label.starts_with("SSH2 ")) {
             return None;
         }
         let start = before.len() - hyphens.min(5);
-        let end = bytes.len() - behind.len() + length + closing.min(5);
-        Some(Self { begins, label: label.to_owned(), start, end, line: 0, whole })
+        let end = bytes.len() - after.len() + length + closing.min(5);
+        Some(Self { is_begin, label: label.to_owned(), start, end, line: 0, is_well_formed })
     }
 }
 
-fn count<'a>(bytes: impl Iterator<Item = &'a u8>) -> usize {
+fn count_hyphens<'a>(bytes: impl Iterator<Item = &'a u8>) -> usize {
     bytes.take_while(|byte| **byte == b'-').count()
 }
 
-/// Whether a dash of a word processor is the last character: U+2010 to U+2015, or the minus sign.
+/// Returns whether `bytes` ends with a typographic dash: U+2010 to U+2015, or the minus sign.
 fn ends_with_dash(bytes: &[u8]) -> bool {
     matches!(bytes, [.., 0xe2, 0x80, 0x90..=0x95] | [.., 0xe2, 0x88, 0x92])
 }
 
-/// Counts lines once for all blocks.
+/// Converts ascending byte offsets to line numbers in a single pass.
 #[derive(Default)]
-struct LineCount {
-    counted: usize,
-    ends: usize,
+struct LineCounter {
+    offset: usize,
+    newlines: usize,
 }
 
-impl LineCount {
-    fn at(&mut self, bytes: &[u8], at: usize) -> usize {
-        self.ends +=
-            memchr::memchr_iter(b'\n', bytes.get(self.counted..at).unwrap_or_default()).count();
-        self.counted = self.counted.max(at);
-        self.ends + 1
+impl LineCounter {
+    fn line_at(&mut self, bytes: &[u8], at: usize) -> usize {
+        self.newlines +=
+            memchr::memchr_iter(b'\n', bytes.get(self.offset..at).unwrap_or_default()).count();
+        self.offset = self.offset.max(at);
+        self.newlines + 1
     }
 }
 
-/// Returns the text with ordinary blanks in place of the no-break ones that web pages have, and
-/// without the invisible characters between their lines.
-fn without_web_blanks(text: &[u8]) -> Zeroizing<Vec<u8>> {
-    let mut plain = Zeroizing::new(Vec::with_capacity(text.len()));
+/// Replaces non-breaking spaces by ordinary ones, and removes zero-width spaces and byte order
+/// marks. Text copied from web pages often contains them.
+fn normalize_spaces(text: &[u8]) -> Zeroizing<Vec<u8>> {
+    let mut normalized = Zeroizing::new(Vec::with_capacity(text.len()));
     let mut rest = text;
-    while let [byte, behind @ ..] = rest {
+    while let [byte, after @ ..] = rest {
         rest = match rest {
-            [0xc2, 0xa0, behind @ ..] => {
-                plain.push(b' ');
-                behind
+            [0xc2, 0xa0, after @ ..] => {
+                normalized.push(b' ');
+                after
             }
-            [0xe2, 0x80, 0x8b, behind @ ..] | [0xef, 0xbb, 0xbf, behind @ ..] => behind,
+            [0xe2, 0x80, 0x8b, after @ ..] | [0xef, 0xbb, 0xbf, after @ ..] => after,
             _ => {
-                plain.push(*byte);
-                behind
+                normalized.push(*byte);
+                after
             }
         };
     }
-    plain
+    normalized
 }
 
-/// Returns the Base64 in a block's body: without headers (RFC 1421) and white space, and without
-/// the `\n` of two characters that JSON has between the lines.
-fn base64_of(body: &[u8]) -> Zeroizing<Vec<u8>> {
+/// Extracts the Base64 from a block's body, dropping headers (RFC 1421), whitespace, and the `\n`
+/// and `\r` escapes of JSON strings.
+fn extract_base64(body: &[u8]) -> Zeroizing<Vec<u8>> {
     let mut text = Zeroizing::new(Vec::with_capacity(body.len()));
     let mut rest = without_headers(body);
-    while let [byte, behind @ ..] = rest {
+    while let [byte, after @ ..] = rest {
         rest = match rest {
-            [b'\\', b'n' | b'r', behind @ ..] => behind,
+            [b'\\', b'n' | b'r', after @ ..] => after,
             _ => {
                 if !byte.is_ascii_whitespace() {
                     text.push(*byte);
                 }
-                behind
+                after
             }
         };
     }
@@ -437,16 +438,15 @@ fn without_headers(body: &[u8]) -> &[u8] {
     memchr::memchr(b'\n', &body[colon..]).map_or(&[], |end| &body[colon + end..])
 }
 
-/// Returns the length of the sequence at the beginning of DER, including its header, as the header
-/// states it.
-fn first_sequence(der: &[u8]) -> Option<usize> {
-    let (head, length) = match *der {
+/// Returns the declared length of the sequence at the start of `der`, including its header.
+fn declared_length(der: &[u8]) -> Option<usize> {
+    let (header_len, length) = match *der {
         [0x30, length @ ..=0x7f, ..] => (2, usize::from(length)),
         [0x30, 0x81, length, ..] => (3, usize::from(length)),
         [0x30, 0x82, high, low, ..] => (4, usize::from(u16::from_be_bytes([high, low]))),
         _ => return None,
     };
-    Some(head + length)
+    Some(header_len + length)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use zeroize::Zeroizing;
 
-/// Size limit of a configuration file, in bytes. 100,000 sites take about a quarter of it.
+/// Size limit of a configuration file, in bytes. 100,000 sites need about a quarter of it.
 pub const MAX_CONFIG_FILE: usize = 64 << 20;
 
 /// Size limit of a file of certificates, in bytes. Mozilla's trust store takes about 250 KiB.

@@ -1,5 +1,5 @@
-//! Reads the values that people write in configuration files and options, such as durations, keys
-//! and log levels, and suggests what to write instead of a wrong one.
+//! Parses values in configuration files and options, such as durations and log levels, and suggests
+//! corrections for invalid ones.
 
 mod correction;
 mod duration;

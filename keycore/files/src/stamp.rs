@@ -1,4 +1,4 @@
-//! Whether a file has changed since it was read.
+//! Detects whether a file has changed since it was read.
 
 use std::fs::Metadata;
 #[cfg(unix)]
@@ -7,13 +7,12 @@ use std::os::unix::fs::MetadataExt;
 use std::os::windows::fs::MetadataExt;
 use std::path::Path;
 
-/// Identifies the state of a file. Another file under the same name has another stamp, and so has
-/// the same file with other content.
+/// A fingerprint of a file's metadata. It changes when the file is modified or replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FileStamp(State);
 
 impl FileStamp {
-    /// The state of the file at this path; `None` if there is none.
+    /// Returns the stamp of the file at `path`; `None` if its metadata can't be read.
     pub fn of(path: &Path) -> Option<Self> {
         Some(Self::from(&std::fs::metadata(path).ok()?))
     }

@@ -1,21 +1,23 @@
+//! Decodes text files in UTF-8 or UTF-16.
+
 use zeroize::Zeroizing;
 
 /// UTF-8's byte order mark.
-const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
-/// The error for bytes that are in no encoding that a configuration may have.
+/// The error for a text file that is neither UTF-8 nor UTF-16.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} has the byte 0x{byte:02x}, which is not UTF-8: save the file in UTF-8")]
 pub struct NotText {
     /// The line, counted from 1.
     pub line: usize,
-    /// The first byte that does not fit.
+    /// The first invalid byte.
     pub byte: u8,
 }
 
-/// Returns the bytes of a file in UTF-8, without a byte order mark. Converts UTF-16, as
-/// PowerShell's `>` writes it, if a mark or the zero bytes between ASCII letters show that it is
-/// UTF-16. Anything else stays as it is.
+/// Converts a file to UTF-8 without a byte order mark. UTF-16, as written by PowerShell's `>`, is
+/// recognized by its byte order mark or by zero bytes between ASCII characters. Anything else is
+/// returned unchanged.
 pub fn utf8(bytes: &[u8]) -> Zeroizing<Vec<u8>> {
     let little = |pair: [u8; 2]| u16::from_le_bytes(pair);
     let big = |pair: [u8; 2]| u16::from_be_bytes(pair);
@@ -27,35 +29,35 @@ pub fn utf8(bytes: &[u8]) -> Zeroizing<Vec<u8>> {
         _ => None,
     };
     decoded
-        .unwrap_or_else(|| Zeroizing::new(bytes.strip_prefix(UTF8_MARK).unwrap_or(bytes).to_vec()))
+        .unwrap_or_else(|| Zeroizing::new(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes).to_vec()))
 }
 
-/// Returns the bytes of a text file in UTF-8, even if several programs wrote to it in different
-/// encodings. PowerShell's `>>` adds UTF-16 to any text, and other shells add ASCII to UTF-16.
-pub(crate) fn utf8_throughout(bytes: &[u8]) -> Zeroizing<Vec<u8>> {
-    // One unit takes at most three bytes of UTF-8. So the vector never grows, which would leave a
-    // copy of a secret in memory.
+/// Converts a text file to UTF-8, even if its parts have different encodings. PowerShell's `>>`
+/// appends UTF-16 to any file, and other shells append ASCII to UTF-16.
+pub(crate) fn mixed_to_utf8(bytes: &[u8]) -> Zeroizing<Vec<u8>> {
+    // A UTF-16 code unit needs at most three bytes in UTF-8, so the vector never reallocates.
+    // Reallocation would leave a copy of a secret in memory.
     let mut utf8 = Zeroizing::new(Vec::with_capacity(bytes.len() * 2));
     let mut rest = bytes;
     while !rest.is_empty() {
-        let unit = unit_of_utf16(rest);
+        let unit = detect_utf16(rest);
         let end = unit.map_or_else(|| start_of_utf16(rest), |unit| end_of_utf16(rest, unit));
-        let (part, behind) = rest.split_at(end);
+        let (part, after) = rest.split_at(end);
         let decoded = unit.and_then(|unit| from_utf16(part, unit));
         let part = decoded.as_deref().map_or(part, Vec::as_slice);
-        utf8.extend_from_slice(part.strip_prefix(UTF8_MARK).unwrap_or(part));
-        rest = behind;
+        utf8.extend_from_slice(part.strip_prefix(UTF8_BOM).unwrap_or(part));
+        rest = after;
     }
     utf8
 }
 
-/// Reads a text file in UTF-8, or in UTF-16 with a mark or with ASCII at its beginning.
+/// Decodes a text file in UTF-8, or in UTF-16 that starts with a byte order mark or with ASCII.
 ///
 /// # Errors
 ///
 /// [`NotText`] with the line of the first byte that is neither.
 pub fn text(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
-    let mut bytes = utf8_throughout(bytes);
+    let mut bytes = mixed_to_utf8(bytes);
     match String::from_utf8(core::mem::take(&mut *bytes)) {
         Ok(text) => Ok(Zeroizing::new(text)),
         Err(error) => {
@@ -67,16 +69,16 @@ pub fn text(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
     }
 }
 
-/// Returns the content of a small file that only holds a token, a key in Base64 or an address.
-/// Reads it as [`utf8`] does, and removes white space around it.
+/// Returns the content of a one-line file, such as a token, a Base64 key or an address. Decodes it
+/// like [`utf8`], and trims whitespace.
 pub fn line(bytes: &[u8]) -> Zeroizing<Vec<u8>> {
     let bytes = utf8(bytes);
     Zeroizing::new(bytes.trim_ascii().to_vec())
 }
 
-/// Returns the function that makes a unit of UTF-16 from two bytes, if UTF-16 begins here. It is
-/// recognized by its mark, or by two ASCII characters.
-fn unit_of_utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
+/// If `bytes` starts with UTF-16, returns the function that decodes a code unit in its byte order.
+/// UTF-16 is recognized by a byte order mark, or by two ASCII characters.
+fn detect_utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
     match *bytes {
         [0xff, 0xfe, ..] => Some(u16::from_le_bytes),
         [0xfe, 0xff, ..] => Some(u16::from_be_bytes),
@@ -86,39 +88,39 @@ fn unit_of_utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
     }
 }
 
-/// Returns where UTF-16 begins that was added to other text.
+/// Returns the offset at which appended UTF-16 starts, or the length if there is none.
 fn start_of_utf16(bytes: &[u8]) -> usize {
     memchr::memchr_iter(0, bytes)
         .map(|zero| zero.saturating_sub(1))
-        .find(|&at| at > 0 && unit_of_utf16(&bytes[at..]).is_some())
+        .find(|&at| at > 0 && detect_utf16(&bytes[at..]).is_some())
         .map_or(bytes.len(), |at| if bytes[..at].ends_with(b"\xff\xfe") { at - 2 } else { at })
 }
 
-/// Returns where UTF-16 ends because a line of ASCII was added to it.
+/// Returns the offset at which an appended ASCII line starts, or the length if there is none.
 fn end_of_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> usize {
     let (pairs, _) = bytes.as_chunks::<2>();
     let ends = pairs.iter().enumerate().filter(|(_, pair)| unit(**pair) == u16::from(b'\n'));
     ends.map(|(at, _)| 2 * at + 2).find(|&at| is_ascii_line(&bytes[at..])).unwrap_or(bytes.len())
 }
 
-/// Whether the first line is ASCII. A line of UTF-16 has zeros between its letters, and one in its
-/// end.
+/// Returns whether the first line is ASCII. In UTF-16, a line has zero bytes between its characters
+/// and next to its newline.
 fn is_ascii_line(bytes: &[u8]) -> bool {
     let end = memchr::memchr(b'\n', bytes).map_or(bytes.len(), |end| end + 1);
-    let (line, behind) = bytes.split_at(end);
+    let (line, after) = bytes.split_at(end);
     let is_text = |byte: &u8| matches!(byte, b'\t' | b'\n' | b'\r' | b' '..=b'~');
-    !line.is_empty() && line.iter().all(is_text) && behind.first() != Some(&0)
+    !line.is_empty() && line.iter().all(is_text) && after.first() != Some(&0)
 }
 
-/// Decodes UTF-16. Returns `None` if it is something else. Half of a line's end is accepted,
-/// because programs that remove or add line ends may not know UTF-16.
+/// Decodes UTF-16, or returns `None` if it is invalid. A stray byte of a line ending is tolerated,
+/// because tools that add or strip newlines may not understand UTF-16.
 fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<Zeroizing<Vec<u8>>> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     if !matches!(rest, [] | [0 | b'\n' | b'\r']) {
         return None;
     }
-    // One unit takes at most three bytes of UTF-8. So the vector never grows, which would leave a
-    // copy of a secret in memory.
+    // A UTF-16 code unit needs at most three bytes in UTF-8, so the vector never reallocates.
+    // Reallocation would leave a copy of a secret in memory.
     let mut utf8 = Zeroizing::new(Vec::with_capacity(pairs.len() * 3));
     for character in char::decode_utf16(pairs.iter().copied().map(unit)) {
         utf8.extend_from_slice(character.ok()?.encode_utf8(&mut [0; 4]).as_bytes());
@@ -126,8 +128,8 @@ fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<Zeroizing<Vec<u8
     Some(utf8)
 }
 
-/// Decodes UTF-16 without a mark. Each unit must be an ASCII character other than zero, which is
-/// hardly ever true of random bytes.
+/// Decodes UTF-16 without a byte order mark. Every code unit must be non-zero ASCII, which is very
+/// unlikely for random bytes.
 fn from_ascii_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<Zeroizing<Vec<u8>>> {
     let (pairs, _) = bytes.as_chunks::<2>();
     let ascii = |pair: &[u8; 2]| (1..0x80).contains(&unit(*pair));
@@ -138,31 +140,32 @@ fn from_ascii_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<Zeroizing<
 mod tests {
     use super::*;
 
-    fn utf16(text: &str, mark: &[u8], bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
-        [mark.to_vec(), text.encode_utf16().flat_map(bytes).collect()].concat()
+    fn utf16(text: &str, bom: &[u8], bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        [bom.to_vec(), text.encode_utf16().flat_map(bytes).collect()].concat()
     }
 
     #[test]
-    fn every_way_of_saving_a_text_gives_the_same() {
+    fn all_encodings_decode_to_the_same_text() {
         let wanted = "key = \"wörter\"\n";
         for saved in [
             wanted.as_bytes().to_vec(),
-            [UTF8_MARK, wanted.as_bytes()].concat(),
+            [UTF8_BOM, wanted.as_bytes()].concat(),
             utf16(wanted, b"\xff\xfe", u16::to_le_bytes),
             utf16(wanted, b"\xfe\xff", u16::to_be_bytes),
         ] {
             assert_eq!(*text(&saved).unwrap(), wanted, "{saved:02x?}");
         }
-        // Without a mark, only ASCII can be told from random bytes.
+        // Without a byte order mark, only ASCII can be distinguished from random bytes.
         for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
             assert_eq!(*text(&utf16("user = 1", b"", bytes)).unwrap(), "user = 1");
         }
     }
 
     #[test]
-    fn what_shells_added_in_another_encoding_is_read() {
+    fn mixed_encodings_are_decoded() {
         let little = |text: &str| utf16(text, b"", u16::to_le_bytes);
-        let (first, second) = ("# Größe\r\na = 1\r\n", "b = \"ü\"\r\n[c]\r\n");
+        let first = "# Größe\r\na = 1\r\n";
+        let second = "b = \"ü\"\r\n[c]\r\n";
         let expected = format!("{first}{second}");
         for saved in [
             [first.as_bytes(), &little(second)].concat(),
@@ -172,10 +175,10 @@ mod tests {
             assert_eq!(*text(&saved).unwrap(), expected, "{saved:02x?}");
         }
         let ascii = "b = 1\nc = 2\n";
-        for (mark, bytes) in
+        for (bom, bytes) in
             [(b"\xff\xfe", u16::to_le_bytes as fn(u16) -> [u8; 2]), (b"\xfe\xff", u16::to_be_bytes)]
         {
-            let saved = [utf16(first, mark, bytes), ascii.into()].concat();
+            let saved = [utf16(first, bom, bytes), ascii.into()].concat();
             assert_eq!(*text(&saved).unwrap(), format!("{first}{ascii}"));
         }
         // Here each letter has two bytes that would be ASCII characters on their own.
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_line_end_changes_nothing() {
+    fn partial_utf16_newline_is_tolerated() {
         let big = utf16("secret\r\n", b"\xfe\xff", u16::to_be_bytes);
         assert_eq!(*utf8(&big[..big.len() - 1]), *b"secret\r");
         let little = utf16("secret\r\n", b"\xff\xfe", u16::to_le_bytes);
@@ -192,19 +195,19 @@ mod tests {
     }
 
     #[test]
-    fn another_encoding_is_named_with_its_line() {
+    fn invalid_byte_is_reported_with_its_line() {
         assert_eq!(text(b"a\nb\nM\xfcller"), Err(NotText { line: 3, byte: 0xfc }));
     }
 
     #[test]
-    fn bytes_that_are_no_text_stay_as_they_are() {
+    fn binary_data_is_unchanged() {
         let binary = [0xff, 0xfe, 0x00, 0xd8, 0x41, 0x00]; // half of a surrogate pair
         assert_eq!(*utf8(&binary), binary);
         assert_eq!(*utf8(&[1, 0, 2, 0, 0xff, 0xff]), [1, 0, 2, 0, 0xff, 0xff]);
     }
 
     #[test]
-    fn a_line_has_nothing_around_it() {
+    fn line_is_trimmed() {
         assert_eq!(*line(b"\xef\xbb\xbf token \r\n\r\n"), *b"token");
         assert_eq!(*line(b"\n"), *b"");
     }

@@ -1,12 +1,12 @@
-//! Memory for secrets, which is locked, wiped and never dumped; and the lockdown of a process that
-//! holds keys.
+//! Locked, zeroized memory for secrets that is excluded from core dumps, and the lockdown of a
+//! process that holds keys.
 //!
-//! This is the only unsafe code on the engine's side. It protects secrets from leaving the process
-//! through the operating system: by swap, core dumps, a debugger of the same user, or the copy that
-//! a fork makes. It does not protect them from root or from code that runs inside the process.
+//! This is the engine's only unsafe code. It keeps secrets from leaking through the operating
+//! system: by swap, core dumps, a debugger of the same user, or a fork. It does not protect them
+//! from root, or from code running inside the process.
 //!
-//! * [`SecretBytes`], [`Key32`]: secrets in memory pages of their own
-//! * [`lockdown`]: measures that a process takes before it reads a secret
+//! * [`SecretBytes`], [`Key32`]: secrets in dedicated memory pages
+//! * [`lockdown`]: hardening to apply before a secret is read
 
 #![allow(unsafe_code)]
 

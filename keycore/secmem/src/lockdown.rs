@@ -1,4 +1,4 @@
-//! Measures that a process takes before it reads a secret.
+//! Hardens a process before it reads a secret.
 
 use core::fmt;
 use std::os::unix::fs::MetadataExt;
@@ -18,10 +18,10 @@ pub enum Measure {
     NotDumpable,
     /// `RLIMIT_CORE` 0: no core dump; child processes inherit it.
     NoCoreLimit,
-    /// `PR_SET_NO_NEW_PRIVS`: set-user-id programs give no privileges. Holds for this thread and
-    /// those that it starts.
+    /// `PR_SET_NO_NEW_PRIVS`: setuid programs grant no privileges. Applies to this thread and the
+    /// threads that it spawns.
     NoNewPrivileges,
-    /// `mlockall`: nothing of the process is swapped out.
+    /// `mlockall`: none of the process's memory is swapped out.
     LockedMemory,
 }
 
@@ -41,7 +41,7 @@ impl Measure {
     }
 }
 
-/// A measure that could not be taken.
+/// A measure that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
     /// The measure.
@@ -60,41 +60,40 @@ impl fmt::Display for Gap {
 #[must_use = "log the gaps"]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lockdown {
-    /// The measures that could not be taken; empty if all were.
+    /// The measures that failed; empty if all succeeded.
     pub gaps: Vec<Gap>,
 }
 
 impl Lockdown {
-    /// Whether every measure was taken.
+    /// Returns whether every measure succeeded.
     pub fn is_complete(&self) -> bool {
         self.gaps.is_empty()
     }
 }
 
-/// Takes all measures. Must be called at the beginning of `main`, before any thread is started and
-/// any secret is read. May be called again.
+/// Applies all measures. Call it at the start of `main`, before spawning a thread or reading a
+/// secret. Calling it again is harmless.
 ///
-/// Memory is locked when it is first used (`MCL_ONFAULT`). This is done only if no limit can be
-/// reached later, because that would make allocations of a running engine fail. So it takes an
-/// unlimited RLIMIT_MEMLOCK, or CAP_IPC_LOCK in the first user namespace, the only one where it
-/// counts.
+/// Pages are locked on first use (`MCL_ONFAULT`), and only if no limit applies, because reaching
+/// one would make allocations fail in a running engine. That requires an unlimited
+/// `RLIMIT_MEMLOCK`, or `CAP_IPC_LOCK` in the initial user namespace; it has no effect in others.
 #[expect(clippy::disallowed_methods, reason = "reports each measure separately")]
 pub fn lock_down_process() -> Lockdown {
     let mut gaps = Vec::new();
-    let mut note = |measure, outcome: Result<(), Errno>| {
+    let mut record = |measure, outcome: Result<(), Errno>| {
         gaps.extend(outcome.err().map(|error| Gap { measure, error }));
     };
-    note(Measure::NotDumpable, set_dumpable_behavior(DumpableBehavior::NotDumpable));
-    note(
+    record(Measure::NotDumpable, set_dumpable_behavior(DumpableBehavior::NotDumpable));
+    record(
         Measure::NoCoreLimit,
         setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }),
     );
-    note(Measure::NoNewPrivileges, set_no_new_privs(true));
-    note(Measure::LockedMemory, lock_memory());
+    record(Measure::NoNewPrivileges, set_no_new_privs(true));
+    record(Measure::LockedMemory, lock_memory());
     Lockdown { gaps }
 }
 
-/// Whether a secret is in memory that could not be locked, because RLIMIT_MEMLOCK was used up.
+/// Returns whether any secret's memory could not be locked, because `RLIMIT_MEMLOCK` was exhausted.
 pub fn secrets_may_be_swapped() -> bool {
     crate::pages::some_are_unlocked()
 }
@@ -103,17 +102,17 @@ fn lock_memory() -> Result<(), Errno> {
     let unlimited = getrlimit(Resource::Memlock).current.is_none();
     let capable =
         capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK));
-    let exempt = capable && is_in_first_user_namespace();
+    let exempt = capable && is_in_initial_user_namespace();
     if !unlimited && !exempt {
         return Err(Errno::PERM);
     }
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)
 }
 
-/// Whether this process's capabilities hold for the machine, and not only within a rootless
-/// container. False if that is unknown.
-fn is_in_first_user_namespace() -> bool {
+/// Returns whether this process's capabilities apply to the whole host, unlike in a rootless
+/// container. Returns false if that is unknown.
+fn is_in_initial_user_namespace() -> bool {
     /// `PROC_USER_INIT_INO` of the kernel's `proc_ns.h`.
-    const FIRST: u64 = 0xEFFF_FFFD;
-    std::fs::metadata("/proc/self/ns/user").is_ok_and(|namespace| namespace.ino() == FIRST)
+    const INITIAL_INODE: u64 = 0xEFFF_FFFD;
+    std::fs::metadata("/proc/self/ns/user").is_ok_and(|namespace| namespace.ino() == INITIAL_INODE)
 }

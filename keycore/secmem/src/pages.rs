@@ -10,7 +10,7 @@ use rustix::mm::{
 };
 use zeroize::Zeroize;
 
-/// Why there is no memory for a secret.
+/// A failure to allocate memory for a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SecmemError {
     /// The operating system refused the memory.
@@ -26,59 +26,61 @@ pub enum SecmemError {
 /// Whether some pages could not be locked.
 static UNLOCKED: AtomicBool = AtomicBool::new(false);
 
-/// Whether a secret is in memory that may be swapped out, because RLIMIT_MEMLOCK was used up.
+/// Returns whether a secret may be swapped out, because `RLIMIT_MEMLOCK` was exhausted.
 pub(crate) fn some_are_unlocked() -> bool {
     UNLOCKED.load(Ordering::Relaxed)
 }
 
-/// `guard page | data pages | guard page`, zeroed, private, not dumped, zero in a forked child,
-/// locked if the limit allows. Wiped before it is unmapped.
+/// A private mapping of `guard page | data pages | guard page`. The data is initially zero,
+/// excluded from core dumps, zero in a forked child, locked if the limit allows, and wiped before
+/// it is unmapped.
 pub(crate) struct Pages {
     /// The first data page.
     data: NonNull<u8>,
     /// Length of the data pages.
     len: usize,
     /// Length of a guard page.
-    page: usize,
+    page_size: usize,
 }
 
-// SAFETY: the pages are owned by this value alone and have no tie to a thread.
+// SAFETY: this value is the only owner of the pages, and they are not tied to a thread.
 unsafe impl Send for Pages {}
 // SAFETY: shared access only reads; writing needs `&mut`.
 unsafe impl Sync for Pages {}
 
 impl Pages {
-    /// Room for `len` bytes.
+    /// Maps enough pages for `len` bytes.
     pub(crate) fn new(len: usize) -> Result<Self, SecmemError> {
         let no_memory = |source| SecmemError::NoMemory { len, source };
-        let page = rustix::param::page_size();
-        let data_len = len.max(1).checked_next_multiple_of(page).ok_or(no_memory(Errno::NOMEM))?;
-        let whole = data_len.checked_add(2 * page).ok_or(no_memory(Errno::NOMEM))?;
+        let page_size = rustix::param::page_size();
+        let data_len =
+            len.max(1).checked_next_multiple_of(page_size).ok_or(no_memory(Errno::NOMEM))?;
+        let total_len = data_len.checked_add(2 * page_size).ok_or(no_memory(Errno::NOMEM))?;
 
         // SAFETY: a new anonymous mapping at an address of the kernel's choice touches no memory in
         // use.
         let base = unsafe {
             mmap_anonymous(
                 core::ptr::null_mut(),
-                whole,
+                total_len,
                 ProtFlags::empty(),
                 MapFlags::PRIVATE | MapFlags::NORESERVE,
             )
         }
         .map_err(no_memory)?;
-        // SAFETY: `page` is inside of the mapping of `whole` bytes that begins at `base`.
-        let data = unsafe { base.cast::<u8>().add(page) };
+        // SAFETY: the offset `page_size` is within the mapping of `total_len` bytes at `base`.
+        let data = unsafe { base.cast::<u8>().add(page_size) };
         let Some(data) = NonNull::new(data) else { return Err(no_memory(Errno::NOMEM)) };
         // From here on dropping `pages` unmaps the memory.
-        let pages = Self { data, len: data_len, page };
+        let pages = Self { data, len: data_len, page_size };
 
         let start = data.as_ptr().cast::<c_void>();
-        // SAFETY: the data pages are within the mapping, which nobody else knows of.
+        // SAFETY: the data pages are within the mapping, and nothing else refers to it.
         unsafe { mprotect(start, data_len, MprotectFlags::READ | MprotectFlags::WRITE) }
             .map_err(no_memory)?;
-        // Not fatal: an old kernel, or a limit that a test or a container sets. The lockdown
-        // reports what is open. SAFETY: as above; the advice changes what dumps and forks see, and
-        // nothing in this process.
+        // Failures below are not fatal: the kernel may be old, or a container may set a limit. A
+        // failure to lock is reported by `secrets_may_be_swapped`.
+        // SAFETY: as above; the advice affects core dumps and forks, but not this process.
         let _ = unsafe { madvise(start, data_len, Advice::LinuxDontDump) };
         // SAFETY: as above.
         let _ = unsafe { madvise(start, data_len, Advice::LinuxWipeOnFork) };
@@ -103,21 +105,23 @@ impl Pages {
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        // If `new` could not make the data pages accessible, it drops this value. The pages are
-        // then empty, and wiping them could fault. So they are only wiped if this second mprotect
-        // succeeds.
+        // `new` also drops this value if it could not make the data pages accessible. They are then
+        // empty, and wiping them would fault, so wipe only if this `mprotect` succeeds.
         let start = self.data.as_ptr().cast::<c_void>();
-        // SAFETY: the data pages are this value's own.
+        // SAFETY: this value owns the data pages.
         let accessible =
             unsafe { mprotect(start, self.len, MprotectFlags::READ | MprotectFlags::WRITE) }
                 .is_ok();
         if accessible {
             self.bytes_mut().zeroize();
         }
-        // SAFETY: the mapping began one guard page before the data and ends one behind it; no
+        // SAFETY: the mapping extends from one guard page before the data to one after it, and no
         // reference outlives it.
         let _ = unsafe {
-            munmap(self.data.as_ptr().sub(self.page).cast::<c_void>(), self.len + 2 * self.page)
+            munmap(
+                self.data.as_ptr().sub(self.page_size).cast::<c_void>(),
+                self.len + 2 * self.page_size,
+            )
         };
     }
 }

@@ -1,4 +1,4 @@
-//! Secrets that live in pages of their own.
+//! Secrets in dedicated memory pages.
 
 use core::fmt;
 
@@ -9,25 +9,25 @@ use crate::pages::{Pages, SecmemError};
 /// Secret bytes of a fixed length: locked in memory, left out of core dumps, zero in a forked
 /// child, wiped when dropped.
 ///
-/// Costs whole pages and a few system calls, so it is for the few long-lived secrets. No `Clone`,
-/// no comparison, and a `Debug` that shows nothing.
+/// Each value costs whole pages and several system calls, so use it only for long-lived secrets. It
+/// has no `Clone` or comparison, and its `Debug` shows only the length.
 pub struct SecretBytes {
     pages: Pages,
     len: usize,
 }
 
 impl SecretBytes {
-    /// `len` zero bytes, to be filled in place.
+    /// Allocates `len` zero bytes, to be filled in place.
     ///
     /// # Errors
     ///
-    /// [`SecmemError`] if there is no memory. Memory that can't be locked is no error:
-    /// [`lockdown::secrets_may_be_swapped`](crate::lockdown::secrets_may_be_swapped) tells.
+    /// [`SecmemError`] if the allocation fails. A failure to lock the memory is not an error; it is
+    /// reported by [`secrets_may_be_swapped`](crate::lockdown::secrets_may_be_swapped).
     pub fn zeroed(len: usize) -> Result<Self, SecmemError> {
         Ok(Self { pages: Pages::new(len)?, len })
     }
 
-    /// Moves a secret in: copies `bytes` and wipes the source, also when it fails.
+    /// Copies `bytes` and wipes the source, even on failure.
     ///
     /// # Errors
     ///
@@ -41,12 +41,12 @@ impl SecretBytes {
         secret
     }
 
-    /// The bytes, for the one place that needs them.
+    /// Returns the secret bytes. Avoid copying them.
     pub fn expose(&self) -> &[u8] {
         &self.pages.bytes()[..self.len]
     }
 
-    /// The bytes, to be filled.
+    /// Returns the bytes for writing.
     pub fn expose_mut(&mut self) -> &mut [u8] {
         &mut self.pages.bytes_mut()[..self.len]
     }
@@ -62,7 +62,7 @@ impl fmt::Debug for SecretBytes {
 pub struct Key32(SecretBytes);
 
 impl Key32 {
-    /// A key that `fill` writes in place, so that no copy is left anywhere.
+    /// Creates a key that `fill` writes in place, so that no copy is left behind.
     ///
     /// # Errors
     ///
@@ -75,7 +75,7 @@ impl Key32 {
         Ok(key)
     }
 
-    /// Moves a key in and wipes the source.
+    /// Copies a key and wipes the source.
     ///
     /// # Errors
     ///
@@ -84,7 +84,7 @@ impl Key32 {
         SecretBytes::copy_from(bytes).map(Self)
     }
 
-    /// The key, for the one place that needs it.
+    /// Returns the key's bytes. Avoid copying them.
     pub fn expose(&self) -> &[u8; 32] {
         let Some(key) = self.0.expose().first_chunk() else { unreachable!("made with 32 bytes") };
         key
@@ -108,7 +108,7 @@ impl fmt::Debug for Key32 {
 mod tests {
     use super::*;
 
-    /// The field of the mapping that contains `address`, from /proc/self/smaps.
+    /// Returns a field of the mapping that contains `address`, from `/proc/self/smaps`.
     fn smaps_field(address: usize, field: &str) -> String {
         let smaps = std::fs::read_to_string("/proc/self/smaps").unwrap();
         let mut inside = false;
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn moving_in_wipes_the_source() {
+    fn copy_from_wipes_the_source() {
         let mut source = *b"correct horse battery staple....";
         let key = Key32::copy_from(&mut source).unwrap();
         assert_eq!(key.expose(), b"correct horse battery staple....");
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn any_length_is_zero_at_first_and_writable_to_its_end() {
+    fn any_length_is_zeroed_and_writable() {
         for len in [0, 1, 32, 4095, 4096, 4097, 100_000] {
             let mut secret = SecretBytes::zeroed(len).unwrap();
             assert!(secret.expose().iter().all(|&byte| byte == 0));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_neighbours_are_guard_pages() {
+    fn adjacent_pages_are_guard_pages() {
         let secret = SecretBytes::zeroed(1).unwrap();
         let page = rustix::param::page_size();
         let address = secret.expose().as_ptr().addr();
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_fill_gives_its_own_error() {
+    fn fill_error_is_propagated() {
         #[derive(Debug, PartialEq)]
         enum Error {
             Memory(SecmemError),

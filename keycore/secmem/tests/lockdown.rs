@@ -13,7 +13,7 @@ fn status(field: &str) -> String {
 }
 
 #[test]
-fn the_process_is_closed_and_gaps_are_named() {
+fn process_is_locked_down_and_failures_are_reported() {
     let lockdown = lock_down_process();
     let missing = |measure| lockdown.gaps.iter().any(|gap| gap.measure == measure);
 

@@ -27,7 +27,7 @@ fn lock_down_and_allocate() {
 
 #[test]
 #[ignore = "needs user-namespaces"]
-fn a_capability_that_does_not_count_locks_no_memory() {
+fn capability_in_a_user_namespace_does_not_lock_memory() {
     let run = |program: &[&str]| {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "sh", "-c"]);
@@ -41,10 +41,10 @@ fn a_capability_that_does_not_count_locks_no_memory() {
     let this = std::env::current_exe().unwrap();
     let output =
         run(&[this.to_str().unwrap(), "--ignored", "--exact", "lock_down_and_allocate"]).unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(
-        output.status.success() && said.contains("1 passed"),
-        "{said}{}",
+        output.status.success() && stdout.contains("1 passed"),
+        "{stdout}{}",
         String::from_utf8_lossy(&output.stderr)
     );
 }

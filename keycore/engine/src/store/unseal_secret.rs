@@ -42,7 +42,7 @@ impl UnsealSecret {
     /// does not open the cluster. The text says nothing about the secret itself.
     pub fn doubt(&self) -> Option<&'static str> {
         let secret = self.for_new_clusters();
-        if self.is_a_key() { None } else { keycore_files::password_doubt(&secret) }
+        if self.is_a_key() { None } else { keycore_files::password_hint(&secret) }
     }
 
     /// Returns the secret as it was given.

@@ -1,3 +1,5 @@
+//! Tests of the PEM parser.
+
 use super::*;
 
 const ONE: &str = "-----BEGIN CERTIFICATE-----\nAQIDBAUG\n-----END CERTIFICATE-----\n";
@@ -9,7 +11,7 @@ fn certificates(file: &[u8]) -> Result<Vec<Vec<u8>>, PemError> {
 }
 
 #[test]
-fn a_chain_is_the_same_however_it_was_saved() {
+fn chain_parses_in_every_encoding() {
     let clean = format!("{ONE}{TWO}");
     let joined = format!("{}{TWO}", ONE.trim_end());
     let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
@@ -40,7 +42,7 @@ fn a_chain_is_the_same_however_it_was_saved() {
 }
 
 #[test]
-fn no_block_is_passed_over() {
+fn damaged_blocks_are_errors() {
     let cut = "-----BEGIN CERTIFICATE-----\nAQID\n";
     for (file, expected) in [
         (format!("{ONE}{cut}"), PemError::NoEnd { line: 4, label: "CERTIFICATE".into() }),
@@ -92,7 +94,7 @@ fn no_block_is_passed_over() {
 }
 
 #[test]
-fn a_private_key_is_seen_in_every_form() {
+fn private_key_is_detected_in_every_form() {
     for file in [
         KEY.to_owned(),
         format!("{}{KEY}", ONE.trim_end()),
@@ -115,9 +117,9 @@ fn a_private_key_is_seen_in_every_form() {
 }
 
 #[test]
-fn other_labels_and_what_openssl_adds() {
+fn alternative_labels_and_trust_settings() {
     for label in ["X509 CERTIFICATE", "TRUSTED CERTIFICATE"] {
-        // A sequence of two bytes, and behind it what only a trusted certificate has.
+        // A two-byte sequence, followed by the trust settings of a trusted certificate.
         let file = format!("-----BEGIN {label}-----\nMAIFADAA\n-----END {label}-----\n");
         let expected =
             if label.starts_with('T') { &[0x30, 2, 5, 0][..] } else { &[0x30, 2, 5, 0, 0x30, 0] };
@@ -128,7 +130,7 @@ fn other_labels_and_what_openssl_adds() {
 }
 
 #[test]
-fn what_it_is_instead_is_named() {
+fn error_names_the_actual_content() {
     for (file, expected) in [
         (&b""[..], "it holds no certificate: it is empty"),
         (KEY.as_bytes(), "it holds no certificate, but PRIVATE KEY"),

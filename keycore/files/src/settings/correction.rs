@@ -1,13 +1,15 @@
+//! Suggests how to correct a TOML value that has the wrong type.
+
 use core::ops::Range;
 
-use super::typography::copied;
+use super::typography::pasted_character_advice;
 
-/// Longest value that is shown, or tried in another form.
-const LONGEST: usize = 200;
+/// The maximum length of a value that is quoted in a message or tried in another form.
+const MAX_VALUE_LEN: usize = 200;
 
-/// Returns what to write instead of a value that has the wrong type. This is the same value without
-/// its quotes, in quotes or in brackets, if the program accepts that, and otherwise what the key
-/// accepts. Also corrects text that was copied with typographic or invisible characters.
+/// Returns advice for a value that has the wrong type. It suggests removing quotes, or adding
+/// quotes or brackets, if the program accepts the result; otherwise it describes what the key
+/// accepts. It also reports typographic and invisible characters.
 ///
 /// `text` is the whole TOML file, `value` the position of the value, and `message` serde's error.
 /// `parse` reads a changed text and returns the position and the message of its first error.
@@ -18,31 +20,31 @@ pub fn correction(
     message: &str,
     parse: impl Fn(&str) -> Result<(), (usize, String)>,
 ) -> Option<String> {
-    if let Some(advice) = copied(text, value.start) {
+    if let Some(advice) = pasted_character_advice(text, value.start) {
         return Some(advice);
     }
-    let written = text.get(value.clone()).filter(|written| written.len() <= LONGEST)?;
-    let wanted = Wanted::of(message)?;
-    if let Some((form, how)) = wanted.other_form(written) {
+    let written = text.get(value.clone()).filter(|written| written.len() <= MAX_VALUE_LEN)?;
+    let expected = Expected::from_message(message)?;
+    if let Some((form, how)) = expected.alternative_form(written) {
         let changed = [&text[..value.start], &form, &text[value.end..]].concat();
         match parse(&changed) {
             Err((at, reason)) if (value.start..value.start + form.len()).contains(&at) => {
                 // An error in the value itself says what the key accepts.
-                if Wanted::of(&reason).is_none() {
+                if Expected::from_message(&reason).is_none() {
                     return Some(reason);
                 }
             }
             // `true` and `false` are not meant as text, so no quotes are suggested.
-            Ok(()) if matches!((&wanted, written), (Wanted::Text, "true" | "false")) => {}
+            Ok(()) if matches!((&expected, written), (Expected::Text, "true" | "false")) => {}
             // An error elsewhere in the file is reported the next time.
             Ok(()) | Err(_) => return Some(format!("write it {how}: {form}")),
         }
     }
-    Some(format!("expected {}, not {written}", wanted.words()))
+    Some(format!("expected {}, not {written}", expected.description()))
 }
 
-/// What serde or a type of the program expected.
-enum Wanted<'a> {
+/// The type that the deserializer expected.
+enum Expected<'a> {
     Number(&'a str),
     Boolean,
     Text,
@@ -52,8 +54,8 @@ enum Wanted<'a> {
     Described(&'a str),
 }
 
-impl<'a> Wanted<'a> {
-    fn of(message: &'a str) -> Option<Self> {
+impl<'a> Expected<'a> {
+    fn from_message(message: &'a str) -> Option<Self> {
         // toml says this where an enum is expected.
         if message.starts_with("wanted string") {
             return Some(Self::Text);
@@ -61,8 +63,8 @@ impl<'a> Wanted<'a> {
         let found = message
             .strip_prefix("invalid type: ")
             .or_else(|| message.strip_prefix("invalid value: "))?;
-        let (_, wanted) = found.rsplit_once(", expected ")?;
-        Some(match wanted {
+        let (_, expected) = found.rsplit_once(", expected ")?;
+        Some(match expected {
             "u8" => Self::Number("a whole number from 0 to 255"),
             "u16" => Self::Number("a whole number from 0 to 65535"),
             "u32" => Self::Number("a whole number from 0 to 4294967295"),
@@ -79,8 +81,8 @@ impl<'a> Wanted<'a> {
         })
     }
 
-    /// Returns the value as it may have been meant, and how that differs from what is written.
-    fn other_form(&self, written: &str) -> Option<(String, &'static str)> {
+    /// Returns the form of the value that was probably intended, and a description of the change.
+    fn alternative_form(&self, written: &str) -> Option<(String, &'static str)> {
         let quoted = |quote: char| written.strip_prefix(quote)?.strip_suffix(quote).map(str::trim);
         let inner = quoted('"').or_else(|| quoted('\''));
         let is_plain = inner.is_none() && !written.starts_with(['[', '{', '"', '\'']);
@@ -96,10 +98,10 @@ impl<'a> Wanted<'a> {
         .map(|inner| (inner.to_owned(), "without quotes"))
     }
 
-    fn words(&self) -> &str {
+    fn description(&self) -> &str {
         match self {
-            Self::Number(words) => words,
-            Self::Described(words) => words,
+            Self::Number(description) => description,
+            Self::Described(description) => description,
             Self::Boolean => "true or false",
             Self::Text => "text in quotes",
             Self::List => "a list in brackets",
@@ -112,22 +114,22 @@ impl<'a> Wanted<'a> {
 mod tests {
     use super::*;
 
-    /// Corrects `key = WRITTEN`, for a program that accepts the values that `takes` accepts.
+    /// Corrects `key = WRITTEN` for a program that validates the value with `validate`.
     fn corrected(
         written: &str,
         message: &str,
-        takes: fn(&str) -> Result<(), String>,
+        validate: fn(&str) -> Result<(), String>,
     ) -> Option<String> {
         let text = format!("key = {written}\nother = 1\n");
         let value = 6..6 + written.len();
         correction(&text, value, message, |changed| {
             let value = changed.lines().next().unwrap().strip_prefix("key = ").unwrap();
-            takes(value).map_err(|reason| (6, reason))
+            validate(value).map_err(|reason| (6, reason))
         })
     }
 
     #[test]
-    fn the_same_value_in_the_form_that_is_taken() {
+    fn suggests_the_accepted_form() {
         let number = "invalid type: string \"2\", expected usize";
         assert_eq!(corrected("\"2\"", number, |_| Ok(())).unwrap(), "write it without quotes: 2");
         assert_eq!(corrected("' 2 '", number, |_| Ok(())).unwrap(), "write it without quotes: 2");
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn else_what_the_key_takes() {
+    fn otherwise_describes_the_accepted_values() {
         let text = "invalid type: integer `5`, expected a string";
         let refused = |value: &str| Err(format!("{value} has no unit"));
         assert_eq!(corrected("5", text, refused).unwrap(), "\"5\" has no unit");
@@ -166,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn quotation_marks_of_a_word_processor_are_named() {
+    fn curly_quotes_are_reported() {
         let corrected = |written: &str| corrected(written, "what toml says", |_| Ok(()));
         for (written, mark) in [
             ("\u{201c}a\u{201d}", '\u{201c}'),
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_copying_added_is_named() {
+    fn pasted_characters_are_reported() {
         for (text, advice) in [
             ("key\u{a0}= 1", "there is a non-breaking space (U+00A0): write an ordinary one"),
             ("key = 1\u{200b}", "there is an invisible character (U+200B): retype this line"),
@@ -196,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn other_messages_and_endless_values_stay_as_they_are() {
+    fn other_errors_and_long_values_get_no_advice() {
         assert_eq!(corrected("5", "unknown variant `5`", |_| Ok(())), None);
         let number = "invalid type: string, expected usize";
         assert_eq!(corrected(&"\"2\"".repeat(100), number, |_| Ok(())), None);

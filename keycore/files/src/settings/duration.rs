@@ -1,11 +1,13 @@
+//! Parses and formats durations such as `90s`.
+
 use core::ops::RangeInclusive;
 use core::time::Duration;
 
-/// The units, the longest first, in milliseconds.
+/// The units and their lengths in milliseconds, longest first.
 const UNITS: [(&str, u64); 5] =
     [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
-/// Why a text is not an allowed duration.
+/// The reason why a string is not a valid duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidDuration {
     /// Not a number with a unit.
@@ -22,8 +24,8 @@ pub enum InvalidDuration {
     TooLong(String, Duration),
 }
 
-/// Reads a whole number and its unit, `ms`, `s`, `m`, `h` or `d`, with or without blanks between
-/// them. A `+` before it changes nothing.
+/// Parses an integer followed by a unit: `ms`, `s`, `m`, `h` or `d`. Spaces between them and a
+/// leading `+` are allowed.
 ///
 /// # Errors
 ///
@@ -36,9 +38,9 @@ pub fn duration(text: &str, bounds: RangeInclusive<Duration>) -> Result<Duration
         trimmed.find(|c: char| !c.is_ascii_digit()).filter(|&at| at > 0).ok_or_else(invalid)?;
     let (number, unit) = trimmed.split_at(digits);
     let unit = unit.trim_start();
-    let (_, each) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
-    // If digits can't be read as a number, the number is too large.
-    let millis = number.parse::<u64>().ok().and_then(|number| number.checked_mul(*each));
+    let (_, unit_millis) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
+    // A string of digits can only fail to parse by overflow.
+    let millis = number.parse::<u64>().ok().and_then(|number| number.checked_mul(*unit_millis));
     match millis.map(Duration::from_millis) {
         Some(duration) if duration < *bounds.start() => {
             Err(InvalidDuration::TooShort(text.to_owned(), *bounds.start()))
@@ -48,16 +50,17 @@ pub fn duration(text: &str, bounds: RangeInclusive<Duration>) -> Result<Duration
     }
 }
 
-/// Returns a duration in the form that [`duration`] reads, in its largest unit: `12h`, `90s`,
-/// `250ms`. Fractions of a millisecond are left out.
+/// Formats a duration for [`duration`], in the largest unit that divides it: `12h`, `90s`, `250ms`.
+/// Fractions of a millisecond are dropped.
 pub fn duration_text(duration: Duration) -> String {
     let millis = duration.as_millis();
     if millis == 0 {
         return "0s".to_owned();
     }
-    let fits = |&&(_, each): &&(&str, u64)| millis.is_multiple_of(u128::from(each));
-    let &(unit, each) = UNITS.iter().find(fits).unwrap_or(&("ms", 1));
-    format!("{}{unit}", millis / u128::from(each))
+    let divides =
+        |&&(_, unit_millis): &&(&str, u64)| millis.is_multiple_of(u128::from(unit_millis));
+    let &(unit, unit_millis) = UNITS.iter().find(divides).unwrap_or(&("ms", 1));
+    format!("{}{unit}", millis / u128::from(unit_millis))
 }
 
 #[cfg(test)]
@@ -71,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_and_a_unit_are_a_duration() {
+    fn parses_a_number_with_a_unit() {
         for (text, seconds) in [
             ("10s", 10),
             ("60 s", 60),
@@ -89,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_out_of_bounds_is_told_the_bound() {
+    fn range_error_names_the_bound() {
         for text in ["99999h", "366d", "99999999999999999999d", "18446744073709551615h"] {
             let error = read(text).unwrap_err().to_string();
             assert!(error.ends_with("is too long: write \"365d\" or less"), "{error}");
@@ -99,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_of_a_duration_is_read_as_the_same() {
+    fn formatting_round_trips() {
         for (millis, text) in
             [(0, "0s"), (250, "250ms"), (90_000, "90s"), (3_600_000, "1h"), (172_800_000, "2d")]
         {

@@ -1,5 +1,7 @@
-/// Returns the bare key at the beginning of a line of a TOML file, if there is one. `at` is the
-/// position of any byte on this line. An error at the position of a value is about this key.
+//! Finds the TOML key that an error position belongs to.
+
+/// Returns the bare key at the start of the TOML line that contains the byte offset `at`, if there
+/// is one.
 pub fn key_on_line(text: &str, at: usize) -> Option<&str> {
     let begin = text.get(..at)?.rfind('\n').map_or(0, |end| end + 1);
     let (key, _) = text[begin..].lines().next()?.split_once('=')?;

@@ -1,6 +1,8 @@
+//! Normalizes and validates the levels in a log filter.
+
 use super::nearest;
 
-/// The levels of `tracing`, and the words of syslog and other programs for them.
+/// The levels of `tracing`, and their synonyms in syslog and other programs.
 const LEVELS: [(&str, &str); 15] = [
     ("off", "off"),
     ("error", "error"),
@@ -19,7 +21,7 @@ const LEVELS: [(&str, &str); 15] = [
     ("verbose", "debug"),
 ];
 
-/// A word that stands for no level.
+/// An unknown level name in a log filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{word:?} is not a log level: write {}", .meant.map_or_else(
     || "off, error, warn, info, debug or trace".to_owned(),
@@ -33,33 +35,33 @@ pub struct UnknownLogLevel {
 /// Returns a filter for `tracing_subscriber`'s `EnvFilter`. Accepts the names of levels that other
 /// programs use, such as `warning` for `warn`.
 ///
-/// `EnvFilter` takes a word that is no level for the name of a module, and shows nothing but that
-/// module. So such a word is refused, unless another part of the filter has a level for all
-/// modules, or it has the `_` or `:` of a module's path.
+/// `EnvFilter` treats an unknown word as a module name, and then logs only that module. Such a word
+/// is therefore rejected, unless another directive sets a default level, or it contains the `_` or
+/// `:` of a module path.
 ///
 /// # Errors
 ///
 /// [`UnknownLogLevel`], with the level that was probably meant.
 pub fn log_filter(text: &str) -> Result<String, UnknownLogLevel> {
     let parts: Vec<&str> = text.split(',').map(str::trim).collect();
-    let has_level_for_all = parts.iter().any(|part| level(part).is_some());
+    let has_default_level = parts.iter().any(|part| level(part).is_some());
     let unknown = |word: &str| {
         let meant = nearest(word, LEVELS.iter().map(|(word, _)| *word)).and_then(level);
         UnknownLogLevel { word: word.to_owned(), meant }
     };
     let mut filter = Vec::new();
     for part in parts {
-        let plain =
+        let is_alphabetic =
             |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphabetic());
         filter.push(match part.rsplit_once('=') {
-            // The value of a field has quotes, brackets or braces around it. `EnvFilter` checks it.
-            Some((module, word)) if plain(word) && !module.contains(['[', '{']) => {
+            // Directives with field values contain brackets or braces. `EnvFilter` validates those.
+            Some((module, word)) if is_alphabetic(word) && !module.contains(['[', '{']) => {
                 format!("{module}={}", level(word).ok_or_else(|| unknown(word))?)
             }
             Some(_) => part.to_owned(),
             None => match level(part) {
                 Some(level) => level.to_owned(),
-                None if plain(part) && !has_level_for_all => return Err(unknown(part)),
+                None if is_alphabetic(part) && !has_default_level => return Err(unknown(part)),
                 None => part.to_owned(),
             },
         });
@@ -76,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_of_other_programs_are_levels() {
+    fn level_synonyms_are_accepted() {
         for (text, filter) in [
             ("info", "info"),
             ("WARNING", "warn"),
@@ -92,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_would_switch_the_log_off_is_refused() {
+    fn misspelled_level_is_rejected() {
         let error = |text| log_filter(text).unwrap_err().to_string();
         assert_eq!(error("inof"), "\"inof\" is not a log level: write \"info\"");
         assert_eq!(error("wrning"), "\"wrning\" is not a log level: write \"warn\"");

@@ -1,23 +1,25 @@
-/// Longest word that is compared, in bytes. The work grows with the square of the length, and
-/// anybody may have sent the word.
-const LONGEST: usize = 64;
+//! Finds the closest known word, for "did you mean" suggestions.
 
-/// Returns the known word that was probably meant by `word`. At most a third of its letters may be
-/// wrong, missing or swapped. Capitals, `-` and `_` make no difference.
+/// The maximum length of a word that is compared, in bytes. The comparison takes quadratic time,
+/// and the word may come from an untrusted client.
+const MAX_WORD_LEN: usize = 64;
+
+/// Returns the known word closest to `word`, if the edit distance is at most a third of its length.
+/// Case, `-` and `_` are ignored.
 pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    if word.len() > LONGEST {
+    if word.len() > MAX_WORD_LEN {
         return None;
     }
-    let word = letters(word);
+    let word = normalize(word);
     known
         .into_iter()
-        .map(|known| (strsim::osa_distance(&word, &letters(known)), known))
+        .map(|known| (strsim::osa_distance(&word, &normalize(known)), known))
         .filter(|(distance, known)| distance * 3 <= known.len())
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, known)| known)
 }
 
-fn letters(word: &str) -> String {
+fn normalize(word: &str) -> String {
     word.chars().filter(|c| !matches!(c, '-' | '_')).flat_map(char::to_lowercase).collect()
 }
 
@@ -26,9 +28,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slip_of_the_finger_finds_its_word() {
+    fn typos_find_the_intended_word() {
         let known = ["host", "cert", "to", "max-requests", "min-tls"];
-        for (word, meant) in [
+        for (word, expected) in [
             ("hots", Some("host")),
             ("crt", Some("cert")),
             ("max_requests", Some("max-requests")),
@@ -37,7 +39,7 @@ mod tests {
             ("key", None),
             ("", None),
         ] {
-            assert_eq!(nearest(word, known), meant, "{word}");
+            assert_eq!(nearest(word, known), expected, "{word}");
         }
         assert_eq!(nearest(&"host".repeat(1 << 20), known), None);
     }

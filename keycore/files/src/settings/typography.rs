@@ -1,4 +1,6 @@
-/// Characters that word processors write in place of ASCII characters, and the text that was typed.
+//! Detects characters that word processors, web pages and chats add to pasted text.
+
+/// Typographic characters, and the ASCII that word processors replace with them.
 const TYPOGRAPHIC: [(&str, &str); 5] = [
     ("\u{201c}\u{201d}\u{201e}\u{201f}\u{2033}\u{ab}\u{bb}", "\""),
     ("\u{2018}\u{2019}\u{201a}\u{201b}\u{2032}", "'"),
@@ -7,8 +9,7 @@ const TYPOGRAPHIC: [(&str, &str); 5] = [
     ("\u{2026}", "..."),
 ];
 
-/// Returns what was typed before a word processor made this character of it: `'` for a typographic
-/// quotation mark.
+/// Returns the ASCII original of a typographic character, such as `'` for a curly apostrophe.
 pub fn typed_as(character: char) -> Option<&'static str> {
     TYPOGRAPHIC
         .iter()
@@ -16,10 +17,10 @@ pub fn typed_as(character: char) -> Option<&'static str> {
         .map(|(_, ascii)| *ascii)
 }
 
-/// Returns what to write instead, if the line of TOML at `at` has something that was copied from a
-/// letter, a web page or a chat. This can be a typographic or invisible character outside of all
-/// strings, a quotation mark in a string that has no end, or the fence around code in Markdown.
-pub(super) fn copied(text: &str, at: usize) -> Option<String> {
+/// Returns advice if the TOML line at offset `at` shows signs of pasting: a typographic or
+/// invisible character outside a string, a curly quote in an unterminated string, or a Markdown
+/// code fence.
+pub(super) fn pasted_character_advice(text: &str, at: usize) -> Option<String> {
     let start = text.get(..at)?.rfind('\n').map_or(0, |end| end + 1);
     let line = text[start..].lines().next()?;
     if line.trim_start().starts_with("```") {
@@ -28,34 +29,35 @@ pub(super) fn copied(text: &str, at: usize) -> Option<String> {
         );
     }
     let mut characters = line.chars();
-    let (mut string, mut in_string) = (None, None);
+    let mut open_quote = None;
+    let mut curly_quote = None;
     while let Some(character) = characters.next() {
-        let is_mark = typed_as(character).is_some_and(|ascii| "\"'".contains(ascii));
-        match string {
+        let is_quote = typed_as(character).is_some_and(|ascii| "\"'".contains(ascii));
+        match open_quote {
             Some('"') if character == '\\' => drop(characters.next()),
-            Some(end) if character == end => (string, in_string) = (None, None),
-            Some(_) => in_string = in_string.or(is_mark.then_some(character)),
+            Some(end) if character == end => (open_quote, curly_quote) = (None, None),
+            Some(_) => curly_quote = curly_quote.or(is_quote.then_some(character)),
             None if character == '#' => return None,
-            None if matches!(character, '"' | '\'') => string = Some(character),
+            None if matches!(character, '"' | '\'') => open_quote = Some(character),
             None if character.is_ascii() => {}
             None => return advice(character),
         }
     }
-    in_string.and_then(advice)
+    curly_quote.and_then(advice)
 }
 
 fn advice(character: char) -> Option<String> {
-    let number = u32::from(character);
+    let code_point = u32::from(character);
     Some(match typed_as(character) {
         Some("\"" | "'") => {
             format!("{character} is a typographic quotation mark: write \" in its place")
         }
         Some("-") => format!("{character} is a typographic dash: write - in its place"),
         Some("a blank") => {
-            format!("there is a non-breaking space (U+{number:04X}): write an ordinary one")
+            format!("there is a non-breaking space (U+{code_point:04X}): write an ordinary one")
         }
         _ if matches!(character, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}') => {
-            format!("there is an invisible character (U+{number:04X}): retype this line")
+            format!("there is an invisible character (U+{code_point:04X}): retype this line")
         }
         _ => return None,
     })

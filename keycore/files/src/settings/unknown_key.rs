@@ -1,3 +1,5 @@
+//! Parses serde's error message about an unknown field.
+
 /// Returns the unknown key and the known ones that serde's message names: ``unknown field `a`,
 /// expected one of `b`, `c` ``. Returns `None` for messages about something else.
 pub fn unknown_key(message: &str) -> Option<(&str, Vec<&str>)> {
@@ -10,7 +12,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_keys_are_those_of_serdes_message() {
+    fn keys_are_extracted_from_the_message() {
         for (message, found) in [
             ("unknown field `a`, expected one of `b`, `c`", Some(("a", vec!["b", "c"]))),
             ("unknown field `a`, expected `b`", Some(("a", vec!["b"]))),

@@ -1,14 +1,15 @@
+//! Deserializes integers with bounds.
+
 use core::fmt;
 
 use serde::de::{Deserializer, Error, Visitor};
 
-/// Reads a whole number from `MIN` to `MAX`, for serde's `deserialize_with`. A number out of bounds
-/// is an error at the position of the value. `MAX` is `usize::MAX` if only the type limits the
-/// number.
+/// Deserializes an integer from `MIN` to `MAX`, for serde's `deserialize_with`. A range error is
+/// reported at the position of the value. Use `usize::MAX` as `MAX` if only the type limits it.
 ///
 /// # Errors
 ///
-/// The deserializer's own, with the bounds.
+/// If the value is not an integer in the range. The message states the bounds.
 pub fn whole_number<'de, const MIN: usize, const MAX: usize, D, T>(
     deserializer: D,
 ) -> Result<T, D::Error>
@@ -69,14 +70,14 @@ mod tests {
     }
 
     #[test]
-    fn both_bounds_are_within() {
+    fn bounds_are_inclusive() {
         assert_eq!((read::<1, 64, u16>(1), read::<1, 64, u16>(64)), (Ok(1), Ok(64)));
         assert_eq!(read::<0, 9, u32>(0), Ok(0));
         assert_eq!(read::<1, 9, NonZeroUsize>(9).map(NonZeroUsize::get), Ok(9));
     }
 
     #[test]
-    fn the_error_says_what_may_stand_there() {
+    fn error_states_the_bounds() {
         for outside in [i64::MIN, -1, 0, 65, i64::MAX] {
             let expected = format!("expected a whole number from 1 to 64, got {outside}");
             assert_eq!(read::<1, 64, u16>(outside), Err(expected));

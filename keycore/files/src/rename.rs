@@ -1,3 +1,5 @@
+//! Renames a file without replacing an existing one.
+
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -6,34 +8,34 @@ use std::path::Path;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-/// Renames a file and never replaces an existing one. If the file system supports it, this is one
-/// atomic step. If it only has hard links (NFS, ZFS before 2.2), a link is made and the old name
-/// removed. Otherwise an empty file first takes the new name, and the renamed file replaces it.
+/// Renames a file, and fails if the destination exists. This is atomic if the file system supports
+/// `RENAME_NOREPLACE`. If it only has hard links (NFS, ZFS before 2.2), a link is created and the
+/// old name removed. Otherwise an empty file reserves the new name, and is then replaced.
 ///
 /// # Errors
 ///
 /// `AlreadyExists` if there is something at `to`, and the errors of the file system. The file is
 /// then still at `from`.
 pub fn rename_to_new(from: &Path, to: &Path) -> io::Result<()> {
-    by(from, to, rename, |from, to| fs::hard_link(from, to))
+    rename_with(from, to, rename, |from, to| fs::hard_link(from, to))
 }
 
-fn by(
+fn rename_with(
     from: &Path,
     to: &Path,
     rename: impl Fn(&Path, &Path) -> io::Result<()>,
     link: impl Fn(&Path, &Path) -> io::Result<()>,
 ) -> io::Result<()> {
     match rename(from, to) {
-        Err(error) if is_lacking(&error) => {}
+        Err(error) if is_unsupported(&error) => {}
         done => return done,
     }
     match link(from, to) {
-        Err(error) if is_lacking(&error) => {}
-        // Over NFS a link may have been made although the call returned an error (open(2)).
+        Err(error) if is_unsupported(&error) => {}
+        // On NFS, the link may exist even though the call returned an error (open(2)).
         Err(error) if !is_same_file(from, to) => return Err(error),
         _ => {
-            // The file is complete under its new name, whether or not the old name goes.
+            // The file is complete under its new name, even if the old name can't be removed.
             let _left_over = fs::remove_file(from);
             return Ok(());
         }
@@ -48,8 +50,8 @@ fn rename(from: &Path, to: &Path) -> io::Result<()> {
     Ok(renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE)?)
 }
 
-/// Whether the error says that the file system, or the kernel, doesn't support the operation.
-fn is_lacking(error: &io::Error) -> bool {
+/// Returns whether the error means that the file system or kernel lacks the operation.
+fn is_unsupported(error: &io::Error) -> bool {
     let error = Errno::from_io_error(error);
     error.is_some_and(|error| {
         [Errno::INVAL, Errno::NOSYS, Errno::OPNOTSUPP, Errno::PERM, Errno::MLINK].contains(&error)
@@ -66,12 +68,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_gets_its_name_on_every_file_system_and_never_takes_another_ones() {
+    fn renames_on_every_file_system_and_never_overwrites() {
         type Step = fn(&Path, &Path) -> io::Result<()>;
-        let lacking: Step = |_, _| Err(Errno::INVAL.into());
+        let unsupported: Step = |_, _| Err(Errno::INVAL.into());
         let forbidden: Step = |_, _| Err(Errno::PERM.into());
         let link: Step = |from, to| fs::hard_link(from, to);
-        let answer_lost: Step = |from, to| {
+        let reply_lost: Step = |from, to| {
             fs::hard_link(from, to)?;
             Err(Errno::EXIST.into())
         };
@@ -79,21 +81,21 @@ mod tests {
             fs::hard_link(from, to)?;
             fs::remove_file(from)
         };
-        let ways: [(&str, Step, Step); 5] = [
-            ("ext4", rename, lacking),
-            ("NFS", lacking, link),
-            ("NFS, and a lost answer", lacking, answer_lost),
-            ("NFS, and the old name can't be removed", lacking, old_name_gone),
-            ("neither", lacking, forbidden),
+        let cases: [(&str, Step, Step); 5] = [
+            ("ext4", rename, unsupported),
+            ("NFS", unsupported, link),
+            ("NFS, and a lost answer", unsupported, reply_lost),
+            ("NFS, and the old name can't be removed", unsupported, old_name_gone),
+            ("neither", unsupported, forbidden),
         ];
-        for (system, rename, link) in ways {
+        for (system, rename, link) in cases {
             let root = tempfile::tempdir().unwrap();
             let [from, to] = ["unfinished", "whole"].map(|name| root.path().join(name));
             fs::write(&from, "first").unwrap();
-            by(&from, &to, rename, link).unwrap();
+            rename_with(&from, &to, rename, link).unwrap();
             assert!(!from.exists(), "{system}");
             fs::write(&from, "second").unwrap();
-            let refused = by(&from, &to, rename, link).unwrap_err();
+            let refused = rename_with(&from, &to, rename, link).unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists, "{system}");
             assert_eq!(fs::read(&to).unwrap(), b"first", "{system}");
             assert!(from.exists(), "{system}");
