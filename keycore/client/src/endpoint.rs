@@ -1,19 +1,13 @@
-//! Addresses of engines, and connecting to them.
+//! Engine addresses.
 
 use core::fmt;
 use core::str::FromStr;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
+use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-
-use crate::descriptors::OpenDescriptors;
-#[cfg(feature = "pool")]
-use crate::stream::AsyncStream;
-use crate::stream::Stream;
-use crate::tls::ClientTls;
 
 /// The address of an engine, and whether it is reached over TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +29,16 @@ pub struct TcpEndpoint {
     pub(crate) tls: ClientTls,
     /// Whether the client also has engines on its own machine, where it can log in by its uid.
     pub(crate) is_beside_local: bool,
+}
+
+/// The client's certificate with its key, and the CA of the engines.
+#[derive(Clone)]
+pub(crate) struct ClientTls(pub(crate) Arc<ClientConfig>);
+
+impl fmt::Debug for ClientTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ClientTls(..)")
+    }
 }
 
 /// A DNS name or an IP address that the certificate of a cluster is for. All its engines show the
@@ -170,29 +174,6 @@ impl Endpoint {
     #[cfg(feature = "pool")]
     pub(crate) fn shares_remote_host(&self, other: &Self) -> bool {
         matches!((self, other), (Self::Tcp(one), Self::Tcp(another)) if one.host == another.host)
-    }
-
-    /// Connects, with a TLS handshake if needed. This takes at most `timeout`, not counting the
-    /// time to resolve a name.
-    pub(crate) fn connect_blocking(
-        &self,
-        timeout: Duration,
-        descriptors: &Arc<OpenDescriptors>,
-    ) -> io::Result<Stream> {
-        match self {
-            Self::Unix(path) => Stream::connect_unix(path, timeout, descriptors),
-            Self::Tcp(engine) => Stream::connect_tcp(engine, timeout, descriptors),
-        }
-    }
-
-    /// Connects, with a TLS handshake if needed. Over a Unix socket it fails at once if the
-    /// engine's backlog is full. Over TCP the caller limits the time.
-    #[cfg(feature = "pool")]
-    pub(crate) async fn connect(&self) -> io::Result<AsyncStream> {
-        match self {
-            Self::Unix(path) => AsyncStream::connect_unix(path).await,
-            Self::Tcp(engine) => AsyncStream::connect_tcp(engine).await,
-        }
     }
 }
 

@@ -10,10 +10,9 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
 
 use crate::descriptors::{OpenDescriptors, Registered};
-use crate::endpoint::TcpEndpoint;
+use crate::endpoint::{ClientTls, Endpoint, TcpEndpoint};
 use crate::eyeballs;
 use crate::system::{LocalStream, Socket, connect_local, local_socket};
-use crate::tls::ClientTls;
 
 #[cfg(feature = "pool")]
 mod asynchronous;
@@ -28,9 +27,22 @@ pub(crate) enum Stream {
 }
 
 impl Stream {
+    /// Connects, with a TLS handshake if needed. This takes at most `timeout`, not counting the
+    /// time to resolve a name.
+    pub(crate) fn connect(
+        endpoint: &Endpoint,
+        timeout: Duration,
+        descriptors: &Arc<OpenDescriptors>,
+    ) -> io::Result<Self> {
+        match endpoint {
+            Endpoint::Unix(path) => Self::connect_unix(path, timeout, descriptors),
+            Endpoint::Tcp(engine) => Self::connect_tcp(engine, timeout, descriptors),
+        }
+    }
+
     /// Connects. If the engine's backlog is full, as that of a frozen engine soon is, this waits
     /// for at most `timeout`.
-    pub(crate) fn connect_unix(
+    fn connect_unix(
         path: &Path,
         timeout: Duration,
         descriptors: &Arc<OpenDescriptors>,
@@ -41,7 +53,7 @@ impl Stream {
     }
 
     /// Connects to the first of the host's addresses that answers, and does the TLS handshake.
-    pub(crate) fn connect_tcp(
+    fn connect_tcp(
         engine: &TcpEndpoint,
         timeout: Duration,
         descriptors: &Arc<OpenDescriptors>,

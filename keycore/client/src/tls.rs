@@ -1,6 +1,5 @@
 //! TLS to engines on other machines: the client's certificate, and the CA that it trusts.
 
-use core::fmt;
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use zeroize::Zeroizing;
 
-use crate::endpoint::{Endpoint, EngineAddress, TcpEndpoint, TlsName};
+use crate::endpoint::{ClientTls, Endpoint, EngineAddress, TcpEndpoint, TlsName};
 
 /// The PEM files that are needed for engines at `tcp://` addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -197,16 +196,6 @@ impl RemoteAccess {
                 Endpoint::Tcp(TcpEndpoint { host, port, name, tls, is_beside_local: false })
             }
         }
-    }
-}
-
-/// The client's certificate with its key, and the CA of the engines.
-#[derive(Clone)]
-pub(crate) struct ClientTls(pub(crate) Arc<ClientConfig>);
-
-impl fmt::Debug for ClientTls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ClientTls(..)")
     }
 }
 

@@ -60,7 +60,7 @@ impl Link {
     ) -> Result<(Self, HelloReply), Fault> {
         let started = Instant::now();
         let left = deadline.saturating_duration_since(started);
-        let stream = endpoint.connect_blocking(left, descriptors).map_err(Fault::Connect)?;
+        let stream = Stream::connect(endpoint, left, descriptors).map_err(Fault::Connect)?;
         let session = Session::new(concat!("keycore-client/", env!("CARGO_PKG_VERSION")));
         let mut link = Self {
             endpoint: endpoint.clone(),

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::tls::ClientTls;
+use crate::endpoint::ClientTls;
 
 fn access() -> RemoteAccess {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());

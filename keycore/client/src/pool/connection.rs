@@ -24,7 +24,7 @@ pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>, at: usize) {
     let mut backoff = Backoff::new();
     while !dispatch.borrow_mut().has_left(at) {
         dispatch.borrow_mut().connecting(at);
-        let fault = match timeout(limit, endpoint.connect()).await {
+        let fault = match timeout(limit, AsyncStream::connect(&endpoint)).await {
             Ok(Ok(mut stream)) => {
                 dispatch.borrow_mut().opened(at, Instant::now());
                 poll_fn(|cx| pump(&mut stream, &mut dispatch.borrow_mut(), at, cx)).await

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
 
-use crate::endpoint::TcpEndpoint;
+use crate::endpoint::{Endpoint, TcpEndpoint};
 use crate::eyeballs;
 use crate::system::{AsyncLocalStream, connect_local_async};
 
@@ -20,11 +20,20 @@ pub(crate) enum AsyncStream {
 }
 
 impl AsyncStream {
-    pub(crate) async fn connect_unix(path: &Path) -> io::Result<Self> {
+    /// Connects, with a TLS handshake if needed. Over a Unix socket it fails at once if the
+    /// engine's backlog is full. Over TCP the caller limits the time.
+    pub(crate) async fn connect(endpoint: &Endpoint) -> io::Result<Self> {
+        match endpoint {
+            Endpoint::Unix(path) => Self::connect_unix(path).await,
+            Endpoint::Tcp(engine) => Self::connect_tcp(engine).await,
+        }
+    }
+
+    async fn connect_unix(path: &Path) -> io::Result<Self> {
         connect_local_async(path).await.map(Self::Unix)
     }
 
-    pub(crate) async fn connect_tcp(engine: &TcpEndpoint) -> io::Result<Self> {
+    async fn connect_tcp(engine: &TcpEndpoint) -> io::Result<Self> {
         let found = eyeballs::lookup(&engine.host.to_str(), engine.port).await?;
         let (socket, _) = eyeballs::connect(&found).await?;
         socket.set_nodelay(true)?;

@@ -5,12 +5,11 @@ use keycore_wire::{ClusterState, HelloReply, Limits, Reply, UserDelete, VERSION}
 use rustls::{ClientConfig, RootCertStore};
 
 use super::*;
-use crate::endpoint::{Endpoint, TcpEndpoint};
+use crate::endpoint::{ClientTls, Endpoint, TcpEndpoint};
 use crate::members::Distance;
 use crate::operation::Traits;
 use crate::pool::PoolEngine;
 use crate::pool::dispatch::Dispatch;
-use crate::tls::ClientTls;
 
 impl Setup {
     /// Makes these engines the pool's, the far ones marked.
