@@ -23,7 +23,7 @@ use crate::failure::Failure;
 use crate::file;
 use crate::machines::NotAsked;
 use crate::output::{Answer, shell_path, table, timestamp};
-use crate::user;
+use crate::query::list_users;
 
 mod keygen;
 
@@ -182,7 +182,7 @@ fn restore(
 fn with_peer_logins(answer: Answer, client: Client) -> Answer {
     const ADVICE: &str = "To remove one, as an admin: hsm user set-peer-uid NAME --none";
     let client = RefCell::new(client);
-    let users = match user::all(|request| Ok(client.borrow_mut().call(request)?)) {
+    let users = match list_users(|request| Ok(client.borrow_mut().call(request)?)) {
         Ok(users) => users,
         // The restore has succeeded. An engine that is sealed now can't list its users.
         Err(failure) => {

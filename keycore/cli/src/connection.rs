@@ -18,10 +18,10 @@ use keycore_wire::{
 use zeroize::Zeroizing;
 
 use crate::failure::{Failure, one_hung_up};
-use crate::key::confirm;
 use crate::key_argument::KeyArgument;
 use crate::output::{eprint, timestamp};
 use crate::password;
+use crate::prompt::confirm;
 use crate::session::{Location, Session, Sessions};
 
 /// Pauses before the engines are looked for again, after one has hung up.

@@ -1,21 +1,21 @@
 //! `hsm key`: makes, imports, lists, changes and deletes keys.
 
-use std::io::{self, BufRead, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use hsm_certs::to_pem;
 use keycore_wire::{
-    Attributes, DeleteKey, GenerateKey, IdempotencyKey, ImportKey, KeyAlgorithm, KeyId, KeyInfo,
-    KeyPage, ListKeys, ListSessionKeys, ListSharedKeys, MAX_PAGE, PublicKey, UserName,
+    Attributes, DeleteKey, GenerateKey, ImportKey, KeyAlgorithm, KeyId, KeyInfo, KeyPage, ListKeys,
+    ListSessionKeys, ListSharedKeys, MAX_PAGE, PublicKey, UserName,
 };
 use serde_json::json;
 
 use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
 use crate::file::{OutputFile, is_standard_input};
+use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
-use crate::output::{Answer, eprint, shell_path, shell_quote};
+use crate::output::{Answer, shell_path, shell_quote};
 use crate::wait::Wait;
 
 mod manage;
@@ -349,27 +349,4 @@ fn delete(
     let advice = "They can still be used. Beginning with the first in this list, block them with \
                   hsm key disable id:ID, or delete each with hsm key delete id:ID.";
     Ok(older.report(answer, "were not deleted", advice))
-}
-
-/// Asks for a "yes" on the terminal.
-pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
-    if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
-        return Err(Failure::Declined {
-            what: "this requires confirmation, and there is no terminal to prompt on",
-            advice: Some("pass --yes to confirm"),
-        });
-    }
-    let mut answer = String::new();
-    eprint(question);
-    match io::stdin().lock().read_line(&mut answer) {
-        Ok(_) if answer.trim() == "yes" => Ok(()),
-        _ => Err(Failure::Declined { what: "the answer was not yes", advice: None }),
-    }
-}
-
-/// A random id for a request, so that the engine carries it out only once if it is sent twice.
-pub(crate) fn idempotency_key() -> Result<IdempotencyKey, Failure> {
-    let mut bytes = [0; 16];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| Failure::NoRandom)?;
-    Ok(IdempotencyKey(bytes))
 }

@@ -9,6 +9,7 @@ mod connection;
 mod crypto;
 mod failure;
 mod file;
+mod idempotency;
 mod key;
 mod key_argument;
 mod kms;
@@ -20,6 +21,8 @@ mod own_key;
 mod password;
 mod pkcs11;
 mod private_key;
+mod prompt;
+mod query;
 mod quorum;
 mod recovery;
 mod session;
@@ -40,6 +43,7 @@ use arguments::{Cli, Command};
 use connection::Connection;
 use failure::Failure;
 use output::{Answer, Format};
+use quorum::ParsedCommand;
 
 fn main() -> ExitCode {
     let Cli { connection, output, command } = Cli::parse();
@@ -57,7 +61,7 @@ fn run(connection: &Connection, output: Format, command: Command) -> Result<Answ
         Command::Logout => login::log_out(connection),
         Command::Session(command) => command.run(connection),
         Command::User(command) => command.run(connection),
-        Command::Quorum(command) => command.run(connection),
+        Command::Quorum(command) => command.run(connection, parse_command),
         Command::Key(command) => command.run(connection),
         Command::Object(command) => command.run(connection),
         Command::Site(command) => command.run(connection),
@@ -70,4 +74,12 @@ fn run(connection: &Connection, output: Format, command: Command) -> Result<Answ
         Command::Completions { shell } => Ok(shell::completions(shell)),
         Command::Man { directory } => shell::man_pages(&directory),
     }
+}
+
+/// Parses a command that is given as the arguments of another one.
+fn parse_command(arguments: &[String]) -> Result<ParsedCommand, Failure> {
+    let arguments = core::iter::once("hsm").chain(arguments.iter().map(String::as_str));
+    let Cli { output, command, .. } =
+        Cli::try_parse_from(arguments).map_err(|error| Failure::Usage(error.to_string()))?;
+    Ok(Box::new(move |connection| run(connection, output, command)))
 }

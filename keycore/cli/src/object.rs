@@ -6,12 +6,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 use data_encoding::BASE64;
-use hsm_certs::{Certificate, ObjectStore, to_pem};
-use keycore_client::Error;
+use hsm_certs::{Certificate, to_pem};
 use keycore_wire::{
-    CreateObject, DeleteObject, FindKey, GivenId, GivenLabel, GivenNameTooLong, KeyInfo,
-    KeySelector, ListObjects, MAX_OBJECT, ObjectClass, ObjectContent, ObjectId, ObjectInfo,
-    ObjectsWanted, RefusalCode, SpkiSha256,
+    CreateObject, DeleteObject, GivenId, GivenLabel, GivenNameTooLong, KeyInfo, ListObjects,
+    MAX_OBJECT, ObjectClass, ObjectContent, ObjectId, ObjectInfo, ObjectsWanted,
 };
 use serde_json::{Value, json};
 
@@ -19,9 +17,11 @@ use crate::cert;
 use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
 use crate::file::{self, CryptoResult, OutputFile};
-use crate::key::{given_id, given_label, idempotency_key, names_of};
+use crate::idempotency::idempotency_key;
+use crate::key::{given_id, given_label, names_of};
 use crate::output::{Answer, fields, table, timestamp};
 use crate::own_key::read_public;
+use crate::query::{key_by_spki, list_objects};
 
 #[derive(Subcommand)]
 pub(crate) enum ObjectCommand {
@@ -175,21 +175,9 @@ impl NewFile {
     }
 }
 
-/// Returns the private key of this public key; `None` if the user may use no such key.
-pub(crate) fn key_of(engine: &LoggedIn, spki: &[u8]) -> Result<Option<KeyInfo>, Failure> {
-    let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, spki);
-    let hash = SpkiSha256(hash.as_ref().try_into().map_err(|_| Failure::NoRandom)?);
-    match engine.call(&FindKey { key: KeySelector::SpkiSha256(hash) }) {
-        Err(Failure::Engine(Error::Refused(refusal))) if refusal.code == RefusalCode::NotFound => {
-            Ok(None)
-        }
-        found => found.map(Some),
-    }
-}
-
 /// Returns the id by which programs find the private key; empty if the user may use no such key.
 fn id_of_key(engine: &LoggedIn, spki: &[u8]) -> Result<GivenId, Failure> {
-    let Some(KeyInfo { id: key, .. }) = key_of(engine, spki)? else {
+    let Some(KeyInfo { id: key, .. }) = key_by_spki(engine, spki)? else {
         return Ok(GivenId::default());
     };
     let own = || key.0.to_vec().try_into().unwrap_or_default();
@@ -215,15 +203,8 @@ fn find(engine: &LoggedIn, object: &ObjectArgument) -> Result<ObjectInfo, Failur
     }
 }
 
-/// All pages of a list.
-pub(crate) fn all(engine: &LoggedIn, which: &ObjectsWanted) -> Result<Vec<ObjectInfo>, Failure> {
-    let mut objects = Vec::new();
-    engine.client.each_page(which, &mut |page| objects.extend(page.objects))?;
-    Ok(objects)
-}
-
 fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
-    let mut objects = all(engine, &ObjectsWanted::All)?;
+    let mut objects = list_objects(engine, &ObjectsWanted::All)?;
     objects.sort_by(|a, b| a.content.label.cmp(&b.content.label));
     let rows: Vec<_> = objects
         .iter()

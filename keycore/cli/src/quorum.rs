@@ -1,18 +1,23 @@
 //! `hsm quorum`: proposals, approvals and the values of M.
 
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{Subcommand, ValueEnum};
 use keycore_wire::{
     QuorumApprove, QuorumDelete, QuorumList, QuorumListOwn, QuorumPolicy, QuorumRules,
     QuorumService, QuorumSetPolicy, QuorumSetValue, QuorumToken, QuorumTokenId, UserName,
 };
 use serde_json::{Value, json};
 
-use crate::arguments::Cli;
 use crate::connection::Connection;
 use crate::failure::Failure;
 use crate::file::OutputFile;
 use crate::output::{Answer, eprint, fields, table, timestamp};
 use crate::own_key::SignedBy;
+
+/// A parsed `hsm` command that is ready to run.
+pub(crate) type ParsedCommand = Box<dyn FnOnce(&Connection) -> Result<Answer, Failure>>;
+
+/// Parses the arguments of the command that is being proposed.
+type CommandParser = fn(&[String]) -> Result<ParsedCommand, Failure>;
 
 #[derive(Subcommand)]
 pub(crate) enum QuorumCommand {
@@ -84,9 +89,13 @@ pub(crate) enum Switch {
 }
 
 impl QuorumCommand {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(crate) fn run(
+        &self,
+        connection: &Connection,
+        parse: CommandParser,
+    ) -> Result<Answer, Failure> {
         match self {
-            Self::TokenSign(command) => command.run(connection),
+            Self::TokenSign(command) => command.run(connection, parse),
             Self::Approve { token, approver, by } => connection.as_user(|engine| {
                 let tokens = engine.call(&QuorumList)?.tokens;
                 let found = tokens.into_iter().find(|found| found.id == *token);
@@ -116,16 +125,13 @@ impl QuorumCommand {
 }
 
 impl TokenSignCommand {
-    fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    fn run(&self, connection: &Connection, parse: CommandParser) -> Result<Answer, Failure> {
         match self {
             Self::Generate { out, command } => {
-                let cli = Cli::try_parse_from(
-                    core::iter::once("hsm").chain(command.iter().map(String::as_str)),
-                )
-                .map_err(|error| Failure::Usage(error.to_string()))?;
+                let run = parse(command)?;
                 out.check()?;
                 connection.propose_only();
-                match crate::run(connection, cli.output, cli.command) {
+                match run(connection) {
                     Err(Failure::Proposed(token)) => {
                         let proposed = format!(
                             "proposed: {} approvals until {}; hsm quorum approve {} --key FILE",

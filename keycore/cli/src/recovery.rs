@@ -21,6 +21,7 @@ use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
 use crate::output::{Answer, timestamp};
 use crate::password::NewPassword;
+use crate::query::list_users;
 use crate::wait::{Wait, Waiting};
 use report::Report;
 use tickets::TicketKeys;
@@ -67,7 +68,7 @@ impl Recovery {
     }
 
     fn user(&self, admin: &LoggedIn) -> Result<UserInfo, Failure> {
-        let users = crate::user::all(|page| admin.call(page))?;
+        let users = list_users(|page| admin.call(page))?;
         match users.into_iter().find(|user| user.name == self.name) {
             Some(user) if user.role == Role::CryptoUser => Ok(user),
             Some(_) => Err(Failure::Declined {

@@ -12,8 +12,8 @@ use time::OffsetDateTime;
 use crate::cert;
 use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
-use crate::object::key_of;
 use crate::output::{Answer, fields, printable, table, timestamp};
+use crate::query::key_by_spki;
 
 #[derive(Subcommand)]
 pub(crate) enum SiteCommand {
@@ -166,7 +166,7 @@ impl<'a> Given<'a> {
     }
 
     fn require_key(&self, engine: &LoggedIn) -> Result<(), Failure> {
-        let problem = match key_of(engine, &self.spki)? {
+        let problem = match key_by_spki(engine, &self.spki)? {
             Some(key) if key.attributes.has(Attribute::TlsServer) => return Ok(()),
             Some(key) => format!("its key {} is disabled, or not of usage tls-server", key.label),
             None => format!("{} has no key for it", engine.user),

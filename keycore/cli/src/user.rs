@@ -3,16 +3,17 @@
 use clap::Subcommand;
 use keycore_client::Identity;
 use keycore_wire::{
-    KeyPurpose, MAX_PAGE, Operation, Role, UserChangePassword, UserCreate, UserDelete, UserInfo,
-    UserList, UserLogout, UserName, UserRemoveKey, UserSetPeerUid,
+    KeyPurpose, Role, UserChangePassword, UserCreate, UserDelete, UserInfo, UserLogout, UserName,
+    UserRemoveKey, UserSetPeerUid,
 };
 use serde_json::{Value, json};
 
 use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
-use crate::key::idempotency_key;
+use crate::idempotency::idempotency_key;
 use crate::output::{Answer, table, timestamp};
 use crate::password::NewPassword;
+use crate::query::list_users;
 use crate::recovery::Recovery;
 use crate::user_key::Registration;
 use crate::wait::{Wait, Waiting};
@@ -181,24 +182,8 @@ fn create(
     Ok(Answer::new(format!("made user {name} ({role})"), view(&user)))
 }
 
-/// All users, of which `ask` fetches a page.
-pub(crate) fn all(
-    ask: impl Fn(&UserList) -> Result<<UserList as Operation>::Reply, Failure>,
-) -> Result<Vec<UserInfo>, Failure> {
-    let mut users: Vec<UserInfo> = Vec::new();
-    loop {
-        let after = users.last().map(|user| user.id);
-        let page = ask(&UserList { after, limit: MAX_PAGE })?;
-        let more = page.more && !page.users.is_empty();
-        users.extend(page.users);
-        if !more {
-            return Ok(users);
-        }
-    }
-}
-
 fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
-    let mut users = all(|page| engine.call(page))?;
+    let mut users = list_users(|page| engine.call(page))?;
     users.sort_by(|a, b| a.name.cmp(&b.name));
     let rows: Vec<_> = users
         .iter()

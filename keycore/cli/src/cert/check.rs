@@ -11,8 +11,8 @@ use super::{load, read};
 use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
 use crate::key_argument::KeyArgument;
-use crate::object::key_of;
 use crate::output::Answer;
+use crate::query::key_by_spki;
 
 #[derive(Args)]
 #[command(group(ArgGroup::new("checked").required(true).multiple(true).args(["file", "key"])))]
@@ -77,7 +77,7 @@ impl Check {
     ) -> Result<KeyInfo, Failure> {
         let Some(key) = &self.key else {
             let problem = "the engines have no key for this certificate that you may use";
-            return key_of(engine, &certificate.public_key()?.spki())?
+            return key_by_spki(engine, &certificate.public_key()?.spki())?
                 .ok_or_else(|| invalid(path, problem.to_owned()));
         };
         let key = load(engine, key)?;

@@ -9,7 +9,7 @@ use super::{answer, load, valid_for};
 use crate::connection::Connection;
 use crate::failure::Failure;
 use crate::file::OutputFile;
-use crate::key::idempotency_key;
+use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
 use crate::output::Answer;
 

@@ -7,7 +7,8 @@ use keycore_wire::{DeriveKey, DeriveMechanism, Hash, KeyAlgorithm, MAX_GENERIC_S
 
 use crate::connection::LoggedIn;
 use crate::failure::Failure;
-use crate::key::{NewKey, idempotency_key, made};
+use crate::idempotency::idempotency_key;
+use crate::key::{NewKey, made};
 use crate::key_argument::KeyArgument;
 use crate::output::Answer;
 use crate::{file, own_key};

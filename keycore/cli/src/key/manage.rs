@@ -11,11 +11,11 @@ use keycore_wire::{
 };
 use serde_json::json;
 
-use super::idempotency_key;
 use super::versions::OlderVersions;
 use super::view::{details, view};
 use crate::connection::LoggedIn;
 use crate::failure::Failure;
+use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
 use crate::output::{Answer, timestamp};
 

@@ -10,11 +10,11 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
-use super::idempotency_key;
 use super::manage::{Grace, id_of};
 use super::view::{describe_state, details_in, view_in};
 use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
+use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
 use crate::output::{Answer, shell_quote, table, timestamp};
 use crate::wait::Wait;

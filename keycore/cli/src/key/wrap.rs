@@ -7,12 +7,13 @@ use data_encoding::BASE64;
 use keycore_wire::{KeyForm, MAX_WRAPPED, UnwrapKey, WrapKey, WrapMechanism};
 use serde_json::json;
 
+use super::made;
 use super::new::{Form, NewKey};
 use super::versions::OlderVersions;
-use super::{idempotency_key, made};
 use crate::connection::LoggedIn;
 use crate::failure::Failure;
 use crate::file::{self, CryptoResult, OutputFile};
+use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
 use crate::output::Answer;
 

@@ -17,7 +17,7 @@ use super::records::{self, declined, unless};
 use crate::connection::{Connection, LoggedIn};
 use crate::failure::Failure;
 use crate::file::Reserved;
-use crate::key::idempotency_key;
+use crate::idempotency::idempotency_key;
 use crate::output::{Answer, table, timestamp};
 
 #[derive(Subcommand)]

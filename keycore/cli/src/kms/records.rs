@@ -7,14 +7,14 @@ use keycore_wire::{ObjectsWanted, RefusalCode, UnixMillis};
 
 use crate::connection::LoggedIn;
 use crate::failure::Failure;
-use crate::object;
+use crate::query::list_objects;
 
 /// Sorted by name.
 pub(super) fn list<R: Record>(
     engine: &LoggedIn,
     which: &ObjectsWanted,
 ) -> Result<Vec<Stored<R>>, Failure> {
-    let found = Stored::<R>::among(&object::all(engine, which)?).collect::<Result<Vec<_>, _>>();
+    let found = Stored::<R>::among(&list_objects(engine, which)?).collect::<Result<Vec<_>, _>>();
     let mut found = found.map_err(|error| Failure::Usage(error.to_string()))?;
     found.sort_by_cached_key(|stored| stored.record.name());
     Ok(found)

@@ -21,7 +21,7 @@ use super::report::Report;
 use super::trust::Kind;
 use super::{files, handshake};
 use crate::failure::Failure;
-use crate::key::idempotency_key;
+use crate::idempotency::idempotency_key;
 use crate::{cert, file, private_key};
 
 const CA_KEY: &str = "site-ca";

@@ -18,8 +18,9 @@ use super::report::Report;
 use super::trust::Kind;
 use super::{engines, files};
 use crate::failure::Failure;
-use crate::key::idempotency_key;
+use crate::idempotency::idempotency_key;
 use crate::password::{self, NewPassword};
+use crate::query::list_users;
 
 /// A connection that is logged in. In a cell, because rcgen signs through shared references.
 pub(super) type Session = RefCell<Client>;
@@ -215,5 +216,5 @@ impl<'a> Person<'a> {
 }
 
 fn list(session: &Session) -> Result<Vec<UserInfo>, Failure> {
-    crate::user::all(|page| Ok(session.borrow_mut().call(page)?))
+    list_users(|page| Ok(session.borrow_mut().call(page)?))
 }

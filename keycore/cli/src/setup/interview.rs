@@ -12,7 +12,7 @@ use super::answers::{DEFAULT_ADMIN, is_wildcard};
 use super::service::PROXY_CONFIGURATION;
 use super::{files, ports};
 use crate::failure::Failure;
-use crate::key::confirm;
+use crate::prompt::confirm;
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
