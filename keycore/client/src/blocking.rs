@@ -5,47 +5,47 @@ use std::time::{Duration, Instant};
 
 use keycore_wire::{Blame, HelloReply, Operation, Refusal, ReplyError, decode_reply};
 
+use crate::connection_error::ConnectionError;
 pub use crate::descriptors::OpenDescriptors;
 use crate::endpoint::Endpoint;
 use crate::error::{EngineFailure, Error};
-use crate::fault::Fault;
 use crate::identity::Identity;
-use crate::operation::{Traits, ends_the_session, speaks_for_others};
-use crate::session::{ProtocolError, encoded};
+use crate::operation::{OperationInfo, requires_login, should_avoid_engine};
+use crate::session::{ProtocolError, encode};
 
+mod batch;
+mod connection;
 mod engines;
-mod link;
 #[cfg(test)]
 #[cfg(feature = "pool")]
 mod tests;
-mod together;
 
+pub use batch::SmallRequest;
+use connection::{Connection, RequestError};
 pub use engines::Engines;
-use link::{Link, Unanswered};
-pub use together::SmallRequest;
 
-/// Pauses before all engines are tried again; after the last one the call fails.
-const PAUSES: [Duration; 3] =
+/// Delays between rounds of retries. The call fails after the last one.
+const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(20), Duration::from_millis(100), Duration::from_millis(400)];
 
-/// A connection to one engine. When it is lost, the client connects to the next engine.
+/// A blocking connection to one engine, with failover to the others.
 ///
-/// A call that may be repeated goes to the next engine when the connection is lost, when the engine
-/// has been silent for so long that it must be frozen, and when the engine refuses for a reason of
-/// its own. Once every engine was tried, all are tried again, up to three times within half a
-/// second. So the caller does not notice a restart of the only engine.
+/// A repeatable call moves to the next engine when the connection is lost, when the engine stops
+/// responding, or when it refuses for an engine-specific reason. After every engine has failed, all
+/// are retried up to three times within half a second. This hides a restart of the only engine from
+/// the caller.
 pub struct Client {
     engines: Arc<Engines>,
     current: usize,
-    link: Option<Link>,
+    connection: Option<Connection>,
     hello: HelloReply,
     identity: Option<Arc<Identity>>,
     timeout: Duration,
 }
 
 impl Client {
-    /// Connects to the first of `endpoints` that answers a hello. This takes at most `timeout`, and
-    /// so does each later call.
+    /// Connects to the first of `endpoints` that replies to the hello. `timeout` applies to this
+    /// function and to each later call.
     ///
     /// # Errors
     ///
@@ -54,79 +54,86 @@ impl Client {
         let deadline = Instant::now() + timeout;
         let all = Engines::new(endpoints.to_vec(), Arc::default());
         let mut engines = Vec::new();
-        for (at, endpoint) in endpoints.iter().enumerate() {
-            let hello_deadline = deadline_for_next(deadline, endpoints.len() - at);
-            match all.open(at, None, hello_deadline, deadline) {
-                Ok((link, hello)) => {
+        for (index, endpoint) in endpoints.iter().enumerate() {
+            let hello_deadline = attempt_deadline(deadline, endpoints.len() - index);
+            match all.open(index, None, hello_deadline, deadline) {
+                Ok((connection, hello)) => {
                     return Ok(Self {
                         engines: all,
-                        current: at,
-                        link: Some(link),
+                        current: index,
+                        connection: Some(connection),
                         hello,
                         identity: None,
                         timeout,
                     });
                 }
-                Err(fault) => engines.push(failure(endpoint, &fault)),
+                Err(cause) => engines.push(engine_failure(endpoint, &cause)),
             }
         }
         Err(Error::NoEngine { engines })
     }
 
-    /// The reply of the engine in use to the hello.
+    /// Returns the current engine's reply to the hello.
     pub fn hello(&self) -> &HelloReply {
         &self.hello
     }
 
-    /// The engine in use.
+    /// Returns the endpoint of the current engine.
     pub fn endpoint(&self) -> &Endpoint {
         &self.engines.endpoints()[self.current]
     }
 
-    /// Whether the engine in use has failed since: for this client, or for another one of the same
-    /// [`Engines`].
-    pub fn is_doubtful(&self) -> bool {
+    /// Returns whether the current engine has recently failed, for this client or for another that
+    /// shares its [`Engines`].
+    pub fn has_failed(&self) -> bool {
         self.engines.is_avoided(self.current)
     }
 
-    /// Whether there is a connection that the engine has left open, as far as this machine knows.
-    /// This takes one system call, and must not be asked while a call is in progress.
-    pub fn is_connected(&self) -> bool {
-        self.link.as_ref().is_some_and(Link::is_open)
+    /// The former name of [`Client::has_failed`].
+    #[deprecated(note = "renamed to `has_failed`")]
+    pub fn is_doubtful(&self) -> bool {
+        self.has_failed()
     }
 
-    /// Goes on to one of `engines` when the connection is lost, if the engine in use is among them.
+    /// Returns whether the connection is still open, according to the local socket.
+    ///
+    /// This makes one system call, and must not be used while a call is in progress.
+    pub fn is_connected(&self) -> bool {
+        self.connection.as_ref().is_some_and(Connection::is_open)
+    }
+
+    /// Uses `engines` for future failovers. Does nothing unless they include the current engine.
     pub fn fail_over_to(&mut self, engines: &Arc<Engines>) {
         if !Arc::ptr_eq(&self.engines, engines)
-            && let Some(at) = engines.endpoints().iter().position(|it| it == self.endpoint())
+            && let Some(index) = engines.endpoints().iter().position(|it| it == self.endpoint())
         {
-            (self.engines, self.current) = (Arc::clone(engines), at);
+            (self.engines, self.current) = (Arc::clone(engines), index);
         }
     }
 
-    /// Logs in, here and on every engine that the client moves to later.
+    /// Logs in on this connection, and again after every failover.
     ///
     /// # Errors
     ///
     /// [`Error::Login`] if the engine refuses, [`Error::Identity`] if the password can't be read,
-    /// and those of a lost engine.
+    /// and the connection errors of [`Client::call`].
     pub fn login(&mut self, identity: &Arc<Identity>) -> Result<(), Error> {
         let deadline = Instant::now() + self.timeout;
         let before = self.identity.replace(Arc::clone(identity));
-        // An open connection is not logged in, or as another user.
-        let mut failures = Failures::default();
-        if let Some(link) = &mut self.link {
-            match link.login(identity, deadline) {
+        // An open connection is either not logged in, or logged in as another user.
+        let mut retry = RetryState::default();
+        if let Some(connection) = &mut self.connection {
+            match connection.login(identity, deadline) {
                 Ok(()) => return Ok(()),
-                Err(fault) => failures.lost(&self.engines.endpoints()[self.current], &fault),
+                Err(cause) => retry.record_error(&self.engines.endpoints()[self.current], &cause),
             }
-            if let Some(error) = failures.login.take() {
+            if let Some(error) = retry.login.take() {
                 self.identity = before;
                 return Err(error);
             }
-            self.link = None;
+            self.connection = None;
         }
-        self.connect_somewhere(deadline, &mut failures).inspect_err(|_| self.identity = before)
+        self.reconnect(deadline, &mut retry).inspect_err(|_| self.identity = before)
     }
 
     /// Sends a request and waits for the reply.
@@ -141,129 +148,125 @@ impl Client {
         self.call_until(operation, Instant::now() + self.timeout)
     }
 
-    /// As [`Client::call`], with a deadline for this call.
+    /// Like [`Client::call`], with an explicit deadline.
     ///
     /// # Errors
     ///
-    /// As [`Client::call`].
+    /// See [`Client::call`].
     pub fn call_until<T: Operation>(
         &mut self,
         operation: &T,
         deadline: Instant,
     ) -> Result<T::Reply, Error> {
-        let traits = const { Traits::of::<T>() };
-        let silence_limit = self.silence_limit(traits, deadline);
-        let body = encoded(operation);
-        let mut failures = Failures::default();
+        let info = const { OperationInfo::of::<T>() };
+        let silence_limit = self.silence_limit(info, deadline);
+        let body = encode(operation);
+        let mut retry = RetryState::default();
         let mut may_log_in = true;
         loop {
-            if self.link.is_none() {
-                self.connect_somewhere(deadline, &mut failures)?;
+            if self.connection.is_none() {
+                self.reconnect(deadline, &mut retry)?;
             }
-            let Some(link) = &mut self.link else { continue };
-            let answer = match link.ask(&body, traits, deadline, silence_limit) {
-                Ok(answer) => answer,
-                Err(unanswered) => {
-                    self.link = None;
-                    self.unanswered(unanswered, traits, &mut failures, deadline)?;
+            let Some(connection) = &mut self.connection else { continue };
+            let response = match connection.round_trip(&body, info, deadline, silence_limit) {
+                Ok(response) => response,
+                Err(error) => {
+                    self.connection = None;
+                    self.handle_request_error(error, info, &mut retry, deadline)?;
                     continue;
                 }
             };
-            match decode_reply::<T>(&answer) {
+            match decode_reply::<T>(&response) {
                 Ok(reply) => return Ok(reply),
-                Err(ReplyError::Refused(refusal)) if !traits.may_retry_after(refusal.code) => {
-                    if speaks_for_others(refusal.code) {
-                        self.leave_alone();
+                Err(ReplyError::Refused(refusal)) if !info.may_retry_after(refusal.code) => {
+                    if should_avoid_engine(refusal.code) {
+                        self.avoid_current_engine();
                     }
                     return Err(Error::Refused(refusal));
                 }
-                Err(ReplyError::Refused(refusal)) if ends_the_session(refusal.code) => {
+                Err(ReplyError::Refused(refusal)) if requires_login(refusal.code) => {
                     let Some(identity) = self.identity.as_ref().filter(|_| may_log_in) else {
                         return Err(Error::Refused(refusal));
                     };
                     may_log_in = false;
-                    link.session_ended(identity, &refusal);
-                    if let Err(fault) = link.login(identity, deadline) {
-                        self.link = None;
-                        failures.lost(self.endpoint(), &fault);
-                        if let Some(error) = failures.login.take() {
+                    connection.session_ended(identity, &refusal);
+                    if let Err(cause) = connection.login(identity, deadline) {
+                        self.connection = None;
+                        retry.record_error(self.endpoint(), &cause);
+                        if let Some(error) = retry.login.take() {
                             return Err(error);
                         }
                     }
                 }
                 Err(ReplyError::Refused(refusal)) => {
-                    if speaks_for_others(refusal.code) {
-                        self.leave_alone();
+                    if should_avoid_engine(refusal.code) {
+                        self.avoid_current_engine();
                     }
-                    failures.refused(self.endpoint(), refusal);
-                    failures.count_attempt(self.engines.endpoints().len(), deadline)?;
+                    retry.record_refusal(self.endpoint(), refusal);
+                    retry.count_attempt(self.engines.endpoints().len(), deadline)?;
                     if self.engines.endpoints().len() > 1 {
-                        self.link = None;
+                        self.connection = None;
                     }
                 }
                 Err(ReplyError::Undecodable { operation }) => {
-                    self.link = None;
-                    let fault = Fault::Protocol(ProtocolError::Undecodable(operation));
-                    let lost = Unanswered::Lost { fault, sent: true };
-                    self.unanswered(lost, traits, &mut failures, deadline)?;
+                    self.connection = None;
+                    let cause = ConnectionError::Protocol(ProtocolError::Undecodable(operation));
+                    let lost = RequestError::Lost { cause, sent: true };
+                    self.handle_request_error(lost, info, &mut retry, deadline)?;
                 }
             }
         }
     }
 
-    /// The next requests go to another engine, if there is one. All clients of the same [`Engines`]
-    /// try this one last for a while.
-    fn leave_alone(&mut self) {
-        self.engines.failed(self.current);
+    /// Sends the next requests to another engine, if there is one. All clients that share the
+    /// [`Engines`] temporarily try the current engine last.
+    fn avoid_current_engine(&mut self) {
+        self.engines.mark_failed(self.current);
         if self.engines.endpoints().len() > 1 {
-            self.link = None;
+            self.connection = None;
         }
     }
 
-    /// Notes a lost connection, or returns the error that ends the call.
-    fn unanswered(
+    /// Records a failed request. Returns an error if the call must not be retried.
+    fn handle_request_error(
         &self,
-        why: Unanswered,
-        traits: Traits,
-        failures: &mut Failures,
+        error: RequestError,
+        info: OperationInfo,
+        retry: &mut RetryState,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let unknown = Error::OutcomeUnknown { operation: traits.name };
-        match why {
-            Unanswered::TooLong { length, limit } => {
-                Err(Error::TooLarge { operation: traits.name, length, limit })
+        let unknown = Error::OutcomeUnknown { operation: info.name };
+        match error {
+            RequestError::TooLong { length, limit } => {
+                Err(Error::TooLarge { operation: info.name, length, limit })
             }
-            Unanswered::Deadline { sent } if sent && !traits.repeatable => Err(unknown),
-            Unanswered::Deadline { .. } => Err(Error::DeadlineExceeded),
-            Unanswered::Lost { sent, .. } if sent && !traits.repeatable => Err(unknown),
-            Unanswered::Lost { fault, .. } => {
-                self.engines.failed(self.current);
-                failures.lost(self.endpoint(), &fault);
-                failures.count_attempt(self.engines.endpoints().len(), deadline)
+            RequestError::Deadline { sent } if sent && !info.repeatable => Err(unknown),
+            RequestError::Deadline { .. } => Err(Error::DeadlineExceeded),
+            RequestError::Lost { sent, .. } if sent && !info.repeatable => Err(unknown),
+            RequestError::Lost { cause, .. } => {
+                self.engines.mark_failed(self.current);
+                retry.record_error(self.endpoint(), &cause);
+                retry.count_attempt(self.engines.endpoints().len(), deadline)
             }
         }
     }
 
-    /// Tries the engines in turn, beginning after the one that was lost, until the client is
-    /// connected to one and logged in.
-    fn connect_somewhere(
-        &mut self,
-        deadline: Instant,
-        failures: &mut Failures,
-    ) -> Result<(), Error> {
+    /// Tries each engine, starting after the current one, until connecting and logging in succeed.
+    fn reconnect(&mut self, deadline: Instant, retry: &mut RetryState) -> Result<(), Error> {
         let (next, identity) = (self.current + 1, self.identity.as_ref());
-        let (current, link, hello) = self.engines.open_one(next, identity, deadline, failures)?;
+        let (current, connection, hello) =
+            self.engines.open_any(next, identity, deadline, retry)?;
         self.current = current;
-        self.link = Some(link);
+        self.connection = Some(connection);
         self.hello = hello;
         Ok(())
     }
 
-    /// How long an engine may be silent before it is pinged, and how long the answer to the ping
-    /// may take. An operation that may not be repeated always waits: leaving a silent engine would
-    /// gain nothing.
-    fn silence_limit(&self, traits: Traits, deadline: Instant) -> Duration {
-        if !traits.repeatable {
+    /// Returns how long to wait for a reply before sending a ping, and then for the ping's reply.
+    ///
+    /// There is no limit for non-repeatable operations, because they can't fail over.
+    fn silence_limit(&self, info: OperationInfo, deadline: Instant) -> Duration {
+        if !info.repeatable {
             return Duration::MAX;
         }
         let engines = u32::try_from(self.engines.endpoints().len()).unwrap_or(u32::MAX).max(1);
@@ -272,53 +275,52 @@ impl Client {
     }
 }
 
-/// What has gone wrong during one call.
+/// The failures and retries of one call.
 #[derive(Default)]
-struct Failures {
+struct RetryState {
     engines: Vec<EngineFailure>,
-    /// The last refusal that was worth retrying.
+    /// The most recent retryable refusal.
     refusal: Option<Refusal>,
-    /// Engines that have failed; one that was tried twice counts twice.
-    tried: usize,
-    /// A login was refused, and every other engine would refuse it, too.
+    /// The number of failed attempts, over all engines.
+    attempts: usize,
+    /// A login refusal that every other engine would return too.
     login: Option<Error>,
-    pauses: usize,
+    rounds: usize,
 }
 
-impl Failures {
-    fn lost(&mut self, endpoint: &Endpoint, fault: &Fault) {
-        match fault {
-            Fault::Login(refusal) if refusal.code.blame() == Blame::Engine => {
+impl RetryState {
+    fn record_error(&mut self, endpoint: &Endpoint, cause: &ConnectionError) {
+        match cause {
+            ConnectionError::Login(refusal) if refusal.code.blame() == Blame::Engine => {
                 self.refusal = Some(refusal.clone());
             }
-            Fault::Login(refusal) => self.login = Some(Error::Login(refusal.clone())),
+            ConnectionError::Login(refusal) => self.login = Some(Error::Login(refusal.clone())),
             _ => {}
         }
         self.engines.retain(|engine| engine.endpoint != *endpoint);
-        self.engines.push(failure(endpoint, fault));
+        self.engines.push(engine_failure(endpoint, cause));
     }
 
-    fn refused(&mut self, endpoint: &Endpoint, refusal: Refusal) {
+    fn record_refusal(&mut self, endpoint: &Endpoint, refusal: Refusal) {
         self.engines.retain(|engine| engine.endpoint != *endpoint);
         self.engines
             .push(EngineFailure { endpoint: endpoint.clone(), reason: refusal.to_string() });
         self.refusal = Some(refusal);
     }
 
-    /// Counts an engine that has failed. After the last one, waits before all are tried again, or
-    /// gives up.
+    /// Counts a failed attempt, and backs off once every engine has been tried.
     fn count_attempt(&mut self, engines: usize, deadline: Instant) -> Result<(), Error> {
-        self.tried += 1;
-        if self.tried.is_multiple_of(engines.max(1)) { self.pause(deadline) } else { Ok(()) }
+        self.attempts += 1;
+        if self.attempts.is_multiple_of(engines.max(1)) { self.back_off(deadline) } else { Ok(()) }
     }
 
-    /// Waits before the engines are tried again, or gives up.
-    fn pause(&mut self, deadline: Instant) -> Result<(), Error> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        match PAUSES.get(self.pauses) {
-            Some(&pause) if pause < left => {
-                self.pauses += 1;
-                std::thread::sleep(pause);
+    /// Sleeps before the next round of retries, or returns the final error.
+    fn back_off(&mut self, deadline: Instant) -> Result<(), Error> {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        match RETRY_DELAYS.get(self.rounds) {
+            Some(&delay) if delay < remaining => {
+                self.rounds += 1;
+                std::thread::sleep(delay);
                 Ok(())
             }
             _ => Err(match self.refusal.take() {
@@ -329,16 +331,17 @@ impl Failures {
     }
 }
 
-/// The deadline for trying one engine, if `engines` have to be tried until `deadline`. A hello
-/// takes microseconds, so only the last engine gets more than a second for it.
-fn deadline_for_next(deadline: Instant, engines: usize) -> Instant {
+/// Returns the deadline for one attempt, when `engines` engines remain to be tried by `deadline`.
+///
+/// A hello takes microseconds, so only the last engine gets more than a second.
+fn attempt_deadline(deadline: Instant, engines: usize) -> Instant {
     let now = Instant::now();
-    let left = deadline.saturating_duration_since(now);
+    let remaining = deadline.saturating_duration_since(now);
     let engines = u32::try_from(engines).unwrap_or(u32::MAX).max(1);
-    let part = left / engines;
+    let part = remaining / engines;
     now + if engines > 1 { part.min(Duration::from_secs(1)) } else { part }
 }
 
-fn failure(endpoint: &Endpoint, fault: &Fault) -> EngineFailure {
-    EngineFailure { endpoint: endpoint.clone(), reason: fault.to_string() }
+fn engine_failure(endpoint: &Endpoint, cause: &ConnectionError) -> EngineFailure {
+    EngineFailure { endpoint: endpoint.clone(), reason: cause.to_string() }
 }

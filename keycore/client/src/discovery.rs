@@ -1,4 +1,4 @@
-//! Which engines a program uses, unless its options or settings say.
+//! Finds engines through `$HSM_ENGINES` and socket directories.
 
 use std::ffi::OsStr;
 use std::io;
@@ -6,29 +6,29 @@ use std::path::{Path, PathBuf};
 
 use crate::endpoint::{AddressError, EngineAddress, sockets_in};
 
-/// The directory of the engines' sockets, unless an option, a setting or a variable names others.
+/// The default directory of the engines' sockets.
 pub const SOCKET_DIRECTORY: &str = "/run/hsm-engine";
 
-/// There is no socket of an engine in a directory.
+/// The error for a directory that contains no engine socket.
 #[derive(Debug, thiserror::Error)]
-#[error("no engine's socket in {}{}", .directory.display(), because(.source.as_ref()))]
+#[error("no engine's socket in {}{}", .directory.display(), source_suffix(.source.as_ref()))]
 pub struct NoSocket {
     /// The directory.
     pub directory: PathBuf,
-    /// Why it can't be read, if that is so.
+    /// The I/O error, if the directory can't be read.
     pub source: Option<io::Error>,
 }
 
-fn because(source: Option<&io::Error>) -> String {
+fn source_suffix(source: Option<&io::Error>) -> String {
     source.map(|error| format!(": {error}")).unwrap_or_default()
 }
 
-/// The engines that `$HSM_ENGINES` lists. A `tcp://` address contains a colon, so colons separate
-/// only paths.
+/// Parses the value of `$HSM_ENGINES`. Paths are separated by colons, but a list with a `tcp://`
+/// address is separated by commas.
 ///
 /// # Errors
 ///
-/// [`AddressError`] for a text that is no address.
+/// [`AddressError`] if an entry is invalid.
 pub fn listed_engines(listed: &OsStr) -> Result<Vec<EngineAddress>, AddressError> {
     match listed.to_str().filter(|text| text.contains("tcp://")) {
         Some(text) => {
@@ -41,20 +41,20 @@ pub fn listed_engines(listed: &OsStr) -> Result<Vec<EngineAddress>, AddressError
     }
 }
 
-/// Replaces each directory by the sockets in it.
+/// Replaces each directory with the sockets in it.
 ///
 /// # Errors
 ///
-/// [`NoSocket`] if a directory has none. So the list is never empty if `addresses` is not.
+/// [`NoSocket`] if a directory has none. The result is therefore only empty if `addresses` is.
 pub fn with_directories(addresses: Vec<EngineAddress>) -> Result<Vec<EngineAddress>, NoSocket> {
     let mut engines = Vec::new();
     for address in addresses {
         match address {
             EngineAddress::Unix(path) if path.is_dir() || path == Path::new(SOCKET_DIRECTORY) => {
-                let none = |source| NoSocket { directory: path.clone(), source };
-                let sockets = sockets_in(&path).map_err(|error| none(Some(error)))?;
+                let no_socket = |source| NoSocket { directory: path.clone(), source };
+                let sockets = sockets_in(&path).map_err(|error| no_socket(Some(error)))?;
                 if sockets.is_empty() {
-                    return Err(none(None));
+                    return Err(no_socket(None));
                 }
                 engines.extend(sockets.into_iter().map(EngineAddress::Unix));
             }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_stands_for_its_sockets() {
+    fn directory_expands_to_its_sockets() {
         let directory = tempfile::tempdir().unwrap();
         for name in ["engine-1.sock", "engine-0.sock", "engine-0.pid"] {
             std::fs::write(directory.path().join(name), "").unwrap();
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn listed_engines_are_separated_by_colons_or_where_ports_are_by_commas() {
+    fn engine_lists_are_separated_by_colons_or_commas() {
         let shown = |text: &str| {
             let listed = listed_engines(OsStr::new(text)).unwrap();
             listed.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")

@@ -15,20 +15,20 @@ use rustls::pki_types::ServerName;
 pub enum Endpoint {
     /// A Unix socket, by its path (at most 107 bytes, see `unix(7)`).
     Unix(PathBuf),
-    /// A port of another machine, over TLS 1.3 with certificates on both sides.
+    /// A remote engine, reached over TLS 1.3 with mutual authentication.
     Tcp(TcpEndpoint),
 }
 
-/// An engine on another machine. Two are equal if their addresses are.
+/// A remote engine. Equality compares only the host and the port.
 #[derive(Clone)]
 pub struct TcpEndpoint {
     pub(crate) host: ServerName<'static>,
     pub(crate) port: u16,
-    /// What the engine's certificate must be for, if that is not the host.
+    /// The name to verify the engine's certificate against, if it differs from `host`.
     pub(crate) name: Option<TlsName>,
     pub(crate) tls: ClientTls,
-    /// Whether the client also has engines on its own machine, where it can log in by its uid.
-    pub(crate) is_beside_local: bool,
+    /// Whether the client also uses local engines, where it can log in by uid.
+    pub(crate) has_local_engines: bool,
 }
 
 /// The client's certificate with its key, and the CA of the engines.
@@ -41,12 +41,12 @@ impl fmt::Debug for ClientTls {
     }
 }
 
-/// A DNS name or an IP address that the certificate of a cluster is for. All its engines show the
-/// same one, so a single name is enough for whatever addresses they have.
+/// The DNS name or IP address in a cluster's certificate. All engines present the same certificate,
+/// so one name covers all their addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsName(ServerName<'static>);
 
-/// The text is neither a DNS name nor an IP address.
+/// The error for an invalid [`TlsName`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is neither a DNS name nor an IP address")]
 pub struct TlsNameError {
@@ -58,16 +58,16 @@ pub struct TlsNameError {
 pub enum EngineAddress {
     /// A Unix socket, by its path.
     Unix(PathBuf),
-    /// A port of a host, which may be an IP address; the engine's certificate must be for it.
+    /// A TCP address. The engine's certificate must be valid for the host.
     Tcp {
-        /// Name or address.
+        /// The DNS name or IP address.
         host: ServerName<'static>,
-        /// Port.
+        /// The TCP port.
         port: u16,
     },
 }
 
-/// The text is not an address of an engine.
+/// The error for an invalid [`EngineAddress`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{text:?} is not an engine address: expected the path of a socket, tcp://name:port or \
@@ -95,22 +95,22 @@ impl From<ServerName<'static>> for TlsName {
 }
 
 impl TcpEndpoint {
-    /// What the engine's certificate must be for.
-    pub(crate) fn certified_name(&self) -> &ServerName<'static> {
+    /// Returns the name to verify the engine's certificate against.
+    pub(crate) fn server_name(&self) -> &ServerName<'static> {
         self.name.as_ref().map_or(&self.host, |TlsName(name)| name)
     }
 }
 
 impl EngineAddress {
-    /// Port of an address that names none: the port of replica 0.
+    /// The port of replica 0, which is used if an address has none.
     pub const DEFAULT_PORT: u16 = 2223;
 }
 
-/// The sockets `engine-0.sock`, `engine-1.sock` and so on in a directory, sorted by name.
+/// Returns the `engine-*.sock` paths in a directory, sorted by name.
 ///
 /// # Errors
 ///
-/// Errors of reading the directory.
+/// Fails if the directory can't be read.
 pub fn sockets_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let is_socket = |path: &PathBuf| {
         let name = path.file_name().and_then(|name| name.to_str());
@@ -129,24 +129,24 @@ impl FromStr for EngineAddress {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        let wrong = || AddressError { text: text.to_owned() };
-        let Some(place) = text.strip_prefix("tcp://") else {
+        let invalid = || AddressError { text: text.to_owned() };
+        let Some(authority) = text.strip_prefix("tcp://") else {
             return if text.is_empty() || text.contains("://") {
-                Err(wrong())
+                Err(invalid())
             } else {
                 Ok(Self::Unix(text.into()))
             };
         };
-        let (host, port) = match place.strip_prefix('[') {
-            Some(rest) => rest.split_once(']').ok_or_else(wrong)?,
-            None => place.split_at(place.find(':').unwrap_or(place.len())),
+        let (host, port) = match authority.strip_prefix('[') {
+            Some(rest) => rest.split_once(']').ok_or_else(invalid)?,
+            None => authority.split_at(authority.find(':').unwrap_or(authority.len())),
         };
         let port = match port.strip_prefix(':') {
-            Some(port) => port.parse().ok().filter(|&port| port != 0).ok_or_else(wrong)?,
+            Some(port) => port.parse().ok().filter(|&port| port != 0).ok_or_else(invalid)?,
             None if port.is_empty() => Self::DEFAULT_PORT,
-            None => return Err(wrong()),
+            None => return Err(invalid()),
         };
-        let host = ServerName::try_from(host).map_err(|_| wrong())?.to_owned();
+        let host = ServerName::try_from(host).map_err(|_| invalid())?.to_owned();
         Ok(Self::Tcp { host, port })
     }
 }
@@ -170,10 +170,10 @@ impl Endpoint {
         }
     }
 
-    /// Whether both engines are on the same one of the other machines, so that they die together.
+    /// Returns whether both engines are on the same remote host, and so likely to fail together.
     #[cfg(feature = "pool")]
     pub(crate) fn shares_remote_host(&self, other: &Self) -> bool {
-        matches!((self, other), (Self::Tcp(one), Self::Tcp(another)) if one.host == another.host)
+        matches!((self, other), (Self::Tcp(one), Self::Tcp(other_engine)) if one.host == other_engine.host)
     }
 }
 
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sockets_are_found_in_order_and_nothing_else() {
+    fn only_engine_sockets_are_listed_in_order() {
         let directory = tempfile::tempdir().unwrap();
         for name in
             ["engine-1.sock", "engine-0.sock", "engine-0.pid", "supervisor.pid", "other.sock"]
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_as_they_are_written() {
+    fn addresses_round_trip() {
         for text in [
             "/run/hsm-engine/engine-0.sock",
             "tcp://hsm.example:2223",
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_for_certificates_has_no_port() {
+    fn tls_name_must_not_have_a_port() {
         for text in ["hsm.example", "192.0.2.7", "2001:db8::7"] {
             text.parse::<TlsName>().unwrap();
         }
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused_with_what_one_looks_like() {
+    fn invalid_address_error_shows_the_expected_format() {
         for text in [
             "",
             "tcp://",

@@ -7,30 +7,30 @@ use keycore_wire::Refusal;
 use crate::endpoint::Endpoint;
 use crate::identity::IdentityError;
 
-/// Why a call has no reply.
+/// The error of a failed call.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The engine refused, and asking another engine or asking later doesn't help.
+    /// The engine refused the request, and neither failover nor retrying helps.
     #[error("the engine refused: {0}")]
     Refused(Refusal),
-    /// The engines refuse to log this user in, so nothing else can be requested.
+    /// The engines refused the login, so no request can be sent.
     #[error("the engine refused the login: {0}")]
     Login(Refusal),
     /// The password or token for the login is not available.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// No engine could be reached, or the connection to each one was lost.
-    #[error("no engine answers: {}", Listed(.engines))]
+    #[error("no engine answers: {}", FailureList(.engines))]
     NoEngine {
         /// The reason for each engine.
         engines: Vec<EngineFailure>,
     },
-    /// The deadline passed before an answer came.
+    /// The deadline passed before a reply arrived.
     #[error("no engine answered in time")]
     DeadlineExceeded,
-    /// The connection was lost after a request was sent that may not be repeated. The engine may
-    /// have carried it out.
+    /// The connection was lost after a non-repeatable request was sent. The engine may have
+    /// executed it.
     #[error(
         "the connection was lost during {operation}: it may have taken effect, check before you \
          retry"
@@ -49,17 +49,17 @@ pub enum Error {
         /// The engine's limit.
         limit: usize,
     },
-    /// More calls wait for an engine than `PoolOptions::max_waiting` allows.
+    /// More calls are queued than `PoolOptions::max_waiting` allows.
     #[error("too many calls are already waiting for an engine")]
     TooManyWaiting,
 }
 
-/// Why one engine could not be used, for people to read.
+/// A human-readable reason why an engine could not be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineFailure {
-    /// Which engine.
+    /// The engine's address.
     pub endpoint: Endpoint,
-    /// Why it can't be used, in one line.
+    /// The reason, on one line.
     pub reason: String,
 }
 
@@ -69,15 +69,15 @@ impl fmt::Display for EngineFailure {
     }
 }
 
-struct Listed<'a>(&'a [EngineFailure]);
+struct FailureList<'a>(&'a [EngineFailure]);
 
-impl fmt::Display for Listed<'_> {
+impl fmt::Display for FailureList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {
             return f.write_str("none is configured");
         }
-        for (at, failure) in self.0.iter().enumerate() {
-            if at > 0 {
+        for (index, failure) in self.0.iter().enumerate() {
+            if index > 0 {
                 f.write_str("; ")?;
             }
             failure.fmt(f)?;

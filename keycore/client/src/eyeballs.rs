@@ -1,5 +1,5 @@
-//! Connects to an engine, or to a server behind the proxy, whose name has several addresses. Some
-//! of them may not answer ("Happy Eyeballs", RFC 8305).
+//! Connects to a host with several addresses, some of which may be unreachable ("Happy Eyeballs",
+//! RFC 8305). Used for engines and for the proxy's upstreams.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream as BlockingStream};
@@ -14,14 +14,14 @@ use tokio::time::timeout;
 
 /// How long to wait for an address before also trying the next one (RFC 8305, section 8).
 #[cfg(feature = "pool")]
-const DELAY: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Resolves a name. The addresses are in the resolver's order, but IPv4 and IPv6 alternate (RFC
-/// 8305, section 4).
+/// Resolves a name. Keeps the resolver's order, but interleaves IPv4 and IPv6 (RFC 8305, section
+/// 4).
 ///
 /// # Errors
 ///
-/// Those of the resolver; `NotFound` if the name has no address.
+/// The resolver's error, or `NotFound` if the name has no address.
 #[cfg(feature = "pool")]
 pub async fn lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let mut found: Vec<SocketAddr> = Vec::new();
@@ -30,11 +30,15 @@ pub async fn lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
             found.push(address);
         }
     }
-    if found.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(in_turn(found)) }
+    if found.is_empty() {
+        Err(io::ErrorKind::NotFound.into())
+    } else {
+        Ok(interleave_families(found))
+    }
 }
 
-/// Connects to the address that answers first. The next address is also tried after 250 ms without
-/// an answer, or immediately after a refusal. The caller limits the total time.
+/// Returns the first connection that succeeds. The next attempt starts after 250 ms, or as soon as
+/// an attempt fails. The caller must apply an overall timeout.
 ///
 /// # Errors
 ///
@@ -44,54 +48,53 @@ pub async fn connect(addresses: &[SocketAddr]) -> io::Result<(TcpStream, SocketA
     if let &[only] = addresses {
         return Ok((TcpStream::connect(only).await?, only));
     }
-    let mut left = addresses.iter().copied();
+    let mut remaining = addresses.iter().copied();
     let mut attempts = JoinSet::new();
-    let mut last = io::ErrorKind::NotFound.into();
+    let mut last_error = io::ErrorKind::NotFound.into();
     loop {
-        if let Some(address) = left.next() {
+        if let Some(address) = remaining.next() {
             attempts.spawn(async move { (TcpStream::connect(address).await, address) });
         }
         let next = attempts.join_next();
-        let ended = match left.len() {
+        let finished = match remaining.len() {
             0 => next.await,
-            // No answer within the delay. The next address is tried while the earlier attempts
-            // continue.
-            _ => match timeout(DELAY, next).await {
-                Ok(ended) => ended,
+            // Start the next attempt, and keep the earlier ones running.
+            _ => match timeout(ATTEMPT_DELAY, next).await {
+                Ok(finished) => finished,
                 Err(_elapsed) => continue,
             },
         };
-        match ended {
+        match finished {
             Some(Ok((Ok(stream), address))) => return Ok((stream, address)),
-            Some(Ok((Err(error), _))) => last = error,
-            Some(Err(error)) => last = error.into(),
-            None => return Err(last),
+            Some(Ok((Err(error), _))) => last_error = error,
+            Some(Err(error)) => last_error = error.into(),
+            None => return Err(last_error),
         }
     }
 }
 
-/// Connects to the first of these addresses that answers, for callers without a tokio runtime. Each
-/// address gets an equal part of the time, so that one without an answer leaves time for the next.
+/// Tries the addresses in order, for callers without a tokio runtime. Each gets an equal share of
+/// `timeout`, so an unreachable address leaves time for the others.
 ///
 /// # Errors
 ///
 /// The error of the last address, with the address; `NotFound` if there is no address.
 pub fn connect_blocking(addresses: &[SocketAddr], timeout: Duration) -> io::Result<BlockingStream> {
     let count = u32::try_from(addresses.len()).unwrap_or(u32::MAX);
-    // `connect_timeout` refuses a duration of zero.
-    let each = (timeout / count.max(1)).max(Duration::from_millis(1));
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    // `connect_timeout` rejects a zero duration.
+    let attempt_timeout = (timeout / count.max(1)).max(Duration::from_millis(1));
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for address in addresses {
-        match BlockingStream::connect_timeout(address, each) {
+        match BlockingStream::connect_timeout(address, attempt_timeout) {
             Ok(stream) => return Ok(stream),
-            Err(error) => last = io::Error::new(error.kind(), format!("{address}: {error}")),
+            Err(error) => last_error = io::Error::new(error.kind(), format!("{address}: {error}")),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Sorts addresses so that IPv4 and IPv6 alternate, beginning with the family of the first one.
-pub fn in_turn(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+pub fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let Some(is_ipv4) = addresses.first().map(SocketAddr::is_ipv4) else { return addresses };
     let (first, second): (Vec<_>, Vec<_>) =
         addresses.into_iter().partition(|address| address.is_ipv4() == is_ipv4);
@@ -104,6 +107,12 @@ pub fn in_turn(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     all
 }
 
+/// The former name of [`interleave_families`].
+#[deprecated(note = "renamed to `interleave_families`")]
+pub fn in_turn(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    interleave_families(addresses)
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
@@ -113,15 +122,15 @@ mod tests {
 
     use super::*;
 
-    /// A loopback address that answers no connection, like one behind a firewall, because its queue
-    /// is full. It lasts until this value is dropped.
-    struct Silent {
+    /// A loopback address that ignores connection attempts, like one behind a firewall, because its
+    /// accept queue is full.
+    struct Blackhole {
         address: SocketAddr,
         _listener: TcpListener,
         _queue: Vec<BlockingStream>,
     }
 
-    impl Silent {
+    impl Blackhole {
         fn new() -> Self {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             rustix::net::listen(&listener, 0).unwrap();
@@ -139,15 +148,15 @@ mod tests {
 
     #[cfg(feature = "pool")]
     #[tokio::test]
-    async fn silent_and_refusing_addresses_are_passed_over() {
-        let silent = Silent::new();
+    async fn unreachable_and_refusing_addresses_are_skipped() {
+        let silent = Blackhole::new();
         let refusing = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let good = TcpListener::bind("127.0.0.1:0").unwrap();
         let good = good.local_addr().map(|address| (good, address)).unwrap();
         let start = Instant::now();
         let (_, answered) = connect(&[refusing, silent.address, good.1]).await.unwrap();
         assert_eq!(answered, good.1);
-        assert!(start.elapsed() >= DELAY, "the silent one has its time");
+        assert!(start.elapsed() >= ATTEMPT_DELAY, "the silent one has its time");
         assert_eq!(connect(&[good.1, silent.address]).await.unwrap().1, good.1);
         let refused = connect(&[refusing, refusing]).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
@@ -155,8 +164,8 @@ mod tests {
     }
 
     #[test]
-    fn without_a_runtime_a_silent_address_leaves_time_to_the_next() {
-        let silent = Silent::new();
+    fn blocking_connect_leaves_time_for_the_next_address() {
+        let silent = Blackhole::new();
         let good = TcpListener::bind("127.0.0.1:0").unwrap();
         let both = [silent.address, good.local_addr().unwrap()];
         let timeout = Duration::from_millis(400);
@@ -168,13 +177,13 @@ mod tests {
     }
 
     #[test]
-    fn both_families_have_their_turn() {
+    fn address_families_are_interleaved() {
         let all = |list: &[&str]| -> Vec<SocketAddr> {
             list.iter().map(|text| text.parse().unwrap()).collect()
         };
         let [a, b, c, d] = ["[::1]:1", "[::2]:1", "[::3]:1", "1.1.1.1:1"];
-        assert_eq!(in_turn(all(&[a, b, c, d])), all(&[a, d, b, c]));
-        assert_eq!(in_turn(all(&[d, a, b])), all(&[d, a, b]));
-        assert!(in_turn(Vec::new()).is_empty());
+        assert_eq!(interleave_families(all(&[a, b, c, d])), all(&[a, d, b, c]));
+        assert_eq!(interleave_families(all(&[d, a, b])), all(&[d, a, b]));
+        assert!(interleave_families(Vec::new()).is_empty());
     }
 }

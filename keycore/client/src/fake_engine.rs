@@ -1,6 +1,5 @@
-//! A scripted engine on a real socket, for the tests of the pool and of the blocking client. It
-//! answers a signature request with the message itself, so that tests notice a reply that reaches
-//! the wrong call.
+//! A scripted engine on a real socket, for testing the pool and the blocking client. It returns the
+//! message as its signature, so tests notice a reply that reaches the wrong call.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
@@ -30,7 +29,7 @@ pub(crate) struct Cluster {
     tokens: RefCell<HashSet<Vec<u8>>>,
     pub(crate) passwords_tried: Cell<u32>,
     pub(crate) resumes: Cell<u32>,
-    pub(crate) hash_takes: Cell<Duration>,
+    pub(crate) hash_time: Cell<Duration>,
     pub(crate) token_lifetime: Cell<u32>,
 }
 
@@ -48,17 +47,17 @@ impl Cluster {
 
 /// How an engine reacts to a request.
 pub(crate) enum Action {
-    /// Answers as a real engine would.
-    Normally,
-    /// The same, this much later; the answers to several requests don't wait for each other.
-    After(Duration),
+    /// Replies like a real engine.
+    Reply,
+    /// Replies normally after a delay. The delays of concurrent requests overlap.
+    Delay(Duration),
     Refuse(RefusalCode),
-    Twice,
+    Duplicate,
     /// Sends these bytes instead of a frame.
     Bytes(Vec<u8>),
     /// Sends a frame with this body.
     Body(Vec<u8>),
-    Never,
+    Ignore,
 }
 
 type Script = Box<dyn FnMut(&Request<'_>) -> Action>;
@@ -88,17 +87,17 @@ pub(crate) struct FakeEngine {
 
 impl FakeEngine {
     pub(crate) fn start(dir: &Path, name: &str, cluster: &Rc<Cluster>) -> Self {
-        let mut engine = Self::down(dir, name, cluster);
+        let mut engine = Self::stopped(dir, name, cluster);
         engine.restart();
         engine
     }
 
-    /// An engine that is not running yet.
-    pub(crate) fn down(dir: &Path, name: &str, cluster: &Rc<Cluster>) -> Self {
+    /// Creates an engine without starting it.
+    pub(crate) fn stopped(dir: &Path, name: &str, cluster: &Rc<Cluster>) -> Self {
         Self {
             endpoint: Endpoint::Unix(dir.join(name)),
             behaviour: Rc::new(Behaviour {
-                script: RefCell::new(Box::new(|_| Action::Normally)),
+                script: RefCell::new(Box::new(|_| Action::Reply)),
                 seen: RefCell::default(),
                 max_in_flight: Cell::new(256),
                 connections: Cell::new(0),
@@ -115,12 +114,12 @@ impl FakeEngine {
         *self.behaviour.script.borrow_mut() = Box::new(script);
     }
 
-    /// Behaves as after SIGSTOP, or SIGCONT: nothing is lost, but nothing is answered either.
+    /// Simulates SIGSTOP or SIGCONT. A frozen engine loses no data, but does not reply.
     pub(crate) fn freeze(&self, frozen: bool) {
         self.frozen.send_replace(frozen);
     }
 
-    /// Behaves as after SIGKILL.
+    /// Simulates SIGKILL.
     pub(crate) fn kill(&mut self) {
         for task in self.server.take().into_iter().chain(self.connections.borrow_mut().drain(..)) {
             task.abort();
@@ -141,7 +140,7 @@ impl FakeEngine {
         self.freeze(false);
         self.server = Some(spawn_local(async move {
             loop {
-                thawed(&frozen).await;
+                wait_until_thawed(&frozen).await;
                 let Ok((stream, _)) = listener.accept().await else { return };
                 let (behaviour, cluster, frozen) =
                     (Rc::clone(&behaviour), Rc::clone(&cluster), frozen.clone());
@@ -161,7 +160,7 @@ impl Drop for FakeEngine {
     }
 }
 
-async fn thawed(frozen: &watch::Receiver<bool>) {
+async fn wait_until_thawed(frozen: &watch::Receiver<bool>) {
     let _ = frozen.clone().wait_for(|frozen| !frozen).await;
 }
 
@@ -172,12 +171,12 @@ async fn serve(
     frozen: &watch::Receiver<bool>,
 ) {
     let (mut read, mut write) = stream.into_split();
-    let (answers, mut to_write) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
+    let (replies, mut to_write) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
     let thaw = frozen.clone();
     let writer = spawn_local(async move {
         while let Some((due, bytes)) = to_write.recv().await {
             tokio::time::sleep_until(due).await;
-            thawed(&thaw).await;
+            wait_until_thawed(&thaw).await;
             if write.write_all(&bytes).await.is_err() {
                 return;
             }
@@ -186,12 +185,14 @@ async fn serve(
     let mut bytes = Vec::with_capacity(64 * 1024);
     let mut user = User::default();
     loop {
-        thawed(frozen).await;
-        while let Some((frame, took)) = frame::split(&bytes, MAX_FRAME).unwrap() {
-            for (delay, bytes) in act(behaviour, cluster, &mut user, frame.id, frame.body) {
-                let _ = answers.send((Instant::now() + delay, bytes));
+        wait_until_thawed(frozen).await;
+        while let Some((frame, frame_len)) = frame::split(&bytes, MAX_FRAME).unwrap() {
+            for (delay, bytes) in
+                handle_request(behaviour, cluster, &mut user, frame.id, frame.body)
+            {
+                let _ = replies.send((Instant::now() + delay, bytes));
             }
-            bytes.drain(..took);
+            bytes.drain(..frame_len);
         }
         match read.read_buf(&mut bytes).await {
             Ok(1..) => behaviour.reads.set(behaviour.reads.get() + 1),
@@ -206,7 +207,7 @@ struct User {
     token: Option<Vec<u8>>,
 }
 
-fn act(
+fn handle_request(
     behaviour: &Behaviour,
     cluster: &Cluster,
     user: &mut User,
@@ -229,24 +230,24 @@ fn act(
     let mut wait = Duration::ZERO;
     let mut times = 1;
     match action {
-        Action::Never => return Vec::new(),
+        Action::Ignore => return Vec::new(),
         Action::Bytes(bytes) => return vec![(wait, bytes)],
         Action::Body(body) => return vec![(wait, framed(&body))],
         Action::Refuse(code) => Reply::encode(&Err(Refusal::new(code, "as scripted")), &mut reply),
-        Action::Normally => {}
-        Action::After(delay) => wait = delay,
-        Action::Twice => times = 2,
+        Action::Reply => {}
+        Action::Delay(delay) => wait = delay,
+        Action::Duplicate => times = 2,
     }
     if reply.is_empty() {
         if let Request::Login(_) = request {
-            wait += cluster.hash_takes.get();
+            wait += cluster.hash_time.get();
         }
-        Reply::encode(&answer(behaviour, cluster, user, &request), &mut reply);
+        Reply::encode(&reply_to(behaviour, cluster, user, &request), &mut reply);
     }
     (0..times).map(|_| (wait, framed(&reply))).collect()
 }
 
-fn answer(
+fn reply_to(
     behaviour: &Behaviour,
     cluster: &Cluster,
     user: &mut User,

@@ -1,5 +1,4 @@
-//! The identity that a process logs in with. All of its connections share one session token, and
-//! only one at a time has the engine hash the password.
+//! Login credentials and the session token, shared by all connections of a process.
 
 use core::fmt;
 use std::path::{Path, PathBuf};
@@ -20,25 +19,25 @@ mod tests;
 
 pub use password_file::{IdentityError, password_credential, read_password, read_password_file};
 
-/// First pause after a wrong password; doubled each time, so that no account is locked by a server
-/// that retries.
-const PAUSE: Duration = Duration::from_secs(60);
+/// The initial backoff after a wrong password. It doubles each time, so that a retrying server does
+/// not lock the account.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
 
-/// Pause after an engine refused to check the password, because too many failed before. The engine
-/// forgets a failure each second.
-const THROTTLED_PAUSE: Duration = Duration::from_secs(2);
+/// The backoff after an engine has throttled the login. The engine forgets one failed login per
+/// second.
+const THROTTLED_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Longest pause after a wrong password.
-const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+/// The maximum backoff after a wrong password.
+const MAX_BACKOFF: Duration = Duration::from_secs(3600);
 
-/// The identity that a process logs in with: a user's password, or the session token of an earlier
-/// login.
+/// The credentials of a process: a password, its uid, or the token of an earlier login.
 ///
-/// All connections and threads of a process share it. The first login uses the password, which
-/// costs the engine a hash; all others use the token that this login returned. When the token is
-/// about to expire or is refused, one connection uses the password again while the others wait for
-/// it. A wrong password is not tried again for a minute, then for two, and so on, or until its file
-/// changes, because engines lock an account after a few wrong passwords.
+/// All connections and threads of a process share one identity. The first login sends the password,
+/// which the engine has to hash; later logins use the returned session token. When the token is
+/// about to expire or is rejected, one connection sends the password again while the others wait.
+///
+/// Engines lock an account after a few wrong passwords. A rejected password is therefore retried
+/// with exponential backoff, starting at one minute, or as soon as its file changes.
 pub struct Identity {
     user: Option<UserName>,
     file: Option<PathBuf>,
@@ -52,7 +51,7 @@ pub struct KnownPassword {
 }
 
 impl KnownPassword {
-    /// A copy, which is wiped when it is dropped, too.
+    /// Returns a copy, which is also zeroized on drop.
     #[must_use]
     pub fn duplicate(&self) -> Self {
         Self { password: self.password.duplicate(), version: self.version }
@@ -64,14 +63,14 @@ struct State {
     by_peer: bool,
     stamp: Option<FileStamp>,
     token: Option<Token>,
-    /// Whether the session began here.
+    /// Whether this process created the session.
     is_own: bool,
     next_serial: u64,
-    /// Whether a connection is logging in with the password now.
-    permit_out: bool,
-    /// Whether a connection to another machine waits for the token of a login by uid.
+    /// Whether a [`LoginPermit`] exists.
+    is_permit_held: bool,
+    /// Whether a remote connection is waiting for the token of a local login by uid.
     is_token_wanted: bool,
-    refused: Option<Refused>,
+    refused: Option<LoginBackoff>,
 }
 
 struct Token {
@@ -81,72 +80,72 @@ struct Token {
     expires_at: Option<Instant>,
 }
 
-struct Refused {
+struct LoginBackoff {
     refusal: Refusal,
     until: Instant,
-    pause: Duration,
+    backoff: Duration,
 }
 
-/// What a connection should do to log in.
+/// The next step of a connection's login.
 pub(crate) enum Credential {
     /// Log in with this token.
     Resume { resume: Resume, serial: u64 },
-    /// Log in without a token, and keep the permit until the engine has answered.
-    Login { login: FirstLogin, permit: LoginPermit },
-    /// Another connection is logging in with the password: ask again in some milliseconds.
+    /// Log in without a token, and hold the permit until the engine replies.
+    Login { login: FreshLogin, permit: LoginPermit },
+    /// Another connection is logging in. Try again in a few milliseconds.
     Wait,
-    /// The engines refused the password. Ask again in a second, in case its file has changed.
+    /// The engines rejected the password. Try again in a second, in case its file has changed.
     Refused(Refusal),
     /// The password can't be read.
     Unavailable(IdentityError),
 }
 
 /// A login without a token.
-pub(crate) enum FirstLogin {
+pub(crate) enum FreshLogin {
     Password(Login),
-    /// By the uid of this process, which the engine learns from the kernel.
+    /// A login by the uid of this process, which the engine gets from the kernel.
     Peer(PeerLogin),
 }
 
-/// Permission to log in with the password. Only one exists at a time; dropping it returns it.
+/// Permission to log in without a token. At most one exists at a time; dropping it releases it.
 pub(crate) struct LoginPermit(Arc<Identity>);
 
-/// What a connection remembers of its login.
+/// The state that a connection keeps about its login.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LoggedIn {
-    /// Serial number of the token that it used, for [`Identity::token_refused`].
+pub(crate) struct TokenLease {
+    /// The serial number of the token, for [`Identity::token_refused`].
     pub(crate) serial: u64,
-    /// When to ask for a credential again.
+    /// When to renew the login.
     pub(crate) refresh_at: Option<Instant>,
 }
 
 impl Identity {
-    /// Logs in with this password.
+    /// Creates an identity that logs in with a password.
     pub fn with_password(user: UserName, password: Secret) -> Arc<Self> {
         Self::new(Some(user), None, State { password: Some(password), ..State::new() })
     }
 
-    /// Logs in with the password in this file, without one newline at its end. If the engine
-    /// refuses the password, the file is read again when it changes.
+    /// Creates an identity that logs in with the password in a file, ignoring one trailing newline.
+    /// The file is read again if it has changed since the last login attempt.
     ///
     /// # Errors
     ///
     /// [`IdentityError`] if the file can't be read, is not a regular file, is empty, is longer than
-    /// 1,024 bytes, or if users other than its owner may read it. The group root may read it,
-    /// because systemd's credentials have that permission.
+    /// 1,024 bytes, or is readable by users other than its owner. The group root may read it, as it
+    /// can read systemd's credentials.
     pub fn from_file(user: UserName, path: &Path) -> Result<Arc<Self>, IdentityError> {
         let (password, stamp) = password_file::read(path)?;
         let state = State { password: Some(password), stamp: Some(stamp), ..State::new() };
         Ok(Self::new(Some(user), Some(path.to_owned()), state))
     }
 
-    /// As [`Identity::from_file`]. If this process may not read the file, it logs in with the
-    /// password that its parent has read, for as long as the file stays as it was. So the workers
-    /// of a server don't lock the user when the password changes.
+    /// Like [`Identity::from_file`], but if the file can't be read, uses the password that the
+    /// parent process read until the file changes. This keeps a server's workers from locking the
+    /// account with an outdated password.
     ///
     /// # Errors
     ///
-    /// As [`Identity::from_file`], if no password is known.
+    /// See [`Identity::from_file`]. Only fails if `known` is `None`.
     pub fn from_inherited_file(
         user: UserName,
         path: &Path,
@@ -161,31 +160,32 @@ impl Identity {
         }
     }
 
-    /// Logs in by the uid of this process, without a password. This works over Unix sockets, for a
-    /// user that was created with `hsm user create --peer-uid`.
+    /// Creates an identity that logs in by the uid of this process. This works over Unix sockets,
+    /// for a user that was created with `hsm user create --peer-uid`.
     pub fn of_this_process(user: UserName) -> Arc<Self> {
         Self::new(Some(user), None, State { by_peer: true, ..State::new() })
     }
 
-    /// Logs in with the token of an earlier login, and can't log in again once that expires.
+    /// Creates an identity from the token of an earlier login. It can't log in again once the token
+    /// expires.
     pub fn with_token(token: SessionToken) -> Arc<Self> {
         let token = Token { secret: token.0, serial: 0, refresh_at: None, expires_at: None };
         Self::new(None, None, State { token: Some(token), ..State::new() })
     }
 
-    /// The session token of the last login, if there is one, for use by another process.
+    /// Returns the current session token, for use by another process.
     pub fn token(&self) -> Option<SessionToken> {
         self.state().token.as_ref().map(|token| SessionToken(token.secret.duplicate()))
     }
 
-    /// The password, for a forked process that may not read its file; `None` if there is none.
+    /// Returns the password, for a forked process that can't read its file.
     pub fn password(&self) -> Option<KnownPassword> {
         let state = self.state();
         let password = state.password.as_ref()?.duplicate();
         Some(KnownPassword { password, version: state.stamp })
     }
 
-    /// Uses this session until it ends, and only then logs in with the password or by the uid.
+    /// Adopts an existing session. The password or uid is only used once that session ends.
     pub fn resume(&self, token: SessionToken) {
         let mut state = self.state();
         state.is_own = false;
@@ -193,39 +193,39 @@ impl Identity {
             Some(Token { secret: token.0, serial: 0, refresh_at: None, expires_at: None });
     }
 
-    /// Whether the session began by a login with this password or uid, and not by a token from
-    /// elsewhere. Whoever began a session ends it.
+    /// Returns whether this process created the session, rather than adopting its token. The
+    /// creator of a session is responsible for logging it out.
     pub fn is_own_session(&self) -> bool {
         self.state().is_own
     }
 
-    /// Says that this process has begun the session: by the last login, or by that of another
-    /// identity whose token this one has.
+    /// Records that this process created the session, either with this identity or with the one
+    /// whose token it adopted.
     pub fn began_session(&self) {
         self.state().is_own = true;
     }
 
-    /// A number that changes with the session token; `None` without a token.
+    /// Returns a number that changes with the session token, or `None` if there is no token.
     pub fn session_serial(&self) -> Option<u64> {
         self.state().token.as_ref().map(|token| token.serial)
     }
 
-    /// The user whose password this is; `None` for a token, which doesn't say whose it is.
+    /// Returns the user's name, or `None` for an identity that was created from a token.
     pub fn user(&self) -> Option<&UserName> {
         self.user.as_ref()
     }
 
-    /// Returns the credential for this engine; `None` until a local engine has granted a token.
+    /// Returns the credential for an engine, or `None` if a local engine must grant a token first.
     ///
-    /// Another machine sees no uid. It would refuse that login like a wrong password, and the pause
-    /// after that would keep the process from its local engines, too.
+    /// A remote engine can't see the uid. It would reject such a login like a wrong password, and
+    /// the resulting backoff would also block logins at local engines.
     pub(crate) fn credential_for(
         self: &Arc<Self>,
         engine: &Endpoint,
         now: Instant,
     ) -> Option<Credential> {
         let mut state = self.state();
-        if !(state.by_peer && matches!(engine, Endpoint::Tcp(remote) if remote.is_beside_local)) {
+        if !(state.by_peer && matches!(engine, Endpoint::Tcp(remote) if remote.has_local_engines)) {
             drop(state);
             return Some(self.credential(now));
         }
@@ -234,8 +234,8 @@ impl Identity {
         resume
     }
 
-    /// Whether a local connection should log in again, so that those to other machines get a token.
-    pub(crate) fn take_wish_for_token(&self) -> bool {
+    /// Returns whether a remote connection needs a token from a local login, and clears the flag.
+    pub(crate) fn take_token_request(&self) -> bool {
         core::mem::take(&mut self.state().is_token_wanted)
     }
 
@@ -250,10 +250,10 @@ impl Identity {
             Some((resume, true)) => Some(resume),
             None => None,
         };
-        if state.permit_out {
+        if state.is_permit_held {
             return fallback.unwrap_or(Credential::Wait);
         }
-        if let Err(error) = self.read_again(&mut state) {
+        if let Err(error) = self.reload_password(&mut state) {
             return fallback.unwrap_or(Credential::Unavailable(error));
         }
         if let Some(refused) = &state.refused
@@ -264,13 +264,13 @@ impl Identity {
         match (&self.user, &state.password) {
             (Some(user), Some(password)) => {
                 let login = Login { user: user.clone(), password: password.duplicate() };
-                state.permit_out = true;
-                let login = FirstLogin::Password(login);
+                state.is_permit_held = true;
+                let login = FreshLogin::Password(login);
                 Credential::Login { login, permit: LoginPermit(Arc::clone(self)) }
             }
             (Some(user), None) if state.by_peer => {
-                let login = FirstLogin::Peer(PeerLogin { user: user.clone() });
-                state.permit_out = true;
+                let login = FreshLogin::Peer(PeerLogin { user: user.clone() });
+                state.is_permit_held = true;
                 Credential::Login { login, permit: LoginPermit(Arc::clone(self)) }
             }
             _ => fallback.unwrap_or_else(|| {
@@ -282,8 +282,8 @@ impl Identity {
         }
     }
 
-    /// An engine has accepted a login.
-    pub(crate) fn granted(&self, grant: SessionGrant, now: Instant) -> LoggedIn {
+    /// Records a successful login.
+    pub(crate) fn granted(&self, grant: SessionGrant, now: Instant) -> TokenLease {
         let mut state = self.state();
         state.refused = None;
         state.is_token_wanted = false;
@@ -291,7 +291,7 @@ impl Identity {
             && token.refresh_at.is_some()
             && bool::from(token.secret.expose().ct_eq(grant.token.0.expose()))
         {
-            return LoggedIn { serial: token.serial, refresh_at: token.refresh_at };
+            return TokenLease { serial: token.serial, refresh_at: token.refresh_at };
         }
         let lifetime = Duration::from_secs(u64::from(grant.lifetime_secs));
         let serial = state.next_serial;
@@ -299,7 +299,7 @@ impl Identity {
         let refresh_at = now.checked_add(lifetime * 9 / 10);
         let expires_at = now.checked_add(lifetime);
         state.token = Some(Token { secret: grant.token.0, serial, refresh_at, expires_at });
-        LoggedIn { serial, refresh_at }
+        TokenLease { serial, refresh_at }
     }
 
     /// Whether there is a token that has not expired.
@@ -307,42 +307,47 @@ impl Identity {
         self.state().live_token(now).is_some()
     }
 
-    /// An engine refused the token, or ended the session that the token belongs to.
+    /// Discards the token with this serial number, after an engine has rejected it.
     pub(crate) fn token_refused(&self, serial: u64, refusal: &Refusal, now: Instant) {
         let mut state = self.state();
         if state.token.as_ref().is_some_and(|token| token.serial == serial) {
             state.token = None;
             if !state.can_log_in() {
-                state.refused =
-                    Some(Refused { refusal: refusal.clone(), until: now, pause: PAUSE });
+                state.refused = Some(LoginBackoff {
+                    refusal: refusal.clone(),
+                    until: now,
+                    backoff: INITIAL_BACKOFF,
+                });
             }
         }
     }
 
-    /// An engine refused the password.
+    /// Starts or extends the backoff after an engine has rejected the password.
     pub(crate) fn password_refused(&self, refusal: &Refusal, now: Instant) {
         let mut state = self.state();
-        let before = state.refused.as_ref().map(|before| before.pause);
-        let (wait, pause) = match (refusal.code, before) {
-            // This says nothing of the password, so the pauses after wrong ones stay as they were.
-            (RefusalCode::LoginThrottled, _) => (THROTTLED_PAUSE, before.unwrap_or(PAUSE / 2)),
-            (RefusalCode::BadCredentials, Some(before)) => {
-                let pause = (before * 2).min(LONGEST_PAUSE);
-                (pause, pause)
+        let previous = state.refused.as_ref().map(|previous| previous.backoff);
+        let (wait, backoff) = match (refusal.code, previous) {
+            // Throttling does not show that the password is wrong, so the backoff does not grow.
+            (RefusalCode::LoginThrottled, _) => {
+                (THROTTLED_BACKOFF, previous.unwrap_or(INITIAL_BACKOFF / 2))
             }
-            _ => (PAUSE, PAUSE),
+            (RefusalCode::BadCredentials, Some(previous)) => {
+                let backoff = (previous * 2).min(MAX_BACKOFF);
+                (backoff, backoff)
+            }
+            _ => (INITIAL_BACKOFF, INITIAL_BACKOFF),
         };
-        state.refused = Some(Refused { refusal: refusal.clone(), until: now + wait, pause });
+        state.refused = Some(LoginBackoff { refusal: refusal.clone(), until: now + wait, backoff });
     }
 
-    /// Adds to the refusal of a password what may have changed the password when it was saved.
-    pub(crate) fn explained(&self, refusal: Refusal) -> Refusal {
+    /// Adds a hint to a wrong-password refusal if an editor may have altered the password.
+    pub(crate) fn with_password_hint(&self, refusal: Refusal) -> Refusal {
         let state = self.state();
         let password =
             state.password.as_ref().filter(|_| refusal.code == RefusalCode::BadCredentials);
         match password.and_then(|password| keycore_files::password_hint(password.expose())) {
-            Some(doubt) => {
-                Refusal::new(refusal.code, format!("{refusal}; of the password given: {doubt}"))
+            Some(hint) => {
+                Refusal::new(refusal.code, format!("{refusal}; of the password given: {hint}"))
             }
             None => refusal,
         }
@@ -352,8 +357,8 @@ impl Identity {
         Arc::new(Self { user, file, state: Mutex::new(state) })
     }
 
-    /// Reads the password file again if it has changed. If the file is gone, the password stays.
-    fn read_again(&self, state: &mut State) -> Result<(), IdentityError> {
+    /// Reloads the password if its file has changed. Keeps the password if the file is gone.
+    fn reload_password(&self, state: &mut State) -> Result<(), IdentityError> {
         let Some(path) = &self.file else { return Ok(()) };
         match FileStamp::of(path) {
             Some(stamp) if Some(stamp) == state.stamp => Ok(()),
@@ -369,7 +374,7 @@ impl Identity {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // No change can panic halfway, so the state behind a poisoned lock is valid.
+        // No update can panic halfway, so the state behind a poisoned lock is valid.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -395,7 +400,7 @@ impl State {
         self.token.as_ref().filter(|token| token.expires_at.is_none_or(|at| now < at))
     }
 
-    /// Whether it can log in again after a token was lost.
+    /// Returns whether a login without a token is possible.
     fn can_log_in(&self) -> bool {
         self.password.is_some() || self.by_peer
     }
@@ -408,7 +413,7 @@ impl State {
             token: None,
             is_own: false,
             next_serial: 1,
-            permit_out: false,
+            is_permit_held: false,
             is_token_wanted: false,
             refused: None,
         }
@@ -417,12 +422,12 @@ impl State {
 
 impl Drop for LoginPermit {
     fn drop(&mut self) {
-        self.0.state().permit_out = false;
+        self.0.state().is_permit_held = false;
     }
 }
 
-/// Whether the engine refused the login because of this password, or of others before.
-pub(crate) fn blames_the_password(code: RefusalCode) -> bool {
+/// Returns whether a login was refused because of this password or earlier wrong ones.
+pub(crate) fn is_password_refusal(code: RefusalCode) -> bool {
     matches!(
         code,
         RefusalCode::BadCredentials | RefusalCode::AccountLocked | RefusalCode::LoginThrottled

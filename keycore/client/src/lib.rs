@@ -1,24 +1,23 @@
-//! The client of the HSM engines.
+//! Clients for the HSM engines.
 //!
-//! * `Pool`: for servers. One for each worker thread, inside a tokio `LocalSet`. It keeps one
-//!   logged-in connection to each engine and sends a request to the least busy one. It has
-//!   failover, hedging and a deadline for each call.
-//! * [`blocking::Client`]: for tools. It has one connection at a time, and moves to the next engine
-//!   when that is lost. [`blocking::Engines`] spreads the connections of a process over the
-//!   engines.
-//! * [`Identity`]: the user that logs in. All connections of a process share its session token, so
-//!   that the engine hashes the password once and not once for each connection.
-//! * [`Members`]: the machines of a cluster, as its engines tell them.
+//! * `Pool` is for servers, with one pool per worker thread inside a tokio `LocalSet`. It keeps a
+//!   logged-in connection to each engine and sends each request to the least busy one, with
+//!   failover, hedging and a deadline.
+//! * [`blocking::Client`] is for tools. It has one connection at a time, and fails over when that
+//!   is lost. [`blocking::Engines`] spreads the connections of a process over the engines.
+//! * [`Identity`] holds the credentials. All connections of a process share its session token, so
+//!   the engine hashes the password only once.
+//! * [`Members`] tracks the machines of a cluster, as reported by its engines.
 //!
-//! Both clients share the protocol of one connection (`session.rs`), which does no I/O of its own.
+//! Both clients use the sans-I/O protocol implementation in `session.rs`.
 //!
-//! An operation that may be repeated ([`Repeat::Safe`](keycore_wire::Repeat)) is sent again when
-//! its connection is lost. For any other, the call fails with [`Error::OutcomeUnknown`]: the caller
-//! has to check whether it took effect before sending it again.
+//! A repeatable operation ([`Repeat::Safe`](keycore_wire::Repeat)) is sent again when its
+//! connection is lost. Any other fails with [`Error::OutcomeUnknown`], and the caller has to check
+//! whether it took effect before retrying.
 //!
-//! The pool is the feature `pool`. Without it, the crate needs no tokio and starts no thread.
+//! The pool requires the `pool` feature. Without it, the crate needs no tokio and starts no thread.
 //!
-//! It compiles for Windows, too. What differs there is in `system.rs`.
+//! The crate also supports Windows. Platform-specific code is in `system.rs`.
 
 #![deny(missing_docs)]
 #![cfg_attr(
@@ -27,6 +26,7 @@
 )]
 
 pub mod blocking;
+mod connection_error;
 mod descriptors;
 mod discovery;
 mod endpoint;
@@ -35,7 +35,6 @@ pub mod eyeballs;
 #[cfg(test)]
 #[cfg(feature = "pool")]
 mod fake_engine;
-mod fault;
 mod identity;
 mod members;
 mod operation;

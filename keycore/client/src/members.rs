@@ -1,5 +1,4 @@
-//! The machines of a cluster as a client has learned them, and which engines it uses therefore.
-//! Does no I/O.
+//! Tracks the machines of a cluster, and selects the engines to use. Does no I/O.
 
 use std::time::Duration;
 
@@ -13,52 +12,52 @@ use crate::tls::RemoteAccess;
 #[cfg(test)]
 mod tests;
 
-/// What engines have told a client of the machines of their cluster.
+/// The machines of a cluster, as reported by its engines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
     local: Option<u16>,
     machines: Vec<Member>,
-    /// The machine behind each configured address that the cluster knows by another name.
+    /// Configured addresses that the cluster does not list, each with its machine's number.
     aliases: Vec<(EngineAddress, u16)>,
 }
 
 impl Members {
-    /// How often clients ask for the machines.
+    /// How often clients refresh the list of machines.
     pub const INTERVAL: Duration = Duration::from_secs(10);
 
-    /// What was learned earlier.
+    /// Restores a saved list of machines.
     pub fn new(local: Option<u16>, machines: impl IntoIterator<Item = Member>) -> Self {
         let machines = machines.into_iter().take(MAX_MACHINES).collect();
         Self { local, machines, aliases: Vec::new() }
     }
 
-    /// The machine whose engines have answered at a Unix socket.
+    /// Returns the number of the machine whose engines were reached over a Unix socket.
     pub fn local(&self) -> Option<u16> {
         self.local
     }
 
-    /// The machines; none if the cluster has no shared store.
+    /// Returns the machines. The list is empty if the cluster has no shared store.
     pub fn machines(&self) -> &[Member] {
         &self.machines
     }
 
-    /// Takes in what the engine at `from` has answered.
+    /// Updates the machines from the list that the engine at `from` returned.
     pub fn learn(&mut self, from: &Endpoint, list: &MachineList) {
-        let is_believed = match list.contact {
+        let is_usable = match list.contact {
             Contact::Alone => {
                 *self = Self::default();
                 return;
             }
             // An engine that has just started has not heard of any machine yet.
             Contact::InTouch => !list.machines.is_empty(),
-            // Its list may be old, but is better than none.
+            // The list may be stale, but is better than none.
             Contact::CutOff { .. } | Contact::Parted { .. } => self.machines.is_empty(),
         };
         let address = from.address();
-        let was_listed = self.listed_with(&address).is_some();
-        if is_believed {
-            let told = list.machines.iter().filter(|it| !it.has_left()).take(MAX_MACHINES);
-            self.machines = told.map(|status| self.updated(status)).collect();
+        let was_listed = self.by_address(&address).is_some();
+        if is_usable {
+            let reported = list.machines.iter().filter(|it| !it.has_left()).take(MAX_MACHINES);
+            self.machines = reported.map(|status| self.merge_status(status)).collect();
         }
         self.aliases.retain(|(alias, _)| *alias != address);
         if let Endpoint::Unix(_) = from {
@@ -68,8 +67,8 @@ impl Members {
         }
     }
 
-    /// The engines to use, the nearest first: all that are `configured`, and those of the other
-    /// machines. `zone` is the client's; without one, that of the local engines counts.
+    /// Returns the `configured` engines and those of the other machines, nearest first. `zone` is
+    /// the client's zone, and defaults to that of the local engines.
     pub fn engines(
         &self,
         configured: &[Endpoint],
@@ -85,8 +84,8 @@ impl Members {
         }
         let has_local =
             self.local.is_some() || all.iter().any(|engine| matches!(engine, Endpoint::Unix(_)));
-        let zone = zone.or_else(|| self.numbered(self.local?)?.zone.as_ref());
-        let placed = |mut endpoint: Endpoint| {
+        let zone = zone.or_else(|| self.by_number(self.local?)?.zone.as_ref());
+        let with_distance = |mut endpoint: Endpoint| {
             let distance = match self.machine_at(&endpoint) {
                 Some(machine) if Some(machine.number) == self.local => Distance::Near,
                 Some(machine) if zone.is_some() && machine.zone.as_ref() != zone => {
@@ -96,19 +95,19 @@ impl Members {
                 _ => Distance::Near,
             };
             if let Endpoint::Tcp(remote) = &mut endpoint {
-                remote.is_beside_local = has_local;
+                remote.has_local_engines = has_local;
             }
             (endpoint, distance)
         };
-        let mut engines: Vec<_> = all.into_iter().map(placed).collect();
+        let mut engines: Vec<_> = all.into_iter().map(with_distance).collect();
         engines.sort_by_key(|(_, distance)| *distance);
         engines
     }
 
-    /// A machine whose engines are stopped tells neither addresses nor zone. It is expected back
-    /// where it was.
-    fn updated(&self, status: &MachineStatus) -> Member {
-        match self.numbered(status.machine) {
+    /// A machine whose engines are stopped reports no addresses or zone, so it keeps its previous
+    /// ones.
+    fn merge_status(&self, status: &MachineStatus) -> Member {
+        match self.by_number(status.machine) {
             Some(known) if status.engines == 0 => known.clone(),
             _ => Member::from(status),
         }
@@ -116,17 +115,17 @@ impl Members {
 
     fn machine_at(&self, endpoint: &Endpoint) -> Option<&Member> {
         let address = endpoint.address();
-        self.listed_with(&address).or_else(|| {
+        self.by_address(&address).or_else(|| {
             let (_, number) = self.aliases.iter().find(|(alias, _)| *alias == address)?;
-            self.numbered(*number)
+            self.by_number(*number)
         })
     }
 
-    fn listed_with(&self, address: &EngineAddress) -> Option<&Member> {
+    fn by_address(&self, address: &EngineAddress) -> Option<&Member> {
         self.machines.iter().find(|machine| machine.addresses.contains(address))
     }
 
-    fn numbered(&self, number: u16) -> Option<&Member> {
+    fn by_number(&self, number: u16) -> Option<&Member> {
         self.machines.iter().find(|machine| machine.number == number)
     }
 }
@@ -134,16 +133,16 @@ impl Members {
 /// A machine of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its number.
+    /// The machine's number.
     pub number: u16,
-    /// Its zone, if it names one.
+    /// The machine's zone, if it has one.
     pub zone: Option<ZoneName>,
     addresses: Vec<EngineAddress>,
 }
 
 impl Member {
-    /// Only `tcp://` addresses are taken. A socket shows no certificate, so another machine must
-    /// not be able to send a client there with its password.
+    /// Creates a member, ignoring all but `tcp://` addresses. A Unix socket is not authenticated,
+    /// so another machine must not be able to direct a client's password to one.
     pub fn new(number: u16, zone: Option<ZoneName>, addresses: &[String]) -> Self {
         let addresses = addresses
             .iter()
@@ -154,12 +153,12 @@ impl Member {
         Self { number, zone, addresses }
     }
 
-    /// The addresses of its engines.
+    /// Returns the addresses of the machine's engines.
     pub fn addresses(&self) -> &[EngineAddress] {
         &self.addresses
     }
 
-    /// Its engines.
+    /// Returns the endpoints of the machine's engines.
     pub fn endpoints(&self, access: &RemoteAccess) -> Vec<Endpoint> {
         self.addresses.iter().map(|address| access.endpoint(address.clone())).collect()
     }
@@ -171,7 +170,7 @@ impl From<&MachineStatus> for Member {
     }
 }
 
-/// How far an engine is from a client. Nearer ones are asked first.
+/// The distance of an engine from a client. Nearer engines are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Distance {
     /// No engine is known to be nearer.

@@ -2,25 +2,25 @@
 
 use keycore_wire::{Effect, Operation, RefusalCode, Repeat};
 
-/// The properties of an operation, without its content.
+/// The static properties of an operation.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Traits {
-    /// Its name, for errors.
+pub(crate) struct OperationInfo {
+    /// The operation's name, for error messages.
     pub(crate) name: &'static str,
-    /// Whether it may be sent again if its answer was lost.
+    /// Whether the request can be repeated if its reply is lost.
     pub(crate) repeatable: bool,
-    /// Whether a healthy engine answers it within milliseconds. Then silence means that something
-    /// is wrong, and a second request is cheap, so a late one is hedged. Key generation, logins and
-    /// changes are not quick.
+    /// Whether a healthy engine replies within milliseconds. For such operations a late reply
+    /// indicates a problem and a second request is cheap, so they are hedged. Key generation,
+    /// logins and store changes are not quick.
     pub(crate) quick: bool,
-    /// Whether it changes something in the store.
+    /// Whether the operation modifies the store.
     pub(crate) changes: bool,
-    /// Whether the request or its reply holds a secret. If so, their buffers are wiped.
+    /// Whether the request or its reply contains a secret, so that their buffers must be zeroized.
     pub(crate) secret: bool,
 }
 
-impl Traits {
-    /// The properties of `T`.
+impl OperationInfo {
+    /// Returns the properties of `T`.
     pub(crate) const fn of<T: Operation>() -> Self {
         Self {
             name: T::NAME,
@@ -31,9 +31,9 @@ impl Traits {
         }
     }
 
-    /// Whether the request may be sent again after this refusal, without carrying it out twice.
+    /// Returns whether the request can be retried after this refusal without executing it twice.
     pub(crate) fn may_retry_after(self, code: RefusalCode) -> bool {
-        let surely_not_done = matches!(
+        let was_not_executed = matches!(
             code,
             RefusalCode::TooManyInFlight
                 | RefusalCode::NotLoggedIn
@@ -45,22 +45,23 @@ impl Traits {
                 | RefusalCode::ClockOff
                 | RefusalCode::ReadOnly
         );
-        code.is_worth_retrying() && (self.repeatable || surely_not_done)
+        code.is_worth_retrying() && (self.repeatable || was_not_executed)
     }
 }
 
-/// Whether the engine does no work for anybody until somebody has mended something. Another one
-/// may.
-pub(crate) fn stops_the_engine(code: RefusalCode) -> bool {
+/// Returns whether the engine refuses all work until its problem is fixed. Other engines may still
+/// work.
+pub(crate) fn is_engine_unavailable(code: RefusalCode) -> bool {
     matches!(code, RefusalCode::SelfTestFailed | RefusalCode::Sealed | RefusalCode::CutOff)
 }
 
-/// Whether the next requests should go to other engines, because this one will refuse them as well.
-pub(crate) fn speaks_for_others(code: RefusalCode) -> bool {
-    stops_the_engine(code) || matches!(code, RefusalCode::StoreUnavailable | RefusalCode::ReadOnly)
+/// Returns whether the engine will refuse later requests too, so that others should get them.
+pub(crate) fn should_avoid_engine(code: RefusalCode) -> bool {
+    is_engine_unavailable(code)
+        || matches!(code, RefusalCode::StoreUnavailable | RefusalCode::ReadOnly)
 }
 
-/// Whether the connection has to log in again before it can send other requests.
-pub(crate) fn ends_the_session(code: RefusalCode) -> bool {
+/// Returns whether the connection must log in again before it can send other requests.
+pub(crate) fn requires_login(code: RefusalCode) -> bool {
     matches!(code, RefusalCode::NotLoggedIn | RefusalCode::SessionEnded)
 }

@@ -1,4 +1,4 @@
-//! The client for servers: a connection to each engine, for one thread of tokio.
+//! The asynchronous client for servers: one connection to each engine, on one tokio thread.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::operation::Traits;
+use crate::operation::OperationInfo;
 
 mod backoff;
 mod call;
@@ -25,26 +25,26 @@ mod status;
 mod tests;
 mod ticker;
 
-use call::Answer;
+use call::ReplyFuture;
 use dispatch::Dispatch;
 pub use options::{Hedging, PoolEngine, PoolOptions};
 pub use status::{EngineCounters, EngineState, EngineStatus, PoolCounters};
 
 /// Logged-in connections to all engines, for one thread.
 ///
-/// * A call goes to the engine with the fewest requests in flight, first of all to one that is near
-///   ([`PoolEngine::distance`]). All requests of one turn of the
-///   runtime are sent in one write, and all answers that have arrived are received in one read.
-/// * If a connection is lost, its requests go to another engine at once, if they may be repeated.
-/// * A late request is sent to a second engine as well ([`Hedging`]); the first answer counts.
-/// * An engine that leaves requests unanswered while others answer gets no more requests until it
-///   answers again, and other engines get those that it has not answered.
-/// * An engine that refuses because it is sealed, cut off from the other machines, or can't use its
-///   store is left alone for a while, if another one can be asked.
-/// * Lost connections are made again: at once, then every 10 to 200 ms, and every second after half
-///   a minute. The pool never gives up.
+/// * A call goes to the engine with the fewest requests in flight, preferring near ones
+///   ([`PoolEngine::distance`]). Requests made in one iteration of the event loop are sent in one
+///   write, and all available replies are received in one read.
+/// * When a connection is lost, its repeatable requests fail over immediately.
+/// * A slow request is also sent to a second engine ([`Hedging`]), and the first reply wins.
+/// * An engine that stops responding while others still do gets no requests until it recovers. Its
+///   outstanding requests are reassigned.
+/// * An engine that is sealed, cut off from the other machines or unable to use its store is
+///   temporarily avoided, if another one is available.
+/// * The pool reconnects indefinitely: immediately, then every 10 to 200 ms, and every second after
+///   half a minute.
 ///
-/// Clones share the connections; when the last one is dropped, they are closed.
+/// Clones share the connections, which are closed when the last clone is dropped.
 #[derive(Clone)]
 pub struct Pool {
     inner: Rc<Inner>,
@@ -56,7 +56,7 @@ struct Inner {
 }
 
 impl Pool {
-    /// Starts to connect to the engines.
+    /// Creates a pool and starts connecting to the engines.
     ///
     /// # Panics
     ///
@@ -66,13 +66,15 @@ impl Pool {
         let dispatch = Rc::new(RefCell::new(Dispatch::new(options, Instant::now())));
         let mut tasks = Vec::with_capacity(engines + 1);
         tasks.push(spawn_local(ticker::run(Rc::clone(&dispatch))));
-        tasks.extend((0..engines).map(|at| spawn_local(connection::run(Rc::clone(&dispatch), at))));
+        tasks.extend(
+            (0..engines).map(|index| spawn_local(connection::run(Rc::clone(&dispatch), index))),
+        );
         Self { inner: Rc::new(Inner { dispatch, tasks: RefCell::new(tasks) }) }
     }
 
-    /// Changes the engines. New ones are connected, and connections to those that stay go on. One
-    /// that is missing in `engines` gets no more requests, and its connection ends after the last
-    /// answer.
+    /// Replaces the set of engines. Connects to new ones, and keeps the connections to unchanged
+    /// ones. A removed engine gets no more requests, and its connection closes after the last
+    /// reply.
     ///
     /// # Panics
     ///
@@ -83,36 +85,36 @@ impl Pool {
         tasks.retain(|task| !task.is_finished());
         tasks.extend(
             new.into_iter()
-                .map(|at| spawn_local(connection::run(Rc::clone(&self.inner.dispatch), at))),
+                .map(|index| spawn_local(connection::run(Rc::clone(&self.inner.dispatch), index))),
         );
     }
 
-    /// Returns what engines have told of the cluster's machines since the last call. Asks those
-    /// that are newly connected, or have not told it for [`Members::INTERVAL`]. Does not wait.
+    /// Returns the machine lists received since the last call, without waiting. Polls engines that
+    /// are newly connected or have not been polled for [`Members::INTERVAL`].
     ///
     /// [`Members::INTERVAL`]: crate::Members::INTERVAL
     pub fn machine_lists(&self) -> Vec<(Endpoint, MachineList)> {
         self.inner.dispatch.borrow_mut().machine_lists(Instant::now())
     }
 
-    /// Returns each engine's last report on its shared store, and asks for new ones where they are
+    /// Returns each engine's last report on its shared store, and requests new reports that are
     /// due. Does not wait.
     pub fn store_statuses(&self) -> Vec<(Endpoint, keycore_wire::StoreStatus)> {
         self.inner.dispatch.borrow_mut().store_statuses(Instant::now())
     }
 
-    /// How often engines have ended this pool's session, by a logout or at the end of its lifetime.
+    /// Returns how often engines have ended this pool's session, through a logout or expiry.
     pub fn ended_sessions(&self) -> u64 {
         self.inner.dispatch.borrow().engines().iter().map(|engine| engine.ended_sessions).sum()
     }
 
-    /// The name of an engine, by the number that [`Pool::call_attributed`] returns: its endpoint.
+    /// Returns the endpoint name for an engine number from [`Pool::call_attributed`].
     pub fn engine_name(&self, number: usize) -> Option<Arc<str>> {
         self.inner.dispatch.borrow().engines().get(number).map(engine::Engine::name)
     }
 
-    /// Sends a request and waits for the reply until `deadline`. Dropping the future gives the call
-    /// up, but the engine may still carry out the request.
+    /// Sends a request and waits for the reply until `deadline`. Dropping the future cancels the
+    /// call, but the engine may still execute the request.
     ///
     /// # Errors
     ///
@@ -128,38 +130,38 @@ impl Pool {
         self.call_attributed(operation, deadline).await.map(|(reply, _)| reply)
     }
 
-    /// As [`Pool::call`], and also returns the number of the engine that answered: its index in
-    /// [`PoolOptions::endpoints`], or a higher one if it came later. [`Pool::engine_name`] says
-    /// which that is.
+    /// Like [`Pool::call`], but also returns the number of the engine that replied. That is its
+    /// index in [`PoolOptions::endpoints`], or a number assigned when it was added. Use
+    /// [`Pool::engine_name`] to identify it.
     ///
     /// # Errors
     ///
-    /// As [`Pool::call`].
+    /// See [`Pool::call`].
     pub async fn call_attributed<T: Operation>(
         &self,
         operation: &T,
         deadline: Instant,
     ) -> Result<(T::Reply, usize), Error> {
-        let traits = const { Traits::of::<T>() };
-        let mut broken = 0;
+        let info = const { OperationInfo::of::<T>() };
+        let mut undecodable_replies = 0;
         loop {
             let mut body = Vec::with_capacity(512);
             if encode_request(operation, &mut body).is_err() {
                 // Only a bug in `keycore-wire` can cause this. The engine refuses the empty body.
                 body.clear();
             }
-            let answer = Answer::begin(&self.inner.dispatch, traits, body, deadline).await?;
-            match decode_reply::<T>(&answer.body) {
-                Ok(reply) => return Ok((reply, answer.engine)),
+            let encoded = ReplyFuture::begin(&self.inner.dispatch, info, body, deadline).await?;
+            match decode_reply::<T>(&encoded.body) {
+                Ok(reply) => return Ok((reply, encoded.engine)),
                 Err(ReplyError::Refused(refusal)) => return Err(Error::Refused(refusal)),
                 Err(ReplyError::Undecodable { operation }) => {
                     let mut dispatch = self.inner.dispatch.borrow_mut();
-                    dispatch.undecodable(answer.engine, operation);
-                    broken += 1;
-                    if !traits.repeatable {
+                    dispatch.undecodable(encoded.engine, operation);
+                    undecodable_replies += 1;
+                    if !info.repeatable {
                         return Err(Error::OutcomeUnknown { operation });
                     }
-                    if broken > dispatch.engines().len() {
+                    if undecodable_replies > dispatch.engines().len() {
                         return Err(dispatch.no_engine());
                     }
                 }
@@ -167,8 +169,8 @@ impl Pool {
         }
     }
 
-    /// Waits until an engine is connected and logged in, at most until `deadline`. Returns whether
-    /// one is.
+    /// Waits until an engine is connected and logged in. Returns `false` if `deadline` passes
+    /// first.
     pub async fn ready(&self, deadline: Instant) -> bool {
         let ready = std::future::poll_fn(|cx| {
             let mut dispatch = self.inner.dispatch.borrow_mut();
@@ -181,13 +183,12 @@ impl Pool {
         timeout_at(deadline, ready).await.is_ok()
     }
 
-    /// The state of each engine, in the order of [`PoolOptions::endpoints`], then of those that
-    /// came later.
+    /// Returns the state of each engine, in the order of their numbers.
     pub fn status(&self) -> Vec<EngineStatus> {
         self.inner.dispatch.borrow().members().map(engine::Engine::status).collect()
     }
 
-    /// Counts what the pool has done since it started.
+    /// Returns the pool's counters.
     pub fn counters(&self) -> PoolCounters {
         self.inner.dispatch.borrow().counters()
     }

@@ -1,8 +1,8 @@
-//! The protocol of one connection, without I/O: the caller moves the bytes.
+//! The sans-I/O protocol state of one connection.
 //!
-//! The hello is sent first. Once it is answered, logins and requests may be sent. A login is
-//! optional and may be repeated at any time; it replaces the session of this connection. If the
-//! engine breaks the protocol, that is a [`ProtocolError`], and the connection must be closed.
+//! The hello is sent first, and logins and requests can follow its reply. A login is optional and
+//! can be repeated at any time, replacing the connection's session. After a [`ProtocolError`], the
+//! connection must be closed.
 
 use keycore_wire::frame::{FrameError, HEADER, MAX_FRAME, MAX_HELLO_FRAME};
 use keycore_wire::{
@@ -12,27 +12,27 @@ use keycore_wire::{
 use slab::Slab;
 use zeroize::Zeroizing;
 
-use crate::identity::FirstLogin;
+use crate::identity::FreshLogin;
 
 mod buffer;
 #[cfg(test)]
 mod tests;
 
-use buffer::{Inbox, Outbox};
+use buffer::{ReadBuffer, WriteBuffer};
 
-/// Most bytes that may wait to be written. This bounds the memory that a frozen engine costs.
+/// The maximum number of buffered outgoing bytes, which bounds the memory used for a frozen engine.
 const MAX_UNWRITTEN: usize = 1024 * 1024;
 
-/// Requests that are reserved for pings and logins, out of the engine's limit.
-const RESERVED: usize = 2;
+/// The number of the engine's in-flight slots that are reserved for pings and logins.
+const RESERVED_SLOTS: usize = 2;
 
 /// One connection. `T` identifies the owner of a request and comes back with the reply.
 pub(crate) struct Session<T> {
-    inbox: Inbox,
-    outbox: Outbox,
+    incoming: ReadBuffer,
+    outgoing: WriteBuffer,
     in_flight: Slab<(u32, Expected<T>)>,
-    /// Upper half of the next request id. So a reply that is sent twice is not taken for that of
-    /// the next request in the same slot.
+    /// The upper half of the next request id. It keeps a duplicate reply from matching the next
+    /// request in the same slot.
     generation: u16,
     limits: Option<Limits>,
 }
@@ -43,15 +43,15 @@ enum Expected<T> {
     Request(T),
 }
 
-/// Something that the engine has sent.
+/// A message from the engine.
 pub(crate) enum Event<'a, T> {
-    /// The hello is answered: requests may be sent.
+    /// The reply to the hello. Requests can now be sent.
     Hello(HelloReply),
     /// The connection is logged in.
     LoggedIn(SessionGrant),
     /// The login was refused.
     LoginRefused(Refusal),
-    /// A request is answered; `body` is undecoded.
+    /// The encoded reply to a request.
     Reply {
         /// The tag that was given to [`Session::request`].
         tag: T,
@@ -75,10 +75,10 @@ pub(crate) enum ProtocolError {
     Version(u16),
 }
 
-/// Why a request can't be sent.
+/// The error for a request that can't be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NotSent {
-    /// The hello isn't answered yet, or the engine's limit or that of the buffer is reached.
+pub(crate) enum SendError {
+    /// The hello is still pending, or the in-flight limit or the buffer limit is reached.
     Full,
     /// The engine does not accept a frame of this length.
     TooLong { length: usize, limit: usize },
@@ -88,62 +88,62 @@ impl<T> Session<T> {
     /// A new connection, with a hello that is ready to be written.
     pub(crate) fn new(client_name: &str) -> Self {
         let mut session = Self {
-            inbox: Inbox::new(),
-            outbox: Outbox::new(),
+            incoming: ReadBuffer::new(),
+            outgoing: WriteBuffer::new(),
             in_flight: Slab::new(),
             generation: 0,
             limits: None,
         };
         let end = (0..=64).rev().find(|&at| client_name.is_char_boundary(at)).unwrap_or(0);
         let name = client_name.get(..end).unwrap_or(client_name);
-        session.send(Expected::Hello, &encoded(&Hello::new(name)), false);
+        session.send(Expected::Hello, &encode(&Hello::new(name)), false);
         session
     }
 
     /// Sends a request whose body is already encoded.
-    pub(crate) fn request(&mut self, tag: T, body: &[u8], secret: bool) -> Result<(), NotSent> {
-        self.check(body, RESERVED)?;
+    pub(crate) fn request(&mut self, tag: T, body: &[u8], secret: bool) -> Result<(), SendError> {
+        self.check(body, RESERVED_SLOTS)?;
         self.send(Expected::Request(tag), body, secret);
         Ok(())
     }
 
-    /// Sends a request of the client itself, such as a ping. It may use the reserve.
-    pub(crate) fn own_request<O: Operation>(
+    /// Sends an internal request, such as a ping. It can use the reserved slots.
+    pub(crate) fn internal_request<O: Operation>(
         &mut self,
         tag: T,
         operation: &O,
-    ) -> Result<(), NotSent> {
-        let body = encoded(operation);
+    ) -> Result<(), SendError> {
+        let body = encode(operation);
         self.check(&body, 0)?;
         self.send(Expected::Request(tag), &body, false);
         Ok(())
     }
 
     /// Logs in with a password, or without one.
-    pub(crate) fn login(&mut self, login: &FirstLogin) -> Result<(), NotSent> {
+    pub(crate) fn login(&mut self, login: &FreshLogin) -> Result<(), SendError> {
         match login {
-            FirstLogin::Password(login) => self.send_login(login),
-            FirstLogin::Peer(login) => self.send_login(login),
+            FreshLogin::Password(login) => self.send_login(login),
+            FreshLogin::Peer(login) => self.send_login(login),
         }
     }
 
     /// Logs in with a token.
-    pub(crate) fn resume(&mut self, resume: &Resume) -> Result<(), NotSent> {
+    pub(crate) fn resume(&mut self, resume: &Resume) -> Result<(), SendError> {
         self.send_login(resume)
     }
 
     /// Whether a request can be sent now.
-    pub(crate) fn has_room(&self) -> bool {
-        self.room(RESERVED)
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.has_slot(RESERVED_SLOTS)
     }
 
-    /// Requests without an answer, logins and the hello included.
+    /// Returns the number of requests awaiting a reply, including logins and the hello.
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
 
-    /// Ends the connection. Returns the tags of its unanswered requests.
-    pub(crate) fn into_unanswered(mut self) -> Vec<T> {
+    /// Consumes the session, and returns the tags of the requests in flight.
+    pub(crate) fn into_pending(mut self) -> Vec<T> {
         self.in_flight
             .drain()
             .filter_map(|(_, expected)| match expected {
@@ -153,45 +153,48 @@ impl<T> Session<T> {
             .collect()
     }
 
-    /// The bytes that are to be written.
+    /// Returns the bytes that are waiting to be written.
     pub(crate) fn unwritten(&self) -> &[u8] {
-        self.outbox.unwritten()
+        self.outgoing.unwritten()
     }
 
-    /// `bytes` of [`Session::unwritten`] were written.
+    /// Marks `bytes` bytes of [`Session::unwritten`] as written.
     pub(crate) fn wrote(&mut self, bytes: usize) {
-        self.outbox.wrote(bytes);
+        self.outgoing.wrote(bytes);
     }
 
-    /// The buffer to read into. It is never empty if all events are taken before each read.
-    pub(crate) fn space(&mut self) -> &mut [u8] {
+    /// Returns the buffer to read into. It is never empty if all events are consumed before each
+    /// read.
+    pub(crate) fn read_buffer(&mut self) -> &mut [u8] {
         let limit = self.frame_limit();
-        self.inbox.space(limit)
+        self.incoming.space(limit)
     }
 
-    /// `bytes` were read into [`Session::space`].
+    /// Marks `bytes` bytes of [`Session::read_buffer`] as filled.
     pub(crate) fn received(&mut self, bytes: usize) {
-        self.inbox.received(bytes);
+        self.incoming.received(bytes);
     }
 
-    /// The next event, if all of it has arrived.
+    /// Returns the next event, if it has been received completely.
     ///
     /// # Errors
     ///
-    /// [`ProtocolError`] if the connection must be closed. Whatever follows is not trusted.
+    /// [`ProtocolError`] if the connection must be closed. Later data can't be trusted.
     pub(crate) fn next_event(&mut self) -> Result<Option<Event<'_, T>>, ProtocolError> {
         let limit = self.frame_limit();
-        let Some((id, body)) = self.inbox.next_frame(limit)? else { return Ok(None) };
+        let Some((id, body)) = self.incoming.next_frame(limit)? else { return Ok(None) };
         let slot = (id & 0xffff) as usize;
         if self.in_flight.get(slot).is_none_or(|(expected, _)| *expected != id) {
             return Err(ProtocolError::UnknownRequest(id));
         }
         match self.in_flight.remove(slot).1 {
-            Expected::Request(tag) => Ok(Some(Event::Reply { tag, body: self.inbox.bytes(body) })),
-            Expected::Hello => self.greeted(body).map(Some),
+            Expected::Request(tag) => {
+                Ok(Some(Event::Reply { tag, body: self.incoming.bytes(body) }))
+            }
+            Expected::Hello => self.hello_received(body).map(Some),
             Expected::Login(name) => {
-                let reply = decode_reply::<Login>(self.inbox.bytes(body.clone()));
-                self.inbox.wipe(body);
+                let reply = decode_reply::<Login>(self.incoming.bytes(body.clone()));
+                self.incoming.wipe(body);
                 match reply {
                     Ok(grant) => Ok(Some(Event::LoggedIn(grant))),
                     Err(ReplyError::Refused(refusal)) => Ok(Some(Event::LoginRefused(refusal))),
@@ -201,9 +204,12 @@ impl<T> Session<T> {
         }
     }
 
-    fn greeted(&mut self, body: core::ops::Range<usize>) -> Result<Event<'_, T>, ProtocolError> {
+    fn hello_received(
+        &mut self,
+        body: core::ops::Range<usize>,
+    ) -> Result<Event<'_, T>, ProtocolError> {
         let reply =
-            decode_reply::<Hello<'_>>(self.inbox.bytes(body)).map_err(|error| match error {
+            decode_reply::<Hello<'_>>(self.incoming.bytes(body)).map_err(|error| match error {
                 ReplyError::Refused(refusal) => ProtocolError::HelloRefused(refusal),
                 ReplyError::Undecodable { operation } => ProtocolError::Undecodable(operation),
             })?;
@@ -214,36 +220,39 @@ impl<T> Session<T> {
         Ok(Event::Hello(reply))
     }
 
-    fn send_login<O: Operation<Reply = SessionGrant>>(&mut self, login: &O) -> Result<(), NotSent> {
-        let body = encoded(login);
+    fn send_login<O: Operation<Reply = SessionGrant>>(
+        &mut self,
+        login: &O,
+    ) -> Result<(), SendError> {
+        let body = encode(login);
         self.check(&body, 0)?;
         self.send(Expected::Login(O::NAME), &body, true);
         Ok(())
     }
 
-    fn room(&self, reserved: usize) -> bool {
+    fn has_slot(&self, reserved: usize) -> bool {
         let Some(limits) = self.limits else { return false };
-        let most = usize::from(limits.max_in_flight);
+        let max = usize::from(limits.max_in_flight);
         // If an engine allows very few requests at once, nothing is reserved.
-        let most = if most > 2 * RESERVED { most - reserved } else { most.max(1) };
-        self.in_flight.len() < most && self.outbox.unwritten().len() < MAX_UNWRITTEN
+        let max = if max > 2 * RESERVED_SLOTS { max - reserved } else { max.max(1) };
+        self.in_flight.len() < max && self.outgoing.unwritten().len() < MAX_UNWRITTEN
     }
 
-    fn check(&self, body: &[u8], reserved: usize) -> Result<(), NotSent> {
+    fn check(&self, body: &[u8], reserved: usize) -> Result<(), SendError> {
         let length = HEADER + body.len();
         if self.limits.is_some() && length > self.frame_limit() {
-            return Err(NotSent::TooLong { length, limit: self.frame_limit() });
+            return Err(SendError::TooLong { length, limit: self.frame_limit() });
         }
-        if self.room(reserved) { Ok(()) } else { Err(NotSent::Full) }
+        if self.has_slot(reserved) { Ok(()) } else { Err(SendError::Full) }
     }
 
     fn send(&mut self, expected: Expected<T>, body: &[u8], secret: bool) {
         let entry = self.in_flight.vacant_entry();
-        // The slot fits: `check` limits their number by a `u16`.
+        // The slot fits, because `check` limits the number of slots to a `u16`.
         let id = u32::from(self.generation) << 16 | (entry.key() as u32 & 0xffff);
         self.generation = self.generation.wrapping_add(1);
         entry.insert((id, expected));
-        self.outbox.frame(id, body, secret);
+        self.outgoing.frame(id, body, secret);
     }
 
     fn frame_limit(&self) -> usize {
@@ -254,8 +263,8 @@ impl<T> Session<T> {
     }
 }
 
-/// Encodes a request into memory that is wiped.
-pub(crate) fn encoded<O: Operation>(operation: &O) -> Zeroizing<Vec<u8>> {
+/// Encodes a request into a buffer that is zeroized on drop.
+pub(crate) fn encode<O: Operation>(operation: &O) -> Zeroizing<Vec<u8>> {
     let mut body = Zeroizing::new(Vec::with_capacity(512));
     // Only a bug in `keycore-wire` can make this fail. The engine refuses the empty body.
     let _ = encode_request(operation, &mut body);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
 
-use crate::descriptors::{OpenDescriptors, Registered};
+use crate::descriptors::{OpenDescriptors, Registration};
 use crate::endpoint::{ClientTls, Endpoint, TcpEndpoint};
 use crate::eyeballs;
 use crate::system::{LocalStream, Socket, connect_local, local_socket};
@@ -27,8 +27,8 @@ pub(crate) enum Stream {
 }
 
 impl Stream {
-    /// Connects, with a TLS handshake if needed. This takes at most `timeout`, not counting the
-    /// time to resolve a name.
+    /// Connects, and performs the TLS handshake for a TCP endpoint. `timeout` does not cover name
+    /// resolution.
     pub(crate) fn connect(
         endpoint: &Endpoint,
         timeout: Duration,
@@ -40,8 +40,8 @@ impl Stream {
         }
     }
 
-    /// Connects. If the engine's backlog is full, as that of a frozen engine soon is, this waits
-    /// for at most `timeout`.
+    /// Connects to a Unix socket. Waits for at most `timeout` if the backlog is full, which soon
+    /// happens with a frozen engine.
     fn connect_unix(
         path: &Path,
         timeout: Duration,
@@ -52,7 +52,7 @@ impl Stream {
         Ok(Self::Unix(socket))
     }
 
-    /// Connects to the first of the host's addresses that answers, and does the TLS handshake.
+    /// Connects to the first reachable address of the host, and performs the TLS handshake.
     fn connect_tcp(
         engine: &TcpEndpoint,
         timeout: Duration,
@@ -62,14 +62,14 @@ impl Stream {
         let addresses: Vec<_> = (&*engine.host.to_str(), engine.port).to_socket_addrs()?.collect();
         let socket =
             TrackedSocket::new(eyeballs::connect_blocking(&addresses, timeout)?, descriptors);
-        shake_hands(socket, engine.certified_name(), &engine.tls, deadline)
+        tls_handshake(socket, engine.server_name(), &engine.tls, deadline)
     }
 
-    /// Whether there is nothing to read: no data, and no end of the connection.
-    pub(crate) fn is_quiet(&self) -> bool {
+    /// Returns whether a read would block, because there is neither data nor EOF.
+    pub(crate) fn would_block(&self) -> bool {
         match self {
-            Self::Unix(socket) => socket.socket.is_quiet(),
-            Self::Tls(stream) => stream.sock.socket.is_quiet(),
+            Self::Unix(socket) => socket.socket.would_block(),
+            Self::Tls(stream) => stream.sock.socket.would_block(),
         }
     }
 
@@ -113,11 +113,12 @@ impl Write for Stream {
     }
 }
 
-/// A socket that does no harm to a foreign process: it raises no signal, and a forked child can
+/// A socket that is safe to use in a host application: it raises no SIGPIPE, and a forked child can
 /// close it.
 pub(crate) struct TrackedSocket<S> {
-    /// Dropped first: the number may be another file's as soon as the socket is closed.
-    _open: Option<Registered>,
+    /// Dropped first, because the descriptor's number can be reused as soon as the socket is
+    /// closed.
+    _open: Option<Registration>,
     socket: S,
 }
 
@@ -143,9 +144,9 @@ impl<S: Socket> Write for TrackedSocket<S> {
     }
 }
 
-/// Does the TLS handshake step by step, so that an engine that sends byte by byte can't exceed the
+/// Performs the TLS handshake one I/O call at a time, so that a slow peer can't exceed the
 /// deadline.
-fn shake_hands(
+fn tls_handshake(
     mut socket: TrackedSocket<TcpStream>,
     name: &ServerName<'static>,
     tls: &ClientTls,
@@ -155,21 +156,20 @@ fn shake_hands(
         ClientConnection::new(Arc::clone(&tls.0), name.clone()).map_err(io::Error::other)?;
     socket.socket.set_nodelay(true)?;
     while connection.is_handshaking() {
-        let left = left(deadline)?;
-        socket.socket.set_read_timeout(Some(left))?;
-        socket.socket.set_write_timeout(Some(left))?;
-        let moved = if connection.wants_write() {
+        let remaining = time_remaining(deadline)?;
+        socket.socket.set_read_timeout(Some(remaining))?;
+        socket.socket.set_write_timeout(Some(remaining))?;
+        let transferred = if connection.wants_write() {
             connection.write_tls(&mut socket)
         } else {
             connection.read_tls(&mut socket)
         };
-        match moved {
+        match transferred {
             Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
             Ok(_) => {
                 if let Err(error) = connection.process_new_packets() {
-                    // Sends the alert with the reason. A failure is ignored: the connection is over
-                    // anyway.
-                    let _told = connection.write_tls(&mut socket);
+                    // Send the alert on a best-effort basis.
+                    let _ = connection.write_tls(&mut socket);
                     return Err(io::Error::new(ErrorKind::InvalidData, error));
                 }
             }
@@ -181,7 +181,7 @@ fn shake_hands(
     Ok(Stream::Tls(Box::new(StreamOwned::new(connection, socket))))
 }
 
-fn left(deadline: Instant) -> io::Result<Duration> {
-    let left = deadline.saturating_duration_since(Instant::now());
-    if left.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(left) }
+fn time_remaining(deadline: Instant) -> io::Result<Duration> {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    if remaining.is_zero() { Err(ErrorKind::TimedOut.into()) } else { Ok(remaining) }
 }

@@ -6,10 +6,10 @@ mod unix;
 mod windows;
 
 #[cfg(unix)]
-use unix as this;
+use unix as platform;
 #[cfg(windows)]
-use windows as this;
+use windows as platform;
 
 #[cfg(feature = "pool")]
-pub(crate) use this::{AsyncLocalStream, connect_local_async};
-pub(crate) use this::{LocalStream, Socket, connect_local, local_socket};
+pub(crate) use platform::{AsyncLocalStream, connect_local_async};
+pub(crate) use platform::{LocalStream, Socket, connect_local, local_socket};

@@ -1,4 +1,4 @@
-//! TLS to engines on other machines: the client's certificate, and the CA that it trusts.
+//! TLS configuration for remote engines: the client certificate and the trusted CA.
 
 use std::ffi::OsString;
 use std::io;
@@ -16,7 +16,7 @@ use crate::endpoint::{ClientTls, Endpoint, EngineAddress, TcpEndpoint, TlsName};
 /// The PEM files that are needed for engines at `tcp://` addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The cluster's trust anchor: the CA that made the engines' certificate.
+    /// The cluster's trust anchor: the CA that issued the engines' certificate.
     pub ca: Option<PathBuf>,
     /// The client's certificate, and the intermediate ones up to the CA.
     pub certificate: Option<PathBuf>,
@@ -24,7 +24,7 @@ pub struct TlsFiles {
     pub key: Option<PathBuf>,
 }
 
-/// Why the client can't use TLS as it is configured.
+/// An error in the client's TLS configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
@@ -40,7 +40,7 @@ pub enum TlsError {
     /// A file can't be read.
     #[error("can't read the {what} in {}: {source}", .path.display())]
     Unreadable {
-        /// What the file should contain.
+        /// The expected content of the file.
         what: &'static str,
         /// Path of the file.
         path: PathBuf,
@@ -69,10 +69,10 @@ pub enum TlsError {
         /// The group, such as Users.
         group: &'static str,
     },
-    /// A file does not contain what it should.
+    /// A file does not contain the expected PEM block.
     #[error("there is no {what} in PEM in {}: {source}", .path.display())]
     NotPem {
-        /// What it should contain.
+        /// The expected content of the file.
         what: &'static str,
         /// Path of the file.
         path: PathBuf,
@@ -89,7 +89,7 @@ pub enum TlsError {
     /// The content of a file can't be used.
     #[error("the {what} in {} can't be used: {source}", .path.display())]
     Unusable {
-        /// What it should contain.
+        /// The expected content of the file.
         what: &'static str,
         /// Path of the file.
         path: PathBuf,
@@ -99,8 +99,8 @@ pub enum TlsError {
 }
 
 impl TlsFiles {
-    /// Takes the files that are not given from `$HSM_TLS_CA`, `$HSM_TLS_CERTIFICATE` and
-    /// `$HSM_TLS_KEY`. `variable` returns the value of an environment variable.
+    /// Fills in missing paths from `$HSM_TLS_CA`, `$HSM_TLS_CERTIFICATE` and `$HSM_TLS_KEY`.
+    /// `variable` returns the value of an environment variable.
     #[must_use]
     pub fn or_from_variables(self, variable: impl Fn(&str) -> Option<OsString>) -> Self {
         let named = |name| variable(name).filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -111,21 +111,21 @@ impl TlsFiles {
         }
     }
 
-    /// The endpoints at these addresses. The files are read only if an address needs them.
+    /// Returns the endpoints for these addresses. The files are only read if an address needs them.
     ///
     /// # Errors
     ///
-    /// [`TlsError`] if a file is missing or does not contain what it should.
+    /// [`TlsError`] if a file is missing or invalid.
     pub fn endpoints(&self, addresses: Vec<EngineAddress>) -> Result<Vec<Endpoint>, TlsError> {
         self.endpoints_certified_for(None, addresses)
     }
 
-    /// As [`TlsFiles::endpoints`]. If there is a `name`, the certificate of the engines must be for
-    /// that, and not for the host in their address.
+    /// Like [`TlsFiles::endpoints`], but verifies the engines' certificate against `name`, if
+    /// given, instead of the host in their address.
     ///
     /// # Errors
     ///
-    /// As [`TlsFiles::endpoints`].
+    /// See [`TlsFiles::endpoints`].
     pub fn endpoints_certified_for(
         &self,
         name: Option<&TlsName>,
@@ -142,12 +142,12 @@ impl TlsFiles {
             .collect()
     }
 
-    /// Reads the files, for engines whose addresses are learned later. `name` is that of
-    /// [`TlsFiles::endpoints_certified_for`].
+    /// Loads the files, for engines whose addresses are discovered later. `name` has the same
+    /// meaning as in [`TlsFiles::endpoints_certified_for`].
     ///
     /// # Errors
     ///
-    /// As [`TlsFiles::endpoints`].
+    /// See [`TlsFiles::endpoints`].
     pub fn access(&self, name: Option<&TlsName>) -> Result<RemoteAccess, TlsError> {
         Ok(RemoteAccess { tls: self.load()?, name: name.cloned() })
     }
@@ -180,7 +180,7 @@ impl TlsFiles {
     }
 }
 
-/// All but the address that it takes to reach an engine on another machine.
+/// The TLS settings for connecting to remote engines.
 #[derive(Debug, Clone)]
 pub struct RemoteAccess {
     pub(crate) tls: ClientTls,
@@ -193,7 +193,7 @@ impl RemoteAccess {
             EngineAddress::Unix(path) => Endpoint::Unix(path),
             EngineAddress::Tcp { host, port } => {
                 let Self { tls, name } = self.clone();
-                Endpoint::Tcp(TcpEndpoint { host, port, name, tls, is_beside_local: false })
+                Endpoint::Tcp(TcpEndpoint { host, port, name, tls, has_local_engines: false })
             }
         }
     }
@@ -204,7 +204,7 @@ fn unusable(what: &'static str, path: &Path) -> impl Fn(rustls::Error) -> TlsErr
     move |source| TlsError::Unusable { what, path: path.clone(), source }
 }
 
-/// The first private key.
+/// Reads the first private key in a file.
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let text = read("key", path, Readers::OwnerOrSystemd)?;
     let not_pem = |source| TlsError::NotPem { what: "private key", path: path.to_owned(), source };
@@ -220,11 +220,13 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let der = found.first().map_or(&[][..], |der| der);
     match PrivateKeyDer::try_from(der) {
         Ok(key) => Ok(key.clone_key()),
-        Err(why) => Err(unusable("private key", path)(rustls::Error::General(why.to_owned()))),
+        Err(reason) => {
+            Err(unusable("private key", path)(rustls::Error::General(reason.to_owned())))
+        }
     }
 }
 
-/// All certificates in a file; there must be at least one.
+/// Reads all certificates in a file, which must contain at least one.
 fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let text = read(what, path, Readers::Anyone)?;
     let found = pem_of_kind(&text, Kind::Certificate).map_err(|source| TlsError::NotPem {
@@ -258,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_needed_for_other_machines_only() {
+    fn files_are_only_required_for_remote_engines() {
         let files = TlsFiles::default();
         assert_eq!(
             files.endpoints(vec!["/run/x".parse().unwrap()]).unwrap(),
@@ -269,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_that_is_wrong_is_named() {
+    fn errors_name_the_invalid_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| Some(dir.path().join(name));
         let files =
@@ -298,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_read_however_they_were_saved() {
+    fn key_files_are_read_in_any_text_encoding() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key.pem");
         let write = |content: &[u8]| {

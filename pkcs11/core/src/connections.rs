@@ -42,7 +42,7 @@ impl Connection {
     fn is_good(&self, now: Instant) -> bool {
         now.duration_since(self.last_used) < KEPT
             && now.duration_since(self.made) < USED
-            && !self.client.is_doubtful()
+            && !self.client.has_failed()
     }
 }
 

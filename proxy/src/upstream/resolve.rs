@@ -95,7 +95,7 @@ impl AddressCache {
         // Resolvers return the addresses in varying order. They are sorted, so that each one gets
         // its turn.
         found.sort_unstable();
-        let found = eyeballs::in_turn(found);
+        let found = eyeballs::interleave_families(found);
         self.slow.borrow_mut().clear();
         let addresses: Rc<[SocketAddr]> = found.into();
         self.cached

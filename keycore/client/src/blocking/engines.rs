@@ -1,4 +1,4 @@
-//! The engines as all clients of a process know them.
+//! The engine list and health state that the blocking clients of a process share.
 
 use core::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::Arc;
@@ -6,46 +6,48 @@ use std::time::{Duration, Instant};
 
 use keycore_wire::HelloReply;
 
-use super::link::Link;
-use super::{Client, Failures, deadline_for_next};
+use super::connection::Connection;
+use super::{Client, RetryState, attempt_deadline};
+use crate::connection_error::ConnectionError;
 use crate::descriptors::OpenDescriptors;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::fault::Fault;
 use crate::identity::Identity;
 use crate::members::Distance;
-use crate::operation::speaks_for_others;
+use crate::operation::should_avoid_engine;
 
-/// How long an engine that has failed is tried last.
-const AVOIDED: Duration = Duration::from_secs(5);
+/// How long a failed engine is tried last.
+const AVOID_DURATION: Duration = Duration::from_secs(5);
 
-/// The engines of a cluster, for a process with several clients.
+/// The engines of a cluster, shared by the clients of a process.
 ///
-/// Each new client begins with another engine, so that all have work. An engine that fails is tried
-/// last for a while, by all clients: so one that is frozen costs one of them its time, and not each
-/// call. It has no lock, so a forked process can go on using it.
+/// New clients are spread over the engines round-robin. All clients temporarily try a failed engine
+/// last, so a frozen engine delays one call rather than every call. This type has no locks, so it
+/// remains usable after `fork`.
 pub struct Engines {
     endpoints: Vec<Endpoint>,
     distances: Vec<Distance>,
     health: Vec<Health>,
-    /// Counts the clients, to spread them.
+    /// The round-robin counter for new clients.
     next: AtomicUsize,
-    since: Instant,
+    created_at: Instant,
     descriptors: Arc<OpenDescriptors>,
 }
 
-/// Until when an engine is tried last, in milliseconds since the engines were made; 0 if it works.
+/// The time until which an engine is tried last, in milliseconds since the [`Engines`] were
+/// created. Zero means that the engine is healthy.
 #[derive(Default)]
 struct Health(AtomicU64);
 
 impl Engines {
-    /// The engines at these addresses. `descriptors` notes the connections to them.
+    /// Creates a set of engines. Connections to them are registered in `descriptors`.
     pub fn new(endpoints: Vec<Endpoint>, descriptors: Arc<OpenDescriptors>) -> Arc<Self> {
         let near = endpoints.into_iter().map(|endpoint| (endpoint, Distance::Near));
         Self::at_distances(near.collect(), descriptors)
     }
 
-    /// As [`Engines::new`], with the nearest first. An engine is used while all nearer ones fail.
+    /// Like [`Engines::new`], for engines that are sorted by distance. An engine is only used while
+    /// all nearer ones fail.
     pub fn at_distances(
         engines: Vec<(Endpoint, Distance)>,
         descriptors: Arc<OpenDescriptors>,
@@ -53,38 +55,45 @@ impl Engines {
         let (endpoints, distances): (Vec<_>, Vec<_>) = engines.into_iter().unzip();
         let health = endpoints.iter().map(|_| Health::default()).collect();
         let next = AtomicUsize::new(0);
-        Arc::new(Self { endpoints, distances, health, next, since: Instant::now(), descriptors })
+        Arc::new(Self {
+            endpoints,
+            distances,
+            health,
+            next,
+            created_at: Instant::now(),
+            descriptors,
+        })
     }
 
-    /// All engines, whether they work or not.
+    /// Returns all endpoints, regardless of their health.
     pub fn endpoints(&self) -> &[Endpoint] {
         &self.endpoints
     }
 
-    /// The number of engines that share the work while none fails.
+    /// Returns the number of nearest engines, which share the load while none fails.
     pub fn nearest(&self) -> usize {
-        let least = self.distances.iter().min();
-        self.distances.iter().filter(|distance| Some(*distance) == least).count()
+        let min_distance = self.distances.iter().min();
+        self.distances.iter().filter(|distance| Some(*distance) == min_distance).count()
     }
 
-    /// Connects to one of the engines that work, and logs in if there is an identity. Tries all,
-    /// and those that fail again, as a call does.
+    /// Connects to a healthy engine, and logs in if there is an identity. Fails over and retries
+    /// like [`Client::call`].
     ///
     /// # Errors
     ///
-    /// As [`Client::login`].
+    /// See [`Client::login`].
     pub fn connect(
         self: &Arc<Self>,
         identity: Option<&Arc<Identity>>,
         deadline: Instant,
     ) -> Result<Client, Error> {
         let first = self.next.fetch_add(1, Ordering::Relaxed) % self.nearest().max(1);
-        let (current, link, hello) =
-            self.open_one(first, identity, deadline, &mut Failures::default())?;
+        let (current, connection, hello) =
+            self.open_any(first, identity, deadline, &mut RetryState::default())?;
         Ok(Client {
             engines: Arc::clone(self),
             current,
-            link: Some(link),
+            connection: Some(connection),
             hello,
             identity: identity.cloned(),
             timeout: deadline.saturating_duration_since(Instant::now()),
@@ -94,99 +103,104 @@ impl Engines {
     /// Connects to one engine.
     pub(super) fn open(
         &self,
-        at: usize,
+        index: usize,
         identity: Option<&Arc<Identity>>,
         hello_deadline: Instant,
         deadline: Instant,
-    ) -> Result<(Link, HelloReply), Fault> {
-        let opened = Link::open(&self.endpoints[at], &self.descriptors, hello_deadline).and_then(
-            |(mut link, hello)| {
+    ) -> Result<(Connection, HelloReply), ConnectionError> {
+        let opened = Connection::open(&self.endpoints[index], &self.descriptors, hello_deadline)
+            .and_then(|(mut connection, hello)| {
                 if let Some(identity) = identity {
-                    link.login(identity, deadline)?;
+                    connection.login(identity, deadline)?;
                 }
-                Ok((link, hello))
-            },
-        );
+                Ok((connection, hello))
+            });
         match &opened {
-            Ok(_) => self.health[at].works(),
-            Err(Fault::Login(refusal)) if speaks_for_others(refusal.code) => self.failed(at),
-            // It answers, whatever it thinks of the user.
-            Err(Fault::Login(_) | Fault::Identity(_) | Fault::NoLocalSession) => {}
-            Err(_) => self.failed(at),
+            Ok(_) => self.health[index].mark_healthy(),
+            Err(ConnectionError::Login(refusal)) if should_avoid_engine(refusal.code) => {
+                self.mark_failed(index);
+            }
+            // A rejected login says nothing about the engine's health.
+            Err(
+                ConnectionError::Login(_)
+                | ConnectionError::Identity(_)
+                | ConnectionError::NoLocalSession,
+            ) => {}
+            Err(_) => self.mark_failed(index),
         }
         opened
     }
 
-    /// Tries the engines in turn until one is connected and logged in.
-    pub(super) fn open_one(
+    /// Tries each engine until connecting and logging in succeed.
+    pub(super) fn open_any(
         &self,
         first: usize,
         identity: Option<&Arc<Identity>>,
         deadline: Instant,
-        failures: &mut Failures,
-    ) -> Result<(usize, Link, HelloReply), Error> {
+        retry: &mut RetryState,
+    ) -> Result<(usize, Connection, HelloReply), Error> {
         if self.endpoints.is_empty() {
             return Err(Error::NoEngine { engines: Vec::new() });
         }
         loop {
             let order = self.order(first);
-            for (&at, left) in order.iter().zip((1..=order.len()).rev()) {
-                match self.open(at, identity, deadline_for_next(deadline, left), deadline) {
-                    Ok((link, hello)) => return Ok((at, link, hello)),
-                    Err(fault) => failures.lost(&self.endpoints[at], &fault),
+            for (&index, remaining) in order.iter().zip((1..=order.len()).rev()) {
+                match self.open(index, identity, attempt_deadline(deadline, remaining), deadline) {
+                    Ok((connection, hello)) => return Ok((index, connection, hello)),
+                    Err(cause) => retry.record_error(&self.endpoints[index], &cause),
                 }
-                if let Some(error) = failures.login.take() {
+                if let Some(error) = retry.login.take() {
                     return Err(error);
                 }
             }
-            failures.pause(deadline)?;
+            retry.back_off(deadline)?;
         }
     }
 
-    /// A connection to this engine was lost.
-    pub(super) fn failed(&self, at: usize) {
-        self.health[at].failed(self.now());
+    /// Marks an engine as failed.
+    pub(super) fn mark_failed(&self, index: usize) {
+        self.health[index].mark_failed(self.now());
     }
 
-    /// Whether this engine is tried last.
-    pub(super) fn is_avoided(&self, at: usize) -> bool {
-        self.health[at].0.load(Ordering::Relaxed) != 0
+    /// Returns whether an engine is marked as failed.
+    pub(super) fn is_avoided(&self, index: usize) -> bool {
+        self.health[index].0.load(Ordering::Relaxed) != 0
     }
 
-    /// The engines in the order in which they are tried: first one that has failed and is due to be
-    /// tried again, then those that work, beginning with `first`, then the others. A far engine
-    /// comes after the near ones that are due or work.
+    /// Returns the order in which to try the engines: failed ones that are due for a retry, healthy
+    /// ones starting at `first`, then the other failed ones. Nearer engines take precedence, unless
+    /// they are in the last group.
     fn order(&self, first: usize) -> Vec<usize> {
         let now = self.now();
         let engines = self.endpoints.len();
         let mut ranked: Vec<_> = (0..engines)
             .map(|step| (first % engines + step) % engines)
-            .map(|at| (self.health[at].rank(now), at))
+            .map(|index| (self.health[index].rank(now), index))
             .collect();
-        ranked.sort_by_key(|&(rank, at)| (rank == Rank::Avoided, self.distances[at], rank));
-        ranked.into_iter().map(|(_, at)| at).collect()
+        ranked.sort_by_key(|&(rank, index)| (rank == Rank::Avoided, self.distances[index], rank));
+        ranked.into_iter().map(|(_, index)| index).collect()
     }
 
     fn now(&self) -> u64 {
-        millis(self.since.elapsed())
+        millis(self.created_at.elapsed())
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Due,
-    Works,
+    Healthy,
     Avoided,
 }
 
 impl Health {
-    /// Only one caller is told that the engine is due.
+    /// Returns the engine's rank. Only one caller gets [`Rank::Due`] in each retry interval.
     fn rank(&self, now: u64) -> Rank {
         let until = self.0.load(Ordering::Relaxed);
         if until == 0 {
-            return Rank::Works;
+            return Rank::Healthy;
         }
-        let (next, relaxed) = (now + millis(AVOIDED), Ordering::Relaxed);
+        let (next, relaxed) = (now + millis(AVOID_DURATION), Ordering::Relaxed);
         if until <= now && self.0.compare_exchange(until, next, relaxed, relaxed).is_ok() {
             Rank::Due
         } else {
@@ -194,12 +208,12 @@ impl Health {
         }
     }
 
-    fn works(&self) {
+    fn mark_healthy(&self) {
         self.0.store(0, Ordering::Relaxed);
     }
 
-    fn failed(&self, now: u64) {
-        self.0.store(now + millis(AVOIDED), Ordering::Relaxed);
+    fn mark_failed(&self, now: u64) {
+        self.0.store(now + millis(AVOID_DURATION), Ordering::Relaxed);
     }
 }
 
@@ -212,16 +226,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engine_that_failed_is_tried_last_until_one_client_tries_it_again() {
+    fn failed_engine_is_avoided_until_one_client_retries_it() {
         let health = Health::default();
-        assert!(health.rank(0) == Rank::Works);
-        health.failed(10);
+        assert!(health.rank(0) == Rank::Healthy);
+        health.mark_failed(10);
         assert!(health.rank(11) == Rank::Avoided);
-        let later = 10 + millis(AVOIDED);
+        let later = 10 + millis(AVOID_DURATION);
         assert!(health.rank(later) == Rank::Due);
         assert!(health.rank(later) == Rank::Avoided, "one client is enough");
-        health.works();
-        assert!(health.rank(later) == Rank::Works);
+        health.mark_healthy();
+        assert!(health.rank(later) == Rank::Healthy);
     }
 
     #[test]
@@ -230,17 +244,17 @@ mod tests {
         let all = all.map(|(path, distance)| (Endpoint::Unix(path.into()), distance));
         let engines = Engines::at_distances(all.to_vec(), Arc::default());
         assert_eq!((engines.nearest(), engines.order(1)), (2, vec![1, 0, 2]));
-        engines.failed(0);
+        engines.mark_failed(0);
         assert_eq!(engines.order(0), [1, 2, 0]);
     }
 
     #[test]
-    fn each_client_begins_with_another_engine() {
+    fn clients_start_at_different_engines() {
         let endpoints = ["/a", "/b", "/c"].map(|path| Endpoint::Unix(path.into()));
         let engines = Engines::new(endpoints.to_vec(), Arc::default());
         assert_eq!(engines.order(0), [0, 1, 2]);
         assert_eq!(engines.order(4), [1, 2, 0]);
-        engines.failed(1);
+        engines.mark_failed(1);
         assert_eq!(engines.order(4), [2, 0, 1]);
     }
 }

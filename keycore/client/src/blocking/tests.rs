@@ -1,3 +1,5 @@
+//! Tests of the blocking client against fake engines.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -27,8 +29,8 @@ fn run<T: Send + 'static>(
         let mut engines: Vec<_> = (0..count)
             .map(|n| FakeEngine::start(dir.path(), &format!("{n}.sock"), &cluster))
             .collect();
-        for (at, engine) in engines.iter_mut().enumerate() {
-            script(at, engine, &cluster);
+        for (index, engine) in engines.iter_mut().enumerate() {
+            script(index, engine, &cluster);
         }
         let endpoints = engines.iter().map(|engine| engine.endpoint.clone()).collect();
         tokio::task::spawn_blocking(move || client(endpoints)).await.unwrap()
@@ -60,12 +62,12 @@ fn sign(client: &mut Client, message: &[u8]) -> Result<(), Error> {
 fn broken(request: &Request<'_>) -> Action {
     match request {
         Request::TlsSign(_) | Request::DeleteKey(_) => Action::Bytes(vec![0xff; 8]),
-        _ => Action::Normally,
+        _ => Action::Reply,
     }
 }
 
 #[test]
-fn logs_in_and_asks() {
+fn logs_in_and_sends_requests() {
     run(
         2,
         |_, _, _| {},
@@ -91,7 +93,7 @@ fn logs_in_and_asks() {
 }
 
 #[test]
-fn refused_logins_say_so() {
+fn refused_logins_report_the_reason() {
     run(
         2,
         |_, _, _| {},
@@ -117,7 +119,7 @@ fn refused_logins_say_so() {
 }
 
 #[test]
-fn a_session_that_can_t_be_renewed_is_used_until_it_expires() {
+fn session_is_used_until_expiry_if_renewal_fails() {
     run(
         1,
         |_, _, _| {},
@@ -143,12 +145,12 @@ fn a_session_that_can_t_be_renewed_is_used_until_it_expires() {
     );
 }
 
-/// An engine whose disk is full is an example: it answers, and gives the reason.
+/// For example, an engine whose disk is full still responds, and reports the reason.
 #[test]
-fn an_engine_that_can_log_nobody_in_says_why() {
+fn engine_side_login_failure_is_reported_as_a_refusal() {
     let full = |request: &Request<'_>| match request {
         Request::Login(_) => Action::Refuse(RefusalCode::AuditUnavailable),
-        _ => Action::Normally,
+        _ => Action::Reply,
     };
     run(
         2,
@@ -165,21 +167,21 @@ fn an_engine_that_can_log_nobody_in_says_why() {
 }
 
 #[test]
-fn moves_to_the_next_engine_when_one_breaks_freezes_or_is_overloaded() {
+fn fails_over_from_a_broken_frozen_or_overloaded_engine() {
     let overloaded = |request: &Request<'_>| match request {
         Request::TlsSign(_) => Action::Refuse(RefusalCode::Overloaded),
-        _ => Action::Normally,
+        _ => Action::Reply,
     };
     let silent = |request: &Request<'_>| match request {
-        Request::TlsSign(_) | Request::Ping(_) => Action::Never,
-        _ => Action::Normally,
+        Request::TlsSign(_) | Request::Ping(_) => Action::Ignore,
+        _ => Action::Reply,
     };
     let scripts: [fn(&Request<'_>) -> Action; 3] = [broken, silent, overloaded];
     for script in scripts {
         run(
             2,
-            move |at, engine, _| {
-                if at == 0 {
+            move |index, engine, _| {
+                if index == 0 {
                     engine.script(script);
                 }
             },
@@ -197,10 +199,10 @@ fn moves_to_the_next_engine_when_one_breaks_freezes_or_is_overloaded() {
 }
 
 #[test]
-fn a_slow_operation_is_waited_for_as_long_as_the_engine_lives() {
+fn slow_operation_is_awaited_while_the_engine_responds() {
     let slow = |request: &Request<'_>| match request {
-        Request::TlsSign(_) => Action::After(Duration::from_millis(600)),
-        _ => Action::Normally,
+        Request::TlsSign(_) => Action::Delay(Duration::from_millis(600)),
+        _ => Action::Reply,
     };
     run(
         1,
@@ -208,15 +210,15 @@ fn a_slow_operation_is_waited_for_as_long_as_the_engine_lives() {
         |endpoints| {
             let mut client = connected(&endpoints);
             client.timeout = Duration::from_secs(2);
-            // The fake engine answers in order, so the pings wait as well. The total must stay
-            // below twice the silence limit.
+            // The fake engine replies in order, so pings are delayed too. The delay must stay below
+            // twice the silence limit.
             sign(&mut client, b"message").unwrap();
         },
     );
 }
 
 #[test]
-fn what_may_not_be_repeated_is_sent_once() {
+fn non_repeatable_request_is_sent_once() {
     let deletions = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&deletions);
     run(
@@ -241,7 +243,7 @@ fn what_may_not_be_repeated_is_sent_once() {
 }
 
 #[test]
-fn gives_up_in_time_and_says_what_became_of_each_engine() {
+fn gives_up_in_time_and_reports_each_engine() {
     run(
         2,
         |_, engine, _| engine.script(broken),
@@ -260,12 +262,12 @@ fn gives_up_in_time_and_says_what_became_of_each_engine() {
 }
 
 #[test]
-fn an_engine_that_never_greets_leaves_time_for_the_next() {
+fn hello_timeout_leaves_time_for_the_next_engine() {
     run(
         2,
-        |at, engine, _| {
-            if at == 0 {
-                engine.script(|_| Action::Never);
+        |index, engine, _| {
+            if index == 0 {
+                engine.script(|_| Action::Ignore);
             }
         },
         |endpoints| {
@@ -291,10 +293,10 @@ fn an_engine_that_never_greets_leaves_time_for_the_next() {
 }
 
 #[test]
-fn the_deadline_is_kept() {
+fn call_fails_at_its_deadline() {
     let never = |request: &Request<'_>| match request {
-        Request::DeleteKey(_) => Action::Never,
-        _ => Action::Normally,
+        Request::DeleteKey(_) => Action::Ignore,
+        _ => Action::Reply,
     };
     run(
         1,
@@ -322,7 +324,7 @@ fn an_ended_session_is_renewed_once() {
                     Action::Refuse(RefusalCode::SessionEnded)
                 }
                 Request::Random(_) => Action::Refuse(RefusalCode::SessionEnded),
-                _ => Action::Normally,
+                _ => Action::Reply,
             });
         },
         |endpoints| {

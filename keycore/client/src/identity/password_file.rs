@@ -1,4 +1,4 @@
-//! Reading a password from a file, a pipe or systemd's credentials.
+//! Reads a password from a file, a pipe or systemd's credentials.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -7,10 +7,10 @@ use keycore_files::{FileStamp, Readers, SecretFileError, open_secret_file};
 use keycore_wire::Secret;
 use zeroize::Zeroizing;
 
-/// Longest password, with its newline, in bytes.
-const LONGEST: usize = 1024;
+/// The maximum length of a password in bytes, including its newline.
+const MAX_PASSWORD_LEN: usize = 1024;
 
-/// Why there is no password in a file.
+/// The error for a password file that can't be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
@@ -45,25 +45,25 @@ pub enum IdentityError {
         group: &'static str,
     },
     /// Not a regular file, or too short or too long for a password.
-    #[error("the password file {} must be a regular file of 1 to {LONGEST} bytes", .path.display())]
+    #[error("the password file {} must be a regular file of 1 to {MAX_PASSWORD_LEN} bytes", .path.display())]
     NotAPassword {
         /// Path of the file.
         path: PathBuf,
     },
 }
 
-/// Reads a password file: a regular file that only its owner may read (or root's group, as
-/// systemd's credentials are). One newline at the end is not part of the password.
+/// Reads a password from a regular file, ignoring one trailing newline. Only the owner may have
+/// read access, or the group root as for systemd's credentials.
 ///
 /// # Errors
 ///
-/// [`IdentityError`] says what is wrong with the file.
+/// [`IdentityError`] if the file can't be used.
 pub fn read_password_file(path: &Path) -> Result<Secret, IdentityError> {
     read(path).map(|(password, _)| password)
 }
 
-/// The password file among systemd's credentials (`LoadCredential=hsm-password:…`). Units have an
-/// empty line in it by default, which means that there is no password.
+/// Returns the path of systemd's `hsm-password` credential. By default the units set it to an empty
+/// line, which means that there is no password.
 pub fn password_credential() -> Option<PathBuf> {
     credential_in(Path::new(&std::env::var_os("CREDENTIALS_DIRECTORY")?))
 }
@@ -73,17 +73,17 @@ fn credential_in(directory: &Path) -> Option<PathBuf> {
     path.metadata().is_ok_and(|file| file.len() > 1).then_some(path)
 }
 
-/// Reads a password to the end of `source`, without one newline there. `None` if it is empty or has
-/// more than 1,024 bytes.
+/// Reads all of `source` as a password, ignoring one trailing newline. Returns `None` if it is
+/// empty or longer than 1,024 bytes.
 ///
 /// # Errors
 ///
-/// Errors of reading.
+/// Fails if `source` can't be read.
 pub fn read_password(source: impl Read) -> io::Result<Option<Secret>> {
     // One allocation, so that no copy is left in freed memory.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(LONGEST + 2));
-    source.take(LONGEST as u64 + 1).read_to_end(&mut bytes)?;
-    if bytes.len() > LONGEST {
+    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_PASSWORD_LEN + 2));
+    source.take(MAX_PASSWORD_LEN as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > MAX_PASSWORD_LEN {
         return Ok(None);
     }
     // In big-endian UTF-16 a newline is two bytes. Removing only the second would damage the text.
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_line_among_the_credentials_is_no_password() {
+    fn empty_credential_means_no_password() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("hsm-password");
         assert_eq!(credential_in(directory.path()), None);

@@ -1,4 +1,5 @@
-use crate::identity::FirstLogin;
+//! Tests of credentials, token sharing and login backoff.
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -9,7 +10,7 @@ use keycore_wire::{
     Refusal, RefusalCode, Role, Secret, SessionGrant, SessionToken, UnixMillis, UserId,
 };
 
-use super::{Credential, Identity, IdentityError};
+use super::{Credential, FreshLogin, Identity, IdentityError};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -37,7 +38,7 @@ fn grant(token: &[u8], lifetime_secs: u32) -> SessionGrant {
 }
 
 fn password(credential: &Credential) -> &[u8] {
-    let Credential::Login { login: FirstLogin::Password(login), .. } = credential else {
+    let Credential::Login { login: FreshLogin::Password(login), .. } = credential else {
         panic!("no password is offered")
     };
     login.password.expose()
@@ -49,12 +50,12 @@ fn token(credential: &Credential) -> &[u8] {
 }
 
 #[test]
-fn a_process_logs_in_as_itself_whenever_its_token_is_lost() {
+fn peer_login_is_repeated_when_the_token_is_lost() {
     let identity = Identity::of_this_process("web".parse().unwrap());
     let now = Instant::now();
     for token in [&b"first"[..], b"second"] {
         let credential = identity.credential(now);
-        let Credential::Login { login: FirstLogin::Peer(login), permit } = credential else {
+        let Credential::Login { login: FreshLogin::Peer(login), permit } = credential else {
             panic!("no login by uid is offered")
         };
         assert_eq!(login.user.as_str(), "web");
@@ -67,7 +68,7 @@ fn a_process_logs_in_as_itself_whenever_its_token_is_lost() {
 }
 
 #[test]
-fn a_line_end_in_utf16_stays_whole() {
+fn utf16_line_ending_is_not_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("password");
     for bytes in [u16::to_be_bytes, u16::to_le_bytes] {
@@ -92,7 +93,7 @@ fn one_newline_at_the_end_is_not_part_of_the_password() {
 }
 
 #[test]
-fn files_that_others_may_read_and_things_that_are_no_password_are_refused() {
+fn exposed_or_invalid_password_files_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("password");
     for mode in [0o604, 0o602, 0o620, 0o644, 0o666, 0o601] {
@@ -129,14 +130,14 @@ fn one_connection_uses_the_password_while_others_wait_for_its_token() {
 }
 
 #[test]
-fn a_permit_that_is_dropped_lets_the_next_one_try() {
+fn dropping_the_permit_allows_another_login() {
     let identity = with_password();
     drop(identity.credential(Instant::now()));
     assert_eq!(password(&identity.credential(Instant::now())), b"password");
 }
 
 #[test]
-fn a_late_refusal_of_an_old_token_does_not_cost_the_new_one() {
+fn late_refusal_of_an_old_token_keeps_the_new_one() {
     let now = Instant::now();
     let identity = with_password();
     let old = identity.granted(grant(b"old", 100), now).serial;
@@ -149,7 +150,7 @@ fn a_late_refusal_of_an_old_token_does_not_cost_the_new_one() {
 }
 
 #[test]
-fn pauses_after_wrong_passwords_grow_and_end_with_a_new_file() {
+fn password_backoff_grows_and_resets_when_the_file_changes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("password");
     write(&path, b"wrong", 0o600);
@@ -173,7 +174,7 @@ fn pauses_after_wrong_passwords_grow_and_end_with_a_new_file() {
 }
 
 #[test]
-fn an_engine_that_checks_no_passwords_for_a_while_costs_seconds_and_not_a_minute() {
+fn throttled_login_uses_a_short_backoff() {
     let identity = with_password();
     let throttled = Refusal::new(RefusalCode::LoginThrottled, "");
     let wrong = Refusal::new(RefusalCode::BadCredentials, "");
@@ -190,7 +191,7 @@ fn an_engine_that_checks_no_passwords_for_a_while_costs_seconds_and_not_a_minute
 }
 
 #[test]
-fn a_token_alone_ends_with_its_session() {
+fn token_identity_cannot_log_in_after_its_session_ends() {
     let now = Instant::now();
     let identity = Identity::with_token(SessionToken(Secret::new(b"token".to_vec())));
     let Credential::Resume { serial, .. } = identity.credential(now) else { panic!() };

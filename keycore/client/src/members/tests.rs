@@ -1,3 +1,5 @@
+//! Tests of machine discovery and engine selection.
+
 use std::sync::Arc;
 
 use super::*;
@@ -17,7 +19,7 @@ fn at(address: &str) -> Endpoint {
     access().endpoint(address.parse().unwrap())
 }
 
-/// Machine 0 answers. Machine `n` is in `zones[n]`, at `tcp://mn:1`.
+/// Returns a list from machine 0, in which machine `n` is in `zones[n]` at `tcp://m{n}:1`.
 fn list(zones: &[&str]) -> MachineList {
     let status = |(machine, zone): (u16, &&str)| MachineStatus {
         machine,
@@ -46,7 +48,7 @@ fn used(members: &Members, configured: &str, zone: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_own_machine_comes_first_and_once_and_then_its_zone() {
+fn local_machine_comes_first_then_its_zone() {
     let members = learned("/e", &list(&["a", "b", "a"]));
     let expected = ["/e Near", "tcp://m2:1 OtherMachine", "tcp://m1:1 OtherZone"];
     assert_eq!(used(&members, "/e", ""), expected);
@@ -55,7 +57,7 @@ fn the_own_machine_comes_first_and_once_and_then_its_zone() {
 }
 
 #[test]
-fn a_configured_address_is_in_the_zone_of_its_machine_by_whatever_name() {
+fn address_alias_is_in_the_zone_of_its_machine() {
     let members = learned("tcp://alias:1", &list(&["a", "b"]));
     assert_eq!(used(&members, "tcp://m0:1", ""), ["tcp://m0:1 Near", "tcp://m1:1 Near"]);
     let expected = ["tcp://m1:1 Near", "tcp://alias:1 OtherZone", "tcp://m0:1 OtherZone"];
@@ -63,16 +65,16 @@ fn a_configured_address_is_in_the_zone_of_its_machine_by_whatever_name() {
 }
 
 #[test]
-fn only_an_engine_that_knows_takes_a_machine_away() {
+fn only_an_up_to_date_list_removes_a_machine() {
     let mut members = learned("/e", &list(&["a", "b"]));
     let before = members.clone();
     let contact = Contact::CutOff { since_secs: 5, signs_for_secs: 25 };
     let cut_off = MachineList { contact, ..list(&["a"]) };
     let mut stopped = list(&["a", ""]);
     (stopped.machines[1].engines, stopped.machines[1].addresses) = (0, Vec::new());
-    for told in [&cut_off, &stopped, &list(&[])] {
-        members.learn(&at("/e"), told);
-        assert_eq!(members, before, "{told:?}");
+    for reported in [&cut_off, &stopped, &list(&[])] {
+        members.learn(&at("/e"), reported);
+        assert_eq!(members, before, "{reported:?}");
     }
     members.learn(&at("/e"), &list(&["a"]));
     assert_eq!(used(&members, "/e", ""), ["/e Near"]);
@@ -82,22 +84,22 @@ fn only_an_engine_that_knows_takes_a_machine_away() {
 }
 
 #[test]
-fn a_list_names_no_sockets_and_is_bounded() {
-    let mut told = list(&["a"; 100]);
-    told.machines[1].addresses = vec!["/e".to_owned(), "tcp://\x1b".to_owned()];
-    told.machines[2].addresses = (1..100).map(|port| format!("tcp://m2:{port}")).collect();
-    let members = learned("/e", &told);
+fn machine_list_is_bounded_and_ignores_unix_sockets() {
+    let mut reported = list(&["a"; 100]);
+    reported.machines[1].addresses = vec!["/e".to_owned(), "tcp://\x1b".to_owned()];
+    reported.machines[2].addresses = (1..100).map(|port| format!("tcp://m2:{port}")).collect();
+    let members = learned("/e", &reported);
     assert_eq!(members.machines().len(), MAX_MACHINES);
     assert_eq!(members.machines()[1].addresses(), []);
     assert_eq!(members.machines()[2].addresses().len(), 64);
 }
 
 #[test]
-fn a_uid_is_not_offered_to_another_machine_even_while_the_own_has_no_socket() {
+fn peer_login_is_never_sent_to_a_remote_engine() {
     let engines = learned("/e", &list(&["a", "b"])).engines(&[], &access(), None);
     let identity = crate::Identity::of_this_process("web".parse().unwrap());
     let now = std::time::Instant::now();
     assert!(identity.credential_for(&engines[0].0, now).is_none());
-    assert!(identity.take_wish_for_token());
+    assert!(identity.take_token_request());
     assert!(identity.credential_for(&at("/e"), now).is_some());
 }

@@ -1,4 +1,4 @@
-//! One call: its request, the engines that have it, and its outcome.
+//! The state of one call: its request, its attempts and its outcome.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -11,10 +11,10 @@ use zeroize::Zeroize;
 
 use super::dispatch::Dispatch;
 use crate::error::Error;
-use crate::operation::Traits;
+use crate::operation::OperationInfo;
 
-/// Most unanswered requests of one call: the first, its hedge, and one more if both engines have
-/// problems.
+/// The maximum number of concurrent attempts: the first, its hedge, and one more if both engines
+/// have problems.
 const MAX_ATTEMPTS: usize = 3;
 
 /// Identifies a call. A later call in the same slot has another generation.
@@ -24,25 +24,25 @@ pub(super) struct CallKey {
     pub(super) generation: u32,
 }
 
-/// A call that has no outcome yet, or whose caller has not taken it.
+/// A call that is in progress, or whose outcome has not been collected.
 pub(super) struct Call {
     pub(super) generation: u32,
-    pub(super) traits: Traits,
-    /// The request's body until there is an outcome, then the reply's.
+    pub(super) info: OperationInfo,
+    /// The request body, which is replaced by the reply body once there is one.
     pub(super) body: Vec<u8>,
     pub(super) deadline: Instant,
-    /// Since when it has been queued for an engine with room.
+    /// When the call was queued because no engine had capacity.
     pub(super) queued_since: Option<Instant>,
     /// Requests sent so far.
     pub(super) tries: u8,
-    /// The engine that got its hedge.
+    /// The engine that received the hedged request.
     pub(super) hedge: Option<usize>,
     pub(super) outcome: Option<Result<usize, Error>>,
     attempts: [Option<Attempt>; MAX_ATTEMPTS],
     waker: Option<Waker>,
 }
 
-/// An unanswered request.
+/// A request in flight.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Attempt {
     pub(super) engine: usize,
@@ -50,10 +50,15 @@ pub(super) struct Attempt {
 }
 
 impl Call {
-    pub(super) fn new(generation: u32, traits: Traits, body: Vec<u8>, deadline: Instant) -> Self {
+    pub(super) fn new(
+        generation: u32,
+        info: OperationInfo,
+        body: Vec<u8>,
+        deadline: Instant,
+    ) -> Self {
         Self {
             generation,
-            traits,
+            info,
             body,
             deadline,
             queued_since: None,
@@ -65,7 +70,7 @@ impl Call {
         }
     }
 
-    /// The unanswered requests.
+    /// Returns the requests in flight.
     pub(super) fn attempts(&self) -> impl Iterator<Item = Attempt> {
         self.attempts.iter().flatten().copied()
     }
@@ -78,22 +83,22 @@ impl Call {
         self.outcome.is_none() && self.attempts.iter().any(Option::is_none)
     }
 
-    pub(super) fn sent(&mut self, attempt: Attempt) {
+    pub(super) fn add_attempt(&mut self, attempt: Attempt) {
         self.tries = self.tries.saturating_add(1);
         if let Some(free) = self.attempts.iter_mut().find(|attempt| attempt.is_none()) {
             *free = Some(attempt);
         }
     }
 
-    /// Removes the request to `engine`, which was answered or never will be.
-    pub(super) fn ended(&mut self, engine: usize) -> Option<Attempt> {
+    /// Removes the attempt at `engine`, after it has completed or failed.
+    pub(super) fn remove_attempt(&mut self, engine: usize) -> Option<Attempt> {
         self.attempts
             .iter_mut()
             .find_map(|attempt| attempt.take_if(|attempt| attempt.engine == engine))
     }
 
-    /// Takes the body of the reply from `engine`.
-    pub(super) fn answered(&mut self, engine: usize, body: &[u8]) {
+    /// Completes the call with the reply from `engine`.
+    pub(super) fn complete(&mut self, engine: usize, body: &[u8]) {
         self.wipe();
         // The request isn't needed any more, so the reply can use its memory.
         self.body.clear();
@@ -109,7 +114,7 @@ impl Call {
     }
 
     fn wipe(&mut self) {
-        if self.traits.secret {
+        if self.info.secret {
             self.body.zeroize();
         }
     }
@@ -121,31 +126,31 @@ impl Drop for Call {
     }
 }
 
-/// A success, or a refusal that the caller must see, still encoded.
+/// An encoded reply.
 pub(super) struct Reply {
     pub(super) body: Vec<u8>,
     pub(super) engine: usize,
 }
 
-/// Waits for the outcome of one call; gives the call up when dropped.
-pub(super) struct Answer<'a> {
+/// A future for the outcome of a call. Dropping it cancels the call.
+pub(super) struct ReplyFuture<'a> {
     dispatch: &'a Rc<RefCell<Dispatch>>,
     key: Option<CallKey>,
 }
 
-impl<'a> Answer<'a> {
+impl<'a> ReplyFuture<'a> {
     pub(super) fn begin(
         dispatch: &'a Rc<RefCell<Dispatch>>,
-        traits: Traits,
+        info: OperationInfo,
         body: Vec<u8>,
         deadline: Instant,
     ) -> Self {
-        let key = dispatch.borrow_mut().begin(traits, body, deadline, Instant::now());
+        let key = dispatch.borrow_mut().begin(info, body, deadline, Instant::now());
         Self { dispatch, key: Some(key) }
     }
 }
 
-impl Future for Answer<'_> {
+impl Future for ReplyFuture<'_> {
     type Output = Result<Reply, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -174,11 +179,11 @@ impl Future for Answer<'_> {
     }
 }
 
-impl Drop for Answer<'_> {
+impl Drop for ReplyFuture<'_> {
     fn drop(&mut self) {
         if let Some(key) = self.key
-            // The borrow fails only if dropping a waker inside the pool drops this future. Then the
-            // call ends with its answer or at its deadline.
+            // The borrow only fails if this future is dropped along with a waker inside the pool.
+            // The call then ends with its reply or at its deadline.
             && let Ok(mut dispatch) = self.dispatch.try_borrow_mut()
         {
             dispatch.remove(key);

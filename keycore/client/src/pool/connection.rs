@@ -1,4 +1,4 @@
-//! The task that connects to one engine and moves the bytes.
+//! The task that connects to one engine and performs its I/O.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -11,82 +11,86 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::backoff::Backoff;
 use super::dispatch::Dispatch;
-use crate::fault::Fault;
+use crate::connection_error::ConnectionError;
 use crate::stream::AsyncStream;
 
-/// Reads in one turn before other tasks run.
-const READS_PER_TURN: usize = 16;
+/// The maximum number of reads before yielding to other tasks.
+const MAX_READS_PER_POLL: usize = 16;
 
-/// Keeps the pool connected to one engine, until that leaves the pool.
-pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>, at: usize) {
-    let endpoint = dispatch.borrow().engines()[at].endpoint().clone();
+/// Keeps the pool connected to one engine, until the engine is removed.
+pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>, index: usize) {
+    let endpoint = dispatch.borrow().engines()[index].endpoint().clone();
     let limit = dispatch.borrow().connect_timeout();
     let mut backoff = Backoff::new();
-    while !dispatch.borrow_mut().has_left(at) {
-        dispatch.borrow_mut().connecting(at);
-        let fault = match timeout(limit, AsyncStream::connect(&endpoint)).await {
+    while !dispatch.borrow_mut().finish_removal(index) {
+        dispatch.borrow_mut().connecting(index);
+        let cause = match timeout(limit, AsyncStream::connect(&endpoint)).await {
             Ok(Ok(mut stream)) => {
-                dispatch.borrow_mut().opened(at, Instant::now());
-                poll_fn(|cx| pump(&mut stream, &mut dispatch.borrow_mut(), at, cx)).await
+                dispatch.borrow_mut().opened(index, Instant::now());
+                poll_fn(|cx| pump(&mut stream, &mut dispatch.borrow_mut(), index, cx)).await
             }
-            Ok(Err(error)) => Fault::Connect(error),
-            Err(_elapsed) => Fault::Silent { what: "the connection", after: limit },
+            Ok(Err(error)) => ConnectionError::Connect(error),
+            Err(_elapsed) => ConnectionError::Timeout { what: "the connection", after: limit },
         };
-        if dispatch.borrow_mut().lost(at, &fault, Instant::now()) {
+        if dispatch.borrow_mut().lost(index, &cause, Instant::now()) {
             backoff = Backoff::new();
         }
-        let pause = backoff.pause();
-        if !pause.is_zero() {
-            sleep(pause).await;
+        let delay = backoff.next_delay();
+        if !delay.is_zero() {
+            sleep(delay).await;
         }
     }
 }
 
-/// Reads and writes until the connection ends.
+/// Reads and writes until the connection closes.
 fn pump(
     stream: &mut AsyncStream,
     dispatch: &mut Dispatch,
-    at: usize,
+    index: usize,
     cx: &mut Context<'_>,
-) -> Poll<Fault> {
-    dispatch.set_writer(at, None);
+) -> Poll<ConnectionError> {
+    dispatch.set_writer(index, None);
     let mut stream = Pin::new(stream);
     for turn in 0.. {
-        if turn == READS_PER_TURN {
+        if turn == MAX_READS_PER_POLL {
             cx.waker().wake_by_ref();
             break;
         }
-        let Some(session) = dispatch.session(at) else { return Poll::Ready(Fault::Closed) };
-        let mut space = ReadBuf::new(session.space());
+        let Some(session) = dispatch.session(index) else {
+            return Poll::Ready(ConnectionError::Closed);
+        };
+        let mut space = ReadBuf::new(session.read_buffer());
         match stream.as_mut().poll_read(cx, &mut space) {
             Poll::Pending => break,
-            Poll::Ready(Err(error)) => return Poll::Ready(Fault::Io(error)),
+            Poll::Ready(Err(error)) => return Poll::Ready(ConnectionError::Io(error)),
             Poll::Ready(Ok(())) => {
                 let read = space.filled().len();
                 if read == 0 {
-                    return Poll::Ready(Fault::Closed);
+                    return Poll::Ready(ConnectionError::Closed);
                 }
-                dispatch.received(at, read, Instant::now());
+                dispatch.received(index, read, Instant::now());
             }
         }
     }
-    if let Some(fault) = dispatch.take_fault(at) {
-        return Poll::Ready(fault);
+    if let Some(cause) = dispatch.take_close_cause(index) {
+        return Poll::Ready(cause);
     }
-    dispatch.set_writer(at, Some(cx.waker().clone()));
+    dispatch.set_writer(index, Some(cx.waker().clone()));
     loop {
-        let Some(session) = dispatch.session(at) else { return Poll::Ready(Fault::Closed) };
+        let Some(session) = dispatch.session(index) else {
+            return Poll::Ready(ConnectionError::Closed);
+        };
         if session.unwritten().is_empty() {
-            // TLS keeps encrypted bytes that the socket has no room for.
+            // TLS may still buffer records that did not fit into the socket.
             return match stream.as_mut().poll_flush(cx) {
-                Poll::Ready(Err(error)) => Poll::Ready(Fault::Io(error)),
+                Poll::Ready(Err(error)) => Poll::Ready(ConnectionError::Io(error)),
                 _ => Poll::Pending,
             };
         }
         match stream.as_mut().poll_write(cx, session.unwritten()) {
             Poll::Pending => return Poll::Pending,
             Poll::Ready(Ok(wrote)) => session.wrote(wrote),
-            Poll::Ready(Err(error)) => return Poll::Ready(Fault::Io(error)),
+            Poll::Ready(Err(error)) => return Poll::Ready(ConnectionError::Io(error)),
         }
     }
 }

@@ -1,10 +1,9 @@
-//! Decides which engine gets a call, when another one gets it as well, and when it has failed. Does
-//! no I/O; the time comes in as `now`.
+//! Assigns calls to engines, and decides when to hedge, retry or fail them. Does no I/O, and takes
+//! the current time as `now`.
 //!
-//! A call is queued, or has one or more attempts (unanswered requests), or waits for its next
-//! attempt after a refusal, or has an outcome. Lost and late requests are handled here at once,
-//! without waiting until the caller's task runs. `timing.rs` has everything that depends on the
-//! time.
+//! A call is either queued, in flight with one or more attempts, waiting for a retry after a
+//! refusal, or finished. Lost and slow requests are handled here, without waiting for the caller's
+//! task to run. Timer-driven logic is in `timing.rs`.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -19,19 +18,19 @@ use tokio::time::Instant;
 
 use super::call::{Attempt, Call, CallKey};
 use super::engine::{Engine, Tag};
-use super::hedging::{Budget, Latency};
+use super::hedging::{HedgeBudget, LatencyHistogram};
 use super::options::{PoolEngine, PoolOptions};
 use super::status::PoolCounters;
+use crate::connection_error::ConnectionError;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::fault::Fault;
 use crate::members::Distance;
-use crate::operation::{Traits, ends_the_session, speaks_for_others, stops_the_engine};
-use crate::session::{Event, NotSent, ProtocolError, Session};
+use crate::operation::{OperationInfo, is_engine_unavailable, requires_login, should_avoid_engine};
+use crate::session::{Event, ProtocolError, SendError, Session};
 
 mod timing;
 
-/// Most requests of one call: the first, hedges and repetitions together.
+/// The maximum number of requests per call, including hedges and retries.
 const MAX_TRIES: u8 = 8;
 
 /// State of one pool.
@@ -40,15 +39,15 @@ pub(super) struct Dispatch {
     engines: Vec<Engine>,
     calls: Slab<Call>,
     next_generation: u32,
-    /// Calls for which no engine had room, oldest first. Keys of calls that have ended are skipped.
+    /// Calls for which no engine had capacity, oldest first. Keys of finished calls are skipped.
     queue: VecDeque<CallKey>,
-    /// When refused calls are sent again.
+    /// Refused calls, ordered by the time of their retry.
     retries: BinaryHeap<Reverse<(Instant, CallKey)>>,
-    /// The earliest deadline of all calls, or an earlier time.
+    /// A lower bound on the deadlines of all calls.
     earliest_deadline: Option<Instant>,
-    budget: Option<Budget>,
+    budget: Option<HedgeBudget>,
     /// Latencies of all engines.
-    latency: Latency,
+    latency: LatencyHistogram,
     /// The engine that wins the next tie.
     rotation: usize,
     counters: PoolCounters,
@@ -71,8 +70,8 @@ impl Dispatch {
             queue: VecDeque::new(),
             retries: BinaryHeap::new(),
             earliest_deadline: None,
-            budget: options.hedging.as_ref().map(Budget::new),
-            latency: Latency::new(),
+            budget: options.hedging.as_ref().map(HedgeBudget::new),
+            latency: LatencyHistogram::new(),
             rotation: 0,
             counters: PoolCounters::default(),
             armed: None,
@@ -82,26 +81,26 @@ impl Dispatch {
         }
     }
 
-    /// Time limit for connecting, and again for the hello.
+    /// Returns the timeout for connecting, which applies again to the hello.
     pub(super) fn connect_timeout(&self) -> Duration {
         self.options.connect_timeout
     }
 
-    /// All engines by number, also those that have left.
+    /// Returns all engines by number, including removed ones.
     pub(super) fn engines(&self) -> &[Engine] {
         &self.engines
     }
 
-    /// The engines that belong to the pool.
+    /// Returns the engines that have not been removed.
     pub(super) fn members(&self) -> impl Iterator<Item = &Engine> {
         self.engines.iter().filter(|engine| engine.is_member())
     }
 
-    /// Changes the engines. Returns the numbers of those that have to be connected.
+    /// Replaces the set of engines. Returns the numbers of those that need a connection task.
     pub(super) fn set_engines(&mut self, engines: &[PoolEngine], now: Instant) -> Vec<usize> {
         for engine in &mut self.engines {
             if !engines.iter().any(|listed| listed.endpoint == *engine.endpoint()) {
-                engine.leave();
+                engine.start_draining();
             }
         }
         let mut new = Vec::new();
@@ -109,16 +108,16 @@ impl Dispatch {
             let known = self
                 .engines
                 .iter_mut()
-                .find(|engine| !engine.is_gone() && *engine.endpoint() == listed.endpoint);
+                .find(|engine| !engine.is_removed() && *engine.endpoint() == listed.endpoint);
             if let Some(engine) = known {
-                engine.stay(listed.distance);
+                engine.retain(listed.distance);
                 continue;
             }
             let engine = Engine::new(listed.clone(), now);
-            match self.engines.iter().position(Engine::is_gone) {
-                Some(at) => {
-                    self.engines[at] = engine;
-                    new.push(at);
+            match self.engines.iter().position(Engine::is_removed) {
+                Some(index) => {
+                    self.engines[index] = engine;
+                    new.push(index);
                 }
                 None => {
                     new.push(self.engines.len());
@@ -130,10 +129,10 @@ impl Dispatch {
     }
 
     pub(super) fn machine_lists(&mut self, now: Instant) -> Vec<(Endpoint, MachineList)> {
-        let told = |engine: &mut Engine| {
+        let poll = |engine: &mut Engine| {
             engine.machine_list(now).map(|list| (engine.endpoint().clone(), list))
         };
-        self.engines.iter_mut().filter_map(told).collect()
+        self.engines.iter_mut().filter_map(poll).collect()
     }
 
     pub(super) fn store_statuses(&mut self, now: Instant) -> Vec<(Endpoint, StoreStatus)> {
@@ -143,21 +142,21 @@ impl Dispatch {
         self.engines.iter_mut().filter_map(status).collect()
     }
 
-    /// Whether the engine has left the pool and needs no more connections.
-    pub(super) fn has_left(&mut self, at: usize) -> bool {
-        self.engines[at].has_left()
+    /// Returns whether the engine was removed, so that its connection task can exit.
+    pub(super) fn finish_removal(&mut self, index: usize) -> bool {
+        self.engines[index].finish_removal()
     }
 
-    pub(super) fn session(&mut self, at: usize) -> Option<&mut Session<Tag>> {
-        self.engines[at].session()
+    pub(super) fn session(&mut self, index: usize) -> Option<&mut Session<Tag>> {
+        self.engines[index].session()
     }
 
-    pub(super) fn take_fault(&mut self, at: usize) -> Option<Fault> {
-        self.engines[at].take_fault()
+    pub(super) fn take_close_cause(&mut self, index: usize) -> Option<ConnectionError> {
+        self.engines[index].take_close_cause()
     }
 
-    pub(super) fn set_writer(&mut self, at: usize, writer: Option<Waker>) {
-        self.engines[at].set_writer(writer);
+    pub(super) fn set_writer(&mut self, index: usize, writer: Option<Waker>) {
+        self.engines[index].set_writer(writer);
     }
 
     pub(super) fn call(&mut self, key: CallKey) -> Option<&mut Call> {
@@ -186,21 +185,21 @@ impl Dispatch {
         }
     }
 
-    /// Begins a call. The waker in it is woken when it has an outcome.
+    /// Starts a call. Its waker is woken when it finishes.
     pub(super) fn begin(
         &mut self,
-        traits: Traits,
+        info: OperationInfo,
         body: Vec<u8>,
         deadline: Instant,
         now: Instant,
     ) -> CallKey {
         self.counters.calls += 1;
         if let Some(budget) = &mut self.budget {
-            budget.earn();
+            budget.deposit();
         }
         let generation = self.next_generation;
         self.next_generation = generation.wrapping_add(1);
-        let slot = self.calls.insert(Call::new(generation, traits, body, deadline));
+        let slot = self.calls.insert(Call::new(generation, info, body, deadline));
         // More than 2³² calls would not fit into memory.
         let key = CallKey { slot: slot as u32, generation };
         if deadline <= now {
@@ -215,104 +214,109 @@ impl Dispatch {
         key
     }
 
-    /// Removes a call whose caller has its outcome or has given up.
+    /// Removes a call that was collected or cancelled.
     pub(super) fn remove(&mut self, key: CallKey) {
         if self.call(key).is_some() {
             self.calls.remove(key.slot as usize);
         }
     }
 
-    pub(super) fn connecting(&mut self, at: usize) {
-        self.engines[at].connecting();
+    pub(super) fn connecting(&mut self, index: usize) {
+        self.engines[index].connecting();
     }
 
-    /// The socket is connected, and the hello is ready to be written.
-    pub(super) fn opened(&mut self, at: usize, now: Instant) {
-        self.engines[at].opened(&self.options, now);
+    /// Handles a newly connected socket, and queues the hello.
+    pub(super) fn opened(&mut self, index: usize, now: Instant) {
+        self.engines[index].opened(&self.options, now);
         self.arm(now + self.options.connect_timeout);
     }
 
-    /// `bytes` were read into the session's buffer.
-    pub(super) fn received(&mut self, at: usize, bytes: usize, now: Instant) {
-        let was_healthy = self.engines[at].is_healthy();
-        self.engines[at].bytes_received(bytes, now);
-        while let Some(session) = self.engines[at].session() {
+    /// Processes `bytes` bytes that were read into the session's buffer.
+    pub(super) fn received(&mut self, index: usize, bytes: usize, now: Instant) {
+        let was_healthy = self.engines[index].is_healthy();
+        self.engines[index].bytes_received(bytes, now);
+        while let Some(session) = self.engines[index].session() {
             match session.next_event() {
                 Ok(None) => break,
                 Err(error) => {
-                    self.engines[at].close_with(Fault::Protocol(error));
+                    self.engines[index].close_with(ConnectionError::Protocol(error));
                     break;
                 }
                 Ok(Some(Event::Reply { tag, body })) => {
-                    let mut took = None;
+                    let mut elapsed = None;
                     let refusal = match tag {
                         Tag::Ping => None,
                         Tag::Store => {
                             let reply = decode_reply::<StoreHealth>(body);
-                            self.engines[at].store_status_received(&self.options, reply, now);
+                            self.engines[index].store_status_received(&self.options, reply, now);
                             None
                         }
                         Tag::Machines => {
                             let reply = decode_reply::<ListMachines>(body);
-                            self.engines[at].machines_told(&self.options, reply, now);
+                            self.engines[index].machine_list_received(&self.options, reply, now);
                             None
                         }
                         Tag::Call { key, .. } => {
                             let call = self.calls.get_mut(key.slot as usize);
                             let call = call.filter(|call| call.generation == key.generation);
                             call.and_then(|call| {
-                                let sample =
-                                    settle(call, at, body, now, &mut self.counters.hedge_wins);
+                                let sample = deliver_reply(
+                                    call,
+                                    index,
+                                    body,
+                                    now,
+                                    &mut self.counters.hedge_wins,
+                                );
                                 match sample {
-                                    Settled::Answered(latency) => took = latency,
-                                    Settled::Refused(refusal) => return Some((key, refusal)),
+                                    ReplyOutcome::Completed(latency) => elapsed = latency,
+                                    ReplyOutcome::Refused(refusal) => return Some((key, refusal)),
                                 }
                                 None
                             })
                         }
                     };
-                    self.engines[at].answered(tag);
-                    if let Some(latency) = took {
+                    self.engines[index].reply_received(tag);
+                    if let Some(latency) = elapsed {
                         self.latency.add(latency);
-                        self.engines[at].record_latency(latency);
+                        self.engines[index].record_latency(latency);
                     }
                     if let Some((key, refusal)) = refusal {
-                        self.refused(key, at, refusal, now);
+                        self.refused(key, index, refusal, now);
                     }
                 }
-                Ok(Some(Event::Hello(_))) => self.engines[at].greeted(&self.options, now),
+                Ok(Some(Event::Hello(_))) => self.engines[index].hello_received(&self.options, now),
                 Ok(Some(Event::LoggedIn(grant))) => {
-                    self.engines[at].logged_in(&self.options, grant, now);
+                    self.engines[index].logged_in(&self.options, grant, now);
                 }
                 Ok(Some(Event::LoginRefused(refusal))) => {
-                    self.engines[at].login_refused(&self.options, refusal, now);
+                    self.engines[index].login_refused(&self.options, refusal, now);
                 }
             }
         }
-        self.engines[at].end_if_left();
-        if let Some(next) = self.engines[at].next_event(&self.options, None) {
+        self.engines[index].close_if_drained();
+        if let Some(next) = self.engines[index].next_event(&self.options, None) {
             self.arm(next);
         }
-        if self.engines[at].is_healthy() && !was_healthy {
+        if self.engines[index].is_healthy() && !was_healthy {
             self.became_healthy(now);
         } else if !self.queue.is_empty() {
             self.drain_queue(now);
         }
     }
 
-    /// The connection is lost: its unanswered requests go to other engines. Returns whether it had
-    /// worked for a while.
-    pub(super) fn lost(&mut self, at: usize, fault: &Fault, now: Instant) -> bool {
-        let (unanswered, lasted) = self.engines[at].lost(fault, now);
-        for tag in unanswered {
+    /// Handles a lost connection by failing its requests over to other engines. Returns whether the
+    /// connection had been stable.
+    pub(super) fn lost(&mut self, index: usize, cause: &ConnectionError, now: Instant) -> bool {
+        let (pending, was_stable) = self.engines[index].lost(cause, now);
+        for tag in pending {
             let Tag::Call { key, .. } = tag else { continue };
             let Some(call) = self.call(key) else { continue };
-            call.ended(at);
+            call.remove_attempt(index);
             if call.outcome.is_some() || call.attempts().next().is_some() {
                 continue;
             }
-            if !call.traits.repeatable {
-                let operation = call.traits.name;
+            if !call.info.repeatable {
+                let operation = call.info.name;
                 self.fail(key, Error::OutcomeUnknown { operation });
             } else if call.tries >= MAX_TRIES {
                 let error = self.no_engine();
@@ -322,15 +326,16 @@ impl Dispatch {
                 self.send_or_queue(key, None, now);
             }
         }
-        lasted
+        was_stable
     }
 
-    /// An answer of this engine can't be decoded, so its connection is closed.
-    pub(super) fn undecodable(&mut self, at: usize, operation: &'static str) {
-        self.engines[at].close_with(Fault::Protocol(ProtocolError::Undecodable(operation)));
+    /// Closes the connection of an engine whose reply can't be decoded.
+    pub(super) fn undecodable(&mut self, index: usize, operation: &'static str) {
+        self.engines[index]
+            .close_with(ConnectionError::Protocol(ProtocolError::Undecodable(operation)));
     }
 
-    /// The error for a call that no engine can take.
+    /// Returns the error for a call that no engine can accept.
     pub(super) fn no_engine(&self) -> Error {
         match self.members().find_map(Engine::login_refusal) {
             Some(refusal) => Error::Login(refusal.clone()),
@@ -338,15 +343,15 @@ impl Dispatch {
         }
     }
 
-    /// Sends the call to the best engine that doesn't have it yet, and to `avoid` only if there is
-    /// no other. If none has room, queues the call.
+    /// Sends the call to the best engine that doesn't have it yet, using `avoid` only as a last
+    /// resort. Queues the call if no engine has capacity.
     fn send_or_queue(&mut self, key: CallKey, avoid: Option<usize>, now: Instant) {
         let Some(call) = self.call(key).filter(|call| call.can_be_sent()) else { return };
         if call.queued_since.is_some() {
             return;
         }
-        if let Some(at) = self.best_engine(key, avoid) {
-            self.send(key, at, now);
+        if let Some(index) = self.best_engine(key, avoid) {
+            self.send(key, index, now);
         } else if self.queue.len() >= self.options.max_waiting {
             self.fail(key, Error::TooManyWaiting);
         } else {
@@ -359,74 +364,80 @@ impl Dispatch {
     }
 
     fn best_engine(&mut self, key: CallKey, avoid: Option<usize>) -> Option<usize> {
-        let healthy = self.best_of(key, |at, engine| engine.is_healthy() && Some(at) != avoid);
-        let again = |at: usize, engine: &Engine| engine.is_healthy() && Some(at) == avoid;
+        let healthy =
+            self.best_of(key, |index, engine| engine.is_healthy() && Some(index) != avoid);
+        let again = |index: usize, engine: &Engine| engine.is_healthy() && Some(index) == avoid;
         healthy.or_else(|| self.best_of(key, again)).or_else(|| {
             // If all are frozen, send it to one anyway: it may recover first.
-            let unasked = self.call(key)?.attempts().next().is_none();
-            if unasked { self.best_of(key, |_, engine| engine.is_ready()) } else { None }
+            let is_unsent = self.call(key)?.attempts().next().is_none();
+            if is_unsent { self.best_of(key, |_, engine| engine.is_ready()) } else { None }
         })
     }
 
-    fn best_of(&mut self, key: CallKey, fits: impl Fn(usize, &Engine) -> bool) -> Option<usize> {
-        /// More than the way to another zone: if an engine on another machine does not answer, its
-        /// neighbours there may be as dead.
-        const NEIGHBOUR_COST: usize = 1 << 10;
+    fn best_of(
+        &mut self,
+        key: CallKey,
+        is_eligible: impl Fn(usize, &Engine) -> bool,
+    ) -> Option<usize> {
+        /// Exceeds the cost of another zone: if a remote engine does not respond, the other engines
+        /// on its host may be down too.
+        const SAME_HOST_COST: usize = 1 << 10;
         let count = self.engines.len();
         let call = self.calls.get(key.slot as usize)?;
-        let cost = |at: usize| {
-            let engine = &self.engines[at];
-            let is_neighbour = call.attempts().any(|attempt| {
+        let cost = |index: usize| {
+            let engine = &self.engines[index];
+            let is_same_host = call.attempts().any(|attempt| {
                 engine.endpoint().shares_remote_host(self.engines[attempt.engine].endpoint())
             });
-            engine.cost_of_another(call.traits.changes)
-                + if is_neighbour { NEIGHBOUR_COST } else { 0 }
+            engine.request_cost(call.info.changes) + if is_same_host { SAME_HOST_COST } else { 0 }
         };
         let best = (0..count)
             .map(|step| (self.rotation + step) % count)
-            .filter(|&at| {
-                fits(at, &self.engines[at]) && self.engines[at].has_room() && !call.was_sent_to(at)
+            .filter(|&index| {
+                is_eligible(index, &self.engines[index])
+                    && self.engines[index].has_capacity()
+                    && !call.was_sent_to(index)
             })
-            .min_by_key(|&at| cost(at))?;
+            .min_by_key(|&index| cost(index))?;
         self.rotation = (best + 1) % count;
         Some(best)
     }
 
-    fn send(&mut self, key: CallKey, at: usize, now: Instant) {
+    fn send(&mut self, key: CallKey, index: usize, now: Instant) {
         let Some(call) =
             self.calls.get_mut(key.slot as usize).filter(|call| call.generation == key.generation)
         else {
             return;
         };
-        let Traits { name: operation, quick, secret, .. } = call.traits;
-        match self.engines[at].request(key, quick, secret, &call.body, now) {
+        let OperationInfo { name: operation, quick, secret, .. } = call.info;
+        match self.engines[index].request(key, quick, secret, &call.body, now) {
             Ok(()) => {
-                call.sent(Attempt { engine: at, sent: now });
+                call.add_attempt(Attempt { engine: index, sent: now });
                 if quick && call.attempts().count() == 1 {
-                    self.expect_answer(key, at, now);
+                    self.schedule_hedge(key, index, now);
                 }
             }
-            Err(NotSent::TooLong { length, limit }) => {
+            Err(SendError::TooLong { length, limit }) => {
                 self.fail(key, Error::TooLarge { operation, length, limit });
             }
-            // The engine was chosen because it had room, so this does not happen. The call would
-            // end at its deadline.
-            Err(NotSent::Full) => {}
+            // Unreachable, because the engine was chosen for having capacity. The call would fail
+            // at its deadline.
+            Err(SendError::Full) => {}
         }
     }
 
-    /// Notes when the only request of a call counts as late.
-    fn expect_answer(&mut self, key: CallKey, at: usize, now: Instant) {
+    /// Schedules a hedge for the only attempt of a call.
+    fn schedule_hedge(&mut self, key: CallKey, index: usize, now: Instant) {
         let Some(hedging) = self.options.hedging.filter(|_| self.engines.len() > 1) else { return };
-        let late = now + self.latency_of(at).hedge_delay(&hedging);
-        self.engines[at].hedges.push_back((late, key));
-        self.arm(late);
+        let due = now + self.latency_stats(index).hedge_delay(&hedging);
+        self.engines[index].hedges.push_back((due, key));
+        self.arm(due);
     }
 
-    /// The latencies that this engine's answers are compared with. Until there are enough of its
-    /// own, those of all engines stand for one that is near.
-    fn latency_of(&self, at: usize) -> &Latency {
-        let engine = &self.engines[at];
+    /// Returns the latency statistics that apply to an engine. A near engine uses those of the
+    /// whole pool until it has enough samples of its own.
+    fn latency_stats(&self, index: usize) -> &LatencyHistogram {
+        let engine = &self.engines[index];
         if engine.latency.p99().is_some() || engine.is_far() {
             &engine.latency
         } else {
@@ -434,24 +445,23 @@ impl Dispatch {
         }
     }
 
-    /// An engine refused. The operation and the refusal decide whether another attempt is allowed.
-    fn refused(&mut self, key: CallKey, at: usize, refusal: Refusal, now: Instant) {
-        let ended = ends_the_session(refusal.code);
+    /// Handles a refusal, and retries the call if the operation and the refusal code allow it.
+    fn refused(&mut self, key: CallKey, index: usize, refusal: Refusal, now: Instant) {
+        let ended = requires_login(refusal.code);
         if ended {
-            self.engines[at].session_ended(&self.options, &refusal, now);
+            self.engines[index].session_ended(&self.options, &refusal, now);
         }
         let can_log_in = self.options.identity.is_some();
-        if stops_the_engine(refusal.code) && can_log_in {
-            self.engines[at].stopped(&refusal, now);
-        } else if speaks_for_others(refusal.code) {
-            let changes = self.call(key).is_some_and(|call| call.traits.changes);
-            self.engines[at].store_failed(changes, &refusal, now);
+        if is_engine_unavailable(refusal.code) && can_log_in {
+            self.engines[index].stopped(&refusal, now);
+        } else if should_avoid_engine(refusal.code) {
+            let changes = self.call(key).is_some_and(|call| call.info.changes);
+            self.engines[index].store_failed(changes, &refusal, now);
         }
         let Some(call) = self.call(key) else { return };
-        let may_retry = call.traits.may_retry_after(refusal.code) && (can_log_in || !ended);
+        let may_retry = call.info.may_retry_after(refusal.code) && (can_log_in || !ended);
         if !may_retry || call.tries >= MAX_TRIES {
-            // Another engine that is still working on it may succeed, unless the request itself is
-            // wrong.
+            // Another attempt in flight may still succeed, unless the request itself is invalid.
             if !may_retry || call.attempts().next().is_none() {
                 self.fail(key, Error::Refused(refusal));
             }
@@ -461,36 +471,37 @@ impl Dispatch {
             return;
         }
         let tries = u32::from(call.tries);
-        self.engines[at].counters.refusals_retried += 1;
+        self.engines[index].counters.refusals_retried += 1;
         self.counters.failovers += 1;
-        let other = self.best_of(key, |other, engine| other != at && engine.is_healthy());
+        let other = self.best_of(key, |other, engine| other != index && engine.is_healthy());
         match other {
             Some(other) if tries < u32::from(MAX_TRIES) / 2 => self.send(key, other, now),
-            _ if ended => self.send_or_queue(key, Some(at), now),
+            _ if ended => self.send_or_queue(key, Some(index), now),
             _ => {
-                let again = now + timing::RETRY_PAUSE * (1 << tries.min(6));
+                let again = now + timing::RETRY_DELAY * (1 << tries.min(6));
                 self.retries.push(Reverse((again, key)));
                 self.arm(again);
             }
         }
     }
 
-    /// An engine can be used again. Gives it the queued calls, and those of frozen engines.
+    /// Handles the recovery of an engine, which can now take queued calls and those of frozen
+    /// engines.
     fn became_healthy(&mut self, now: Instant) {
         for waker in self.waiting_for_usable.drain(..) {
             waker.wake();
         }
         self.drain_queue(now);
         self.reassign_stuck_calls(now);
-        // Engines that are silent may be suspected now, because one answers.
+        // Now that one engine responds, unresponsive ones can be suspected.
         self.arm(now);
     }
 
     fn drain_queue(&mut self, now: Instant) {
         while let Some(&key) = self.queue.front() {
-            if self.still_needs_an_engine(key) {
-                let Some(at) = self.best_engine(key, None) else { return };
-                self.send(key, at, now);
+            if self.needs_engine(key) {
+                let Some(index) = self.best_engine(key, None) else { return };
+                self.send(key, index, now);
             }
             if let Some(call) = self.call(key) {
                 call.queued_since = None;
@@ -499,9 +510,9 @@ impl Dispatch {
         }
     }
 
-    /// Whether this queued call has no outcome yet, and no healthy engine is working on it. That
-    /// can happen if a frozen engine answers again.
-    fn still_needs_an_engine(&self, key: CallKey) -> bool {
+    /// Returns whether a queued call is unfinished and not in flight at a healthy engine. It can be
+    /// in flight if a frozen engine has recovered.
+    fn needs_engine(&self, key: CallKey) -> bool {
         let call =
             self.calls.get(key.slot as usize).filter(|call| call.generation == key.generation);
         call.is_some_and(|call| {
@@ -520,27 +531,33 @@ impl Dispatch {
     }
 }
 
-enum Settled {
-    /// With the latency, if it counts for the statistics.
-    Answered(Option<Duration>),
+enum ReplyOutcome {
+    /// Contains the latency, if it should be recorded.
+    Completed(Option<Duration>),
     Refused(Refusal),
 }
 
-/// Gives a reply to its call, unless another engine was faster.
-fn settle(call: &mut Call, at: usize, body: &[u8], now: Instant, hedge_wins: &mut u64) -> Settled {
-    let attempt = call.ended(at);
+/// Completes a call with a reply, unless another engine was faster.
+fn deliver_reply(
+    call: &mut Call,
+    index: usize,
+    body: &[u8],
+    now: Instant,
+    hedge_wins: &mut u64,
+) -> ReplyOutcome {
+    let attempt = call.remove_attempt(index);
     if call.outcome.is_some() {
-        return Settled::Answered(None);
+        return ReplyOutcome::Completed(None);
     }
-    // The status and the form of a refusal are the same for all operations.
+    // Refusals are encoded in the same way for all operations.
     if let Err(ReplyError::Refused(refusal)) = decode_reply::<Ping>(body) {
-        return Settled::Refused(refusal);
+        return ReplyOutcome::Refused(refusal);
     }
-    call.answered(at, body);
-    if call.hedge == Some(at) {
+    call.complete(index, body);
+    if call.hedge == Some(index) {
         *hedge_wins += 1;
     }
     let latency =
-        attempt.filter(|_| call.traits.quick).map(|attempt| now.duration_since(attempt.sent));
-    Settled::Answered(latency)
+        attempt.filter(|_| call.info.quick).map(|attempt| now.duration_since(attempt.sent));
+    ReplyOutcome::Completed(latency)
 }

@@ -1,5 +1,5 @@
-//! The pool's state for one engine: its connection, its login, its silence. Does no I/O; the time
-//! comes in as `now`.
+//! The pool's state for one engine: its connection, login and health. Does no I/O, and takes the
+//! current time as `now`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,41 +11,41 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::call::CallKey;
-use super::hedging::Latency;
+use super::hedging::LatencyHistogram;
 use super::options::{PoolEngine, PoolOptions};
 use super::status::{EngineCounters, EngineState, EngineStatus};
+use crate::connection_error::ConnectionError;
 use crate::endpoint::Endpoint;
 use crate::error::EngineFailure;
-use crate::fault::Fault;
 use crate::members::Distance;
-use crate::session::{NotSent, Session};
+use crate::session::{SendError, Session};
 
 mod login;
 mod machines;
 mod store_health;
 
 use login::Login;
-use machines::Inquiry;
-use store_health::StoreInquiry;
+use machines::MachinePoll;
+use store_health::StorePoll;
 
-/// If a connection was usable for this long, the pool connects again at once after its loss.
+/// How long a connection must be usable before the reconnect backoff is reset.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// How long other engines are asked instead of one that could not use its store.
-const LEFT_ALONE: Duration = Duration::from_secs(5);
+/// How long an engine is avoided after it could not use its store.
+const AVOID_DURATION: Duration = Duration::from_secs(5);
 
-/// What a request belongs to.
+/// The purpose of a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Tag {
-    /// A call's.
+    /// A request for a call.
     Call {
         key: CallKey,
         quick: bool,
     },
     Ping,
-    /// The question for the machines of the cluster.
+    /// A poll of the cluster's machines.
     Machines,
-    /// The question for the state of the shared store.
+    /// A poll of the shared store's health.
     Store,
 }
 
@@ -64,19 +64,19 @@ pub(super) struct Engine {
     endpoint: Endpoint,
     name: Arc<str>,
     distance: Distance,
-    inquiry: Inquiry,
-    store: StoreInquiry,
+    machine_poll: MachinePoll,
+    store: StorePoll,
     /// How often the engine has ended this pool's session.
     pub(super) ended_sessions: u64,
     membership: Membership,
     /// Recent latencies of quick operations.
-    pub(super) latency: Latency,
-    /// When each call that this engine has counts as late. Nearly in order, because the delay
-    /// adapts.
+    pub(super) latency: LatencyHistogram,
+    /// The time at which each call in flight is due for a hedge. Only roughly sorted, because the
+    /// delay adapts.
     pub(super) hedges: VecDeque<(Instant, CallKey)>,
-    /// Until when other engines get the changes, because this one could not make one.
+    /// Other engines get store changes until this time, because this one failed to make one.
     no_changes_until: Option<Instant>,
-    /// Until when other engines get all requests, because this one could not even read its store.
+    /// Other engines get all requests until this time, because this one failed to read its store.
     no_requests_until: Option<Instant>,
     phase: Phase,
     login: Login,
@@ -86,13 +86,12 @@ pub(super) struct Engine {
     suspect: bool,
     session: Option<Session<Tag>>,
     /// Why the connection has to be closed.
-    fault: Option<Fault>,
-    /// Wakes the task that reads and writes. Taken when that is woken, so that it is woken once.
+    cause: Option<ConnectionError>,
+    /// The waker of the I/O task. It is taken on use, so the task is woken only once.
     writer: Option<Waker>,
-    /// Unanswered requests that a healthy engine answers within milliseconds.
+    /// The number of quick requests in flight.
     quick: usize,
-    /// When the last bytes came, or when the first of the `quick` requests was sent if that was
-    /// later.
+    /// When data last arrived, or when `quick` last became nonzero if that was later.
     silent_since: Instant,
     last_received: Instant,
     /// Serial number of the token that this connection logged in with.
@@ -100,7 +99,7 @@ pub(super) struct Engine {
     logged_in_at: Option<Instant>,
     login_refusal: Option<Refusal>,
     last_error: Option<String>,
-    /// The last loss that was logged. A retry that fails for the same reason is not logged again.
+    /// The last connection error that was logged, to suppress repeats.
     logged_error: Option<String>,
     pub(super) counters: EngineCounters,
 }
@@ -109,16 +108,16 @@ pub(super) struct Engine {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Membership {
     Member,
-    /// It gets no new requests, and its connection ends after the last answer.
-    Leaving,
-    /// Its connection has ended, and another engine may take its place.
-    Gone,
+    /// The engine gets no new requests, and its connection closes after the last reply.
+    Draining,
+    /// The connection is closed, and the slot can be reused.
+    Removed,
 }
 
 enum Phase {
     Down { since: Instant },
     Connecting,
-    Greeting { until: Instant },
+    AwaitingHello { until: Instant },
     Open,
 }
 
@@ -129,11 +128,11 @@ impl Engine {
             name: endpoint.to_string().into(),
             endpoint,
             distance,
-            inquiry: Inquiry::Due(now),
-            store: StoreInquiry::default(),
+            machine_poll: MachinePoll::Due(now),
+            store: StorePoll::default(),
             ended_sessions: 0,
             membership: Membership::Member,
-            latency: Latency::new(),
+            latency: LatencyHistogram::new(),
             hedges: VecDeque::new(),
             no_changes_until: None,
             no_requests_until: None,
@@ -143,7 +142,7 @@ impl Engine {
             ready_since: None,
             suspect: false,
             session: None,
-            fault: None,
+            cause: None,
             writer: None,
             quick: 0,
             silent_since: now,
@@ -173,46 +172,48 @@ impl Engine {
         self.membership == Membership::Member
     }
 
-    pub(super) fn is_gone(&self) -> bool {
-        self.membership == Membership::Gone
+    pub(super) fn is_removed(&self) -> bool {
+        self.membership == Membership::Removed
     }
 
-    /// It belongs to the pool, perhaps again.
-    pub(super) fn stay(&mut self, distance: Distance) {
+    /// Keeps the engine in the pool, cancelling any pending removal.
+    pub(super) fn retain(&mut self, distance: Distance) {
         self.membership = Membership::Member;
         self.distance = distance;
     }
 
-    /// It gets no more requests. What it has already, it may answer.
-    pub(super) fn leave(&mut self) {
+    /// Starts removing the engine from the pool. Requests in flight can still complete.
+    pub(super) fn start_draining(&mut self) {
         if self.is_member() {
             info!(engine = %self.endpoint, "the engine is not used any more");
-            self.membership = Membership::Leaving;
-            self.end_if_left();
+            self.membership = Membership::Draining;
+            self.close_if_drained();
         }
     }
 
-    /// Ends the connection if the engine is leaving and has answered everything.
-    pub(super) fn end_if_left(&mut self) {
-        if self.membership == Membership::Leaving && self.in_flight() == 0 && self.session.is_some()
+    /// Closes the connection if the engine is draining and has no requests in flight.
+    pub(super) fn close_if_drained(&mut self) {
+        if self.membership == Membership::Draining
+            && self.in_flight() == 0
+            && self.session.is_some()
         {
-            self.close_with(Fault::Left);
+            self.close_with(ConnectionError::Removed);
         }
     }
 
-    /// Whether the pool needs no more connections to it. Then another engine may take its place.
-    pub(super) fn has_left(&mut self) -> bool {
-        if self.membership == Membership::Leaving {
-            self.membership = Membership::Gone;
+    /// Completes a pending removal, which frees the slot. Returns whether the engine is removed.
+    pub(super) fn finish_removal(&mut self) -> bool {
+        if self.membership == Membership::Draining {
+            self.membership = Membership::Removed;
         }
-        self.is_gone()
+        self.is_removed()
     }
 
     pub(super) fn session(&mut self) -> Option<&mut Session<Tag>> {
         self.session.as_mut()
     }
 
-    /// Whether it is connected and logged in. It may be frozen all the same.
+    /// Returns whether the engine is connected and logged in. It may still be frozen.
     pub(super) fn is_ready(&self) -> bool {
         self.ready && self.is_member()
     }
@@ -225,33 +226,32 @@ impl Engine {
         self.suspect
     }
 
-    /// Whether it has answered the hello and may become ready at any moment.
+    /// Returns whether the hello is complete and the engine may become ready at any moment.
     pub(super) fn is_logging_in(&self) -> bool {
-        let under_way = match self.login {
+        let in_progress = match self.login {
             Login::Idle { .. } => false,
             Login::Due { .. } => self.last_error.is_none(),
-            Login::Asked { .. } => true,
+            Login::InFlight { .. } => true,
         };
-        under_way && matches!(self.phase, Phase::Open) && self.is_member()
+        in_progress && matches!(self.phase, Phase::Open) && self.is_member()
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.session.as_ref().is_some_and(Session::has_room)
+    pub(super) fn has_capacity(&self) -> bool {
+        self.session.as_ref().is_some_and(Session::has_capacity)
     }
 
-    /// The cost of giving this engine one more request, counted in waiting requests. The engine
-    /// with the lowest cost gets it.
-    pub(super) fn cost_of_another(&self, changes: bool) -> usize {
-        /// The system call and the wake-ups on both sides. A request that is sent together with
-        /// others saves them.
+    /// Returns the cost of sending one more request to this engine, in units of queued requests.
+    /// The cheapest engine gets the request.
+    pub(super) fn request_cost(&self, changes: bool) -> usize {
+        /// The system call and the wake-ups on both sides, which a batched request avoids.
         const WAKE_COST: usize = 8;
-        /// An engine that is working reads all new requests together, and need not be woken.
+        /// A busy engine reads all new requests at once, and needs no wake-up.
         const JOIN_COST: usize = 4;
-        /// The way to another machine and back: as long as this many signatures take.
+        /// A round trip to another machine, which takes as long as this many signatures.
         const NETWORK_COST: usize = 8;
-        /// The same for another zone.
-        const FAR_COST: usize = 16;
-        /// More than any queue: another engine is asked if there is one.
+        /// A round trip to another zone.
+        const ZONE_COST: usize = 16;
+        /// Exceeds any queue length, so that any other engine is preferred.
         const REFUSAL_COST: usize = 1 << 20;
         let in_flight = self.in_flight();
         let joins_a_write =
@@ -265,7 +265,7 @@ impl Engine {
             + match self.distance {
                 Distance::Near => 0,
                 Distance::OtherMachine => NETWORK_COST,
-                Distance::OtherZone => FAR_COST,
+                Distance::OtherZone => ZONE_COST,
             }
             + if self.will_refuse(changes) { REFUSAL_COST } else { 0 }
     }
@@ -274,21 +274,21 @@ impl Engine {
         self.no_requests_until.is_some() || changes && self.no_changes_until.is_some()
     }
 
-    /// The engine could not use its store. An engine that is cut off from the other machines can't
-    /// change anything, but goes on signing: so a refused change speaks for changes only.
+    /// Avoids the engine after it failed to use its store. An engine that is cut off from the other
+    /// machines can't make changes but still signs, so a refused change only diverts changes.
     pub(super) fn store_failed(&mut self, changes: bool, refusal: &Refusal, now: Instant) {
         if !self.will_refuse(changes) {
             warn!(engine = %self.endpoint, %refusal, changes, "other engines are asked for a while");
         }
         let until = if changes { &mut self.no_changes_until } else { &mut self.no_requests_until };
-        *until = Some(now + LEFT_ALONE);
+        *until = Some(now + AVOID_DURATION);
     }
 
     pub(super) fn in_flight(&self) -> usize {
         self.session.as_ref().map_or(0, Session::in_flight)
     }
 
-    /// Why the login was refused, if that is why the engine is not ready.
+    /// Returns the login refusal, if that is why the engine is not ready.
     pub(super) fn login_refusal(&self) -> Option<&Refusal> {
         self.login_refusal.as_ref()
     }
@@ -319,27 +319,26 @@ impl Engine {
     }
 
     pub(super) fn connecting(&mut self) {
-        // A retry after a failure still counts as "down": no new state is reported until it
-        // succeeds.
+        // While reconnecting after a failure, the state remains `Down`.
         if self.last_error.is_none() {
             self.phase = Phase::Connecting;
         }
     }
 
     pub(super) fn opened(&mut self, options: &PoolOptions, now: Instant) {
-        self.phase = Phase::Greeting { until: now + options.connect_timeout };
+        self.phase = Phase::AwaitingHello { until: now + options.connect_timeout };
         self.session = Some(Session::new(&options.client_name));
-        self.inquiry = Inquiry::Due(now);
+        self.machine_poll = MachinePoll::Due(now);
         self.store.due = Some(now);
         self.login = Login::Idle { refresh_at: None };
-        self.fault = None;
+        self.cause = None;
         self.quick = 0;
         self.last_received = now;
         (self.no_changes_until, self.no_requests_until) = (None, None);
     }
 
-    /// The hello is answered.
-    pub(super) fn greeted(&mut self, options: &PoolOptions, now: Instant) {
+    /// Handles the reply to the hello.
+    pub(super) fn hello_received(&mut self, options: &PoolOptions, now: Instant) {
         self.phase = Phase::Open;
         self.last_error = None;
         match &options.identity {
@@ -356,15 +355,15 @@ impl Engine {
         secret: bool,
         body: &[u8],
         now: Instant,
-    ) -> Result<(), NotSent> {
-        let Some(session) = &mut self.session else { return Err(NotSent::Full) };
+    ) -> Result<(), SendError> {
+        let Some(session) = &mut self.session else { return Err(SendError::Full) };
         session.request(Tag::Call { key, quick }, body, secret)?;
         self.counters.requests += 1;
         self.sent(quick, now);
         Ok(())
     }
 
-    /// Bytes have arrived. Returns whether the engine was suspected to be frozen.
+    /// Records received bytes. Returns whether the engine had been suspected of being frozen.
     pub(super) fn bytes_received(&mut self, bytes: usize, now: Instant) -> bool {
         if let Some(session) = &mut self.session {
             session.received(bytes);
@@ -378,8 +377,8 @@ impl Engine {
         recovered
     }
 
-    /// A request was answered.
-    pub(super) fn answered(&mut self, tag: Tag) {
+    /// Records a reply.
+    pub(super) fn reply_received(&mut self, tag: Tag) {
         if tag.is_quick() {
             self.quick = self.quick.saturating_sub(1);
         }
@@ -388,14 +387,14 @@ impl Engine {
         }
     }
 
-    /// A quick operation was answered after `latency`.
+    /// Records the latency of a quick operation.
     pub(super) fn record_latency(&mut self, latency: Duration) {
         self.counters.timed_answers += 1;
         self.counters.answer_time += latency;
         self.latency.add(latency);
     }
 
-    pub(super) fn suspected(&mut self, now: Instant) {
+    pub(super) fn mark_suspect(&mut self, now: Instant) {
         self.suspect = true;
         self.counters.suspicions += 1;
         let silent = now.duration_since(self.silent_since);
@@ -403,31 +402,30 @@ impl Engine {
                                                  other engines");
     }
 
-    /// How long the engine has left a quick request unanswered.
+    /// Returns how long the engine has been silent with quick requests in flight.
     pub(super) fn silence(&self, now: Instant) -> Option<Duration> {
         (self.ready && self.quick > 0).then(|| now.duration_since(self.silent_since))
     }
 
-    /// Closes the connection because of `fault`; no more requests are sent on it.
-    pub(super) fn close_with(&mut self, fault: Fault) {
+    /// Closes the connection, so that no more requests are sent on it.
+    pub(super) fn close_with(&mut self, cause: ConnectionError) {
         self.ready = false;
-        self.last_error = Some(fault.to_string());
-        self.fault.get_or_insert(fault);
+        self.last_error = Some(cause.to_string());
+        self.cause.get_or_insert(cause);
         self.wake_writer();
     }
 
-    pub(super) fn take_fault(&mut self) -> Option<Fault> {
-        self.fault.take()
+    pub(super) fn take_close_cause(&mut self) -> Option<ConnectionError> {
+        self.cause.take()
     }
 
-    /// The connection is lost. Returns its unanswered requests, and whether it had worked for a
-    /// while.
-    pub(super) fn lost(&mut self, fault: &Fault, now: Instant) -> (Vec<Tag>, bool) {
+    /// Handles a lost connection. Returns its requests in flight, and whether it had been stable.
+    pub(super) fn lost(&mut self, cause: &ConnectionError, now: Instant) -> (Vec<Tag>, bool) {
         let connected = self.session.is_some();
-        let lasted =
+        let was_stable =
             self.ready_since.take().is_some_and(|since| now.duration_since(since) >= STABLE_AFTER);
         self.logged_in_at = None;
-        let text = fault.to_string();
+        let text = cause.to_string();
         if self.logged_error.as_ref() != Some(&text) && self.is_member() {
             warn!(engine = %self.endpoint, error = text, "no connection to the engine");
             self.logged_error = Some(text.clone());
@@ -442,11 +440,11 @@ impl Engine {
         }
         self.ready = false;
         self.suspect = false;
-        self.fault = None;
+        self.cause = None;
         self.quick = 0;
         self.login = Login::Idle { refresh_at: None };
         self.token_serial = None;
-        (self.session.take().map(Session::into_unanswered).unwrap_or_default(), lasted)
+        (self.session.take().map(Session::into_pending).unwrap_or_default(), was_stable)
     }
 
     /// Handles timeouts, logins and pings that are due at `now`.
@@ -454,14 +452,17 @@ impl Engine {
         self.no_changes_until.take_if(|until| *until <= now);
         self.no_requests_until.take_if(|until| *until <= now);
         match (&self.phase, &self.login) {
-            (Phase::Greeting { until }, _) if *until <= now => {
-                self.close_with(Fault::Silent {
+            (Phase::AwaitingHello { until }, _) if *until <= now => {
+                self.close_with(ConnectionError::Timeout {
                     what: "the hello",
                     after: options.connect_timeout,
                 });
             }
-            (Phase::Open, Login::Asked { until, .. }) if *until <= now => {
-                self.close_with(Fault::Silent { what: "the login", after: options.login_timeout });
+            (Phase::Open, Login::InFlight { until, .. }) if *until <= now => {
+                self.close_with(ConnectionError::Timeout {
+                    what: "the login",
+                    after: options.login_timeout,
+                });
             }
             (Phase::Open, Login::Due { at: due } | Login::Idle { refresh_at: Some(due) })
                 if *due <= now =>
@@ -470,11 +471,14 @@ impl Engine {
                     self.log_in(identity, options, now);
                 }
             }
-            (Phase::Open, Login::Idle { .. }) => self.log_in_for_others(options, now),
+            (Phase::Open, Login::Idle { .. }) => self.renew_token_for_remote(options, now),
             _ => {}
         }
         if self.silence(now).is_some_and(|silence| silence >= options.drop_after) {
-            self.close_with(Fault::Silent { what: "requests", after: options.drop_after });
+            self.close_with(ConnectionError::Timeout {
+                what: "requests",
+                after: options.drop_after,
+            });
         }
         if self.ready
             && self.quick == 0
@@ -483,30 +487,30 @@ impl Engine {
             let pinged = self
                 .session
                 .as_mut()
-                .is_some_and(|session| session.own_request(Tag::Ping, &Ping).is_ok());
+                .is_some_and(|session| session.internal_request(Tag::Ping, &Ping).is_ok());
             if pinged {
                 self.sent(true, now);
             } else {
-                // There is no room even for a ping: the limit is used up by slow requests, or the
-                // engine reads nothing.
+                // Even a ping can't be sent: slow requests use up the limit, or the engine is not
+                // reading.
                 self.last_received = now;
             }
         }
     }
 
-    /// When [`Engine::tick`] is due. `suspect_after` is the silence after which the engine is
-    /// suspected; `None` if it is not to be suspected now.
+    /// Returns when [`Engine::tick`] is due. `suspect_after` is the silence after which to suspect
+    /// the engine, or `None` if it can't be suspected now.
     pub(super) fn next_event(
         &self,
         options: &PoolOptions,
         suspect_after: Option<Duration>,
     ) -> Option<Instant> {
-        if self.fault.is_some() {
+        if self.cause.is_some() {
             return None;
         }
         let login = match (&self.phase, &self.login) {
-            (Phase::Greeting { until }, _) => Some(*until),
-            (Phase::Open, Login::Asked { until, .. }) => Some(*until),
+            (Phase::AwaitingHello { until }, _) => Some(*until),
+            (Phase::Open, Login::InFlight { until, .. }) => Some(*until),
             (Phase::Open, Login::Due { at }) => Some(*at),
             (Phase::Open, Login::Idle { refresh_at }) => *refresh_at,
             _ => None,
@@ -519,11 +523,11 @@ impl Engine {
                 Some(self.silent_since + limit.min(options.drop_after))
             }
         };
-        let alone = self.no_changes_until.into_iter().chain(self.no_requests_until);
-        login.into_iter().chain(silence).chain(alone).min()
+        let avoid_until = self.no_changes_until.into_iter().chain(self.no_requests_until);
+        login.into_iter().chain(silence).chain(avoid_until).min()
     }
 
-    /// Sets the waker of the task that writes; `None` while that task is running.
+    /// Sets the waker of the I/O task, or `None` while that task is running.
     pub(super) fn set_writer(&mut self, writer: Option<Waker>) {
         self.writer = writer;
     }

@@ -1,44 +1,44 @@
-//! When a late answer justifies a second request, and whether the budget allows it.
+//! Latency statistics and the budget for hedged requests.
 
 use std::time::Duration;
 
 use super::options::Hedging;
 
-/// Buckets of the histogram: four for each doubling, from 1 µs to about 18 minutes.
+/// The number of histogram buckets: four per power of two, from 1 µs to about 18 minutes.
 const BUCKETS: usize = 120;
 
-/// Samples after which all counts are halved, so that old ones lose weight.
+/// The number of samples at which all counts are halved, so that old samples lose weight.
 const HALVE_AFTER: u32 = 1024;
 
-/// Samples that the estimate needs.
+/// The minimum number of samples for an estimate.
 const MIN_SAMPLES: u32 = 64;
 
-/// Samples between two computations of the quantile.
+/// The number of samples between updates of the percentile.
 const RECOMPUTE_AFTER: u32 = 32;
 
-/// The delay until there are enough samples.
+/// The hedge delay until there are enough samples.
 const INITIAL_DELAY: Duration = Duration::from_millis(20);
 
-/// Recent latencies of quick operations.
-pub(super) struct Latency {
+/// A histogram of the recent latencies of quick operations.
+pub(super) struct LatencyHistogram {
     counts: [u32; BUCKETS],
     total: u32,
-    since: u32,
+    since_update: u32,
     p99: Option<Duration>,
 }
 
-impl Latency {
+impl LatencyHistogram {
     pub(super) fn new() -> Self {
-        Self { counts: [0; BUCKETS], total: 0, since: 0, p99: None }
+        Self { counts: [0; BUCKETS], total: 0, since_update: 0, p99: None }
     }
 
-    /// Notes a latency.
+    /// Records a sample.
     pub(super) fn add(&mut self, latency: Duration) {
         self.counts[bucket(latency)] += 1;
         self.total += 1;
-        self.since += 1;
-        if self.since >= RECOMPUTE_AFTER && self.total >= MIN_SAMPLES {
-            self.since = 0;
+        self.since_update += 1;
+        if self.since_update >= RECOMPUTE_AFTER && self.total >= MIN_SAMPLES {
+            self.since_update = 0;
             self.p99 = Some(self.quantile());
         }
         if self.total >= HALVE_AFTER {
@@ -50,12 +50,12 @@ impl Latency {
         }
     }
 
-    /// The 99th percentile, once there are enough samples.
+    /// Returns the 99th percentile, once there are enough samples.
     pub(super) fn p99(&self) -> Option<Duration> {
         self.p99
     }
 
-    /// How late an answer must be to be hedged.
+    /// Returns how long to wait for a reply before hedging.
     pub(super) fn hedge_delay(&self, hedging: &Hedging) -> Duration {
         let delay = self.p99.map_or(INITIAL_DELAY, |p99| p99 * 2);
         delay.min(hedging.ceiling).max(hedging.floor)
@@ -63,9 +63,9 @@ impl Latency {
 
     fn quantile(&self) -> Duration {
         let mut above = self.total / 100;
-        for (at, &count) in self.counts.iter().enumerate().rev() {
+        for (index, &count) in self.counts.iter().enumerate().rev() {
             if count > above {
-                return upper_bound(at);
+                return upper_bound(index);
             }
             above -= count;
         }
@@ -73,7 +73,8 @@ impl Latency {
     }
 }
 
-/// Floating-point arithmetic on the bits: exponent and the two leading bits of the mantissa.
+/// Returns the bucket for a latency. As in a floating-point number, the index consists of the
+/// exponent and the two leading bits of the mantissa.
 fn bucket(latency: Duration) -> usize {
     let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1);
     let exponent = micros.ilog2();
@@ -87,33 +88,33 @@ fn upper_bound(bucket: usize) -> Duration {
     Duration::from_nanos((((5 + fraction) * 1000) << exponent) / 4)
 }
 
-/// The budget for hedges. Each call adds a part of a hedge to it, up to the burst.
-pub(super) struct Budget {
+/// A token bucket for hedges. Each call adds a fraction of a hedge, up to the burst size.
+pub(super) struct HedgeBudget {
     /// In hundredths of a hedge.
-    left: u32,
-    most: u32,
-    income: u32,
+    balance: u32,
+    capacity: u32,
+    refill: u32,
 }
 
 /// One hedge, in the budget's unit.
-const HEDGE: u32 = 100;
+const HEDGE_COST: u32 = 100;
 
-impl Budget {
+impl HedgeBudget {
     pub(super) fn new(hedging: &Hedging) -> Self {
-        let most = u32::from(hedging.burst) * HEDGE;
-        Self { left: most, most, income: u32::from(hedging.percent) }
+        let capacity = u32::from(hedging.burst) * HEDGE_COST;
+        Self { balance: capacity, capacity, refill: u32::from(hedging.percent) }
     }
 
-    /// A call began.
-    pub(super) fn earn(&mut self) {
-        self.left = (self.left + self.income).min(self.most);
+    /// Credits the budget for a new call.
+    pub(super) fn deposit(&mut self) {
+        self.balance = (self.balance + self.refill).min(self.capacity);
     }
 
-    /// Pays for one hedge. Returns false if the budget is too small.
-    pub(super) fn spend(&mut self) -> bool {
-        match self.left.checked_sub(HEDGE) {
-            Some(left) => {
-                self.left = left;
+    /// Withdraws one hedge. Returns `false` if the budget is too small.
+    pub(super) fn try_withdraw(&mut self) -> bool {
+        match self.balance.checked_sub(HEDGE_COST) {
+            Some(balance) => {
+                self.balance = balance;
                 true
             }
             None => false,
@@ -126,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_bound_their_content_within_a_quarter() {
+    fn bucket_bounds_are_within_25_percent() {
         for micros in (1..5_000).chain([123_456, 9_999_999]) {
             let latency = Duration::from_micros(micros);
             let bound = upper_bound(bucket(latency));
@@ -141,7 +142,7 @@ mod tests {
     #[test]
     fn the_percentile_follows_the_recent_latencies() {
         let hedging = Hedging::default();
-        let mut latency = Latency::new();
+        let mut latency = LatencyHistogram::new();
         assert_eq!(latency.hedge_delay(&hedging), INITIAL_DELAY);
         for n in 0..2_000 {
             latency.add(Duration::from_micros(if n % 50 == 0 { 3_000 } else { 100 }));
@@ -160,13 +161,13 @@ mod tests {
     }
 
     #[test]
-    fn the_budget_allows_the_burst_and_then_its_share() {
-        let mut budget = Budget::new(&Hedging { burst: 4, percent: 10, ..Hedging::default() });
-        assert_eq!((0..10).filter(|_| budget.spend()).count(), 4);
+    fn budget_allows_a_burst_and_then_the_configured_rate() {
+        let mut budget = HedgeBudget::new(&Hedging { burst: 4, percent: 10, ..Hedging::default() });
+        assert_eq!((0..10).filter(|_| budget.try_withdraw()).count(), 4);
         let hedged = (0..1_000)
             .filter(|_| {
-                budget.earn();
-                budget.spend()
+                budget.deposit();
+                budget.try_withdraw()
             })
             .count();
         assert_eq!(hedged, 100);

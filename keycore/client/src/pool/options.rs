@@ -14,7 +14,7 @@ pub struct PoolOptions {
     ///
     /// [`Pool::set_engines`]: crate::Pool::set_engines
     pub endpoints: Vec<Endpoint>,
-    /// The user that logs in. Without one, only operations that need no login can be used.
+    /// The credentials. Without them, only operations that need no login can be used.
     pub identity: Option<Arc<Identity>>,
     /// Name and version of this program, for the engine's log; at most 64 bytes are kept. Default:
     /// this crate's.
@@ -22,25 +22,25 @@ pub struct PoolOptions {
     /// Whether, and how soon, a late request is also sent to a second engine. Default: as
     /// [`Hedging::default`].
     pub hedging: Option<Hedging>,
-    /// Time limit for connecting, with the TLS handshake if there is one, and again for the hello.
+    /// The timeout for connecting, including any TLS handshake. It applies again to the hello.
     /// Default: 2 s.
     pub connect_timeout: Duration,
-    /// Time limit for a login, which may wait for the password hashes of others. Default: 10 s.
+    /// The timeout for a login, which may queue behind other password hashes. Default: 10 s.
     pub login_timeout: Duration,
-    /// How long a call waits while no engine is connected. The first reconnect to a restarted
-    /// engine falls into this time. Default: 500 ms.
+    /// How long a call waits while no engine is connected. This should cover the first reconnect to
+    /// a restarted engine. Default: 500 ms.
     pub fail_fast_after: Duration,
     /// How often an idle connection is pinged. Default: 1 s.
     pub ping_interval: Duration,
     /// How long an engine may leave a quick request unanswered before its connection is closed.
     /// Default: 10 s.
     pub drop_after: Duration,
-    /// Most calls that may wait for a connection with room. Default: 65,536.
+    /// The maximum number of calls that can be queued for a connection. Default: 65,536.
     pub max_waiting: usize,
 }
 
 impl PoolOptions {
-    /// The defaults, for these engines.
+    /// Returns the default options for these engines.
     pub fn new(endpoints: Vec<Endpoint>) -> Self {
         Self {
             endpoints,
@@ -57,27 +57,27 @@ impl PoolOptions {
     }
 }
 
-/// An engine of a pool, and how far away it is.
+/// An engine of a pool, with its distance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolEngine {
-    /// Its address.
+    /// The engine's address.
     pub endpoint: Endpoint,
-    /// It gets requests if those that are nearer have many already, or can't take any.
+    /// The engine only gets requests while nearer ones are busy or unavailable.
     pub distance: Distance,
 }
 
-/// When a request without an answer is also sent to a second engine: after twice the 99th
-/// percentile of the first one's recent latencies, within these bounds.
+/// Settings for hedged requests. A request is also sent to a second engine after twice the 99th
+/// percentile of the first engine's recent latencies, clamped to these bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hedging {
-    /// Shortest delay. Default: 2 ms.
+    /// The minimum delay. Default: 2 ms.
     pub floor: Duration,
-    /// Longest delay. Default: 100 ms.
+    /// The maximum delay. Default: 100 ms.
     pub ceiling: Duration,
-    /// Most hedges for 100 calls in the long run, so that hedges can't double an overload. Default:
-    /// 10.
+    /// The maximum long-term rate of hedges, in percent of calls. This keeps hedging from doubling
+    /// an overload. Default: 10.
     pub percent: u8,
-    /// Most hedges at once. Default: 64.
+    /// The maximum number of hedges in a burst. Default: 64.
     pub burst: u16,
 }
 

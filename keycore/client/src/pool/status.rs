@@ -1,4 +1,4 @@
-//! What a pool reports about itself and its engines.
+//! Status and counters of a pool and its engines.
 
 use std::time::Duration;
 
@@ -9,85 +9,85 @@ use crate::endpoint::Endpoint;
 /// The state of one engine for one pool.
 #[derive(Debug, Clone)]
 pub struct EngineStatus {
-    /// Which engine.
+    /// The engine's address.
     pub endpoint: Endpoint,
-    /// Whether it can take requests.
+    /// Whether the engine can accept requests.
     pub state: EngineState,
-    /// What happened since the pool started.
+    /// The engine's counters.
     pub counters: EngineCounters,
-    /// Why the connection was last lost, or could not be made.
+    /// The reason for the last connection or login failure.
     pub last_error: Option<String>,
 }
 
-/// Whether an engine can take requests.
+/// The state of the connection to an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EngineState {
     /// Connected and logged in.
     Connected {
-        /// Requests without an answer.
+        /// The number of requests awaiting a reply.
         in_flight: usize,
     },
-    /// Connected, but it is silent and has unanswered requests: it is probably frozen. It gets
-    /// requests again as soon as it answers.
+    /// Connected but unresponsive, so probably frozen. The engine gets requests again as soon as it
+    /// responds.
     Suspect {
-        /// Requests without an answer.
+        /// The number of requests awaiting a reply.
         in_flight: usize,
     },
     /// Connecting, waiting for the hello, or logging in.
     Connecting,
     /// The last attempt failed; the next one follows within a second.
     Down {
-        /// Since when there is no connection.
+        /// When the connection was lost.
         since: Instant,
     },
 }
 
 impl EngineState {
-    /// Whether it gets new calls.
+    /// Returns whether the engine gets new calls.
     pub fn is_usable(self) -> bool {
         matches!(self, Self::Connected { .. })
     }
 }
 
-/// Counts of one engine since the pool started.
+/// Counters for one engine since the pool started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EngineCounters {
-    /// Requests sent, hedges and repetitions included, logins and pings not.
+    /// Requests sent, including hedges and retries but not logins or pings.
     pub requests: u64,
-    /// Answers received, late ones included.
+    /// Replies received, including late ones.
     pub answers: u64,
-    /// Refusals after which another engine was asked.
+    /// Refusals that were retried.
     pub refusals_retried: u64,
-    /// Times that a connection was made and logged in.
+    /// Connections that were opened and logged in.
     pub connects: u64,
-    /// Times that a connection was lost.
+    /// Connections that were lost.
     pub losses: u64,
-    /// Times that the engine was taken for frozen.
+    /// Times that the engine was suspected of being frozen.
     pub suspicions: u64,
-    /// Quick operations, like signatures, that this engine answered before any other did.
+    /// Quick operations, such as signatures, for which this engine replied first.
     pub timed_answers: u64,
     /// The sum of their latencies, each measured from sending.
     pub answer_time: Duration,
 }
 
-/// Counts of a pool since it started.
+/// Counters for a pool since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PoolCounters {
-    /// Calls begun.
+    /// Calls started.
     pub calls: u64,
     /// Calls that ended in an error other than a refusal.
     pub failures: u64,
-    /// Requests sent again, because a connection was lost, an engine was silent, or it refused for
-    /// a reason of its own.
+    /// Requests retried after a lost connection, an unresponsive engine or an engine-specific
+    /// refusal.
     pub failovers: u64,
-    /// Requests sent to a second engine because the answer was late.
+    /// Requests also sent to a second engine because the reply was late.
     pub hedges: u64,
-    /// Hedges whose answer came first.
+    /// Hedges whose reply arrived first.
     pub hedge_wins: u64,
     /// 99th percentile of the latencies of recent quick operations; zero until there are enough.
     pub latency_p99: Duration,
-    /// How late an answer must be at present to be hedged; zero without hedging.
+    /// The current delay before hedging, or zero if hedging is disabled.
     pub hedge_delay: Duration,
-    /// Calls that are waiting for a connection with room.
+    /// Calls that are queued for a connection.
     pub waiting: usize,
 }

@@ -1,3 +1,5 @@
+//! Tests of the pool against fake engines, and their shared fixtures.
+
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +21,7 @@ mod login;
 mod placement;
 mod protocol;
 
-/// Two engines, a pool that is logged in to both, and a clock that the test controls.
+/// Fake engines, and a pool that is logged in to all of them.
 struct Setup {
     engines: Vec<FakeEngine>,
     cluster: Rc<Cluster>,
@@ -40,7 +42,7 @@ impl Setup {
             .collect();
         let pool = Pool::start(options(&engines, change));
         let setup = Self { engines, cluster, pool, dir };
-        until("all engines are ready", || setup.usable() == setup.engines.len()).await;
+        wait_until("all engines are ready", || setup.usable() == setup.engines.len()).await;
         setup
     }
 
@@ -48,8 +50,8 @@ impl Setup {
         self.pool.status().iter().filter(|engine| engine.state.is_usable()).count()
     }
 
-    fn state(&self, at: usize) -> EngineState {
-        self.pool.status()[at].state
+    fn state(&self, index: usize) -> EngineState {
+        self.pool.status()[index].state
     }
 }
 
@@ -76,10 +78,10 @@ fn run(test: impl Future<Output = ()>) {
     LocalSet::new().block_on(&runtime, test);
 }
 
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(3600);
     while !condition() {
-        assert!(Instant::now() < deadline, "in vain: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until  {what}");
         sleep(Duration::from_millis(1)).await;
     }
 }
@@ -112,8 +114,8 @@ async fn sign_many(pool: &Pool, count: usize) -> (Duration, Vec<Error>) {
     let mut slowest = Duration::ZERO;
     let mut errors = Vec::new();
     for task in tasks {
-        let (took, result) = task.await.unwrap();
-        slowest = slowest.max(took);
+        let (elapsed, result) = task.await.unwrap();
+        slowest = slowest.max(elapsed);
         errors.extend(result.err());
     }
     (slowest, errors)
@@ -137,7 +139,7 @@ fn ten_thousand_pipelined_calls_get_their_own_answers() {
 }
 
 #[test]
-fn requests_of_one_turn_leave_in_one_write() {
+fn concurrent_requests_are_batched_into_one_write() {
     run(async {
         let setup = Setup::new(1).await;
         let before = setup.engines[0].behaviour.reads.get();
@@ -148,7 +150,7 @@ fn requests_of_one_turn_leave_in_one_write() {
 }
 
 #[test]
-fn the_engines_limit_of_requests_in_flight_is_kept() {
+fn in_flight_limit_is_respected() {
     run(async {
         let dir = tempfile::tempdir().unwrap();
         let cluster = Cluster::new();
@@ -158,14 +160,14 @@ fn the_engines_limit_of_requests_in_flight_is_kept() {
         let pool = Pool::start(options(&engines, |_| {}));
         assert!(pool.ready(Instant::now() + Duration::from_secs(1)).await);
         engines[0].script(|request| match request {
-            Request::TlsSign(_) => Action::Never,
-            _ => Action::Normally,
+            Request::TlsSign(_) => Action::Ignore,
+            _ => Action::Reply,
         });
         let calls = spawn_local({
             let pool = pool.clone();
             async move { sign_many(&pool, 20).await.1.len() }
         });
-        until("the limit is reached", || pool.counters().waiting == 17).await;
+        wait_until("the limit is reached", || pool.counters().waiting == 17).await;
         sleep(Duration::from_secs(1)).await;
         assert_eq!(
             engines[0].behaviour.count("TlsSign"),
@@ -177,12 +179,12 @@ fn the_engines_limit_of_requests_in_flight_is_kept() {
 }
 
 #[test]
-fn a_call_given_up_leaves_nothing_behind() {
+fn cancelled_call_leaves_no_state() {
     run(async {
         let setup = Setup::new(1).await;
         setup.engines[0].script(|request| match request {
-            Request::TlsSign(_) => Action::After(Duration::from_millis(50)),
-            _ => Action::Normally,
+            Request::TlsSign(_) => Action::Delay(Duration::from_millis(50)),
+            _ => Action::Reply,
         });
         {
             let call = sign(&setup.pool, b"given up", Duration::from_secs(1));
@@ -201,7 +203,7 @@ fn a_dropped_pool_closes_its_connections() {
         let Setup { engines, pool, .. } = setup;
         assert_eq!(engines[0].behaviour.connections.get(), 1);
         drop(pool);
-        until("they are closed", || {
+        wait_until("they are closed", || {
             engines.iter().all(|engine| engine.behaviour.connections.get() == 0)
         })
         .await;
@@ -209,7 +211,7 @@ fn a_dropped_pool_closes_its_connections() {
 }
 
 #[test]
-fn what_an_engine_would_not_take_is_not_sent() {
+fn oversized_request_is_not_sent() {
     run(async {
         let setup = Setup::new(1).await;
         let sign =
@@ -223,7 +225,7 @@ fn what_an_engine_would_not_take_is_not_sent() {
 }
 
 #[test]
-fn a_passed_deadline_costs_no_request() {
+fn expired_deadline_sends_no_request() {
     run(async {
         let setup = Setup::new(1).await;
         assert!(matches!(

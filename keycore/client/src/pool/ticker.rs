@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::dispatch::Dispatch;
 
-/// The one timer of the pool. Calls share it, so that none needs a timer of its own.
+/// Runs the pool's only timer, which all calls share.
 pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>) {
     let mut sleep = pin!(sleep_until(Instant::now()));
     loop {
@@ -25,8 +25,8 @@ pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>) {
             Poll::Ready(())
         })
         .await;
-        // If this thread itself was delayed, answers may be waiting in the sockets: let them be
-        // read before they count as late.
+        // If this thread was stalled, replies may be waiting in the sockets. Read them before they
+        // count as late.
         tokio::task::yield_now().await;
         dispatch.borrow_mut().tick(Instant::now());
     }

@@ -1,27 +1,27 @@
-//! The two buffers of a connection. Both wipe secrets.
+//! The read and write buffers of a connection. Both zeroize secrets.
 
 use core::ops::Range;
 
 use keycore_wire::frame::{self, FrameError, HEADER};
 use zeroize::Zeroize;
 
-/// Initial size of a buffer: enough for some hundred signatures.
-const INITIAL: usize = 16 * 1024;
+/// The initial buffer size, enough for a few hundred signatures.
+const INITIAL_CAPACITY: usize = 16 * 1024;
 
-/// Bytes that were read and not yet taken.
-pub(super) struct Inbox {
+/// Received bytes that have not been parsed yet.
+pub(super) struct ReadBuffer {
     bytes: Vec<u8>,
     start: usize,
     end: usize,
 }
 
-impl Inbox {
+impl ReadBuffer {
     pub(super) fn new() -> Self {
-        Self { bytes: vec![0; INITIAL], start: 0, end: 0 }
+        Self { bytes: vec![0; INITIAL_CAPACITY], start: 0, end: 0 }
     }
 
-    /// Free space after the unread bytes; grows up to `limit`, the longest frame. Wipes the
-    /// replies that it drops, because they may have plaintext.
+    /// Returns the free space after the unparsed bytes, growing the buffer up to `limit`, the
+    /// maximum frame length. Consumed replies are zeroized, because they may contain plaintext.
     pub(super) fn space(&mut self, limit: usize) -> &mut [u8] {
         if self.start == self.end {
             self.bytes[..self.end].fill(0);
@@ -45,18 +45,19 @@ impl Inbox {
         self.end = (self.end + bytes).min(self.bytes.len());
     }
 
-    /// Takes the next frame. Returns its request id and the range of its body, which is valid until
-    /// the next call of [`Inbox::space`].
+    /// Consumes the next frame. Returns its request id and the range of its body, which is valid
+    /// until the next call to [`ReadBuffer::space`].
     pub(super) fn next_frame(
         &mut self,
         limit: usize,
     ) -> Result<Option<(u32, Range<usize>)>, FrameError> {
-        let Some((frame, took)) = frame::split(&self.bytes[self.start..self.end], limit)? else {
+        let Some((frame, frame_len)) = frame::split(&self.bytes[self.start..self.end], limit)?
+        else {
             return Ok(None);
         };
         let id = frame.id;
-        let body = self.start + HEADER..self.start + took;
-        self.start += took;
+        let body = self.start + HEADER..self.start + frame_len;
+        self.start += frame_len;
         Ok(Some((id, body)))
     }
 
@@ -71,23 +72,23 @@ impl Inbox {
     }
 }
 
-impl Drop for Inbox {
+impl Drop for ReadBuffer {
     fn drop(&mut self) {
         self.bytes.zeroize();
     }
 }
 
-/// Bytes that are to be written.
-pub(super) struct Outbox {
+/// Bytes that are waiting to be written.
+pub(super) struct WriteBuffer {
     bytes: Vec<u8>,
     written: usize,
     /// Whether it has held a secret since it was last empty.
     secret: bool,
 }
 
-impl Outbox {
+impl WriteBuffer {
     pub(super) fn new() -> Self {
-        Self { bytes: Vec::with_capacity(INITIAL), written: 0, secret: false }
+        Self { bytes: Vec::with_capacity(INITIAL_CAPACITY), written: 0, secret: false }
     }
 
     pub(super) fn frame(&mut self, id: u32, body: &[u8], secret: bool) {
@@ -119,13 +120,14 @@ impl Outbox {
         }
     }
 
-    /// Makes room, and wipes the old buffer if it held a secret.
-    fn reserve(&mut self, more: usize) {
-        if self.bytes.capacity() - self.bytes.len() >= more {
+    /// Reserves `additional` bytes, and zeroizes the old allocation if it held a secret.
+    fn reserve(&mut self, additional: usize) {
+        if self.bytes.capacity() - self.bytes.len() >= additional {
             return;
         }
         let unwritten = self.bytes.len() - self.written;
-        let mut bytes = Vec::with_capacity((unwritten + more).next_power_of_two().max(INITIAL));
+        let mut bytes =
+            Vec::with_capacity((unwritten + additional).next_power_of_two().max(INITIAL_CAPACITY));
         bytes.extend_from_slice(&self.bytes[self.written..]);
         let mut old = core::mem::replace(&mut self.bytes, bytes);
         self.written = 0;
@@ -135,7 +137,7 @@ impl Outbox {
     }
 }
 
-impl Drop for Outbox {
+impl Drop for WriteBuffer {
     fn drop(&mut self) {
         if self.secret {
             self.bytes.zeroize();

@@ -1,3 +1,5 @@
+//! Tests of the protocol state machine.
+
 use keycore_wire::frame::{self, MAX_FRAME};
 use keycore_wire::{
     ClusterState, Done, HelloReply, Limits, Ping, Refusal, RefusalCode, Reply, Request, Resume,
@@ -7,7 +9,7 @@ use proptest::prelude::{
     Just, ProptestConfig, Strategy, any, prop, prop_assert, prop_assert_eq, proptest,
 };
 
-use super::{Event, NotSent, ProtocolError, Session, encoded};
+use super::{Event, ProtocolError, SendError, Session, encode};
 
 const LIMITS: Limits = Limits { max_frame: 60_000, max_in_flight: 8 };
 
@@ -36,18 +38,17 @@ fn written(session: &mut Session<usize>) -> Vec<u32> {
     let mut ids = Vec::new();
     let bytes = session.unwritten().to_vec();
     let mut rest = bytes.as_slice();
-    while let Some((frame, took)) = frame::split(rest, MAX_FRAME).unwrap() {
+    while let Some((frame, frame_len)) = frame::split(rest, MAX_FRAME).unwrap() {
         Request::decode(frame.body).unwrap();
         ids.push(frame.id);
-        rest = &rest[took..];
+        rest = &rest[frame_len..];
     }
     assert!(rest.is_empty());
     session.wrote(bytes.len());
     ids
 }
 
-/// Passes received bytes to the session, as the driver does; returns the tag and the length of each
-/// answer.
+/// Feeds received bytes to the session, and returns the tag and length of each reply.
 fn feed(
     session: &mut Session<usize>,
     mut bytes: &[u8],
@@ -62,7 +63,7 @@ fn feed(
         if bytes.is_empty() {
             return Ok(answers);
         }
-        let space = session.space();
+        let space = session.read_buffer();
         let now = bytes.len().min(space.len());
         assert!(now > 0, "no space to read into");
         space[..now].copy_from_slice(&bytes[..now]);
@@ -71,7 +72,7 @@ fn feed(
     }
 }
 
-fn greeted(limits: Limits) -> Session<usize> {
+fn established(limits: Limits) -> Session<usize> {
     let mut session = Session::new("test");
     let ids = written(&mut session);
     assert_eq!(ids.len(), 1);
@@ -82,64 +83,67 @@ fn greeted(limits: Limits) -> Session<usize> {
 #[test]
 fn nothing_but_the_hello_is_sent_before_it_is_answered() {
     let mut session = Session::<usize>::new(&"a long name é".repeat(10));
-    assert_eq!(session.request(1, &encoded(&Ping), false), Err(NotSent::Full));
+    assert_eq!(session.request(1, &encode(&Ping), false), Err(SendError::Full));
     let bytes = session.unwritten().to_vec();
     let (frame, _) = frame::split(&bytes, frame::MAX_HELLO_FRAME).unwrap().unwrap();
     let Request::Hello(hello) = Request::decode(frame.body).unwrap() else { panic!() };
     assert!(hello.client.len() <= 64 && hello.client.starts_with("a long name"));
-    assert!(!session.has_room());
+    assert!(!session.has_capacity());
 }
 
 #[test]
-fn keeps_to_the_engines_limits() {
-    let mut session = greeted(LIMITS);
+fn respects_the_engine_limits() {
+    let mut session = established(LIMITS);
     for tag in 0..6 {
-        assert_eq!(session.request(tag, &encoded(&Ping), false), Ok(()), "{tag}");
+        assert_eq!(session.request(tag, &encode(&Ping), false), Ok(()), "{tag}");
     }
-    assert_eq!(session.request(6, &encoded(&Ping), false), Err(NotSent::Full));
-    session.own_request(7, &Ping).unwrap();
+    assert_eq!(session.request(6, &encode(&Ping), false), Err(SendError::Full));
+    session.internal_request(7, &Ping).unwrap();
     session.resume(&Resume { token: SessionToken(Secret::new(vec![1; 32])) }).unwrap();
-    assert_eq!(session.own_request(9, &Ping), Err(NotSent::Full));
+    assert_eq!(session.internal_request(9, &Ping), Err(SendError::Full));
     let too_long = vec![0; 59_993];
     assert_eq!(
         session.request(6, &too_long, false),
-        Err(NotSent::TooLong { length: 60_001, limit: 60_000 })
+        Err(SendError::TooLong { length: 60_001, limit: 60_000 })
     );
 
     let ids = written(&mut session);
     assert_eq!(feed(&mut session, &reply(ids[3], &Ok(Reply::Done(Done)))), Ok(vec![(3, 2 - 1)]));
     assert_eq!(session.in_flight(), 7);
-    let mut unanswered = session.into_unanswered();
+    let mut unanswered = session.into_pending();
     unanswered.sort_unstable();
     assert_eq!(unanswered, [0, 1, 2, 4, 5, 7], "the login is nobody's");
 }
 
 #[test]
 fn an_engine_that_announces_absurd_limits_is_still_usable_and_bounded() {
-    let mut session = greeted(Limits { max_frame: 0, max_in_flight: 0 });
-    session.request(1, &encoded(&Ping), false).unwrap();
-    assert_eq!(session.request(2, &encoded(&Ping), false), Err(NotSent::Full));
+    let mut session = established(Limits { max_frame: 0, max_in_flight: 0 });
+    session.request(1, &encode(&Ping), false).unwrap();
+    assert_eq!(session.request(2, &encode(&Ping), false), Err(SendError::Full));
 
-    let mut session = greeted(Limits { max_frame: u32::MAX, max_in_flight: u16::MAX });
+    let mut session = established(Limits { max_frame: u32::MAX, max_in_flight: u16::MAX });
     let body = vec![0; MAX_FRAME - 8];
     let taken = (0..100).take_while(|&tag| session.request(tag, &body, false).is_ok()).count();
     assert_eq!(taken, 8, "a megabyte waits to be written at most");
-    assert!(matches!(session.request(9, &vec![0; MAX_FRAME], false), Err(NotSent::TooLong { .. })));
+    assert!(matches!(
+        session.request(9, &vec![0; MAX_FRAME], false),
+        Err(SendError::TooLong { .. })
+    ));
 }
 
 #[test]
-fn an_answer_given_twice_is_not_taken_for_the_next_requests() {
-    let mut session = greeted(LIMITS);
-    session.request(1, &encoded(&Ping), false).unwrap();
+fn duplicate_reply_does_not_match_the_next_request() {
+    let mut session = established(LIMITS);
+    session.request(1, &encode(&Ping), false).unwrap();
     let first = written(&mut session)[0];
     let answer = reply(first, &Ok(Reply::Done(Done)));
     assert_eq!(feed(&mut session, &answer).unwrap().len(), 1);
-    session.request(2, &encoded(&Ping), false).unwrap();
+    session.request(2, &encode(&Ping), false).unwrap();
     assert_eq!(feed(&mut session, &answer), Err(ProtocolError::UnknownRequest(first)));
 }
 
 #[test]
-fn says_what_is_wrong_with_a_greeting() {
+fn invalid_hello_replies_are_reported() {
     let answer = |make: &dyn Fn(u32) -> Vec<u8>| {
         let mut session = Session::<usize>::new("test");
         let id = written(&mut session)[0];
@@ -170,12 +174,12 @@ fn says_what_is_wrong_with_a_greeting() {
 }
 
 #[test]
-fn a_login_is_told_apart_from_requests() {
-    let mut session = greeted(LIMITS);
+fn login_replies_are_distinguished_from_other_replies() {
+    let mut session = established(LIMITS);
     session.resume(&Resume { token: SessionToken(Secret::new(vec![1; 32])) }).unwrap();
     let id = written(&mut session)[0];
     let bytes = reply(id, &Err(Refusal::new(RefusalCode::SessionEnded, "gone")));
-    session.space()[..bytes.len()].copy_from_slice(&bytes);
+    session.read_buffer()[..bytes.len()].copy_from_slice(&bytes);
     session.received(bytes.len());
     let Ok(Some(Event::LoginRefused(refusal))) = session.next_event() else { panic!() };
     assert_eq!(refusal.code, RefusalCode::SessionEnded);
@@ -184,24 +188,23 @@ fn a_login_is_told_apart_from_requests() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// Each answer reaches its request exactly once, however the bytes are split and in whatever
-    /// order the answers arrive.
+    /// Each reply reaches its request exactly once, regardless of chunking and order.
     #[test]
     fn chunks_and_order_do_not_matter(
         lengths in prop::collection::vec(0_usize..30_000, 1..6),
         order in Just((0..6_usize).collect::<Vec<_>>()).prop_shuffle(),
         cuts in prop::collection::vec(1_usize..20_000, 1..40),
     ) {
-        let mut session = greeted(LIMITS);
+        let mut session = established(LIMITS);
         for tag in 0..lengths.len() {
-            session.request(tag, &encoded(&Ping), false).unwrap();
+            session.request(tag, &encode(&Ping), false).unwrap();
         }
         let ids = written(&mut session);
         let mut bytes = Vec::new();
-        let order: Vec<_> = order.into_iter().filter(|&at| at < lengths.len()).collect();
-        for &at in &order {
-            frame::append::<()>(&mut bytes, ids[at], |out| {
-                out.resize(out.len() + 1 + lengths[at], 0);
+        let order: Vec<_> = order.into_iter().filter(|&index| index < lengths.len()).collect();
+        for &index in &order {
+            frame::append::<()>(&mut bytes, ids[index], |out| {
+                out.resize(out.len() + 1 + lengths[index], 0);
                 Ok(())
             }).unwrap();
         }
@@ -213,32 +216,32 @@ proptest! {
             answers.extend(feed(&mut session, now).unwrap());
             rest = later;
         }
-        let expected: Vec<_> = order.iter().map(|&at| (at, 1 + lengths[at])).collect();
+        let expected: Vec<_> = order.iter().map(|&index| (index, 1 + lengths[index])).collect();
         prop_assert_eq!(answers, expected);
         prop_assert_eq!(session.in_flight(), 0);
     }
 
-    /// Whatever an engine sends, the session neither panics nor uses more and more memory.
+    /// Arbitrary input causes neither a panic nor unbounded memory use.
     #[test]
-    fn noise_is_survived(noise in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..20)) {
-        let mut session = greeted(LIMITS);
-        session.request(1, &encoded(&Ping), false).unwrap();
+    fn arbitrary_input_does_not_panic(noise in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..20)) {
+        let mut session = established(LIMITS);
+        session.request(1, &encode(&Ping), false).unwrap();
         for chunk in noise {
             if feed(&mut session, &chunk).is_err() {
                 break;
             }
         }
-        prop_assert!(session.space().len() <= MAX_FRAME);
+        prop_assert!(session.read_buffer().len() <= MAX_FRAME);
     }
 }
 
 #[test]
 fn a_reply_can_be_decoded_by_the_operation_it_belongs_to() {
-    let mut session = greeted(LIMITS);
-    session.request(1, &encoded(&Ping), false).unwrap();
+    let mut session = established(LIMITS);
+    session.request(1, &encode(&Ping), false).unwrap();
     let id = written(&mut session)[0];
     let bytes = reply(id, &Ok(Reply::Done(Done)));
-    session.space()[..bytes.len()].copy_from_slice(&bytes);
+    session.read_buffer()[..bytes.len()].copy_from_slice(&bytes);
     session.received(bytes.len());
     let Ok(Some(Event::Reply { tag: 1, body })) = session.next_event() else { panic!() };
     assert_eq!(decode_reply::<Ping>(body), Ok(Done));

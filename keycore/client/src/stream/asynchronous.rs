@@ -20,8 +20,8 @@ pub(crate) enum AsyncStream {
 }
 
 impl AsyncStream {
-    /// Connects, with a TLS handshake if needed. Over a Unix socket it fails at once if the
-    /// engine's backlog is full. Over TCP the caller limits the time.
+    /// Connects, and performs the TLS handshake for a TCP endpoint. A Unix socket fails immediately
+    /// if the engine's backlog is full. For TCP, the caller must apply a timeout.
     pub(crate) async fn connect(endpoint: &Endpoint) -> io::Result<Self> {
         match endpoint {
             Endpoint::Unix(path) => Self::connect_unix(path).await,
@@ -38,7 +38,7 @@ impl AsyncStream {
         let (socket, _) = eyeballs::connect(&found).await?;
         socket.set_nodelay(true)?;
         let connector = TlsConnector::from(Arc::clone(&engine.tls.0));
-        let name = engine.certified_name().clone();
+        let name = engine.server_name().clone();
         connector.connect(name, socket).await.map(|stream| Self::Tls(Box::new(stream)))
     }
 }

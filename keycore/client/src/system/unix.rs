@@ -17,7 +17,7 @@ pub(crate) use tokio::net::UnixStream as AsyncLocalStream;
 
 /// A blocking socket.
 pub(crate) trait Socket: AsFd + Read {
-    /// The number that a forked process closes it by.
+    /// Returns the descriptor that a forked child must close.
     fn descriptor(&self) -> Option<c_int> {
         Some(self.as_fd().as_raw_fd())
     }
@@ -26,14 +26,13 @@ pub(crate) trait Socket: AsFd + Read {
         self.read(buffer)
     }
 
-    /// Raises no SIGPIPE if the engine has closed the socket. That signal would end a program that
-    /// is not written in Rust.
+    /// Sends without raising SIGPIPE, which would kill a host program that is not written in Rust.
     fn send(&mut self, bytes: &[u8]) -> io::Result<usize> {
         Ok(send(self.as_fd(), bytes, SendFlags::NOSIGNAL)?)
     }
 
-    /// Whether there is nothing to read: no data, and no end of the connection.
-    fn is_quiet(&self) -> bool {
+    /// Returns whether a read would block, because there is neither data nor EOF.
+    fn would_block(&self) -> bool {
         let peeked = recv(self.as_fd(), &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
         peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
@@ -49,8 +48,8 @@ pub(crate) fn local_socket() -> io::Result<LocalStream> {
 pub(crate) fn connect_local(socket: &LocalStream, path: &Path, limit: Duration) -> io::Result<()> {
     // Zero would mean no time limit.
     let limit = limit.max(Duration::from_millis(1));
-    // unix(7) does not document it, but connect() waits for room in the backlog for as long as the
-    // send timeout.
+    // connect() waits for space in the backlog for as long as the send timeout, although unix(7)
+    // does not document this.
     set_socket_timeout(socket, Timeout::Send, Some(limit))?;
     Ok(connect(socket, &SocketAddrUnix::new(path)?)?)
 }

@@ -1,4 +1,4 @@
-//! Sockets on Windows. No engine runs there, so all are reached by TCP.
+//! Sockets on Windows. Engines don't run there, so they are always reached by TCP.
 
 use core::ffi::c_int;
 use std::io::{self, ErrorKind, Read, Write};
@@ -8,29 +8,30 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Stands in for a Unix socket. None is ever made.
+/// A placeholder for Unix sockets, which is never constructed.
 pub(crate) type LocalStream = TcpStream;
 #[cfg(feature = "pool")]
 pub(crate) type AsyncLocalStream = tokio::net::TcpStream;
 
-/// A blocking socket, as on Unix.
+/// A blocking socket.
 ///
-/// Winsock leaves a connection in an indeterminate state once a call has timed out (`SO_RCVTIMEO`
-/// and `SO_SNDTIMEO` in its reference of `SOL_SOCKET`). But the client reads on after a timeout.
+/// Winsock leaves a connection in an indeterminate state after a call times out (see `SO_RCVTIMEO`
+/// and `SO_SNDTIMEO` in the `SOL_SOCKET` reference). The client keeps reading after a timeout, so
+/// reads must not rely on these options.
 pub(crate) trait Socket {
     fn descriptor(&self) -> Option<c_int>;
     fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize>;
     fn send(&mut self, bytes: &[u8]) -> io::Result<usize>;
-    fn is_quiet(&self) -> bool;
+    fn would_block(&self) -> bool;
 }
 
 impl Socket for TcpStream {
-    /// No process forks here.
+    /// Windows has no `fork`.
     fn descriptor(&self) -> Option<c_int> {
         None
     }
 
-    /// Waits first, so that the read never times out.
+    /// Polls first, so that the read itself never times out.
     fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if becomes_readable(self, self.read_timeout()?)? {
             self.read(buffer)
@@ -39,7 +40,7 @@ impl Socket for TcpStream {
         }
     }
 
-    /// After a timeout nobody knows what was sent, so it ends the connection.
+    /// A timeout aborts the connection, because the amount of data sent is then unknown.
     fn send(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write(bytes).map_err(|error| match error.kind() {
             ErrorKind::TimedOut => io::Error::new(ErrorKind::ConnectionAborted, error),
@@ -47,7 +48,7 @@ impl Socket for TcpStream {
         })
     }
 
-    fn is_quiet(&self) -> bool {
+    fn would_block(&self) -> bool {
         becomes_readable(self, Some(Duration::ZERO)).is_ok_and(|is_readable| !is_readable)
     }
 }

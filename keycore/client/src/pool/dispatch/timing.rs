@@ -1,4 +1,4 @@
-//! What depends on the time: hedges, deadlines, frozen engines, retries.
+//! The timer-driven part of dispatching: hedges, deadlines, retries and frozen engines.
 
 use std::cmp::Reverse;
 use std::task::Waker;
@@ -10,33 +10,33 @@ use super::{Dispatch, Engine};
 use crate::error::Error;
 use crate::pool::call::CallKey;
 
-/// Pause before a call is sent again that an engine refused for a reason of its own. Doubles with
-/// each attempt.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(1);
+/// The base delay before retrying a call after an engine-specific refusal. It doubles with each
+/// attempt.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// An engine that is silent for this many hedge delays is suspected to be frozen.
-const SUSPECT_DELAYS: u32 = 5;
+/// The number of hedge delays after which an unresponsive engine is suspected of being frozen.
+const SUSPECT_HEDGE_DELAYS: u32 = 5;
 
-/// A shorter silence is never suspicious.
-const SUSPECT_FLOOR: Duration = Duration::from_millis(25);
+/// The minimum time without a reply before an engine is suspected.
+const MIN_SUSPECT_TIME: Duration = Duration::from_millis(25);
 
-/// Shortest time between two ticks: the timer's resolution.
+/// The minimum interval between ticks, which is the timer's resolution.
 const TICK: Duration = Duration::from_millis(1);
 
 impl Dispatch {
-    /// When [`Dispatch::tick`] is due.
+    /// Returns when [`Dispatch::tick`] is due.
     pub(in crate::pool) fn armed(&self) -> Option<Instant> {
         self.armed
     }
 
-    /// `waker` is woken when that time becomes earlier.
+    /// Registers a waker that is woken when the next tick is moved forward.
     pub(in crate::pool) fn wake_when_armed(&mut self, waker: &Waker) {
         self.ticker = Some(waker.clone());
     }
 
-    pub(super) fn arm(&mut self, at: Instant) {
-        if self.armed.is_none_or(|armed| at < armed) {
-            self.armed = Some(at);
+    pub(super) fn arm(&mut self, when: Instant) {
+        if self.armed.is_none_or(|armed| when < armed) {
+            self.armed = Some(when);
             if let Some(ticker) = self.ticker.take() {
                 ticker.wake();
             }
@@ -56,8 +56,8 @@ impl Dispatch {
         self.armed = self.next_event().map(|next| next.max(now + TICK));
     }
 
-    /// Sends calls that only suspected engines have to a healthy engine, too. This happens once for
-    /// each suspected engine, and does not use the hedging budget.
+    /// Also sends calls that are only in flight at suspected engines to a healthy one. This happens
+    /// once per suspected engine, and does not use the hedging budget.
     pub(super) fn reassign_stuck_calls(&mut self, now: Instant) {
         if !self.engines.iter().any(Engine::is_suspect) || !self.has_usable_engine() {
             return;
@@ -65,7 +65,7 @@ impl Dispatch {
         let stuck: Vec<CallKey> = self
             .calls
             .iter()
-            .filter(|(_, call)| call.traits.quick && call.traits.repeatable && call.can_be_sent())
+            .filter(|(_, call)| call.info.quick && call.info.repeatable && call.can_be_sent())
             .filter(|(_, call)| {
                 call.attempts().next().is_some()
                     && call.attempts().all(|attempt| self.engines[attempt.engine].is_suspect())
@@ -79,50 +79,52 @@ impl Dispatch {
     }
 
     fn suspect_silent_engines(&mut self, now: Instant) {
-        let (silent, answering): (Vec<_>, Vec<_>) =
-            (0..self.engines.len()).filter(|&at| self.engines[at].is_healthy()).partition(|&at| {
-                self.engines[at]
+        let (silent, answering): (Vec<_>, Vec<_>) = (0..self.engines.len())
+            .filter(|&index| self.engines[index].is_healthy())
+            .partition(|&index| {
+                self.engines[index]
                     .silence(now)
-                    .is_some_and(|silence| silence >= self.suspect_after(at))
+                    .is_some_and(|silence| silence >= self.suspect_after(index))
             });
-        // If all engines are silent, this machine is more likely to be the cause than all of them.
+        // If no engine responds, the cause is more likely on this machine.
         if silent.is_empty() || answering.is_empty() {
             return;
         }
-        for at in silent {
-            self.engines[at].suspected(now);
+        for index in silent {
+            self.engines[index].mark_suspect(now);
         }
         self.reassign_stuck_calls(now);
     }
 
     fn hedge(&mut self, now: Instant) {
-        for at in 0..self.engines.len() {
-            self.hedge_calls_of(at, now);
+        for index in 0..self.engines.len() {
+            self.hedge_engine_calls(index, now);
         }
     }
 
-    /// Sends the late calls of one engine to others, too.
-    fn hedge_calls_of(&mut self, at: usize, now: Instant) {
-        while let Some(&(due, key)) = self.engines[at].hedges.front() {
-            let is_open =
-                self.call(key).is_some_and(|call| call.outcome.is_none() && call.was_sent_to(at));
-            if is_open && due > now {
+    /// Hedges the overdue calls of one engine.
+    fn hedge_engine_calls(&mut self, index: usize, now: Instant) {
+        while let Some(&(due, key)) = self.engines[index].hedges.front() {
+            let is_pending = self
+                .call(key)
+                .is_some_and(|call| call.outcome.is_none() && call.was_sent_to(index));
+            if is_pending && due > now {
                 return;
             }
-            self.engines[at].hedges.pop_front();
-            // A call that several engines have already needs no hedge.
-            let Some(call) = self.call(key).filter(|_| is_open) else { continue };
+            self.engines[index].hedges.pop_front();
+            // A call that is already in flight at several engines needs no hedge.
+            let Some(call) = self.call(key).filter(|_| is_pending) else { continue };
             if call.attempts().count() != 1 {
                 continue;
             }
-            let Some(at) = self.best_of(key, |_, engine| engine.is_healthy()) else { continue };
-            if !self.budget.as_mut().is_some_and(super::Budget::spend) {
+            let Some(index) = self.best_of(key, |_, engine| engine.is_healthy()) else { continue };
+            if !self.budget.as_mut().is_some_and(super::HedgeBudget::try_withdraw) {
                 continue;
             }
             self.counters.hedges += 1;
-            self.send(key, at, now);
+            self.send(key, index, now);
             if let Some(call) = self.call(key) {
-                call.hedge = Some(at);
+                call.hedge = Some(index);
             }
         }
     }
@@ -147,8 +149,8 @@ impl Dispatch {
         for (_, call) in self.calls.iter_mut().filter(|(_, call)| call.outcome.is_none()) {
             if call.deadline <= now {
                 self.counters.failures += 1;
-                let unknown = !call.traits.repeatable && call.attempts().next().is_some();
-                let operation = call.traits.name;
+                let unknown = !call.info.repeatable && call.attempts().next().is_some();
+                let operation = call.info.name;
                 call.finish(Err(if unknown {
                     Error::OutcomeUnknown { operation }
                 } else {
@@ -160,8 +162,7 @@ impl Dispatch {
         }
     }
 
-    /// Fails the calls that have waited too long for any engine. While one is logging in, they wait
-    /// on.
+    /// Fails calls that have been queued for too long, unless an engine is ready or logging in.
     fn fail_fast(&mut self, now: Instant) {
         while let Some(&key) = self.queue.front() {
             if let Some(call) = self.call(key).filter(|call| call.outcome.is_none()) {
@@ -180,17 +181,18 @@ impl Dispatch {
         self.engines.iter().any(|engine| engine.is_ready() || engine.is_logging_in())
     }
 
-    fn suspect_after(&self, at: usize) -> Duration {
-        let delay = self.latency_of(at).hedge_delay(&self.options.hedging.unwrap_or_default());
-        (delay * SUSPECT_DELAYS).max(SUSPECT_FLOOR)
+    fn suspect_after(&self, index: usize) -> Duration {
+        let delay =
+            self.latency_stats(index).hedge_delay(&self.options.hedging.unwrap_or_default());
+        (delay * SUSPECT_HEDGE_DELAYS).max(MIN_SUSPECT_TIME)
     }
 
     fn next_event(&mut self) -> Option<Instant> {
         let healthy = self.engines.iter().filter(|engine| engine.is_healthy()).count();
         let engines = (0..self.engines.len())
-            .filter_map(|at| {
-                let limit = (healthy > 1).then(|| self.suspect_after(at));
-                self.engines[at].next_event(&self.options, limit)
+            .filter_map(|index| {
+                let limit = (healthy > 1).then(|| self.suspect_after(index));
+                self.engines[index].next_event(&self.options, limit)
             })
             .min();
         let queue = if self.may_recover() {

@@ -1,4 +1,4 @@
-//! The login of one connection. The identity decides what to log in with, and when to try.
+//! The login state of one connection. The identity decides on the credential and on backoff.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,34 +8,34 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::{Engine, PoolOptions};
+use crate::connection_error::ConnectionError;
 use crate::endpoint::Endpoint;
-use crate::fault::Fault;
-use crate::identity::{Credential, Identity, LoggedIn, LoginPermit, blames_the_password};
+use crate::identity::{Credential, Identity, LoginPermit, TokenLease, is_password_refusal};
 
-/// How long to wait for the login of another connection of this process.
-const LOGIN_POLL: Duration = Duration::from_millis(5);
+/// How often to check whether another connection's login has finished.
+const LOGIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How often a connection to another machine looks for the token of a login by uid.
-const TOKEN_POLL: Duration = Duration::from_millis(100);
+/// How often a remote connection checks for the token of a local login by uid.
+const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often to ask the identity again after a refused login.
-const REFUSED_POLL: Duration = Duration::from_secs(1);
+/// How often to check for a new credential after a refused login.
+const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shortest time between two logins of one connection. If an engine accepts a login and then ends
-/// the session, this keeps each call from costing a password hash.
-const LOGIN_INTERVAL: Duration = Duration::from_millis(250);
+/// The minimum interval between logins on one connection. If an engine keeps ending new sessions,
+/// this prevents a password hash for every call.
+const MIN_LOGIN_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Shortest time until a login is refreshed.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum time before a login is renewed.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state of a connection's login.
 pub(super) enum Login {
-    /// Done, or not needed.
+    /// The login is complete or not needed.
     Idle { refresh_at: Option<Instant> },
-    /// The login is to be sent at this time.
+    /// The login is scheduled for this time.
     Due { at: Instant },
-    /// The login was sent; with the password if there is a `permit`.
-    Asked { until: Instant, permit: Option<LoginPermit> },
+    /// The login is in flight. It uses a token unless there is a `permit`.
+    InFlight { until: Instant, permit: Option<LoginPermit> },
 }
 
 impl Engine {
@@ -46,13 +46,12 @@ impl Engine {
         now: Instant,
     ) {
         let Some(identity) = &options.identity else { return };
-        let LoggedIn { serial, refresh_at } = identity.granted(grant, now.into_std());
+        let TokenLease { serial, refresh_at } = identity.granted(grant, now.into_std());
         self.token_serial = Some(serial);
         self.logged_in_at = Some(now);
         self.login_refusal = None;
-        // If the token is due for renewal and no other is available, wait a while before asking
-        // again.
-        let refresh_at = refresh_at.map(|at| Instant::from_std(at).max(now + REFRESH_INTERVAL));
+        // If the token is already due for renewal, delay the next attempt.
+        let refresh_at = refresh_at.map(|at| Instant::from_std(at).max(now + MIN_REFRESH_INTERVAL));
         self.login = Login::Idle { refresh_at };
         self.become_ready(now);
     }
@@ -64,10 +63,11 @@ impl Engine {
         now: Instant,
     ) {
         let Some(identity) = &options.identity else { return };
-        let asked = core::mem::replace(&mut self.login, Login::Due { at: now + REFUSED_POLL });
-        let with_password = matches!(asked, Login::Asked { permit: Some(_), .. });
-        let refusal = if with_password { identity.explained(refusal) } else { refusal };
-        if with_password && blames_the_password(refusal.code) {
+        let previous =
+            core::mem::replace(&mut self.login, Login::Due { at: now + REFUSED_RETRY_INTERVAL });
+        let with_password = matches!(previous, Login::InFlight { permit: Some(_), .. });
+        let refusal = if with_password { identity.with_password_hint(refusal) } else { refusal };
+        if with_password && is_password_refusal(refusal.code) {
             let user = identity.user().map_or("", UserName::as_str);
             warn!(engine = %self.endpoint, user, %refusal, "login refused; not tried again for a \
                 while");
@@ -76,19 +76,19 @@ impl Engine {
             if let Some(serial) = self.token_serial.take() {
                 identity.token_refused(serial, &refusal, now.into_std());
             }
-            drop(asked);
+            drop(previous);
             self.log_in(identity, options, now);
             return;
         } else {
             warn!(engine = %self.endpoint, %refusal, "login refused; tried again in a second");
         }
         if !self.ready {
-            self.last_error = Some(Fault::Login(refusal.clone()).to_string());
+            self.last_error = Some(ConnectionError::Login(refusal.clone()).to_string());
             self.login_refusal = Some(refusal);
         }
     }
 
-    /// The engine no longer knows the session of this connection.
+    /// Handles the end of this connection's session.
     pub(in crate::pool) fn session_ended(
         &mut self,
         options: &PoolOptions,
@@ -101,8 +101,8 @@ impl Engine {
         if let Some(serial) = self.token_serial.take() {
             identity.token_refused(serial, refusal, now.into_std());
         }
-        let earliest = self.logged_in_at.map_or(now, |at| at + LOGIN_INTERVAL);
-        if matches!(self.login, Login::Asked { .. }) {
+        let earliest = self.logged_in_at.map_or(now, |at| at + MIN_LOGIN_INTERVAL);
+        if matches!(self.login, Login::InFlight { .. }) {
         } else if earliest <= now {
             self.log_in(identity, options, now);
         } else {
@@ -110,20 +110,20 @@ impl Engine {
         }
     }
 
-    /// The engine serves nothing until it is restarted, which closes this connection. Until then
-    /// only a login is tried once in a while.
+    /// Handles an engine that refuses all work, for example because it is sealed. Only periodic
+    /// logins are sent until it recovers.
     pub(in crate::pool) fn stopped(&mut self, refusal: &Refusal, now: Instant) {
         warn!(engine = %self.endpoint, %refusal, "engine stopped");
         self.ready = false;
-        self.last_error = Some(Fault::Login(refusal.clone()).to_string());
-        self.login = Login::Due { at: now + REFUSED_POLL };
+        self.last_error = Some(ConnectionError::Login(refusal.clone()).to_string());
+        self.login = Login::Due { at: now + REFUSED_RETRY_INTERVAL };
     }
 
-    /// Logs in anew by the uid, if connections to other machines have lost the token.
-    pub(super) fn log_in_for_others(&mut self, options: &PoolOptions, now: Instant) {
+    /// Logs in again by uid if remote connections need a new token.
+    pub(super) fn renew_token_for_remote(&mut self, options: &PoolOptions, now: Instant) {
         if let (Some(identity), Endpoint::Unix(_)) = (&options.identity, &self.endpoint)
-            && self.logged_in_at.is_some_and(|at| at + REFRESH_INTERVAL <= now)
-            && identity.take_wish_for_token()
+            && self.logged_in_at.is_some_and(|at| at + MIN_REFRESH_INTERVAL <= now)
+            && identity.take_token_request()
         {
             self.log_in(identity, options, now);
         }
@@ -132,8 +132,8 @@ impl Engine {
     pub(super) fn log_in(&mut self, identity: &Arc<Identity>, options: &PoolOptions, now: Instant) {
         let Some(session) = &mut self.session else { return };
         let Some(credential) = identity.credential_for(&self.endpoint, now.into_std()) else {
-            self.login = Login::Due { at: now + TOKEN_POLL };
-            self.last_error = Some(Fault::NoLocalSession.to_string());
+            self.login = Login::Due { at: now + TOKEN_POLL_INTERVAL };
+            self.last_error = Some(ConnectionError::NoLocalSession.to_string());
             return;
         };
         let (sent, permit) = match credential {
@@ -143,27 +143,27 @@ impl Engine {
             }
             Credential::Login { login, permit } => (session.login(&login), Some(permit)),
             Credential::Wait => {
-                self.login = Login::Due { at: now + LOGIN_POLL };
+                self.login = Login::Due { at: now + LOGIN_POLL_INTERVAL };
                 return;
             }
             Credential::Refused(refusal) => {
-                self.login = Login::Due { at: now + REFUSED_POLL };
-                self.last_error = Some(Fault::Login(refusal.clone()).to_string());
+                self.login = Login::Due { at: now + REFUSED_RETRY_INTERVAL };
+                self.last_error = Some(ConnectionError::Login(refusal.clone()).to_string());
                 self.login_refusal = Some(refusal);
                 return;
             }
             Credential::Unavailable(error) => {
-                self.login = Login::Due { at: now + REFUSED_POLL };
-                self.last_error = Some(Fault::Identity(error).to_string());
+                self.login = Login::Due { at: now + REFUSED_RETRY_INTERVAL };
+                self.last_error = Some(ConnectionError::Identity(error).to_string());
                 return;
             }
         };
         match sent {
             Ok(()) => {
-                self.login = Login::Asked { until: now + options.login_timeout, permit };
+                self.login = Login::InFlight { until: now + options.login_timeout, permit };
                 self.wake_writer();
             }
-            Err(_) => self.close_with(Fault::NoRoom),
+            Err(_) => self.close_with(ConnectionError::NoCapacity),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Asks one engine about its shared store. Like a ping, this is no call and counts nowhere.
+//! Polls one engine for the health of its shared store. Like pings, polls are not counted as calls.
 
 use std::time::Duration;
 
@@ -6,27 +6,28 @@ use keycore_wire::{RefusalCode, ReplyError, StoreHealth, StoreStatus};
 use tokio::time::Instant;
 
 use super::{Engine, PoolOptions, Tag};
-use crate::operation::ends_the_session;
+use crate::operation::requires_login;
 
-/// How often an engine with a shared store is asked.
+/// The polling interval for an engine with a shared store.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often any other engine is asked: its store may be published, or its session ended.
+/// The polling interval for other engines, whose store may become shared or whose session may end.
 const SLOW_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct StoreInquiry {
-    /// `None` while an answer is awaited, or if the engine is too old to give one.
+pub(super) struct StorePoll {
+    /// `None` while a poll is in flight, or if the engine is too old to support it.
     pub(super) due: Option<Instant>,
     last: Option<(StoreStatus, Instant)>,
 }
 
 impl Engine {
-    /// Returns the last answer with its time counted down, and asks again if that is due.
+    /// Returns the last status, adjusted for its age, and sends a poll if one is due.
     pub(in crate::pool) fn store_status(&mut self, now: Instant) -> Option<StoreStatus> {
         let is_due = self.is_healthy() && self.store.due.is_some_and(|due| due <= now);
-        let session = self.session.as_mut().filter(|session| is_due && session.has_room());
-        if session.is_some_and(|session| session.own_request(Tag::Store, &StoreHealth).is_ok()) {
+        let session = self.session.as_mut().filter(|session| is_due && session.has_capacity());
+        if session.is_some_and(|session| session.internal_request(Tag::Store, &StoreHealth).is_ok())
+        {
             self.store.due = None;
             self.wake_writer();
         }
@@ -50,9 +51,9 @@ impl Engine {
         match reply {
             Ok(status) => self.store.last = Some((status, now)),
             Err(ReplyError::Refused(refusal)) if refusal.code == RefusalCode::UnknownOperation => {
-                self.store = StoreInquiry::default();
+                self.store = StorePoll::default();
             }
-            Err(ReplyError::Refused(refusal)) if ends_the_session(refusal.code) => {
+            Err(ReplyError::Refused(refusal)) if requires_login(refusal.code) => {
                 self.session_ended(options, &refusal, now);
             }
             Err(_) => {}

@@ -1,18 +1,19 @@
-//! Engines that die, freeze, or come back.
+//! Tests with engines that crash, freeze or recover.
 
 use super::*;
 
 #[test]
-fn what_is_in_flight_on_a_killed_engine_is_answered_by_the_other() {
+fn requests_in_flight_fail_over_when_an_engine_is_killed() {
     run(async {
         let mut setup = Setup::new(2).await;
         setup.engines[0].script(|request| match request {
-            Request::TlsSign(_) => Action::Never,
-            _ => Action::Normally,
+            Request::TlsSign(_) => Action::Ignore,
+            _ => Action::Reply,
         });
         let pool = setup.pool.clone();
         let calls = spawn_local(async move { sign_many(&pool, 64).await });
-        until("some are in flight", || setup.engines[0].behaviour.count("TlsSign") >= 10).await;
+        wait_until("some are in flight", || setup.engines[0].behaviour.count("TlsSign") >= 10)
+            .await;
         let before = Instant::now();
         setup.engines[0].kill();
         let (_, errors) = calls.await.unwrap();
@@ -26,7 +27,7 @@ fn what_is_in_flight_on_a_killed_engine_is_answered_by_the_other() {
 }
 
 #[test]
-fn a_frozen_engine_costs_milliseconds_and_is_used_again_when_it_thaws() {
+fn frozen_engine_is_bypassed_and_reused_after_recovery() {
     run(async {
         let setup = Setup::new(2).await;
         for _ in 0..10 {
@@ -53,8 +54,10 @@ fn a_frozen_engine_costs_milliseconds_and_is_used_again_when_it_thaws() {
         assert_eq!(setup.pool.status()[0].counters.requests, requests, "a suspect is not asked");
 
         setup.engines[0].freeze(false);
-        until("it is used again", || setup.state(0) == EngineState::Connected { in_flight: 0 })
-            .await;
+        wait_until("it is used again", || {
+            setup.state(0) == EngineState::Connected { in_flight: 0 }
+        })
+        .await;
         assert!(sign_many(&setup.pool, 40).await.1.is_empty());
         let status = &setup.pool.status()[0];
         assert!(status.counters.requests > requests);
@@ -67,7 +70,7 @@ fn a_frozen_engine_costs_milliseconds_and_is_used_again_when_it_thaws() {
 }
 
 #[test]
-fn suspicion_moves_what_the_budget_does_not_allow_to_hedge() {
+fn calls_of_a_suspected_engine_are_reassigned_without_budget() {
     run(async {
         let hedging = Hedging { percent: 0, burst: 2, ..Hedging::default() };
         let setup = Setup::with(2, |options| options.hedging = Some(hedging)).await;
@@ -84,7 +87,7 @@ fn suspicion_moves_what_the_budget_does_not_allow_to_hedge() {
 }
 
 #[test]
-fn slow_engines_are_not_asked_twice_beyond_the_budget() {
+fn hedging_stays_within_the_budget() {
     run(async {
         let hedging = Hedging {
             percent: 10,
@@ -96,8 +99,8 @@ fn slow_engines_are_not_asked_twice_beyond_the_budget() {
         for engine in &setup.engines {
             engine.behaviour.max_in_flight.set(1000);
             engine.script(|request| match request {
-                Request::TlsSign(_) => Action::After(Duration::from_millis(15)),
-                _ => Action::Normally,
+                Request::TlsSign(_) => Action::Delay(Duration::from_millis(15)),
+                _ => Action::Reply,
             });
         }
         for _ in 0..50 {
@@ -115,8 +118,8 @@ fn slow_operations_are_never_hedged() {
         let setup = Setup::new(2).await;
         for engine in &setup.engines {
             engine.script(|request| match request {
-                Request::DeleteKey(_) => Action::After(Duration::from_secs(3)),
-                _ => Action::Normally,
+                Request::DeleteKey(_) => Action::Delay(Duration::from_secs(3)),
+                _ => Action::Reply,
             });
         }
         let delete = DeleteKey { key: KeyId([1; 16]) };
@@ -129,13 +132,13 @@ fn slow_operations_are_never_hedged() {
 }
 
 #[test]
-fn what_may_not_be_repeated_is_not() {
+fn non_repeatable_request_is_not_retried() {
     run(async {
         let mut setup = Setup::new(2).await;
         for engine in &setup.engines {
             engine.script(|request| match request {
-                Request::DeleteKey(_) => Action::Never,
-                _ => Action::Normally,
+                Request::DeleteKey(_) => Action::Ignore,
+                _ => Action::Reply,
             });
         }
         let pool = setup.pool.clone();
@@ -143,27 +146,27 @@ fn what_may_not_be_repeated_is_not() {
             pool.call(&DeleteKey { key: KeyId([1; 16]) }, Instant::now() + Duration::from_secs(5))
                 .await
         });
-        let count = |setup: &Setup, at: usize| setup.engines[at].behaviour.count("DeleteKey");
-        until("it is in flight", || count(&setup, 0) + count(&setup, 1) == 1).await;
-        let asked = usize::from(count(&setup, 1) == 1);
-        setup.engines[asked].kill();
+        let count = |setup: &Setup, index: usize| setup.engines[index].behaviour.count("DeleteKey");
+        wait_until("it is in flight", || count(&setup, 0) + count(&setup, 1) == 1).await;
+        let requested = usize::from(count(&setup, 1) == 1);
+        setup.engines[requested].kill();
         let result = call.await.unwrap();
         assert!(
             matches!(result, Err(Error::OutcomeUnknown { operation: "DeleteKey" })),
             "{result:?}"
         );
-        assert_eq!(count(&setup, 1 - asked), 0);
+        assert_eq!(count(&setup, 1 - requested), 0);
     });
 }
 
 #[test]
-fn with_all_engines_down_calls_fail_fast_and_say_why() {
+fn calls_fail_fast_with_reasons_when_all_engines_are_down() {
     run(async {
         let mut setup = Setup::new(2).await;
         for engine in &mut setup.engines {
             engine.kill();
         }
-        until("it shows", || setup.usable() == 0).await;
+        wait_until("it shows", || setup.usable() == 0).await;
         let start = Instant::now();
         let error = sign(&setup.pool, b"nobody", Duration::from_secs(5)).await.unwrap_err();
         assert!((495..=520).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
@@ -179,14 +182,15 @@ fn a_restart_of_the_only_engine_fails_no_call() {
     run(async {
         let mut setup = Setup::new(1).await;
         setup.engines[0].script(|request| match request {
-            Request::TlsSign(_) => Action::Never,
-            _ => Action::Normally,
+            Request::TlsSign(_) => Action::Ignore,
+            _ => Action::Reply,
         });
         let pool = setup.pool.clone();
         let calls = spawn_local(async move { sign_many(&pool, 20).await });
-        until("they are in flight", || setup.engines[0].behaviour.count("TlsSign") == 20).await;
+        wait_until("they are in flight", || setup.engines[0].behaviour.count("TlsSign") == 20)
+            .await;
         setup.engines[0].kill();
-        setup.engines[0].script(|_| Action::Normally);
+        setup.engines[0].script(|_| Action::Reply);
         sleep(Duration::from_millis(250)).await;
         setup.engines[0].restart();
         let (_, errors) = calls.await.unwrap();
@@ -202,14 +206,14 @@ fn an_engine_that_comes_back_is_used_within_200_ms() {
         sleep(Duration::from_secs(15)).await;
         setup.engines[0].restart();
         let back = Instant::now();
-        until("it is used again", || setup.usable() == 2).await;
+        wait_until("it is used again", || setup.usable() == 2).await;
         assert!(back.elapsed() <= Duration::from_millis(205), "{:?}", back.elapsed());
         assert_eq!(setup.cluster.passwords_tried.get(), 1, "the token served");
     });
 }
 
 #[test]
-fn with_all_engines_frozen_the_deadline_is_kept() {
+fn calls_fail_at_their_deadline_when_all_engines_are_frozen() {
     run(async {
         let setup = Setup::new(2).await;
         for engine in &setup.engines {
@@ -227,27 +231,27 @@ fn with_all_engines_frozen_the_deadline_is_kept() {
 }
 
 #[test]
-fn pings_find_a_frozen_engine_without_traffic_and_it_is_dropped_at_last() {
+fn pings_detect_and_disconnect_an_idle_frozen_engine() {
     run(async {
         let setup = Setup::new(2).await;
         setup.engines[1].freeze(true);
         let start = Instant::now();
-        until("it is suspect", || matches!(setup.state(1), EngineState::Suspect { .. })).await;
+        wait_until("it is suspect", || matches!(setup.state(1), EngineState::Suspect { .. })).await;
         assert!(start.elapsed() < Duration::from_millis(1_500), "{:?}", start.elapsed());
-        until("it is dropped", || setup.pool.status()[1].counters.losses == 1).await;
+        wait_until("it is dropped", || setup.pool.status()[1].counters.losses == 1).await;
         assert!((10..12).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
         setup.engines[1].freeze(false);
-        until("it is used again", || setup.usable() == 2).await;
+        wait_until("it is used again", || setup.usable() == 2).await;
     });
 }
 
 #[test]
-fn refusals_that_another_engine_may_not_share_go_there() {
+fn engine_specific_refusals_fail_over() {
     run(async {
         let setup = Setup::new(2).await;
         setup.engines[0].script(|request| match request {
             Request::TlsSign(_) => Action::Refuse(RefusalCode::Overloaded),
-            _ => Action::Normally,
+            _ => Action::Reply,
         });
         let (slowest, errors) = sign_many(&setup.pool, 50).await;
         assert!(errors.is_empty() && slowest < Duration::from_millis(2), "{slowest:?} {errors:?}");
@@ -255,7 +259,7 @@ fn refusals_that_another_engine_may_not_share_go_there() {
 
         setup.engines[1].script(|request| match request {
             Request::TlsSign(_) => Action::Refuse(RefusalCode::Overloaded),
-            _ => Action::Normally,
+            _ => Action::Reply,
         });
         let before: usize =
             setup.engines.iter().map(|engine| engine.behaviour.count("TlsSign")).sum();
@@ -271,38 +275,37 @@ fn refusals_that_another_engine_may_not_share_go_there() {
 }
 
 #[test]
-fn an_engine_that_does_nothing_attracts_no_calls() {
+fn unavailable_engine_gets_no_calls() {
     for code in [RefusalCode::SelfTestFailed, RefusalCode::Sealed] {
-        attracts_no_calls(code);
+        assert_engine_gets_no_calls(code);
     }
 }
 
-fn attracts_no_calls(code: RefusalCode) {
+fn assert_engine_gets_no_calls(code: RefusalCode) {
     run(async move {
         let setup = Setup::new(2).await;
         assert!(sign_many(&setup.pool, 50).await.1.is_empty());
         setup.engines[0].script(move |request| match request {
-            Request::Hello(_) => Action::Normally,
+            Request::Hello(_) => Action::Reply,
             _ => Action::Refuse(code),
         });
-        let asked = || setup.engines[0].behaviour.count("TlsSign");
-        let before = asked();
-        // The requests go one after the other, so that the engine that refuses immediately always
-        // has the fewest outstanding requests.
+        let requested = || setup.engines[0].behaviour.count("TlsSign");
+        let before = requested();
+        // Sequential requests make the refusing engine always look the least busy.
         for _ in 0..50 {
             sign(&setup.pool, b"message", Duration::from_secs(5)).await.unwrap();
         }
-        assert_eq!(asked() - before, 1, "the first refusal is enough");
+        assert_eq!(requested() - before, 1, "the first refusal is enough");
         assert!(!setup.state(0).is_usable(), "{:?}", setup.state(0));
 
-        setup.engines[0].script(|_| Action::Normally);
-        until("it is used again after it was started anew", || setup.state(0).is_usable()).await;
+        setup.engines[0].script(|_| Action::Reply);
+        wait_until("it is used again after a restart", || setup.state(0).is_usable()).await;
         assert!(sign_many(&setup.pool, 50).await.1.is_empty());
     });
 }
 
 #[test]
-fn refusals_for_good_are_not_retried() {
+fn permanent_refusals_are_not_retried() {
     run(async {
         let setup = Setup::new(2).await;
         let find = FindKey { key: KeySelector::Id(KeyId([1; 16])) };
@@ -312,9 +315,9 @@ fn refusals_for_good_are_not_retried() {
             matches!(&error, Error::Refused(refusal) if refusal.code == RefusalCode::NotFound),
             "{error}"
         );
-        let asked: usize =
+        let requested: usize =
             setup.engines.iter().map(|engine| engine.behaviour.count("FindKey")).sum();
-        assert_eq!(asked, 1);
+        assert_eq!(requested, 1);
     });
 }
 
@@ -342,8 +345,10 @@ fn a_stall_of_this_thread_is_not_blamed_on_the_engines() {
         options.identity = Some(identity(PASSWORD));
         let pool = Pool::start(options);
         assert!(pool.ready(Instant::now() + Duration::from_secs(10)).await);
-        until("both are ready", || pool.status().iter().all(|engine| engine.state.is_usable()))
-            .await;
+        wait_until("both are ready", || {
+            pool.status().iter().all(|engine| engine.state.is_usable())
+        })
+        .await;
         for round in 1..=3 {
             let calls = spawn_local({
                 let pool = pool.clone();

@@ -1,15 +1,15 @@
-//! One identity is logged in on many connections.
+//! Tests of one identity that is shared by many connections.
 
 use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 
 #[test]
-fn a_process_has_its_password_hashed_once() {
+fn password_is_hashed_once_per_process() {
     run(async {
         let dir = tempfile::tempdir().unwrap();
         let cluster = Cluster::new();
-        cluster.hash_takes.set(Duration::from_millis(80));
+        cluster.hash_time.set(Duration::from_millis(80));
         let engines: Vec<_> =
             (0..3).map(|n| FakeEngine::start(dir.path(), &format!("{n}.sock"), &cluster)).collect();
         let shared = identity(PASSWORD);
@@ -22,7 +22,7 @@ fn a_process_has_its_password_hashed_once() {
             .collect();
         let usable =
             |pool: &Pool| pool.status().iter().filter(|engine| engine.state.is_usable()).count();
-        until("all are ready", || pools.iter().all(|pool| usable(pool) == 3)).await;
+        wait_until("all are ready", || pools.iter().all(|pool| usable(pool) == 3)).await;
         assert_eq!((cluster.passwords_tried.get(), cluster.resumes.get()), (1, 11));
     });
 }
@@ -35,7 +35,7 @@ fn an_ended_session_is_renewed_without_a_lost_call() {
         setup.cluster.end_all_sessions();
         let (_, errors) = sign_many(&setup.pool, 50).await;
         assert!(errors.is_empty(), "{errors:?}");
-        until("both are back", || setup.usable() == 2).await;
+        wait_until("both are back", || setup.usable() == 2).await;
         assert_eq!(setup.cluster.passwords_tried.get(), 2);
     });
 }
@@ -59,12 +59,12 @@ fn a_session_is_renewed_before_it_expires() {
 }
 
 #[test]
-fn a_session_that_never_holds_costs_few_hashes() {
+fn repeatedly_ended_session_causes_few_logins() {
     run(async {
         let setup = Setup::new(1).await;
         setup.engines[0].script(|request| match request {
             Request::TlsSign(_) => Action::Refuse(RefusalCode::SessionEnded),
-            _ => Action::Normally,
+            _ => Action::Reply,
         });
         let start = Instant::now();
         while start.elapsed() < Duration::from_secs(10) {
@@ -86,7 +86,7 @@ fn a_session_that_never_holds_costs_few_hashes() {
 }
 
 #[test]
-fn a_wrong_password_locks_no_account_and_a_new_file_is_read() {
+fn wrong_password_backs_off_until_the_file_changes() {
     run(async {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("password");
@@ -117,7 +117,7 @@ fn a_wrong_password_locks_no_account_and_a_new_file_is_read() {
 }
 
 #[test]
-fn without_an_identity_a_refused_login_is_the_callers_business() {
+fn not_logged_in_is_returned_without_an_identity() {
     run(async {
         let setup = Setup::with(1, |options| options.identity = None).await;
         let error = sign(&setup.pool, b"nobody", Duration::from_secs(5)).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Engines in other zones and on other machines, and those that come or go while the pool works.
+//! Tests of engine distances, and of adding and removing engines.
 
 use keycore_wire::frame::{self, MAX_FRAME};
 use keycore_wire::{ClusterState, HelloReply, Limits, Reply, UserDelete, VERSION};
@@ -7,15 +7,15 @@ use rustls::{ClientConfig, RootCertStore};
 use super::*;
 use crate::endpoint::{ClientTls, Endpoint, TcpEndpoint};
 use crate::members::Distance;
-use crate::operation::Traits;
+use crate::operation::OperationInfo;
 use crate::pool::PoolEngine;
 use crate::pool::dispatch::Dispatch;
 
 impl Setup {
-    /// Makes these engines the pool's, the far ones marked.
-    fn place(&self, engines: &[(usize, bool)]) {
-        let placed = |&(at, is_far): &(usize, bool)| PoolEngine {
-            endpoint: self.engines[at].endpoint.clone(),
+    /// Sets the pool's engines, given as `(index, is_far)`.
+    fn set_engines(&self, engines: &[(usize, bool)]) {
+        let placed = |&(index, is_far): &(usize, bool)| PoolEngine {
+            endpoint: self.engines[index].endpoint.clone(),
             distance: if is_far { Distance::OtherZone } else { Distance::Near },
         };
         self.pool.set_engines(&engines.iter().map(placed).collect::<Vec<_>>());
@@ -25,8 +25,8 @@ impl Setup {
         self.engines.iter().map(|engine| engine.behaviour.count("TlsSign")).collect()
     }
 
-    /// Signs one after the other, and returns how many requests each engine got for that.
-    async fn sign_in_turn(&self, count: usize) -> Vec<usize> {
+    /// Signs sequentially, and returns how many of the requests each engine received.
+    async fn sign_sequentially(&self, count: usize) -> Vec<usize> {
         let before = self.signatures();
         for _ in 0..count {
             sign(&self.pool, b"message", Duration::from_secs(5)).await.unwrap();
@@ -37,114 +37,115 @@ impl Setup {
 
 fn refuse(engine: &FakeEngine, code: RefusalCode) {
     engine.script(move |request| match request {
-        Request::Hello(_) => Action::Normally,
+        Request::Hello(_) => Action::Reply,
         _ => Action::Refuse(code),
     });
 }
 
 #[test]
-fn far_engines_are_asked_when_near_ones_are_full_dead_or_cut_off() {
+fn far_engines_are_used_when_near_ones_are_busy_down_or_cut_off() {
     run(async {
         let mut setup = Setup::with(3, |options| options.hedging = None).await;
-        setup.place(&[(0, false), (1, false), (2, true)]);
-        assert_eq!(setup.sign_in_turn(40).await, [20, 20, 0]);
+        setup.set_engines(&[(0, false), (1, false), (2, true)]);
+        assert_eq!(setup.sign_sequentially(40).await, [20, 20, 0]);
 
         assert!(sign_many(&setup.pool, 200).await.1.is_empty());
         assert!(setup.signatures()[2] > 40, "they had many requests: {:?}", setup.signatures());
 
         refuse(&setup.engines[0], RefusalCode::CutOff);
-        let asked = setup.sign_in_turn(40).await;
-        assert!(asked[0] <= 1 && asked[1] >= 39 && asked[2] <= 1, "{asked:?}");
+        let requested = setup.sign_sequentially(40).await;
+        assert!(requested[0] <= 1 && requested[1] >= 39 && requested[2] <= 1, "{requested:?}");
         setup.engines[1].kill();
-        assert_eq!(setup.sign_in_turn(40).await, [0, 0, 40]);
+        assert_eq!(setup.sign_sequentially(40).await, [0, 0, 40]);
 
-        setup.engines[0].script(|_| Action::Normally);
-        until("a near one is back", || setup.state(0).is_usable()).await;
-        assert_eq!(setup.sign_in_turn(40).await, [40, 0, 0]);
+        setup.engines[0].script(|_| Action::Reply);
+        wait_until("a near one is back", || setup.state(0).is_usable()).await;
+        assert_eq!(setup.sign_sequentially(40).await, [40, 0, 0]);
     });
 }
 
 #[test]
-fn a_machine_that_can_change_nothing_goes_on_signing() {
+fn engine_that_cannot_write_keeps_signing() {
     run(async {
         let setup = Setup::with(2, |options| options.hedging = None).await;
-        setup.place(&[(0, false), (1, true)]);
+        setup.set_engines(&[(0, false), (1, true)]);
         setup.engines[0].script(|request| match request {
             Request::UserDelete(_) => Action::Refuse(RefusalCode::StoreUnavailable),
-            _ => Action::Normally,
+            _ => Action::Reply,
         });
         let delete = UserDelete { name: "bob".parse().unwrap() };
         let delete =
             async || setup.pool.call(&delete, Instant::now() + Duration::from_secs(1)).await;
-        // It may have been made: the store can fail after a change as well as before.
+        // The change is not retried, because the store may have failed after applying it.
         assert!(matches!(delete().await, Err(Error::Refused(_))));
         delete().await.unwrap();
-        assert_eq!(setup.sign_in_turn(10).await, [10, 0]);
+        assert_eq!(setup.sign_sequentially(10).await, [10, 0]);
         sleep(Duration::from_secs(6)).await;
         assert!(delete().await.is_err(), "it is tried again after a while");
     });
 }
 
 #[test]
-fn an_engine_that_can_t_read_its_store_is_left_alone_for_a_while() {
+fn engine_that_cannot_read_its_store_is_avoided_temporarily() {
     run(async {
         let setup = Setup::with(2, |options| options.hedging = None).await;
         setup.engines[0].script(|request| match request {
             Request::TlsSign(_) => Action::Refuse(RefusalCode::StoreUnavailable),
-            _ => Action::Normally,
+            _ => Action::Reply,
         });
-        assert_eq!(setup.sign_in_turn(40).await, [1, 40]);
+        assert_eq!(setup.sign_sequentially(40).await, [1, 40]);
         assert!(setup.state(0).is_usable(), "it is asked if there is no other");
         sleep(Duration::from_secs(6)).await;
-        setup.engines[0].script(|_| Action::Normally);
-        assert_eq!(setup.sign_in_turn(40).await, [20, 20]);
+        setup.engines[0].script(|_| Action::Reply);
+        assert_eq!(setup.sign_sequentially(40).await, [20, 20]);
     });
 }
 
 #[test]
-fn the_way_to_another_zone_is_not_late() {
+fn cross_zone_latency_does_not_trigger_hedges() {
     run(async {
         let setup = Setup::new(2).await;
-        setup.place(&[(0, false), (1, true)]);
+        setup.set_engines(&[(0, false), (1, true)]);
         for _ in 0..10 {
             assert!(sign_many(&setup.pool, 64).await.1.is_empty());
         }
         assert_eq!(setup.pool.counters().hedge_delay, Hedging::default().floor);
         setup.engines[1].script(|request| match request {
-            Request::TlsSign(_) => Action::After(Duration::from_millis(10)),
-            _ => Action::Normally,
+            Request::TlsSign(_) => Action::Delay(Duration::from_millis(10)),
+            _ => Action::Reply,
         });
         refuse(&setup.engines[0], RefusalCode::Sealed);
-        setup.sign_in_turn(200).await;
-        setup.engines[0].script(|_| Action::Normally);
-        until("both are usable", || setup.usable() == 2).await;
-        // Among so many answers of the near one, those of the far one would all count as late.
-        setup.sign_in_turn(6_000).await;
+        setup.sign_sequentially(200).await;
+        setup.engines[0].script(|_| Action::Reply);
+        wait_until("both are usable", || setup.usable() == 2).await;
+        // In pool-wide statistics dominated by the near engine, every reply of the far one would
+        // look late.
+        setup.sign_sequentially(6_000).await;
         assert_eq!(setup.pool.counters().hedge_delay, Hedging::default().floor);
         let before = setup.pool.counters().hedges;
-        let asked = setup.signatures()[1];
+        let requested = setup.signatures()[1];
         assert!(sign_many(&setup.pool, 64).await.1.is_empty());
-        assert!(setup.signatures()[1] > asked, "the near one was full");
+        assert!(setup.signatures()[1] > requested, "the near one was full");
         assert_eq!(setup.pool.counters().hedges, before);
     });
 }
 
 #[test]
-fn engines_come_and_go_without_a_lost_call() {
+fn adding_and_removing_engines_loses_no_call() {
     run(async {
         let setup = Setup::new(3).await;
         let connects = || setup.pool.status()[0].counters.connects;
-        setup.place(&[(0, false), (1, false)]);
-        until("the third one has no connection", || {
+        setup.set_engines(&[(0, false), (1, false)]);
+        wait_until("the third one has no connection", || {
             setup.engines[2].behaviour.connections.get() == 0
         })
         .await;
         assert_eq!((setup.pool.status().len(), connects()), (2, 1));
 
-        // A change in flight at an engine that leaves is answered, and not given up.
+        // A change in flight at a removed engine still completes.
         setup.engines[1].script(|request| match request {
-            Request::DeleteKey(_) => Action::After(Duration::from_millis(50)),
-            _ => Action::Normally,
+            Request::DeleteKey(_) => Action::Delay(Duration::from_millis(50)),
+            _ => Action::Reply,
         });
         refuse(&setup.engines[0], RefusalCode::Sealed);
         sign(&setup.pool, b"message", Duration::from_secs(1)).await.unwrap();
@@ -153,16 +154,16 @@ fn engines_come_and_go_without_a_lost_call() {
             pool.call(&DeleteKey { key: KeyId([1; 16]) }, Instant::now() + Duration::from_secs(1))
                 .await
         });
-        until("it is in flight", || setup.engines[1].behaviour.count("DeleteKey") == 1).await;
-        setup.engines[0].script(|_| Action::Normally);
-        setup.place(&[(0, false), (2, false)]);
+        wait_until("it is in flight", || setup.engines[1].behaviour.count("DeleteKey") == 1).await;
+        setup.engines[0].script(|_| Action::Reply);
+        setup.set_engines(&[(0, false), (2, false)]);
         change.await.unwrap().unwrap();
-        until("the second one has no connection", || {
+        wait_until("the second one has no connection", || {
             setup.engines[1].behaviour.connections.get() == 0
         })
         .await;
-        until("the others are ready", || setup.usable() == 2).await;
-        assert_eq!(setup.sign_in_turn(10).await, [5, 0, 5]);
+        wait_until("the others are ready", || setup.usable() == 2).await;
+        assert_eq!(setup.sign_sequentially(10).await, [5, 0, 5]);
         let (_, engine) = setup
             .pool
             .call_attributed(&Random { length: 1 }, Instant::now() + Duration::from_secs(1))
@@ -170,9 +171,9 @@ fn engines_come_and_go_without_a_lost_call() {
             .unwrap();
         let name = setup.pool.engine_name(engine).unwrap();
         assert!(name.ends_with("0.sock") || name.ends_with("2.sock"), "{name}");
-        setup.place(&[(1, false)]);
-        until("it is back", || setup.usable() == 1).await;
-        assert_eq!(setup.sign_in_turn(10).await, [0, 10, 0]);
+        setup.set_engines(&[(1, false)]);
+        wait_until("it is back", || setup.usable() == 1).await;
+        assert_eq!(setup.sign_sequentially(10).await, [0, 10, 0]);
     });
 }
 
@@ -189,7 +190,7 @@ fn two_machines(now: Instant) -> Dispatch {
             port,
             name: None,
             tls: tls.clone(),
-            is_beside_local: false,
+            has_local_engines: false,
         })
     };
     let addresses =
@@ -204,47 +205,47 @@ fn two_machines(now: Instant) -> Dispatch {
         Ok(())
     })
     .unwrap();
-    for at in 0..addresses.len() {
-        dispatch.opened(at, now);
-        dispatch.session(at).unwrap().space()[..hello.len()].copy_from_slice(&hello);
-        dispatch.received(at, hello.len(), now);
+    for index in 0..addresses.len() {
+        dispatch.opened(index, now);
+        dispatch.session(index).unwrap().read_buffer()[..hello.len()].copy_from_slice(&hello);
+        dispatch.received(index, hello.len(), now);
     }
     dispatch
 }
 
 #[test]
-fn a_late_call_goes_to_another_machine_and_not_to_a_neighbour() {
+fn hedge_goes_to_another_host() {
     let start = Instant::now();
     let mut dispatch = two_machines(start);
-    let traits = const { Traits::of::<TlsSign<'_>>() };
+    let info = const { OperationInfo::of::<TlsSign<'_>>() };
     let keys: Vec<_> = (0..64)
-        .map(|_| dispatch.begin(traits, Vec::new(), start + Duration::from_secs(5), start))
+        .map(|_| dispatch.begin(info, Vec::new(), start + Duration::from_secs(5), start))
         .collect();
     dispatch.tick(start + Duration::from_millis(21));
     assert_eq!(dispatch.counters().hedges, 64);
     for key in keys {
-        let asked: Vec<_> =
+        let requested: Vec<_> =
             dispatch.call(key).unwrap().attempts().map(|attempt| attempt.engine / 2).collect();
-        assert!(asked == [0, 1] || asked == [1, 0], "{asked:?}");
+        assert!(requested == [0, 1] || requested == [1, 0], "{requested:?}");
     }
 }
 
 #[test]
-fn machines_are_asked_for_every_ten_seconds_uncounted_and_an_older_engine_once() {
+fn machines_are_polled_every_ten_seconds_unless_unsupported() {
     run(async {
         let setup = Setup::new(2).await;
         setup.engines[1].script(|request| match request {
             Request::ListMachines(_) => Action::Refuse(RefusalCode::UnknownOperation),
-            _ => Action::Normally,
+            _ => Action::Reply,
         });
-        let (began, mut told) = (Instant::now(), Vec::new());
-        until("three lists", || {
-            told.extend(setup.pool.machine_lists());
-            told.len() == 3
+        let (began, mut lists) = (Instant::now(), Vec::new());
+        wait_until("three lists", || {
+            lists.extend(setup.pool.machine_lists());
+            lists.len() == 3
         })
         .await;
         assert_eq!(began.elapsed().as_secs(), 20);
-        assert!(told.iter().all(|(from, _)| *from == setup.engines[0].endpoint));
+        assert!(lists.iter().all(|(from, _)| *from == setup.engines[0].endpoint));
         assert_eq!(setup.engines[1].behaviour.count("ListMachines"), 1);
         assert_eq!((setup.usable(), setup.pool.counters().calls), (2, 0));
         assert_eq!(setup.pool.status()[0].counters.answers, 0);

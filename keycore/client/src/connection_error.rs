@@ -1,4 +1,4 @@
-//! The faults that end a connection.
+//! Errors that close a connection.
 
 use std::io;
 use std::time::Duration;
@@ -8,19 +8,20 @@ use keycore_wire::Refusal;
 use crate::identity::IdentityError;
 use crate::session::ProtocolError;
 
-/// Why a connection ended or could not be made.
+/// The reason why a connection was closed or could not be opened.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Fault {
+pub(crate) enum ConnectionError {
     #[error("can't connect: {0}")]
     Connect(io::Error),
     #[error("the connection broke: {0}")]
     Io(io::Error),
     #[error("the engine closed the connection")]
     Closed,
-    #[error("{who}{error}", who = at_fault(.0), error = .0)]
+    #[error("{prefix}{error}", prefix = message_prefix(.0), error = .0)]
     Protocol(#[from] ProtocolError),
     #[error("no answer to {what} within {} ms", .after.as_millis())]
-    Silent { what: &'static str, after: Duration },
+    Timeout { what: &'static str, after: Duration },
+    /// `hsm-proxy` matches on the prefix of this message in `EngineStatus::last_error`.
     #[error("login refused: {0}")]
     Login(Refusal),
     #[error("{0}")]
@@ -28,12 +29,12 @@ pub(crate) enum Fault {
     #[error("it sees no uid, so it needs a password or a session from an engine of this machine")]
     NoLocalSession,
     #[error("the engine's limits leave no room for a login")]
-    NoRoom,
+    NoCapacity,
     #[error("it is not an engine of this pool any more")]
-    Left,
+    Removed,
 }
 
-/// An engine that refuses a client is not broken, so the message must not say that.
-fn at_fault(error: &ProtocolError) -> &'static str {
+/// Returns the message prefix for a protocol error. An engine that refuses the hello is not broken.
+fn message_prefix(error: &ProtocolError) -> &'static str {
     if matches!(error, ProtocolError::HelloRefused(_)) { "" } else { "broken engine: " }
 }
