@@ -112,12 +112,12 @@ mod tests {
     }
 
     #[test]
-    fn the_definition_is_sound() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn lines_of_the_manual_parse() {
+    fn documented_command_lines_parse() {
         for line in [
             "hsm cluster init",
             "hsm cluster init --unseal passphrase",
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_command_lines_are_rejected() {
         for line in [
             "hsm login --password-file a --password-fd 3",
             "hsm --tls-name hsm.example.org:2223 cluster info",

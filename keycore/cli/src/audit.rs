@@ -1,13 +1,13 @@
-//! `hsm audit`: reads and verifies logs. Needs an engine only for the anchors and the key.
+//! `hsm audit`: reads and verifies audit logs. Only fetching anchors or the key needs an engine.
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
 use crate::connection::Connection;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file::OutputFile;
-use crate::output::{Answer, Format};
+use crate::output::{Format, Output};
 
 mod anchors;
 mod cloudtrail;
@@ -20,7 +20,7 @@ mod verify;
 
 use anchors::TrustArguments;
 use export::{ExportFormat, export};
-pub(crate) use filter::Moment;
+pub(crate) use filter::TimeArgument;
 use filter::{Filter, FilterArguments};
 use syslog::{Host, Syslog};
 use tail::tail;
@@ -87,8 +87,7 @@ pub(crate) enum AuditCommand {
     },
 }
 
-/// Help about the filters. No engine is asked, so `--user` selects records here instead of logging
-/// in.
+/// Help text for the filters. These commands don't log in, so `--user` selects records instead.
 const FILTERS: &str = "A record is shown if it meets all of the given conditions: --since, \
                        --until, --operation, --replica, --refused and --user, which is the user \
                        of the record here. This needs no engine.";
@@ -102,7 +101,7 @@ pub(crate) struct LogDirectory {
 }
 
 impl AuditCommand {
-    pub(crate) fn run(&self, connection: &Connection, output: Format) -> Result<Answer, Failure> {
+    pub(crate) fn run(&self, connection: &Connection, output: Format) -> Result<Output, CliError> {
         match self {
             // The anchors are read first: if the log grows meanwhile, it still contains them.
             Self::Verify { log, trust } => verify(&log.dir, &trust.load(connection)?),

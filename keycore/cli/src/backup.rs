@@ -1,4 +1,4 @@
-//! `hsm backup`: makes, lists, verifies and restores backups.
+//! `hsm backup`: creates, lists, verifies and restores backups.
 
 use std::cell::RefCell;
 use std::io::{ErrorKind, Read};
@@ -17,12 +17,12 @@ use keycore_wire::{
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::cluster::{Method, is_uncertain};
+use crate::cluster::{UnsealOptions, is_outcome_unknown};
 use crate::connection::Connection;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file;
-use crate::machines::NotAsked;
-use crate::output::{Answer, shell_path, table, timestamp};
+use crate::machines::SkippedMachines;
+use crate::output::{Output, shell_path, table, timestamp};
 use crate::query::list_users;
 
 mod keygen;
@@ -50,14 +50,14 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         identity: IdentityFiles,
         #[command(flatten)]
-        unseal: Box<Method>,
+        unseal: Box<UnsealOptions>,
     },
     /// Generate an identity that decrypts backups, and the recipient for the engine's
     /// configuration; needs no engine
     Keygen(Keygen),
 }
 
-/// The identity that opens a backup.
+/// The files with the identity that decrypts a backup.
 #[derive(Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct IdentityFiles {
@@ -71,12 +71,13 @@ pub(crate) struct IdentityFiles {
 }
 
 impl BackupCommand {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         match self {
             Self::Create => connection.as_user(|user| {
-                let made = user.call(&BackupCreate)?;
-                let text = format!("made and verified {}: {}", made.name, describe(&made.content));
-                Ok(Answer::new(text, view(&made)))
+                let created = user.call(&BackupCreate)?;
+                let text =
+                    format!("made and verified {}: {}", created.name, describe(&created.content));
+                Ok(Output::new(text, view(&created)))
             }),
             Self::List => list(connection),
             Self::Verify { file, identity } => verify(connection, file, &identity.read()?),
@@ -89,32 +90,32 @@ impl BackupCommand {
 }
 
 impl IdentityFiles {
-    fn read(&self) -> Result<Identity, Failure> {
-        let bad = |path: &Path, problem: String| Failure::Content {
+    fn read(&self) -> Result<Identity, CliError> {
+        let invalid = |path: &Path, problem: String| CliError::Content {
             path: path.to_owned(),
             problem,
             advice: Some("hsm backup keygen generates identities and shares".to_owned()),
         };
         if let Some(path) = &self.identity {
             return Identity::parse(&read_key_text(path)?)
-                .map_err(|error| bad(path, error.to_string()));
+                .map_err(|error| invalid(path, error.to_string()));
         }
         let mut shares = Vec::new();
         for path in &self.shares {
             let share = CustodianShare::parse(&keycore_files::line(&read_key_text(path)?));
-            shares.push(share.map_err(|error| bad(path, error.to_string()))?);
+            shares.push(share.map_err(|error| invalid(path, error.to_string()))?);
         }
-        CustodianShare::combine(shares).map_err(|error| Failure::Usage(error.to_string()))
+        CustodianShare::combine(shares).map_err(|error| CliError::Usage(error.to_string()))
     }
 }
 
-/// Longest file with an identity or a share, in bytes. It may be in UTF-16, or encrypted.
-const LONGEST: usize = 4 * Identity::MAX_TEXT;
+/// The maximum length of an identity or share file in bytes, allowing for UTF-16 and encryption.
+const MAX_FILE_LEN: usize = 4 * Identity::MAX_TEXT;
 
-/// Reads the text of an identity or of a share. If age has encrypted the file, the error says how
-/// to decrypt it, because this happens when a cluster must be restored and time is short.
-fn read_key_text(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    let text = keycore_files::utf8(&file::read_secret(path, LONGEST)?);
+/// Reads an identity or a share. If the file is encrypted with age, the error explains how to
+/// decrypt it, because the operator may be in the middle of a disaster recovery.
+fn read_key_text(path: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
+    let text = keycore_files::utf8(&file::read_secret(path, MAX_FILE_LEN)?);
     let is_armored = text.trim_ascii_start().starts_with(b"-----BEGIN AGE ENCRYPTED FILE-----");
     if is_armored || Foreign::of(&text) == Some(Foreign::Age) {
         let path = path.to_owned();
@@ -123,7 +124,7 @@ fn read_key_text(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
              then name /dev/shm/identity",
             shell_path(&path)
         );
-        return Err(Failure::Content {
+        return Err(CliError::Content {
             path,
             problem: "it is encrypted by age".to_owned(),
             advice: Some(advice),
@@ -140,22 +141,22 @@ fn restore(
     connection: &Connection,
     file: &Path,
     identity: &Identity,
-    unseal: &Method,
-) -> Result<Answer, Failure> {
+    unseal: &UnsealOptions,
+) -> Result<Output, CliError> {
     let files = unseal.reserve_files()?;
     let mut client = connection.connect()?;
     client.call(&BackupRestore { identity: secret(identity), rehearse: false }).map_err(
         |error| match error {
             ClientError::Refused(refusal) if refusal.code == RefusalCode::WrongClusterState => {
-                Failure::Advised {
+                CliError::Advised {
                     error: ClientError::Refused(refusal),
-                    advice: ANOTHER_STORE.into(),
+                    advice: EXISTING_CLUSTER_ADVICE.into(),
                 }
             }
-            other => Failure::Engine(other),
+            other => CliError::Engine(other),
         },
     )?;
-    let Some(method) = unseal.chosen() else {
+    let Some(method) = unseal.method() else {
         let content = send_backup(&mut client, file)?;
         let text = format!(
             "restored {}\nSessions from before have ended: hsm login. Anything changed after {} \
@@ -163,30 +164,31 @@ fn restore(
             describe(&content),
             timestamp(content.made_at)
         );
-        return Ok(with_peer_logins(Answer::new(text, content_view(&content)), client));
+        return Ok(with_peer_logins(Output::new(text, content_view(&content)), client));
     };
     send_chunks(&mut client, file)?;
-    let made = client.call(&BackupEndBy { method }).map_err(|error| {
-        if unseal.is_by_custodians() && is_uncertain(&error) {
-            Failure::Advised { error, advice: UNCERTAIN.into() }
+    let created = client.call(&BackupEndBy { method }).map_err(|error| {
+        if unseal.has_custodians() && is_outcome_unknown(&error) {
+            CliError::Advised { error, advice: UNCERTAIN_RESTORE_ADVICE.into() }
         } else {
             with_path(file, error)
         }
     })?;
-    let head = format!("restored {}\nSessions from before have ended: hsm login.", file.display());
-    Ok(with_peer_logins(unseal.answer(head, &made, files, LOST), client))
+    let header =
+        format!("restored {}\nSessions from before have ended: hsm login.", file.display());
+    Ok(with_peer_logins(unseal.deliver_shares(header, &created, files, LOST_OUTPUT_ADVICE), client))
 }
 
-/// Adds the uids that can log in without a password. They come from another machine, where the
-/// same number may have belonged to another program.
-fn with_peer_logins(answer: Answer, client: Client) -> Answer {
+/// Lists the uids that can log in without a password. They were configured on another machine,
+/// where the same uid may have belonged to a different program.
+fn with_peer_logins(output: Output, client: Client) -> Output {
     const ADVICE: &str = "To remove one, as an admin: hsm user set-peer-uid NAME --none";
     let client = RefCell::new(client);
     let users = match list_users(|request| Ok(client.borrow_mut().call(request)?)) {
         Ok(users) => users,
         // The restore has succeeded. An engine that is sealed now can't list its users.
         Err(failure) => {
-            return answer.with("peer_logins", Value::Null).note(format!(
+            return output.with("peer_logins", Value::Null).note(format!(
                 "The backup may let uids of this machine log in without a password. They can't be \
                  listed now ({failure}).\n\
                  Check the column PEER UID of hsm user list as soon as the engine is unsealed. \
@@ -201,31 +203,31 @@ fn with_peer_logins(answer: Answer, client: Client) -> Answer {
         lines.push_str(&format!("  uid {uid} as {} ({})\n", user.name, user.role));
         views.push(json!({ "user": user.name, "role": user.role.to_string(), "uid": uid }));
     }
-    let answer = answer.with("peer_logins", views.into());
+    let output = output.with("peer_logins", views.into());
     if lines.is_empty() {
-        return answer;
+        return output;
     }
-    answer.note(format!(
+    output.note(format!(
         "On this machine, these uids can now log in without a password:\n{lines}\
          Check that each belongs to the intended program here. {ADVICE}"
     ))
 }
 
 /// Advice if the engine already has a cluster.
-const ANOTHER_STORE: &str = "a backup is restored into an engine without a cluster, before any hsm \
+const EXISTING_CLUSTER_ADVICE: &str = "a backup is restored into an engine without a cluster, before any hsm \
                              cluster init: stop this one, give it an \
                              empty state-dir, and start it again";
 
-/// What it means if shares of a restored cluster were made but could not be printed or written.
-const LOST: &str = "the restored cluster is unsealed by shares, and some of them are lost: stop \
+/// Advice if the shares of a restored cluster could not be printed or written.
+const LOST_OUTPUT_ADVICE: &str = "the restored cluster is unsealed by shares, and some of them are lost: stop \
                     its engines, remove the store, and restore again";
 
-/// Advice if the connection was lost during the restore, so that its result is unknown.
-const UNCERTAIN: &str = "the cluster may be restored, and need shares that nobody has: see hsm \
+/// Advice if the connection was lost, so that the outcome of the restore is unknown.
+const UNCERTAIN_RESTORE_ADVICE: &str = "the cluster may be restored, and need shares that nobody has: see hsm \
                          cluster info; if it is sealed, stop its engines, remove the store, and \
                          restore again";
 
-fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<Answer, Failure> {
+fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<Output, CliError> {
     let mut client = connection.connect()?;
     let content = if client.hello().state == ClusterState::Uninitialized {
         client.call(&BackupRestore { identity: secret(identity), rehearse: true })?;
@@ -239,48 +241,48 @@ fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<A
     };
     let text =
         format!("{} is intact, every record decrypts: {}", file.display(), describe(&content));
-    Ok(Answer::new(text, content_view(&content)))
+    Ok(Output::new(text, content_view(&content)))
 }
 
-/// Sends a whole backup and returns its content.
-fn send_backup(client: &mut Client, path: &Path) -> Result<BackupContent, Failure> {
+/// Uploads a backup, and returns the engine's summary of it.
+fn send_backup(client: &mut Client, path: &Path) -> Result<BackupContent, CliError> {
     send_chunks(client, path)?;
     client.call(&BackupEnd).map_err(|error| with_path(path, error))
 }
 
-/// Sends the file in pieces.
-fn send_chunks(client: &mut Client, path: &Path) -> Result<(), Failure> {
-    let failed = |source| Failure::Read { path: path.to_owned(), source };
+/// Uploads a file in chunks.
+fn send_chunks(client: &mut Client, path: &Path) -> Result<(), CliError> {
+    let failed = |source| CliError::Read { path: path.to_owned(), source };
     let mut file = keycore_files::open(path).map_err(failed)?;
-    let (mut piece, mut offset) = (vec![0; MAX_BACKUP_CHUNK], 0);
+    let (mut chunk, mut offset) = (vec![0; MAX_BACKUP_CHUNK], 0);
     loop {
-        let length = match file.read(&mut piece) {
+        let length = match file.read(&mut chunk) {
             Ok(0) => break,
             Ok(length) => length,
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(error) => return Err(failed(error)),
         };
         client
-            .call(&BackupChunk { offset, bytes: &piece[..length] })
+            .call(&BackupChunk { offset, bytes: &chunk[..length] })
             .map_err(|error| with_path(path, error))?;
         offset += length as u64;
     }
     Ok(())
 }
 
-/// If the error is about the content of the file, adds the path of the file.
-fn with_path(path: &Path, error: ClientError) -> Failure {
+/// Adds the path to an error about the file's content.
+fn with_path(path: &Path, error: ClientError) -> CliError {
     match error {
         ClientError::Refused(refusal)
             if matches!(refusal.code, RefusalCode::BadBackup | RefusalCode::WrongIdentity) =>
         {
-            Failure::Content { path: path.to_owned(), problem: refusal.detail, advice: None }
+            CliError::Content { path: path.to_owned(), problem: refusal.detail, advice: None }
         }
-        other => Failure::Engine(other),
+        other => CliError::Engine(other),
     }
 }
 
-fn list(connection: &Connection) -> Result<Answer, Failure> {
+fn list(connection: &Connection) -> Result<Output, CliError> {
     connection.as_user(|user| {
         let (mut rows, mut backups, mut damaged) = (Vec::new(), Vec::new(), Vec::new());
         let mut after: Option<String> = None;
@@ -296,8 +298,8 @@ fn list(connection: &Connection) -> Result<Answer, Failure> {
                 break;
             }
         }
-        let head = ["NAME", "MADE", "REVISION", "USERS", "KEYS", "BYTES", "RECIPIENTS"];
-        let mut text = table(head, &rows);
+        let header = ["NAME", "MADE", "REVISION", "USERS", "KEYS", "BYTES", "RECIPIENTS"];
+        let mut text = table(header, &rows);
         for (name, problem) in &damaged {
             text.push_str(&format!("damaged: {name}: {problem}\n"));
         }
@@ -305,8 +307,8 @@ fn list(connection: &Connection) -> Result<Answer, Failure> {
             .iter()
             .map(|(name, problem)| json!({ "name": name, "problem": problem }))
             .collect();
-        let answer = Answer::new(text, json!({ "backups": backups, "damaged": damaged }));
-        Ok(NotAsked::all_others(user)?.add_to(answer, "backups"))
+        let output = Output::new(text, json!({ "backups": backups, "damaged": damaged }));
+        Ok(SkippedMachines::all_others(user)?.add_to(output, "backups"))
     })
 }
 

@@ -12,30 +12,30 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
-use crate::connection::{Connection, ask_all};
-use crate::failure::Failure;
-use crate::output::{Answer, table, timestamp};
+use crate::connection::{Connection, query_all};
+use crate::error::CliError;
+use crate::output::{Output, table, timestamp};
 use crate::password::NewPassword;
 
+mod backups;
+mod certificate;
 mod custodians;
-mod identity;
+mod health;
 mod machines;
-mod saved;
 mod self_test;
-mod troubles;
 mod unseal;
 
-pub(crate) use unseal::{Method, is_uncertain};
+pub(crate) use unseal::{UnsealOptions, is_outcome_unknown};
 
 use unseal::{Change, UnsealInput};
 
-/// An engine that is silent for this long is shown as unreachable.
+/// The time after which an unresponsive engine is shown as unreachable.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Create the key of a new cluster, and choose how it is unsealed; only once, without a login
-    Init(Method),
+    Init(UnsealOptions),
     /// Submit a custodian's share, or the unseal secret, to every sealed engine; without a login
     Unseal(UnsealInput),
     /// Create the first admin of an initialized cluster; only once, without a login
@@ -53,10 +53,10 @@ pub(crate) enum ClusterCommand {
     RotateKey,
     /// Create the CSR for the engines' network certificate; before activation without a login, then
     /// admins only
-    Csr(identity::Csr),
+    Csr(certificate::Csr),
     /// Install the engines' network certificate, which a CA has issued for the CSR; before
     /// activation without a login, then admins only
-    SetCertificate(identity::SetCertificate),
+    SetCertificate(certificate::SetCertificate),
     /// Show the state of every engine, waiting for at most 5 seconds; without a login. With one,
     /// also the machines that share the store
     Info,
@@ -82,10 +82,10 @@ pub(crate) enum ClusterCommand {
 }
 
 impl ClusterCommand {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         match self {
             Self::Init(method) => method.initialize(connection),
-            Self::Unseal(part) => part.give(connection),
+            Self::Unseal(part) => part.submit(connection),
             Self::ChangeUnseal(change) => change.run(connection),
             Self::RotateKey => {
                 let status = connection.as_user(|user| user.call(&RotateClusterKey))?;
@@ -96,13 +96,13 @@ impl ClusterCommand {
                      are re-encrypted in the background; hsm cluster info shows the progress. \
                      Sessions from before end with it."
                 );
-                Ok(Answer::new(text, view(&status)))
+                Ok(Output::new(text, view(&status)))
             }
             Self::Activate { admin, password } => {
                 let mut client = connection.connect()?;
                 let password = password.read(admin.as_str())?;
                 let status = client.call(&ActivateCluster { admin: admin.clone(), password })?;
-                Ok(Answer::new(
+                Ok(Output::new(
                     format!(
                         "{} is active, {admin} is its first admin; next: hsm login --user {admin}",
                         name_of(&status)
@@ -121,7 +121,7 @@ impl ClusterCommand {
                 );
                 connection.confirm(*yes, &question)?;
                 connection.as_user(|engine| engine.call(&ZeroizeCluster { cluster: *cluster }))?;
-                Ok(Answer::new(
+                Ok(Output::new(
                     format!(
                         "cluster {cluster} is destroyed; its engines restart without a cluster. \
                          Audit logs and backups are left as they are."
@@ -134,36 +134,36 @@ impl ClusterCommand {
     }
 }
 
-fn info(connection: &Connection) -> Result<Answer, Failure> {
+fn info(connection: &Connection) -> Result<Output, CliError> {
     let endpoints = connection.endpoints()?;
     let timeout = connection.timeout().min(TIMEOUT);
-    let replies = ask_all(&endpoints, |endpoint| {
+    let results = query_all(&endpoints, |endpoint| {
         let mut engine = Client::connect(slice::from_ref(endpoint), timeout)?;
-        Ok((engine.call(&ClusterInfo)?, troubles::of(&mut engine)))
+        Ok((engine.call(&ClusterInfo)?, health::fetch(&mut engine)))
     });
-    let (answers, troubles): (Vec<_>, Vec<_>) = replies
+    let (replies, problems): (Vec<_>, Vec<_>) = results
         .into_iter()
         .map(|reply| match reply {
-            Ok((status, troubles)) => (Ok(status), troubles),
+            Ok((status, problems)) => (Ok(status), problems),
             Err(error) => (Err(error), Vec::new()),
         })
         .unzip();
     let rows: Vec<_> =
-        endpoints.iter().zip(&answers).map(|(endpoint, answer)| row(endpoint, answer)).collect();
+        endpoints.iter().zip(&replies).map(|(endpoint, reply)| row(endpoint, reply)).collect();
     let engines: Vec<_> = endpoints
         .iter()
-        .zip(&answers)
-        .zip(&troubles)
-        .map(|((endpoint, answer), troubles)| {
-            let mut engine = match answer {
+        .zip(&replies)
+        .zip(&problems)
+        .map(|((endpoint, reply), problems)| {
+            let mut engine = match reply {
                 Ok(status) => view(status),
                 Err(error) => json!({ "error": reason(error) }),
             };
-            if answer.is_ok() {
-                engine["troubles"] = troubles::json(troubles);
+            if reply.is_ok() {
+                engine["troubles"] = health::json(problems);
             }
             engine["engine"] = endpoint.to_string().into();
-            engine["reachable"] = answer.is_ok().into();
+            engine["reachable"] = reply.is_ok().into();
             engine
         })
         .collect();
@@ -172,8 +172,8 @@ fn info(connection: &Connection) -> Result<Answer, Failure> {
         "USERS", "KEYS",
     ];
     let mut text = table(head, &rows);
-    for (endpoint, answer) in endpoints.iter().zip(&answers) {
-        match answer {
+    for (endpoint, reply) in endpoints.iter().zip(&replies) {
+        match reply {
             Ok(ClusterStatus { failed_self_test: Some(test), .. }) => {
                 text.push_str(&format!("\nstopped: {endpoint}: a self-test failed: {test}"));
             }
@@ -185,45 +185,46 @@ fn info(connection: &Connection) -> Result<Answer, Failure> {
             Err(error) => text.push_str(&format!("\nunreachable: {endpoint}: {}", reason(error))),
         }
     }
-    for (endpoint, troubles) in endpoints.iter().zip(&troubles) {
-        text.push_str(&troubles::lines(&endpoint.to_string(), troubles));
+    for (endpoint, problems) in endpoints.iter().zip(&problems) {
+        text.push_str(&health::lines(&endpoint.to_string(), problems));
     }
-    text.push_str(&unseal::rotation(answers.iter().flatten()));
-    // Every unsealed replica has the same certificate, except for some milliseconds after a change.
-    if let Some(line) = answers.iter().flatten().find_map(identity::line) {
+    text.push_str(&unseal::rotation(replies.iter().flatten()));
+    // All unsealed replicas have the same certificate, except for a few milliseconds after a
+    // change.
+    if let Some(line) = replies.iter().flatten().find_map(certificate::line) {
         text.push_str(&format!("\n{line}"));
     }
-    text.push_str(&saved::lines(answers.iter().flatten()));
+    text.push_str(&backups::lines(replies.iter().flatten()));
     let mut clusters: Vec<_> =
-        answers.iter().flatten().filter_map(|status| status.cluster).collect();
+        replies.iter().flatten().filter_map(|status| status.cluster).collect();
     clusters.sort_unstable();
     clusters.dedup();
     if clusters.len() > 1 {
         text.push_str("\nthese engines belong to different clusters");
     }
-    if answers.iter().all(Result::is_err) {
-        // The table would say nothing more than the errors.
-        return Err(no_engine_answers(answers));
+    if replies.iter().all(Result::is_err) {
+        // A table would add nothing to the errors.
+        return Err(no_engine_error(replies));
     }
     let cluster = clusters.first().map(ToString::to_string);
     let data = json!({ "cluster": cluster, "engines": engines });
-    if !answers.iter().flatten().any(|status| status.state == ClusterState::Active) {
-        return Ok(Answer::new(text, data));
+    if !replies.iter().flatten().any(|status| status.state == ClusterState::Active) {
+        return Ok(Output::new(text, data));
     }
     Ok(machines::info(connection, &endpoints, &text, data))
 }
 
-/// An error with what is wrong with each engine.
-fn no_engine_answers<T>(answers: Vec<Result<T, Error>>) -> Failure {
-    let failures = answers.into_iter().filter_map(Result::err).flat_map(|error| match error {
+/// Combines the errors of all engines into one.
+fn no_engine_error<T>(replies: Vec<Result<T, Error>>) -> CliError {
+    let failures = replies.into_iter().filter_map(Result::err).flat_map(|error| match error {
         Error::NoEngine { engines } => engines,
         _ => Vec::new(),
     });
-    Failure::Engine(Error::NoEngine { engines: failures.collect() })
+    CliError::Engine(Error::NoEngine { engines: failures.collect() })
 }
 
-fn row(endpoint: &Endpoint, answer: &Result<ClusterStatus, Error>) -> [String; 11] {
-    match answer {
+fn row(endpoint: &Endpoint, reply: &Result<ClusterStatus, Error>) -> [String; 11] {
+    match reply {
         Ok(status) => [
             endpoint.to_string(),
             status.failed_self_test.as_ref().map_or(status.state.name(), |_| "stopped").to_owned(),
@@ -246,7 +247,7 @@ fn row(endpoint: &Endpoint, answer: &Result<ClusterStatus, Error>) -> [String; 1
     }
 }
 
-/// The error of one engine, without its name, which is shown already.
+/// Returns an engine's error without its address, which is already shown.
 fn reason(error: &Error) -> String {
     match error {
         Error::NoEngine { engines } => match &engines[..] {
@@ -276,9 +277,9 @@ fn view(status: &ClusterStatus) -> Value {
         "users": status.users,
         "keys": status.keys,
         "failed_self_test": status.failed_self_test,
-        "restored": saved::restored(status),
-        "backups": saved::backups(status),
+        "restored": backups::restored(status),
+        "backups": backups::backups(status),
         "unseal": unseal::json(status),
-        "certificate": identity::json(status),
+        "certificate": certificate::json(status),
     })
 }

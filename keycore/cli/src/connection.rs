@@ -1,4 +1,4 @@
-//! The connection to the engines: which of them, and as which user.
+//! Connects to the engines and logs in.
 
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
@@ -17,15 +17,15 @@ use keycore_wire::{
 };
 use zeroize::Zeroizing;
 
-use crate::failure::{Failure, one_hung_up};
+use crate::error::{CliError, any_closed_connection};
 use crate::key_argument::KeyArgument;
 use crate::output::{eprint, timestamp};
 use crate::password;
 use crate::prompt::confirm;
-use crate::session::{Location, Session, Sessions};
+use crate::session_store::{Location, Session, SessionStore};
 
-/// Pauses before the engines are looked for again, after one has hung up.
-const HANG_UP_PAUSES: [Duration; 3] =
+/// Delays before rediscovering the engines after one has closed the connection.
+const RECONNECT_DELAYS: [Duration; 3] =
     [Duration::from_millis(50), Duration::from_millis(200), Duration::from_millis(500)];
 
 /// Options of every command: the engines, and the user to log in as.
@@ -82,57 +82,57 @@ pub(crate) struct Connection {
     timeout: u64,
 }
 
-/// A logged-in connection.
-pub(crate) struct LoggedIn {
+/// A logged-in client.
+pub(crate) struct UserClient {
     /// In a cell, because rcgen signs through shared references.
     pub(crate) client: RefCell<Client>,
     /// The user that is logged in.
     pub(crate) user: UserName,
-    /// Logs in at other engines, too, with the same session.
+    /// The identity for using the same session at other engines.
     pub(crate) identity: Arc<Identity>,
-    /// The password, if it was given or asked for. None is needed to use a stored session.
+    /// The password, unless a stored session or the uid was used.
     password: Option<Secret>,
-    /// Whether the session was made for this command only, and ends with it.
+    /// Whether the session was created for this command, and ends with it.
     is_temporary: bool,
     /// Whether the command only proposes its change.
     pub(crate) proposes: bool,
 }
 
-impl LoggedIn {
+impl UserClient {
     /// Sends a request to the engine.
     ///
     /// In `hsm quorum token-sign generate`, a change is only proposed. Then this returns
-    /// [`Failure::Proposed`] with the token.
-    pub(crate) fn call<T: Operation>(&self, operation: &T) -> Result<T::Reply, Failure> {
+    /// [`CliError::Proposed`] with the token.
+    pub(crate) fn call<T: Operation>(&self, operation: &T) -> Result<T::Reply, CliError> {
         if self.proposes && T::ROW.effect != Effect::Read {
             let mut body = Zeroizing::new(Vec::with_capacity(4096));
             encode_request(operation, &mut body)
-                .map_err(|error| Failure::Usage(error.to_string()))?;
+                .map_err(|error| CliError::Usage(error.to_string()))?;
             let token =
                 self.client.borrow_mut().call(&QuorumPropose { operation: Secret::from(body) })?;
-            return Err(Failure::Proposed(Box::new(token)));
+            return Err(CliError::Proposed(Box::new(token)));
         }
         Ok(self.client.borrow_mut().call(operation)?)
     }
 
-    /// The engine in use.
+    /// Returns the endpoint of the current engine.
     pub(crate) fn endpoint(&self) -> Endpoint {
         self.client.borrow().endpoint().clone()
     }
 
-    /// Finds the key that was named. Other users' keys can be named only by their ids: an admin may
-    /// not search for them, and a label is unique only among the keys of one owner.
-    pub(crate) fn find(&self, key: &KeyArgument) -> Result<KeyInfo, Failure> {
+    /// Looks up a key. Other users' keys can only be selected by id: admins can't search for them,
+    /// and labels are only unique per owner.
+    pub(crate) fn find(&self, key: &KeyArgument) -> Result<KeyInfo, CliError> {
         self.call(&FindKey { key: key.0.clone() }).map_err(|failure| match (failure, &key.0) {
             (failure, KeySelector::Id(_)) => failure,
-            (Failure::Engine(error), _) => match refusal_code(&error) {
-                Some(RefusalCode::PermissionDenied) => Failure::Advised {
+            (CliError::Engine(error), _) => match refusal_code(&error) {
+                Some(RefusalCode::PermissionDenied) => CliError::Advised {
                     error,
                     advice: "crypto users have keys: is this the right --user? An admin, who sets \
                              trusted, names a key by its id"
                         .into(),
                 },
-                Some(RefusalCode::NotFound) => Failure::Advised {
+                Some(RefusalCode::NotFound) => CliError::Advised {
                     error,
                     advice:
                         "only your own keys are found by their labels: name one that is shared \
@@ -140,43 +140,43 @@ impl LoggedIn {
                              hsm key list shows it"
                             .into(),
                 },
-                _ => Failure::Engine(error),
+                _ => CliError::Engine(error),
             },
             (failure, _) => failure,
         })
     }
 
-    /// Sends a request that only works with the right key. If the data are older than the last
-    /// rotation, they need the key before it, which can be named only by its id.
-    pub(crate) fn call_by<T: Operation>(
+    /// Like [`UserClient::call`], for decrypting or verifying with `key`. If that fails for a
+    /// rotated key, the error suggests the previous version, which can only be selected by id.
+    pub(crate) fn call_with_key<T: Operation>(
         &self,
         key: &KeyInfo,
         operation: &T,
-    ) -> Result<T::Reply, Failure> {
+    ) -> Result<T::Reply, CliError> {
         self.call(operation).map_err(|failure| match (failure, key.predecessor) {
-            (Failure::Engine(error), Some(old))
+            (CliError::Engine(error), Some(old))
                 if matches!(
                     refusal_code(&error),
                     Some(RefusalCode::DecryptionFailed | RefusalCode::WrongSignature)
                 ) =>
             {
                 let found = self.call(&FindKey { key: KeySelector::Id(old) }).ok();
-                Failure::Advised { error, advice: before_rotation(old, found.as_ref()).into() }
+                CliError::Advised { error, advice: rotation_advice(old, found.as_ref()).into() }
             }
             (failure, _) => failure,
         })
     }
 
-    /// The user's password. Asks for it now if the login did not need it.
-    pub(crate) fn password(&self) -> Result<Secret, Failure> {
+    /// Returns the user's password, and prompts for it if the login did not need it.
+    pub(crate) fn password(&self) -> Result<Secret, CliError> {
         match &self.password {
             Some(password) => Ok(password.duplicate()),
-            None => ask_password(&self.user),
+            None => prompt_password(&self.user),
         }
     }
 }
 
-fn before_rotation(old: KeyId, found: Option<&KeyInfo>) -> String {
+fn rotation_advice(old: KeyId, found: Option<&KeyInfo>) -> String {
     match found {
         Some(KeyInfo { retired_until: Some(end), .. }) if *end != KEPT_FOR_EVER => format!(
             "this key replaced id:{old}: use that key for older data and signatures. It is \
@@ -203,18 +203,18 @@ fn refusal_code(error: &Error) -> Option<RefusalCode> {
 }
 
 impl Connection {
-    /// Whether options name engines.
-    pub(crate) fn names_engines(&self) -> bool {
+    /// Returns whether `--engine` was given.
+    pub(crate) fn has_engine_option(&self) -> bool {
         !self.engines.is_empty()
     }
 
-    /// The engines in the order in which they are tried; never empty.
-    pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>, Failure> {
+    /// Returns the engines in the order in which they are tried. The list is never empty.
+    pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>, CliError> {
         let listed = std::env::var_os("HSM_ENGINES").unwrap_or_default();
         let addresses: Vec<EngineAddress> = if !self.engines.is_empty() {
             self.engines.clone()
         } else if !listed.is_empty() {
-            listed_engines(&listed).map_err(|error| unlisted(&error))?
+            listed_engines(&listed).map_err(|error| invalid_engine_list(&error))?
         } else {
             vec![EngineAddress::Unix(SOCKET_DIRECTORY.into())]
         };
@@ -222,8 +222,8 @@ impl Connection {
         Ok(self.tls_files().endpoints_certified_for(self.tls_name()?.as_ref(), addresses)?)
     }
 
-    /// The way to engines on other machines.
-    pub(crate) fn remote_access(&self) -> Result<RemoteAccess, Failure> {
+    /// Loads the TLS settings for remote engines.
+    pub(crate) fn remote_access(&self) -> Result<RemoteAccess, CliError> {
         Ok(self.tls_files().access(self.tls_name()?.as_ref())?)
     }
 
@@ -236,8 +236,8 @@ impl Connection {
         .or_from_variables(|name| std::env::var_os(name))
     }
 
-    /// The name that the certificate of engines at TCP addresses must have, if one is given.
-    fn tls_name(&self) -> Result<Option<TlsName>, Failure> {
+    /// Returns the name to verify remote engines against, if one is configured.
+    fn tls_name(&self) -> Result<Option<TlsName>, CliError> {
         let named = std::env::var_os("HSM_TLS_NAME").filter(|name| !name.is_empty());
         match (&self.tls_name, named) {
             (Some(name), _) => Ok(Some(name.clone())),
@@ -245,24 +245,24 @@ impl Connection {
                 .to_string_lossy()
                 .parse()
                 .map(Some)
-                .map_err(|error| Failure::Usage(format!("$HSM_TLS_NAME: {error}"))),
+                .map_err(|error| CliError::Usage(format!("$HSM_TLS_NAME: {error}"))),
             (None, None) => Ok(None),
         }
     }
 
-    /// How long to wait for an answer.
+    /// Returns the timeout for a reply.
     pub(crate) fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
 
-    /// Connects to the first engine that answers, without a login.
+    /// Connects to the first engine that responds, without logging in.
     ///
-    /// After a reload, the engines end and start again one after the other. One that is about to
-    /// end may be the only one with a socket. If it hangs up, all are looked for again.
-    pub(crate) fn connect(&self) -> Result<Client, Failure> {
-        for pause in HANG_UP_PAUSES {
+    /// A reload restarts the engines one at a time, and the only socket may belong to one that is
+    /// about to exit. If an engine closes the connection, the sockets are therefore listed again.
+    pub(crate) fn connect(&self) -> Result<Client, CliError> {
+        for pause in RECONNECT_DELAYS {
             match Client::connect(&self.endpoints()?, self.timeout()) {
-                Err(Error::NoEngine { engines }) if one_hung_up(&engines) => {
+                Err(Error::NoEngine { engines }) if any_closed_connection(&engines) => {
                     std::thread::sleep(pause);
                 }
                 other => return Ok(other?),
@@ -271,20 +271,20 @@ impl Connection {
         Ok(Client::connect(&self.endpoints()?, self.timeout())?)
     }
 
-    /// Runs a command as the user that the options name, or that `hsm login` has logged in, or that
-    /// answers on the terminal. If the session was made for this command only, it ends afterwards.
+    /// Runs a command as the user from `--user` or from `hsm login`, prompting for a password if
+    /// necessary. A session that was created for this command is ended afterwards.
     pub(crate) fn as_user<T>(
         &self,
-        run: impl FnOnce(&LoggedIn) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+        run: impl FnOnce(&UserClient) -> Result<T, CliError>,
+    ) -> Result<T, CliError> {
         let mut client = self.connect()?;
-        let mut password = if self.peer { None } else { self.given_password()? };
-        // A proposal belongs to the stored session. If that is used for a user who changes their
-        // own password, a given password proves who they are.
+        let mut password = if self.peer { None } else { self.configured_password()? };
+        // A proposal must use the stored session. A password is then only used as the current
+        // password, for a proposal that changes it.
         let may_resume = !self.peer && (password.is_none() || self.proposes.get());
         let mut session = if may_resume { self.session(&client)? } else { None };
         if session.is_none() && self.proposes.get() {
-            return Err(Failure::NotLoggedIn {
+            return Err(CliError::NotLoggedIn {
                 what: "a proposal ends with its session, and the session of a single command ends \
                        immediately"
                     .to_owned(),
@@ -301,7 +301,7 @@ impl Connection {
                 let user = self.require_user(&client)?;
                 let given = match password.take() {
                     Some(password) => password,
-                    None => ask_password(&user)?,
+                    None => prompt_password(&user)?,
                 };
                 let identity = Identity::with_password(user.clone(), given.duplicate());
                 password = Some(given);
@@ -311,37 +311,36 @@ impl Connection {
         let mut logged_in = client.login(&identity);
         if let Err(Error::Login(refusal)) = &logged_in
             && refusal.code == RefusalCode::SecondFactorRequired
-            && let Some(kept) = self.session_of(&client, Some(&user))?
+            && let Some(stored) = self.session_for(&client, Some(&user))?
         {
-            // The password is right, and the second factor was shown when the stored session began.
-            identity = kept.identity();
-            session = Some(kept);
+            // The password is correct, and the stored session has already passed the second factor.
+            identity = stored.identity();
+            session = Some(stored);
             logged_in = client.login(&identity);
         }
         if let Err(error) = logged_in {
-            // A session that the engines have ended is useless: the next command asks for the
-            // password.
+            // Delete an ended session, so that the next command prompts for the password.
             if let (Some(session), Error::Login(refusal)) = (&session, &error)
                 && refusal.code == RefusalCode::SessionEnded
             {
-                // If it has only expired because it was not used, a copy of it may still work. Log
-                // it out now: without the stored token, nobody could do that later.
+                // After an idle timeout, a copy of the token may still work. Log it out now,
+                // because that is impossible once the token is deleted.
                 let _ = client.call(&Logout);
-                session.forget_if_kept()?;
+                session.delete_if_current()?;
             }
             return Err(error.into());
         }
         if let Some(session) = &session
             && let Some(renewed) = identity.token()
         {
-            // The session remains valid without this, but expires earlier.
+            // If this fails, the session remains valid but expires earlier.
             if let Err(failure) = session.renew(&renewed) {
                 let what = "the session ends as if it was not used now";
                 eprint(&format!("hsm: warning: {failure}; {what}\n"));
             }
         }
         let is_temporary = session.is_none();
-        let logged_in = LoggedIn {
+        let logged_in = UserClient {
             client: RefCell::new(client),
             user,
             identity,
@@ -350,17 +349,16 @@ impl Connection {
             proposes: self.proposes.get(),
         };
         let outcome = run(&logged_in);
-        let lost = outcome.as_ref().is_err_and(Failure::is_lost_connection);
+        let lost = outcome.as_ref().is_err_and(CliError::is_lost_connection);
         if logged_in.is_temporary && !lost {
-            // A failure is ignored: the session expires anyway, and the result of the command
-            // counts.
+            // Ignore errors: the session expires anyway, and the command's result takes precedence.
             let _ = logged_in.call(&Logout);
         }
         outcome
     }
 
-    /// Sends a request as the user that is logged in or named, or without a login if there is none.
-    pub(crate) fn as_user_if_any<T: Operation>(&self, operation: &T) -> Result<T::Reply, Failure> {
+    /// Sends a request as the named or logged-in user, or anonymously if there is none.
+    pub(crate) fn as_user_if_any<T: Operation>(&self, operation: &T) -> Result<T::Reply, CliError> {
         let mut client = self.connect()?;
         if self.has_user(&client)? {
             drop(client);
@@ -370,79 +368,82 @@ impl Connection {
         }
     }
 
-    /// Whether an option names a user, or one is logged in.
-    pub(crate) fn has_user(&self, client: &Client) -> Result<bool, Failure> {
+    /// Returns whether the options name a user or one is logged in.
+    pub(crate) fn has_user(&self, client: &Client) -> Result<bool, CliError> {
         Ok(self.peer || self.user.is_some() || self.session(client)?.is_some())
     }
 
-    /// From now on the command only proposes its change.
+    /// Makes the command propose its change instead of applying it.
     pub(crate) fn propose_only(&self) {
         self.proposes.set(true);
     }
 
-    /// Asks for a "yes" on the terminal, unless it was given or the change is only proposed.
-    pub(crate) fn confirm(&self, yes: bool, question: &str) -> Result<(), Failure> {
+    /// Prompts for confirmation, unless `yes` is set or the change is only proposed.
+    pub(crate) fn confirm(&self, yes: bool, question: &str) -> Result<(), CliError> {
         if yes || self.proposes.get() { Ok(()) } else { confirm(question) }
     }
 
-    /// Whether to log in by the uid of this process.
+    /// Returns whether `--peer` was given.
     pub(crate) fn by_peer(&self) -> bool {
         self.peer
     }
 
-    /// The password of `--user`: from the options or the credentials, or else from the terminal.
-    pub(crate) fn password(&self, user: &UserName) -> Result<Secret, Failure> {
-        match self.given_password()? {
+    /// Returns the password from the options or systemd's credentials, or prompts for it.
+    pub(crate) fn password(&self, user: &UserName) -> Result<Secret, CliError> {
+        match self.configured_password()? {
             Some(password) => Ok(password),
-            None => ask_password(user),
+            None => prompt_password(user),
         }
     }
 
-    /// The session that `hsm login` has stored for this cluster.
-    pub(crate) fn session(&self, client: &Client) -> Result<Option<Session>, Failure> {
-        self.session_of(client, self.user.as_ref())
+    /// Returns the session that `hsm login` has stored for this cluster.
+    pub(crate) fn session(&self, client: &Client) -> Result<Option<Session>, CliError> {
+        self.session_for(client, self.user.as_ref())
     }
 
-    fn session_of(
+    fn session_for(
         &self,
         client: &Client,
         user: Option<&UserName>,
-    ) -> Result<Option<Session>, Failure> {
-        for session in kept(client, user)? {
-            if !session.is_from_elsewhere || self.is_known(client, &session)? {
+    ) -> Result<Option<Session>, CliError> {
+        for session in stored_sessions(client, user)? {
+            if !session.is_from_other_address || self.accepts_session(client, &session)? {
                 return Ok(Some(session));
             }
         }
         Ok(None)
     }
 
-    /// Whether the engine in use knows a session that was made at another address. A replica at
-    /// another port does; another cluster with the same id does not.
-    pub(crate) fn is_known(&self, client: &Client, session: &Session) -> Result<bool, Failure> {
-        let mut another =
-            Client::connect(core::slice::from_ref(client.endpoint()), self.timeout())?;
-        match another.login(&session.identity()) {
+    /// Returns whether the current engine accepts a session that was created at another address. A
+    /// replica at another port does, but another cluster with the same id does not.
+    pub(crate) fn accepts_session(
+        &self,
+        client: &Client,
+        session: &Session,
+    ) -> Result<bool, CliError> {
+        let mut probe = Client::connect(core::slice::from_ref(client.endpoint()), self.timeout())?;
+        match probe.login(&session.identity()) {
             Ok(()) => Ok(true),
             Err(Error::Login(_)) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// The user to log in as: the one that the options name, or else the one that is logged in.
-    pub(crate) fn require_user(&self, client: &Client) -> Result<UserName, Failure> {
+    /// Returns the user from `--user`, or else the one that is logged in.
+    pub(crate) fn require_user(&self, client: &Client) -> Result<UserName, CliError> {
         if let Some(user) = &self.user {
             return Ok(user.clone());
         }
-        let kept = self.session(client)?;
-        kept.map(|session| session.user.clone()).ok_or_else(|| Failure::NotLoggedIn {
+        let stored = self.session(client)?;
+        stored.map(|session| session.user.clone()).ok_or_else(|| CliError::NotLoggedIn {
             what: "nobody is logged in".to_owned(),
             advice: "name the user with --user NAME, or log in first: hsm login --user NAME"
                 .to_owned(),
         })
     }
 
-    /// The password that the options or the credentials of the service have.
-    pub(crate) fn given_password(&self) -> Result<Option<Secret>, Failure> {
+    /// Returns the password from the options or systemd's credentials, if there is one.
+    pub(crate) fn configured_password(&self) -> Result<Option<Secret>, CliError> {
         match password::given(self.password_file.as_deref(), self.password_fd)? {
             Some(password) => Ok(Some(password)),
             None => password::credential(),
@@ -450,39 +451,42 @@ impl Connection {
     }
 }
 
-/// Asks all engines at once, so that those that don't answer cost the timeout only once.
-pub(crate) fn ask_all<T: Send>(
+/// Queries all engines in parallel, so that their timeouts overlap.
+pub(crate) fn query_all<T: Send>(
     endpoints: &[Endpoint],
-    ask: impl Fn(&Endpoint) -> Result<T, Error> + Sync,
+    query: impl Fn(&Endpoint) -> Result<T, Error> + Sync,
 ) -> Vec<Result<T, Error>> {
-    let ask = &ask;
+    let query = &query;
     std::thread::scope(|scope| {
-        let asked: Vec<_> =
-            endpoints.iter().map(|endpoint| scope.spawn(move || ask(endpoint))).collect();
-        asked
+        let threads: Vec<_> =
+            endpoints.iter().map(|endpoint| scope.spawn(move || query(endpoint))).collect();
+        threads
             .into_iter()
             .map(|thread| thread.join().unwrap_or(Err(Error::DeadlineExceeded)))
             .collect()
     })
 }
 
-/// The sessions that `hsm login` has stored for this cluster. Those that were made at this address
-/// come first.
-pub(crate) fn kept(client: &Client, user: Option<&UserName>) -> Result<Vec<Session>, Failure> {
-    match (Sessions::of_this_user(), client.hello().cluster) {
+/// Returns the sessions that `hsm login` has stored for this cluster, starting with those that were
+/// created at this address.
+pub(crate) fn stored_sessions(
+    client: &Client,
+    user: Option<&UserName>,
+) -> Result<Vec<Session>, CliError> {
+    match (SessionStore::for_current_user(), client.hello().cluster) {
         (Some(sessions), Some(cluster)) => {
-            sessions.find(cluster, &Location::of(client.endpoint()), user)
+            sessions.find(cluster, &Location::new(client.endpoint()), user)
         }
         _ => Ok(Vec::new()),
     }
 }
 
-fn ask_password(user: &UserName) -> Result<Secret, Failure> {
-    password::ask(&format!("Password of {user}: "))
+fn prompt_password(user: &UserName) -> Result<Secret, CliError> {
+    password::prompt(&format!("Password of {user}: "))
 }
 
-fn unlisted(error: &AddressError) -> Failure {
-    Failure::Usage(format!("$HSM_ENGINES: {error}"))
+fn invalid_engine_list(error: &AddressError) -> CliError {
+    CliError::Usage(format!("$HSM_ENGINES: {error}"))
 }
 
 #[cfg(test)]
@@ -492,17 +496,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_variable_that_lists_no_engines_is_a_wrong_usage() {
+    fn invalid_engine_list_is_a_usage_error() {
         let error = listed_engines(OsStr::new("tcp://a:2223:tcp://b:2223")).unwrap_err();
-        assert_eq!(unlisted(&error).exit_code(), Failure::USAGE);
+        assert_eq!(invalid_engine_list(&error).exit_code(), CliError::USAGE);
     }
 
     #[test]
-    fn no_socket_is_a_failure_that_says_where_one_was_looked_for() {
+    fn no_socket_error_names_the_directory() {
         let directory = tempfile::tempdir().unwrap();
         let none = with_directories(vec![EngineAddress::Unix(directory.path().to_owned())]);
-        let failure = Failure::from(none.unwrap_err());
-        assert_eq!(failure.exit_code(), Failure::NO_ENGINE);
+        let failure = CliError::from(none.unwrap_err());
+        assert_eq!(failure.exit_code(), CliError::NO_ENGINE);
         assert!(failure.to_string().contains(&directory.path().display().to_string()), "{failure}");
     }
 }

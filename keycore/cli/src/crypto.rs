@@ -6,10 +6,10 @@ use clap::{Args, Subcommand};
 use keycore_wire::{Hash, MAX_RANDOM, SignMechanism};
 
 use crate::connection::Connection;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file::OutputFile;
 use crate::key_argument::{KeyArgument, SchemeArgument};
-use crate::output::Answer;
+use crate::output::Output;
 
 mod cipher;
 mod derive;
@@ -88,7 +88,7 @@ pub(crate) enum CryptoCommand {
     },
     /// Hash a file
     Digest {
-        #[arg(long, default_value = "sha256", help = hashes())]
+        #[arg(long, default_value = "sha256", help = hash_help())]
         hash: Hash,
         #[command(flatten)]
         data: Data,
@@ -132,14 +132,14 @@ pub(crate) struct Cipher {
     aad_file: Option<PathBuf>,
 }
 
-/// Help of the argument that names a hash.
-fn hashes() -> String {
+/// Returns the help text for `--hash`.
+fn hash_help() -> String {
     let [others @ .., last] = Hash::ALL.map(Hash::name);
     format!("Algorithm: {} or {last}", others.join(", "))
 }
 
 impl CryptoCommand {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         match self {
             Self::Sign { data: Data { out, .. }, .. }
             | Self::Mac { data: Data { out, .. }, .. }
@@ -151,7 +151,7 @@ impl CryptoCommand {
         }
         match self {
             Self::Sign { key, scheme: Some(scheme), data, .. } => {
-                connection.as_user(|engine| signature::by_scheme(engine, key, *scheme, data))
+                connection.as_user(|engine| signature::sign_with_scheme(engine, key, *scheme, data))
             }
             Self::Sign { key, mechanism, prehashed, data, .. } => connection
                 .as_user(|engine| signature::sign(engine, key, *mechanism, *prehashed, data)),

@@ -8,18 +8,17 @@ use std::path::Path;
 use data_encoding::{BASE64, HEXLOWER_PERMISSIVE};
 use zeroize::Zeroizing;
 
-use crate::failure::Failure;
+use crate::error::CliError;
 
 mod output;
 mod reserved;
 mod write;
 
 pub(crate) use output::{CryptoResult, OutputFile};
-pub(crate) use reserved::Reserved;
+pub(crate) use reserved::ReservedFile;
 pub(crate) use write::write;
 
-/// Whether the path means standard output: `-` or one of its names. Then messages must not go
-/// there.
+/// Returns whether the path is `-` or another name of standard output.
 pub(crate) fn is_standard_output(path: &Path) -> bool {
     is_standard_input(path)
         || path.to_str().is_some_and(|path| write::STANDARD_OUTPUT.contains(&path))
@@ -31,75 +30,74 @@ pub(crate) fn is_standard_input(path: &Path) -> bool {
 }
 
 /// Reads a whole file of at most `limit` bytes; `-` is standard input.
-pub(crate) fn read(path: &Path, limit: usize) -> Result<Vec<u8>, Failure> {
+pub(crate) fn read(path: &Path, limit: usize) -> Result<Vec<u8>, CliError> {
     read_secret(path, limit).map(|mut bytes| core::mem::take(&mut *bytes))
 }
 
-/// The same for a secret: no copy of it stays in freed memory.
-pub(crate) fn read_secret(path: &Path, limit: usize) -> Result<Zeroizing<Vec<u8>>, Failure> {
+/// Like [`read`], but leaves no copy of the content in freed memory.
+pub(crate) fn read_secret(path: &Path, limit: usize) -> Result<Zeroizing<Vec<u8>>, CliError> {
     read_checked(path, limit, |_any| Ok(()))
 }
 
-/// The same, but calls `check` with the opened file first; not for standard input.
+/// Like [`read_secret`], but first calls `check` on the opened file, unless it is standard input.
 pub(crate) fn read_checked(
     path: &Path,
     limit: usize,
-    check: impl FnOnce(&Metadata) -> Result<(), Failure>,
-) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    let failed = |source| Failure::Read { path: path.to_owned(), source };
+    check: impl FnOnce(&Metadata) -> Result<(), CliError>,
+) -> Result<Zeroizing<Vec<u8>>, CliError> {
+    let failed = |source| CliError::Read { path: path.to_owned(), source };
     let file = open(path)?;
     if !is_standard_input(path) {
         check(&file.metadata().map_err(failed)?)?;
     }
-    // Large enough from the start, because a buffer that grows leaves copies in memory.
+    // Allocate once, because reallocation would leave copies in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(limit + 2));
-    let most = u64::try_from(limit).unwrap_or(u64::MAX).saturating_add(1);
-    file.take(most).read_to_end(&mut bytes).map_err(failed)?;
+    let read_limit = u64::try_from(limit).unwrap_or(u64::MAX).saturating_add(1);
+    file.take(read_limit).read_to_end(&mut bytes).map_err(failed)?;
     if bytes.len() > limit { Err(too_long(path, limit)) } else { Ok(bytes) }
 }
 
 /// Opens a file for reading; `-` is standard input. Rejects devices, and FIFOs without a writer.
-pub(crate) fn open(path: &Path) -> Result<File, Failure> {
+pub(crate) fn open(path: &Path) -> Result<File, CliError> {
     let opened = if is_standard_input(path) {
-        // A duplicate, because the standard library's own handle has a buffer.
+        // Duplicate the descriptor to bypass the buffer of `Stdin`.
         io::stdin().as_fd().try_clone_to_owned().map(File::from)
     } else {
         keycore_files::open(path)
     };
-    opened.map_err(|source| Failure::Read { path: path.to_owned(), source })
+    opened.map_err(|source| CliError::Read { path: path.to_owned(), source })
 }
 
-fn too_long(path: &Path, limit: usize) -> Failure {
-    Failure::Content {
+fn too_long(path: &Path, limit: usize) -> CliError {
+    CliError::Content {
         path: path.to_owned(),
         problem: format!("longer than {limit} bytes"),
         advice: None,
     }
 }
 
-/// Reads at most `limit` bytes that hsm or openssl has made, either as they are or in Base64.
+/// Reads at most `limit` bytes, which may be raw or encoded in Base64.
 pub(crate) fn read_bytes_or_base64(
     path: &Path,
     limit: usize,
-) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    // Base64 takes four thirds and some newlines. PowerShell's `>` writes UTF-16, which doubles
-    // that.
+) -> Result<Zeroizing<Vec<u8>>, CliError> {
+    // Allow for Base64 with line breaks, doubled because PowerShell's `>` writes UTF-16.
     let bytes = from_base64(read_secret(path, 3 * limit + 64)?);
     if bytes.len() > limit { Err(too_long(path, limit)) } else { Ok(bytes) }
 }
 
-/// Decodes a text in Base64. Returns anything else as it is.
+/// Decodes Base64, and returns any other input unchanged.
 pub(crate) fn from_base64(bytes: Zeroizing<Vec<u8>>) -> Zeroizing<Vec<u8>> {
-    /// Length of the shortest signature, 16 bytes, in Base64. The chance that as many random bytes
-    /// look like Base64 is 1 in 2^48.
-    const SHORTEST: usize = 24;
+    /// The Base64 length of the shortest signature, 16 bytes. That many random bytes look like
+    /// Base64 with a probability of 1 in 2^48.
+    const MIN_LEN: usize = 24;
     let mut text = keycore_files::line(&bytes);
     text.retain(|byte| !byte.is_ascii_whitespace());
-    if text.len() < SHORTEST {
+    if text.len() < MIN_LEN {
         return bytes;
     }
-    let Ok(longest) = BASE64.decode_len(text.len()) else { return bytes };
-    let mut decoded = Zeroizing::new(vec![0; longest]);
+    let Ok(max_len) = BASE64.decode_len(text.len()) else { return bytes };
+    let mut decoded = Zeroizing::new(vec![0; max_len]);
     match BASE64.decode_mut(&text, &mut decoded) {
         Ok(length) => {
             decoded.truncate(length);
@@ -109,8 +107,8 @@ pub(crate) fn from_base64(bytes: Zeroizing<Vec<u8>>) -> Zeroizing<Vec<u8>> {
     }
 }
 
-/// Decodes a digest in hexadecimal digits, as `hsm crypto digest` prints it. Returns anything else
-/// as it is.
+/// Decodes a hexadecimal digest, as `hsm crypto digest` prints it, and returns any other input
+/// unchanged.
 pub(crate) fn from_hexadecimal(bytes: Vec<u8>) -> Vec<u8> {
     let text = keycore_files::line(&bytes);
     match HEXLOWER_PERMISSIVE.decode(&text) {
@@ -143,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_command_prints_the_next_one_reads() {
+    fn signatures_are_read_as_bytes_or_base64() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("signature");
         let signature: Vec<u8> = (0..=255).cycle().take(300).collect();
@@ -154,14 +152,14 @@ mod tests {
         for saved in [signature.clone(), [printed.as_bytes(), b"\n"].concat(), lines, powershell] {
             std::fs::write(&path, &saved).unwrap();
             assert_eq!(**read_bytes_or_base64(&path, 300).unwrap(), signature);
-            assert!(matches!(read_bytes_or_base64(&path, 299), Err(Failure::Content { .. })));
+            assert!(matches!(read_bytes_or_base64(&path, 299), Err(CliError::Content { .. })));
         }
         let short = b"AAAABBBBCCCCDDDD".to_vec();
         assert_eq!(*from_base64(Zeroizing::new(short.clone())), short, "an AES-CMAC, not 12 bytes");
     }
 
     #[test]
-    fn a_printed_digest_is_the_digest() {
+    fn hexadecimal_digest_is_decoded() {
         assert_eq!(from_hexadecimal([&b"0a".repeat(32)[..], b"\n"].concat()), [10; 32]);
         assert_eq!(from_hexadecimal(vec![b'a'; 32]), [b'a'; 32], "a digest of 32 bytes, not of 16");
     }

@@ -2,11 +2,11 @@
 
 use keycore_wire::IdempotencyKey;
 
-use crate::failure::Failure;
+use crate::error::CliError;
 
-/// A random id for a request, so that the engine carries it out only once if it is sent twice.
-pub(crate) fn idempotency_key() -> Result<IdempotencyKey, Failure> {
+/// Generates a random id, so that the engine executes a repeated request only once.
+pub(crate) fn idempotency_key() -> Result<IdempotencyKey, CliError> {
     let mut bytes = [0; 16];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| Failure::NoRandom)?;
+    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| CliError::NoRandom)?;
     Ok(IdempotencyKey(bytes))
 }

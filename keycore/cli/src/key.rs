@@ -1,4 +1,4 @@
-//! `hsm key`: makes, imports, lists, changes and deletes keys.
+//! `hsm key`: generates, imports, lists, changes and deletes keys.
 
 use std::path::{Path, PathBuf};
 
@@ -10,12 +10,12 @@ use keycore_wire::{
 };
 use serde_json::json;
 
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
 use crate::file::{OutputFile, is_standard_input};
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
-use crate::output::{Answer, shell_path, shell_quote};
+use crate::output::{Output, shell_path, shell_quote};
 use crate::wait::Wait;
 
 mod manage;
@@ -25,14 +25,14 @@ mod versions;
 mod view;
 mod wrap;
 
-use manage::{Change, Grace, rotate, set_attribute, share, shares, unshare, zeroize};
+use manage::{Change, GracePeriod, rotate, set_attribute, share, shares, unshare, zeroize};
 use names::{Names, add_to, describe, set_names};
-pub(crate) use names::{given_id, given_label, names_of};
+pub(crate) use names::{fetch_names, parse_given_id, parse_given_label};
 pub(crate) use new::NewKey;
 use new::{Form, Pair, SecretKey};
 use versions::{OlderVersions, States, VersionsCommand, rotate_and_keep, with_state};
 pub(crate) use view::{details, view};
-use view::{details_in, listing, view_in};
+use view::{details_with_state, listing, view_with_state};
 use wrap::{Wrapped, Wrapping, unwrap, wrap};
 
 #[derive(Subcommand)]
@@ -124,7 +124,7 @@ pub(crate) enum KeyCommand {
         /// How long the old key can still verify, decrypt and unwrap: 90s, 15m, 12h, 30d. Then it
         /// is deleted permanently
         #[arg(long, value_name = "TIME", default_value = "30d")]
-        grace: Grace,
+        grace: GracePeriod,
         /// Keep the old key, and all earlier versions, until the whole key is deleted
         #[arg(long, conflicts_with = "grace")]
         keep: bool,
@@ -133,7 +133,7 @@ pub(crate) enum KeyCommand {
         yes: bool,
     },
     #[command(flatten)]
-    OfAllVersions(VersionsCommand),
+    Versioning(VersionsCommand),
     /// Delete all keys and objects of a user permanently; admins only
     Zeroize {
         /// Name of the user
@@ -158,7 +158,7 @@ pub(crate) enum KeyCommand {
 }
 
 impl KeyCommand {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         match self {
             Self::GenerateAsymmetricPair(pair) => {
                 let (algorithm, new) = pair.parts();
@@ -177,10 +177,10 @@ impl KeyCommand {
             Self::List => connection.as_user(list),
             Self::Info { key } => connection.as_user(|engine| {
                 let (key, state) = with_state(engine, engine.find(key)?)?;
-                let names = names_of(engine, key.id)?;
-                let mut data = view_in(&key, state);
+                let names = fetch_names(engine, key.id)?;
+                let mut data = view_with_state(&key, state);
                 add_to(&mut data, &names);
-                Ok(Answer::new(details_in(&key, state) + &describe(&names), data))
+                Ok(Output::new(details_with_state(&key, state) + &describe(&names), data))
             }),
             Self::Public { key, out } => {
                 out.check()?;
@@ -203,12 +203,12 @@ impl KeyCommand {
                 wait.as_user(connection, |engine| unshare(engine, key, with))
             }
             Self::Shares { key } => connection.as_user(|engine| shares(engine, key)),
-            Self::OfAllVersions(command) => command.run(connection),
+            Self::Versioning(command) => command.run(connection),
             Self::Rotate { key, keep: true, .. } => {
                 connection.as_user(|engine| rotate_and_keep(engine, key))
             }
             Self::Rotate { key, grace, yes, keep: false } => {
-                if grace.is_none() {
+                if grace.is_zero() {
                     connection.confirm(
                         *yes,
                         "Without a grace period the old key is deleted permanently within \
@@ -234,20 +234,24 @@ impl KeyCommand {
     }
 }
 
-fn generate(engine: &LoggedIn, algorithm: KeyAlgorithm, new: &NewKey) -> Result<Answer, Failure> {
+fn generate(
+    engine: &UserClient,
+    algorithm: KeyAlgorithm,
+    new: &NewKey,
+) -> Result<Output, CliError> {
     let idempotency_key = idempotency_key()?;
     let key = engine.call(&GenerateKey { idempotency_key, algorithm, template: new.template() })?;
-    Ok(made(&key))
+    Ok(describe_new_key(&key))
 }
 
-/// The answer for a new key. Says how to name it if its label could be taken for something else.
-pub(crate) fn made(key: &KeyInfo) -> Answer {
-    let answer = Answer::new(details(key), view(key));
-    match KeyArgument::of_label(&key.label) {
-        plain if plain == key.label.as_str() => answer,
-        clear => answer.note(format!(
+/// Describes a new key, with a hint if its label is ambiguous on the command line.
+pub(crate) fn describe_new_key(key: &KeyInfo) -> Output {
+    let output = Output::new(details(key), view(key));
+    match KeyArgument::for_label(&key.label) {
+        plain if plain == key.label.as_str() => output,
+        prefixed => output.note(format!(
             "Use {} for this key in commands: its label alone would be read as something else.",
-            shell_quote(clear)
+            shell_quote(prefixed)
         )),
     }
 }
@@ -257,31 +261,31 @@ fn import(
     new: &NewKey,
     form: Form,
     file: &Path,
-) -> Result<Answer, Failure> {
-    // The file is read before the login, because a wrong file is the more frequent mistake.
-    let (plain, doubt) = form.read(file)?;
+) -> Result<Output, CliError> {
+    // Read the file before logging in, because a wrong file is the more common mistake.
+    let (plain, warning) = form.read(file)?;
     let key = connection.as_user(|engine| {
         let idempotency_key = idempotency_key()?;
         engine.call(&ImportKey { idempotency_key, template: new.template(), key: plain })
     })?;
-    let mut answer = made(&key);
-    if let Some(doubt) = doubt {
-        answer = answer.note(doubt);
+    let mut output = describe_new_key(&key);
+    if let Some(warning) = warning {
+        output = output.note(warning);
     }
     if matches!(form, Form::Pem) && !key.attributes.has_any(Attributes::TLS_BOUND) {
-        answer = answer.note(
+        output = output.note(
             "This key is not for a site of hsm-proxy, which requires --usage tls-server: that \
              can't be set later. If it is\nmeant for one, delete it and import it again.",
         );
     }
     if is_standard_input(file) {
-        return Ok(answer.note(
+        return Ok(output.note(
             "If the key came from a file, it is still there, and anyone who can read the file \
              can use the key. When the imported key\nworks, destroy the file and all its copies \
              and backups.",
         ));
     }
-    Ok(answer.note(format!(
+    Ok(output.note(format!(
         "The key is still in {0}, and anyone who can read the file can use the key. When the \
          imported key works, destroy\nthe file and all its copies and backups:  shred -u {0}\n\
          (shred does little on SSDs and copy-on-write file systems; a key generated in an engine \
@@ -290,13 +294,14 @@ fn import(
     )))
 }
 
-fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
+fn list(engine: &UserClient) -> Result<Output, CliError> {
     let own = pages(|after| engine.call(&ListKeys { after, limit: MAX_PAGE }))?;
     let shared = pages(|after| engine.call(&ListSharedKeys { after, limit: MAX_PAGE }))?;
     let session = engine.call(&ListSessionKeys)?.keys;
-    let states = States::ask(engine, own.iter().chain(&shared))?;
-    let views =
-        |keys: &[KeyInfo]| keys.iter().map(|key| view_in(key, states.of(key))).collect::<Vec<_>>();
+    let states = States::fetch(engine, own.iter().chain(&shared))?;
+    let views = |keys: &[KeyInfo]| {
+        keys.iter().map(|key| view_with_state(key, states.get(key))).collect::<Vec<_>>()
+    };
     let data = json!({ "keys": views(&own), "shared": views(&shared), "session": views(&session) });
     let mut text = listing(&own, &states);
     if !shared.is_empty() {
@@ -307,13 +312,13 @@ fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
         text.push_str("\n\nOf this session:\n");
         text.push_str(&listing(&session, &states));
     }
-    Ok(Answer::new(text, data))
+    Ok(Output::new(text, data))
 }
 
 /// Reads all pages of a list and sorts the keys by label.
 fn pages(
-    page: impl Fn(Option<KeyId>) -> Result<KeyPage, Failure>,
-) -> Result<Vec<KeyInfo>, Failure> {
+    page: impl Fn(Option<KeyId>) -> Result<KeyPage, CliError>,
+) -> Result<Vec<KeyInfo>, CliError> {
     let mut keys: Vec<KeyInfo> = Vec::new();
     loop {
         let next = page(keys.last().map(|key| key.id))?;
@@ -328,10 +333,10 @@ fn pages(
 
 fn delete(
     connection: &Connection,
-    engine: &LoggedIn,
+    engine: &UserClient,
     key: &KeyArgument,
     yes: bool,
-) -> Result<Answer, Failure> {
+) -> Result<Output, CliError> {
     let key = engine.find(key)?;
     // After a rotation two keys have the same label.
     let older = OlderVersions::find(engine, &key);
@@ -345,8 +350,8 @@ fn delete(
     );
     connection.confirm(yes, &question)?;
     engine.call(&DeleteKey { key: key.id })?;
-    let answer = Answer::new(format!("deleted key {} ({}){old}", key.label, key.id), view(&key));
+    let output = Output::new(format!("deleted key {} ({}){old}", key.label, key.id), view(&key));
     let advice = "They can still be used. Beginning with the first in this list, block them with \
                   hsm key disable id:ID, or delete each with hsm key delete id:ID.";
-    Ok(older.report(answer, "were not deleted", advice))
+    Ok(older.report(output, "were not deleted", advice))
 }

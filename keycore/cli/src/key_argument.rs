@@ -1,4 +1,4 @@
-//! How a key and a signature scheme are named on the command line.
+//! Parses keys and signature schemes on the command line.
 
 use core::str::FromStr;
 
@@ -34,8 +34,8 @@ impl FromStr for KeyArgument {
 }
 
 impl KeyArgument {
-    /// The unambiguous name of a key with this label.
-    pub(crate) fn of_label(wanted: &KeyLabel) -> String {
+    /// Returns an unambiguous argument for the key with this label.
+    pub(crate) fn for_label(wanted: &KeyLabel) -> String {
         match wanted.as_str().parse() {
             Ok(Self(KeySelector::Label(label)))
                 if label == *wanted && !label.as_str().starts_with('-') =>
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_told_from_labels() {
+    fn ids_are_distinguished_from_labels() {
         let id = "00112233445566778899aabbccddeeff";
         let parse = |text: &str| text.parse::<KeyArgument>().map(|KeyArgument(selector)| selector);
         assert_eq!(parse(id), Ok(KeySelector::Id(id.parse().unwrap())));
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn every_label_has_a_name_that_finds_it() {
+    fn every_label_has_an_unambiguous_argument() {
         let id = "00112233445566778899aabbccddeeff";
         for (label, name) in [
             ("www", "www".to_owned()),
@@ -114,13 +114,13 @@ mod tests {
             ("label:www", "label:label:www".to_owned()),
         ] {
             let label: KeyLabel = label.parse().unwrap();
-            assert_eq!(KeyArgument::of_label(&label), name);
+            assert_eq!(KeyArgument::for_label(&label), name);
             assert_eq!(name.parse(), Ok(KeyArgument(KeySelector::Label(label))));
         }
     }
 
     #[test]
-    fn scheme_names_go_both_ways() {
+    fn scheme_names_round_trip() {
         for scheme in SignatureScheme::ALL.map(SchemeArgument) {
             assert_eq!(scheme.name().parse(), Ok(scheme));
         }

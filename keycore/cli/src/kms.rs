@@ -1,10 +1,10 @@
-//! `hsm kms`: who may call `hsm-kms`, and the keys that it serves. Run as its crypto user.
+//! `hsm kms`: manages the clients and keys of `hsm-kms`. Runs as the gateway's crypto user.
 
 use clap::Subcommand;
 
 use crate::connection::Connection;
-use crate::failure::Failure;
-use crate::output::Answer;
+use crate::error::CliError;
+use crate::output::Output;
 
 mod access_key;
 mod key;
@@ -27,7 +27,7 @@ pub(crate) enum KmsCommand {
 }
 
 impl KmsCommand {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         match self {
             Self::AccessKey(command) => command.run(connection),
             Self::Principal(command) => command.run(connection),

@@ -11,12 +11,12 @@ use keycore_wire::{
 };
 use serde_json::json;
 
-use crate::connection::{Connection, kept};
-use crate::failure::Failure;
+use crate::connection::{Connection, stored_sessions};
+use crate::error::CliError;
 use crate::file;
-use crate::output::{Answer, shell_path, timestamp};
-use crate::own_key::SignedBy;
-use crate::session::{Location, Session, Sessions};
+use crate::output::{Output, shell_path, timestamp};
+use crate::session_store::{Location, Session, SessionStore};
+use crate::signer::SignatureSource;
 
 /// Options for the second factor.
 #[derive(Debug, Args)]
@@ -46,42 +46,45 @@ pub(crate) struct LogIn {
 
 impl LogIn {
     /// Logs in and stores the session.
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
-        let by = match self {
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
+        let method = match self {
             Self { mfa_challenge_out: Some(path), .. } => return challenge(connection, path),
             Self { mfa_challenge: Some(challenge), mfa_signature: Some(signature), .. } => {
                 LoginMethod::Signed(signed(challenge, signature)?)
             }
-            Self { mfa_key: Some(path), .. } => LoginMethod::Factor(SignedBy::file(path)),
+            Self { mfa_key: Some(path), .. } => {
+                LoginMethod::SecondFactor(SignatureSource::file(path))
+            }
             Self { mfa_sign_with: Some(command), .. } => {
-                LoginMethod::Factor(SignedBy::command(command))
+                LoginMethod::SecondFactor(SignatureSource::command(command))
             }
             _ => LoginMethod::Password,
         };
-        log_in(connection, by)
+        log_in(connection, method)
     }
 }
 
-/// The way to log in.
+/// The way in which `hsm login` authenticates.
 enum LoginMethod {
     Password,
     /// A password and a second factor.
-    Factor(SignedBy),
+    SecondFactor(SignatureSource),
     /// The signature of a challenge for which the password was given before.
     Signed(SignedLogin),
 }
 
-/// Longest file with a challenge, in bytes.
-const LONGEST_CHALLENGE: usize = 1024;
+/// The maximum length of a challenge file, in bytes.
+const MAX_CHALLENGE_LEN: usize = 1024;
 
-/// The beginning of every challenge.
-const CHALLENGE: &[u8] = b"hsm login challenge ";
+/// The prefix of every challenge.
+const CHALLENGE_PREFIX: &[u8] = b"hsm login challenge ";
 
 /// Writes a challenge to a file, to be signed elsewhere.
-fn challenge(connection: &Connection, path: &Path) -> Result<Answer, Failure> {
+fn challenge(connection: &Connection, path: &Path) -> Result<Output, CliError> {
     // An earlier challenge is useless and may be replaced; any other file may not.
-    let is_older = path.is_file()
-        && file::read(path, LONGEST_CHALLENGE).is_ok_and(|content| content.starts_with(CHALLENGE));
+    let is_old_challenge = path.is_file()
+        && file::read(path, MAX_CHALLENGE_LEN)
+            .is_ok_and(|content| content.starts_with(CHALLENGE_PREFIX));
     let mut client = connection.connect()?;
     let user = connection.require_user(&client)?;
     let password = connection.password(&user)?;
@@ -89,11 +92,12 @@ fn challenge(connection: &Connection, path: &Path) -> Result<Answer, Failure> {
     let data = json!({ "user": user, "challenge": text });
     if file::is_standard_output(path) {
         // The key signs exactly these bytes.
-        return Ok(Answer::bytes(text.into_bytes().into(), data));
+        return Ok(Output::bytes(text.into_bytes().into(), data));
     }
-    file::write(path, text.as_bytes(), 0o600, is_older).map_err(Failure::never_replaced)?;
+    file::write(path, text.as_bytes(), 0o600, is_old_challenge)
+        .map_err(CliError::without_force_hint)?;
     let path = shell_path(path);
-    Ok(Answer::new(
+    Ok(Output::new(
         format!(
             "wrote the challenge for {user} to {path}, valid for five minutes and one login. \
              Sign it:\n  openssl dgst -sha256 -sign KEY -out SIGNATURE {path}\n  openssl pkeyutl \
@@ -104,9 +108,9 @@ fn challenge(connection: &Connection, path: &Path) -> Result<Answer, Failure> {
     ))
 }
 
-fn signed(challenge: &Path, signature: &Path) -> Result<SignedLogin, Failure> {
-    let text = String::from_utf8(file::read(challenge, LONGEST_CHALLENGE)?).map_err(|_| {
-        Failure::Content {
+fn signed(challenge: &Path, signature: &Path) -> Result<SignedLogin, CliError> {
+    let text = String::from_utf8(file::read(challenge, MAX_CHALLENGE_LEN)?).map_err(|_| {
+        CliError::Content {
             path: challenge.to_owned(),
             problem: "not a login challenge".to_owned(),
             advice: Some("hsm login --mfa-challenge-out FILE".to_owned()),
@@ -118,24 +122,24 @@ fn signed(challenge: &Path, signature: &Path) -> Result<SignedLogin, Failure> {
     })
 }
 
-fn log_in(connection: &Connection, by: LoginMethod) -> Result<Answer, Failure> {
+fn log_in(connection: &Connection, method: LoginMethod) -> Result<Output, CliError> {
     let mut client = connection.connect()?;
     let Some(cluster) =
         client.hello().cluster.filter(|_| client.hello().state == ClusterState::Active)
     else {
-        return Err(Failure::NotLoggedIn {
+        return Err(CliError::NotLoggedIn {
             what: "the cluster has no users yet".to_owned(),
             advice: "first hsm cluster init, then hsm cluster activate".to_owned(),
         });
     };
-    let sessions = Sessions::of_this_user().ok_or_else(|| {
-        Failure::Usage("there is no place for a session: set XDG_RUNTIME_DIR or HOME".to_owned())
+    let sessions = SessionStore::for_current_user().ok_or_else(|| {
+        CliError::Usage("there is no place for a session: set XDG_RUNTIME_DIR or HOME".to_owned())
     })?;
     let user = connection.require_user(&client)?;
-    let location = Location::of(client.endpoint());
-    let before = kept(&client, Some(&user))?;
-    let grant = match by {
-        LoginMethod::Factor(factor) => {
+    let location = Location::new(client.endpoint());
+    let previous = stored_sessions(&client, Some(&user))?;
+    let grant = match method {
+        LoginMethod::SecondFactor(factor) => {
             let password = connection.password(&user)?;
             let challenge = client.call(&LoginChallenge { user: user.clone(), password })?.text;
             let signature = factor.sign(&challenge)?;
@@ -148,7 +152,7 @@ fn log_in(connection: &Connection, by: LoginMethod) -> Result<Answer, Failure> {
                 .lines()
                 .any(|line| line.strip_prefix("user: ") == Some(user.as_str()))
             {
-                return Err(Failure::Usage(format!("the challenge is not one for {user}")));
+                return Err(CliError::Usage(format!("the challenge is not one for {user}")));
             }
             client.call(&signed)?
         }
@@ -159,50 +163,50 @@ fn log_in(connection: &Connection, by: LoginMethod) -> Result<Answer, Failure> {
             client.call(&Login { user: user.clone(), password: connection.password(&user)? })?
         }
     };
-    sessions.keep(cluster, &location, &user, &grant)?;
+    sessions.save(cluster, &location, &user, &grant)?;
     let ends = timestamp(grant.expires_at);
-    let answer = Answer::new(
+    let output = Output::new(
         format!("logged in as {user} ({}) until {ends}; hsm logout ends it", grant.role),
         json!({ "user": user, "role": grant.role.name(), "expires_at": ends }),
     );
-    let proposals = if before.is_empty() { 0 } else { lost_proposals(&mut client, &user) };
+    let proposals =
+        if previous.is_empty() { 0 } else { count_orphaned_proposals(&mut client, &user) };
     Ok(match proposals {
-        0 => answer,
-        count => answer.note(format!(
+        0 => output,
+        count => output.note(format!(
             "{count} of your proposals belong to the previous session, and could only be used \
              there: propose them again (hsm quorum token-sign list shows them)"
         )),
     })
 }
 
-/// Number of the user's proposals right after a login. They all belong to other sessions.
-fn lost_proposals(client: &mut Client, user: &UserName) -> usize {
+/// Counts the user's proposals. Right after a login, they all belong to other sessions.
+fn count_orphaned_proposals(client: &mut Client, user: &UserName) -> usize {
     let tokens = client.call(&QuorumList).map(|list| list.tokens).unwrap_or_default();
     tokens.iter().filter(|token| token.proposer == *user).count()
 }
 
 /// Ends the stored session, in the engine and on this machine.
-pub(crate) fn log_out(connection: &Connection) -> Result<Answer, Failure> {
+pub(crate) fn log_out(connection: &Connection) -> Result<Output, CliError> {
     let client = connection.connect()?;
     let mut ended = None;
-    for session in kept(&client, connection.user.as_ref())? {
-        if session.is_from_elsewhere && !connection.is_known(&client, &session)? {
+    for session in stored_sessions(&client, connection.user.as_ref())? {
+        if session.is_from_other_address && !connection.accepts_session(&client, &session)? {
             continue;
         }
-        // The file is removed first, so that the token is gone here even if the engine does not
-        // answer.
-        session.forget()?;
-        let all = end(connection, &session)?;
+        // Delete the file first, so that the token is gone even if the engine does not respond.
+        session.delete()?;
+        let all = end_session(connection, &session)?;
         let (_, all_before) = ended.take().unwrap_or((session.user.clone(), true));
         ended = Some((session.user.clone(), all_before && all));
     }
     Ok(match ended {
-        None => Answer::new("nobody was logged in", json!({ "user": null })),
-        Some((user, true)) => Answer::new(
+        None => Output::new("nobody was logged in", json!({ "user": null })),
+        Some((user, true)) => Output::new(
             format!("{user} is logged out"),
             json!({ "user": user, "ended_before": false }),
         ),
-        Some((user, false)) => Answer::new(
+        Some((user, false)) => Output::new(
             format!(
                 "the engine no longer accepted the session of {user}, so no session was ended; \
                  the local copy is removed. An admin ends all sessions of {user}: hsm user logout \
@@ -213,13 +217,13 @@ pub(crate) fn log_out(connection: &Connection) -> Result<Answer, Failure> {
     })
 }
 
-/// Ends a session in the engines. Returns whether they still knew it.
-fn end(connection: &Connection, session: &Session) -> Result<bool, Failure> {
+/// Logs a session out. Returns whether it was still valid.
+fn end_session(connection: &Connection, session: &Session) -> Result<bool, CliError> {
     let mut client = connection.connect()?;
     match client.login(&session.identity()) {
         Ok(()) => {}
-        // It may only have expired because it was not used. Then it can still be logged out, and
-        // copies of it become useless.
+        // After an idle timeout, the session can still be logged out, which invalidates copies of
+        // its token.
         Err(Error::Login(refusal)) if refusal.code == RefusalCode::SessionEnded => {}
         Err(error) => return Err(error.into()),
     }

@@ -1,23 +1,23 @@
-//! The machines of a cluster that shares its store, for commands that concern more than one.
+//! Lists the machines of a cluster with a shared store, for commands that span several of them.
 
 use keycore_client::{Endpoint, Member};
 use keycore_wire::{Contact, ListMachines, MachineList, MachineStatus, RefusalCode};
 use serde_json::json;
 
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
-use crate::output::{Answer, printable, shell_quote};
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
+use crate::output::{Output, printable, shell_quote};
 
 /// A machine reports every second. After this many seconds without a report it counts as silent.
-const SILENT_SECS: u32 = 5;
+const SILENCE_THRESHOLD_SECS: u32 = 5;
 
-/// The machines that a command has not asked, each with the reason.
+/// The machines that a command did not query, each with the reason.
 #[derive(Default)]
-pub(crate) struct NotAsked(Vec<(MachineStatus, String)>);
+pub(crate) struct SkippedMachines(Vec<(MachineStatus, String)>);
 
-impl NotAsked {
-    /// All machines but that of the engine in use.
-    pub(crate) fn all_others(engine: &LoggedIn) -> Result<Self, Failure> {
+impl SkippedMachines {
+    /// Returns all machines except that of the current engine.
+    pub(crate) fn all_others(engine: &UserClient) -> Result<Self, CliError> {
         let Some(MachineList { own, machines, .. }) = list(engine)? else {
             return Ok(Self::default());
         };
@@ -33,29 +33,28 @@ impl NotAsked {
         Ok(Self(machines.into_iter().filter(|it| it.machine != own).map(advised).collect()))
     }
 
-    /// One line for each machine.
+    /// Returns one line per machine.
     pub(crate) fn describe(&self) -> Vec<String> {
-        self.0.iter().map(|(machine, why)| format!("{}: {why}", describe(machine))).collect()
+        self.0.iter().map(|(machine, reason)| format!("{}: {reason}", describe(machine))).collect()
     }
 
-    /// Says in `answer` that the `things` of these machines are missing.
-    pub(crate) fn add_to(&self, answer: Answer, things: &str) -> Answer {
+    /// Adds a note that the `items` of these machines are missing from the output.
+    pub(crate) fn add_to(&self, output: Output, items: &str) -> Output {
         if self.0.is_empty() {
-            return answer;
+            return output;
         }
-        let views = self
-            .0
-            .iter()
-            .map(|(it, why)| json!({ "machine": it.machine, "name": it.name, "reason": why }));
-        let answer = answer.with("machines_not_asked", views.collect());
-        self.describe().iter().fold(answer, |answer, machine| {
-            answer.note(format!("not asked, so its {things} are missing: {machine}"))
+        let views = self.0.iter().map(
+            |(it, reason)| json!({ "machine": it.machine, "name": it.name, "reason": reason }),
+        );
+        let output = output.with("machines_not_asked", views.collect());
+        self.describe().iter().fold(output, |output, machine| {
+            output.note(format!("not asked, so its {items} are missing: {machine}"))
         })
     }
 }
 
-/// The machines; `None` if the store is not shared, or the engine is too old to share it.
-pub(crate) fn list(engine: &LoggedIn) -> Result<Option<MachineList>, Failure> {
+/// Lists the machines. Returns `None` if the store is not shared or the engine predates sharing.
+pub(crate) fn list(engine: &UserClient) -> Result<Option<MachineList>, CliError> {
     match engine.call(&ListMachines) {
         Ok(list) => Ok(Some(list).filter(|list| list.contact != Contact::Alone)),
         Err(failure) => match failure.refusal() {
@@ -65,20 +64,20 @@ pub(crate) fn list(engine: &LoggedIn) -> Result<Option<MachineList>, Failure> {
     }
 }
 
-/// The engines that the options name, then those of all other machines that can be asked.
+/// Returns the configured engines, followed by those of all other reachable machines.
 pub(crate) fn all_engines(
     connection: &Connection,
-    engine: &LoggedIn,
-) -> Result<(Vec<Endpoint>, NotAsked), Failure> {
-    let (mut endpoints, mut not_asked) = (connection.endpoints()?, Vec::new());
-    let Some(list) = list(engine)? else { return Ok((endpoints, NotAsked::default())) };
+    engine: &UserClient,
+) -> Result<(Vec<Endpoint>, SkippedMachines), CliError> {
+    let (mut endpoints, mut skipped) = (connection.endpoints()?, Vec::new());
+    let Some(list) = list(engine)? else { return Ok((endpoints, SkippedMachines::default())) };
     let local = matches!(engine.endpoint(), Endpoint::Unix(_)).then_some(list.own);
     let access = connection.remote_access();
     for machine in
         list.machines.into_iter().filter(|it| Some(it.machine) != local && !it.has_left())
     {
-        let why = match access.as_ref().map(|access| Member::from(&machine).endpoints(access)) {
-            // Asking it would take the whole timeout.
+        let reason = match access.as_ref().map(|access| Member::from(&machine).endpoints(access)) {
+            // Querying it would take the whole timeout.
             _ if list.contact == Contact::InTouch && is_silent(&machine) => {
                 format!("it has been silent for {} s", machine.silent_secs)
             }
@@ -90,17 +89,17 @@ pub(crate) fn all_engines(
                 continue;
             }
         };
-        not_asked.push((machine, why));
+        skipped.push((machine, reason));
     }
-    Ok((endpoints, NotAsked(not_asked)))
+    Ok((endpoints, SkippedMachines(skipped)))
 }
 
-/// Whether it has missed several reports.
+/// Returns whether a machine has missed several reports.
 pub(crate) fn is_silent(machine: &MachineStatus) -> bool {
-    machine.silent_secs >= SILENT_SECS
+    machine.silent_secs >= SILENCE_THRESHOLD_SECS
 }
 
-/// Its number and name.
+/// Formats a machine's number and name.
 pub(crate) fn describe(machine: &MachineStatus) -> String {
     format!("machine {} ({})", machine.machine, printable(&machine.name))
 }

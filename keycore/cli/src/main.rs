@@ -1,4 +1,4 @@
-//! `hsm`: the administrator's command line of an HSM cluster. `docs/cli.md` is its manual.
+//! `hsm`: the command-line tool for administering an HSM cluster. See `docs/cli.md`.
 
 mod arguments;
 mod audit;
@@ -7,7 +7,7 @@ mod cert;
 mod cluster;
 mod connection;
 mod crypto;
-mod failure;
+mod error;
 mod file;
 mod idempotency;
 mod key;
@@ -17,7 +17,6 @@ mod login;
 mod machines;
 mod object;
 mod output;
-mod own_key;
 mod password;
 mod pkcs11;
 mod private_key;
@@ -25,10 +24,11 @@ mod prompt;
 mod query;
 mod quorum;
 mod recovery;
-mod session;
+mod session_store;
 mod sessions;
 mod setup;
 mod shell;
+mod signer;
 mod site;
 mod split;
 mod user;
@@ -41,8 +41,8 @@ use clap::Parser;
 
 use arguments::{Cli, Command};
 use connection::Connection;
-use failure::Failure;
-use output::{Answer, Format};
+use error::CliError;
+use output::{Format, Output};
 use quorum::ParsedCommand;
 
 fn main() -> ExitCode {
@@ -53,7 +53,7 @@ fn main() -> ExitCode {
     output.print(run(&connection, output, command))
 }
 
-fn run(connection: &Connection, output: Format, command: Command) -> Result<Answer, Failure> {
+fn run(connection: &Connection, output: Format, command: Command) -> Result<Output, CliError> {
     match command {
         Command::Setup(setup) => setup.run(connection),
         Command::Cluster(command) => command.run(connection),
@@ -77,9 +77,9 @@ fn run(connection: &Connection, output: Format, command: Command) -> Result<Answ
 }
 
 /// Parses a command that is given as the arguments of another one.
-fn parse_command(arguments: &[String]) -> Result<ParsedCommand, Failure> {
+fn parse_command(arguments: &[String]) -> Result<ParsedCommand, CliError> {
     let arguments = core::iter::once("hsm").chain(arguments.iter().map(String::as_str));
     let Cli { output, command, .. } =
-        Cli::try_parse_from(arguments).map_err(|error| Failure::Usage(error.to_string()))?;
+        Cli::try_parse_from(arguments).map_err(|error| CliError::Usage(error.to_string()))?;
     Ok(Box::new(move |connection| run(connection, output, command)))
 }

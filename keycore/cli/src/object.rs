@@ -1,5 +1,5 @@
-//! `hsm object`: certificates, public keys and data that users keep beside their keys, where
-//! PKCS#11 programs find them.
+//! `hsm object`: manages certificates, public keys and data that are stored alongside keys, for
+//! PKCS#11 applications.
 
 use core::str::FromStr;
 use std::path::{Path, PathBuf};
@@ -14,14 +14,14 @@ use keycore_wire::{
 use serde_json::{Value, json};
 
 use crate::cert;
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
 use crate::file::{self, CryptoResult, OutputFile};
 use crate::idempotency::idempotency_key;
-use crate::key::{given_id, given_label, names_of};
-use crate::output::{Answer, fields, table, timestamp};
-use crate::own_key::read_public;
+use crate::key::{fetch_names, parse_given_id, parse_given_label};
+use crate::output::{Output, fields, table, timestamp};
 use crate::query::{key_by_spki, list_objects};
+use crate::signer::read_public;
 
 #[derive(Subcommand)]
 pub(crate) enum ObjectCommand {
@@ -52,11 +52,11 @@ pub(crate) struct NewObject {
     #[arg(long, default_value = "certificate", value_enum)]
     class: Class,
     /// Label by which programs find it
-    #[arg(long, value_name = "TEXT", value_parser = given_label)]
+    #[arg(long, value_name = "TEXT", value_parser = parse_given_label)]
     label: GivenLabel,
     /// Id by which programs find it, in hexadecimal digits [default: that of its private key, if
     /// you have that]
-    #[arg(long, value_name = "HEX", value_parser = given_id)]
+    #[arg(long, value_name = "HEX", value_parser = parse_given_id)]
     id: Option<GivenId>,
     /// The file; it is not changed
     #[arg(long, value_name = "FILE")]
@@ -70,7 +70,7 @@ enum Class {
     Data,
 }
 
-/// How a command names an object.
+/// An object on the command line, by id or by label.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ObjectArgument {
     Id(ObjectId),
@@ -83,13 +83,13 @@ impl FromStr for ObjectArgument {
     fn from_str(text: &str) -> Result<Self, GivenNameTooLong> {
         match text.parse() {
             Ok(id) => Ok(Self::Id(id)),
-            Err(_) => given_label(text).map(Self::Label),
+            Err(_) => parse_given_label(text).map(Self::Label),
         }
     }
 }
 
 impl ObjectCommand {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         match self {
             Self::List => connection.as_user(list),
             Self::Show { object, out } => {
@@ -105,24 +105,25 @@ impl ObjectCommand {
                     &format!("Delete the {class} {label} ({}) permanently? Type yes: ", object.id),
                 )?;
                 engine.call(&DeleteObject { object: object.id })?;
-                Ok(Answer::new(format!("deleted {class} {label} ({})", object.id), view(&object)))
+                Ok(Output::new(format!("deleted {class} {label} ({})", object.id), view(&object)))
             }),
         }
     }
 }
 
 impl NewObject {
-    fn create(&self, connection: &Connection) -> Result<Answer, Failure> {
-        // The file is read before the login, because a wrong file is the more frequent mistake.
-        let NewFile { class, value, spki, more } = NewFile::read(self.class, &self.file)?;
+    fn create(&self, connection: &Connection) -> Result<Output, CliError> {
+        // Read the file before logging in, because a wrong file is the more common mistake.
+        let ObjectFile { class, value, spki, extra_certificates } =
+            ObjectFile::read(self.class, &self.file)?;
         if value.len() > MAX_OBJECT {
-            return Err(Failure::Content {
+            return Err(CliError::Content {
                 path: self.file.clone(),
                 problem: format!("an object has at most {MAX_OBJECT} bytes"),
                 advice: None,
             });
         }
-        let made = connection.as_user(|engine| {
+        let created = connection.as_user(|engine| {
             let id = match (&self.id, &spki) {
                 (Some(id), _) => id.clone(),
                 (None, Some(spki)) => id_of_key(engine, spki)?,
@@ -132,59 +133,59 @@ impl NewObject {
             let content = ObjectContent { class, id, label, value, attributes };
             engine.call(&CreateObject { idempotency_key: idempotency_key()?, content })
         })?;
-        let answer = Answer::new(details(&made), view(&made));
-        Ok(match more {
-            0 => answer,
-            more => answer.note(format!(
-                "Only the first certificate of the file is stored; {more} more follow in it."
+        let output = Output::new(details(&created), view(&created));
+        Ok(match extra_certificates {
+            0 => output,
+            extra_certificates => output.note(format!(
+                "Only the first certificate of the file is stored; {extra_certificates} more follow in it."
             )),
         })
     }
 }
 
-/// What is in the file of a new object.
-struct NewFile {
+/// The parsed file of a new object.
+struct ObjectFile {
     class: ObjectClass,
     value: Vec<u8>,
     /// The public key of a certificate, or the public key itself.
     spki: Option<Vec<u8>>,
-    /// Number of certificates behind the first one.
-    more: usize,
+    /// The number of certificates after the first one.
+    extra_certificates: usize,
 }
 
-impl NewFile {
-    fn read(class: Class, path: &Path) -> Result<Self, Failure> {
+impl ObjectFile {
+    fn read(class: Class, path: &Path) -> Result<Self, CliError> {
         Ok(match class {
             Class::Certificate => {
                 let chain = cert::read(path, Certificate::from_pem)?;
-                // A key of a sort that engines don't have is nobody's here.
+                // If engines don't support the key type, no user can have the private key.
                 let spki = chain.public_key().ok().map(|key| key.spki());
-                let (value, more) = (chain.der().to_vec(), chain.chain().count() - 1);
-                Self { class: ObjectClass::Certificate, value, spki, more }
+                let (value, extra_certificates) = (chain.der().to_vec(), chain.chain().count() - 1);
+                Self { class: ObjectClass::Certificate, value, spki, extra_certificates }
             }
             Class::PublicKey => {
                 let value = read_public(path)?;
                 let spki = Some(value.clone());
-                Self { class: ObjectClass::PublicKey, value, spki, more: 0 }
+                Self { class: ObjectClass::PublicKey, value, spki, extra_certificates: 0 }
             }
             Class::Data => {
                 let value = file::read(path, MAX_OBJECT)?;
-                Self { class: ObjectClass::Data, value, spki: None, more: 0 }
+                Self { class: ObjectClass::Data, value, spki: None, extra_certificates: 0 }
             }
         })
     }
 }
 
-/// Returns the id by which programs find the private key; empty if the user may use no such key.
-fn id_of_key(engine: &LoggedIn, spki: &[u8]) -> Result<GivenId, Failure> {
+/// Returns the PKCS#11 id of the private key, or an empty id if the user has no access to one.
+fn id_of_key(engine: &UserClient, spki: &[u8]) -> Result<GivenId, CliError> {
     let Some(KeyInfo { id: key, .. }) = key_by_spki(engine, spki)? else {
         return Ok(GivenId::default());
     };
     let own = || key.0.to_vec().try_into().unwrap_or_default();
-    Ok(names_of(engine, key)?.id.unwrap_or_else(own))
+    Ok(fetch_names(engine, key)?.id.unwrap_or_else(own))
 }
 
-fn find(engine: &LoggedIn, object: &ObjectArgument) -> Result<ObjectInfo, Failure> {
+fn find(engine: &UserClient, object: &ObjectArgument) -> Result<ObjectInfo, CliError> {
     let which = match object {
         ObjectArgument::Id(id) => ObjectsWanted::One(*id),
         ObjectArgument::Label(label) => ObjectsWanted::WithLabel(label.clone()),
@@ -192,18 +193,18 @@ fn find(engine: &LoggedIn, object: &ObjectArgument) -> Result<ObjectInfo, Failur
     let mut found = engine.call(&ListObjects { which, after: None, limit: 2 })?.objects;
     match (found.pop(), found.is_empty()) {
         (Some(object), true) => Ok(object),
-        (Some(_), false) => Err(Failure::Declined {
+        (Some(_), false) => Err(CliError::Declined {
             what: "several objects have this label",
             advice: Some("name the object by its id, as hsm object list shows it"),
         }),
-        (None, _) => Err(Failure::Declined {
+        (None, _) => Err(CliError::Declined {
             what: "there is no such object",
             advice: Some("see hsm object list"),
         }),
     }
 }
 
-fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
+fn list(engine: &UserClient) -> Result<Output, CliError> {
     let mut objects = list_objects(engine, &ObjectsWanted::All)?;
     objects.sort_by(|a, b| a.content.label.cmp(&b.content.label));
     let rows: Vec<_> = objects
@@ -220,10 +221,10 @@ fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
         })
         .collect();
     let text = table(["LABEL", "CLASS", "BYTES", "CREATED", "ID", "PKCS#11 ID"], &rows);
-    Ok(Answer::new(text, json!({ "objects": objects.iter().map(view).collect::<Vec<_>>() })))
+    Ok(Output::new(text, json!({ "objects": objects.iter().map(view).collect::<Vec<_>>() })))
 }
 
-fn show(object: &ObjectInfo, out: &OutputFile) -> Result<Answer, Failure> {
+fn show(object: &ObjectInfo, out: &OutputFile) -> Result<Output, CliError> {
     let (value, mut data) = (&object.content.value, view(object));
     let label = match object.content.class {
         ObjectClass::Certificate => "CERTIFICATE",
@@ -231,8 +232,8 @@ fn show(object: &ObjectInfo, out: &OutputFile) -> Result<Answer, Failure> {
         ObjectClass::Data => {
             let text = BASE64.encode(value);
             data["value"] = text.clone().into();
-            let made = CryptoResult { what: "the data", bytes: value, text, is_secret: false };
-            return out.write_bytes(&made, data);
+            let created = CryptoResult { what: "the data", bytes: value, text, is_secret: false };
+            return out.write_bytes(&created, data);
         }
     };
     let pem = to_pem(label, value);
@@ -250,7 +251,7 @@ fn details(ObjectInfo { id, created_at, content, .. }: &ObjectInfo) -> String {
     ])
 }
 
-/// One object, for programs.
+/// Formats an object as JSON.
 fn view(object: &ObjectInfo) -> Value {
     let ObjectInfo { id, owner, version, created_at, content } = object;
     json!({

@@ -1,4 +1,4 @@
-//! Prints the result of a command, for people or for programs.
+//! Prints the result of a command as text or JSON.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -15,31 +15,31 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use zeroize::Zeroizing;
 
-use crate::failure::Failure;
+use crate::error::CliError;
 
 /// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(crate) enum Format {
-    // No help texts: they would make every command's --help three times as long.
+    // No doc comments on the variants: they would triple the length of every command's --help.
     #[default]
     Table,
     Json,
 }
 
 /// The result of a successful command.
-pub(crate) struct Answer {
-    /// The bytes for standard output in the format for people.
+pub(crate) struct Output {
+    /// The bytes for standard output in the table format.
     printed: Zeroizing<Vec<u8>>,
-    /// The result for programs; `None` if it was printed already.
+    /// The result for the JSON format, or `None` if the command has already printed it.
     data: Option<Value>,
     notes: Vec<String>,
-    /// Set if the result can't be requested again: what it means if printing it fails.
-    if_lost: Option<&'static str>,
+    /// Advice if printing fails, for a result that can't be requested again.
+    lost_advice: Option<&'static str>,
     exit: u8,
 }
 
-impl Answer {
-    /// `text` is for people, `data` for programs. Both are made safe for a terminal.
+impl Output {
+    /// Creates an output from its text and JSON forms. Both are sanitized for terminals.
     pub(crate) fn new(text: impl Into<String>, data: impl Serialize) -> Self {
         let mut text = printable_lines(&Zeroizing::new(text.into()));
         if !text.is_empty() && !text.ends_with('\n') {
@@ -48,10 +48,10 @@ impl Answer {
         Self::bytes(Zeroizing::new(text.into_bytes()), data)
     }
 
-    /// Makes an answer of bytes for another program. They are printed without a newline.
+    /// Creates an output of raw bytes, which are printed without a newline.
     pub(crate) fn bytes(printed: Zeroizing<Vec<u8>>, data: impl Serialize) -> Self {
         let data = Some(serde_json::to_value(data).unwrap_or(Value::Null));
-        Self { printed, data, notes: Vec::new(), if_lost: None, exit: 0 }
+        Self { printed, data, notes: Vec::new(), lost_advice: None, exit: 0 }
     }
 
     #[cfg(test)]
@@ -59,25 +59,25 @@ impl Answer {
         &self.printed
     }
 
-    /// For a command that has printed its result itself.
+    /// Creates an empty output, for a command that has already printed its result.
     pub(crate) fn streamed() -> Self {
         Self {
             printed: Zeroizing::default(),
             data: None,
             notes: Vec::new(),
-            if_lost: None,
+            lost_advice: None,
             exit: 0,
         }
     }
 
-    /// Adds a message for people, which is printed to standard error.
+    /// Adds a note, which is printed to standard error.
     #[must_use]
     pub(crate) fn note(mut self, note: impl Into<String>) -> Self {
         self.notes.push(note.into());
         self
     }
 
-    /// Adds a field to the result for programs.
+    /// Adds a field to the JSON form.
     #[must_use]
     pub(crate) fn with(mut self, name: &str, value: Value) -> Self {
         if let Some(Value::Object(data)) = &mut self.data {
@@ -86,11 +86,11 @@ impl Answer {
         self
     }
 
-    /// Marks a result that can't be requested again. If it can't be printed, the command fails,
-    /// also for a closed pipe. `meaning` explains the loss to the user, and what to do.
+    /// Marks a result that can't be requested again. If it can't be printed, even because of a
+    /// closed pipe, the command fails with `advice`.
     #[must_use]
-    pub(crate) fn shown_once(mut self, meaning: &'static str) -> Self {
-        self.if_lost = Some(meaning);
+    pub(crate) fn shown_once(mut self, advice: &'static str) -> Self {
+        self.lost_advice = Some(advice);
         self
     }
 
@@ -104,16 +104,16 @@ impl Answer {
     /// Marks the command as failed, because a file could not be written.
     #[must_use]
     pub(crate) fn partly_failed(mut self) -> Self {
-        self.exit = Failure::WRITE;
+        self.exit = CliError::WRITE;
         self
     }
 }
 
 impl Format {
-    /// Prints the outcome; returns the process's exit code.
-    pub(crate) fn print(self, outcome: Result<Answer, Failure>) -> ExitCode {
+    /// Prints the outcome, and returns the exit code.
+    pub(crate) fn print(self, outcome: Result<Output, CliError>) -> ExitCode {
         match outcome {
-            Ok(Answer { printed, data, notes, if_lost, exit }) => {
+            Ok(Output { printed, data, notes, lost_advice, exit }) => {
                 for note in notes {
                     eprint(&format!("{note}\n"));
                 }
@@ -126,14 +126,14 @@ impl Format {
                 };
                 match written {
                     Ok(()) => ExitCode::from(exit),
-                    Err(error) if if_lost.is_some() => {
-                        let meaning = if_lost.unwrap_or_default();
-                        eprint(&format!("hsm: can't print the answer: {error}\n     {meaning}\n"));
-                        ExitCode::from(Failure::WRITE)
+                    Err(error) if lost_advice.is_some() => {
+                        let advice = lost_advice.unwrap_or_default();
+                        eprint(&format!("hsm: can't print the answer: {error}\n     {advice}\n"));
+                        ExitCode::from(CliError::WRITE)
                     }
-                    // `hsm key list | head` is no failure.
+                    // `hsm key list | head` is not an error.
                     Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
-                    Err(_) => ExitCode::from(Failure::WRITE),
+                    Err(_) => ExitCode::from(CliError::WRITE),
                 }
             }
             Err(failure) => {
@@ -162,16 +162,16 @@ fn print(bytes: &[u8]) -> io::Result<()> {
     out.flush()
 }
 
-/// A table whose columns are as wide as their widest cell, with two spaces between them.
-pub(crate) fn table<const N: usize>(head: [&str; N], rows: &[[String; N]]) -> String {
-    let mut widths = head.map(str::len);
+/// Formats a table with aligned columns, separated by two spaces.
+pub(crate) fn table<const N: usize>(headers: [&str; N], rows: &[[String; N]]) -> String {
+    let mut widths = headers.map(str::len);
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = (*width).max(cell.chars().count());
         }
     }
     let mut text = String::new();
-    for row in core::iter::once(&head.map(str::to_owned)).chain(rows) {
+    for row in core::iter::once(&headers.map(str::to_owned)).chain(rows) {
         let mut line = String::new();
         for (&width, cell) in widths.iter().zip(row) {
             line.push_str(&format!("{:width$}  ", printable(cell)));
@@ -182,7 +182,7 @@ pub(crate) fn table<const N: usize>(head: [&str; N], rows: &[[String; N]]) -> St
     text
 }
 
-/// Names and values, one pair on each line.
+/// Formats names and values, one pair per line.
 pub(crate) fn fields(fields: &[(&str, String)]) -> String {
     let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     fields.iter().map(|(name, value)| format!("{name:width$}  {value}\n")).collect()
@@ -213,7 +213,8 @@ fn printable_lines(text: &str) -> String {
 }
 
 fn replace_unsafe(text: &str, allowed: &[char]) -> String {
-    // With room for a final newline: the text may be a secret, and a reallocation leaves a copy.
+    // Leave space for a final newline: the text may be a secret, and reallocation would leave a
+    // copy.
     let mut safe = String::with_capacity(text.len() + 1);
     let is_kept = |c| !is_unsafe(c) || allowed.contains(&c);
     safe.extend(text.chars().map(|c| if is_kept(c) { c } else { '\u{fffd}' }));
@@ -271,7 +272,7 @@ pub(crate) fn shell_path(path: &Path) -> String {
     }
 }
 
-/// A time in RFC 3339 and UTC, to the second.
+/// Formats a time as RFC 3339 in UTC, to the second.
 pub(crate) fn timestamp(at: UnixMillis) -> String {
     let seconds = i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);
     OffsetDateTime::from_unix_timestamp(seconds)
@@ -285,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_line_up_and_lines_have_no_tail() {
+    fn columns_are_aligned_without_trailing_spaces() {
         let rows = [["ä".to_owned(), "x".to_owned()], ["long".to_owned(), String::new()]];
         assert_eq!(table(["A", "B"], &rows), "A     B\nä     x\nlong\n");
         assert_eq!(
@@ -299,7 +300,7 @@ mod tests {
         for c in "\x1b\r\x7f\u{85}\u{9b}\u{61c}\u{200f}\u{2028}\u{202e}\u{2066}\u{e0041}".chars() {
             let text = format!("é{c}\\");
             assert_eq!(printable(&text), "é\u{fffd}\\");
-            assert_eq!(Answer::new(&text, ()).printed(), "é\u{fffd}\\\n".as_bytes());
+            assert_eq!(Output::new(&text, ()).printed(), "é\u{fffd}\\\n".as_bytes());
             let value = json!({ &text: [&text] });
             let printed = json_text(&value);
             assert!(!printed.contains(c) && printed.contains('é'), "{printed:?}");

@@ -10,7 +10,7 @@ use clap::Args;
 use keycore_client::{IdentityError, password_credential, read_password, read_password_file};
 use keycore_wire::{MAX_PASSWORD, MAX_UNSEAL_PART, MIN_PASSWORD, Secret};
 
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file;
 use crate::output::shell_path;
 
@@ -27,38 +27,38 @@ pub(crate) struct NewPassword {
 }
 
 impl NewPassword {
-    /// The password in this file; without one, it is asked for.
-    pub(crate) fn in_file(file: Option<&Path>) -> Self {
+    /// Reads the password from this file, or prompts for it if there is none.
+    pub(crate) fn from_file_or_prompt(file: Option<&Path>) -> Self {
         Self { new_password_file: file.map(Path::to_owned), new_password_fd: None }
     }
 
-    /// Whether an option says where the new password is.
+    /// Returns whether a file or descriptor was given.
     pub(crate) fn is_given(&self) -> bool {
         self.new_password_file.is_some() || self.new_password_fd.is_some()
     }
 
-    /// Reads the new password, or asks for it twice.
-    pub(crate) fn read(&self, whose: &str) -> Result<Secret, Failure> {
+    /// Reads the new password, or prompts for it twice.
+    pub(crate) fn read(&self, user: &str) -> Result<Secret, CliError> {
         let password = match given(self.new_password_file.as_deref(), self.new_password_fd)? {
             Some(password) => password,
-            None => ask_new_password(whose)?,
+            None => prompt_new_password(user)?,
         };
-        // The length is that of the password itself, without what an editor has added.
+        // Don't count a byte order mark or line ending that an editor has added.
         let length = keycore_files::password(password.expose()).len();
         if (MIN_PASSWORD..=MAX_PASSWORD).contains(&length) {
             Ok(password)
         } else {
-            Err(Failure::Usage(format!(
+            Err(CliError::Usage(format!(
                 "a password has {MIN_PASSWORD} to {MAX_PASSWORD} bytes, not {length}"
             )))
         }
     }
 }
 
-/// Reads a new unseal secret from a file, or asks for it twice.
-pub(crate) fn new_unseal_secret(file: Option<&Path>) -> Result<Secret, Failure> {
-    let nobody = |failure| match failure {
-        Failure::NotLoggedIn { .. } => Failure::Usage(
+/// Reads a new unseal secret from a file, or prompts for it twice.
+pub(crate) fn new_unseal_secret(file: Option<&Path>) -> Result<Secret, CliError> {
+    let no_terminal = |failure| match failure {
+        CliError::NotLoggedIn { .. } => CliError::Usage(
             "there is no terminal to prompt for the new secret: give --new-secret-file".to_owned(),
         ),
         other => other,
@@ -66,7 +66,7 @@ pub(crate) fn new_unseal_secret(file: Option<&Path>) -> Result<Secret, Failure> 
     if let Some(path) = file {
         let private = |found: &std::fs::Metadata| match found.mode() & 0o077 {
             0 => Ok(()),
-            _ => Err(Failure::Exposed {
+            _ => Err(CliError::Exposed {
                 problem: format!(
                     "holds an unseal secret and has mode {:04o}",
                     found.mode() & 0o7777
@@ -77,37 +77,37 @@ pub(crate) fn new_unseal_secret(file: Option<&Path>) -> Result<Secret, Failure> 
         };
         return read_unseal(path, private);
     }
-    ask_twice("New unseal secret: ", "secrets").map_err(nobody)
+    prompt_twice("New unseal secret: ", "secrets").map_err(no_terminal)
 }
 
 /// Reads an unseal secret from a file or from standard input (`-`), by the same rules as the
 /// engines.
-pub(crate) fn unseal_file(path: &Path) -> Result<Secret, Failure> {
+pub(crate) fn unseal_file(path: &Path) -> Result<Secret, CliError> {
     read_unseal(path, |_any| Ok(()))
 }
 
-/// Reads a custodian's share from a file, whatever an editor has added to it.
-pub(crate) fn share_file(path: &Path) -> Result<Secret, Failure> {
+/// Reads a custodian's share from a file, normalizing its encoding and line ending.
+pub(crate) fn share_file(path: &Path) -> Result<Secret, CliError> {
     Ok(keycore_files::line(unseal_file(path)?.expose()).into())
 }
 
 fn read_unseal(
     path: &Path,
-    check: impl FnOnce(&std::fs::Metadata) -> Result<(), Failure>,
-) -> Result<Secret, Failure> {
-    // Two bytes for a line end.
+    check: impl FnOnce(&std::fs::Metadata) -> Result<(), CliError>,
+) -> Result<Secret, CliError> {
+    // Allow two more bytes for a line ending.
     let text = file::read_checked(path, MAX_UNSEAL_PART + 2, check)?;
-    Ok(Secret::new(without_line_ends(&text).to_vec()))
+    Ok(Secret::new(trim_line_endings(&text).to_vec()))
 }
 
-/// Removes line ends at the end. Blanks are part of the secret.
-fn without_line_ends(text: &[u8]) -> &[u8] {
+/// Removes trailing line endings. Other whitespace is part of the secret.
+fn trim_line_endings(text: &[u8]) -> &[u8] {
     let end = text.iter().rposition(|byte| !matches!(byte, b'\n' | b'\r')).map_or(0, |at| at + 1);
     &text[..end]
 }
 
-/// The password in the file or behind the file descriptor, if one of them is named.
-pub(crate) fn given(file: Option<&Path>, fd: Option<u32>) -> Result<Option<Secret>, Failure> {
+/// Reads the password from a file or a file descriptor, if either is given.
+pub(crate) fn given(file: Option<&Path>, fd: Option<u32>) -> Result<Option<Secret>, CliError> {
     match (file, fd) {
         (Some(path), _) => from_file(path).map(Some),
         (None, Some(fd)) => from_fd(fd).map(Some),
@@ -115,14 +115,14 @@ pub(crate) fn given(file: Option<&Path>, fd: Option<u32>) -> Result<Option<Secre
     }
 }
 
-/// The password in systemd's credentials, if there is one.
-pub(crate) fn credential() -> Result<Option<Secret>, Failure> {
+/// Reads the password from systemd's credentials, if there is one.
+pub(crate) fn credential() -> Result<Option<Secret>, CliError> {
     password_credential().as_deref().map(from_file).transpose()
 }
 
-/// Asks on the terminal. Fails if there is none.
-pub(crate) fn ask(question: &str) -> Result<Secret, Failure> {
-    let nobody = || Failure::NotLoggedIn {
+/// Prompts for a secret. Fails if there is no terminal.
+pub(crate) fn prompt(question: &str) -> Result<Secret, CliError> {
+    let no_terminal = || CliError::NotLoggedIn {
         what: "no password is given, and there is no terminal to prompt on".to_owned(),
         advice:
             "give one with --password-file or --password-fd, or log in first: hsm login --user \
@@ -130,43 +130,43 @@ pub(crate) fn ask(question: &str) -> Result<Secret, Failure> {
                 .to_owned(),
     };
     if !io::stderr().is_terminal() {
-        return Err(nobody());
+        return Err(no_terminal());
     }
-    let answer = rpassword::prompt_password(question).map_err(|_| nobody())?;
+    let answer = rpassword::prompt_password(question).map_err(|_| no_terminal())?;
     Ok(Secret::new(answer.into_bytes()))
 }
 
-fn ask_new_password(whose: &str) -> Result<Secret, Failure> {
+fn prompt_new_password(user: &str) -> Result<Secret, CliError> {
     let no_new_password = |failure| match failure {
-        Failure::NotLoggedIn { what, .. } => Failure::NotLoggedIn {
+        CliError::NotLoggedIn { what, .. } => CliError::NotLoggedIn {
             what,
             advice: "give the new password with --new-password-file or --new-password-fd"
                 .to_owned(),
         },
         other => other,
     };
-    let question = format!("New password of {whose} ({MIN_PASSWORD} to {MAX_PASSWORD} bytes): ");
-    ask_twice(&question, "passwords").map_err(no_new_password)
+    let question = format!("New password of {user} ({MIN_PASSWORD} to {MAX_PASSWORD} bytes): ");
+    prompt_twice(&question, "passwords").map_err(no_new_password)
 }
 
-fn ask_twice(question: &str, what: &str) -> Result<Secret, Failure> {
-    let (first, second) = (ask(question)?, ask("Once more: ")?);
+fn prompt_twice(question: &str, what: &str) -> Result<Secret, CliError> {
+    let (first, second) = (prompt(question)?, prompt("Once more: ")?);
     if first.expose() == second.expose() {
         Ok(first)
     } else {
-        Err(Failure::Usage(format!("the two {what} differ; nothing was done")))
+        Err(CliError::Usage(format!("the two {what} differ; nothing was done")))
     }
 }
 
-fn from_file(path: &Path) -> Result<Secret, Failure> {
+fn from_file(path: &Path) -> Result<Secret, CliError> {
     read_password_file(path).map_err(|error| match error {
-        IdentityError::TooOpen { path, mode } => Failure::Exposed {
+        IdentityError::TooOpen { path, mode } => CliError::Exposed {
             problem: format!("holds a password and has mode {mode:04o}"),
             advice: format!("only its owner may read it: chmod 600 {}", shell_path(&path)),
             path,
         },
-        IdentityError::Unreadable { path, source } => Failure::Read { path, source },
-        _ => Failure::Content {
+        IdentityError::Unreadable { path, source } => CliError::Read { path, source },
+        _ => CliError::Content {
             path: path.to_owned(),
             problem: "a password file is a regular file of 1 to 1,024 bytes".to_owned(),
             advice: Some("for a pipe use --password-fd".to_owned()),
@@ -175,14 +175,14 @@ fn from_file(path: &Path) -> Result<Secret, Failure> {
 }
 
 /// Reads the file descriptor `fd` to its end.
-fn from_fd(fd: u32) -> Result<Secret, Failure> {
+fn from_fd(fd: u32) -> Result<Secret, CliError> {
     let path = PathBuf::from(format!("/proc/self/fd/{fd}"));
     let opened = keycore_files::open(&path).or_else(|error| match error.kind() {
         // A pipe of another user, as under sudo, can be read but not opened again.
         io::ErrorKind::PermissionDenied => duplicate(fd).map_err(|_| error),
         _ => Err(error),
     });
-    from_reader(opened.map_err(|source| Failure::Read { path: path.clone(), source })?, &path)
+    from_reader(opened.map_err(|source| CliError::Read { path: path.clone(), source })?, &path)
 }
 
 fn duplicate(fd: u32) -> io::Result<File> {
@@ -195,15 +195,15 @@ fn duplicate(fd: u32) -> io::Result<File> {
     Ok(File::from(copy))
 }
 
-fn from_reader(reader: impl Read, path: &Path) -> Result<Secret, Failure> {
+fn from_reader(reader: impl Read, path: &Path) -> Result<Secret, CliError> {
     match read_password(reader) {
         Ok(Some(password)) => Ok(password),
-        Ok(None) => Err(Failure::Content {
+        Ok(None) => Err(CliError::Content {
             path: path.to_owned(),
             problem: "a password has 1 to 1,024 bytes".to_owned(),
             advice: None,
         }),
-        Err(source) => Err(Failure::Read { path: path.to_owned(), source }),
+        Err(source) => Err(CliError::Read { path: path.to_owned(), source }),
     }
 }
 
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_unseals_loses_its_line_ends_and_keeps_its_blanks() {
+    fn unseal_secret_loses_line_endings_but_keeps_whitespace() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("part");
         for (content, part) in
@@ -226,7 +226,7 @@ mod tests {
         std::fs::write(&path, [&[b'x'; MAX_UNSEAL_PART][..], b"\r\n"].concat()).unwrap();
         assert_eq!(unseal_file(&path).unwrap().expose().len(), MAX_UNSEAL_PART);
         std::fs::write(&path, [b'x'; MAX_UNSEAL_PART + 3]).unwrap();
-        assert!(matches!(unseal_file(&path), Err(Failure::Content { .. })));
+        assert!(matches!(unseal_file(&path), Err(CliError::Content { .. })));
     }
 
     fn file(content: &[u8], mode: u32) -> (tempfile::TempDir, PathBuf) {
@@ -248,13 +248,13 @@ mod tests {
         for mode in [0o644, 0o604, 0o666] {
             let (_directory, path) = file(b"password", mode);
             let failure = from_file(&path).unwrap_err();
-            assert_eq!(failure.exit_code(), Failure::PERMISSION);
+            assert_eq!(failure.exit_code(), CliError::PERMISSION);
             assert!(failure.text().contains("chmod 600"), "{}", failure.text());
         }
     }
 
     #[test]
-    fn what_is_no_password_is_refused() {
+    fn invalid_password_files_are_rejected() {
         for content in [&b""[..], b"\n", &[b'x'; 1025]] {
             let (_directory, path) = file(content, 0o600);
             assert!(from_file(&path).is_err(), "{} bytes", content.len());
@@ -263,7 +263,7 @@ mod tests {
         assert!(from_file(directory.path()).is_err(), "a directory");
         assert_eq!(
             from_file(&directory.path().join("none")).unwrap_err().exit_code(),
-            Failure::READ
+            CliError::READ
         );
     }
 
@@ -281,9 +281,9 @@ mod tests {
     }
 
     #[test]
-    fn new_passwords_have_a_length() {
+    fn short_new_password_is_rejected() {
         let (_directory, path) = file(b"short", 0o600);
         let new = NewPassword { new_password_file: Some(path), new_password_fd: None };
-        assert_eq!(new.read("x").unwrap_err().exit_code(), Failure::USAGE);
+        assert_eq!(new.read("x").unwrap_err().exit_code(), CliError::USAGE);
     }
 }

@@ -1,4 +1,4 @@
-//! `hsm pkcs11`: does what other programs do with the PKCS#11 library, to find out why they fail.
+//! `hsm pkcs11 check`: uses the PKCS#11 library like an application, to diagnose failures.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -17,14 +17,14 @@ use keycore_wire::der::{OBJECT_IDENTIFIER, Reader, SECP256R1, SECP384R1, SECP521
 use serde_json::json;
 
 use crate::connection::Connection;
-use crate::failure::Failure;
-use crate::output::{Answer, fields};
+use crate::error::CliError;
+use crate::output::{Output, fields};
 use crate::password;
 
 /// The file name of the library.
 const LIBRARY: &str = "libhsm_pkcs11.so";
 
-/// Where packages and administrators put it.
+/// The directories in which the library is usually installed.
 const DIRECTORIES: [&str; 6] = [
     "/usr/lib/x86_64-linux-gnu/pkcs11",
     "/usr/lib/aarch64-linux-gnu/pkcs11",
@@ -34,8 +34,8 @@ const DIRECTORIES: [&str; 6] = [
     "/usr/local/lib",
 ];
 
-/// Says where the library writes its log. With `stderr`, the user reads the reasons of failures.
-const LOG: &str = "HSM_PKCS11_LOG";
+/// The variable that selects the library's log. With `stderr`, the user sees the causes of errors.
+const LOG_VARIABLE: &str = "HSM_PKCS11_LOG";
 
 #[derive(Subcommand)]
 pub(crate) enum Pkcs11Command {
@@ -57,120 +57,123 @@ pub(crate) struct Check {
     key: Option<String>,
 }
 
-/// What has worked so far.
+/// The results of the steps that have succeeded.
 type Report = Vec<(&'static str, String)>;
 
 impl Pkcs11Command {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         let Self::Check(check) = self;
         check.run(connection)
     }
 }
 
 impl Check {
-    fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
-        if connection.names_engines() {
-            return Err(Failure::Usage(
+    fn run(&self, connection: &Connection) -> Result<Output, CliError> {
+        if connection.has_engine_option() {
+            return Err(CliError::Usage(
                 "the library finds the engines by its own settings, or by $HSM_ENGINES: --engine \
                  has no effect on it"
                     .to_owned(),
             ));
         }
         if connection.user.is_some() {
-            return Err(Failure::Usage(
+            return Err(CliError::Usage(
                 "the PIN identifies the user: omit --user; a token without a user expects \
                  user:password"
                     .to_owned(),
             ));
         }
-        if std::env::var_os(LOG).is_none() {
+        if std::env::var_os(LOG_VARIABLE).is_none() {
             return Err(run_again_with_log());
         }
         let mut report = Report::new();
         let path = self.library()?;
         let library = Pkcs11::new(&path).map_err(|error| {
-            failure(
+            check_error(
                 format!("can't load {}: {error}", path.display()),
                 "check that it is readable and built for this architecture; ldd lists missing \
                  dependencies",
             )
         })?;
         report.push(("library", path.display().to_string()));
-        library
-            .initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK))
-            .map_err(|error| failed("can't initialize the library", &error, SETTINGS))?;
+        library.initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK)).map_err(
+            |error| library_error("can't initialize the library", &error, SETTINGS_ADVICE),
+        )?;
         let (slot, token) = self.token(&library)?;
         report.push(("token", token.label().to_owned()));
         let session = library
             .open_ro_session(slot)
-            .map_err(|error| failed("can't open a session", &error, SETTINGS))?;
+            .map_err(|error| library_error("can't open a session", &error, SETTINGS_ADVICE))?;
         report.push(("login", log_in(&session, &token, connection)?));
         report.push(("objects", objects(&session)?));
         report.push(("signature", self.sign(&session)?));
         let data: serde_json::Map<_, _> =
             report.iter().map(|(name, value)| ((*name).to_owned(), json!(value))).collect();
-        Ok(Answer::new(fields(&report), data))
+        Ok(Output::new(fields(&report), data))
     }
 
-    fn library(&self) -> Result<PathBuf, Failure> {
+    fn library(&self) -> Result<PathBuf, CliError> {
         if let Some(path) = &self.library {
             // The dynamic loader would block on a FIFO. It searches for a name without a slash.
             let is_path = path.components().count() > 1;
             if is_path && path.metadata().is_ok_and(|found| !found.is_file()) {
                 let problem = format!("{} is not a regular file", path.display());
-                return Err(failure(problem, "name the library's file with --library"));
+                return Err(check_error(problem, "name the library's file with --library"));
             }
             return Ok(path.clone());
         }
         let here = std::env::current_exe().ok();
         let here = here.as_deref().and_then(Path::parent).map(Path::to_owned);
-        let places = here.into_iter().chain(DIRECTORIES.iter().map(PathBuf::from));
-        places.map(|place| place.join(LIBRARY)).find(|path| path.is_file()).ok_or_else(|| {
-            failure(
-                format!("{LIBRARY} is neither beside hsm nor in {}", DIRECTORIES.join(", ")),
-                "install it, or name its file with --library",
-            )
-        })
+        let directories = here.into_iter().chain(DIRECTORIES.iter().map(PathBuf::from));
+        directories.map(|directory| directory.join(LIBRARY)).find(|path| path.is_file()).ok_or_else(
+            || {
+                check_error(
+                    format!("{LIBRARY} is neither beside hsm nor in {}", DIRECTORIES.join(", ")),
+                    "install it, or name its file with --library",
+                )
+            },
+        )
     }
 
-    /// The token that was named, or the first one.
-    fn token(&self, library: &Pkcs11) -> Result<(Slot, TokenInfo), Failure> {
-        let no_list = |error| failed("can't list the tokens", &error, SETTINGS);
+    /// Returns the token from `--token`, or else the first one.
+    fn token(&self, library: &Pkcs11) -> Result<(Slot, TokenInfo), CliError> {
+        let list_error = |error| library_error("can't list the tokens", &error, SETTINGS_ADVICE);
         let mut labels = Vec::new();
-        for slot in library.get_slots_with_token().map_err(no_list)? {
-            let token = library.get_token_info(slot).map_err(no_list)?;
+        for slot in library.get_slots_with_token().map_err(list_error)? {
+            let token = library.get_token_info(slot).map_err(list_error)?;
             if self.token.as_deref().is_none_or(|wanted| wanted == token.label()) {
                 return Ok((slot, token));
             }
             labels.push(token.label().to_owned());
         }
         let named = self.token.as_deref().unwrap_or_default();
-        Err(failure(
+        Err(check_error(
             format!("no token has the label {named:?}; there are: {}", labels.join(", ")),
-            SETTINGS,
+            SETTINGS_ADVICE,
         ))
     }
 
-    fn sign(&self, session: &Session) -> Result<String, Failure> {
+    fn sign(&self, session: &Session) -> Result<String, CliError> {
         let mut wanted = vec![Attribute::Class(ObjectClass::PRIVATE_KEY), Attribute::Sign(true)];
         wanted.extend(self.key.iter().map(|label| Attribute::Label(label.as_bytes().to_vec())));
         let keys = session
             .find_objects(&wanted)
-            .map_err(|error| failed("can't search for keys", &error, LOGGED))?;
+            .map_err(|error| library_error("can't search for keys", &error, LOG_ADVICE))?;
         for key in keys {
-            let Some((name, mechanism)) = signature_of(session, key)? else { continue };
-            let message = handshake();
+            let Some((name, mechanism)) = signing_mechanism(session, key)? else { continue };
+            let message = dummy_handshake();
             let what = format!("with the key {name}");
-            let signature = session
-                .sign(&mechanism, key, &message)
-                .map_err(|error| failed(&format!("can't sign {what}"), &error, LOGGED))?;
-            verify(session, key, &mechanism, &message, &signature)
-                .map_err(|error| failed(&format!("can't verify {what}"), &error, LOGGED))?;
+            let signature = session.sign(&mechanism, key, &message).map_err(|error| {
+                library_error(&format!("can't sign {what}"), &error, LOG_ADVICE)
+            })?;
+            verify(session, key, &mechanism, &message, &signature).map_err(|error| {
+                library_error(&format!("can't verify {what}"), &error, LOG_ADVICE)
+            })?;
             return Ok(format!("{what}, {} bytes, verified", signature.len()));
         }
         let which =
             self.key.as_ref().map_or(String::new(), |label| format!(" with label {label:?}"));
-        Err(failure(
+        Err(check_error(
             format!("the token has no RSA or EC key{which} that signs"),
             "generate one: hsm key generate-asymmetric-pair ec --curve p256 --label NAME --usage \
              sign",
@@ -178,24 +181,23 @@ impl Check {
     }
 }
 
-const SETTINGS: &str = "see the library's log above; docs/pkcs11.md has its settings";
-const LOGGED: &str = "see the library's log above";
+const SETTINGS_ADVICE: &str = "see the library's log above; docs/pkcs11.md has its settings";
+const LOG_ADVICE: &str = "see the library's log above";
 
-/// Becomes this command again, with the library's log on standard error. Returns only if that
-/// fails.
-fn run_again_with_log() -> Failure {
-    let again = |program: PathBuf| {
-        Command::new(program).args(std::env::args_os().skip(1)).env(LOG, "stderr").exec()
+/// Re-executes this command with the library's log on standard error. Only returns on failure.
+fn run_again_with_log() -> CliError {
+    let exec = |program: PathBuf| {
+        Command::new(program).args(std::env::args_os().skip(1)).env(LOG_VARIABLE, "stderr").exec()
     };
-    let error = std::env::current_exe().map_or_else(|error| error, again);
-    Failure::Usage(format!("can't start hsm again with ${LOG} set: {error}"))
+    let error = std::env::current_exe().map_or_else(|error| error, exec);
+    CliError::Usage(format!("can't start hsm again with ${LOG_VARIABLE} set: {error}"))
 }
 
 fn log_in(
     session: &Session,
     token: &TokenInfo,
     connection: &Connection,
-) -> Result<String, Failure> {
+) -> Result<String, CliError> {
     let refused = |error: LibraryError| {
         let advice = match &error {
             LibraryError::Pkcs11(RvError::PinIncorrect, _) => {
@@ -204,22 +206,22 @@ fn log_in(
             LibraryError::Pkcs11(RvError::PinLocked, _) => {
                 "an admin unlocks the user with a new password: hsm user change-password NAME"
             }
-            _ => LOGGED,
+            _ => LOG_ADVICE,
         };
-        failed("can't log in", &error, advice)
+        library_error("can't log in", &error, advice)
     };
     if token.protected_authentication_path() {
         session.login(UserType::User, None).map_err(refused)?;
         return Ok("by the settings, without a PIN".to_owned());
     }
-    let pin = match connection.given_password()? {
+    let pin = match connection.configured_password()? {
         Some(pin) => pin,
-        None => password::ask(&format!(
+        None => password::prompt(&format!(
             "PIN of the token {} (user:password if it has no user): ",
             token.label()
         ))
         .map_err(|_| {
-            failure(
+            check_error(
                 format!(
                     "the token {} requires a PIN, and there is no terminal to prompt on",
                     token.label()
@@ -229,32 +231,32 @@ fn log_in(
         })?,
     };
     let text = core::str::from_utf8(pin.expose())
-        .map_err(|_| failure("the PIN is not UTF-8".to_owned(), "a PIN is text"))?;
+        .map_err(|_| check_error("the PIN is not UTF-8".to_owned(), "a PIN is text"))?;
     session.login(UserType::User, Some(&AuthPin::new(text.into()))).map_err(refused)?;
     Ok("by PIN".to_owned())
 }
 
-/// Counts the objects, and names certificates that no key has the id of: programs that look for
-/// the key of a certificate don't find one, then.
-fn objects(session: &Session) -> Result<String, Failure> {
-    let unlisted = |error| failed("can't list the objects", &error, LOGGED);
-    let of = |class| session.find_objects(&[Attribute::Class(class)]).map_err(unlisted);
+/// Counts the objects, and lists the certificates whose id matches no key. Applications can't find
+/// the keys of such certificates.
+fn objects(session: &Session) -> Result<String, CliError> {
+    let list_error = |error| library_error("can't list the objects", &error, LOG_ADVICE);
+    let of = |class| session.find_objects(&[Attribute::Class(class)]).map_err(list_error);
     let (keys, certificates) = (of(ObjectClass::PRIVATE_KEY)?, of(ObjectClass::CERTIFICATE)?);
-    let mut alone = Vec::new();
+    let mut orphans = Vec::new();
     for &certificate in &certificates {
         let names = session
             .get_attributes(certificate, &[AttributeType::Id, AttributeType::Label])
-            .map_err(unlisted)?;
+            .map_err(list_error)?;
         let id = names.iter().find(|name| matches!(name, Attribute::Id(_))).cloned();
-        let same = [Some(Attribute::Class(ObjectClass::PRIVATE_KEY)), id];
-        let same: Vec<_> = same.into_iter().flatten().collect();
-        if session.find_objects(&same).map_err(unlisted)?.is_empty() {
-            alone.extend(names.iter().filter_map(label_of));
+        let template = [Some(Attribute::Class(ObjectClass::PRIVATE_KEY)), id];
+        let template: Vec<_> = template.into_iter().flatten().collect();
+        if session.find_objects(&template).map_err(list_error)?.is_empty() {
+            orphans.extend(names.iter().filter_map(label_of));
         }
     }
     let mut text = format!("{} private keys, {} certificates", keys.len(), certificates.len());
-    if !alone.is_empty() {
-        text.push_str(&format!("; no key has the id of {}", alone.join(", ")));
+    if !orphans.is_empty() {
+        text.push_str(&format!("; no key has the id of {}", orphans.join(", ")));
     }
     Ok(text)
 }
@@ -266,26 +268,26 @@ fn label_of(attribute: &Attribute) -> Option<String> {
     }
 }
 
-/// The label of a key, and how it signs the message of a handshake, if it is of a type that can.
-fn signature_of(
+/// Returns a key's label and its mechanism for TLS handshakes, or `None` for unsupported key types.
+fn signing_mechanism(
     session: &Session,
     key: ObjectHandle,
-) -> Result<Option<(String, Mechanism<'static>)>, Failure> {
-    let about = session
+) -> Result<Option<(String, Mechanism<'static>)>, CliError> {
+    let attributes = session
         .get_attributes(
             key,
             &[AttributeType::Label, AttributeType::KeyType, AttributeType::EcParams],
         )
-        .map_err(|error| failed("can't read a key's attributes", &error, LOGGED))?;
-    let is_of = |kind| about.contains(&Attribute::KeyType(kind));
-    let mechanism = if is_of(KeyType::RSA) {
+        .map_err(|error| library_error("can't read a key's attributes", &error, LOG_ADVICE))?;
+    let has_type = |kind| attributes.contains(&Attribute::KeyType(kind));
+    let mechanism = if has_type(KeyType::RSA) {
         Mechanism::Sha256RsaPkcsPss(PkcsPssParams {
             hash_alg: MechanismType::SHA256,
             mgf: PkcsMgfType::MGF1_SHA256,
             s_len: 32.into(),
         })
-    } else if is_of(KeyType::EC) {
-        let parameters = about.iter().find_map(|attribute| match attribute {
+    } else if has_type(KeyType::EC) {
+        let parameters = attributes.iter().find_map(|attribute| match attribute {
             Attribute::EcParams(parameters) => Some(&parameters[..]),
             _ => None,
         });
@@ -299,13 +301,13 @@ fn signature_of(
     } else {
         return Ok(None);
     };
-    let label = about.iter().find_map(label_of).unwrap_or_default();
+    let label = attributes.iter().find_map(label_of).unwrap_or_default();
     Ok(Some((label, mechanism)))
 }
 
-/// What a TLS 1.3 server signs (RFC 8446, section 4.4.3), over no handshake: keys of usage
-/// tls-server sign nothing else.
-fn handshake() -> Vec<u8> {
+/// Returns a dummy TLS 1.3 CertificateVerify message (RFC 8446, section 4.4.3), because tls-server
+/// keys don't sign arbitrary data.
+fn dummy_handshake() -> Vec<u8> {
     [&[b' '; 64][..], b"TLS 1.3, server CertificateVerify\0", &[0; 32]].concat()
 }
 
@@ -324,15 +326,15 @@ fn verify(
     session.verify(mechanism, public, message, signature)
 }
 
-fn failed(what: &str, error: &LibraryError, advice: &'static str) -> Failure {
+fn library_error(what: &str, error: &LibraryError, advice: &'static str) -> CliError {
     let reason = match error {
-        // The library's text for a code is a paragraph, which fits few of its causes.
+        // cryptoki's description of a return code is long and rarely matches the cause.
         LibraryError::Pkcs11(code, function) => format!("C_{function:?} says {code:?}"),
         other => other.to_string(),
     };
-    failure(format!("{what}: {reason}"), advice)
+    check_error(format!("{what}: {reason}"), advice)
 }
 
-fn failure(problem: String, advice: &'static str) -> Failure {
-    Failure::Pkcs11 { problem, advice }
+fn check_error(problem: String, advice: &'static str) -> CliError {
+    CliError::Pkcs11 { problem, advice }
 }

@@ -1,4 +1,4 @@
-//! Reads private keys from files and converts them to unencrypted PKCS#8, which the engine takes.
+//! Reads private keys from files, and converts them to unencrypted PKCS#8 for the engine.
 
 use std::path::Path;
 
@@ -10,14 +10,14 @@ use p256::pkcs8::spki::AlgorithmIdentifierRef;
 use p256::pkcs8::{ObjectIdentifier, PrivateKeyInfo, SecretDocument, der};
 use zeroize::Zeroizing;
 
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file;
 use crate::output::shell_path;
 
 mod openssh;
 
-/// Longest PEM file, in bytes; it may hold certificates as well.
-const LONGEST: usize = 256 * 1024;
+/// The maximum length of a PEM file in bytes, allowing for certificates next to the key.
+const MAX_FILE_LEN: usize = 256 * 1024;
 
 /// rsaEncryption (RFC 8017, appendix A.1).
 const RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
@@ -25,24 +25,24 @@ const RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1
 const EC: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.2.1");
 
 /// Reads the only private key in a file and returns it as PKCS#8.
-pub(crate) fn read(path: &Path) -> Result<Secret, Failure> {
-    let content = file::read_secret(path, LONGEST)?;
-    convert(&content).map_err(|Unusable { problem, advice }| Failure::Content {
+pub(crate) fn read(path: &Path) -> Result<Secret, CliError> {
+    let content = file::read_secret(path, MAX_FILE_LEN)?;
+    convert(&content).map_err(|KeyFileError { problem, advice }| CliError::Content {
         path: path.to_owned(),
         problem,
         advice: advice.map(|advice| advice.replace("FILE", &shell_path(path))),
     })
 }
 
-/// Why a file can't be used.
+/// The error for an unusable key file.
 #[derive(Debug)]
-struct Unusable {
+struct KeyFileError {
     problem: String,
-    /// `FILE` stands for the path.
+    /// `FILE` is a placeholder for the path.
     advice: Option<&'static str>,
 }
 
-impl Unusable {
+impl KeyFileError {
     fn new(problem: impl Into<String>, advice: &'static str) -> Self {
         Self { problem: problem.into(), advice: Some(advice) }
     }
@@ -52,7 +52,7 @@ impl Unusable {
     }
 }
 
-impl From<PemError> for Unusable {
+impl From<PemError> for KeyFileError {
     fn from(error: PemError) -> Self {
         match error {
             PemError::Foreign { found: Foreign::Empty, .. } => {
@@ -72,18 +72,21 @@ impl From<PemError> for Unusable {
     }
 }
 
-fn convert(content: &[u8]) -> Result<Secret, Unusable> {
+fn convert(content: &[u8]) -> Result<Secret, KeyFileError> {
     let blocks = pem_blocks(content)?;
     let mut keys = blocks.iter().filter(|block| block.kind() == Kind::PrivateKey);
     let Some(key) = keys.next() else {
         return match pem_of_kind(content, Kind::PrivateKey) {
             Err(PemError::Foreign { found: Foreign::PrivateKey, .. }) => from_der(content),
             Err(error) => Err(error.into()),
-            Ok(_) => Err(Unusable::damaged()),
+            Ok(_) => Err(KeyFileError::damaged()),
         };
     };
     if keys.next().is_some() {
-        return Err(Unusable { problem: "it holds several private keys".to_owned(), advice: None });
+        return Err(KeyFileError {
+            problem: "it holds several private keys".to_owned(),
+            advice: None,
+        });
     }
     if key.is_encrypted() {
         return Err(encrypted());
@@ -96,35 +99,35 @@ fn convert(content: &[u8]) -> Result<Secret, Unusable> {
     }
 }
 
-/// Reads PKCS#8, PKCS#1 or SEC 1. The type of the second field tells which (RFC 5958, 8017 and
-/// 5915).
-fn from_der(der: &[u8]) -> Result<Secret, Unusable> {
+/// Parses PKCS#8, PKCS#1 or SEC 1, which differ in the type of their second field (RFC 5958, 8017
+/// and 5915).
+fn from_der(der: &[u8]) -> Result<Secret, KeyFileError> {
     if der.len() > MAX_PKCS8 {
-        return Err(Unusable {
+        return Err(KeyFileError {
             problem: format!("the private key has {} bytes, more than {MAX_PKCS8}", der.len()),
             advice: None,
         });
     }
-    let broken = |_| Unusable::damaged();
-    let pkcs8 = match second_field(der).map_err(broken)? {
+    let damaged = |_| KeyFileError::damaged();
+    let pkcs8 = match second_field(der).map_err(damaged)? {
         Tag::Sequence => Zeroizing::new(der.to_vec()),
-        Tag::Integer => wrap(RSA, Some(AnyRef::NULL), der).map_err(broken)?,
+        Tag::Integer => wrap(RSA, Some(AnyRef::NULL), der).map_err(damaged)?,
         Tag::OctetString => {
-            let curve = named_curve(der).map_err(broken)?.ok_or_else(|| {
-                Unusable::new(
+            let curve = named_curve(der).map_err(damaged)?.ok_or_else(|| {
+                KeyFileError::new(
                     "the EC key does not name its curve",
                     "convert it: openssl pkcs8 -topk8 -nocrypt -in FILE -out key.pem",
                 )
             })?;
-            wrap(EC, Some(AnyRef::from(&curve)), der).map_err(broken)?
+            wrap(EC, Some(AnyRef::from(&curve)), der).map_err(damaged)?
         }
-        _ => return Err(Unusable::damaged()),
+        _ => return Err(KeyFileError::damaged()),
     };
     Ok(pkcs8.into())
 }
 
-fn encrypted() -> Unusable {
-    Unusable::new(
+fn encrypted() -> KeyFileError {
+    KeyFileError::new(
         "the private key is encrypted",
         "decrypt it in memory, not on a disk: openssl pkcs8 -topk8 -nocrypt -in FILE -out \
          /dev/shm/key.pem (umask 077 first), import that, then shred -u /dev/shm/key.pem",
@@ -141,7 +144,7 @@ fn second_field(der: &[u8]) -> der::Result<Tag> {
     })
 }
 
-/// Makes PKCS#8 (RFC 5958, section 2) of a key that is in the format of its algorithm.
+/// Wraps an algorithm-specific key in PKCS#8 (RFC 5958, section 2).
 fn wrap(
     algorithm: ObjectIdentifier,
     parameters: Option<AnyRef<'_>>,
@@ -153,7 +156,7 @@ fn wrap(
     Ok(Zeroizing::new(document.as_bytes().to_vec()))
 }
 
-/// The curve that an ECPrivateKey (RFC 5915, section 3) names.
+/// Returns the named curve of an ECPrivateKey (RFC 5915, section 3).
 fn named_curve(sec1: &[u8]) -> der::Result<Option<ObjectIdentifier>> {
     SliceReader::new(sec1)?.sequence(|reader| {
         let _version: u8 = reader.decode()?;

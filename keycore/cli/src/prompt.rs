@@ -2,13 +2,13 @@
 
 use std::io::{self, BufRead, IsTerminal};
 
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::eprint;
 
-/// Asks for a "yes" on the terminal.
-pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
+/// Prompts on the terminal, and fails unless the user types "yes".
+pub(crate) fn confirm(question: &str) -> Result<(), CliError> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
-        return Err(Failure::Declined {
+        return Err(CliError::Declined {
             what: "this requires confirmation, and there is no terminal to prompt on",
             advice: Some("pass --yes to confirm"),
         });
@@ -17,6 +17,6 @@ pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
     eprint(question);
     match io::stdin().lock().read_line(&mut answer) {
         Ok(_) if answer.trim() == "yes" => Ok(()),
-        _ => Err(Failure::Declined { what: "the answer was not yes", advice: None }),
+        _ => Err(CliError::Declined { what: "the answer was not yes", advice: None }),
     }
 }

@@ -7,39 +7,39 @@ use keycore_wire::{
     SpkiSha256, UserInfo, UserList,
 };
 
-use crate::connection::LoggedIn;
-use crate::failure::Failure;
+use crate::connection::UserClient;
+use crate::error::CliError;
 
-/// Returns the private key of this public key; `None` if the user may use no such key.
-pub(crate) fn key_by_spki(engine: &LoggedIn, spki: &[u8]) -> Result<Option<KeyInfo>, Failure> {
+/// Finds the private key for a public key. Returns `None` if the user has no access to one.
+pub(crate) fn key_by_spki(engine: &UserClient, spki: &[u8]) -> Result<Option<KeyInfo>, CliError> {
     let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, spki);
-    let hash = SpkiSha256(hash.as_ref().try_into().map_err(|_| Failure::NoRandom)?);
+    let hash = SpkiSha256(hash.as_ref().try_into().map_err(|_| CliError::NoRandom)?);
     match engine.call(&FindKey { key: KeySelector::SpkiSha256(hash) }) {
-        Err(Failure::Engine(Error::Refused(refusal))) if refusal.code == RefusalCode::NotFound => {
+        Err(CliError::Engine(Error::Refused(refusal))) if refusal.code == RefusalCode::NotFound => {
             Ok(None)
         }
         found => found.map(Some),
     }
 }
 
-/// All pages of a list.
+/// Fetches all pages of matching objects.
 pub(crate) fn list_objects(
-    engine: &LoggedIn,
+    engine: &UserClient,
     which: &ObjectsWanted,
-) -> Result<Vec<ObjectInfo>, Failure> {
+) -> Result<Vec<ObjectInfo>, CliError> {
     let mut objects = Vec::new();
     engine.client.each_page(which, &mut |page| objects.extend(page.objects))?;
     Ok(objects)
 }
 
-/// All users, of which `ask` fetches a page.
+/// Fetches all users, calling `fetch_page` for each page.
 pub(crate) fn list_users(
-    ask: impl Fn(&UserList) -> Result<<UserList as Operation>::Reply, Failure>,
-) -> Result<Vec<UserInfo>, Failure> {
+    fetch_page: impl Fn(&UserList) -> Result<<UserList as Operation>::Reply, CliError>,
+) -> Result<Vec<UserInfo>, CliError> {
     let mut users: Vec<UserInfo> = Vec::new();
     loop {
         let after = users.last().map(|user| user.id);
-        let page = ask(&UserList { after, limit: MAX_PAGE })?;
+        let page = fetch_page(&UserList { after, limit: MAX_PAGE })?;
         let more = page.more && !page.users.is_empty();
         users.extend(page.users);
         if !more {

@@ -1,4 +1,4 @@
-//! `hsm quorum`: proposals, approvals and the values of M.
+//! `hsm quorum`: manages proposals, approvals and quorum values.
 
 use clap::{Subcommand, ValueEnum};
 use keycore_wire::{
@@ -8,16 +8,16 @@ use keycore_wire::{
 use serde_json::{Value, json};
 
 use crate::connection::Connection;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file::OutputFile;
-use crate::output::{Answer, eprint, fields, table, timestamp};
-use crate::own_key::SignedBy;
+use crate::output::{Output, eprint, fields, table, timestamp};
+use crate::signer::SignatureSource;
 
 /// A parsed `hsm` command that is ready to run.
-pub(crate) type ParsedCommand = Box<dyn FnOnce(&Connection) -> Result<Answer, Failure>>;
+pub(crate) type ParsedCommand = Box<dyn FnOnce(&Connection) -> Result<Output, CliError>>;
 
 /// Parses the arguments of the command that is being proposed.
-type CommandParser = fn(&[String]) -> Result<ParsedCommand, Failure>;
+type CommandParser = fn(&[String]) -> Result<ParsedCommand, CliError>;
 
 #[derive(Subcommand)]
 pub(crate) enum QuorumCommand {
@@ -33,7 +33,7 @@ pub(crate) enum QuorumCommand {
         #[arg(long, value_name = "NAME")]
         approver: Option<UserName>,
         #[command(flatten)]
-        by: SignedBy,
+        by: SignatureSource,
     },
 }
 
@@ -93,16 +93,16 @@ impl QuorumCommand {
         &self,
         connection: &Connection,
         parse: CommandParser,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<Output, CliError> {
         match self {
             Self::TokenSign(command) => command.run(connection, parse),
             Self::Approve { token, approver, by } => connection.as_user(|engine| {
                 let tokens = engine.call(&QuorumList)?.tokens;
                 let found = tokens.into_iter().find(|found| found.id == *token);
                 let found = found.ok_or_else(|| {
-                    Failure::Usage(format!("no token {token} waits for approval"))
+                    CliError::Usage(format!("no token {token} waits for approval"))
                 })?;
-                // Shows what is being approved, on standard error and before anything is signed.
+                // Show the text on standard error before signing it.
                 eprint(&found.text);
                 let approver = approver.clone().unwrap_or_else(|| engine.user.clone());
                 let signature = by.sign(&found.text)?;
@@ -111,7 +111,7 @@ impl QuorumCommand {
                     approver: approver.clone(),
                     signature,
                 })?;
-                Ok(Answer::new(
+                Ok(Output::new(
                     format!(
                         "{approver} approved: {} of {} approvals",
                         token.approvers.len(),
@@ -125,52 +125,54 @@ impl QuorumCommand {
 }
 
 impl TokenSignCommand {
-    fn run(&self, connection: &Connection, parse: CommandParser) -> Result<Answer, Failure> {
+    fn run(&self, connection: &Connection, parse: CommandParser) -> Result<Output, CliError> {
         match self {
             Self::Generate { out, command } => {
                 let run = parse(command)?;
                 out.check()?;
                 connection.propose_only();
                 match run(connection) {
-                    Err(Failure::Proposed(token)) => {
+                    Err(CliError::Proposed(token)) => {
                         let proposed = format!(
                             "proposed: {} approvals until {}; hsm quorum approve {} --key FILE",
                             token.needed,
                             timestamp(token.expires_at),
                             token.id
                         );
-                        if out.is_standard() {
+                        if out.is_stdout() {
                             // Approvers sign exactly these bytes, so nothing else is written to
                             // standard output.
                             let text = token.text.as_bytes().to_vec().into();
-                            return Ok(Answer::bytes(text, view(&token)).note(proposed));
+                            return Ok(Output::bytes(text, view(&token)).note(proposed));
                         }
                         out.save(token.text.as_bytes(), 0o644)?;
-                        Ok(Answer::new(format!("{}\n{proposed}", token.text), view(&token)))
+                        Ok(Output::new(format!("{}\n{proposed}", token.text), view(&token)))
                     }
                     Err(failure) => Err(failure),
                     Ok(_) => {
-                        Err(Failure::Usage("this command changes nothing: just run it".to_owned()))
+                        Err(CliError::Usage("this command changes nothing: just run it".to_owned()))
                     }
                 }
             }
             Self::Delete { token } => connection.as_user(|engine| {
                 engine.call(&QuorumDelete { token: *token })?;
-                Ok(Answer::new(
+                Ok(Output::new(
                     format!("deleted token {token}"),
                     json!({ "token": token.to_string() }),
                 ))
             }),
             Self::List => list(connection),
             Self::ListQuorumValues | Self::ListTimeouts => {
-                Ok(answer(&connection.connect()?.call(&QuorumPolicy)?))
+                Ok(describe_rules(&connection.connect()?.call(&QuorumPolicy)?))
             }
             Self::SetQuorumValue { service, value } => connection.as_user(|engine| {
-                Ok(answer(&engine.call(&QuorumSetValue { service: *service, value: *value })?))
+                Ok(describe_rules(
+                    &engine.call(&QuorumSetValue { service: *service, value: *value })?,
+                ))
             }),
             Self::SetTimeout { time } => {
                 connection.as_user(|engine| {
-                    Ok(answer(&engine.call(&QuorumSetPolicy {
+                    Ok(describe_rules(&engine.call(&QuorumSetPolicy {
                         timeout_secs: Some(*time),
                         self_approval: None,
                     })?))
@@ -178,13 +180,15 @@ impl TokenSignCommand {
             }
             Self::SetSelfApproval { allowed } => connection.as_user(|engine| {
                 let self_approval = Some(*allowed == Switch::On);
-                Ok(answer(&engine.call(&QuorumSetPolicy { timeout_secs: None, self_approval })?))
+                Ok(describe_rules(
+                    &engine.call(&QuorumSetPolicy { timeout_secs: None, self_approval })?,
+                ))
             }),
         }
     }
 }
 
-fn list(connection: &Connection) -> Result<Answer, Failure> {
+fn list(connection: &Connection) -> Result<Output, CliError> {
     let mut client = connection.connect()?;
     if !connection.has_user(&client)? {
         return Ok(listing(&client.call(&QuorumList)?.tokens, |_| false));
@@ -192,7 +196,7 @@ fn list(connection: &Connection) -> Result<Answer, Failure> {
     drop(client);
     connection.as_user(|engine| {
         let tokens = engine.call(&QuorumList)?.tokens;
-        // Engines of earlier versions don't know this request.
+        // Older engines don't support this request.
         let own = engine.call(&QuorumListOwn).ok().map(|own| own.tokens);
         Ok(listing(&tokens, |token| {
             let is_own = |own: &Vec<QuorumToken>| own.iter().any(|own| own.id == token.id);
@@ -201,22 +205,22 @@ fn list(connection: &Connection) -> Result<Answer, Failure> {
     })
 }
 
-/// `is_lost` says whether a proposal of the user belongs to another login, which alone can carry it
-/// out.
-fn listing(tokens: &[QuorumToken], is_lost: impl Fn(&QuorumToken) -> bool) -> Answer {
+/// Formats proposals. `is_orphaned` returns whether one of the user's proposals belongs to another
+/// session, and so can't be executed in this one.
+fn listing(tokens: &[QuorumToken], is_orphaned: impl Fn(&QuorumToken) -> bool) -> Output {
     let rows: Vec<_> = tokens.iter().map(row).collect();
     let views: Vec<_> = tokens
         .iter()
         .map(|token| {
             let mut view = view(token);
-            view["of_another_login"] = is_lost(token).into();
+            view["of_another_login"] = is_orphaned(token).into();
             view
         })
         .collect();
     let head = ["TOKEN", "PROPOSER", "OPERATION", "APPROVALS", "EXPIRES"];
-    let answer = Answer::new(table(head, &rows), json!({ "tokens": views }));
-    tokens.iter().filter(|token| is_lost(token)).fold(answer, |answer, token| {
-        answer.note(format!(
+    let output = Output::new(table(head, &rows), json!({ "tokens": views }));
+    tokens.iter().filter(|token| is_orphaned(token)).fold(output, |output, token| {
+        output.note(format!(
             "{} belongs to another of your sessions, and can only be used there: propose it again \
              in this one",
             token.id
@@ -224,7 +228,7 @@ fn listing(tokens: &[QuorumToken], is_lost: impl Fn(&QuorumToken) -> bool) -> An
     })
 }
 
-fn answer(rules: &QuorumRules) -> Answer {
+fn describe_rules(rules: &QuorumRules) -> Output {
     let text = fields(&[
         ("user", rules.user.to_string()),
         ("cluster", rules.cluster.to_string()),
@@ -239,26 +243,26 @@ fn answer(rules: &QuorumRules) -> Answer {
         "self_approval": rules.self_approval,
         "approvers": rules.approvers,
     });
-    let answer = Answer::new(text, data);
+    let output = Output::new(text, data);
     match single_admin_warning(rules) {
-        Some(warning) => answer.note(warning),
-        None => answer,
+        Some(warning) => output.note(warning),
+        None => output,
     }
 }
 
-/// A warning if one admin alone can still change something that should take several.
+/// Returns a warning if a single admin can still bypass the configured quorums.
 fn single_admin_warning(rules: &QuorumRules) -> Option<String> {
     let values = [
         ("user", rules.user, "make admins and change passwords"),
         ("cluster", rules.cluster, "change how the cluster unseals, and its backups"),
         ("quorum", rules.quorum, "set every value back to 1"),
     ];
-    let open: Vec<_> = values.iter().filter(|(_, value, _)| *value <= 1).collect();
-    if open.is_empty() || open.len() == values.len() {
+    let unprotected: Vec<_> = values.iter().filter(|(_, value, _)| *value <= 1).collect();
+    if unprotected.is_empty() || unprotected.len() == values.len() {
         return None;
     }
-    let alone: Vec<_> = open.iter().map(|(_, _, can)| *can).collect();
-    let set: Vec<_> = open
+    let abilities: Vec<_> = unprotected.iter().map(|(_, _, can)| *can).collect();
+    let set: Vec<_> = unprotected
         .iter()
         .map(|(service, ..)| {
             format!("hsm quorum token-sign set-quorum-value --service {service} --value 2")
@@ -266,14 +270,14 @@ fn single_admin_warning(rules: &QuorumRules) -> Option<String> {
         .collect();
     Some(format!(
         "hsm: warning: one admin alone can still {}. Set all three:\n  {}",
-        alone.join("; "),
+        abilities.join("; "),
         set.join("\n  ")
     ))
 }
 
 fn operation(token: &QuorumToken) -> String {
-    let said = token.text.split_once("\noperation: ").map_or("", |(_, said)| said);
-    said.trim_end().replace('\n', ", ")
+    let operation = token.text.split_once("\noperation: ").map_or("", |(_, operation)| operation);
+    operation.trim_end().replace('\n', ", ")
 }
 
 fn row(token: &QuorumToken) -> [String; 5] {
@@ -304,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_protection_that_one_admin_can_switch_off_says_so() {
+    fn warns_if_one_admin_can_bypass_the_quorum() {
         let rules = |user, cluster, quorum| QuorumRules {
             user,
             cluster,

@@ -16,13 +16,13 @@ use keycore_wire::{
     UserName,
 };
 
-use crate::audit::Moment;
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
-use crate::output::{Answer, timestamp};
+use crate::audit::TimeArgument;
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
+use crate::output::{Output, timestamp};
 use crate::password::NewPassword;
 use crate::query::list_users;
-use crate::wait::{Wait, Waiting};
+use crate::wait::{Wait, Waiter};
 use report::Report;
 use tickets::TicketKeys;
 
@@ -33,49 +33,53 @@ pub(crate) struct Recovery {
     /// Earliest possible start of the compromise: 2026-11-25T09:30:00Z, 2026-11-25 (UTC), or a
     /// duration before now: 15m, 12h, 30d
     #[arg(long, value_name = "TIME")]
-    since: Moment,
+    since: TimeArgument,
     #[command(flatten)]
     password: NewPassword,
 }
 
 impl Recovery {
-    pub(crate) fn run(&self, connection: &Connection, admin: &LoggedIn) -> Result<Answer, Failure> {
+    pub(crate) fn run(
+        &self,
+        connection: &Connection,
+        admin: &UserClient,
+    ) -> Result<Output, CliError> {
         self.check_since()?;
         let user = self.user(admin)?;
-        let waiting = Wait::ALWAYS.prepare(connection, admin)?;
+        let waiter = Wait::ALWAYS.prepare(connection, admin)?;
         // An admin can't see keys or objects, so the command logs in with the new password. This
         // is the first change, and the only one that can require a quorum.
         let new = self.password.read(self.name.as_str())?;
         let identity = Identity::with_password(self.name.clone(), new.duplicate());
         admin.call(&UserChangePassword { name: Some(self.name.clone()), current: None, new })?;
-        self.clean_up(connection, admin, &identity, &user, &waiting).map_err(|failure| {
-            let Failure::Engine(error) = failure else { return failure };
+        self.clean_up(connection, admin, &identity, &user, &waiter).map_err(|failure| {
+            let CliError::Engine(error) = failure else { return failure };
             let advice = format!(
                 "{} has the new password, but the recovery is incomplete: run the command again",
                 self.name
             );
-            Failure::Advised { error, advice: advice.into() }
+            CliError::Advised { error, advice: advice.into() }
         })
     }
 
-    fn check_since(&self) -> Result<(), Failure> {
+    fn check_since(&self) -> Result<(), CliError> {
         let since = UnixMillis::from(self.since);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         if u128::from(since.0) > now.as_millis() {
-            return Err(Failure::Usage(format!("--since {} is in the future", timestamp(since))));
+            return Err(CliError::Usage(format!("--since {} is in the future", timestamp(since))));
         }
         Ok(())
     }
 
-    fn user(&self, admin: &LoggedIn) -> Result<UserInfo, Failure> {
+    fn user(&self, admin: &UserClient) -> Result<UserInfo, CliError> {
         let users = list_users(|page| admin.call(page))?;
         match users.into_iter().find(|user| user.name == self.name) {
             Some(user) if user.role == Role::CryptoUser => Ok(user),
-            Some(_) => Err(Failure::Declined {
+            Some(_) => Err(CliError::Declined {
                 what: "this user is not a crypto user, and owns no keys or objects",
                 advice: Some("set a new password instead: hsm user change-password NAME"),
             }),
-            None => Err(Failure::Declined {
+            None => Err(CliError::Declined {
                 what: "there is no such user",
                 advice: Some("see hsm user list"),
             }),
@@ -86,11 +90,11 @@ impl Recovery {
     fn clean_up(
         &self,
         connection: &Connection,
-        admin: &LoggedIn,
+        admin: &UserClient,
         identity: &Arc<Identity>,
         user: &UserInfo,
-        waiting: &Waiting<'_>,
-    ) -> Result<Answer, Failure> {
+        waiter: &Waiter<'_>,
+    ) -> Result<Output, CliError> {
         // Only the admin's engine is certain to know the new password already.
         let log_in = || {
             let mut client = Client::connect(&[admin.endpoint()], connection.timeout())?;
@@ -103,19 +107,19 @@ impl Recovery {
         let mut tickets = TicketKeys::default();
         tickets.delete_all(&mut log_in()?)?;
         log_out()?;
-        let confirmed = waiting.finish(Answer::streamed());
+        let confirmed = waiter.finish(Output::streamed());
 
         // Until now, the intruder's session may still have been valid on another engine.
         let mut client = log_in()?;
         let other_keys = tickets.delete_all(&mut client)?;
         let since = self.since.into();
-        let findings = inventory::take(client, &self.user(admin)?, &other_keys, since);
+        let findings = inventory::collect(client, &self.user(admin)?, &other_keys, since);
         log_out()?;
 
         let report = Report { user, since, tickets, findings: findings? };
-        Ok(confirmed.and_then(|_| waiting.finish(report.answer())).unwrap_or_else(|failure| {
+        Ok(confirmed.and_then(|_| waiter.finish(report.to_output())).unwrap_or_else(|failure| {
             let note = format!("{failure}\nRun the command again when all engines are reachable.");
-            report.answer().note(note).incomplete(Failure::LATER)
+            report.to_output().note(note).incomplete(CliError::TEMPORARY)
         }))
     }
 }

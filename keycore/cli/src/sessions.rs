@@ -1,5 +1,5 @@
-//! `hsm session`: lists and ends sessions. Each engine knows only the sessions that are connected
-//! to it, so all engines are asked.
+//! `hsm session`: lists and ends sessions. Each engine only knows the sessions that are connected
+//! to it, so all engines are queried.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
-use crate::connection::{Connection, LoggedIn, ask_all};
-use crate::failure::Failure;
-use crate::machines::{NotAsked, all_engines};
-use crate::output::{Answer, table, timestamp};
+use crate::connection::{Connection, UserClient, query_all};
+use crate::error::CliError;
+use crate::machines::{SkippedMachines, all_engines};
+use crate::output::{Output, table, timestamp};
 use crate::wait::Wait;
 
 #[derive(Subcommand)]
@@ -43,7 +43,7 @@ pub(crate) enum SessionCommand {
 }
 
 impl SessionCommand {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         let timeout = connection.timeout();
         connection.as_user(|engine| match self {
             Self::List { all, of } => {
@@ -52,15 +52,16 @@ impl SessionCommand {
                     None if *all => SessionsOf::All,
                     None => SessionsOf::Own,
                 };
-                let (endpoints, not_asked) = all_engines(connection, engine)?;
-                Ok(not_asked.add_to(list(&endpoints, timeout, &engine.identity, &of)?, "sessions"))
+                let (endpoints, skipped) = all_engines(connection, engine)?;
+                Ok(skipped.add_to(list(&endpoints, timeout, &engine.identity, &of)?, "sessions"))
             }
             Self::End { handle, wait } => {
-                let (endpoints, not_asked) = all_engines(connection, engine)?;
-                let mut waiting = wait.prepare(connection, engine)?;
+                let (endpoints, skipped) = all_engines(connection, engine)?;
+                let mut waiter = wait.prepare(connection, engine)?;
                 let ended = end(engine, &endpoints, timeout, *handle);
-                waiting.made_by = Some(ended.map_err(|failure| elsewhere(failure, &not_asked))?);
-                waiting.finish(Answer::new(
+                waiter.changed_at =
+                    Some(ended.map_err(|failure| with_skipped_machines(failure, &skipped))?);
+                waiter.finish(Output::new(
                     format!("ended session {handle}"),
                     json!({ "session": handle.to_string() }),
                 ))
@@ -69,7 +70,7 @@ impl SessionCommand {
     }
 }
 
-/// For each session, what each engine has reported about it.
+/// The reports of all engines, grouped by session.
 type Merged<'a> = BTreeMap<SessionHandle, Vec<(&'a Endpoint, SessionInfo)>>;
 
 fn list(
@@ -77,13 +78,13 @@ fn list(
     timeout: Duration,
     identity: &Arc<Identity>,
     of: &SessionsOf,
-) -> Result<Answer, Failure> {
-    let answers = ask_all(endpoints, |endpoint| sessions_at(endpoint, timeout, identity, of));
-    let (mut merged, mut silent, mut answered) = (Merged::new(), Vec::new(), BTreeSet::new());
-    for (endpoint, answer) in endpoints.iter().zip(answers) {
-        match answer {
+) -> Result<Output, CliError> {
+    let replies = query_all(endpoints, |endpoint| sessions_at(endpoint, timeout, identity, of));
+    let (mut merged, mut errors, mut replied) = (Merged::new(), Vec::new(), BTreeSet::new());
+    for (endpoint, reply) in endpoints.iter().zip(replies) {
+        match reply {
             // An engine may have two addresses.
-            Ok((replica, _)) if !answered.insert(replica) => {}
+            Ok((replica, _)) if !replied.insert(replica) => {}
             Ok((_, sessions)) => {
                 for session in sessions {
                     merged.entry(session.handle).or_default().push((endpoint, session));
@@ -93,32 +94,32 @@ fn list(
             Err(Error::Refused(refusal)) if refusal.code.blame() != Blame::Engine => {
                 return Err(Error::Refused(refusal).into());
             }
-            Err(error) => silent.push((endpoint, error)),
+            Err(error) => errors.push((endpoint, error)),
         }
     }
-    // If no engine has answered, that is an error and not an empty list.
-    if answered.is_empty()
-        && let Some((_, error)) = silent.pop()
+    // If no engine has replied, that is an error rather than an empty list.
+    if replied.is_empty()
+        && let Some((_, error)) = errors.pop()
     {
         return Err(error.into());
     }
     let rows: Vec<_> = merged.values().filter_map(|parts| row(parts)).collect();
     let sessions: Vec<_> = merged.values().filter_map(|parts| view(parts)).collect();
     let head = ["SESSION", "USER", "ROLE", "BEGAN", "ENDS", "LAST USED", "CONNECTIONS", "PEERS"];
-    let unreachable: Vec<_> = silent
+    let unreachable: Vec<_> = errors
         .iter()
         .map(|(endpoint, error)| json!({ "engine": endpoint.to_string(), "error": error.to_string() }))
         .collect();
-    let answer = Answer::new(
+    let output = Output::new(
         table(head, &rows),
         json!({ "sessions": sessions, "unreachable": unreachable }),
     );
-    Ok(silent.iter().fold(answer, |answer, (endpoint, error)| {
-        answer.note(format!("not asked, so its sessions are missing: {endpoint}: {error}"))
+    Ok(errors.iter().fold(output, |output, (endpoint, error)| {
+        output.note(format!("not asked, so its sessions are missing: {endpoint}: {error}"))
     }))
 }
 
-/// The number of one engine, and all sessions that it knows.
+/// Returns an engine's replica number and all its sessions.
 fn sessions_at(
     endpoint: &Endpoint,
     timeout: Duration,
@@ -131,63 +132,63 @@ fn sessions_at(
         let page = client.call(&SessionList { of: of.clone(), after, limit: MAX_SESSION_PAGE })?;
         after = page.sessions.last().map(|last| last.handle);
         found.extend(page.sessions);
-        // Stops if an engine says that there are more but returns none, which would never end.
+        // Also stop at an empty page, which would otherwise loop forever.
         if !page.more || after.is_none() {
             return Ok((client.hello().replica, found));
         }
     }
 }
 
-/// Asks one engine after the other until one knows the session. Then it ends on all of them.
-/// Returns that engine.
+/// Tries each engine until one knows the session, and returns that engine. The session then ends on
+/// all engines.
 fn end(
-    engine: &LoggedIn,
+    engine: &UserClient,
     endpoints: &[Endpoint],
     timeout: Duration,
     handle: SessionHandle,
-) -> Result<Endpoint, Failure> {
-    let (mut silent, mut unknown) = (None, None);
+) -> Result<Endpoint, CliError> {
+    let (mut errors, mut unknown) = (None, None);
     for endpoint in endpoints {
-        let asked = if engine.proposes {
+        let result = if engine.proposes {
             // The engine refuses this, because ending a session needs no approval.
             engine.call(&SessionEnd { session: handle }).map(|_| ())
         } else {
             logged_in(endpoint, timeout, &engine.identity)
                 .and_then(|mut client| client.call(&SessionEnd { session: handle }))
                 .map(|_| ())
-                .map_err(Failure::from)
+                .map_err(CliError::from)
         };
-        match asked {
+        match result {
             Ok(()) => return Ok(endpoint.clone()),
             Err(failure) if is_not_found(&failure) => unknown = Some(failure),
             Err(failure) if failure.is_lost_connection() || is_out_of_service(&failure) => {
-                silent = Some(failure);
+                errors = Some(failure);
             }
             Err(failure) => return Err(failure),
         }
     }
-    // The session may be at an engine that did not answer.
-    let why = silent.or(unknown);
-    Err(why.unwrap_or_else(|| Failure::Usage("there is no engine to ask".to_owned())))
+    // The session may be at an engine that did not respond.
+    let cause = errors.or(unknown);
+    Err(cause.unwrap_or_else(|| CliError::Usage("there is no engine to ask".to_owned())))
 }
 
-/// Names the machines at which a session that was not found may be.
-fn elsewhere(failure: Failure, not_asked: &NotAsked) -> Failure {
-    let machines = not_asked.describe().join("; ");
+/// Adds the machines that were not queried to a "not found" error.
+fn with_skipped_machines(failure: CliError, skipped: &SkippedMachines) -> CliError {
+    let machines = skipped.describe().join("; ");
     match (is_not_found(&failure) && !machines.is_empty(), failure) {
-        (true, Failure::Engine(error)) => {
+        (true, CliError::Engine(error)) => {
             let advice = format!("it may be at a machine that was not asked: {machines}").into();
-            Failure::Advised { error, advice }
+            CliError::Advised { error, advice }
         }
         (_, failure) => failure,
     }
 }
 
-fn is_out_of_service(failure: &Failure) -> bool {
+fn is_out_of_service(failure: &CliError) -> bool {
     failure.refusal().is_some_and(|it| matches!(it.code, RefusalCode::CutOff | RefusalCode::Sealed))
 }
 
-fn is_not_found(failure: &Failure) -> bool {
+fn is_not_found(failure: &CliError) -> bool {
     failure.is_refusal(RefusalCode::NotFound)
 }
 
@@ -251,7 +252,8 @@ fn is_current(parts: &[(&Endpoint, SessionInfo)]) -> bool {
 
 fn peer(peer: &SessionPeer) -> String {
     match peer {
-        // The process is not visible in the engine's pid namespace: it runs in another container.
+        // The process is not visible in the engine's pid namespace, so it runs in another
+        // container.
         SessionPeer::Process { uid, gid: _, pid: 0 } => format!("uid {uid}"),
         SessionPeer::Process { uid, gid: _, pid } => format!("uid {uid} pid {pid}"),
         SessionPeer::Remote { address, certificate: _ } => address.to_string(),

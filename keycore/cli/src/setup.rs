@@ -1,7 +1,7 @@
-//! `hsm setup`: from installed programs to a site that is served. `docs/setup.md` is its manual.
+//! `hsm setup`: configures the installed programs to serve a first site. See `docs/setup.md`.
 //!
-//! No step keeps a record of its progress. Each looks at the machine and makes what is missing, so
-//! a run can follow an interrupted one, or an operator who began by hand.
+//! The steps are idempotent and record no progress. Each inspects the machine and creates what is
+//! missing, so a run can complete an interrupted or partly manual setup.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use crate::connection::Connection;
-use crate::failure::Failure;
-use crate::output::Answer;
+use crate::error::CliError;
+use crate::output::Output;
 
 mod account;
 mod answers;
@@ -35,8 +35,8 @@ use report::Report;
 use service::Service;
 use trust::Owners;
 
-/// Where answers that were typed are kept for the next run.
-const KEPT_ANSWERS: &str = "/etc/hsm-proxy/setup.toml";
+/// The file in which interactive answers are saved for the next run.
+const SAVED_ANSWERS: &str = "/etc/hsm-proxy/setup.toml";
 
 const LOCK: &str = "/run/hsm-setup.lock";
 
@@ -49,9 +49,9 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
-        refuse_other_logins(connection)?;
-        let _only_one = lock()?;
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
+        reject_connection_options(connection)?;
+        let _lock = lock()?;
         // The services' users must be able to read what root writes.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
         let engine_program = program::find("hsm-engine")?;
@@ -79,24 +79,24 @@ impl Setup {
         Ok(report.finish(&url))
     }
 
-    fn answers(&self, report: &Report) -> Result<Answers, Failure> {
+    fn answers(&self, report: &Report) -> Result<Answers, CliError> {
         if let Some(path) = &self.answers {
             return Answers::read(path);
         }
-        let kept = Path::new(KEPT_ANSWERS);
-        files::ensure(kept, files::PUBLIC, report, interview::ask)?;
+        let kept = Path::new(SAVED_ANSWERS);
+        files::ensure(kept, files::PUBLIC, report, interview::run)?;
         Answers::read(kept)
     }
 }
 
-/// The global options would be ignored otherwise, and the operator would believe that they count.
-fn refuse_other_logins(connection: &Connection) -> Result<(), Failure> {
-    if connection.names_engines()
+/// Rejects the global connection options, which would otherwise be silently ignored.
+fn reject_connection_options(connection: &Connection) -> Result<(), CliError> {
+    if connection.has_engine_option()
         || connection.user.is_some()
         || connection.by_peer()
-        || connection.given_password()?.is_some()
+        || connection.configured_password()?.is_some()
     {
-        return Err(Failure::Usage(
+        return Err(CliError::Usage(
             "hsm setup accepts no --engine, --user, --peer or password: it sets up this machine, \
              and the admin is among its answers"
                 .to_owned(),
@@ -105,19 +105,19 @@ fn refuse_other_logins(connection: &Connection) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Keeps other runs out until the file is closed.
-fn lock() -> Result<File, Failure> {
+/// Takes a lock that excludes other runs until the returned file is closed.
+fn lock() -> Result<File, CliError> {
     if !rustix::process::geteuid().is_root() {
-        return Err(Failure::setup(
-            Failure::PERMISSION,
+        return Err(CliError::setup(
+            CliError::PERMISSION,
             "hsm setup creates system users and files in /etc, which requires root",
             "run it with sudo; hsm-proxy dev tries everything out without root",
         ));
     }
     let file = Owners::operators().open_append(Path::new(LOCK), files::PRIVATE)?;
     file.try_lock().map_err(|error| {
-        Failure::setup(
-            Failure::LATER,
+        CliError::setup(
+            CliError::TEMPORARY,
             format!("can't lock {LOCK}: {error}"),
             "wait until the other hsm setup has ended",
         )

@@ -1,4 +1,4 @@
-//! Makes completion scripts and manual pages from the definition of the arguments.
+//! Generates completion scripts and manual pages from the command-line definition.
 
 use std::path::Path;
 
@@ -7,20 +7,20 @@ use keycore_service::manual::{self, Shell};
 use serde_json::json;
 
 use crate::arguments::Cli;
-use crate::failure::Failure;
-use crate::output::Answer;
+use crate::error::CliError;
+use crate::output::Output;
 
-pub(crate) fn completions(shell: Shell) -> Answer {
+pub(crate) fn completions(shell: Shell) -> Output {
     let script = manual::completion_script(Cli::command(), shell);
     let script = String::from_utf8_lossy(&script).into_owned();
-    Answer::new(script.clone(), json!({ "script": script }))
+    Output::new(script.clone(), json!({ "script": script }))
 }
 
-pub(crate) fn man_pages(directory: &Path) -> Result<Answer, Failure> {
-    let write = |source| Failure::Write { path: directory.to_owned(), source };
+pub(crate) fn man_pages(directory: &Path) -> Result<Output, CliError> {
+    let write = |source| CliError::Write { path: directory.to_owned(), source };
     manual::write_man_pages(Cli::command(), directory).map_err(write)?;
     let text = format!("wrote the manual pages to {}", directory.display());
-    Ok(Answer::new(text, json!({ "directory": directory })))
+    Ok(Output::new(text, json!({ "directory": directory })))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! `hsm site`: sites that the cluster holds, which every proxy with `cert = "cluster"` serves.
+//! `hsm site`: manages the sites that are stored in the cluster. Every proxy with `cert =
+//! "cluster"` serves them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,9 +11,9 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 use crate::cert;
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
-use crate::output::{Answer, fields, printable, table, timestamp};
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
+use crate::output::{Output, fields, printable, table, timestamp};
 use crate::query::key_by_spki;
 
 #[derive(Subcommand)]
@@ -60,18 +61,18 @@ pub(crate) struct NewSites {
     replace: bool,
 }
 
-/// How often a site is written that others change meanwhile.
-const ATTEMPTS: usize = 8;
+/// The maximum number of attempts to update a site that is being changed concurrently.
+const MAX_ATTEMPTS: usize = 8;
 
-const UNKNOWN: Failure =
-    Failure::Declined { what: "there is no such site", advice: Some("see hsm site list") };
+const NOT_FOUND: CliError =
+    CliError::Declined { what: "there is no such site", advice: Some("see hsm site list") };
 
-const EXISTS: Failure = Failure::Declined {
+const EXISTS: CliError = CliError::Declined {
     what: "a site of that name exists",
     advice: Some("see hsm site list, and give --replace to change it"),
 };
 
-const AMBIGUOUS: Failure = Failure::Declined {
+const AMBIGUOUS: CliError = CliError::Declined {
     what: "several objects have the label of this site",
     advice: Some(DUPLICATE_ADVICE),
 };
@@ -80,7 +81,7 @@ const DUPLICATE_ADVICE: &str = "find them with hsm object list, and delete the u
                                 id; hsm site add --replace and hsm site remove apply to all";
 
 impl SiteCommand {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         match self {
             Self::Add(new) => new.add(connection),
             Self::List => connection.as_user(list),
@@ -94,26 +95,30 @@ impl SiteCommand {
 }
 
 impl NewSites {
-    fn add(&self, connection: &Connection) -> Result<Answer, Failure> {
-        // The file is read before the login, because a wrong file is the more frequent mistake.
-        let given = self.cert.as_deref().map(|path| Given::read(path, &self.names)).transpose()?;
+    fn add(&self, connection: &Connection) -> Result<Output, CliError> {
+        // Read the file before logging in, because a wrong file is the more common mistake.
+        let file = self
+            .cert
+            .as_deref()
+            .map(|path| CertificateFile::read(path, &self.names))
+            .transpose()?;
         let ordered = |name: &DnsName| StoredSite {
             name: name.clone(),
             chain: Vec::new(),
             renewal: Some(Renewal::default()),
         };
-        let mut wanted = match &given {
-            Some(given) => given.sites.clone(),
+        let mut wanted = match &file {
+            Some(file) => file.sites.clone(),
             None => self.names.iter().map(ordered).collect(),
         };
         wanted.sort_by(|a, b| a.name.cmp(&b.name));
         wanted.dedup();
         connection.as_user(|engine| {
-            given.iter().try_for_each(|given| given.require_key(engine))?;
+            file.iter().try_for_each(|file| file.require_key(engine))?;
             let mut sites = wanted.clone();
             for site in &sites {
                 content(site)?;
-                if !self.replace && !objects_of(engine, &site.name)?.is_empty() {
+                if !self.replace && !site_objects(engine, &site.name)?.is_empty() {
                     return Err(EXISTS);
                 }
             }
@@ -124,20 +129,20 @@ impl NewSites {
                     _ => Ok(site.clone()),
                 })?;
             }
-            Ok(listed(&sites))
+            Ok(sites_table(&sites))
         })
     }
 }
 
-/// The sites of a certificate file.
-struct Given<'a> {
+/// A certificate file, and the sites that it covers.
+struct CertificateFile<'a> {
     path: &'a Path,
     spki: Vec<u8>,
     sites: Vec<StoredSite>,
 }
 
-impl<'a> Given<'a> {
-    fn read(path: &'a Path, names: &[DnsName]) -> Result<Self, Failure> {
+impl<'a> CertificateFile<'a> {
+    fn read(path: &'a Path, names: &[DnsName]) -> Result<Self, CliError> {
         let (spki, chain) = cert::read(path, |pem| {
             let certificate = Certificate::from_pem(pem)?;
             let spki = certificate.public_key()?.spki();
@@ -148,24 +153,24 @@ impl<'a> Given<'a> {
         let site =
             |name: &DnsName| StoredSite { name: name.clone(), chain: chain.clone(), renewal: None };
         let sites = if names.is_empty() { &certified } else { names }.iter().map(site).collect();
-        let given = Self { path, spki, sites };
-        let Some(first) = given.sites.first().filter(|_| !certified.is_empty()) else {
+        let file = Self { path, spki, sites };
+        let Some(first) = file.sites.first().filter(|_| !certified.is_empty()) else {
             let advice = "the site's own certificate must come first in the file";
-            return Err(given.wrong("its first certificate has no host name".to_owned(), advice));
+            return Err(file.invalid("its first certificate has no host name".to_owned(), advice));
         };
         if let Some(end) = first.not_after().filter(|end| *end < OffsetDateTime::now_utc()) {
-            return Err(given.wrong(format!("it expired on {}", end.date()), "get a new one"));
+            return Err(file.invalid(format!("it expired on {}", end.date()), "get a new one"));
         }
-        match given.sites.iter().find(|site| !site.is_covered()) {
+        match file.sites.iter().find(|site| !site.is_covered()) {
             Some(site) => {
                 let problem = format!("it is not for {}, but for {}", site.name, certified[0]);
-                Err(given.wrong(problem, "leave the names out to serve those of the certificate"))
+                Err(file.invalid(problem, "leave the names out to serve those of the certificate"))
             }
-            None => Ok(given),
+            None => Ok(file),
         }
     }
 
-    fn require_key(&self, engine: &LoggedIn) -> Result<(), Failure> {
+    fn require_key(&self, engine: &UserClient) -> Result<(), CliError> {
         let problem = match key_by_spki(engine, &self.spki)? {
             Some(key) if key.attributes.has(Attribute::TlsServer) => return Ok(()),
             Some(key) => format!("its key {} is disabled, or not of usage tls-server", key.label),
@@ -173,20 +178,20 @@ impl<'a> Given<'a> {
         };
         let advice =
             "log in as the proxies' user, and import it: hsm key import --usage tls-server";
-        Err(self.wrong(problem, advice))
+        Err(self.invalid(problem, advice))
     }
 
-    fn wrong(&self, problem: String, advice: &str) -> Failure {
-        Failure::Content { path: self.path.to_owned(), problem, advice: Some(advice.to_owned()) }
+    fn invalid(&self, problem: String, advice: &str) -> CliError {
+        CliError::Content { path: self.path.to_owned(), problem, advice: Some(advice.to_owned()) }
     }
 }
 
-fn content(site: &StoredSite) -> Result<ObjectContent, Failure> {
-    site.content().map_err(|error| Failure::Usage(format!("{}: {error}", site.name)))
+fn content(site: &StoredSite) -> Result<ObjectContent, CliError> {
+    site.content().map_err(|error| CliError::Usage(format!("{}: {error}", site.name)))
 }
 
 /// Returns all objects with the label of a site. Proxies serve the first.
-fn objects_of(engine: &LoggedIn, name: &DnsName) -> Result<Vec<ObjectInfo>, Failure> {
+fn site_objects(engine: &UserClient, name: &DnsName) -> Result<Vec<ObjectInfo>, CliError> {
     let Some(label) = StoredSite::label(name.as_str()) else { return Ok(Vec::new()) };
     Ok(engine.client.all_labelled(&label)?)
 }
@@ -195,28 +200,29 @@ fn first_site(objects: &[ObjectInfo]) -> Option<StoredSite> {
     objects.iter().find_map(|object| StoredSite::of(&object.content))
 }
 
-fn only_site(objects: &[ObjectInfo]) -> Result<StoredSite, Failure> {
-    if objects.len() > 1 { Err(AMBIGUOUS) } else { first_site(objects).ok_or(UNKNOWN) }
+fn only_site(objects: &[ObjectInfo]) -> Result<StoredSite, CliError> {
+    if objects.len() > 1 { Err(AMBIGUOUS) } else { first_site(objects).ok_or(NOT_FOUND) }
 }
 
-fn unique(engine: &LoggedIn, name: &DnsName) -> Result<StoredSite, Failure> {
-    only_site(&objects_of(engine, name)?)
+fn unique(engine: &UserClient, name: &DnsName) -> Result<StoredSite, CliError> {
+    only_site(&site_objects(engine, name)?)
 }
 
-/// Stores what `change` makes of a site. A certificate that a proxy brings meanwhile is not lost.
+/// Updates a site by compare-and-swap, so that a certificate that a proxy stores concurrently is
+/// not lost.
 fn update(
-    engine: &LoggedIn,
+    engine: &UserClient,
     name: &DnsName,
-    change: impl Fn(&[ObjectInfo]) -> Result<StoredSite, Failure>,
-) -> Result<StoredSite, Failure> {
-    for _ in 0..ATTEMPTS {
-        let old = objects_of(engine, name)?;
+    change: impl Fn(&[ObjectInfo]) -> Result<StoredSite, CliError>,
+) -> Result<StoredSite, CliError> {
+    for _ in 0..MAX_ATTEMPTS {
+        let old = site_objects(engine, name)?;
         let site = change(&old)?;
         if engine.client.replace_all(&old, &content(&site)?)?.is_some() {
             return Ok(site);
         }
     }
-    Err(Failure::Declined {
+    Err(CliError::Declined {
         what: "the site's object is damaged, or others change it all the time",
         advice: Some("try again, or delete it: hsm object delete site:NAME"),
     })
@@ -224,34 +230,34 @@ fn update(
 
 fn remove(
     connection: &Connection,
-    engine: &LoggedIn,
+    engine: &UserClient,
     names: &[DnsName],
     yes: bool,
-) -> Result<Answer, Failure> {
+) -> Result<Output, CliError> {
     let names = names.iter().collect::<BTreeSet<_>>();
     let mut sites = Vec::new();
     let mut objects = Vec::new();
     for name in &names {
-        let found = objects_of(engine, name)?;
-        sites.push(view(&first_site(&found).ok_or(UNKNOWN)?));
+        let found = site_objects(engine, name)?;
+        sites.push(view(&first_site(&found).ok_or(NOT_FOUND)?));
         // The served object is deleted last, so that no proxy switches to a duplicate.
         objects.extend(found.into_iter().rev());
     }
     let names = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
     connection.confirm(yes, &format!("Stop serving {names}? Type yes: "))?;
     let deleted = engine.client.delete_all(&objects);
-    // Also after a failure, for those that are gone.
+    // Notify the proxies even after an error, because some sites may have been deleted.
     engine.client.put(&StoredSite::removal())?;
     deleted?;
-    Ok(Answer::new(format!("removed {names}"), json!({ "sites": sites })))
+    Ok(Output::new(format!("removed {names}"), json!({ "sites": sites })))
 }
 
-fn renew(engine: &LoggedIn, names: &[DnsName]) -> Result<Answer, Failure> {
+fn renew(engine: &UserClient, names: &[DnsName]) -> Result<Output, CliError> {
     let names: BTreeSet<_> = names.iter().collect();
     let sites = names.into_iter().map(|name| unique(engine, name));
     let mut sites = sites.collect::<Result<Vec<_>, _>>()?;
     if sites.iter().any(|site| site.renewal.is_none()) {
-        return Err(Failure::Declined {
+        return Err(CliError::Declined {
             what: "the site's certificate came from a file",
             advice: Some("bring a new one: hsm site add --replace --cert FILE"),
         });
@@ -262,11 +268,11 @@ fn renew(engine: &LoggedIn, names: &[DnsName]) -> Result<Answer, Failure> {
             |old: &[ObjectInfo]| Ok(StoredSite { renewal: renewal.clone(), ..only_site(old)? });
         *site = update(engine, &site.name, forced)?;
     }
-    Ok(listed(&sites))
+    Ok(sites_table(&sites))
 }
 
-fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
-    // Certificates are not kept: there may be a million.
+fn list(engine: &UserClient) -> Result<Output, CliError> {
+    // Don't keep the certificates in memory, because there may be a million.
     let mut entries = Vec::new();
     let mut seen = BTreeSet::new();
     let mut duplicates = BTreeSet::new();
@@ -281,36 +287,36 @@ fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
         entries.extend(sites.map(|site| (row(&site), view(&site))));
     })?;
     entries.sort_by(|a, b| a.0.cmp(&b.0));
-    let mut answer = tabled(entries.into_iter()).with("duplicates", json!(duplicates));
+    let mut output = rows_table(entries.into_iter()).with("duplicates", json!(duplicates));
     for name in duplicates {
-        answer = answer.note(format!(
+        output = output.note(format!(
             "Several objects have the label site:{}, and proxies serve only one: \
              {DUPLICATE_ADVICE}.",
             printable(&name)
         ));
     }
-    Ok(answer)
+    Ok(output)
 }
 
-fn listed(sites: &[StoredSite]) -> Answer {
-    tabled(sites.iter().map(|site| (row(site), view(site))))
+fn sites_table(sites: &[StoredSite]) -> Output {
+    rows_table(sites.iter().map(|site| (row(site), view(site))))
 }
 
-fn tabled(entries: impl Iterator<Item = ([String; 4], Value)>) -> Answer {
+fn rows_table(entries: impl Iterator<Item = ([String; 4], Value)>) -> Output {
     let (rows, views): (Vec<_>, Vec<_>) = entries.unzip();
-    Answer::new(table(["NAME", "SOURCE", "EXPIRES", "STATE"], &rows), json!({ "sites": views }))
+    Output::new(table(["NAME", "SOURCE", "EXPIRES", "STATE"], &rows), json!({ "sites": views }))
 }
 
-fn show(site: &StoredSite) -> Answer {
+fn show(site: &StoredSite) -> Output {
     let [name, source, expires, state] = row(site);
-    let mut facts =
+    let mut properties =
         vec![("name", name), ("source", source), ("expires", expires), ("state", state)];
-    facts.extend(due(site).map(|due| ("next attempt", due)));
+    properties.extend(due(site).map(|due| ("next attempt", due)));
     let failure = site.renewal.as_ref().and_then(|renewal| renewal.failure.as_deref());
-    facts.extend(failure.map(|failure| ("last failure", printable(failure))));
+    properties.extend(failure.map(|failure| ("last failure", printable(failure))));
     let pem: String = site.chain.iter().map(|der| to_pem("CERTIFICATE", der)).collect();
-    let text = format!("{}\n{pem}", fields(&facts).trim_end());
-    Answer::new(text.trim_end(), view(site)).with("pem", pem.into())
+    let text = format!("{}\n{pem}", fields(&properties).trim_end());
+    Output::new(text.trim_end(), view(site)).with("pem", pem.into())
 }
 
 fn row(site: &StoredSite) -> [String; 4] {
@@ -318,7 +324,7 @@ fn row(site: &StoredSite) -> [String; 4] {
     [site.name.to_string(), source(site).to_owned(), expires, state(site).to_owned()]
 }
 
-/// One site, for programs.
+/// Formats a site as JSON.
 fn view(site: &StoredSite) -> Value {
     json!({
         "name": site.name.as_str(),
@@ -345,13 +351,16 @@ fn state(site: &StoredSite) -> &'static str {
 }
 
 fn expires(site: &StoredSite) -> Option<String> {
-    Some(at(site.not_after()?.unix_timestamp().try_into().ok()?))
+    Some(format_seconds(site.not_after()?.unix_timestamp().try_into().ok()?))
 }
 
 fn due(site: &StoredSite) -> Option<String> {
-    site.renewal.as_ref().filter(|renewal| renewal.due > 0).map(|renewal| at(renewal.due))
+    site.renewal
+        .as_ref()
+        .filter(|renewal| renewal.due > 0)
+        .map(|renewal| format_seconds(renewal.due))
 }
 
-fn at(seconds: u64) -> String {
+fn format_seconds(seconds: u64) -> String {
     timestamp(UnixMillis(seconds.saturating_mul(1000)))
 }

@@ -1,4 +1,4 @@
-//! `M/N` on the command line: the number of custodians.
+//! Parses the `M/N` threshold for splitting a secret among custodians.
 
 use std::str::FromStr;
 
@@ -15,12 +15,12 @@ impl FromStr for Split {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("expected M/N, such as 2/3, with 2 ≤ M ≤ N ≤ {}", Share::MAX);
-        let (threshold, count) = text.split_once('/').ok_or_else(wrong)?;
+        let invalid = || format!("expected M/N, such as 2/3, with 2 ≤ M ≤ N ≤ {}", Share::MAX);
+        let (threshold, count) = text.split_once('/').ok_or_else(invalid)?;
         let split = Self {
-            threshold: threshold.parse().map_err(|_| wrong())?,
-            count: count.parse().map_err(|_| wrong())?,
+            threshold: threshold.parse().map_err(|_| invalid())?,
+            count: count.parse().map_err(|_| invalid())?,
         };
-        if Share::fits(split.threshold, split.count) { Ok(split) } else { Err(wrong()) }
+        if Share::fits(split.threshold, split.count) { Ok(split) } else { Err(invalid()) }
     }
 }

@@ -8,15 +8,15 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
 use crate::idempotency::idempotency_key;
-use crate::output::{Answer, table, timestamp};
+use crate::output::{Output, table, timestamp};
 use crate::password::NewPassword;
 use crate::query::list_users;
 use crate::recovery::Recovery;
 use crate::user_key::Registration;
-use crate::wait::{Wait, Waiting};
+use crate::wait::{Wait, Waiter};
 
 #[derive(Subcommand)]
 pub(crate) enum UserCommand {
@@ -106,12 +106,12 @@ pub(crate) enum ChangeKey {
 }
 
 impl ChangeKey {
-    fn run(&self, engine: &LoggedIn, purpose: KeyPurpose) -> Result<Answer, Failure> {
+    fn run(&self, engine: &UserClient, purpose: KeyPurpose) -> Result<Output, CliError> {
         match self {
             Self::Register(registration) => registration.run(engine, purpose),
             Self::Remove { name } => {
                 let user = engine.call(&UserRemoveKey { name: name.clone(), purpose })?;
-                Ok(Answer::new(
+                Ok(Output::new(
                     format!("{name} has no such key any more: {}", purpose.name()),
                     view(&user),
                 ))
@@ -121,23 +121,23 @@ impl ChangeKey {
 }
 
 impl UserCommand {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         connection.as_user(|engine| match self {
             Self::Create { name, role, peer_uid, password } => {
                 create(engine, name, *role, *peer_uid, password)
             }
             Self::List => list(engine),
             Self::Delete { name, wait } => {
-                let waiting = wait.prepare(connection, engine)?;
+                let waiter = wait.prepare(connection, engine)?;
                 engine.call(&UserDelete { name: name.clone() })?;
-                waiting.finish(Answer::new(format!("deleted user {name}"), json!({ "name": name })))
+                waiter.finish(Output::new(format!("deleted user {name}"), json!({ "name": name })))
             }
             Self::SetPeerUid { name, peer_uid, none: _ } => {
                 let user =
                     engine.call(&UserSetPeerUid { name: name.clone(), peer_uid: *peer_uid })?;
-                let said = peer_uid.map_or("no uid".to_owned(), |uid| format!("uid {uid}"));
-                Ok(Answer::new(
-                    format!("{said} logs in as {name}; older sessions are ended"),
+                let who = peer_uid.map_or("no uid".to_owned(), |uid| format!("uid {uid}"));
+                Ok(Output::new(
+                    format!("{who} logs in as {name}; older sessions are ended"),
                     view(&user),
                 ))
             }
@@ -146,9 +146,9 @@ impl UserCommand {
             }
             Self::ChangeMfa(change) => change.run(engine, KeyPurpose::SecondFactor),
             Self::Logout { name, wait } => {
-                let waiting = wait.prepare(connection, engine)?;
+                let waiter = wait.prepare(connection, engine)?;
                 engine.call(&UserLogout { name: name.clone() })?;
-                waiting.finish(Answer::new(
+                waiter.finish(Output::new(
                     format!("ended all sessions of {name}"),
                     json!({ "name": name }),
                 ))
@@ -162,12 +162,12 @@ impl UserCommand {
 }
 
 fn create(
-    engine: &LoggedIn,
+    engine: &UserClient,
     name: &UserName,
     role: Role,
     peer_uid: Option<u32>,
     password: &NewPassword,
-) -> Result<Answer, Failure> {
+) -> Result<Output, CliError> {
     let password = match peer_uid {
         Some(_) if !password.is_given() => None,
         _ => Some(password.read(name.as_str())?),
@@ -179,10 +179,10 @@ fn create(
         password,
         peer_uid,
     })?;
-    Ok(Answer::new(format!("made user {name} ({role})"), view(&user)))
+    Ok(Output::new(format!("made user {name} ({role})"), view(&user)))
 }
 
-fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
+fn list(engine: &UserClient) -> Result<Output, CliError> {
     let mut users = list_users(|page| engine.call(page))?;
     users.sort_by(|a, b| a.name.cmp(&b.name));
     let rows: Vec<_> = users
@@ -199,27 +199,27 @@ fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
         })
         .collect();
     let views: Vec<_> = users.iter().map(view).collect();
-    Ok(Answer::new(
+    Ok(Output::new(
         table(["NAME", "ROLE", "LOCKED", "PEER UID", "CREATED", "ID"], &rows),
         json!({ "users": views }),
     ))
 }
 
 fn change_password(
-    engine: &LoggedIn,
+    engine: &UserClient,
     name: Option<&UserName>,
     password: &NewPassword,
-    mut waiting: Waiting<'_>,
-) -> Result<Answer, Failure> {
+    mut waiter: Waiter<'_>,
+) -> Result<Output, CliError> {
     let own = name.is_none_or(|name| *name == engine.user);
-    let whose = name.unwrap_or(&engine.user);
+    let target = name.unwrap_or(&engine.user);
     let current = if own { Some(engine.password()?) } else { None };
-    let new = password.read(whose.as_str())?;
-    waiting.new_login = own.then(|| Identity::with_password(whose.clone(), new.duplicate()));
+    let new = password.read(target.as_str())?;
+    waiter.new_login = own.then(|| Identity::with_password(target.clone(), new.duplicate()));
     engine.call(&UserChangePassword { name: name.filter(|_| !own).cloned(), current, new })?;
-    waiting.finish(Answer::new(
-        format!("{whose} has a new password; older sessions are ended"),
-        json!({ "name": whose }),
+    waiter.finish(Output::new(
+        format!("{target} has a new password; older sessions are ended"),
+        json!({ "name": target }),
     ))
 }
 

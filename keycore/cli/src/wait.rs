@@ -1,4 +1,4 @@
-//! `--wait`: a command that revokes something returns when no engine honours it any more.
+//! `--wait`: blocks until a change, such as a revocation, has taken effect on all engines.
 
 use core::slice;
 use std::sync::Arc;
@@ -10,20 +10,20 @@ use keycore_client::{Endpoint, Error, Identity};
 use keycore_wire::{ClusterInfo, ListMachines, Logout};
 use serde_json::json;
 
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
-use crate::output::{Answer, eprint};
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
+use crate::output::{Output, eprint};
 
 mod machines;
 mod replicas;
 
-/// How long it waits before it says for whom.
-const QUIET: Duration = Duration::from_secs(1);
+/// How long to wait before printing progress.
+const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 
-/// How often it says so again.
-const REMINDER: Duration = Duration::from_mins(1);
+/// How often to repeat an unchanged progress message.
+const PROGRESS_INTERVAL: Duration = Duration::from_mins(1);
 
-/// The option.
+/// The `--wait` option.
 #[derive(Args, Clone, Copy)]
 pub(crate) struct Wait {
     /// Return only when all engines of all machines have applied the change, or have stopped
@@ -33,150 +33,156 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    /// For a command that always waits.
+    /// The setting for commands that always wait.
     pub(crate) const ALWAYS: Self = Self { wait: true };
 
-    /// Makes a change as [`Connection::as_user`] does, and waits if the option was given.
+    /// Makes a change with [`Connection::as_user`], and waits if the option was given.
     pub(crate) fn as_user(
         self,
         connection: &Connection,
-        change: impl FnOnce(&LoggedIn) -> Result<Answer, Failure>,
-    ) -> Result<Answer, Failure> {
+        change: impl FnOnce(&UserClient) -> Result<Output, CliError>,
+    ) -> Result<Output, CliError> {
         connection.as_user(|engine| {
-            let waiting = self.prepare(connection, engine)?;
-            waiting.finish(change(engine)?)
+            let waiter = self.prepare(connection, engine)?;
+            waiter.finish(change(engine)?)
         })
     }
 
-    /// Comes before the change, which may end the session that is needed here.
+    /// Prepares for waiting. Call this before the change, which may end the current session.
     pub(crate) fn prepare<'a>(
         self,
         connection: &'a Connection,
-        engine: &'a LoggedIn,
-    ) -> Result<Waiting<'a>, Failure> {
+        engine: &'a UserClient,
+    ) -> Result<Waiter<'a>, CliError> {
         let scope = match self.wait {
             false => None,
             true if crate::machines::list(engine)?.is_some() => Some(Scope::Machines),
             true => Some(Scope::Replicas),
         };
-        Ok(Waiting { connection, engine, scope, made_by: None, new_login: None })
+        Ok(Waiter { connection, engine, scope, changed_at: None, new_login: None })
     }
 }
 
-/// What is to be waited for after a change.
-pub(crate) struct Waiting<'a> {
+/// Waits for a change to reach all engines.
+pub(crate) struct Waiter<'a> {
     connection: &'a Connection,
-    engine: &'a LoggedIn,
+    engine: &'a UserClient,
     scope: Option<Scope>,
-    /// The engine that has made the change, if that is not the one in use.
-    pub(crate) made_by: Option<Endpoint>,
-    /// What to log in with, if the change has replaced the user's own password.
+    /// The engine that made the change, if it is not the current one.
+    pub(crate) changed_at: Option<Endpoint>,
+    /// The new credentials, if the change has replaced the user's own password.
     pub(crate) new_login: Option<Arc<Identity>>,
 }
 
-impl Waiting<'_> {
-    /// Waits, if the option was given, and completes the command's `answer`.
-    pub(crate) fn finish(&self, answer: Answer) -> Result<Answer, Failure> {
-        let Some(scope) = self.scope else { return Ok(answer) };
-        self.wait(scope, answer).map_err(|failure| match failure {
-            Failure::Unconfirmed(_) => failure,
-            other => Failure::Unconfirmed(other.to_string()),
+impl Waiter<'_> {
+    /// Waits if the option was given, and adds the result to `output`.
+    pub(crate) fn finish(&self, output: Output) -> Result<Output, CliError> {
+        let Some(scope) = self.scope else { return Ok(output) };
+        self.wait(scope, output).map_err(|failure| match failure {
+            CliError::Unconfirmed(_) => failure,
+            other => CliError::Unconfirmed(other.to_string()),
         })
     }
 
-    fn wait(&self, scope: Scope, answer: Answer) -> Result<Answer, Failure> {
+    fn wait(&self, scope: Scope, output: Output) -> Result<Output, CliError> {
         let (endpoints, timeout) = (self.connection.endpoints()?, self.connection.timeout());
-        let made_by = self.made_by.clone().unwrap_or_else(|| self.engine.endpoint());
-        let made = Client::connect(slice::from_ref(&made_by), timeout)?.call(&ClusterInfo)?;
-        let mut progress = machines::Progress::new(made.revision);
+        let changed_at = self.changed_at.clone().unwrap_or_else(|| self.engine.endpoint());
+        let target = Client::connect(slice::from_ref(&changed_at), timeout)?.call(&ClusterInfo)?;
+        let mut progress = machines::Progress::new(target.revision);
         match (scope, &self.new_login) {
             (Scope::Replicas, _) => {
-                let mut left = replicas::with_neighbours(endpoints);
-                poll(timeout, || Ok(replicas::pending(&mut left, &made)))?;
+                let mut remaining = replicas::with_sibling_sockets(endpoints);
+                poll(timeout, || Ok(replicas::pending(&mut remaining, &target)))?;
             }
             (Scope::Machines, None) => {
-                self.for_machines(&mut self.engine.client.borrow_mut(), &mut progress)?;
+                self.wait_for_machines(&mut self.engine.client.borrow_mut(), &mut progress)?;
             }
             (Scope::Machines, Some(identity)) => {
-                let mut client = Client::connect(&[vec![made_by], endpoints].concat(), timeout)?;
+                let mut client = Client::connect(&[vec![changed_at], endpoints].concat(), timeout)?;
                 client.login(identity)?;
-                let waited = self.for_machines(&mut client, &mut progress);
-                // A failure is ignored: the session expires anyway.
+                let waited = self.wait_for_machines(&mut client, &mut progress);
+                // Ignore errors: the session expires anyway.
                 let _ = client.call(&Logout);
                 waited?;
             }
         }
         let stopped: Vec<_> = progress.stopped().iter().map(|it| it.machine).collect();
-        let waited = json!({ "revision": made.revision, "stopped_machines": stopped });
+        let waited = json!({ "revision": target.revision, "stopped_machines": stopped });
         let names = progress.stopped().iter().map(crate::machines::describe);
-        Ok(names.fold(answer.with("waited", waited), |answer, name| {
-            answer
+        Ok(names.fold(output.with("waited", waited), |output, name| {
+            output
                 .note(format!("{name} has not applied the change, and signs nothing until it has"))
         }))
     }
 
-    fn for_machines(
+    fn wait_for_machines(
         &self,
         client: &mut Client,
         progress: &mut machines::Progress,
-    ) -> Result<(), Failure> {
-        // A machine that has just died takes some seconds to count as silent.
-        let patience = self.connection.timeout().max(Duration::from_secs(10));
-        poll(patience, || Ok(progress.pending(&client.call(&ListMachines)?, Instant::now())))
+    ) -> Result<(), CliError> {
+        // A machine that has just died only counts as silent after a few seconds.
+        let timeout = self.connection.timeout().max(Duration::from_secs(10));
+        poll(timeout, || Ok(progress.pending(&client.call(&ListMachines)?, Instant::now())))
     }
 }
 
 #[derive(Clone, Copy)]
 enum Scope {
-    /// The store is one machine's own, so each replica is asked.
+    /// The store is local, so each replica is polled.
     Replicas,
-    /// The machines report to the shared store.
+    /// The store is shared, so the machines' reports in it are polled.
     Machines,
 }
 
-/// A machine or a replica that may not know of the change.
+/// A machine or replica that may not have applied the change.
 struct Pending {
-    who: String,
-    why: String,
-    /// Seconds until it stops signing by itself, if it will.
+    name: String,
+    reason: String,
+    /// The seconds until it stops signing by itself, if it will.
     stops_in: Option<u64>,
 }
 
 impl Pending {
     fn describe(&self) -> String {
-        let Self { who, why, stops_in } = self;
+        let Self { name, reason, stops_in } = self;
         match stops_in {
-            Some(secs) => format!("{who}: {why}; it stops signing by itself in {secs} s"),
-            None => format!("{who}: {why}"),
+            Some(secs) => format!("{name}: {reason}; it stops signing by itself in {secs} s"),
+            None => format!("{name}: {reason}"),
         }
     }
 }
 
-/// Looks until nothing is pending. Gives up if for `patience` there is no end in sight.
+/// Polls until nothing is pending. The timeout is suspended while every pending machine is known to
+/// stop signing by itself.
 fn poll(
-    patience: Duration,
-    mut look: impl FnMut() -> Result<Vec<Pending>, Error>,
-) -> Result<(), Failure> {
-    let began = Instant::now();
-    let (mut end_in_sight_at, mut told_at, mut told) = (began, began, Vec::new());
+    timeout: Duration,
+    mut check: impl FnMut() -> Result<Vec<Pending>, Error>,
+) -> Result<(), CliError> {
+    let started = Instant::now();
+    let (mut timeout_start, mut reported_at, mut reported) = (started, started, Vec::new());
     loop {
-        let pending = look()?;
+        let pending = check()?;
         if pending.is_empty() {
             return Ok(());
         }
         let lines: Vec<_> = pending.iter().map(Pending::describe).collect();
         if pending.iter().all(|it| it.stops_in.is_some()) {
-            end_in_sight_at = Instant::now();
-        } else if end_in_sight_at.elapsed() >= patience {
-            return Err(Failure::Unconfirmed(lines.join("; ")));
+            timeout_start = Instant::now();
+        } else if timeout_start.elapsed() >= timeout {
+            return Err(CliError::Unconfirmed(lines.join("; ")));
         }
-        let news: Vec<_> = pending.into_iter().map(|it| (it.who, it.stops_in.is_some())).collect();
-        if began.elapsed() >= QUIET && (news != told || told_at.elapsed() >= REMINDER) {
+        let status: Vec<_> =
+            pending.into_iter().map(|it| (it.name, it.stops_in.is_some())).collect();
+        if started.elapsed() >= PROGRESS_DELAY
+            && (status != reported || reported_at.elapsed() >= PROGRESS_INTERVAL)
+        {
             for line in lines {
                 eprint(&format!("the change is made; waiting for {line}\n"));
             }
-            (told, told_at) = (news, Instant::now());
+            (reported, reported_at) = (status, Instant::now());
         }
-        std::thread::sleep((began.elapsed() / 10).clamp(Duration::from_millis(10), QUIET));
+        std::thread::sleep(
+            (started.elapsed() / 10).clamp(Duration::from_millis(10), PROGRESS_DELAY),
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The cluster's audit key and the anchors, by which logs are verified.
+//! The audit key and the anchors that logs are verified against.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -16,16 +16,16 @@ use keycore_wire::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::record::moment;
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
+use super::record::format_micros;
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
 use crate::file::{self, OutputFile};
-use crate::output::{Answer, table};
+use crate::output::{Output, table};
 
-/// Longest file of anchors, in bytes: those of all engines of all machines that a cluster can have.
-const MAX_FILE: usize = 1 << 22;
+/// The maximum length of an anchor file in bytes, enough for the largest possible cluster.
+const MAX_FILE_LEN: usize = 1 << 22;
 
-/// Anchors in a file, in JSON.
+/// The JSON format of an anchor file.
 #[derive(Debug, Serialize, Deserialize)]
 struct AnchorFile {
     cluster: String,
@@ -33,11 +33,11 @@ struct AnchorFile {
     anchors: Vec<AnchorLine>,
 }
 
-/// The same object as a command prints it with `--output json`, or by itself.
+/// An anchor file, with or without the envelope that `--output json` adds.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Printed {
-    Whole { data: AnchorFile },
+enum AnchorJson {
+    Wrapped { data: AnchorFile },
     Bare(AnchorFile),
 }
 
@@ -51,24 +51,24 @@ struct AnchorLine {
     signature: String,
 }
 
-/// The key and the anchors for the verifier. The key has signed every anchor.
-pub(super) struct Trusted {
+/// The audit key and the anchors, whose signatures have been verified.
+pub(super) struct TrustedAnchors {
     pub(super) key: Option<AuditKey>,
     pub(super) anchors: Vec<AuditAnchor>,
-    pub(super) logs: LogsOf,
+    pub(super) logs: LogScope,
 }
 
 /// The machines whose logs a directory has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LogsOf {
+pub(crate) enum LogScope {
     /// All machines of the cluster.
     All,
     /// One machine, by its number.
     Machine(u16),
 }
 
-impl LogsOf {
-    /// The numbers of the engines whose logs should be there.
+impl LogScope {
+    /// Returns the numbers of the engines whose logs are expected.
     pub(super) fn engines(self) -> RangeInclusive<u16> {
         match self {
             Self::All => 0..=u16::MAX,
@@ -80,7 +80,7 @@ impl LogsOf {
     }
 }
 
-impl FromStr for LogsOf {
+impl FromStr for LogScope {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -92,7 +92,7 @@ impl FromStr for LogsOf {
     }
 }
 
-/// Options that name the key and the anchors.
+/// Options that select the audit key and the anchors.
 #[derive(Debug, Args)]
 pub(crate) struct TrustArguments {
     /// The cluster's audit key in PEM, from `hsm audit public-key`; keep it where those who can
@@ -109,51 +109,51 @@ pub(crate) struct TrustArguments {
     /// Number of the machine whose logs the directory has, or `all` if it has those of all machines
     /// [default: with --live the machine of the engine that answers, else all]
     #[arg(long, value_name = "NUMBER|all")]
-    machine: Option<LogsOf>,
+    machine: Option<LogScope>,
 }
 
 impl TrustArguments {
-    pub(super) fn load(&self, connection: &Connection) -> Result<Trusted, Failure> {
+    pub(super) fn load(&self, connection: &Connection) -> Result<TrustedAnchors, CliError> {
         let pinned = self.public_key.as_deref().map(read_key).transpose()?;
-        let mut logs = self.machine.unwrap_or(LogsOf::All);
+        let mut logs = self.machine.unwrap_or(LogScope::All);
         let (source, found) = match &self.anchors {
             Some(path) => (path.as_path(), Some(read_anchors(path)?)),
             None if self.live => {
                 let found = connection.as_user(|user| {
                     if self.machine.is_none() {
-                        logs = logs_here(user)?;
+                        logs = local_log_scope(user)?;
                     }
-                    fetch_as(user)
+                    fetch_anchors(user)
                 })?;
                 (Path::new("the engine's anchors"), Some(found))
             }
             None => (Path::new(""), None),
         };
         let Some((cluster, live_key, anchors)) = found else {
-            return Ok(Trusted { key: pinned, anchors: Vec::new(), logs });
+            return Ok(TrustedAnchors { key: pinned, anchors: Vec::new(), logs });
         };
         let key = pinned.unwrap_or(live_key);
         match anchors.iter().find(|anchor| !key.signed(cluster, anchor)) {
-            Some(anchor) => Err(content(
+            Some(anchor) => Err(invalid_content(
                 source,
                 format!("the anchor of replica {} is not signed by the audit key", anchor.replica),
             )),
-            None => Ok(Trusted { key: Some(key), anchors, logs }),
+            None => Ok(TrustedAnchors { key: Some(key), anchors, logs }),
         }
     }
 }
 
 type Anchors = (ClusterId, AuditKey, Vec<AuditAnchor>);
 
-fn fetch(connection: &Connection) -> Result<Anchors, Failure> {
-    connection.as_user(fetch_as)
+fn fetch(connection: &Connection) -> Result<Anchors, CliError> {
+    connection.as_user(fetch_anchors)
 }
 
-fn fetch_as(user: &LoggedIn) -> Result<Anchors, Failure> {
+fn fetch_anchors(user: &UserClient) -> Result<Anchors, CliError> {
     let (mut anchors, mut after) = (Vec::new(), None);
     loop {
         let limit = MAX_ANCHOR_PAGE;
-        let page = match known(user.call(&ListAnchors { after, limit }))? {
+        let page = match if_supported(user.call(&ListAnchors { after, limit }))? {
             Some(page) => page,
             None => AnchorPage { list: user.call(&AuditAnchors)?, more: false },
         };
@@ -166,26 +166,26 @@ fn fetch_as(user: &LoggedIn) -> Result<Anchors, Failure> {
     }
 }
 
-/// The machine whose logs are on this one, which the engine that answers tells.
-fn logs_here(user: &LoggedIn) -> Result<LogsOf, Failure> {
-    let Some(list) = known(user.call(&ListMachines))? else { return Ok(LogsOf::All) };
-    let is_elsewhere = matches!(user.client.borrow().endpoint(), Endpoint::Tcp(_));
-    if is_elsewhere && list.machines.len() > 1 {
-        return Err(Failure::Usage(
+/// Asks the engine which machine it runs on, and so whose logs are stored locally.
+fn local_log_scope(user: &UserClient) -> Result<LogScope, CliError> {
+    let Some(list) = if_supported(user.call(&ListMachines))? else { return Ok(LogScope::All) };
+    let is_remote = matches!(user.client.borrow().endpoint(), Endpoint::Tcp(_));
+    if is_remote && list.machines.len() > 1 {
+        return Err(CliError::Usage(
             "the engine that answers may be on another machine than the logs: specify which \
              machine they belong to, with --machine NUMBER or --machine all; or ask an engine of \
              this machine"
                 .to_owned(),
         ));
     }
-    Ok(LogsOf::Machine(list.own))
+    Ok(LogScope::Machine(list.own))
 }
 
-/// The reply to an operation that engines of earlier versions don't know; `None` from those.
-fn known<T>(reply: Result<T, Failure>) -> Result<Option<T>, Failure> {
+/// Returns `None` if the engine is too old to support the operation.
+fn if_supported<T>(reply: Result<T, CliError>) -> Result<Option<T>, CliError> {
     match reply {
         Ok(reply) => Ok(Some(reply)),
-        Err(Failure::Engine(Error::Refused(refusal)))
+        Err(CliError::Engine(Error::Refused(refusal)))
             if refusal.code == RefusalCode::UnknownOperation =>
         {
             Ok(None)
@@ -195,7 +195,7 @@ fn known<T>(reply: Result<T, Failure>) -> Result<Option<T>, Failure> {
 }
 
 /// `hsm audit public-key`
-pub(super) fn public_key(connection: &Connection, out: &OutputFile) -> Result<Answer, Failure> {
+pub(super) fn public_key(connection: &Connection, out: &OutputFile) -> Result<Output, CliError> {
     out.check()?;
     let (cluster, key, _) = fetch(connection)?;
     let pem = to_pem("PUBLIC KEY", &key.to_spki());
@@ -207,12 +207,12 @@ pub(super) fn show(
     connection: &Connection,
     out: Option<&Path>,
     force: bool,
-) -> Result<Answer, Failure> {
+) -> Result<Output, CliError> {
     let (cluster, key, anchors) = fetch(connection)?;
-    // A log that agrees with newer anchors of the same cluster also agrees with the older ones, so
-    // they may be replaced.
-    let is_older =
-        |path: &Path| path.is_file() && read_anchors(path).is_ok_and(|(of, ..)| of == cluster);
+    // A log that matches newer anchors also matches older ones of the same cluster, so those can be
+    // replaced.
+    let is_older_anchor_file =
+        |path: &Path| path.is_file() && read_anchors(path).is_ok_and(|(id, ..)| id == cluster);
     let file = AnchorFile {
         cluster: HEXLOWER.encode(&cluster.0),
         public_key: to_pem("PUBLIC KEY", &key.to_spki()),
@@ -236,56 +236,57 @@ pub(super) fn show(
                 line.replica.to_string(),
                 line.sequence.to_string(),
                 line.boot.to_string(),
-                moment(line.time_micros),
+                format_micros(line.time_micros),
                 line.head.clone(),
             ]
         })
         .collect();
     let mut text = table(["REPLICA", "RECORD", "BOOT", "TIME", "HEAD"], &rows);
     if let Some(path) = out {
-        let content =
-            serde_json::to_vec_pretty(&file).map_err(|error| content(path, error.to_string()))?;
+        let content = serde_json::to_vec_pretty(&file)
+            .map_err(|error| invalid_content(path, error.to_string()))?;
         if file::is_standard_output(path) {
-            return Ok(Answer::bytes(content.into(), file));
+            return Ok(Output::bytes(content.into(), file));
         }
-        file::write(path, &content, 0o644, force || is_older(path))?;
+        file::write(path, &content, 0o644, force || is_older_anchor_file(path))?;
         text.push_str(&format!("wrote them to {}", path.display()));
     }
-    Ok(Answer::new(text, file))
+    Ok(Output::new(text, file))
 }
 
-fn read_key(path: &Path) -> Result<AuditKey, Failure> {
-    from_pem(&file::read(path, MAX_FILE)?).ok_or_else(|| not_a_key(path))
+fn read_key(path: &Path) -> Result<AuditKey, CliError> {
+    from_pem(&file::read(path, MAX_FILE_LEN)?).ok_or_else(|| not_a_key(path))
 }
 
-fn read_anchors(path: &Path) -> Result<Anchors, Failure> {
-    let bytes = keycore_files::utf8(&file::read(path, MAX_FILE)?);
-    let (Printed::Whole { data: file } | Printed::Bare(file)) = serde_json::from_slice(&bytes)
-        .map_err(|_| Failure::Content {
+fn read_anchors(path: &Path) -> Result<Anchors, CliError> {
+    let bytes = keycore_files::utf8(&file::read(path, MAX_FILE_LEN)?);
+    let (AnchorJson::Wrapped { data: file } | AnchorJson::Bare(file)) =
+        serde_json::from_slice(&bytes).map_err(|_| CliError::Content {
             path: path.to_owned(),
             problem: "holds no anchors".to_owned(),
             advice: Some("hsm audit anchors --out FILE writes them".to_owned()),
         })?;
-    let digits = |text: &str| {
+    let decode_hex = |text: &str| {
         HEXLOWER
             .decode(text.as_bytes())
-            .map_err(|error| content(path, format!("not hexadecimal: {error}")))
+            .map_err(|error| invalid_content(path, format!("not hexadecimal: {error}")))
     };
-    let cluster =
-        digits(&file.cluster)?.try_into().map_err(|_| content(path, "not a cluster's id"))?;
+    let cluster = decode_hex(&file.cluster)?
+        .try_into()
+        .map_err(|_| invalid_content(path, "not a cluster's id"))?;
     let anchor = |line: &AnchorLine| {
         Ok(AuditAnchor {
             replica: line.replica,
             boot: line.boot,
             at_micros: line.time_micros,
             sequence: line.sequence,
-            head: digits(&line.head)?
+            head: decode_hex(&line.head)?
                 .try_into()
-                .map_err(|_| content(path, "not a head of 32 bytes"))?,
-            signature: digits(&line.signature)?,
+                .map_err(|_| invalid_content(path, "not a head of 32 bytes"))?,
+            signature: decode_hex(&line.signature)?,
         })
     };
-    let anchors = file.anchors.iter().map(anchor).collect::<Result<_, Failure>>()?;
+    let anchors = file.anchors.iter().map(anchor).collect::<Result<_, CliError>>()?;
     Ok((
         ClusterId(cluster),
         from_pem(file.public_key.as_bytes()).ok_or_else(|| not_a_key(path))?,
@@ -298,12 +299,12 @@ fn from_pem(text: &[u8]) -> Option<AuditKey> {
     AuditKey::from_spki(found.first()?)
 }
 
-fn not_a_key(path: &Path) -> Failure {
-    content(path, "not an Ed25519 public key in PEM, as `hsm audit public-key` writes it")
+fn not_a_key(path: &Path) -> CliError {
+    invalid_content(path, "not an Ed25519 public key in PEM, as `hsm audit public-key` writes it")
 }
 
-fn content(path: &Path, problem: impl Into<String>) -> Failure {
-    Failure::Content { path: path.to_owned(), problem: problem.into(), advice: None }
+fn invalid_content(path: &Path, problem: impl Into<String>) -> CliError {
+    CliError::Content { path: path.to_owned(), problem: problem.into(), advice: None }
 }
 
 #[cfg(test)]
@@ -311,11 +312,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_has_64_numbers_of_engines() {
-        assert_eq!("0".parse::<LogsOf>().unwrap().engines(), 0..=63);
-        assert_eq!("63".parse::<LogsOf>().unwrap().engines(), 4032..=4095);
-        assert_eq!("all".parse(), Ok(LogsOf::All));
-        assert!("64".parse::<LogsOf>().unwrap_err().contains("0 to 63"));
+    fn machine_has_64_engine_numbers() {
+        assert_eq!("0".parse::<LogScope>().unwrap().engines(), 0..=63);
+        assert_eq!("63".parse::<LogScope>().unwrap().engines(), 4032..=4095);
+        assert_eq!("all".parse(), Ok(LogScope::All));
+        assert!("64".parse::<LogScope>().unwrap_err().contains("0 to 63"));
     }
 
     #[test]
@@ -332,7 +333,7 @@ mod tests {
 
     /// `hsm audit anchors --output json >FILE` writes them as well.
     #[test]
-    fn anchors_are_read_as_they_are_written_and_as_they_are_printed() {
+    fn anchors_are_read_with_or_without_the_json_envelope() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("anchors");
         let public_key = to_pem("PUBLIC KEY", &AuditKey([7; 32]).to_spki());

@@ -1,15 +1,15 @@
-//! Exports records as events of AWS CloudTrail, for programs that read its JSON.
+//! Exports records as AWS CloudTrail events.
 //!
-//! The fields are those of "CloudTrail record contents" in AWS's user guide. Fields that only AWS
-//! can fill (`awsRegion`, `recipientAccountId`) are left out. `additionalEventData` has what
-//! CloudTrail has no field for.
+//! The fields follow "CloudTrail record contents" in the AWS user guide. AWS-specific fields
+//! (`awsRegion`, `recipientAccountId`) are omitted. Data without a CloudTrail field goes into
+//! `additionalEventData`.
 
 use data_encoding::HEXLOWER;
 use keycore_audit::{Command, Outcome, Peer, Record, RecordedContext};
 use keycore_wire::{Operation, RecordEvent};
 use serde_json::{Value, json};
 
-use super::record::{command, moment, outcome, peer_view, subject_view};
+use super::record::{command, format_micros, outcome, peer_view, subject_view};
 
 /// Version of the event format.
 const EVENT_VERSION: &str = "1.11";
@@ -17,7 +17,8 @@ const EVENT_VERSION: &str = "1.11";
 /// The source of all events that have no context.
 const EVENT_SOURCE: &str = "hsm-engine";
 
-/// Most levels of a client's parameters. Parsers refuse a whole file for one value with many more.
+/// The maximum nesting depth of a client's parameters. Parsers reject a whole file if one value is
+/// nested too deeply.
 const MAX_DEPTH: usize = 16;
 
 pub(super) fn event(record: &Record<'_>) -> Value {
@@ -26,7 +27,7 @@ pub(super) fn event(record: &Record<'_>) -> Value {
     let mut event = json!({
         "eventVersion": EVENT_VERSION,
         "eventID": event_id(record),
-        "eventTime": moment(entry.time_micros),
+        "eventTime": format_micros(entry.time_micros),
         "eventSource": EVENT_SOURCE,
         "eventName": entry.operation,
         "eventType": if entry.command == Command::Engine { "HsmServiceEvent" } else { "HsmApiCall" },
@@ -71,8 +72,8 @@ pub(super) fn event(record: &Record<'_>) -> Value {
     event
 }
 
-/// Names the event as the client does. What the engine knows moves to `additionalEventData`, and
-/// the source is never the engine's, whatever the client calls itself.
+/// Describes the event in the client's terms, and moves the engine's description to
+/// `additionalEventData`. A client can't make the event source look like the engine's.
 fn add_context(event: &mut Value, record: &Record<'_>, context: &RecordedContext<'_>) {
     let RecordedContext { said, error, whole_sha256 } = *context;
     let entry = &record.entry;
@@ -97,7 +98,7 @@ fn add_context(event: &mut Value, record: &Record<'_>, context: &RecordedContext
     if entry.outcome == Outcome::Done && !error.is_empty() {
         event["errorCode"] = error.into();
     }
-    // Readers of CloudTrail expect an object or null. Parameters that were cut are neither.
+    // CloudTrail consumers expect an object or null, which truncated parameters are not.
     match serde_json::from_str(said.parameters) {
         Ok(parameters @ Value::Object(_)) if !is_too_deep(&parameters, MAX_DEPTH) => {
             event["requestParameters"] = parameters;
@@ -133,8 +134,8 @@ fn identity(record: &Record<'_>) -> Value {
     }
 }
 
-/// A UUID (RFC 9562, version 8) made from the head of the chain. So a record has the same id in
-/// every export, and no other record has it.
+/// Derives a UUID (RFC 9562, version 8) from the hash chain's head, so a record has the same unique
+/// id in every export.
 fn event_id(record: &Record<'_>) -> String {
     let mut id = [0; 16];
     id.copy_from_slice(&record.head.0[..16]);

@@ -10,8 +10,8 @@ use super::cloudtrail;
 use super::filter::Filter;
 use super::record::line;
 use super::syslog::Syslog;
-use crate::failure::Failure;
-use crate::output::{Answer, json_text};
+use crate::error::CliError;
+use crate::output::{Output, json_text};
 
 /// The format of the exported records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -35,7 +35,7 @@ impl ExportFormat {
         }
     }
 
-    /// Text before all records, between two records, after each record, and after all records.
+    /// Returns the prefix, record separator, record terminator and suffix of the format.
     fn frame(self) -> [&'static str; 4] {
         match self {
             Self::CloudtrailFile => ["{\"Records\":[", ",", "\n", "]}\n"],
@@ -44,40 +44,40 @@ impl ExportFormat {
     }
 }
 
-/// Writes the records that pass the filter to standard output, and their number to standard error.
+/// Writes the matching records to standard output, and their count to standard error.
 pub(super) fn export(
     dir: &Path,
     format: ExportFormat,
     syslog: &Syslog<'_>,
     filter: &Filter<'_>,
-) -> Result<Answer, Failure> {
+) -> Result<Output, CliError> {
     let mut out = BufWriter::new(io::stdout().lock());
     let exported = write(dir, format, syslog, filter, &mut out);
-    // The records before a broken one are valid, so they are written in any case.
+    // The records before a corrupt one are valid, so they are always flushed.
     let flushed = out.flush();
     let (read, written) = match (exported, flushed) {
         (Err(ExportError::Log(failure)), _) => return Err(failure),
         (Err(ExportError::Out(error)), _) | (Ok(_), Err(error))
             if error.kind() == io::ErrorKind::BrokenPipe =>
         {
-            return Ok(Answer::streamed());
+            return Ok(Output::streamed());
         }
         (Err(ExportError::Out(source)), _) | (Ok(_), Err(source)) => {
-            return Err(Failure::Write { path: "standard output".into(), source });
+            return Err(CliError::Write { path: "standard output".into(), source });
         }
         (Ok(counts), Ok(())) => counts,
     };
-    Ok(Answer::streamed()
+    Ok(Output::streamed()
         .note(format!("exported {written} of {read} records, each in its place and unchanged")))
 }
 
-/// Why an export ended early.
+/// An error that aborts an export.
 enum ExportError {
-    Log(Failure),
+    Log(CliError),
     Out(io::Error),
 }
 
-/// Returns the number of records that were read, and of those that were written.
+/// Writes the matching records. Returns how many records were read and how many were written.
 fn write(
     dir: &Path,
     format: ExportFormat,
@@ -85,25 +85,25 @@ fn write(
     filter: &Filter<'_>,
     out: &mut dyn Write,
 ) -> Result<(u64, u64), ExportError> {
-    let broken = |error| ExportError::Log(Failure::Audit(error));
-    let mut records = Merged::new(dir, filter.replicas(), false).map_err(broken)?;
+    let log_error = |error| ExportError::Log(CliError::Audit(error));
+    let mut records = Merged::new(dir, filter.replicas(), false).map_err(log_error)?;
     let (mut read, mut written) = (0, 0);
-    let [begin, between, behind, end] = format.frame();
-    let mut put = |text: &str| out.write_all(text.as_bytes()).map_err(ExportError::Out);
-    put(begin)?;
-    while let Some(record) = records.next().map_err(broken)? {
+    let [prefix, separator, terminator, suffix] = format.frame();
+    let mut emit = |text: &str| out.write_all(text.as_bytes()).map_err(ExportError::Out);
+    emit(prefix)?;
+    while let Some(record) = records.next().map_err(log_error)? {
         read += 1;
-        if filter.passes(&record) {
+        if filter.matches(&record) {
             if written > 0 {
-                put(between)?;
+                emit(separator)?;
             }
-            put(&format.text(&record, syslog))?;
-            put(behind)?;
+            emit(&format.text(&record, syslog))?;
+            emit(terminator)?;
             written += 1;
         }
     }
-    // If the log is broken, the JSON object stays open, so that no reader takes it for complete.
-    put(end)?;
+    // Not reached if the log is corrupt, so a partial export is not valid JSON.
+    emit(suffix)?;
     Ok((read, written))
 }
 

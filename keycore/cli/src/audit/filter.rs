@@ -15,10 +15,10 @@ pub(crate) struct FilterArguments {
     /// Only records from this time on: 2026-11-25T09:30:00Z, 2026-11-25 (UTC), or a duration before
     /// now: 15m, 12h, 30d
     #[arg(long, value_name = "TIME")]
-    since: Option<Moment>,
+    since: Option<TimeArgument>,
     /// Only records before this time
     #[arg(long, value_name = "TIME")]
-    until: Option<Moment>,
+    until: Option<TimeArgument>,
     /// Only this operation, such as TlsSign or DeleteKey, or this action of a gateway; may be
     /// repeated
     #[arg(long = "operation", value_name = "NAME")]
@@ -31,7 +31,7 @@ pub(crate) struct FilterArguments {
     refused: bool,
 }
 
-/// Shows the records that meet all conditions.
+/// A filter that matches the records that meet all conditions.
 #[derive(Debug)]
 pub(super) struct Filter<'a> {
     arguments: &'a FilterArguments,
@@ -43,16 +43,16 @@ impl<'a> Filter<'a> {
         Self { arguments, user }
     }
 
-    /// The replicas whose logs are read; all if empty.
+    /// Returns the replicas whose logs to read. An empty list means all.
     pub(super) fn replicas(&self) -> &[u16] {
         &self.arguments.replicas
     }
 
-    pub(super) fn passes(&self, record: &Record<'_>) -> bool {
+    pub(super) fn matches(&self, record: &Record<'_>) -> bool {
         let FilterArguments { since, until, operations, replicas, refused } = self.arguments;
         let entry = &record.entry;
         let context = entry.context_and_detail().0;
-        let is_called = |name: &String| {
+        let has_operation = |name: &String| {
             name.eq_ignore_ascii_case(entry.operation)
                 || context.is_some_and(|context| name.eq_ignore_ascii_case(context.said.action))
         };
@@ -60,26 +60,28 @@ impl<'a> Filter<'a> {
             || context.is_some_and(|context| !context.error.is_empty());
         since.is_none_or(|since| entry.time_micros >= since.micros)
             && until.is_none_or(|until| entry.time_micros < until.micros)
-            && (operations.is_empty() || operations.iter().any(is_called))
+            && (operations.is_empty() || operations.iter().any(has_operation))
             && (replicas.is_empty() || replicas.contains(&record.replica))
             && (!refused || is_refused)
-            && self.user.is_none_or(|user| entry.user.is_some_and(|by| by.name == user.as_str()))
+            && self
+                .user
+                .is_none_or(|user| entry.user.is_some_and(|actor| actor.name == user.as_str()))
     }
 }
 
 /// A time, in microseconds since 1970-01-01T00:00:00Z.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Moment {
+pub(crate) struct TimeArgument {
     micros: u64,
 }
 
-impl From<Moment> for keycore_wire::UnixMillis {
-    fn from(moment: Moment) -> Self {
-        Self(moment.micros / 1000)
+impl From<TimeArgument> for keycore_wire::UnixMillis {
+    fn from(time: TimeArgument) -> Self {
+        Self(time.micros / 1000)
     }
 }
 
-impl FromStr for Moment {
+impl FromStr for TimeArgument {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -98,7 +100,7 @@ impl FromStr for Moment {
     }
 }
 
-/// The time that lies this duration in the past.
+/// Parses a duration, and returns the time that long ago.
 fn ago(text: &str) -> Option<u64> {
     let ago = keycore_files::duration(text, Duration::ZERO..=Duration::MAX).ok()?;
     let since = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.checked_sub(ago)?;
@@ -114,7 +116,7 @@ mod tests {
 
     #[test]
     fn times_are_read_in_three_forms() {
-        let micros = |text: &str| Moment::from_str(text).map(|moment| moment.micros);
+        let micros = |text: &str| TimeArgument::from_str(text).map(|time| time.micros);
         assert_eq!(micros("2026-11-18T11:06:40.000001Z"), Ok(1_795_000_000_000_001));
         assert_eq!(micros("2026-11-18T12:06:40+01:00"), Ok(1_795_000_000_000_000));
         assert_eq!(micros("2026-11-18"), Ok(1_794_960_000_000_000));
@@ -125,10 +127,10 @@ mod tests {
     }
 
     #[test]
-    fn a_record_passes_if_all_that_is_asked_fits() {
+    fn record_matches_only_if_all_conditions_hold() {
         let arguments = FilterArguments {
-            since: Some(Moment { micros: 10 }),
-            until: Some(Moment { micros: 20 }),
+            since: Some(TimeArgument { micros: 10 }),
+            until: Some(TimeArgument { micros: 20 }),
             operations: vec!["login".into(), "KeyDelete".into()],
             replicas: vec![1],
             refused: true,
@@ -140,11 +142,11 @@ mod tests {
             outcome: Outcome::Refused(RefusalCode::BadCredentials),
             ..Entry::by_engine(10, "Login", Subject::None, "")
         };
-        let passes = |replica, entry: Entry<'_>| {
-            filter.passes(&Record { replica, sequence: 1, boot: 1, head: Head([0; 32]), entry })
+        let matches = |replica, entry: Entry<'_>| {
+            filter.matches(&Record { replica, sequence: 1, boot: 1, head: Head([0; 32]), entry })
         };
-        assert!(passes(1, entry.clone()));
-        assert!(!passes(0, entry.clone()));
+        assert!(matches(1, entry.clone()));
+        assert!(!matches(0, entry.clone()));
         for other in [
             Entry { time_micros: 9, ..entry.clone() },
             Entry { time_micros: 20, ..entry.clone() },
@@ -153,7 +155,7 @@ mod tests {
             Entry { user: None, ..entry.clone() },
             Entry { user: Some(User { id: None, name: "we" }), ..entry },
         ] {
-            assert!(!passes(1, other.clone()), "{other:?}");
+            assert!(!matches(1, other.clone()), "{other:?}");
         }
     }
 }

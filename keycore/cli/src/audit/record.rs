@@ -1,4 +1,4 @@
-//! Shows one record, for people and for programs.
+//! Formats an audit record as text and as JSON.
 
 use data_encoding::HEXLOWER;
 use keycore_audit::{Command, Entry, Outcome, Peer, Record, RecordedContext, Subject};
@@ -9,21 +9,21 @@ use crate::key_argument::SchemeArgument;
 use crate::output::{printable, timestamp};
 
 /// A record as a row of a table and as JSON.
-pub(super) struct Line {
+pub(super) struct FormattedRecord {
     pub(super) row: [String; 7],
     pub(super) view: Value,
 }
 
-/// The heads of the table's columns.
-pub(super) const HEAD: [&str; 7] =
+/// The table's column headers.
+pub(super) const HEADERS: [&str; 7] =
     ["TIME", "RECORD", "USER", "OPERATION", "SUBJECT", "OUTCOME", "DETAIL"];
 
-pub(super) fn line(record: &Record<'_>) -> Line {
+pub(super) fn line(record: &Record<'_>) -> FormattedRecord {
     let entry = &record.entry;
     let outcome = outcome(entry.outcome);
     let user = entry.user.as_ref().map_or("-", |user| user.name);
     let row = [
-        moment(entry.time_micros),
+        format_micros(entry.time_micros),
         format!("{}/{}", record.replica, record.sequence),
         printable(user),
         printable(entry.operation),
@@ -33,7 +33,7 @@ pub(super) fn line(record: &Record<'_>) -> Line {
     ];
     let (context, detail) = entry.context_and_detail();
     let mut view = json!({
-        "time": moment(entry.time_micros),
+        "time": format_micros(entry.time_micros),
         "time_micros": entry.time_micros,
         "replica": record.replica,
         "sequence": record.sequence,
@@ -62,17 +62,17 @@ pub(super) fn line(record: &Record<'_>) -> Line {
             "whole_sha256": whole_sha256,
         });
     }
-    Line { row, view }
+    FormattedRecord { row, view }
 }
 
-/// The engine's own words, and then for whom the client acted.
+/// Returns the engine's detail text, followed by the context that the client supplied.
 pub(super) fn describe_detail(entry: &Entry<'_>) -> String {
     let (context, detail) = entry.context_and_detail();
     let Some(RecordedContext { said, error, .. }) = context else { return detail.to_owned() };
     let mut parts = vec![said.service, said.action, said.principal, error];
     parts.retain(|part| !part.is_empty());
-    let between = if detail.is_empty() { "" } else { "; " };
-    format!("{detail}{between}the client says: {}", parts.join(" "))
+    let separator = if detail.is_empty() { "" } else { "; " };
+    format!("{detail}{separator}the client says: {}", parts.join(" "))
 }
 
 pub(super) fn outcome(outcome: Outcome) -> &'static str {
@@ -140,7 +140,7 @@ pub(super) fn peer_view(peer: Peer) -> Value {
     }
 }
 
-pub(super) fn moment(micros: u64) -> String {
+pub(super) fn format_micros(micros: u64) -> String {
     timestamp(UnixMillis(micros / 1000))
 }
 
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peers_text_does_not_steer_the_terminal() {
+    fn control_characters_from_peers_are_replaced() {
         assert_eq!(printable("a\x1b[2Jb\nc"), "a\u{fffd}[2Jb\u{fffd}c");
         assert_eq!(subject(&Subject::Key { id: None, label: "x\r" }), "key x\u{fffd}");
     }

@@ -1,4 +1,4 @@
-//! Exports records as lines of syslog (RFC 5424), with all fields as structured data.
+//! Exports records as syslog lines (RFC 5424), with all fields as structured data.
 
 use std::fmt::Write;
 use std::str::FromStr;
@@ -34,13 +34,13 @@ impl FromStr for Host {
     }
 }
 
-/// The settings of all lines.
+/// A formatter for syslog lines.
 pub(super) struct Syslog<'a> {
     pub(super) host: &'a Host,
 }
 
 impl Syslog<'_> {
-    /// A line, without the newline.
+    /// Formats a record, without a trailing newline.
     pub(super) fn line(&self, record: &Record<'_>) -> String {
         let entry = &record.entry;
         // Refusals are warnings, the rest is informational.
@@ -65,7 +65,7 @@ impl Syslog<'_> {
                 text.push_str(part);
             }
         }
-        // A text that is not ASCII must begin with a byte order mark (section 6.4).
+        // Non-ASCII text must begin with a byte order mark (section 6.4).
         let mark = if text.is_ascii() { "" } else { "\u{feff}" };
         line.push(' ');
         line.push_str(mark);
@@ -143,8 +143,8 @@ fn structured(record: &Record<'_>, line: &mut String) {
     line.push(']');
 }
 
-/// A PARAM-VALUE (section 6.3.3). Control characters may be in a client's text and would end the
-/// line, so they are replaced.
+/// Escapes a PARAM-VALUE (section 6.3.3). Control characters from a client could end the line, so
+/// they are replaced.
 fn escaped(value: &str) -> String {
     let mut escaped = String::with_capacity(value.len());
     for c in printable(value).chars() {
@@ -156,13 +156,13 @@ fn escaped(value: &str) -> String {
     escaped
 }
 
-/// A MSGID: 1 to 32 printable ASCII characters.
+/// Formats a MSGID: 1 to 32 printable ASCII characters.
 fn message_id(operation: &str) -> String {
     let id: String = operation.chars().filter(char::is_ascii_graphic).take(32).collect();
     if id.is_empty() { "-".to_owned() } else { id }
 }
 
-/// A TIMESTAMP with microseconds; `-` for a time that it can't express.
+/// Formats a TIMESTAMP with microseconds, or `-` if the time is out of range.
 fn time(micros: u64) -> String {
     match timestamp(UnixMillis(micros / 1000)).strip_suffix('Z') {
         Some(seconds) => format!("{seconds}.{:06}Z", micros % 1_000_000),

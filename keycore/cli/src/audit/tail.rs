@@ -13,72 +13,71 @@ use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::filter::Filter;
-use super::record::{HEAD, Line, line};
-use crate::failure::Failure;
-use crate::output::{Answer, Format, json_text, table};
+use super::record::{FormattedRecord, HEADERS, line};
+use crate::error::CliError;
+use crate::output::{Format, Output, json_text, table};
 
 /// How often to check the logs for new records.
-const PERIOD: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Shows the last `count` records that pass the filter and, with `follow`, those that are written
-/// from now on.
+/// Shows the last `count` matching records. With `follow`, also shows new ones as they arrive.
 pub(super) fn tail(
     dir: &Path,
     count: usize,
     follow: bool,
     filter: &Filter<'_>,
     output: Format,
-) -> Result<Answer, Failure> {
+) -> Result<Output, CliError> {
     let (mut records, latest) = latest(dir, count, follow, filter)?;
     let lines = latest.iter().filter_map(|record| Some(line(&record.record()?)));
     let (rows, views): (Vec<_>, Vec<_>) = lines.map(|line| (line.row, line.view)).unzip();
     if !follow {
-        return Ok(Answer::new(table(HEAD, &rows), json!({ "records": views })));
+        return Ok(Output::new(table(HEADERS, &rows), json!({ "records": views })));
     }
-    let interrupted = Interrupt::new().map_err(stdout)?;
+    let interrupted = Interrupt::new().map_err(stdout_error)?;
     let mut out = io::stdout().lock();
-    let shown = match output {
-        Format::Table => write!(out, "{}", table(HEAD, &rows)),
+    let written = match output {
+        Format::Table => write!(out, "{}", table(HEADERS, &rows)),
         Format::Json => views.iter().try_for_each(|view| writeln!(out, "{}", json_text(view))),
     };
-    let mut widths = HEAD.map(str::len);
+    let mut widths = HEADERS.map(str::len);
     rows.iter().for_each(|row| widen(&mut widths, row));
-    let mut shown = shown.and_then(|()| out.flush());
+    let mut written = written.and_then(|()| out.flush());
     loop {
-        match shown {
+        match written {
             // The reader of standard output has closed it.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-                return Ok(Answer::streamed());
+                return Ok(Output::streamed());
             }
-            Err(error) => return Err(stdout(error)),
-            Ok(()) if interrupted.within(PERIOD) => return Ok(Answer::streamed()),
+            Err(error) => return Err(stdout_error(error)),
+            Ok(()) if interrupted.wait(POLL_INTERVAL) => return Ok(Output::streamed()),
             Ok(()) => {}
         }
-        shown = Ok(());
-        while shown.is_ok()
+        written = Ok(());
+        while written.is_ok()
             && let Some(record) = records.next()?
         {
-            if filter.passes(&record) {
-                let Line { row, view } = line(&record);
+            if filter.matches(&record) {
+                let FormattedRecord { row, view } = line(&record);
                 widen(&mut widths, &row);
-                shown = match output {
+                written = match output {
                     Format::Table => writeln!(out, "{}", aligned(&widths, &row)),
                     Format::Json => writeln!(out, "{}", json_text(&view)),
                 };
             }
         }
-        shown = shown.and_then(|()| out.flush());
+        written = written.and_then(|()| out.flush());
     }
 }
 
-/// Returns the last records that pass the filter, and the logs for reading on. A log may cover
-/// years, so older segments are read only if the latest ones have too few records.
+/// Returns a reader positioned at the end of the logs, and the last matching records. A log may
+/// cover years, so older segments are only read if the latest ones have too few matches.
 fn latest(
     dir: &Path,
     count: usize,
     follow: bool,
     filter: &Filter<'_>,
-) -> Result<(Merged, VecDeque<KeptRecord>), Failure> {
+) -> Result<(Merged, VecDeque<KeptRecord>), CliError> {
     let mut segments = 1;
     loop {
         let mut records = Merged::latest(dir, filter.replicas(), follow, segments)?;
@@ -97,10 +96,10 @@ fn last(
     records: &mut Merged,
     count: usize,
     filter: &Filter<'_>,
-) -> Result<VecDeque<KeptRecord>, Failure> {
+) -> Result<VecDeque<KeptRecord>, CliError> {
     let mut latest = VecDeque::new();
     while let Some(record) = records.next()? {
-        if count > 0 && filter.passes(&record) {
+        if count > 0 && filter.matches(&record) {
             if latest.len() == count {
                 latest.pop_front();
             }
@@ -110,7 +109,7 @@ fn last(
     Ok(latest)
 }
 
-/// Columns become as wide as their widest cell so far.
+/// Widens the columns to fit `row`.
 fn widen<const N: usize>(widths: &mut [usize; N], row: &[String; N]) {
     for (width, cell) in widths.iter_mut().zip(row) {
         *width = (*width).max(cell.chars().count());
@@ -123,33 +122,32 @@ fn aligned<const N: usize>(widths: &[usize; N], row: &[String; N]) -> String {
     cells.join("  ").trim_end().to_owned()
 }
 
-fn stdout(source: io::Error) -> Failure {
-    Failure::Write { path: "standard output".into(), source }
+fn stdout_error(source: io::Error) -> CliError {
+    CliError::Write { path: "standard output".into(), source }
 }
 
-/// Notices Ctrl-C and SIGTERM.
+/// Receives SIGINT and SIGTERM.
 struct Interrupt(UnixStream);
 
 impl Interrupt {
     fn new() -> io::Result<Self> {
         let (receiver, sender) = UnixStream::pair()?;
-        let again = Arc::new(AtomicBool::new(false));
+        let signalled = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM] {
-            // The second signal ends the process at once, in case the reader of standard output
-            // hangs.
+            // A second signal exits immediately, in case standard output is blocked.
             signal_hook::flag::register_conditional_shutdown(
                 signal,
                 128 + signal,
-                Arc::clone(&again),
+                Arc::clone(&signalled),
             )?;
-            signal_hook::flag::register(signal, Arc::clone(&again))?;
+            signal_hook::flag::register(signal, Arc::clone(&signalled))?;
             signal_hook::low_level::pipe::register(signal, sender.try_clone()?)?;
         }
         Ok(Self(receiver))
     }
 
-    /// Waits for `period`, or until a signal arrives. Returns whether one did.
-    fn within(&self, period: Duration) -> bool {
+    /// Waits for a signal for at most `period`. Returns whether one arrived.
+    fn wait(&self, period: Duration) -> bool {
         let mut receiver = &self.0;
         receiver.set_read_timeout(Some(period)).is_ok() && matches!(receiver.read(&mut [0]), Ok(1))
     }

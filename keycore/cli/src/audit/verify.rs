@@ -6,12 +6,12 @@ use data_encoding::HEXLOWER;
 use keycore_audit::{Changes, ReplicaReport, Trust};
 use serde_json::json;
 
-use super::anchors::Trusted;
-use super::record::{HEAD, Line, line, moment};
-use crate::failure::Failure;
-use crate::output::{Answer, table};
+use super::anchors::TrustedAnchors;
+use super::record::{FormattedRecord, HEADERS, format_micros, line};
+use crate::error::CliError;
+use crate::output::{Output, table};
 
-pub(super) fn verify(dir: &Path, trusted: &Trusted) -> Result<Answer, Failure> {
+pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, CliError> {
     let own = trusted.logs.engines();
     let trust = Trust { key: trusted.key, anchors: &trusted.anchors };
     let report = keycore_audit::verify_own(dir, trust, &own)?;
@@ -21,7 +21,7 @@ pub(super) fn verify(dir: &Path, trusted: &Trusted) -> Result<Answer, Failure> {
         .map(|report| report.replica)
         .filter(|replica| !own.contains(replica))
         .collect();
-    let time = |at: Option<u64>| at.map_or_else(|| "-".to_owned(), moment);
+    let time = |at: Option<u64>| at.map_or_else(|| "-".to_owned(), format_micros);
     let head =
         ["REPLICA", "SEGMENTS", "RECORDS", "FROM", "SIGNED TO", "BOOT", "FIRST", "LAST", "HEAD"];
     let rows: Vec<_> = report
@@ -53,8 +53,8 @@ pub(super) fn verify(dir: &Path, trusted: &Trusted) -> Result<Answer, Failure> {
                 "boot": replica.boot,
                 "checkpoints": replica.checkpoints,
                 "signed_to": replica.signed_to,
-                "first_at": replica.span_micros.map(|(first, _)| moment(first)),
-                "last_at": replica.span_micros.map(|(_, last)| moment(last)),
+                "first_at": replica.span_micros.map(|(first, _)| format_micros(first)),
+                "last_at": replica.span_micros.map(|(_, last)| format_micros(last)),
                 "head": HEXLOWER.encode(&replica.head.0),
                 "bytes_in_progress": replica.in_progress,
                 "changes": replica.changes.begun,
@@ -90,11 +90,10 @@ pub(super) fn verify(dir: &Path, trusted: &Trusted) -> Result<Answer, Failure> {
         "chain_only": others,
         "replicas": views,
     });
-    Ok(Answer::new(text, data))
+    Ok(Output::new(text, data))
 }
 
-/// Names the logs that were held against neither the key nor the anchors; nothing if there are
-/// none.
+/// Lists the logs that were checked against neither the key nor the anchors, if there are any.
 fn describe_others(others: &[u16]) -> String {
     let numbers: Vec<_> = others.iter().map(ToString::to_string).collect();
     match &numbers[..] {
@@ -107,35 +106,36 @@ fn describe_others(others: &[u16]) -> String {
     }
 }
 
-/// The changes without an outcome, as far as the report lists them.
-fn unfinished(replica: &ReplicaReport) -> impl Iterator<Item = Line> {
+/// Returns the changes without a recorded outcome that the report lists.
+fn unfinished(replica: &ReplicaReport) -> impl Iterator<Item = FormattedRecord> {
     replica.changes.named.iter().filter_map(|begun| Some(line(&begun.record()?)))
 }
 
-/// Says how many changes there were, and which have no record of their outcome.
+/// Summarizes the changes, and lists those without a recorded outcome.
 fn describe_changes(replicas: &[ReplicaReport]) -> String {
     let sum = |part: fn(&Changes) -> u64| {
         replicas.iter().map(|replica| part(&replica.changes)).sum::<u64>()
     };
-    let (begun, left) = (sum(|changes| changes.begun), sum(|changes| changes.unfinished));
+    let (begun, unfinished_count) =
+        (sum(|changes| changes.begun), sum(|changes| changes.unfinished));
     let running = match sum(|changes| changes.in_progress) {
         0 => String::new(),
         running => format!(", {running} in progress"),
     };
-    if left == 0 {
+    if unfinished_count == 0 {
         return format!(
             "{begun} changes{running}; each that has ended has a record of its outcome."
         );
     }
     let rows: Vec<_> = replicas.iter().flat_map(unfinished).map(|line| line.row).collect();
-    let more = match left - rows.len() as u64 {
+    let more = match unfinished_count - rows.len() as u64 {
         0 => String::new(),
         more => format!("and {more} more\n"),
     };
     format!(
-        "{begun} changes{running}; {left} have no record of their outcome: the engine was killed \
+        "{begun} changes{running}; {unfinished_count} have no record of their outcome: the engine was killed \
          in between, or could not write it. Check whether they were made:\n{}{more}",
-        table(HEAD, &rows)
+        table(HEADERS, &rows)
     )
 }
 
@@ -144,7 +144,7 @@ mod tests {
     use keycore_audit::{Command, Entry, Log, Outcome, Subject, file};
 
     use super::*;
-    use crate::audit::anchors::LogsOf;
+    use crate::audit::anchors::LogScope;
 
     #[test]
     fn a_change_without_an_outcome_is_shown() {
@@ -164,7 +164,7 @@ mod tests {
             .unwrap();
         }
         log.sync().unwrap();
-        let trusted = Trusted { key: None, anchors: Vec::new(), logs: LogsOf::All };
+        let trusted = TrustedAnchors { key: None, anchors: Vec::new(), logs: LogScope::All };
         let shown = |dir: &Path| {
             let report = keycore_audit::verify(dir, Trust::default()).unwrap();
             verify(dir, &trusted).unwrap();
@@ -182,12 +182,12 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_log_is_a_failure_that_names_it() {
+    fn missing_log_error_names_the_directory() {
         let directory = tempfile::tempdir().unwrap();
-        let trusted = Trusted { key: None, anchors: Vec::new(), logs: LogsOf::All };
+        let trusted = TrustedAnchors { key: None, anchors: Vec::new(), logs: LogScope::All };
         let failure =
             verify(directory.path(), &trusted).err().expect("an empty directory is no log");
-        assert_eq!(failure.exit_code(), Failure::READ);
+        assert_eq!(failure.exit_code(), CliError::READ);
         assert!(failure.to_string().contains(&directory.path().display().to_string()));
     }
 }

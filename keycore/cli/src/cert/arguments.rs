@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use hsm_certs::{AlternativeName, Days, DnsName, ServerNames, Subject, SubjectText};
 
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file::OutputFile;
 use crate::key_argument::KeyArgument;
 
@@ -148,18 +148,18 @@ impl SubjectArguments {
 }
 
 impl Names {
-    pub(super) fn to_names(&self) -> Result<ServerNames, Failure> {
-        server_names(alternatives(&self.dns, &self.ip))
+    pub(super) fn to_names(&self) -> Result<ServerNames, CliError> {
+        server_names(alternative_names(&self.dns, &self.ip))
     }
 }
 
-/// All names, with the DNS names first.
-pub(super) fn alternatives(dns: &[DnsName], ip: &[IpAddr]) -> Vec<AlternativeName> {
+/// Returns all names, with the DNS names first.
+pub(super) fn alternative_names(dns: &[DnsName], ip: &[IpAddr]) -> Vec<AlternativeName> {
     let dns = dns.iter().cloned().map(AlternativeName::Dns);
     dns.chain(ip.iter().copied().map(AlternativeName::Ip)).collect()
 }
 
 /// Fails if there is no name.
-pub(super) fn server_names(names: Vec<AlternativeName>) -> Result<ServerNames, Failure> {
-    ServerNames::new(names).map_err(|error| Failure::Usage(error.to_string()))
+pub(super) fn server_names(names: Vec<AlternativeName>) -> Result<ServerNames, CliError> {
+    ServerNames::new(names).map_err(|error| CliError::Usage(error.to_string()))
 }

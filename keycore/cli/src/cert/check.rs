@@ -7,11 +7,11 @@ use hsm_certs::{Certificate, DnsName, dns_names};
 use keycore_wire::KeyInfo;
 use serde_json::json;
 
-use super::{load, read};
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
+use super::{load_key, read};
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
 use crate::key_argument::KeyArgument;
-use crate::output::Answer;
+use crate::output::Output;
 use crate::query::key_by_spki;
 
 #[derive(Args)]
@@ -35,24 +35,24 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         let file = self.file.as_deref();
         let certificate = file.map(|path| self.read_certificate(path)).transpose()?;
         let key =
             connection.as_user(|engine| match (file.zip(certificate.as_ref()), &self.key) {
                 (Some((path, certificate)), _) => self.key_of(engine, path, certificate),
                 (None, Some(key)) => engine.find(key),
-                (None, None) => Err(Failure::Usage("give --file or --key".to_owned())),
+                (None, None) => Err(CliError::Usage("give --file or --key".to_owned())),
             })?;
         if self.confined {
             require_confined(&key)?;
         }
         let data = json!({ "key": key.id.to_string(), "confined": key.is_confined() });
-        Ok(Answer::new(format!("all checks passed for key {} ({})", key.label, key.id), data))
+        Ok(Output::new(format!("all checks passed for key {} ({})", key.label, key.id), data))
     }
 
-    /// Reads the certificate and makes the checks that need no engine.
-    fn read_certificate(&self, path: &Path) -> Result<Certificate, Failure> {
+    /// Reads the certificate and runs the checks that need no engine.
+    fn read_certificate(&self, path: &Path) -> Result<Certificate, CliError> {
         let certificate = read(path, Certificate::from_pem)?;
         // The caller will trust the whole file, so it must not contain unchecked certificates.
         if certificate.chain().count() > 1 {
@@ -71,28 +71,28 @@ impl Check {
 
     fn key_of(
         &self,
-        engine: &LoggedIn,
+        engine: &UserClient,
         path: &Path,
         certificate: &Certificate,
-    ) -> Result<KeyInfo, Failure> {
+    ) -> Result<KeyInfo, CliError> {
         let Some(key) = &self.key else {
             let problem = "the engines have no key for this certificate that you may use";
             return key_by_spki(engine, &certificate.public_key()?.spki())?
                 .ok_or_else(|| invalid(path, problem.to_owned()));
         };
-        let key = load(engine, key)?;
+        let key = load_key(engine, key)?;
         certificate.require_key(&key).map_err(|error| invalid(path, error.to_string()))?;
         Ok(key.info().clone())
     }
 }
 
 /// Fails if a copy of the key may exist outside the engines.
-pub(crate) fn require_confined(key: &KeyInfo) -> Result<(), Failure> {
+pub(crate) fn require_confined(key: &KeyInfo) -> Result<(), CliError> {
     if key.is_confined() {
         return Ok(());
     }
-    Err(Failure::setup(
-        Failure::DATA,
+    Err(CliError::setup(
+        CliError::DATA,
         format!(
             "key {} ({}) was imported or has been extractable, so a copy may exist outside the \
              engines",
@@ -107,6 +107,6 @@ pub(crate) fn require_confined(key: &KeyInfo) -> Result<(), Failure> {
     ))
 }
 
-fn invalid(path: &Path, problem: String) -> Failure {
-    Failure::Content { path: path.to_owned(), problem, advice: None }
+fn invalid(path: &Path, problem: String) -> CliError {
+    CliError::Content { path: path.to_owned(), problem, advice: None }
 }

@@ -6,12 +6,15 @@ use clap::Args;
 use hsm_certs::{CertificateRequest, ClientKey, ClientProfile, Days, Issuer, Subject, SubjectText};
 use serde_json::json;
 
-use super::{CN_IS_REPLACED, ORGANIZATION_IS_REPLACED, answer, load, read, refused, valid_for};
+use super::{
+    OVERRIDE_CN_ADVICE, OVERRIDE_ORGANIZATION_ADVICE, load_key, read, request_error, valid_for,
+    write_certificate,
+};
 use crate::connection::Connection;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file::{self, OutputFile};
 use crate::key_argument::KeyArgument;
-use crate::output::Answer;
+use crate::output::Output;
 
 #[derive(Args)]
 pub(crate) struct ClientRequest {
@@ -53,10 +56,10 @@ pub(crate) struct IssueClient {
 }
 
 impl ClientRequest {
-    pub(super) fn run(&self) -> Result<Answer, Failure> {
+    pub(super) fn run(&self) -> Result<Output, CliError> {
         self.out.check()?;
-        if self.out.is(&self.key_out) {
-            return Err(Failure::Usage(
+        if self.out.is_path(&self.key_out) {
+            return Err(CliError::Usage(
                 "--key-out and --out are the same file: the request would replace the key"
                     .to_owned(),
             ));
@@ -68,10 +71,10 @@ impl ClientRequest {
         // The key is written first: without it, the request would be useless.
         let private = key.pem()?;
         file::write(&self.key_out, private.as_bytes(), 0o600, false)
-            .map_err(Failure::never_replaced)?;
+            .map_err(CliError::without_force_hint)?;
         let data = json!({ "request": request, "key_file": self.key_out });
-        let answer = self.out.write("the request", &request, data)?;
-        Ok(answer.note(format!(
+        let write_certificate = self.out.write("the request", &request, data)?;
+        Ok(write_certificate.note(format!(
             "The private key is in {} and stays on this machine; only the request goes to the CA.",
             self.key_out.display()
         )))
@@ -79,26 +82,28 @@ impl ClientRequest {
 }
 
 impl IssueClient {
-    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         self.out.check()?;
         let request = read(&self.csr, CertificateRequest::from_pem)?;
         let common_name = match &self.cn {
             Some(name) => Some(name),
-            None => request.common_name().map_err(refused(&self.csr, CN_IS_REPLACED))?,
+            None => request.common_name().map_err(request_error(&self.csr, OVERRIDE_CN_ADVICE))?,
         };
         let Some(common_name) = common_name.cloned() else {
-            return Err(Failure::Usage("the request has no common name: give --cn".to_owned()));
+            return Err(CliError::Usage("the request has no common name: give --cn".to_owned()));
         };
         let organization = match &self.organization {
             Some(name) => Some(name),
-            None => request.organization().map_err(refused(&self.csr, ORGANIZATION_IS_REPLACED))?,
+            None => request
+                .organization()
+                .map_err(request_error(&self.csr, OVERRIDE_ORGANIZATION_ADVICE))?,
         };
         let organization = organization.cloned();
         let profile = ClientProfile { common_name, organization, validity: valid_for(self.days) };
         connection.as_user(|engine| {
-            let key = load(engine, &self.issuer_key)?;
+            let key = load_key(engine, &self.issuer_key)?;
             let issuer = read(&self.issuer, |pem| Issuer::new(pem, &key))?;
-            answer(&self.out, &issuer.issue_client(request.subject_key(), &profile)?)
+            write_certificate(&self.out, &issuer.issue_client(request.subject_key(), &profile)?)
         })
     }
 }

@@ -1,17 +1,17 @@
-//! Makes a trust anchor for operators without a CA. Its key is generated in the engine and never
-//! leaves it.
+//! `hsm cert trust-anchor`: creates a trust anchor for operators without a CA. Its key is generated
+//! in the engine and never leaves it.
 
 use clap::{Args, ValueEnum};
 use hsm_certs::{CaProfile, Days, SubjectText, root_ca};
 use keycore_wire::{Attributes, GenerateKey, KeyAlgorithm, KeyLabel, KeySelector, KeyTemplate};
 
-use super::{answer, load, valid_for};
+use super::{load_key, valid_for, write_certificate};
 use crate::connection::Connection;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file::OutputFile;
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
-use crate::output::Answer;
+use crate::output::Output;
 
 #[derive(Args)]
 pub(crate) struct TrustAnchor {
@@ -42,9 +42,9 @@ enum AnchorCurve {
 }
 
 impl TrustAnchor {
-    /// Makes the key and its certificate. It may issue certificates to clients and servers, but not
-    /// to other CAs.
-    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    /// Generates the key and its certificate. The CA can issue client and server certificates, but
+    /// no CA certificates.
+    pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         self.out.check()?;
         let algorithm = match self.curve {
             AnchorCurve::P256 => KeyAlgorithm::P256,
@@ -57,13 +57,13 @@ impl TrustAnchor {
         };
         connection.as_user(|engine| {
             let template = KeyTemplate::new(self.label.clone(), Attributes::SIGN);
-            let made = engine.call(&GenerateKey {
+            let generated = engine.call(&GenerateKey {
                 idempotency_key: idempotency_key()?,
                 algorithm,
                 template,
             })?;
-            let key = load(engine, &KeyArgument(KeySelector::Id(made.id)))?;
-            answer(&self.out, &root_ca(&key, &profile)?)
+            let key = load_key(engine, &KeyArgument(KeySelector::Id(generated.id)))?;
+            write_certificate(&self.out, &root_ca(&key, &profile)?)
         })
     }
 }

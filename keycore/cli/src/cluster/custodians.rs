@@ -1,7 +1,8 @@
-//! Changes a cluster to custodians, in two steps. First the engine makes the shares, and they are
-//! stored. Then they are sent back to the engine, and only that makes them unseal the cluster. If
-//! something fails in between, the former method still unseals it, and the same command can be run
-//! again.
+//! Switches a cluster to custodian unsealing, in two steps.
+//!
+//! First the engine generates the shares, and they are stored. They only take effect once they are
+//! sent back to the engine. After a failure in between, the previous method still works and the
+//! command can be repeated.
 
 use std::path::{Path, PathBuf};
 
@@ -12,39 +13,41 @@ use keycore_wire::{
 };
 use serde_json::json;
 
-use super::unseal::{SHARE_ROOM, is_uncertain, parse_share, write};
+use super::unseal::{SHARE_FILE_LEN, is_outcome_unknown, parse_share, write};
 use super::{name_of, view};
 use crate::connection::Connection;
-use crate::failure::Failure;
-use crate::file::Reserved;
-use crate::output::{Answer, timestamp};
+use crate::error::CliError;
+use crate::file::ReservedFile;
+use crate::output::{Output, timestamp};
 use crate::password;
 use crate::split::Split;
 
-/// If the shares go to files, does both steps, or only the second one if the files exist. Otherwise
-/// does only the first one.
+/// With `files`, runs both steps, or only the second if the files exist. Without `files`, prints
+/// the shares and leaves the second step to `--confirm`.
 pub(super) fn change(
     connection: &Connection,
     split: Split,
     files: &[PathBuf],
-) -> Result<Answer, Failure> {
+) -> Result<Output, CliError> {
     if files.is_empty() {
         let prepared = prepare(connection, split)?;
         return Ok(print_shares(&prepared, split));
     }
-    let are_there = files.iter().all(|path| path.symlink_metadata().is_ok());
-    if !are_there {
-        let reserved: Vec<_> =
-            files.iter().map(|path| Reserved::new(path, SHARE_ROOM)).collect::<Result<_, _>>()?;
+    let all_exist = files.iter().all(|path| path.symlink_metadata().is_ok());
+    if !all_exist {
+        let reserved: Vec<_> = files
+            .iter()
+            .map(|path| ReservedFile::new(path, SHARE_FILE_LEN))
+            .collect::<Result<_, _>>()?;
         let prepared = prepare(connection, split)?;
         write_shares(reserved, &prepared).inspect_err(|_| {
-            // These shares unseal nothing, and the next attempt would take the files for its own.
+            // These shares are useless, and the next attempt would try to confirm them.
             files.iter().for_each(|path| drop(std::fs::remove_file(path)));
         })?;
     }
-    // Confirms what is on the disk, to make sure that it can be read back.
+    // Confirm the shares from disk, to prove that they can be read back.
     let shares = read(files, split)?;
-    let status = send_shares(connection, shares, RUN_AGAIN)?;
+    let status = send_shares(connection, shares, RUN_AGAIN_ADVICE)?;
     let written: Vec<_> = files.iter().map(|path| path.display().to_string()).collect();
     let text = format!(
         "{}\nthe shares are in {}: give each custodian one; {} of the {} unseal an engine: hsm \
@@ -54,23 +57,23 @@ pub(super) fn change(
         split.threshold,
         split.count
     );
-    Ok(Answer::new(text, json!({ "status": view(&status), "files": written, "confirmed": true })))
+    Ok(Output::new(text, json!({ "status": view(&status), "files": written, "confirmed": true })))
 }
 
-fn prepare(connection: &Connection, split: Split) -> Result<PreparedCustodians, Failure> {
+fn prepare(connection: &Connection, split: Split) -> Result<PreparedCustodians, CliError> {
     let Split { threshold: needed, count: of } = split;
     connection.as_user(|user| user.call(&PrepareCustodians { needed, of })).map_err(|failure| {
         match failure {
-            Failure::Engine(error) if is_uncertain(&error) => {
-                Failure::Advised { error, advice: NOTHING_CHANGED.into() }
+            CliError::Engine(error) if is_outcome_unknown(&error) => {
+                CliError::Advised { error, advice: NOTHING_CHANGED_ADVICE.into() }
             }
             other => other,
         }
     })
 }
 
-/// Prints the shares. They unseal nothing until they are confirmed.
-fn print_shares(prepared: &PreparedCustodians, split: Split) -> Answer {
+/// Prints the shares. They have no effect until they are confirmed.
+fn print_shares(prepared: &PreparedCustodians, split: Split) -> Output {
     let shares: Vec<_> =
         prepared.shares.iter().map(|share| String::from_utf8_lossy(share.expose())).collect();
     let mut text = String::new();
@@ -85,25 +88,25 @@ fn print_shares(prepared: &PreparedCustodians, split: Split) -> Answer {
         split.threshold, split.count
     ));
     let data = json!({ "shares": shares, "expires_at": until, "confirmed": false });
-    Answer::new(text, data).shown_once(NOTHING_CHANGED)
+    Output::new(text, data).shown_once(NOTHING_CHANGED_ADVICE)
 }
 
 /// Writes each share to its file.
-fn write_shares(files: Vec<Reserved>, prepared: &PreparedCustodians) -> Result<(), Failure> {
+fn write_shares(files: Vec<ReservedFile>, prepared: &PreparedCustodians) -> Result<(), CliError> {
     let mut files = files.into_iter();
     prepared.shares.iter().try_for_each(|share| {
         let file = files
             .next()
-            .ok_or_else(|| Failure::Usage("the engine made too many shares".to_owned()))?;
+            .ok_or_else(|| CliError::Usage("the engine made too many shares".to_owned()))?;
         write(file, &String::from_utf8_lossy(share.expose()))
     })
 }
 
-/// Reads the shares in these files. All must belong to one split.
-fn read(files: &[PathBuf], split: Split) -> Result<Vec<Secret>, Failure> {
-    let mut of = None;
+/// Reads the shares in these files, which must all belong to the same set.
+fn read(files: &[PathBuf], split: Split) -> Result<Vec<Secret>, CliError> {
+    let mut set = None;
     let read_one = |path: &PathBuf| {
-        let content = |problem: String| Failure::Content {
+        let invalid = |problem: String| CliError::Content {
             path: path.clone(),
             problem,
             advice: Some(format!(
@@ -114,30 +117,30 @@ fn read(files: &[PathBuf], split: Split) -> Result<Vec<Secret>, Failure> {
         };
         let text = password::share_file(path)?;
         let share =
-            parse_share(&text, Some(path)).map_err(|failure| content(problem_of(&failure)))?;
-        if share.threshold() != split.threshold || *of.get_or_insert(share.of()) != share.of() {
-            return Err(content("a share of another set".to_owned()));
+            parse_share(&text, Some(path)).map_err(|failure| invalid(problem_of(&failure)))?;
+        if share.threshold() != split.threshold || *set.get_or_insert(share.of()) != share.of() {
+            return Err(invalid("a share of another set".to_owned()));
         }
         Ok(text)
     };
     files.iter().map(read_one).collect()
 }
 
-fn problem_of(failure: &Failure) -> String {
+fn problem_of(failure: &CliError) -> String {
     match failure {
-        Failure::Content { problem, .. } => problem.clone(),
+        CliError::Content { problem, .. } => problem.clone(),
         other => other.to_string(),
     }
 }
 
-/// Does the second step, with shares from files or from the terminal.
-pub(super) fn confirm(connection: &Connection, files: &[PathBuf]) -> Result<Answer, Failure> {
-    let shares = if files.is_empty() { ask()? } else { read_files(files)? };
-    let status = send_shares(connection, shares, CONFIRM_AGAIN)?;
-    Ok(Answer::new(confirmed(&status), json!({ "status": view(&status), "confirmed": true })))
+/// Runs the second step, with shares from files or from the terminal.
+pub(super) fn confirm(connection: &Connection, files: &[PathBuf]) -> Result<Output, CliError> {
+    let shares = if files.is_empty() { prompt_shares()? } else { read_files(files)? };
+    let status = send_shares(connection, shares, CONFIRM_AGAIN_ADVICE)?;
+    Ok(Output::new(confirmed(&status), json!({ "status": view(&status), "confirmed": true })))
 }
 
-fn read_files(files: &[PathBuf]) -> Result<Vec<Secret>, Failure> {
+fn read_files(files: &[PathBuf]) -> Result<Vec<Secret>, CliError> {
     let share = |path: &PathBuf| {
         let text = password::share_file(path)?;
         parse_share(&text, Some(path)).map(|_| text)
@@ -145,22 +148,20 @@ fn read_files(files: &[PathBuf]) -> Result<Vec<Secret>, Failure> {
     files.iter().map(share).collect()
 }
 
-/// Asks for shares on the terminal until there are enough.
-fn ask() -> Result<Vec<Secret>, Failure> {
+/// Prompts for shares until the threshold is reached.
+fn prompt_shares() -> Result<Vec<Secret>, CliError> {
     let mut shares: Vec<(Share, Secret)> = Vec::new();
     loop {
         let needed =
             shares.first().map_or(String::new(), |(share, _)| format!(" of {}", share.threshold()));
-        let text =
-            password::ask(&format!("Share {}{needed}: ", shares.len() + 1)).map_err(|failure| {
-                match failure {
-                    Failure::NotLoggedIn { .. } => Failure::Usage(
-                        "there is no terminal to prompt for the shares: give --share-file"
-                            .to_owned(),
-                    ),
-                    other => other,
-                }
-            })?;
+        let text = password::prompt(&format!("Share {}{needed}: ", shares.len() + 1)).map_err(
+            |failure| match failure {
+                CliError::NotLoggedIn { .. } => CliError::Usage(
+                    "there is no terminal to prompt for the shares: give --share-file".to_owned(),
+                ),
+                other => other,
+            },
+        )?;
         let share = parse_share(&text, None::<&Path>)?;
         // A share that is given twice counts once.
         shares.retain(|(other, _)| other.index() != share.index());
@@ -172,18 +173,18 @@ fn ask() -> Result<Vec<Secret>, Failure> {
     }
 }
 
-/// Sends the shares to the engine. From then on they unseal the cluster.
+/// Confirms the shares to the engine, which makes them take effect.
 fn send_shares(
     connection: &Connection,
     shares: Vec<Secret>,
-    again: &'static str,
-) -> Result<ClusterStatus, Failure> {
+    advice: &'static str,
+) -> Result<ClusterStatus, CliError> {
     connection.as_user(|user| user.call(&ConfirmCustodians { shares })).map_err(|failure| {
         match failure {
-            Failure::Engine(error)
-                if is_uncertain(&error) || matches!(error, Error::NoEngine { .. }) =>
+            CliError::Engine(error)
+                if is_outcome_unknown(&error) || matches!(error, Error::NoEngine { .. }) =>
             {
-                Failure::Advised { error, advice: again.into() }
+                CliError::Advised { error, advice: advice.into() }
             }
             other => other,
         }
@@ -198,12 +199,12 @@ fn confirmed(status: &ClusterStatus) -> String {
     )
 }
 
-/// Advice if the first step had no result.
-const NOTHING_CHANGED: &str =
+/// Advice if the first step failed.
+const NOTHING_CHANGED_ADVICE: &str =
     "nothing was changed, and the lost shares are worthless: run the command again";
 
-const RUN_AGAIN: &str = "the shares are in the files. Either they unseal the cluster now, or the \
+const RUN_AGAIN_ADVICE: &str = "the shares are in the files. Either they unseal the cluster now, or the \
                          former method still does: run the same command again";
 
-const CONFIRM_AGAIN: &str = "either the shares unseal the cluster now, or the former method still \
+const CONFIRM_AGAIN_ADVICE: &str = "either the shares unseal the cluster now, or the former method still \
                              does: run the same command again";

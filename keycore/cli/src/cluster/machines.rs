@@ -5,33 +5,34 @@ use keycore_wire::{Contact, ForgetMachine, MachineList, MachineStatus, RefusalCo
 use serde_json::{Value, json};
 
 use crate::connection::Connection;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::machines::{self, describe, is_silent};
-use crate::output::{Answer, printable, table};
+use crate::output::{Output, printable, table};
 
-/// Clocks that differ by more than this many milliseconds are warned of.
-const CLOCK_TOLERANCE: u64 = 1000;
+/// The clock skew above which a warning is shown, in milliseconds.
+const MAX_CLOCK_SKEW_MILLIS: u64 = 1000;
 
-/// Completes the answer of `hsm cluster info`. That needs no login, so a failure here is a note.
+/// Adds the machines to the output of `hsm cluster info`. That command works without a login, so a
+/// failure here is only reported as a note.
 pub(super) fn info(
     connection: &Connection,
     endpoints: &[Endpoint],
     text: &str,
     data: Value,
-) -> Answer {
-    match ask(connection, endpoints) {
-        Ok(None) => Answer::new(text, data),
-        Ok(Some(list)) => Answer::new(format!("{}\n\n{}", text.trim_end(), lines(&list)), data)
+) -> Output {
+    match fetch(connection, endpoints) {
+        Ok(None) => Output::new(text, data),
+        Ok(Some(list)) => Output::new(format!("{}\n\n{}", text.trim_end(), lines(&list)), data)
             .with("contact", contact(&list))
             .with("machines", list.machines.iter().map(|it| view(&list, it)).collect()),
-        Err(failure) => Answer::new(text, data)
+        Err(failure) => Output::new(text, data)
             .with("machines_error", failure.to_string().into())
             .note(format!("the machines are not shown, because that requires a login: {failure}")),
     }
 }
 
-/// Forgets a machine.
-pub(super) fn forget(connection: &Connection, machine: u16, yes: bool) -> Result<Answer, Failure> {
+/// `hsm cluster forget`
+pub(super) fn forget(connection: &Connection, machine: u16, yes: bool) -> Result<Output, CliError> {
     connection.as_user(|engine| {
         let all = machines::list(engine)?.map(|list| list.machines).unwrap_or_default();
         let found = all.iter().find(|it| it.machine == machine);
@@ -51,7 +52,7 @@ pub(super) fn forget(connection: &Connection, machine: u16, yes: bool) -> Result
                 _ => return failure,
             };
             match failure {
-                Failure::Engine(error) => Failure::Advised { error, advice: advice.into() },
+                CliError::Engine(error) => CliError::Advised { error, advice: advice.into() },
                 other => other,
             }
         })?;
@@ -59,20 +60,21 @@ pub(super) fn forget(connection: &Connection, machine: u16, yes: bool) -> Result
             Some(_) => format!("forgot {name}"),
             None => format!("{name} is not listed; whatever was left of it is forgotten"),
         };
-        Ok(Answer::new(text, json!({ "machine": machine, "was_listed": found.is_some() })))
+        Ok(Output::new(text, json!({ "machine": machine, "was_listed": found.is_some() })))
     })
 }
 
-/// A login is a record in the audit log, so none is made where the sockets show a single machine.
-fn ask(connection: &Connection, endpoints: &[Endpoint]) -> Result<Option<MachineList>, Failure> {
+/// Lists the machines. Logins are audited, so this is skipped if the sockets show that there is
+/// only one machine.
+fn fetch(connection: &Connection, endpoints: &[Endpoint]) -> Result<Option<MachineList>, CliError> {
     let has_link = |endpoint: &Endpoint| match endpoint {
         Endpoint::Unix(path) => path.with_file_name("link-0.sock").exists(),
         _ => false,
     };
     let is_remote = |endpoint: &Endpoint| matches!(endpoint, Endpoint::Tcp(_));
-    let asks = endpoints.iter().any(has_link)
+    let may_be_shared = endpoints.iter().any(has_link)
         || endpoints.iter().any(is_remote) && connection.has_user(&connection.connect()?)?;
-    if asks { connection.as_user(machines::list) } else { Ok(None) }
+    if may_be_shared { connection.as_user(machines::list) } else { Ok(None) }
 }
 
 fn lines(list: &MachineList) -> String {
@@ -121,17 +123,17 @@ fn lines(list: &MachineList) -> String {
     lines.join("\n")
 }
 
-/// Whether the answering machine fails to write its own entry. The silence of the others then says
-/// nothing about them.
+/// Returns whether the queried machine fails to write its own entry. In that case, the other
+/// machines may only appear to be silent.
 fn rejects_writes(list: &MachineList) -> bool {
     let own = list.machines.iter().find(|machine| machine.machine == list.own);
     list.contact == Contact::InTouch && own.is_some_and(is_silent)
 }
 
 fn row(list: &MachineList, machine: &MachineStatus) -> [String; 8] {
-    let asked = if machine.machine == list.own { " (asked)" } else { "" };
+    let marker = if machine.machine == list.own { " (asked)" } else { "" };
     [
-        format!("{}{asked}", machine.machine),
+        format!("{}{marker}", machine.machine),
         printable(&machine.name),
         machine.zone.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
         state(list, machine).to_owned(),
@@ -172,7 +174,7 @@ fn clock(machine: &MachineStatus) -> String {
 }
 
 fn clock_differs(machine: &MachineStatus) -> bool {
-    machine.clock_ahead_millis.unsigned_abs() > CLOCK_TOLERANCE
+    machine.clock_ahead_millis.unsigned_abs() > MAX_CLOCK_SKEW_MILLIS
 }
 
 fn contact(list: &MachineList) -> Value {
@@ -210,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clocks_are_warned_of_above_a_second_and_names_stay_text() {
+    fn clock_skew_is_reported_and_names_are_sanitized() {
         let mut list = machines::sample();
         list.machines[1].clock_ahead_millis = 1000;
         assert_eq!(lines(&list).lines().count(), 3);

@@ -1,4 +1,4 @@
-//! `hsm cluster self-test`: has all engines test their cryptography.
+//! `hsm cluster self-test`: runs the cryptographic self-tests on all engines.
 
 use core::slice;
 
@@ -7,30 +7,30 @@ use keycore_client::{Endpoint, Error};
 use keycore_wire::{SelfTest, SelfTestReport};
 use serde_json::{Value, json};
 
-use super::{no_engine_answers, reason};
-use crate::connection::{Connection, ask_all};
-use crate::failure::Failure;
-use crate::output::{Answer, timestamp};
+use super::{no_engine_error, reason};
+use crate::connection::{Connection, query_all};
+use crate::error::CliError;
+use crate::output::{Output, timestamp};
 
 /// Runs the tests of all engines. Fails if a test failed, or if no engine can be reached.
-pub(super) fn run(connection: &Connection) -> Result<Answer, Failure> {
+pub(super) fn run(connection: &Connection) -> Result<Output, CliError> {
     let endpoints = connection.endpoints()?;
     let timeout = connection.timeout();
-    let reports = ask_all(&endpoints, |endpoint| {
+    let reports = query_all(&endpoints, |endpoint| {
         Client::connect(slice::from_ref(endpoint), timeout)?.call(&SelfTest)
     });
-    let asked = || endpoints.iter().zip(&reports);
+    let results = || endpoints.iter().zip(&reports);
     let failed: Vec<_> =
-        asked().filter_map(|(endpoint, report)| failure(endpoint, report)).collect();
+        results().filter_map(|(endpoint, report)| failure(endpoint, report)).collect();
     if !failed.is_empty() {
-        return Err(Failure::SelfTest(failed));
+        return Err(CliError::SelfTest(failed));
     }
     if reports.iter().all(Result::is_err) {
-        return Err(no_engine_answers(reports));
+        return Err(no_engine_error(reports));
     }
-    let text: String = asked().map(|(endpoint, report)| line(endpoint, report)).collect();
-    let engines: Vec<_> = asked().map(|(endpoint, report)| view(endpoint, report)).collect();
-    Ok(Answer::new(text, json!({ "engines": engines })))
+    let text: String = results().map(|(endpoint, report)| line(endpoint, report)).collect();
+    let engines: Vec<_> = results().map(|(endpoint, report)| view(endpoint, report)).collect();
+    Ok(Output::new(text, json!({ "engines": engines })))
 }
 
 fn failure(endpoint: &Endpoint, report: &Result<SelfTestReport, Error>) -> Option<String> {

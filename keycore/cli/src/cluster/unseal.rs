@@ -1,5 +1,5 @@
-//! Chooses the method that unseals a cluster, and unseals its engines. `custodians.rs` changes a
-//! cluster to custodians.
+//! Selects the unseal method of a cluster, and unseals its engines. Switching to custodians is in
+//! `custodians.rs`.
 
 use std::path::{Path, PathBuf};
 
@@ -16,19 +16,19 @@ use zeroize::Zeroizing;
 
 use super::{custodians, name_of, reason, view};
 use crate::connection::Connection;
-use crate::failure::Failure;
-use crate::file::Reserved;
-use crate::output::{Answer, table};
+use crate::error::CliError;
+use crate::file::ReservedFile;
+use crate::output::{Output, table};
 use crate::password;
 use crate::split::Split;
 
-/// The method that unseals the cluster.
+/// Options that select the unseal method.
 #[derive(Args)]
-pub(crate) struct Method {
+pub(crate) struct UnsealOptions {
     /// How the engines' unseal secret is interpreted
     /// [default: as a key if it has the form of one, otherwise as a passphrase]
     #[arg(long, value_enum, value_name = "METHOD", conflicts_with = "custodians")]
-    unseal: Option<Configured>,
+    unseal: Option<SecretKind>,
 
     /// Give shares to N custodians; any M of them can unseal together. Engines then start sealed
     #[arg(long, value_name = "M/N")]
@@ -41,46 +41,46 @@ pub(crate) struct Method {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Configured {
+pub(crate) enum SecretKind {
     /// A key: 32 random bytes or more, in hexadecimal or padded base64
     Secret,
     /// Any text; Argon2id derives the key from it
     Passphrase,
 }
 
-impl Method {
-    /// Whether custodians are to unseal the cluster.
-    pub(crate) fn is_by_custodians(&self) -> bool {
+impl UnsealOptions {
+    /// Returns whether `--custodians` was given.
+    pub(crate) fn has_custodians(&self) -> bool {
         self.custodians.is_some()
     }
 
-    pub(super) fn initialize(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(super) fn initialize(&self, connection: &Connection) -> Result<Output, CliError> {
         let next = "next: hsm cluster activate --admin NAME";
-        let Some(method) = self.chosen() else {
+        let Some(method) = self.method() else {
             let status = connection.connect()?.call(&InitializeCluster)?;
-            let text = format!("{} is initialized; {next}\n{KEEP}", name_of(&status));
-            return Ok(Answer::new(text, view(&status)));
+            let text = format!("{} is initialized; {next}\n{SAFEKEEPING_ADVICE}", name_of(&status));
+            return Ok(Output::new(text, view(&status)));
         };
         let files = self.reserve_files()?;
-        let made = connection.connect()?.call(&InitializeBy { method }).map_err(|error| {
-            if self.is_by_custodians() && is_uncertain(&error) {
-                Failure::Advised { error, advice: UNCERTAIN_BEGINNING.into() }
+        let created = connection.connect()?.call(&InitializeBy { method }).map_err(|error| {
+            if self.has_custodians() && is_outcome_unknown(&error) {
+                CliError::Advised { error, advice: UNCERTAIN_INIT_ADVICE.into() }
             } else {
-                Failure::Engine(error)
+                CliError::Engine(error)
             }
         })?;
-        let head = format!("{} is initialized; {next}", name_of(&made.status));
-        Ok(self.answer(head, &made, files, LOST))
+        let head = format!("{} is initialized; {next}", name_of(&created.status));
+        Ok(self.deliver_shares(head, &created, files, LOST_OUTPUT_ADVICE))
     }
 
-    /// The method that the options name.
-    pub(crate) fn chosen(&self) -> Option<UnsealMethod> {
+    /// Returns the method that the options select, if any.
+    pub(crate) fn method(&self) -> Option<UnsealMethod> {
         match (self.custodians, self.unseal) {
             (Some(Split { threshold, count }), _) => {
                 Some(UnsealMethod::Custodians { needed: threshold, of: count })
             }
-            (None, Some(Configured::Secret)) => Some(UnsealMethod::Secret),
-            (None, Some(Configured::Passphrase)) => Some(UnsealMethod::Passphrase),
+            (None, Some(SecretKind::Secret)) => Some(UnsealMethod::Secret),
+            (None, Some(SecretKind::Passphrase)) => Some(UnsealMethod::Passphrase),
             (None, None) => None,
         }
     }
@@ -97,28 +97,28 @@ impl Method {
         (1..=split.count).map(name).collect()
     }
 
-    /// Creates the files for the shares before the engine makes any, so that no share replaces a
-    /// file and each has space on the disk.
-    pub(crate) fn reserve_files(&self) -> Result<Vec<Reserved>, Failure> {
-        self.files().iter().map(|path| Reserved::new(path, SHARE_ROOM)).collect()
+    /// Creates the share files before the engine generates the shares. This ensures that no file is
+    /// replaced and that there is enough disk space.
+    pub(crate) fn reserve_files(&self) -> Result<Vec<ReservedFile>, CliError> {
+        self.files().iter().map(|path| ReservedFile::new(path, SHARE_FILE_LEN)).collect()
     }
 
-    /// Writes the shares to their files, or prints them. A share that can't be written is printed
-    /// as well, because there is no other copy. `lost` says what it means if printing fails.
-    pub(crate) fn answer(
+    /// Writes the shares to their files, or prints them. A share that can't be written is also
+    /// printed, because there is no other copy. `lost` is the advice if printing fails.
+    pub(crate) fn deliver_shares(
         &self,
         head: String,
-        made: &NewUnseal,
-        files: Vec<Reserved>,
+        created: &NewUnseal,
+        files: Vec<ReservedFile>,
         lost: &'static str,
-    ) -> Answer {
-        let mut data = json!({ "status": view(&made.status) });
+    ) -> Output {
+        let mut data = json!({ "status": view(&created.status) });
         let Some(Split { threshold, count }) = self.custodians else {
-            return Answer::new(format!("{head}\n{KEEP}"), data);
+            return Output::new(format!("{head}\n{SAFEKEEPING_ADVICE}"), data);
         };
         let (mut text, mut files) = (head, files.into_iter());
         let (mut written, mut shown, mut failed) = (Vec::new(), Vec::new(), false);
-        for (at, share) in made.shares.iter().enumerate() {
+        for (at, share) in created.shares.iter().enumerate() {
             let share = String::from_utf8_lossy(share.expose());
             let file =
                 files.next().map(|file| (file.path().display().to_string(), write(file, &share)));
@@ -147,20 +147,20 @@ impl Method {
              unseal. They are shown \
              this once, and without {threshold} of them every key is lost.",
         ));
-        let must_arrive = !shown.is_empty();
-        let mut answer = Answer::new(text, data);
-        if must_arrive {
-            answer = answer.shown_once(lost);
+        let has_printed_shares = !shown.is_empty();
+        let mut output = Output::new(text, data);
+        if has_printed_shares {
+            output = output.shown_once(lost);
         }
-        if failed { answer.partly_failed() } else { answer }
+        if failed { output.partly_failed() } else { output }
     }
 }
 
-/// Options for a new method.
+/// Options of `hsm cluster change-unseal`.
 #[derive(Args)]
 pub(crate) struct Change {
     #[command(flatten)]
-    method: Method,
+    method: UnsealOptions,
 
     /// File with the new unseal secret, readable by its owner only; if omitted, hsm prompts for it
     /// twice
@@ -178,15 +178,15 @@ pub(crate) struct Change {
 }
 
 impl Change {
-    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         if self.confirm {
             return custodians::confirm(connection, &self.share_file);
         }
         if let Some(split) = self.method.custodians {
             return custodians::change(connection, split, &self.method.files());
         }
-        let method = self.method.chosen().ok_or_else(|| {
-            Failure::Usage(
+        let method = self.method.method().ok_or_else(|| {
+            CliError::Usage(
                 "specify the unseal method: --unseal METHOD or --custodians M/N".to_owned(),
             )
         })?;
@@ -194,48 +194,54 @@ impl Change {
         let changed = connection.as_user(|user| user.call(&ChangeUnseal { method, secret }))?;
         let text = format!(
             "another {} unseals {}; put it into the unseal-file of every engine. Running engines \
-             keep running.\n{KEEP}",
+             keep running.\n{SAFEKEEPING_ADVICE}",
             method.name(),
             name_of(&changed.status)
         );
-        Ok(Answer::new(text, json!({ "status": view(&changed.status) })))
+        Ok(Output::new(text, json!({ "status": view(&changed.status) })))
     }
 }
 
-/// How far the rotation of the cluster key has come.
+/// Describes the progress of a cluster key rotation.
 pub(super) fn rotation<'a>(statuses: impl Iterator<Item = &'a ClusterStatus>) -> String {
     let resealing = statuses.filter_map(|status| status.unseal.as_ref()?.resealing);
-    resealing.max_by_key(|of| of.done).map_or_else(String::new, |Resealing { done, total }| {
-        format!("\nthe cluster key is being rotated: {done} of {total} records are re-encrypted")
-    })
+    resealing.max_by_key(|progress| progress.done).map_or_else(
+        String::new,
+        |Resealing { done, total }| {
+            format!(
+                "\nthe cluster key is being rotated: {done} of {total} records are re-encrypted"
+            )
+        },
+    )
 }
 
-const KEEP: &str = "Keep the engine's unseal secret safe: without it every key is lost.";
+const SAFEKEEPING_ADVICE: &str =
+    "Keep the engine's unseal secret safe: without it every key is lost.";
 
-/// What it means if shares were made but could not be printed or written.
-const LOST: &str = "the cluster is now unsealed by shares, and some of them are lost: change that \
+/// Advice if the shares could not be printed or written.
+const LOST_OUTPUT_ADVICE: &str = "the cluster is now unsealed by shares, and some of them are lost: change that \
                     immediately, while its engines run: hsm cluster change-unseal (after hsm \
                     cluster activate, if it is new)";
 
-/// Advice if the connection was lost, so that nobody knows whether the cluster was initialized.
-const UNCERTAIN_BEGINNING: &str = "the cluster may be initialized, and need shares that nobody \
+/// Advice if the connection was lost, so that the cluster may or may not be initialized.
+const UNCERTAIN_INIT_ADVICE: &str = "the cluster may be initialized, and need shares that nobody \
                                    has: see hsm cluster info; if it is, stop its engines, remove \
                                    the store, and begin again";
 
-/// Room for a share and its newline, in bytes.
-pub(super) const SHARE_ROOM: usize = Share::MAX_TEXT + 1;
+/// The size of a share file in bytes, including the newline.
+pub(super) const SHARE_FILE_LEN: usize = Share::MAX_TEXT + 1;
 
-pub(super) fn write(file: Reserved, share: &str) -> Result<(), Failure> {
+pub(super) fn write(file: ReservedFile, share: &str) -> Result<(), CliError> {
     let line = Zeroizing::new([share, "\n"].concat());
     file.fill(line.as_bytes())
 }
 
-/// Whether the engine may have carried out the request although no answer came.
-pub(crate) fn is_uncertain(error: &Error) -> bool {
+/// Returns whether the engine may have executed the request although no reply arrived.
+pub(crate) fn is_outcome_unknown(error: &Error) -> bool {
     matches!(error, Error::OutcomeUnknown { .. } | Error::DeadlineExceeded)
 }
 
-/// Source of the share or of the secret.
+/// Options of `hsm cluster unseal`.
 #[derive(Args)]
 pub(crate) struct UnsealInput {
     /// File with the share, or - for standard input; if omitted, hsm prompts for it
@@ -244,47 +250,47 @@ pub(crate) struct UnsealInput {
 }
 
 impl UnsealInput {
-    /// Sends it to every sealed engine.
-    pub(super) fn give(&self, connection: &Connection) -> Result<Answer, Failure> {
+    /// Sends the share or secret to every engine.
+    pub(super) fn submit(&self, connection: &Connection) -> Result<Output, CliError> {
         let part = self.read()?;
         let endpoints = connection.endpoints()?;
-        let give = |endpoint: &Endpoint| {
+        let submit = |endpoint: &Endpoint| {
             let mut client =
                 Client::connect(core::slice::from_ref(endpoint), connection.timeout())?;
             client.call(&UnsealCluster { part: part.duplicate() })
         };
-        let mut answers: Vec<_> =
-            endpoints.iter().map(|endpoint| (endpoint, give(endpoint))).collect();
-        let open = |error: &Error| matches!(error, Error::Refused(refusal) if refusal.code == RefusalCode::WrongClusterState);
-        if let Some(failed) = answers.iter().position(|(_, answer)| answer.is_err())
-            && answers.iter().all(|(_, answer)| answer.is_err())
+        let mut replies: Vec<_> =
+            endpoints.iter().map(|endpoint| (endpoint, submit(endpoint))).collect();
+        let is_not_sealed = |error: &Error| matches!(error, Error::Refused(refusal) if refusal.code == RefusalCode::WrongClusterState);
+        if let Some(failed) = replies.iter().position(|(_, reply)| reply.is_err())
+            && replies.iter().all(|(_, reply)| reply.is_err())
         {
-            let (_, Err(error)) = answers.swap_remove(failed) else {
+            let (_, Err(error)) = replies.swap_remove(failed) else {
                 unreachable!("it is an error")
             };
-            return Err(if open(&error) {
+            return Err(if is_not_sealed(&error) {
                 let advice =
                     "the engine is not sealed, so it needs no share: hsm cluster info".into();
-                Failure::Advised { error, advice }
+                CliError::Advised { error, advice }
             } else {
-                Failure::Engine(error)
+                CliError::Engine(error)
             });
         }
-        let rows: Vec<_> = answers
+        let rows: Vec<_> = replies
             .iter()
-            .map(|(endpoint, answer)| {
-                let state = match answer {
+            .map(|(endpoint, reply)| {
+                let state = match reply {
                     Ok(status) => line(status).unwrap_or_else(|| "unsealed".to_owned()),
-                    Err(error) if open(error) => "was not sealed".to_owned(),
+                    Err(error) if is_not_sealed(error) => "was not sealed".to_owned(),
                     Err(error) => reason(error),
                 };
                 [endpoint.to_string(), state]
             })
             .collect();
-        let engines: Vec<_> = answers
+        let engines: Vec<_> = replies
             .iter()
-            .map(|(endpoint, answer)| {
-                let mut value = match answer {
+            .map(|(endpoint, reply)| {
+                let mut value = match reply {
                     Ok(status) => view(status),
                     Err(error) => json!({ "error": reason(error) }),
                 };
@@ -292,22 +298,22 @@ impl UnsealInput {
                 value
             })
             .collect();
-        Ok(Answer::new(table(["ENGINE", "STATE"], &rows), json!({ "engines": engines })))
+        Ok(Output::new(table(["ENGINE", "STATE"], &rows), json!({ "engines": engines })))
     }
 
-    fn read(&self) -> Result<Secret, Failure> {
-        let asked = |failure| match failure {
-            Failure::NotLoggedIn { .. } => Failure::Usage(
+    fn read(&self) -> Result<Secret, CliError> {
+        let without_terminal = |failure| match failure {
+            CliError::NotLoggedIn { .. } => CliError::Usage(
                 "there is no terminal to prompt for the share: give --share-file".to_owned(),
             ),
             other => other,
         };
         let text = match &self.share_file {
             Some(path) => password::unseal_file(path)?,
-            None => password::ask("Share: ").map_err(asked)?,
+            None => password::prompt("Share: ").map_err(without_terminal)?,
         };
-        // A share has a checksum, so changes by editors can be undone. A secret is sent byte for
-        // byte, because the engines know its other forms.
+        // A share has a checksum, so it is safe to normalize its encoding. A secret is sent
+        // unchanged, because the engines try its other encodings themselves.
         let line = keycore_files::line(text.expose());
         if line.starts_with(b"hsm-") {
             let share = Secret::from(line);
@@ -318,18 +324,17 @@ impl UnsealInput {
     }
 }
 
-/// Reads a share that came from `file`, or from the terminal. Its checksum finds a typing error
-/// before the share is sent.
-pub(super) fn parse_share(text: &Secret, file: Option<&Path>) -> Result<Share, Failure> {
+/// Parses a share from `file` or the terminal. Its checksum catches typos before it is sent.
+pub(super) fn parse_share(text: &Secret, file: Option<&Path>) -> Result<Share, CliError> {
     Share::parse(SharePurpose::Unseal, text.expose()).map_err(|error| match file {
         Some(path) => {
-            Failure::Content { path: path.to_owned(), problem: error.to_string(), advice: None }
+            CliError::Content { path: path.to_owned(), problem: error.to_string(), advice: None }
         }
-        None => Failure::Usage(error.to_string()),
+        None => CliError::Usage(error.to_string()),
     })
 }
 
-/// What a sealed engine is waiting for.
+/// Describes what a sealed engine is waiting for.
 pub(super) fn line(status: &ClusterStatus) -> Option<String> {
     let unseal = status.unseal.as_deref()?;
     match unseal {
@@ -341,7 +346,7 @@ pub(super) fn line(status: &ClusterStatus) -> Option<String> {
     }
 }
 
-/// For programs: the method, the generation of the cluster key, and its rotation.
+/// Returns as JSON the unseal method, the cluster key's generation and any rotation in progress.
 pub(super) fn json(status: &ClusterStatus) -> Value {
     let Some(unseal) = status.unseal.as_deref() else { return Value::Null };
     let mut value = json!({ "method": unseal.method.name(), "generation": unseal.generation });

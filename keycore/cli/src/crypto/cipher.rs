@@ -11,13 +11,13 @@ use keycore_wire::{
 use serde_json::json;
 
 use super::{Cipher, Data};
-use crate::connection::LoggedIn;
-use crate::failure::Failure;
+use crate::connection::UserClient;
+use crate::error::CliError;
 use crate::file::{self, CryptoResult, OutputFile};
-use crate::output::Answer;
+use crate::output::Output;
 
-/// Longest initialization vector and tag together, in bytes.
-const OVERHEAD: usize = 32;
+/// The maximum combined length of the initialization vector and the tag, in bytes.
+const MAX_OVERHEAD: usize = 32;
 
 /// A mechanism for encrypting data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -44,7 +44,7 @@ impl CipherArgument {
         }
     }
 
-    /// Length of the initialization vector that a ciphertext begins with.
+    /// Returns the length of the initialization vector that precedes the ciphertext.
     fn iv_len(self) -> usize {
         match self {
             Self::AesGcm => 12,
@@ -54,36 +54,43 @@ impl CipherArgument {
     }
 }
 
-/// Encrypts a file.
-pub(super) fn encrypt(engine: &LoggedIn, cipher: &Cipher, data: &Data) -> Result<Answer, Failure> {
+pub(super) fn encrypt(
+    engine: &UserClient,
+    cipher: &Cipher,
+    data: &Data,
+) -> Result<Output, CliError> {
     let plain = file::read_secret(&data.data_file, MAX_CRYPTO_INPUT)?;
     let (key, aad) = (cipher.find(engine)?, cipher.aad()?);
     let mechanism = cipher.mechanism(&key, &aad);
     let encrypted = engine.call(&Encrypt { key: key.id, mechanism, iv: &[], data: &plain })?;
-    let whole = [&encrypted.iv[..], &encrypted.bytes[..]].concat();
+    let combined = [&encrypted.iv[..], &encrypted.bytes[..]].concat();
     let view = json!({
         "key": key.id.to_string(),
         "mechanism": mechanism.to_string(),
         "iv": BASE64.encode(&encrypted.iv),
         "ciphertext": BASE64.encode(&encrypted.bytes),
     });
-    let made = CryptoResult {
+    let result = CryptoResult {
         what: "the ciphertext",
-        bytes: &whole,
-        text: BASE64.encode(&whole),
+        bytes: &combined,
+        text: BASE64.encode(&combined),
         is_secret: false,
     };
-    data.out.write_bytes(&made, view)
+    data.out.write_bytes(&result, view)
 }
 
 /// Decrypts a file that begins with its initialization vector.
-pub(super) fn decrypt(engine: &LoggedIn, cipher: &Cipher, data: &Data) -> Result<Answer, Failure> {
-    let whole = file::read_bytes_or_base64(&data.data_file, MAX_CRYPTO_INPUT + OVERHEAD)?;
+pub(super) fn decrypt(
+    engine: &UserClient,
+    cipher: &Cipher,
+    data: &Data,
+) -> Result<Output, CliError> {
+    let combined = file::read_bytes_or_base64(&data.data_file, MAX_CRYPTO_INPUT + MAX_OVERHEAD)?;
     let (key, aad) = (cipher.find(engine)?, cipher.aad()?);
     let mechanism = cipher.mechanism(&key, &aad);
     let iv_len = cipher.argument(&key).iv_len();
-    let Some((iv, bytes)) = whole.split_at_checked(iv_len) else {
-        return Err(Failure::Content {
+    let Some((iv, bytes)) = combined.split_at_checked(iv_len) else {
+        return Err(CliError::Content {
             path: data.data_file.clone(),
             problem: format!(
                 "shorter than the initialization vector of {mechanism}, {iv_len} bytes"
@@ -91,7 +98,8 @@ pub(super) fn decrypt(engine: &LoggedIn, cipher: &Cipher, data: &Data) -> Result
             advice: None,
         });
     };
-    let plain = engine.call_by(&key, &Decrypt { key: key.id, mechanism, iv, data: bytes })?.bytes;
+    let plain =
+        engine.call_with_key(&key, &Decrypt { key: key.id, mechanism, iv, data: bytes })?.bytes;
     let text = BASE64.encode(plain.expose());
     let shown = data.out.file().is_none().then_some(&text);
     let view = json!({ "key": key.id.to_string(), "mechanism": mechanism.to_string(), "plaintext": shown });
@@ -101,10 +109,10 @@ pub(super) fn decrypt(engine: &LoggedIn, cipher: &Cipher, data: &Data) -> Result
     )
 }
 
-/// Hashes a file. If it is longer than an engine accepts, hsm hashes it itself.
-pub(super) fn digest(engine: &LoggedIn, hash: Hash, data: &Data) -> Result<Answer, Failure> {
+/// Hashes a file. Files that exceed the engine's limit are hashed locally.
+pub(super) fn digest(engine: &UserClient, hash: Hash, data: &Data) -> Result<Output, CliError> {
     let mut rest = file::open(&data.data_file)?;
-    let failed = |source| Failure::Read { path: data.data_file.clone(), source };
+    let failed = |source| CliError::Read { path: data.data_file.clone(), source };
     let mut content = Vec::with_capacity(MAX_CRYPTO_INPUT + 1);
     rest.by_ref().take(MAX_CRYPTO_INPUT as u64 + 1).read_to_end(&mut content).map_err(failed)?;
     let digest = if content.len() > MAX_CRYPTO_INPUT {
@@ -120,8 +128,8 @@ pub(super) fn digest(engine: &LoggedIn, hash: Hash, data: &Data) -> Result<Answe
     )
 }
 
-/// The digest of `beginning` and of everything that `rest` returns after it.
-fn hash_stream(hash: Hash, beginning: &[u8], mut rest: impl Read) -> io::Result<Vec<u8>> {
+/// Returns the digest of `prefix` followed by the content of `rest`.
+fn hash_stream(hash: Hash, prefix: &[u8], mut rest: impl Read) -> io::Result<Vec<u8>> {
     let mut context = digest::Context::new(match hash {
         Hash::Sha1 => &digest::SHA1_FOR_LEGACY_USE_ONLY,
         Hash::Sha224 => &digest::SHA224,
@@ -129,20 +137,24 @@ fn hash_stream(hash: Hash, beginning: &[u8], mut rest: impl Read) -> io::Result<
         Hash::Sha384 => &digest::SHA384,
         Hash::Sha512 => &digest::SHA512,
     });
-    context.update(beginning);
-    let mut piece = vec![0; MAX_CRYPTO_INPUT];
+    context.update(prefix);
+    let mut chunk = vec![0; MAX_CRYPTO_INPUT];
     loop {
-        match rest.read(&mut piece) {
+        match rest.read(&mut chunk) {
             Ok(0) => return Ok(context.finish().as_ref().to_vec()),
-            Ok(length) => context.update(&piece[..length]),
+            Ok(length) => context.update(&chunk[..length]),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
 }
 
-/// Random bytes, in a file that only its owner can read, or printed as hexadecimal digits.
-pub(super) fn random(engine: &LoggedIn, length: u16, out: &OutputFile) -> Result<Answer, Failure> {
+/// Generates random bytes, and writes them to a private file or prints them in hexadecimal.
+pub(super) fn random(
+    engine: &UserClient,
+    length: u16,
+    out: &OutputFile,
+) -> Result<Output, CliError> {
     let bytes = engine.call(&Random { length })?.bytes;
     let text = HEXLOWER.encode(&bytes);
     let view = if out.file().is_none() { json!({ "bytes": text }) } else { json!({}) };
@@ -151,11 +163,11 @@ pub(super) fn random(engine: &LoggedIn, length: u16, out: &OutputFile) -> Result
 }
 
 impl Cipher {
-    fn find(&self, engine: &LoggedIn) -> Result<KeyInfo, Failure> {
+    fn find(&self, engine: &UserClient) -> Result<KeyInfo, CliError> {
         engine.find(&self.key)
     }
 
-    fn aad(&self) -> Result<Vec<u8>, Failure> {
+    fn aad(&self) -> Result<Vec<u8>, CliError> {
         self.aad_file.as_deref().map_or(Ok(Vec::new()), |path| file::read(path, MAX_CRYPTO_INPUT))
     }
 
@@ -185,15 +197,15 @@ mod tests {
     }
 
     #[test]
-    fn a_long_file_has_the_digest_that_others_compute() {
+    fn streamed_digest_matches_the_known_answer() {
         // SHA-256 of "abc" (FIPS 180-4's example), in two parts.
         let digest = hash_stream(Hash::Sha256, b"a", &b"bc"[..]).unwrap();
         assert!(HEXLOWER.encode(&digest).starts_with("ba7816bf8f01cfea414140de5dae2223"));
         for hash in Hash::ALL {
-            let whole = hash_stream(hash, b"", io::repeat(7).take(200_000)).unwrap();
+            let combined = hash_stream(hash, b"", io::repeat(7).take(200_000)).unwrap();
             assert_eq!(
                 hash_stream(hash, &[7; 70_000], io::repeat(7).take(130_000)).unwrap(),
-                whole
+                combined
             );
         }
     }

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use keycore_wire::{DeriveKey, DeriveMechanism, Hash, KeyAlgorithm, MAX_GENERIC_SECRET};
 
-use crate::connection::LoggedIn;
-use crate::failure::Failure;
+use crate::connection::UserClient;
+use crate::error::CliError;
 use crate::idempotency::idempotency_key;
-use crate::key::{NewKey, made};
+use crate::key::{NewKey, describe_new_key};
 use crate::key_argument::KeyArgument;
-use crate::output::Answer;
-use crate::{file, own_key};
+use crate::output::Output;
+use crate::{file, signer};
 
-/// Longest salt or information, in bytes.
+/// The maximum length of the salt and of the info parameter, in bytes.
 const MAX_INFO: usize = 16 * 1024;
 
 /// Options of a derivation.
@@ -83,13 +83,13 @@ enum KeyType {
 }
 
 impl Derivation {
-    pub(super) fn run(&self, engine: &LoggedIn) -> Result<Answer, Failure> {
+    pub(super) fn run(&self, engine: &UserClient) -> Result<Output, CliError> {
         let read = |path: &Option<PathBuf>| {
             path.as_deref().map_or(Ok(Vec::new()), |path| file::read(path, MAX_INFO))
         };
         let (info, salt) = (read(&self.info_file)?, read(&self.salt_file)?);
         let peer =
-            self.peer_key.as_deref().map(own_key::read_public).transpose()?.unwrap_or_default();
+            self.peer_key.as_deref().map(signer::read_public).transpose()?.unwrap_or_default();
         let mechanism = self.mechanism.mechanism(self.hash, &peer, &info, &salt);
         let key = engine.find(&self.key)?.id;
         let derived = engine.call(&DeriveKey {
@@ -99,17 +99,17 @@ impl Derivation {
             algorithm: self.algorithm()?,
             template: self.new.template(),
         })?;
-        Ok(made(&derived))
+        Ok(describe_new_key(&derived))
     }
 
-    fn algorithm(&self) -> Result<KeyAlgorithm, Failure> {
+    fn algorithm(&self) -> Result<KeyAlgorithm, CliError> {
         match (self.key_type, self.key_length_bytes) {
             (KeyType::GenericSecret, length) => Ok(KeyAlgorithm::GenericSecret(length)),
             (KeyType::Aes, 16) => Ok(KeyAlgorithm::Aes128),
             (KeyType::Aes, 24) => Ok(KeyAlgorithm::Aes192),
             (KeyType::Aes, 32) => Ok(KeyAlgorithm::Aes256),
             (KeyType::Aes, other) => {
-                Err(Failure::Usage(format!("an AES key has 16, 24 or 32 bytes, not {other}")))
+                Err(CliError::Usage(format!("an AES key has 16, 24 or 32 bytes, not {other}")))
             }
         }
     }

@@ -5,23 +5,22 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::failure::Failure;
+use crate::error::CliError;
 
-/// A new file with space on the disk, created before its content is known. It is deleted again
-/// unless it was filled.
-pub(crate) struct Reserved {
+/// A new file with preallocated space. It is deleted on drop unless it was filled.
+pub(crate) struct ReservedFile {
     path: PathBuf,
     file: File,
     filled: bool,
 }
 
-impl Reserved {
+impl ReservedFile {
     /// Creates a file that only its owner can read, writes `size` bytes to reserve the space, and
     /// syncs it and its directory.
-    pub(crate) fn new(path: &Path, size: usize) -> Result<Self, Failure> {
+    pub(crate) fn new(path: &Path, size: usize) -> Result<Self, CliError> {
         let failed = |source: io::Error| match source.kind() {
-            io::ErrorKind::AlreadyExists => Failure::KeyExists { path: path.to_owned() },
-            _ => Failure::Write { path: path.to_owned(), source },
+            io::ErrorKind::AlreadyExists => CliError::KeyExists { path: path.to_owned() },
+            _ => CliError::Write { path: path.to_owned(), source },
         };
         let file =
             File::options().write(true).create_new(true).mode(0o600).open(path).map_err(failed)?;
@@ -35,15 +34,15 @@ impl Reserved {
         &self.path
     }
 
-    /// Writes the content, which is on the disk when this returns.
-    pub(crate) fn fill(mut self, content: &[u8]) -> Result<(), Failure> {
+    /// Writes the content and syncs it to disk.
+    pub(crate) fn fill(mut self, content: &[u8]) -> Result<(), CliError> {
         let filled = self
             .file
             .write_all_at(content, 0)
             .and_then(|()| self.file.set_len(u64::try_from(content.len()).unwrap_or(u64::MAX)))
             .and_then(|()| self.sync());
         self.filled = filled.is_ok();
-        filled.map_err(|source| Failure::Write { path: self.path.clone(), source })
+        filled.map_err(|source| CliError::Write { path: self.path.clone(), source })
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -53,7 +52,7 @@ impl Reserved {
     }
 }
 
-impl Drop for Reserved {
+impl Drop for ReservedFile {
     fn drop(&mut self) {
         if !self.filled {
             let _ = std::fs::remove_file(&self.path);
@@ -68,17 +67,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reserved_file_is_new_and_private_and_stays_only_with_its_content() {
+    fn reserved_file_is_private_and_deleted_unless_filled() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("x");
-        drop(Reserved::new(&path, 100).unwrap());
+        drop(ReservedFile::new(&path, 100).unwrap());
         assert!(!path.exists());
-        Reserved::new(&path, 100).unwrap().fill(b"content").unwrap();
+        ReservedFile::new(&path, 100).unwrap().fill(b"content").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"content");
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert!(matches!(Reserved::new(&path, 100), Err(Failure::KeyExists { .. })));
+        assert!(matches!(ReservedFile::new(&path, 100), Err(CliError::KeyExists { .. })));
         assert_eq!(std::fs::read(&path).unwrap(), b"content");
-        let nowhere = Reserved::new(&directory.path().join("none/x"), 100);
-        assert!(matches!(nowhere, Err(Failure::Write { .. })));
+        let nowhere = ReservedFile::new(&directory.path().join("none/x"), 100);
+        assert!(matches!(nowhere, Err(CliError::Write { .. })));
     }
 }

@@ -1,4 +1,4 @@
-//! Writes files. All commands use this, and it works on all file systems.
+//! Atomic file writes, with fallbacks for streams and for files that can't be replaced.
 
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -9,37 +9,36 @@ use std::path::{Path, PathBuf};
 use data_encoding::HEXLOWER;
 use keycore_files::rename_to_new;
 
-use crate::failure::Failure;
+use crate::error::CliError;
 
-/// Writes a file atomically: whoever opens it sees either all of the new content or none of it.
-/// Devices and pipes are written to directly. Any other existing file is replaced only if `replace`
-/// is set.
-pub(crate) fn write(path: &Path, content: &[u8], mode: u32, replace: bool) -> Result<(), Failure> {
-    let written = match Target::of(path, replace)? {
+/// Writes a file atomically, so that readers see all of the new content or none of it. Devices and
+/// pipes are written directly. Any other existing file is only replaced if `replace` is set.
+pub(crate) fn write(path: &Path, content: &[u8], mode: u32, replace: bool) -> Result<(), CliError> {
+    let written = match Target::classify(path, replace)? {
         Target::Stream => open_stream(path).and_then(|mut stream| stream.write_all(content)),
         Target::File => write_file(path, content, mode, replace),
     };
-    written.map_err(|source| failure(path, source))
+    written.map_err(|source| write_error(path, source))
 }
 
-/// Checks that [`write()`] could write `room` bytes, and changes nothing.
-pub(super) fn check_writable(path: &Path, room: usize, replace: bool) -> Result<(), Failure> {
-    if matches!(Target::of(path, replace)?, Target::Stream) {
+/// Checks that [`write()`] could write `size` bytes, without changing anything.
+pub(super) fn check_writable(path: &Path, size: usize, replace: bool) -> Result<(), CliError> {
+    if matches!(Target::classify(path, replace)?, Target::Stream) {
         return Ok(());
     }
-    let temporary = temporary_path(path).map_err(|source| failure(path, source))?;
-    let written = create(&temporary, &vec![0; room], 0o600);
+    let temporary = temporary_path(path).map_err(|source| write_error(path, source))?;
+    let written = create(&temporary, &vec![0; size], 0o600);
     let _ = std::fs::remove_file(&temporary);
     match written {
         Err(error) if replace && can_overwrite(path, &error) => Ok(()),
-        written => written.map_err(|source| failure(path, source)),
+        written => written.map_err(|source| write_error(path, source)),
     }
 }
 
-fn failure(path: &Path, source: io::Error) -> Failure {
+fn write_error(path: &Path, source: io::Error) -> CliError {
     match source.kind() {
-        ErrorKind::AlreadyExists => Failure::Exists { path: path.to_owned() },
-        _ => Failure::Write { path: path.to_owned(), source },
+        ErrorKind::AlreadyExists => CliError::Exists { path: path.to_owned() },
+        _ => CliError::Write { path: path.to_owned(), source },
     }
 }
 
@@ -52,23 +51,23 @@ enum Target {
 }
 
 impl Target {
-    /// Fails if something exists that must not be replaced. A block device counts as well.
-    fn of(path: &Path, replace: bool) -> Result<Self, Failure> {
+    /// Classifies a path. Fails if it is an existing file or block device and `replace` is not set.
+    fn classify(path: &Path, replace: bool) -> Result<Self, CliError> {
         if standard_stream(path).is_some() {
             return Ok(Self::Stream);
         }
-        let is_stream = |found: &Metadata| {
-            let kind = found.file_type();
+        let is_stream = |metadata: &Metadata| {
+            let kind = metadata.file_type();
             kind.is_char_device() || kind.is_fifo() || (kind.is_block_device() && replace)
         };
         match path.metadata() {
-            Ok(found) if is_stream(&found) => Ok(Self::Stream),
-            Ok(found) if found.is_dir() => Err(Failure::Write {
+            Ok(metadata) if is_stream(&metadata) => Ok(Self::Stream),
+            Ok(metadata) if metadata.is_dir() => Err(CliError::Write {
                 path: path.to_owned(),
                 source: ErrorKind::IsADirectory.into(),
             }),
             _ if !replace && path.symlink_metadata().is_ok() => {
-                Err(Failure::Exists { path: path.to_owned() })
+                Err(CliError::Exists { path: path.to_owned() })
             }
             _ => Ok(Self::File),
         }
@@ -78,8 +77,8 @@ impl Target {
 /// The names that Linux has for standard output.
 pub(super) const STANDARD_OUTPUT: [&str; 3] = ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
 
-/// Opens standard output or standard error if `path` is one of their names. If a file is behind it,
-/// the content is appended and not replaced.
+/// Opens standard output or standard error if `path` names one. If the stream is redirected to a
+/// file, this appends to the file instead of replacing it.
 fn standard_stream(path: &Path) -> Option<io::Result<File>> {
     let duplicate = |fd: &dyn AsFd| fd.as_fd().try_clone_to_owned().map(File::from);
     match path.to_str()? {
@@ -115,21 +114,21 @@ fn can_overwrite(path: &Path, error: &io::Error) -> bool {
     ) && File::options().write(true).open(path).is_ok()
 }
 
-/// Overwrites a file that can't be replaced. Before any of the new content is written, users who
-/// may not read it lose the permission to read the file.
+/// Overwrites a file in place. Read permissions that `mode` does not grant are removed before the
+/// new content is written.
 fn overwrite(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     const READABLE: u32 = 0o044;
     let mut file = File::options().write(true).open(path)?;
-    let found = file.metadata()?.permissions().mode() & 0o777;
-    if found & READABLE & !mode != 0 {
-        file.set_permissions(Permissions::from_mode(found & mode))?;
+    let current = file.metadata()?.permissions().mode() & 0o777;
+    if current & READABLE & !mode != 0 {
+        file.set_permissions(Permissions::from_mode(current & mode))?;
     }
     file.set_len(0)?;
     file.write_all(content)?;
     file.sync_all()
 }
 
-/// An unused name in the same directory.
+/// Returns a random temporary name in the same directory.
 fn temporary_path(path: &Path) -> io::Result<PathBuf> {
     let mut random = [0; 8];
     aws_lc_rs::rand::fill(&mut random)
@@ -170,8 +169,8 @@ mod tests {
         check_writable(&path, 100, false).unwrap();
         assert!(!path.exists());
         write(&path, b"one", 0o600, false).unwrap();
-        assert!(matches!(write(&path, b"two", 0o600, false), Err(Failure::Exists { .. })));
-        assert!(matches!(check_writable(&path, 100, false), Err(Failure::Exists { .. })));
+        assert!(matches!(write(&path, b"two", 0o600, false), Err(CliError::Exists { .. })));
+        assert!(matches!(check_writable(&path, 100, false), Err(CliError::Exists { .. })));
         assert_eq!(std::fs::read(&path).unwrap(), b"one");
         check_writable(&path, 100, true).unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"one");
@@ -182,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_that_is_written_over_a_public_file_is_none() {
+    fn overwriting_a_public_file_restricts_its_mode() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("x");
         for (before, mode, after) in
@@ -197,11 +196,11 @@ mod tests {
     }
 
     #[test]
-    fn a_link_to_nothing_is_something() {
+    fn dangling_link_counts_as_an_existing_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("link");
         symlink("nowhere", &path).unwrap();
-        assert!(matches!(write(&path, b"x", 0o600, false), Err(Failure::Exists { .. })));
+        assert!(matches!(write(&path, b"x", 0o600, false), Err(CliError::Exists { .. })));
         assert_eq!(names(directory.path()), ["link"]);
     }
 
@@ -222,20 +221,20 @@ mod tests {
         write(&path, b"through", 0o600, false).unwrap();
         assert_eq!(reader.join().unwrap().unwrap(), b"through");
         assert!(path.symlink_metadata().unwrap().file_type().is_fifo());
-        // Always full.
+        // Writes to /dev/full always fail.
         let link = directory.path().join("full");
         symlink("/dev/full", &link).unwrap();
-        assert!(matches!(write(&link, b"x", 0o600, true), Err(Failure::Write { .. })));
+        assert!(matches!(write(&link, b"x", 0o600, true), Err(CliError::Write { .. })));
         assert!(link.is_symlink());
     }
 
     #[test]
-    fn a_directory_is_no_file_and_one_that_is_missing_is_told_before() {
+    fn check_rejects_a_directory_and_a_missing_parent() {
         let directory = tempfile::tempdir().unwrap();
         for (path, replace) in
             [(directory.path().to_owned(), true), (directory.path().join("none/x"), false)]
         {
-            assert!(matches!(check_writable(&path, 1, replace), Err(Failure::Write { .. })));
+            assert!(matches!(check_writable(&path, 1, replace), Err(CliError::Write { .. })));
         }
     }
 }

@@ -13,11 +13,11 @@ use serde_json::json;
 
 use super::versions::OlderVersions;
 use super::view::{details, view};
-use crate::connection::LoggedIn;
-use crate::failure::Failure;
+use crate::connection::UserClient;
+use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
-use crate::output::{Answer, timestamp};
+use crate::output::{Output, timestamp};
 
 /// The change to a key: exactly one of these options.
 #[derive(Debug, Args)]
@@ -44,94 +44,94 @@ impl Change {
 }
 
 pub(super) fn set_attribute(
-    engine: &LoggedIn,
+    engine: &UserClient,
     key: &KeyArgument,
     change: &Change,
-) -> Result<Answer, Failure> {
-    let key = id_of(engine, key)?;
+) -> Result<Output, CliError> {
+    let key = resolve_id(engine, key)?;
     let Some(change) = change.change() else {
-        return Err(Failure::Declined { what: "no change was specified", advice: None });
+        return Err(CliError::Declined { what: "no change was specified", advice: None });
     };
     let advice = match change {
         AttributeChange::Label(_) => "They keep the old label, and commands find them by id.",
         AttributeChange::Set(..) => "Repeat the command with id:ID for each of them.",
     };
     let changed = engine.call(&SetAttribute { key, change })?;
-    let answer = Answer::new(details(&changed), view(&changed));
-    Ok(OlderVersions::find(engine, &changed).report(answer, "were not changed", advice))
+    let output = Output::new(details(&changed), view(&changed));
+    Ok(OlderVersions::find(engine, &changed).report(output, "were not changed", advice))
 }
 
 pub(super) fn share(
-    engine: &LoggedIn,
+    engine: &UserClient,
     key: &KeyArgument,
     with: &UserName,
-) -> Result<Answer, Failure> {
-    let key = id_of(engine, key)?;
+) -> Result<Output, CliError> {
+    let key = resolve_id(engine, key)?;
     engine.call(&ShareKey { key, with: with.clone() })?;
-    Ok(Answer::new(
+    Ok(Output::new(
         format!("{with} may use key {key}"),
         json!({ "id": key.to_string(), "with": with }),
     ))
 }
 
 pub(super) fn unshare(
-    engine: &LoggedIn,
+    engine: &UserClient,
     key: &KeyArgument,
     with: &UserName,
-) -> Result<Answer, Failure> {
-    let key = id_of(engine, key)?;
+) -> Result<Output, CliError> {
+    let key = resolve_id(engine, key)?;
     engine.call(&UnshareKey { key, with: with.clone() })?;
-    Ok(Answer::new(
+    Ok(Output::new(
         format!("{with} may no longer use key {key}"),
         json!({ "id": key.to_string(), "with": with }),
     ))
 }
 
-pub(super) fn shares(engine: &LoggedIn, key: &KeyArgument) -> Result<Answer, Failure> {
-    let key = id_of(engine, key)?;
+pub(super) fn shares(engine: &UserClient, key: &KeyArgument) -> Result<Output, CliError> {
+    let key = resolve_id(engine, key)?;
     let with = engine.call(&ListShares { key })?.with;
     let names: Vec<_> = with.iter().map(UserName::as_str).collect();
     let text = if names.is_empty() { "shared with nobody".to_owned() } else { names.join("\n") };
-    Ok(Answer::new(text, json!({ "id": key.to_string(), "with": names })))
+    Ok(Output::new(text, json!({ "id": key.to_string(), "with": names })))
 }
 
 /// How long a key is kept after a rotation, or after its deletion was scheduled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Grace {
+pub(crate) struct GracePeriod {
     pub(super) seconds: u32,
 }
 
-impl Grace {
-    /// Whether the old key is deleted immediately.
-    pub(super) fn is_none(self) -> bool {
+impl GracePeriod {
+    /// Returns whether the key is deleted immediately.
+    pub(super) fn is_zero(self) -> bool {
         self.seconds == 0
     }
 }
 
-impl FromStr for Grace {
+impl FromStr for GracePeriod {
     type Err = InvalidDuration;
 
     fn from_str(text: &str) -> Result<Self, InvalidDuration> {
-        let longest = Duration::from_secs(u32::MAX.into());
-        // Parts of a second are rounded up.
-        let seconds = duration(text, Duration::ZERO..=longest)?.as_millis().div_ceil(1000);
+        let max = Duration::from_secs(u32::MAX.into());
+        // Round up to whole seconds.
+        let seconds = duration(text, Duration::ZERO..=max)?.as_millis().div_ceil(1000);
         Ok(Self { seconds: u32::try_from(seconds).unwrap_or(u32::MAX) })
     }
 }
 
 pub(super) fn rotate(
-    engine: &LoggedIn,
+    engine: &UserClient,
     key: &KeyArgument,
-    grace: Grace,
-) -> Result<Answer, Failure> {
-    let key = id_of(engine, key)?;
+    grace: GracePeriod,
+) -> Result<Output, CliError> {
+    let key = resolve_id(engine, key)?;
     crate::kms::check_may_lose_version(engine, key)?;
     let (idempotency_key, grace_secs) = (idempotency_key()?, grace.seconds);
-    let made = engine.call(&RotateKey { idempotency_key, key, grace_secs })?;
-    // The rotation took place when the new key was created, by the engine's clock.
+    let new_key = engine.call(&RotateKey { idempotency_key, key, grace_secs })?;
+    // The grace period starts when the new key was created, by the engine's clock.
     let end =
-        timestamp(UnixMillis(made.created_at.0.saturating_add(u64::from(grace.seconds) * 1000)));
-    let note = match made.attributes.has_any(Attributes::TLS_BOUND) {
+        timestamp(UnixMillis(new_key.created_at.0.saturating_add(u64::from(grace.seconds) * 1000)));
+    let note = match new_key.attributes.has_any(Attributes::TLS_BOUND) {
         true => format!(
             "The old key is id:{key}. Its certificate still refers to it, and it signs \
              handshakes until {end}. Then it is deleted\npermanently: have a certificate issued \
@@ -143,17 +143,17 @@ pub(super) fn rotate(
              encrypted or wrapped."
         ),
     };
-    Ok(Answer::new(details(&made), view(&made)).note(note))
+    Ok(Output::new(details(&new_key), view(&new_key)).note(note))
 }
 
-pub(super) fn zeroize(engine: &LoggedIn, user: &UserName) -> Result<Answer, Failure> {
+pub(super) fn zeroize(engine: &UserClient, user: &UserName) -> Result<Output, CliError> {
     let keys = engine.call(&ZeroizeKeys { user: user.clone() })?.keys;
-    Ok(Answer::new(format!("deleted {keys} keys of {user}"), json!({ "user": user, "keys": keys })))
+    Ok(Output::new(format!("deleted {keys} keys of {user}"), json!({ "user": user, "keys": keys })))
 }
 
 /// Returns the id of a key. If the argument is an id, this makes no request, because admins may not
 /// look up keys.
-pub(super) fn id_of(engine: &LoggedIn, key: &KeyArgument) -> Result<KeyId, Failure> {
+pub(super) fn resolve_id(engine: &UserClient, key: &KeyArgument) -> Result<KeyId, CliError> {
     match &key.0 {
         KeySelector::Id(id) => Ok(*id),
         _ => Ok(engine.find(key)?.id),
@@ -169,10 +169,10 @@ mod tests {
         for (text, seconds) in
             [("0s", 0), ("1ms", 1), ("90s", 90), ("15m", 900), ("12h", 43_200), ("30d", 2_592_000)]
         {
-            assert_eq!(text.parse(), Ok(Grace { seconds }));
+            assert_eq!(text.parse(), Ok(GracePeriod { seconds }));
         }
         for bad in ["", "d", "30", "-1d", "1.5h", "5w", "999999999d", "1é"] {
-            assert!(bad.parse::<Grace>().is_err(), "{bad}");
+            assert!(bad.parse::<GracePeriod>().is_err(), "{bad}");
         }
     }
 }

@@ -10,20 +10,20 @@ use keycore_wire::{
 use serde_json::{Value, json};
 
 use super::versions::OlderVersions;
-use crate::connection::LoggedIn;
-use crate::failure::Failure;
+use crate::connection::UserClient;
+use crate::error::CliError;
 use crate::key_argument::KeyArgument;
-use crate::output::{Answer, fields};
+use crate::output::{Output, fields};
 
-/// The new names of a key. What is not named stays as it is.
+/// Options that change a key's PKCS#11 names. Unspecified names are kept.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct Names {
     /// Id for PKCS#11 programs, in hexadecimal digits
-    #[arg(long, value_name = "HEX", value_parser = given_id)]
+    #[arg(long, value_name = "HEX", value_parser = parse_given_id)]
     id: Option<GivenId>,
     /// Label for PKCS#11 programs
-    #[arg(long, value_name = "TEXT", value_parser = given_label)]
+    #[arg(long, value_name = "TEXT", value_parser = parse_given_label)]
     label: Option<GivenLabel>,
     /// Reset the PKCS#11 id to the key's own id
     #[arg(long, conflicts_with = "id")]
@@ -34,13 +34,13 @@ pub(crate) struct Names {
 }
 
 pub(super) fn set_names(
-    engine: &LoggedIn,
+    engine: &UserClient,
     key: &KeyArgument,
     change: &Names,
-) -> Result<Answer, Failure> {
+) -> Result<Output, CliError> {
     let found = engine.find(key)?;
     let key = found.id;
-    let before = names_of(engine, key)?;
+    let before = fetch_names(engine, key)?;
     let names = GivenNames {
         id: change.id.clone().or(before.id.filter(|_| !change.own_id)),
         label: change.label.clone().or(before.label.filter(|_| !change.own_label)),
@@ -51,15 +51,15 @@ pub(super) fn set_names(
     let text = format!("PKCS#11 programs find key {key} by {names}");
     let advice = "Repeat the command with id:ID for each that programs should find by these names.";
     let older = OlderVersions::find(engine, &found);
-    Ok(older.report(Answer::new(text, data), "were not changed", advice))
+    Ok(older.report(Output::new(text, data), "were not changed", advice))
 }
 
-/// Asks for the names of a key. Engines of earlier versions know of none.
-pub(crate) fn names_of(engine: &LoggedIn, key: KeyId) -> Result<GivenNames, Failure> {
+/// Fetches the PKCS#11 names of a key. Older engines have none.
+pub(crate) fn fetch_names(engine: &UserClient, key: KeyId) -> Result<GivenNames, CliError> {
     let list = ListNamedKeys { which: KeysWanted::One(key), after: None, limit: 1 };
     match engine.call(&list) {
         Ok(page) => Ok(page.keys.into_iter().next().map(|key| key.names).unwrap_or_default()),
-        Err(Failure::Engine(Error::Refused(refusal)))
+        Err(CliError::Engine(Error::Refused(refusal)))
             if refusal.code == RefusalCode::UnknownOperation =>
         {
             Ok(GivenNames::default())
@@ -68,28 +68,28 @@ pub(crate) fn names_of(engine: &LoggedIn, key: KeyId) -> Result<GivenNames, Fail
     }
 }
 
-/// The names for people; nothing if the key has none.
+/// Formats the names as text, which is empty if the key has none.
 pub(super) fn describe(names: &GivenNames) -> String {
     let id = names.id.as_ref().map(|id| ("PKCS#11 id", id.to_string()));
     let label = names.label.as_ref().map(|label| ("PKCS#11 label", label.to_string()));
     fields(&id.into_iter().chain(label).collect::<Vec<_>>())
 }
 
-/// Adds the names for programs.
+/// Adds the names to a key's JSON object.
 pub(super) fn add_to(key: &mut Value, names: &GivenNames) {
     key["given_id"] = names.id.as_ref().map(GivenId::to_string).into();
     key["given_label"] = names.label.as_ref().map(GivenLabel::as_str).into();
 }
 
-/// Reads an id in hexadecimal digits.
-pub(crate) fn given_id(text: &str) -> Result<GivenId, String> {
+/// Parses a hexadecimal id.
+pub(crate) fn parse_given_id(text: &str) -> Result<GivenId, String> {
     let bytes = HEXLOWER_PERMISSIVE
         .decode(text.as_bytes())
         .map_err(|_| "expected an even number of hexadecimal digits".to_owned())?;
     bytes.try_into().map_err(|error: GivenNameTooLong| error.to_string())
 }
 
-/// Reads a label.
-pub(crate) fn given_label(text: &str) -> Result<GivenLabel, GivenNameTooLong> {
+/// Parses a label.
+pub(crate) fn parse_given_label(text: &str) -> Result<GivenLabel, GivenNameTooLong> {
     text.to_owned().try_into()
 }

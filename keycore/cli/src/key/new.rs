@@ -8,7 +8,7 @@ use keycore_wire::{
     MAX_GENERIC_SECRET, PlainKey, UserName,
 };
 
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::output::shell_path;
 use crate::{file, private_key};
 
@@ -230,21 +230,22 @@ impl SecretKey {
 
 impl Form {
     /// Reads the key in a file. Also returns a warning if the file may have another format.
-    pub(crate) fn read(self, path: &Path) -> Result<(PlainKey, Option<String>), Failure> {
+    pub(crate) fn read(self, path: &Path) -> Result<(PlainKey, Option<String>), CliError> {
         if matches!(self, Self::Pem) {
             return Ok((PlainKey::Pkcs8(private_key::read(path)?), None));
         }
         let bytes = file::read_secret(path, usize::from(MAX_GENERIC_SECRET))?;
-        let text = text_of_a_key(&bytes).map(|command| command.replace("FILE", &shell_path(path)));
+        let text =
+            text_decoding_command(&bytes).map(|command| command.replace("FILE", &shell_path(path)));
         match self {
-            Self::Aes if !matches!(bytes.len(), 16 | 24 | 32) => Err(Failure::Content {
+            Self::Aes if !matches!(bytes.len(), 16 | 24 | 32) => Err(CliError::Content {
                 path: path.to_owned(),
                 problem: format!("an AES key has 16, 24 or 32 bytes, not {}", bytes.len()),
                 advice: text
                     .map(|command| format!("the file holds text; convert it to bytes: {command}")),
             }),
             _ => {
-                let doubt = text.map(|command| {
+                let warning = text.map(|command| {
                     format!(
                         "{} holds text, and all {} characters of it, a line end included, are the \
                          key now. If other programs use\n\
@@ -256,16 +257,16 @@ impl Form {
                 });
                 let plain =
                     if matches!(self, Self::Aes) { PlainKey::Aes } else { PlainKey::GenericSecret };
-                Ok((plain(bytes.into()), doubt))
+                Ok((plain(bytes.into()), warning))
             }
         }
     }
 }
 
-/// If a key was saved as text, as `openssl rand -hex` prints it, returns the command that converts
-/// it to bytes; `FILE` stands for its path. The chance that 14 random bytes look like text is 1 in
-/// 2^19.
-fn text_of_a_key(bytes: &[u8]) -> Option<&'static str> {
+/// If a key looks like text, such as the output of `openssl rand -hex`, returns the command that
+/// converts it to bytes, with `FILE` as a placeholder for its path. 14 random bytes look like text
+/// with a probability of 1 in 2^19.
+fn text_decoding_command(bytes: &[u8]) -> Option<&'static str> {
     let text = keycore_files::line(bytes);
     let all = |fits: fn(&u8) -> bool| text.len() >= 14 && text.iter().all(fits);
     if all(u8::is_ascii_hexdigit) {
@@ -320,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_that_was_saved_as_text_is_told() {
+    fn secret_saved_as_text_causes_a_warning() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("secret");
         let read = |form: Form, content: &[u8]| {
@@ -334,15 +335,15 @@ mod tests {
             (b"a secret of words", None),
             (b"\x00\x11\x22\x33\x44\x55\x66\x77\x88\x99\xaa\xbb\xcc\xdd\xee\xff", None),
         ] {
-            let (key, doubt) = read(Form::GenericSecret, content).unwrap();
+            let (key, warning) = read(Form::GenericSecret, content).unwrap();
             assert!(matches!(key, PlainKey::GenericSecret(secret) if secret.expose() == content));
-            assert_eq!(doubt.is_some(), command.is_some());
-            assert!(doubt.unwrap_or_default().contains(command.unwrap_or_default()));
+            assert_eq!(warning.is_some(), command.is_some());
+            assert!(warning.unwrap_or_default().contains(command.unwrap_or_default()));
         }
-        // The line end makes 33 bytes of it; without, it would pass for an AES-256 key.
+        // With the newline it has 33 bytes. Without it, it would be accepted as an AES-256 key.
         let failure = read(Form::Aes, b"00112233445566778899aabbccddeeff\n").err().unwrap();
         assert!(failure.text().contains("xxd -r -p"), "{}", failure.text());
-        let (_, doubt) = read(Form::Aes, b"00112233445566778899aabbccddeeff").unwrap();
-        assert!(doubt.unwrap().contains("all 32 characters"));
+        let (_, warning) = read(Form::Aes, b"00112233445566778899aabbccddeeff").unwrap();
+        assert!(warning.unwrap().contains("all 32 characters"));
     }
 }

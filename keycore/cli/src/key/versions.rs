@@ -10,13 +10,13 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
-use super::manage::{Grace, id_of};
-use super::view::{describe_state, details_in, view_in};
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
+use super::manage::{GracePeriod, resolve_id};
+use super::view::{describe_state, details_with_state, view_with_state};
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
-use crate::output::{Answer, shell_quote, table, timestamp};
+use crate::output::{Output, shell_quote, table, timestamp};
 use crate::wait::Wait;
 
 #[derive(Subcommand)]
@@ -46,7 +46,7 @@ pub(crate) enum VersionsCommand {
         key: KeyArgument,
         /// How long the deletion can be cancelled: 90s, 15m, 12h, 30d
         #[arg(long, value_name = "TIME", default_value = "30d")]
-        after: Grace,
+        after: GracePeriod,
         /// Don't ask for confirmation if --after 0s deletes the key at once
         #[arg(long)]
         yes: bool,
@@ -61,7 +61,7 @@ pub(crate) enum VersionsCommand {
 }
 
 impl VersionsCommand {
-    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         match self {
             Self::Versions { key } => connection.as_user(|engine| list(engine, key)),
             Self::Disable { key, wait } => {
@@ -71,7 +71,7 @@ impl VersionsCommand {
                 wait.as_user(connection, |engine| set(engine, key, StateChange::Enable))
             }
             Self::ScheduleDeletion { key, after, yes, wait } => {
-                if after.is_none() {
+                if after.is_zero() {
                     connection.confirm(
                         *yes,
                         "All versions of the key are deleted permanently within seconds, and \
@@ -92,16 +92,17 @@ impl VersionsCommand {
 pub(super) struct States(HashMap<KeyId, KeyState>);
 
 impl States {
-    /// Asks only about keys that are listed without usages: all others are enabled.
-    pub(super) fn ask<'a>(
-        engine: &LoggedIn,
+    /// Fetches the states. Only keys that are listed without usages are queried, because all others
+    /// are enabled.
+    pub(super) fn fetch<'a>(
+        engine: &UserClient,
         keys: impl IntoIterator<Item = &'a KeyInfo>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CliError> {
         let mut states = HashMap::new();
         for key in keys {
             if !key.attributes.has_any(Attributes::USAGES)
                 && !states.contains_key(&key.id)
-                && let Some(found) = versions_of(engine, key.id)?
+                && let Some(found) = fetch_versions(engine, key.id)?
             {
                 states.extend(found.versions.iter().map(|version| (version.id, found.state)));
             }
@@ -109,23 +110,23 @@ impl States {
         Ok(Self(states))
     }
 
-    pub(super) fn of(&self, key: &KeyInfo) -> KeyState {
+    pub(super) fn get(&self, key: &KeyInfo) -> KeyState {
         self.0.get(&key.id).copied().unwrap_or_default()
     }
 }
 
-/// The older versions of a key, which a command that applies to one version leaves out.
+/// The older versions of a key, which commands on a single version do not affect.
 pub(super) struct OlderVersions(Vec<KeyId>);
 
 impl OlderVersions {
-    /// The number of ids that a message lists.
+    /// The maximum number of ids in a message.
     const MAX_NAMED: usize = 8;
 
-    /// Never fails, because the command may already have changed the key. If the versions can't be
-    /// listed, as by an admin, only the predecessor is known.
-    pub(super) fn find(engine: &LoggedIn, key: &KeyInfo) -> Self {
+    /// Finds the older versions. This never fails, because the command may already have changed the
+    /// key. If the user can't list the versions, like an admin, only the predecessor is returned.
+    pub(super) fn find(engine: &UserClient, key: &KeyInfo) -> Self {
         let Some(predecessor) = key.predecessor else { return Self(Vec::new()) };
-        if let Ok(Some(found)) = versions_of(engine, key.id) {
+        if let Ok(Some(found)) = fetch_versions(engine, key.id) {
             let ids = found.versions.iter().map(|version| version.id);
             return Self(ids.take_while(|id| *id != key.id).collect());
         }
@@ -139,45 +140,52 @@ impl OlderVersions {
         self.0.last().copied()
     }
 
-    /// Adds the versions to an answer. `outcome` completes "Older versions of the key".
-    pub(super) fn report(&self, answer: Answer, outcome: &str, advice: &str) -> Answer {
+    /// Adds a note about the versions. `outcome` completes the sentence "Older versions of the
+    /// key".
+    pub(super) fn report(&self, output: Output, outcome: &str, advice: &str) -> Output {
         let ids: Vec<_> = self.0.iter().map(KeyId::to_string).collect();
-        let answer = answer.with("versions_left_out", json!(ids));
-        let Some(newest) = self.newest() else { return answer };
+        let output = output.with("versions_left_out", json!(ids));
+        let Some(newest) = self.newest() else { return output };
         let named = ids.iter().rev().take(Self::MAX_NAMED).map(|id| format!("id:{id}"));
         let mut named = named.collect::<Vec<_>>().join(", ");
         if ids.len() > Self::MAX_NAMED {
             named = format!("{named} and more (hsm key versions id:{newest})");
         }
-        answer.note(format!("Older versions of the key {outcome}: {named}.\n{advice}"))
+        output.note(format!("Older versions of the key {outcome}: {named}.\n{advice}"))
     }
 }
 
-/// Returns a key with its state. A newest version has the attributes that it has when enabled.
-pub(super) fn with_state(engine: &LoggedIn, key: KeyInfo) -> Result<(KeyInfo, KeyState), Failure> {
-    Ok(match versions_of(engine, key.id)? {
+/// Returns a key with its state. The newest version has the attributes that apply when it is
+/// enabled.
+pub(super) fn with_state(
+    engine: &UserClient,
+    key: KeyInfo,
+) -> Result<(KeyInfo, KeyState), CliError> {
+    Ok(match fetch_versions(engine, key.id)? {
         Some(found) if found.current.id == key.id => (found.current, found.state),
         Some(found) => (key, found.state),
         None => (key, KeyState::Enabled),
     })
 }
 
-pub(super) fn rotate_and_keep(engine: &LoggedIn, key: &KeyArgument) -> Result<Answer, Failure> {
-    let key = id_of(engine, key)?;
-    let made = engine.call(&RotateAndKeep { idempotency_key: idempotency_key()?, key })?;
+pub(super) fn rotate_and_keep(engine: &UserClient, key: &KeyArgument) -> Result<Output, CliError> {
+    let key = resolve_id(engine, key)?;
+    let new_key = engine.call(&RotateAndKeep { idempotency_key: idempotency_key()?, key })?;
     let state = KeyState::Enabled;
-    Ok(Answer::new(details_in(&made, state), view_in(&made, state)).note(format!(
-        "The old version is id:{key}; it no longer signs, encrypts or wraps.\nIt supports its \
+    Ok(Output::new(details_with_state(&new_key, state), view_with_state(&new_key, state)).note(
+        format!(
+            "The old version is id:{key}; it no longer signs, encrypts or wraps.\nIt supports its \
          other operations until the whole key is deleted (hsm key schedule-deletion)."
-    )))
+        ),
+    ))
 }
 
-/// Returns `None` if the key has no state: the engine is of a release without states, the key was
-/// deleted just now, or it has too many versions to be disabled.
-fn versions_of(engine: &LoggedIn, key: KeyId) -> Result<Option<KeyVersions>, Failure> {
+/// Fetches a key's versions and state. Returns `None` if the engine predates key states, the key
+/// was just deleted, or it has too many versions to be disabled.
+fn fetch_versions(engine: &UserClient, key: KeyId) -> Result<Option<KeyVersions>, CliError> {
     use RefusalCode::{LimitReached, NotFound, UnknownOperation};
     match engine.call(&ListKeyVersions { key: KeySelector::Id(key) }) {
-        Err(Failure::Engine(Error::Refused(refusal)))
+        Err(CliError::Engine(Error::Refused(refusal)))
             if matches!(refusal.code, UnknownOperation | NotFound | LimitReached) =>
         {
             Ok(None)
@@ -186,32 +194,32 @@ fn versions_of(engine: &LoggedIn, key: KeyId) -> Result<Option<KeyVersions>, Fai
     }
 }
 
-fn set(engine: &LoggedIn, key: &KeyArgument, change: StateChange) -> Result<Answer, Failure> {
-    let key = id_of(engine, key)?;
+fn set(engine: &UserClient, key: &KeyArgument, change: StateChange) -> Result<Output, CliError> {
+    let key = resolve_id(engine, key)?;
     let seen = engine.call(&ListKeyVersions { key: KeySelector::Id(key) })?.revision;
     let key = engine.call(&SetKeyState { key, change, seen })?;
-    let answer = Answer::new(summary(&key), view(&key));
-    let name = shell_quote(KeyArgument::of_label(&key.current.label));
+    let output = Output::new(summary(&key), view(&key));
+    let name = shell_quote(KeyArgument::for_label(&key.current.label));
     Ok(match (change, key.state) {
-        (_, KeyState::PendingDeletion { .. }) => answer.note(format!(
+        (_, KeyState::PendingDeletion { .. }) => output.note(format!(
             "What it encrypted or wrapped is lost with it. To keep it, or to set another date:\n\
              hsm key cancel-deletion {name}"
         )),
         (StateChange::CancelDeletion, KeyState::Disabled) => {
-            answer.note(format!("To use it again: hsm key enable {name}"))
+            output.note(format!("To use it again: hsm key enable {name}"))
         }
-        _ => answer,
+        _ => output,
     })
 }
 
-fn list(engine: &LoggedIn, key: &KeyArgument) -> Result<Answer, Failure> {
-    let key = engine.call(&ListKeyVersions { key: KeySelector::Id(id_of(engine, key)?) })?;
+fn list(engine: &UserClient, key: &KeyArgument) -> Result<Output, CliError> {
+    let key = engine.call(&ListKeyVersions { key: KeySelector::Id(resolve_id(engine, key)?) })?;
     let rows: Vec<_> = (1u32..)
         .zip(&key.versions)
         .map(|(number, one)| [number.to_string(), timestamp(one.created_at), one.id.to_string()])
         .collect();
     let text = format!("{}\n\n{}", summary(&key), table(["VERSION", "CREATED", "ID"], &rows));
-    Ok(Answer::new(text, view(&key)))
+    Ok(Output::new(text, view(&key)))
 }
 
 fn summary(key: &KeyVersions) -> String {
@@ -219,7 +227,7 @@ fn summary(key: &KeyVersions) -> String {
 }
 
 fn view(key: &KeyVersions) -> Value {
-    let mut data = view_in(&key.current, key.state);
+    let mut data = view_with_state(&key.current, key.state);
     data["versions"] = (1u32..)
         .zip(&key.versions)
         .map(|(number, one)| {

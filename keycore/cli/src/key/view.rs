@@ -1,4 +1,4 @@
-//! Shows keys.
+//! Formats keys as text and as JSON.
 
 use core::array::from_fn;
 
@@ -12,18 +12,18 @@ use serde_json::{Value, json};
 use super::versions::States;
 use crate::output::{fields, table, timestamp};
 
-/// Whether the key was made in an engine or imported.
+/// Returns whether the key was generated in an engine or imported.
 fn origin(key: &KeyInfo) -> &'static str {
     if key.attributes.has(Attribute::Local) { "engine" } else { "imported" }
 }
 
-/// One key, with one property on each line.
+/// Formats a key with one property per line.
 pub(crate) fn details(key: &KeyInfo) -> String {
     fields(&properties(key))
 }
 
-/// The same, with its state.
-pub(super) fn details_in(key: &KeyInfo, state: KeyState) -> String {
+/// Like [`details`], including the key's state.
+pub(super) fn details_with_state(key: &KeyInfo, state: KeyState) -> String {
     let mut rows = properties(key);
     rows.push(("state", describe_state(state)));
     fields(&rows)
@@ -82,7 +82,7 @@ fn properties(key: &KeyInfo) -> Vec<(&'static str, String)> {
     rows
 }
 
-/// One key, for programs.
+/// Formats a key as JSON.
 pub(crate) fn view(key: &KeyInfo) -> Value {
     json!({
         "id": key.id.to_string(),
@@ -109,8 +109,8 @@ pub(crate) fn view(key: &KeyInfo) -> Value {
     })
 }
 
-/// The same, with its state.
-pub(super) fn view_in(key: &KeyInfo, state: KeyState) -> Value {
+/// Like [`view`], including the key's state.
+pub(super) fn view_with_state(key: &KeyInfo, state: KeyState) -> Value {
     let mut data = view(key);
     data["state"] = state_name(state).into();
     data["deleted_at"] = deleted_at(key, state).map(timestamp).into();
@@ -130,17 +130,17 @@ fn describe(template: AttributeTemplate) -> String {
     signed('+', template.on).chain(signed('-', template.off)).collect::<Vec<_>>().join(" ")
 }
 
-/// Many keys, one on each line. The date of deletion and the state have columns only if they tell
-/// something.
+/// Formats keys as a table. The columns for the deletion date and the state only appear if a key
+/// needs them.
 pub(super) fn listing(keys: &[KeyInfo], states: &States) -> String {
-    const HEAD: [&str; 8] =
+    const HEADERS: [&str; 8] =
         ["LABEL", "ALGORITHM", "USAGE", "ORIGIN", "CREATED", "ID", "DELETED AT", "STATE"];
     fn columns<const N: usize>(rows: &[[String; 8]]) -> String {
         let rows: Vec<_> = rows.iter().map(|row| from_fn(|at| row[at].clone())).collect();
-        table::<N>(from_fn(|at| HEAD[at]), &rows)
+        table::<N>(from_fn(|at| HEADERS[at]), &rows)
     }
-    let rows: Vec<_> = keys.iter().map(|key| row(key, states.of(key))).collect();
-    if keys.iter().any(|key| is_kept(key) || states.of(key) != KeyState::Enabled) {
+    let rows: Vec<_> = keys.iter().map(|key| row(key, states.get(key))).collect();
+    if keys.iter().any(|key| is_kept(key) || states.get(key) != KeyState::Enabled) {
         columns::<8>(&rows)
     } else if keys.iter().any(|key| key.retired_until.is_some()) {
         columns::<7>(&rows)

@@ -7,15 +7,15 @@ use data_encoding::BASE64;
 use keycore_wire::{KeyForm, MAX_WRAPPED, UnwrapKey, WrapKey, WrapMechanism};
 use serde_json::json;
 
-use super::made;
+use super::describe_new_key;
 use super::new::{Form, NewKey};
 use super::versions::OlderVersions;
-use crate::connection::LoggedIn;
-use crate::failure::Failure;
+use crate::connection::UserClient;
+use crate::error::CliError;
 use crate::file::{self, CryptoResult, OutputFile};
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
-use crate::output::Answer;
+use crate::output::Output;
 
 /// The wrapping key and the mechanism.
 #[derive(Debug, Args)]
@@ -43,38 +43,36 @@ pub(crate) struct Wrapped {
     file: PathBuf,
 }
 
-/// Wraps a key.
 pub(super) fn wrap(
-    engine: &LoggedIn,
+    engine: &UserClient,
     key: &KeyArgument,
     wrapping: &Wrapping,
     out: &OutputFile,
-) -> Result<Answer, Failure> {
+) -> Result<Output, CliError> {
     let key = engine.find(key)?;
-    let under = engine.find(&wrapping.wrapping_key)?.id;
+    let kek = engine.find(&wrapping.wrapping_key)?.id;
     let mechanism = wrapping.mechanism;
-    let wrapped = engine.call(&WrapKey { wrapping: under, key: key.id, mechanism })?.bytes;
+    let wrapped = engine.call(&WrapKey { wrapping: kek, key: key.id, mechanism })?.bytes;
     let text = BASE64.encode(&wrapped);
     let data = json!({
         "key": key.id.to_string(),
-        "wrapping_key": under.to_string(),
+        "wrapping_key": kek.to_string(),
         "mechanism": mechanism.to_string(),
         "wrapped": text,
     });
     let what = format!("key {}, wrapped,", key.label);
     let result = CryptoResult { what: &what, bytes: &wrapped, text, is_secret: true };
-    let answer = out.write_bytes(&result, data)?;
+    let output = out.write_bytes(&result, data)?;
     let advice = "What they encrypted needs them. Repeat the command with id:ID for each.";
-    Ok(OlderVersions::find(engine, &key).report(answer, "were not exported", advice))
+    Ok(OlderVersions::find(engine, &key).report(output, "were not exported", advice))
 }
 
-/// Imports a wrapped key.
-pub(super) fn unwrap(engine: &LoggedIn, wrapped: &Wrapped) -> Result<Answer, Failure> {
+pub(super) fn unwrap(engine: &UserClient, wrapped: &Wrapped) -> Result<Output, CliError> {
     let bytes = file::read_bytes_or_base64(&wrapped.file, MAX_WRAPPED)?;
-    let under = engine.find(&wrapped.wrapping.wrapping_key)?;
+    let kek = engine.find(&wrapped.wrapping.wrapping_key)?;
     let unwrap = UnwrapKey {
         idempotency_key: idempotency_key()?,
-        unwrapping: under.id,
+        unwrapping: kek.id,
         mechanism: wrapped.wrapping.mechanism,
         form: match wrapped.form {
             Form::Pem => KeyForm::Pkcs8,
@@ -84,5 +82,5 @@ pub(super) fn unwrap(engine: &LoggedIn, wrapped: &Wrapped) -> Result<Answer, Fai
         wrapped: &bytes,
         template: wrapped.new.template(),
     };
-    Ok(made(&engine.call_by(&under, &unwrap)?))
+    Ok(describe_new_key(&engine.call_with_key(&kek, &unwrap)?))
 }

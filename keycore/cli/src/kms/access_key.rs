@@ -1,4 +1,4 @@
-//! `hsm kms access-key`.
+//! `hsm kms access-key`: creates, lists and revokes client credentials.
 
 use std::path::PathBuf;
 
@@ -12,13 +12,13 @@ use keycore_wire::{
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::principal::Rights;
-use super::records::{self, declined, unless};
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
-use crate::file::Reserved;
+use super::principal::Permissions;
+use super::records::{self, declined, ignore_refusal};
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
+use crate::file::ReservedFile;
 use crate::idempotency::idempotency_key;
-use crate::output::{Answer, table, timestamp};
+use crate::output::{Output, table, timestamp};
 
 #[derive(Subcommand)]
 pub(crate) enum AccessKeyCommand {
@@ -47,7 +47,7 @@ pub(crate) struct NewAccessKey {
     #[arg(long, value_name = "PATH")]
     prefix: Option<XksPrefix>,
     #[command(flatten)]
-    rights: Rights,
+    rights: Permissions,
     /// Write it to a new file that only you can read, and print no secret
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -61,7 +61,7 @@ enum Api {
 }
 
 impl AccessKeyCommand {
-    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         match self {
             Self::Create(new) => new.run(connection),
             Self::List => connection.as_user(list),
@@ -71,40 +71,40 @@ impl AccessKeyCommand {
                 })?;
                 let what = format!("the access key {id} of {}", found.record.principal);
                 connection.confirm(*yes, &format!("Delete {what}? Type yes: "))?;
-                // The record goes last, so that an interrupted command can be repeated.
+                // Delete the record last, so that an interrupted command can be repeated.
                 if let Some(key) = found.record.credential.secret() {
-                    unless(RefusalCode::NotFound, engine.call(&DeleteKey { key }))?;
+                    ignore_refusal(RefusalCode::NotFound, engine.call(&DeleteKey { key }))?;
                 }
                 engine.call(&DeleteObject { object: found.object })?;
-                Ok(Answer::new(format!("deleted {what}"), view(&found.record)))
+                Ok(Output::new(format!("deleted {what}"), view(&found.record)))
             }),
         }
     }
 }
 
 impl NewAccessKey {
-    fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         if self.prefix.is_some() && self.api != Api::Xks {
-            return Err(Failure::Usage("--prefix needs --for xks".to_owned()));
+            return Err(CliError::Usage("--prefix needs --for xks".to_owned()));
         }
         if self.rights.has_xks_filter() && self.api != Api::Xks {
-            return Err(Failure::Usage(
+            return Err(CliError::Usage(
                 "--aws-principals and --via-services need --for xks: they would not restrict this \
                  access key"
                     .to_owned(),
             ));
         }
-        if self.api == Api::Xks && self.rights.names_no_external_key() {
-            return Err(Failure::Usage(
+        if self.api == Api::Xks && self.rights.excludes_external_keys() {
+            return Err(CliError::Usage(
                 "--for xks needs --keys like 'xks/LABEL', or '*'".to_owned(),
             ));
         }
-        let file = self.out.as_deref().map(|path| Reserved::new(path, 512)).transpose()?;
+        let file = self.out.as_deref().map(|path| ReservedFile::new(path, 512)).transpose()?;
         let (access_key, secret) = connection.as_user(|engine| self.create(engine))?;
-        let text = Zeroizing::new(for_client(&access_key, &secret));
+        let text = Zeroizing::new(client_configuration(&access_key, &secret));
         let Some(file) = file else {
-            let answer = Answer::new(text.as_str(), view(&access_key));
-            return Ok(answer
+            let output = Output::new(text.as_str(), view(&access_key));
+            return Ok(output
                 .with("secret", secret.as_str().into())
                 .note("The secret is shown only this once.")
                 .shown_once(
@@ -113,18 +113,19 @@ impl NewAccessKey {
         };
         let done = format!("wrote the access key {} to {}", access_key.id, file.path().display());
         file.fill(text.as_bytes())?;
-        Ok(Answer::new(done, view(&access_key)))
+        Ok(Output::new(done, view(&access_key)))
     }
 
-    /// Returns also the secret; for Transit, that is the whole token.
-    fn create(&self, engine: &LoggedIn) -> Result<(AccessKey, Zeroizing<String>), Failure> {
-        let principal = self.rights.give(engine, &self.name, false)?.name;
+    /// Creates the access key, and returns it with its secret. For Transit, the secret is the whole
+    /// token.
+    fn create(&self, engine: &UserClient) -> Result<(AccessKey, Zeroizing<String>), CliError> {
+        let principal = self.rights.apply(engine, &self.name, false)?.name;
         let mut random = Zeroizing::new([0; 42]);
-        aws_lc_rs::rand::fill(&mut *random).map_err(|_| Failure::NoRandom)?;
+        aws_lc_rs::rand::fill(&mut *random).map_err(|_| CliError::NoRandom)?;
         let (id, secret) = random.split_at(10);
         let id: AccessKeyId =
             format!("HSMK{}", BASE32_NOPAD.encode(id)).parse().expect("20 digits of Base32");
-        // XKS takes 64 characters at most. These need no quotes in a shell or a URL.
+        // XKS allows at most 64 characters. Hexadecimal needs no quoting in a shell or a URL.
         let mut secret = Zeroizing::new(HEXLOWER.encode(secret));
         let credential = match self.api {
             Api::Kms => Credential::Kms { secret: import(engine, &id, &secret)? },
@@ -143,8 +144,8 @@ impl NewAccessKey {
     }
 }
 
-/// Stores the key with which Signature Version 4 begins its derivation. It can't be extracted.
-fn import(engine: &LoggedIn, id: &AccessKeyId, secret: &str) -> Result<KeyId, Failure> {
+/// Imports the root secret of the SigV4 key derivation as a non-extractable key.
+fn import(engine: &UserClient, id: &AccessKeyId, secret: &str) -> Result<KeyId, CliError> {
     let request = ImportKey {
         idempotency_key: idempotency_key()?,
         template: KeyTemplate::new(id.label(), Attributes::of(&[Attribute::Sign])),
@@ -153,8 +154,8 @@ fn import(engine: &LoggedIn, id: &AccessKeyId, secret: &str) -> Result<KeyId, Fa
     Ok(engine.call(&request)?.id)
 }
 
-/// Variables for a shell, or the file that the console of AWS KMS takes.
-fn for_client(access_key: &AccessKey, secret: &str) -> String {
+/// Formats the credentials as shell variables, or as the file that the AWS KMS console accepts.
+fn client_configuration(access_key: &AccessKey, secret: &str) -> String {
     let id = access_key.id.as_str();
     match &access_key.credential {
         Credential::Kms { .. } => {
@@ -172,7 +173,7 @@ fn for_client(access_key: &AccessKey, secret: &str) -> String {
     }
 }
 
-fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
+fn list(engine: &UserClient) -> Result<Output, CliError> {
     let all = records::list::<AccessKey>(engine, &AccessKey::in_group(""))?;
     let views: Vec<_> = all.iter().map(|stored| view(&stored.record)).collect();
     let row = |view: &Value| {
@@ -181,7 +182,7 @@ fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
     };
     let rows: Vec<_> = views.iter().map(row).collect();
     let text = table(["ID", "PRINCIPAL", "API", "CREATED", "PREFIX"], &rows);
-    Ok(Answer::new(text, json!({ "access_keys": views })))
+    Ok(Output::new(text, json!({ "access_keys": views })))
 }
 
 fn view(AccessKey { id, principal, created_at, credential }: &AccessKey) -> Value {

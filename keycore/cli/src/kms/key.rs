@@ -1,4 +1,4 @@
-//! `hsm kms key`: what the KMS API can't do for its keys.
+//! `hsm kms key`: key management that the KMS API does not offer.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use keycore_wire::{
 };
 use serde_json::json;
 
-use super::records::{self, declined, unless};
-use crate::connection::LoggedIn;
-use crate::failure::Failure;
-use crate::output::{Answer, printable, table, timestamp};
+use super::records::{self, declined, ignore_refusal};
+use crate::connection::UserClient;
+use crate::error::CliError;
+use crate::output::{Output, printable, table, timestamp};
 
 #[derive(Subcommand)]
 pub(crate) enum KmsKeyCommand {
@@ -41,7 +41,7 @@ pub(crate) enum KmsKeyCommand {
 }
 
 impl KmsKeyCommand {
-    pub(super) fn run(&self, engine: &LoggedIn) -> Result<Answer, Failure> {
+    pub(super) fn run(&self, engine: &UserClient) -> Result<Output, CliError> {
         match self {
             Self::List => list(engine),
             Self::Adopt { label, alias, force } => adopt(engine, label, alias.as_ref(), *force),
@@ -51,13 +51,13 @@ impl KmsKeyCommand {
                 let old = found.record.policy.take();
                 engine.call(&found.replacement())?;
                 let done = format!("the KMS key {id} has the default policy");
-                Ok(Answer::new(done, json!({ "key_id": id, "old_policy": old })))
+                Ok(Output::new(done, json!({ "key_id": id, "old_policy": old })))
             }
         }
     }
 }
 
-fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
+fn list(engine: &UserClient) -> Result<Output, CliError> {
     let mut aliases = BTreeMap::<_, Vec<_>>::new();
     for Stored { record: alias, .. } in records::list::<Alias>(engine, &ObjectsWanted::All)? {
         aliases.entry(alias.key.to_string()).or_default().push(alias.name.to_string());
@@ -85,13 +85,13 @@ fn list(engine: &LoggedIn) -> Result<Answer, Failure> {
         }));
         rows.push([label, created_at, aliases.join(",")]);
     }
-    let answer =
-        Answer::new(table(["LABEL", "CREATED", "ALIASES"], &rows), json!({ "keys": views }));
-    Ok(warnings.into_iter().fold(answer, Answer::note))
+    let output =
+        Output::new(table(["LABEL", "CREATED", "ALIASES"], &rows), json!({ "keys": views }));
+    Ok(warnings.into_iter().fold(output, Output::note))
 }
 
 /// Refuses a rotation with a grace period for a key whose clients rely on all its versions.
-pub(crate) fn check_may_lose_version(engine: &LoggedIn, key: KeyId) -> Result<(), Failure> {
+pub(crate) fn check_may_lose_version(engine: &UserClient, key: KeyId) -> Result<(), CliError> {
     let key = engine.call(&FindKey { key: KeySelector::Id(key) })?;
     let problem = if let Some(id) = key.label.as_str().strip_prefix("kms/")
         && records::find::<KeyRecord>(engine, id)?.is_some()
@@ -105,15 +105,15 @@ pub(crate) fn check_may_lose_version(engine: &LoggedIn, key: KeyId) -> Result<()
     Err(declined(problem, "rotate it with --keep"))
 }
 
-/// Whether an access key for XKS has the right to this key.
-fn is_offered_by_xks(engine: &LoggedIn, key: &KeyInfo) -> Result<bool, Failure> {
+/// Returns whether any XKS access key is allowed to use this key.
+fn is_offered_by_xks(engine: &UserClient, key: &KeyInfo) -> Result<bool, CliError> {
     let label = key.label.as_str();
     if key.algorithm != KeyAlgorithm::Aes256 || label.contains('/') {
         return Ok(false);
     }
     let listed = records::list::<AccessKey>(engine, &AccessKey::in_group(""));
-    // Engines of a release without objects serve no gateway.
-    let access_keys = unless(RefusalCode::UnknownOperation, listed)?.unwrap_or_default();
+    // An engine that predates objects can't have a gateway.
+    let access_keys = ignore_refusal(RefusalCode::UnknownOperation, listed)?.unwrap_or_default();
     for Stored { record: access_key, .. } in access_keys {
         if matches!(access_key.credential, Credential::Xks { .. })
             && records::find::<Principal>(engine, access_key.principal.as_str())?
@@ -126,11 +126,11 @@ fn is_offered_by_xks(engine: &LoggedIn, key: &KeyInfo) -> Result<bool, Failure> 
 }
 
 fn adopt(
-    engine: &LoggedIn,
+    engine: &UserClient,
     label: &KeyLabel,
     alias: Option<&AliasName>,
     force: bool,
-) -> Result<Answer, Failure> {
+) -> Result<Output, CliError> {
     let key = engine.call(&ListKeyVersions { key: KeySelector::Label(label.clone()) })?;
     let first = key.versions.first().map_or(key.current.id, |version| version.id);
     let id = match label.as_str().split_once('/').map(|(area, rest)| (area, rest.parse())) {
@@ -138,7 +138,7 @@ fn adopt(
         Some(("kms" | "sigv4", _)) => {
             return Err(declined("hsm-kms needs this key for itself", "name another key"));
         }
-        // The same each time, because approvers of the new label have signed it.
+        // The id must be deterministic, because approvers may already have signed the new label.
         _ => Uuid::from_random(first.0),
     };
     if KeySpec::of(&key.current).is_none() || key.current.quorum_usage > 1 {
@@ -148,7 +148,8 @@ fn adopt(
              28, 32, 48 or 64 bytes that signs, without a quorum for its use",
         ));
     }
-    // Transit's ciphertexts name versions by numbers, which would shift when an old one goes.
+    // Transit ciphertexts refer to versions by number, which would shift if an old one were
+    // deleted.
     if let [.., older, _] = key.versions[..]
         && engine.call(&FindKey { key: KeySelector::Id(older.id) })?.retired_until
             != Some(KEPT_FOR_EVER)
@@ -180,5 +181,5 @@ fn adopt(
         records::create(engine, &Alias::new(name.clone(), id, records::now()))?;
     }
     let done = format!("{label} is the KMS key {id}, and has the label {}", id.label());
-    Ok(Answer::new(done, json!({ "key_id": id, "alias": alias })))
+    Ok(Output::new(done, json!({ "key_id": id, "alias": alias })))
 }

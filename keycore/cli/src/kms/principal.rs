@@ -1,4 +1,4 @@
-//! `hsm kms principal`.
+//! `hsm kms principal`: manages the callers of `hsm-kms` and their permissions.
 
 use clap::{Args, Subcommand};
 use hsm_kms_records::{
@@ -9,9 +9,9 @@ use keycore_wire::DeleteObject;
 use serde_json::json;
 
 use super::records::{self, declined};
-use crate::connection::{Connection, LoggedIn};
-use crate::failure::Failure;
-use crate::output::{Answer, printable, table};
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
+use crate::output::{Output, printable, table};
 
 #[derive(Subcommand)]
 pub(crate) enum PrincipalCommand {
@@ -21,14 +21,14 @@ pub(crate) enum PrincipalCommand {
     Set {
         name: PrincipalName,
         #[command(flatten)]
-        rights: Rights,
+        rights: Permissions,
     },
     /// Delete a principal that has no access keys, and that no key policy names
     Delete { name: PrincipalName },
 }
 
 #[derive(Args)]
-pub(crate) struct Rights {
+pub(crate) struct Permissions {
     /// Allowed actions, such as 'Decrypt,GenerateDataKey*', or '*'
     #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
     actions: Vec<ActionPattern>,
@@ -44,25 +44,25 @@ pub(crate) struct Rights {
 }
 
 impl PrincipalCommand {
-    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         connection.as_user(|engine| match self {
             Self::List => {
                 let all = records::list::<Principal>(engine, &Principal::in_group(""))?;
                 let all: Vec<_> = all.into_iter().map(|stored| stored.record).collect();
-                Ok(Answer::new(describe(&all), json!({ "principals": all })))
+                Ok(Output::new(describe(&all), json!({ "principals": all })))
             }
             Self::Set { name, rights } => {
-                let principal = rights.give(engine, name, true)?;
-                Ok(Answer::new(describe(core::slice::from_ref(&principal)), principal))
+                let principal = rights.apply(engine, name, true)?;
+                Ok(Output::new(describe(core::slice::from_ref(&principal)), principal))
             }
             Self::Delete { name } => delete(engine, name),
         })
     }
 }
 
-impl Rights {
-    /// Whether keys are named, and none of them can be a key of XKS.
-    pub(super) fn names_no_external_key(&self) -> bool {
+impl Permissions {
+    /// Returns whether `--keys` is given but can't match any XKS key.
+    pub(super) fn excludes_external_keys(&self) -> bool {
         let is_external = |keys: String| keys == "*" || keys.starts_with("xks/");
         !self.keys.is_empty() && !self.keys.iter().map(ToString::to_string).any(is_external)
     }
@@ -72,22 +72,23 @@ impl Rights {
         !self.aws_principals.is_empty() || !self.via_services.is_empty()
     }
 
-    /// Makes the principal if there is none. One that exists is changed only if `may_replace`.
-    pub(super) fn give(
+    /// Creates the principal if it is missing. An existing one is only changed if `may_replace` is
+    /// set.
+    pub(super) fn apply(
         &self,
-        engine: &LoggedIn,
+        engine: &UserClient,
         name: &PrincipalName,
         may_replace: bool,
-    ) -> Result<Principal, Failure> {
+    ) -> Result<Principal, CliError> {
         let Some(mut stored) = records::find::<Principal>(engine, name.as_str())? else {
             return self.create(engine, name);
         };
         let before = json!(stored.record);
         let Principal { actions, keys, aws_principals, via_services, .. } = &mut stored.record;
-        replace_if_named(actions, &self.actions);
-        replace_if_named(keys, &self.keys);
-        replace_if_named(aws_principals, &self.aws_principals);
-        replace_if_named(via_services, &self.via_services);
+        replace_if_given(actions, &self.actions);
+        replace_if_given(keys, &self.keys);
+        replace_if_given(aws_principals, &self.aws_principals);
+        replace_if_given(via_services, &self.via_services);
         if json!(stored.record) != before {
             if !may_replace {
                 let advice = "choose another name, or change them with hsm kms principal set";
@@ -98,9 +99,9 @@ impl Rights {
         Ok(stored.record)
     }
 
-    fn create(&self, engine: &LoggedIn, name: &PrincipalName) -> Result<Principal, Failure> {
+    fn create(&self, engine: &UserClient, name: &PrincipalName) -> Result<Principal, CliError> {
         if self.actions.is_empty() || self.keys.is_empty() {
-            return Err(Failure::Usage(format!(
+            return Err(CliError::Usage(format!(
                 "{name} is a new principal: specify its permissions, such as --actions \
                  Encrypt,Decrypt --keys 'alias/{name}-*'"
             )));
@@ -116,16 +117,16 @@ impl Rights {
     }
 }
 
-fn replace_if_named<T: Clone>(old: &mut Vec<T>, named: &[T]) {
+fn replace_if_given<T: Clone>(old: &mut Vec<T>, named: &[T]) {
     if !named.is_empty() {
         named.clone_into(old);
     }
 }
 
-fn delete(engine: &LoggedIn, name: &PrincipalName) -> Result<Answer, Failure> {
+fn delete(engine: &UserClient, name: &PrincipalName) -> Result<Output, CliError> {
     let found = records::find::<Principal>(engine, name.as_str())?
         .ok_or_else(|| declined("there is no such principal", "see hsm kms principal list"))?;
-    // They would be valid again for the next principal of this name.
+    // Remaining access keys would be valid for the next principal with this name.
     let access_keys = records::list::<AccessKey>(engine, &AccessKey::in_group(""))?;
     if access_keys.iter().any(|stored| stored.record.principal == *name) {
         let advice = "see hsm kms access-key list, and delete them first";
@@ -134,7 +135,7 @@ fn delete(engine: &LoggedIn, name: &PrincipalName) -> Result<Answer, Failure> {
     for Stored { record: key, .. } in records::list::<KeyRecord>(engine, &KeyRecord::in_group(""))?
     {
         if key.policy.iter().flat_map(Policy::principals).any(|(_, user)| user == Some(name)) {
-            return Err(Failure::Usage(format!(
+            return Err(CliError::Usage(format!(
                 "the policy of the key {} names {name}, and would apply to the next principal of \
                  this name: change the policy first",
                 key.id
@@ -142,7 +143,7 @@ fn delete(engine: &LoggedIn, name: &PrincipalName) -> Result<Answer, Failure> {
         }
     }
     engine.call(&DeleteObject { object: found.object })?;
-    Ok(Answer::new(format!("deleted the principal {name}"), found.record))
+    Ok(Output::new(format!("deleted the principal {name}"), found.record))
 }
 
 fn describe(principals: &[Principal]) -> String {

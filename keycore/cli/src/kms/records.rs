@@ -5,46 +5,49 @@ use std::time::SystemTime;
 use hsm_kms_records::{Record, Stored};
 use keycore_wire::{ObjectsWanted, RefusalCode, UnixMillis};
 
-use crate::connection::LoggedIn;
-use crate::failure::Failure;
+use crate::connection::UserClient;
+use crate::error::CliError;
 use crate::query::list_objects;
 
-/// Sorted by name.
+/// Lists records, sorted by name.
 pub(super) fn list<R: Record>(
-    engine: &LoggedIn,
+    engine: &UserClient,
     which: &ObjectsWanted,
-) -> Result<Vec<Stored<R>>, Failure> {
+) -> Result<Vec<Stored<R>>, CliError> {
     let found = Stored::<R>::among(&list_objects(engine, which)?).collect::<Result<Vec<_>, _>>();
-    let mut found = found.map_err(|error| Failure::Usage(error.to_string()))?;
+    let mut found = found.map_err(|error| CliError::Usage(error.to_string()))?;
     found.sort_by_cached_key(|stored| stored.record.name());
     Ok(found)
 }
 
-pub(super) fn find<R: Record>(engine: &LoggedIn, name: &str) -> Result<Option<Stored<R>>, Failure> {
+pub(super) fn find<R: Record>(
+    engine: &UserClient,
+    name: &str,
+) -> Result<Option<Stored<R>>, CliError> {
     Ok(list(engine, &R::named(name))?.pop())
 }
 
-pub(super) fn create(engine: &LoggedIn, record: &impl Record) -> Result<(), Failure> {
+pub(super) fn create(engine: &UserClient, record: &impl Record) -> Result<(), CliError> {
     let creation = record.creation();
-    match unless(RefusalCode::AlreadyExists, engine.call(&creation))? {
-        Some(made) if made.content == creation.content => Ok(()),
+    match ignore_refusal(RefusalCode::AlreadyExists, engine.call(&creation))? {
+        Some(created) if created.content == creation.content => Ok(()),
         _ => Err(declined("another program has taken this name meanwhile", "try again")),
     }
 }
 
 /// Turns one expected refusal into `None`.
-pub(super) fn unless<T>(
+pub(super) fn ignore_refusal<T>(
     code: RefusalCode,
-    result: Result<T, Failure>,
-) -> Result<Option<T>, Failure> {
+    result: Result<T, CliError>,
+) -> Result<Option<T>, CliError> {
     match result {
         Err(failure) if failure.is_refusal(code) => Ok(None),
         other => other.map(Some),
     }
 }
 
-pub(super) fn declined(what: &'static str, advice: &'static str) -> Failure {
-    Failure::Declined { what, advice: Some(advice) }
+pub(super) fn declined(what: &'static str, advice: &'static str) -> CliError {
+    CliError::Declined { what, advice: Some(advice) }
 }
 
 pub(super) fn now() -> UnixMillis {

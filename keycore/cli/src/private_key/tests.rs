@@ -1,3 +1,5 @@
+//! Tests of private key parsing and conversion.
+
 use p256::pkcs8::{DecodePrivateKey, EncodePrivateKey, LineEnding};
 use p256::{NistP256, elliptic_curve::SecretKey};
 use p384::NistP384;
@@ -16,7 +18,7 @@ fn p256() -> SecretKey<NistP256> {
 }
 
 #[test]
-fn pkcs8_is_taken_as_it_is() {
+fn pkcs8_is_passed_through() {
     let key = p256();
     let file = key.to_pkcs8_pem(LineEnding::LF).unwrap();
     assert_eq!(convert(file.as_bytes()).unwrap().expose(), key.to_pkcs8_der().unwrap().as_bytes());
@@ -60,7 +62,7 @@ fn older_rsa_files_become_pkcs8_of_the_same_key() {
 }
 
 #[test]
-fn encrypted_keys_are_refused_with_the_way_out() {
+fn encrypted_keys_are_rejected_with_advice() {
     let legacy = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n\
                   DEK-Info: AES-128-CBC,00\n\nAAAA\n\
                   -----END RSA PRIVATE KEY-----\n";
@@ -72,7 +74,7 @@ fn encrypted_keys_are_refused_with_the_way_out() {
 }
 
 #[test]
-fn what_holds_no_single_key_is_refused() {
+fn files_without_exactly_one_valid_key_are_rejected() {
     let key = p256().to_pkcs8_pem(LineEnding::LF).unwrap();
     for (file, problem) in [
         (String::new(), "it is empty"),
@@ -92,7 +94,7 @@ fn what_holds_no_single_key_is_refused() {
 }
 
 #[test]
-fn a_key_is_read_however_it_was_saved() {
+fn keys_are_read_in_any_encoding() {
     let key = p256();
     let (pkcs8, text) = (key.to_pkcs8_der().unwrap(), key.to_pkcs8_pem(LineEnding::LF).unwrap());
     let sec1 = sec1(&key.to_bytes(), "1.2.840.10045.3.1.7");
@@ -112,7 +114,7 @@ fn a_key_is_read_however_it_was_saved() {
 
 #[test]
 #[ignore = "needs ssh-keygen"]
-fn keys_of_openssh_are_read() {
+fn openssh_keys_are_read() {
     let directory = tempfile::tempdir().unwrap();
     let make = |kind: &str, bits: &str, password: &str| {
         let path = directory.path().join(format!("{kind}{bits}{password}"));

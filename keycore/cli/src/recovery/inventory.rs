@@ -34,7 +34,7 @@ pub(super) struct Finding {
 }
 
 /// Returns the findings for a user's `keys`, their shares, and the user's objects.
-pub(super) fn take(
+pub(super) fn collect(
     mut client: Client,
     user: &UserInfo,
     keys: &[KeyInfo],
@@ -126,7 +126,7 @@ impl Inventory<'_> {
         }
         if let Some(successor) = self.successors.get(&id).filter(|key| key.created_at >= self.since)
         {
-            // The key is the owner's, and certificates may still depend on it.
+            // The key predates the compromise, and certificates may still depend on it.
             finding.is_recent = true;
             finding.remove.clear();
             finding.details.push(format!("rotated on {}", timestamp(successor.created_at)));
@@ -219,7 +219,7 @@ impl Inventory<'_> {
             finding.details.push("another object has the same label".to_owned());
         }
         let Some(site) = StoredSite::of(content) else { return finding };
-        // `site remove` reaches the proxies at once, but it selects objects by their label.
+        // `site remove` takes effect on the proxies immediately, but it selects objects by label.
         let name = site.name.as_str();
         if has_unique_label && StoredSite::label(name).as_ref() == Some(&content.label) {
             finding.remove = vec![format!("{} site remove {}", self.hsm, operand(name))];

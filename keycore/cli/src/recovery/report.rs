@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use super::inventory::Finding;
 use super::tickets::TicketKeys;
-use crate::failure::Failure;
-use crate::output::{Answer, printable, timestamp};
+use crate::error::CliError;
+use crate::output::{Output, printable, timestamp};
 
 /// The operations by which a crypto user changes or deletes existing keys and objects.
 const CHANGES: [&str; 10] = [
@@ -31,22 +31,22 @@ pub(super) struct Report<'a> {
 }
 
 impl Report<'_> {
-    pub(super) fn answer(&self) -> Answer {
+    pub(super) fn to_output(&self) -> Output {
         let name = &self.user.name;
-        let mut answer = Answer::new(self.text(), self.json());
+        let mut output = Output::new(self.text(), self.json());
         if self.user.peer_uid.is_some() || !self.user.password {
-            answer = answer.note(format!(
+            output = output.note(format!(
                 "{name} can still log in by uid. If the intruder can run a process with that uid, \
                  remove it on that machine (hsm user set-peer-uid NAME --none) and run this \
                  command again."
             ));
         }
         if self.tickets.remaining.is_empty() {
-            return answer;
+            return output;
         }
         let note = "Some ticket keys could not be deleted. Proxies of this release do not use \
                     them: in those periods, each proxy has its own key.";
-        answer.note(note).incomplete(Failure::REFUSED)
+        output.note(note).incomplete(CliError::REFUSED)
     }
 
     fn text(&self) -> String {

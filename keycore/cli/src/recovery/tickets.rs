@@ -30,13 +30,13 @@ impl TicketKeys {
         for key in tickets.iter().filter(|key| !key.attributes.has(Attribute::Destroyable)) {
             let change = AttributeChange::Set(Attribute::Destroyable, true);
             // If this is refused, the deletion below is refused too, and reports why.
-            refusal_of(client.call(&SetAttribute { key: key.id, change }))?;
+            refusal_reason(client.call(&SetAttribute { key: key.id, change }))?;
         }
         let ids: HashSet<_> = tickets.iter().map(|key| key.id).collect();
         self.remaining.clear();
         self.scheduled.retain(|key| !ids.contains(&key.id));
         for key in tickets {
-            match refusal_of(client.call(&DeleteKey { key: key.id }))? {
+            match refusal_reason(client.call(&DeleteKey { key: key.id }))? {
                 None => self.deleted.push(key),
                 Some(reason) => self.retire(client, key, &ids, reason)?,
             }
@@ -44,8 +44,8 @@ impl TicketKeys {
         Ok(others)
     }
 
-    /// Handles a key that can't be deleted by itself: schedules the deletion of all its versions,
-    /// or else disables them.
+    /// Handles a key version that can't be deleted individually: schedules the deletion of all
+    /// versions, or else disables them.
     fn retire(
         &mut self,
         client: &mut Client,
@@ -56,7 +56,7 @@ impl TicketKeys {
         let found = match client.call(&ListKeyVersions { key: KeySelector::Id(key.id) }) {
             Ok(found) => found,
             Err(error) => {
-                match refusal_of::<()>(Err(error))? {
+                match refusal_reason::<()>(Err(error))? {
                     None => self.deleted.push(key),
                     Some(_) => self.remaining.push((key, reason)),
                 }
@@ -75,7 +75,8 @@ impl TicketKeys {
             let cancel = SetKeyState { key: newest, change: StateChange::CancelDeletion, seen };
             seen = client.call(&cancel).map_or(seen, |canceled| canceled.revision);
         }
-        let mut set = |change| refusal_of(client.call(&SetKeyState { key: newest, change, seen }));
+        let mut set =
+            |change| refusal_reason(client.call(&SetKeyState { key: newest, change, seen }));
         match set(StateChange::ScheduleDeletion { after_secs: 0 })? {
             None => self.scheduled.push(key),
             Some(reason) => {
@@ -97,7 +98,7 @@ fn is_ticket_key(key: &KeyInfo) -> bool {
 
 /// Returns the reason if the engine refused a change of this particular key. A key that no longer
 /// exists counts as success.
-fn refusal_of<T>(reply: Result<T, Error>) -> Result<Option<String>, Error> {
+fn refusal_reason<T>(reply: Result<T, Error>) -> Result<Option<String>, Error> {
     match reply {
         Ok(_) => Ok(None),
         Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(None),

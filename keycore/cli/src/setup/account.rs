@@ -1,4 +1,4 @@
-//! The users of the system that the services run as.
+//! The system users that the services run as.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -11,11 +11,11 @@ use super::files;
 use super::program::{command, query, run};
 use super::report::Report;
 use super::trust::{Kind, Owners};
-use crate::failure::Failure;
+use crate::error::CliError;
 
-const BY_HAND: &str = "create the user as in section 1 of docs/operations.md";
+const MANUAL_ADVICE: &str = "create the user as in section 1 of docs/operations.md";
 
-/// A user of the system, with a group of the same name.
+/// A system user, with a group of the same name.
 pub(super) struct Account {
     pub(super) name: &'static str,
     pub(super) uid: u32,
@@ -24,12 +24,12 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// Finds or makes the user, as a member of the group of `member_of`.
+    /// Finds or creates the user, and adds it to the group of `member_of`.
     pub(super) fn ensure(
         name: &'static str,
         member_of: Option<&Self>,
         report: &Report,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CliError> {
         if Self::find(name).is_some() {
             report.kept(format_args!("system user {name}"));
         } else {
@@ -37,21 +37,24 @@ impl Account {
             let group: &[&str] = if has_group { &["--gid", name] } else { &["--user-group"] };
             let mut add = command("useradd");
             add.args(["--system", "--shell", "/usr/sbin/nologin"]).args(group).arg(name);
-            run(&mut add, BY_HAND)?;
-            report.made(format_args!("system user {name}"));
+            run(&mut add, MANUAL_ADVICE)?;
+            report.created(format_args!("system user {name}"));
         }
         let mut account = Self::find(name).ok_or_else(|| {
-            Failure::setup(Failure::REFUSED, format!("id(1) knows no user {name}"), BY_HAND)
+            CliError::setup(CliError::REFUSED, format!("id(1) knows no user {name}"), MANUAL_ADVICE)
         })?;
         if let Some(other) = member_of.filter(|other| !account.groups.contains(&other.gid)) {
-            run(command("usermod").args(["--append", "--groups", other.name, name]), BY_HAND)?;
+            run(
+                command("usermod").args(["--append", "--groups", other.name, name]),
+                MANUAL_ADVICE,
+            )?;
             account.groups.push(other.gid);
-            report.made(format_args!("{name} a member of the group {}", other.name));
+            report.created(format_args!("{name} a member of the group {}", other.name));
         }
         Ok(account)
     }
 
-    /// Asks id(1), which also knows the users of a directory service.
+    /// Looks the user up with id(1), which also covers directory services.
     fn find(name: &'static str) -> Option<Self> {
         let id = |option| query("id", &[option, name]);
         Some(Self {
@@ -67,8 +70,8 @@ impl Account {
         Owners::operators().with_service(self.uid)
     }
 
-    /// Makes a directory of this user. One that has content stays as it is.
-    pub(super) fn ensure_directory(&self, path: &Path, mode: u32) -> Result<(), Failure> {
+    /// Creates a directory that belongs to this user. A non-empty one is only checked.
+    pub(super) fn ensure_directory(&self, path: &Path, mode: u32) -> Result<(), CliError> {
         if self.owners().check(path, Kind::Directory)?.is_none() && !files::exists(path) {
             fs::create_dir_all(path.parent().unwrap_or(path))
                 .and_then(|()| DirBuilder::new().mode(mode).create(path))
@@ -76,37 +79,37 @@ impl Account {
         }
         let is_empty = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
         if is_empty {
-            self.take_from_root(path, Kind::Directory)
+            self.chown_from_root(path, Kind::Directory)
         } else {
             self.owners().check(path, Kind::Directory).map(drop)
         }
     }
 
-    /// Makes this user the owner of a file, if root is.
-    pub(super) fn take_from_root(&self, path: &Path, kind: Kind) -> Result<(), Failure> {
+    /// Transfers a file to this user if it belongs to root.
+    pub(super) fn chown_from_root(&self, path: &Path, kind: Kind) -> Result<(), CliError> {
         self.owners().chown_from_root(path, kind, (self.uid, self.gid))
     }
 
-    /// Runs `work` on a thread whose connections the engines see as this user's.
+    /// Runs `work` on a thread with this user's uid, so that the engines see it as the peer.
     ///
-    /// On Linux each thread has its own rights. Only the effective uid changes, so that processes
-    /// of this user can neither signal nor trace `hsm`.
-    pub(super) fn act<T: Send>(
+    /// On Linux each thread has its own credentials. Only the effective uid changes, so that
+    /// processes of this user can neither signal nor trace `hsm`.
+    pub(super) fn impersonate<T: Send>(
         &self,
-        work: impl FnOnce() -> Result<T, Failure> + Send,
-    ) -> Result<T, Failure> {
+        work: impl FnOnce() -> Result<T, CliError> + Send,
+    ) -> Result<T, CliError> {
         let groups: Vec<_> = self.groups.iter().copied().map(Gid::from_raw).collect();
         let as_user = || {
             set_thread_groups(&groups)
                 .and_then(|()| set_thread_res_uid(None, Uid::from_raw(self.uid), None))
                 .map_err(|error| {
-                    Failure::setup(
-                        Failure::PERMISSION,
+                    CliError::setup(
+                        CliError::PERMISSION,
                         format!("can't act as {}: {error}", self.name),
                         "in a container, root needs CAP_SETUID and CAP_SETGID",
                     )
                 })?;
-            // The change of user has set this back to the system's default.
+            // Changing the uid has reset the dumpable flag.
             let _ = keycore_service::lockdown::protect_memory();
             work()
         };

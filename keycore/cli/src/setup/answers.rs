@@ -1,4 +1,4 @@
-//! What the operator wants, as the file of answers says it.
+//! Parses and validates the answers file.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -9,20 +9,20 @@ use serde::Deserialize;
 use toml::{Table, Value};
 
 use super::files;
-use crate::failure::Failure;
+use crate::error::CliError;
 
 pub(super) const DEFAULT_ADMIN: &str = "admin";
 
 /// The certificate of the private CA.
 pub(super) const CA_FILE: &str = "/etc/hsm-proxy/ca.pem";
 
-/// Answers that fit together.
+/// Validated answers.
 pub(super) struct Answers {
-    /// The file that they are from.
+    /// The file that they were read from.
     pub(super) path: PathBuf,
     /// Never empty.
     pub(super) hosts: Vec<DnsName>,
-    /// Checked by the proxy, which knows its forms.
+    /// The upstream, which the proxy validates.
     pub(super) to: String,
     pub(super) source: Source,
     pub(super) admin: UserName,
@@ -34,7 +34,7 @@ pub(super) struct Answers {
 
 /// Where the site's certificate comes from.
 pub(super) enum Source {
-    /// With the proxy's table `[acme]`.
+    /// ACME, with the content of the proxy's `[acme]` table.
     Acme(Table),
     OwnCa {
         password_file: Option<PathBuf>,
@@ -46,34 +46,34 @@ pub(super) enum Source {
 }
 
 impl Answers {
-    pub(super) fn read(path: &Path) -> Result<Self, Failure> {
-        let invalid = |problem: &str| Failure::Content {
+    pub(super) fn read(path: &Path) -> Result<Self, CliError> {
+        let invalid = |problem: &str| CliError::Content {
             path: path.to_owned(),
             problem: problem.to_owned(),
             advice: Some("docs/setup.md explains the answers".to_owned()),
         };
-        let written: Written = files::read_toml(path)?;
+        let parsed: AnswersFile = files::read_toml(path)?;
         let absolute = std::path::absolute(path)
-            .map_err(|source| Failure::Read { path: path.to_owned(), source })?;
+            .map_err(|source| CliError::Read { path: path.to_owned(), source })?;
         let beside = |file: PathBuf| absolute.with_file_name(file);
 
-        let hosts = written.host.names().iter().map(|name| name.parse::<DnsName>());
+        let hosts = parsed.host.names().iter().map(|name| name.parse::<DnsName>());
         let hosts = hosts.collect::<Result<Vec<_>, _>>();
         let hosts = hosts.map_err(|error| invalid(&format!("`host`: {error}")))?;
         if !(1..=ServerNames::MAX).contains(&hosts.len()) {
             return Err(invalid(&format!("`host` has 1 to {} names", ServerNames::MAX)));
         }
-        if written.listen.as_ref().is_some_and(|listen| {
+        if parsed.listen.as_ref().is_some_and(|listen| {
             listen.is_empty() || listen.iter().any(|address| address.port() == 0)
         }) {
             return Err(invalid("`listen` needs an address, and ports other than 0"));
         }
-        if let Some(key) = written.key_of_another_source() {
+        if let Some(key) = parsed.conflicting_key() {
             return Err(invalid(&format!("`{key}` can't be combined with this `certificate`")));
         }
-        let source = match written.certificate {
+        let source = match parsed.certificate {
             SourceName::Acme => {
-                let acme = written.acme.unwrap_or_default();
+                let acme = parsed.acme.unwrap_or_default();
                 if hosts.iter().any(is_wildcard) {
                     return Err(invalid(
                         "setup can't order wildcard certificates, which need DNS \
@@ -88,36 +88,36 @@ impl Answers {
                 Source::Acme(acme)
             }
             SourceName::OwnCa => {
-                Source::OwnCa { password_file: written.ca_password_file.map(beside) }
+                Source::OwnCa { password_file: parsed.ca_password_file.map(beside) }
             }
             SourceName::Files => {
-                let (certificate, key) = written
+                let (certificate, key) = parsed
                     .certificate_file
-                    .zip(written.key_file)
+                    .zip(parsed.key_file)
                     .ok_or_else(|| invalid("\"files\" needs `certificate-file` and `key-file`"))?;
                 Source::Files { certificate: beside(certificate), key: beside(key) }
             }
         };
-        let admin = written.admin.as_deref().unwrap_or(DEFAULT_ADMIN).parse();
+        let admin = parsed.admin.as_deref().unwrap_or(DEFAULT_ADMIN).parse();
         Ok(Self {
             path: path.to_owned(),
             hosts,
-            to: written.to,
+            to: parsed.to,
             source,
             admin: admin.map_err(|error| invalid(&format!("`admin`: {error}")))?,
-            admin_password_file: written.admin_password_file.map(beside),
-            listen: written.listen,
-            redirect_listen: written.redirect_listen,
-            admin_listen: written.admin_listen,
+            admin_password_file: parsed.admin_password_file.map(beside),
+            listen: parsed.listen,
+            redirect_listen: parsed.redirect_listen,
+            admin_listen: parsed.admin_listen,
         })
     }
 
-    /// The name of the site's file and key: its first host, with `_` for a wildcard.
+    /// Returns the name for the site's file and key: its first host, with `_` for a wildcard.
     pub(super) fn site_name(&self) -> String {
         self.hosts[0].as_str().replace('*', "_")
     }
 
-    /// Where the proxy finds a certificate that does not come by ACME.
+    /// Returns the path of the site's certificate, unless it comes from ACME.
     pub(super) fn certificate_path(&self) -> PathBuf {
         let path = PathBuf::from(format!("/etc/hsm-proxy/{}.pem", self.site_name()));
         // No DNS name contains `+`, so this is not the file of another site.
@@ -129,7 +129,7 @@ pub(super) fn is_wildcard(host: &DnsName) -> bool {
     host.as_str().starts_with('*')
 }
 
-/// The value of a key `host`, here and in the proxy's configuration.
+/// The value of a `host` key, here and in the proxy's configuration.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "`host` is a name in quotes, or an array of them")]
 pub(super) enum Hosts {
@@ -148,7 +148,7 @@ impl Hosts {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-struct Written {
+struct AnswersFile {
     host: Hosts,
     to: String,
     certificate: SourceName,
@@ -164,8 +164,8 @@ struct Written {
     acme: Option<Table>,
 }
 
-impl Written {
-    fn key_of_another_source(&self) -> Option<&'static str> {
+impl AnswersFile {
+    fn conflicting_key(&self) -> Option<&'static str> {
         let keys = [
             ("acme", self.acme.is_some(), SourceName::Acme),
             ("ca-password-file", self.ca_password_file.is_some(), SourceName::OwnCa),
@@ -191,14 +191,14 @@ mod tests {
 
     const GOOD: &str = "host = '*.Example.org'\nto = 'unix:/a'\ncertificate = 'own-ca'\n";
 
-    fn read(content: impl AsRef<[u8]>) -> Result<Answers, Failure> {
+    fn read(content: impl AsRef<[u8]>) -> Result<Answers, CliError> {
         let file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
         std::fs::write(&file, content).unwrap();
         Answers::read(file.path())
     }
 
     #[test]
-    fn a_file_from_windows_is_read_and_paths_begin_beside_it() {
+    fn utf16_file_is_read_and_paths_are_relative_to_it() {
         let text = format!("\u{feff}{GOOD}admin-password-file = 'a/b'\n").replace('\n', "\r\n");
         let bytes: Vec<_> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let answers = read(bytes).unwrap();
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named_and_no_password_is_quoted() {
+    fn errors_name_the_problem_without_quoting_passwords() {
         for (text, expected) in [
             (String::new(), "missing field `host`"),
             (format!("{GOOD}admin-password = 'hunter2'"), "line 4: unknown field"),
@@ -229,8 +229,11 @@ mod tests {
             (GOOD.replace("own-ca", "acme"), "wildcard"),
             (GOOD.replace("own-ca", "acme").replace("*.", ""), "terms-agreed"),
         ] {
-            let said = read(&text).err().unwrap().text();
-            assert!(said.contains(expected) && !said.contains("hunter2"), "{text}\n{said}");
+            let message = read(&text).err().unwrap().text();
+            assert!(
+                message.contains(expected) && !message.contains("hunter2"),
+                "{text}\n{message}"
+            );
         }
     }
 }

@@ -16,11 +16,11 @@ use rustls::pki_types::PrivateKeyDer;
 use time::OffsetDateTime;
 
 use super::answers::{Answers, CA_FILE, Source};
-use super::cluster::{Cluster, Person, Session};
+use super::cluster::{Cluster, PasswordUser, Session};
 use super::report::Report;
 use super::trust::Kind;
 use super::{files, handshake};
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::{cert, file, private_key};
 
@@ -28,16 +28,16 @@ const CA_KEY: &str = "site-ca";
 const CA_DAYS: u32 = 3650;
 const SITE_DAYS: u32 = 365;
 
-/// Longest file of certificates that is read, in bytes.
-const LONGEST: usize = 256 * 1024;
+/// The maximum length of a certificate file, in bytes.
+const MAX_FILE_LEN: usize = 256 * 1024;
 
-/// With ACME there is nothing to do: the proxy makes the key, and orders the certificate.
+/// Ensures that the site has a key and a certificate. With ACME, the proxy creates both itself.
 pub(super) fn ensure(
     cluster: &Cluster<'_>,
     answers: &Answers,
     ca_password: Option<Secret>,
     report: &Report,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let path = answers.certificate_path();
     if let Source::Files { certificate, key } = &answers.source {
         let source = if files::exists(&path) { &path } else { certificate };
@@ -51,7 +51,7 @@ pub(super) fn ensure(
             let key = key.display();
             report.warn(format_args!("destroy {key} and its copies when nothing else needs them"));
         }
-    } else if let Some(ca) = Person::ca(answers) {
+    } else if let Some(ca) = PasswordUser::ca(answers) {
         files::ensure(&path, files::PUBLIC, report, || {
             issue(cluster, answers, &ca, ca_password.map_or_else(|| ca.password(), Ok)?)
         })?;
@@ -60,8 +60,8 @@ pub(super) fn ensure(
     Ok(())
 }
 
-/// Warns if a kept certificate is for a key that may have a copy outside the engines.
-fn warn_unless_confined(cluster: &Cluster<'_>, path: &Path) -> Result<(), Failure> {
+/// Warns if an existing certificate is for a key that may have a copy outside the engines.
+fn warn_unless_confined(cluster: &Cluster<'_>, path: &Path) -> Result<(), CliError> {
     // `hsm-proxy check` reports a file that can't be used.
     let Some(public) = read_chain(path).ok().and_then(|chain| chain.public_key().ok()) else {
         return Ok(());
@@ -74,13 +74,13 @@ fn warn_unless_confined(cluster: &Cluster<'_>, path: &Path) -> Result<(), Failur
     Ok(())
 }
 
-/// Has the CA certify the site's key. Returns the chain in PEM.
+/// Issues the site's certificate from the private CA. Returns the chain in PEM.
 fn issue(
     cluster: &Cluster<'_>,
     answers: &Answers,
-    ca: &Person<'_>,
+    ca: &PasswordUser<'_>,
     password: Secret,
-) -> Result<String, Failure> {
+) -> Result<String, CliError> {
     let report = cluster.report;
     let site_key = cluster.as_proxy(|session| {
         let key = ensure_key(session, &answers.site_name(), Attributes::TLS_SERVER, report)?;
@@ -90,18 +90,18 @@ fn issue(
     })?;
     let names = ServerNames::new(answers.hosts.iter().cloned().map(AlternativeName::Dns));
     let profile = ServerProfile::new(names.map_err(hsm_certs::Error::from)?, valid_for(SITE_DAYS)?);
-    cluster.as_person(ca, password, |session| {
+    cluster.as_password_user(ca, password, |session| {
         let key = ensure_key(session, CA_KEY, Attributes::SIGN, report)?;
         let path = Path::new(CA_FILE);
-        files::ensure(path, files::PUBLIC, report, || Ok(make_ca(&key)?.pem()))?;
+        files::ensure(path, files::PUBLIC, report, || Ok(create_ca(&key)?.pem()))?;
         report.warn(format_args!("clients need {CA_FILE} to trust the site"));
         let issuer = cert::read(files::trusted(path, Kind::File)?, |pem| Issuer::new(pem, &key))?;
         Ok(issuer.issue(&site_key, &profile)?.chain_pem())
     })
 }
 
-fn make_ca(key: &RemoteKey<'_>) -> Result<Certificate, hsm_certs::Error> {
-    // A client may trust the CAs of several machines, and tells them apart by their names.
+fn create_ca(key: &RemoteKey<'_>) -> Result<Certificate, hsm_certs::Error> {
+    // A client may trust the CAs of several machines, so each needs a unique name.
     let name = format!("hsm-proxy CA {}", key.info().id).parse()?;
     root_ca(key, &CaProfile { path_length: Some(0), ..CaProfile::new(name, valid_for(CA_DAYS)?) })
 }
@@ -110,13 +110,13 @@ fn valid_for(days: u32) -> Result<Validity, hsm_certs::Error> {
     Ok(Validity::starting(OffsetDateTime::now_utc(), Days::new(days)?))
 }
 
-/// Finds the user's key of this name, or makes one on P-256.
+/// Finds the user's key with this name, or generates a P-256 key.
 fn ensure_key<'a>(
     session: &'a Session,
     name: &str,
     usage: Attributes,
     report: &Report,
-) -> Result<RemoteKey<'a>, Failure> {
+) -> Result<RemoteKey<'a>, CliError> {
     let label = label(name);
     if find(session, KeySelector::Label(label.clone()))?.is_some() {
         report.kept(format_args!("key {label}"));
@@ -126,26 +126,28 @@ fn ensure_key<'a>(
             algorithm: KeyAlgorithm::P256,
             template: KeyTemplate::new(label.clone(), usage),
         });
-        report.made_unless(RefusalCode::AlreadyExists, outcome, format!("key {label}"))?;
+        report.record_creation(RefusalCode::AlreadyExists, outcome, format!("key {label}"))?;
     }
     Ok(RemoteKey::load(session, KeySelector::Label(label))?)
 }
 
-/// Brings the key of a certificate into the engines. If it is there, its file is not needed.
+/// Imports a certificate's key. The key file is not needed if the engines already have the key.
 fn import(
     cluster: &Cluster<'_>,
     answers: &Answers,
     certificate: &Path,
     key: &Path,
-) -> Result<Certificate, Failure> {
-    let unfit = |path: &Path, problem| Failure::Content {
+) -> Result<Certificate, CliError> {
+    let invalid = |path: &Path, problem| CliError::Content {
         path: path.to_owned(),
         problem,
         advice: Some(format!("look at the names and files in {}", answers.path.display())),
     };
     let chain = read_chain(certificate)?;
-    if let Some(host) = answers.hosts.iter().find(|host| !handshake::is_for(chain.der(), host)) {
-        return Err(unfit(certificate, format!("its first certificate is not for {host}")));
+    if let Some(host) =
+        answers.hosts.iter().find(|host| !handshake::is_valid_for(chain.der(), host))
+    {
+        return Err(invalid(certificate, format!("its first certificate is not for {host}")));
     }
     let spki = chain.public_key()?.spki();
     let hash = SpkiSha256(sha256(&spki));
@@ -154,11 +156,11 @@ fn import(
         return Ok(chain);
     }
     let pkcs8 = private_key::read(files::trusted(key, Kind::File)?)?;
-    // If rustls can't read the key, the engine says what is wrong with it.
+    // If rustls can't parse the key, the engine reports the problem.
     if let Ok(parsed) = any_supported_type(&PrivateKeyDer::Pkcs8(pkcs8.expose().into()))
         && parsed.public_key().is_some_and(|public| *public != *spki)
     {
-        return Err(unfit(key, format!("it is not the key of {}", certificate.display())));
+        return Err(invalid(key, format!("it is not the key of {}", certificate.display())));
     }
     // A renewed certificate may have another key, which needs another label.
     let label = label(&format!("{}-{}", answers.site_name(), short_hash(&spki)));
@@ -169,28 +171,28 @@ fn import(
     };
     let outcome = cluster.as_proxy(|session| Ok(session.borrow_mut().call(&request)))?;
     let what = format!("key {label}, from {}", key.display());
-    cluster.report.made_unless(RefusalCode::AlreadyExists, outcome, what)?;
+    cluster.report.record_creation(RefusalCode::AlreadyExists, outcome, what)?;
     Ok(chain)
 }
 
 /// Reads the certificates of a file that may hold the private key, too.
-fn read_chain(path: &Path) -> Result<Certificate, Failure> {
-    let content = file::read_secret(files::trusted(path, Kind::File)?, LONGEST)?;
-    Certificate::from_pem(&content).map_err(|error| Failure::Content {
+fn read_chain(path: &Path) -> Result<Certificate, CliError> {
+    let content = file::read_secret(files::trusted(path, Kind::File)?, MAX_FILE_LEN)?;
+    Certificate::from_pem(&content).map_err(|error| CliError::Content {
         path: path.to_owned(),
         problem: error.to_string(),
         advice: None,
     })
 }
 
-fn find(session: &Session, key: KeySelector) -> Result<Option<KeyInfo>, Failure> {
-    match session.borrow_mut().call(&FindKey { key }).map_err(Failure::from) {
+fn find(session: &Session, key: KeySelector) -> Result<Option<KeyInfo>, CliError> {
+    match session.borrow_mut().call(&FindKey { key }).map_err(CliError::from) {
         Err(failure) if failure.is_refusal(RefusalCode::NotFound) => Ok(None),
         found => found.map(Some),
     }
 }
 
-/// A DNS name as a label. One of more than 64 characters is cut, and ends with its hash.
+/// Converts a DNS name to a label. A name over 64 characters is truncated and gets a hash suffix.
 fn label(name: &str) -> KeyLabel {
     name.parse()
         .or_else(|_| format!("{name:.55}-{}", short_hash(name.as_bytes())).parse())
@@ -212,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_names_keep_labels_of_their_own() {
+    fn long_names_get_distinct_labels() {
         assert_eq!(label("www.example.org").as_str(), "www.example.org");
         let long = "a.".repeat(100);
         assert_ne!(label(&format!("{long}org")), label(&format!("{long}net")));

@@ -1,4 +1,4 @@
-//! Section 3 of `docs/operations.md`: the cluster's users, and logins as them.
+//! Section 3 of `docs/operations.md`: creates the cluster's users, and logs in as them.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -17,7 +17,7 @@ use super::answers::{Answers, Source};
 use super::report::Report;
 use super::trust::Kind;
 use super::{engines, files};
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::password::{self, NewPassword};
 use crate::query::list_users;
@@ -35,27 +35,27 @@ pub(super) struct Cluster<'a> {
 }
 
 impl Cluster<'_> {
-    /// Makes the users that are missing. Returns the password of `ca` if that user is new, so that
-    /// it is not asked for again.
-    pub(super) fn ensure(&self, answers: &Answers) -> Result<Option<Secret>, Failure> {
-        let admin = Person::admin(answers);
-        let ca = Person::ca(answers);
+    /// Creates missing users. Returns the password of `ca` if that user is new, to avoid a second
+    /// prompt.
+    pub(super) fn ensure(&self, answers: &Answers) -> Result<Option<Secret>, CliError> {
+        let admin = PasswordUser::admin(answers);
+        let ca = PasswordUser::ca(answers);
         let crypto_users: Vec<_> =
             std::iter::once(self.proxy_user).chain(ca.iter().map(|ca| &ca.name)).collect();
         if crypto_users.contains(&&admin.name) {
             let path = answers.path.display();
             let problem = format!("{path}: `admin` can't be {}, a crypto user's name", admin.name);
-            return Err(Failure::Usage(problem));
+            return Err(CliError::Usage(problem));
         }
         let password = if self.connect()?.hello().state != ClusterState::Active {
             self.activate(&admin)?
-        } else if self.proxy_finds(&crypto_users)? {
+        } else if self.proxy_sees_users(&crypto_users)? {
             self.report.kept("the cluster's users");
             return Ok(None);
         } else {
             admin.password()?
         };
-        self.as_person(&admin, password, |session| {
+        self.as_password_user(&admin, password, |session| {
             let users = list(session)?;
             self.ensure_proxy_user(session, &users)?;
             let Some(ca) = ca.filter(|ca| users.iter().all(|user| user.name != ca.name)) else {
@@ -67,29 +67,29 @@ impl Cluster<'_> {
         })
     }
 
-    /// Runs `work` as the proxy's crypto user, and without root's rights to files.
+    /// Runs `work` as the proxy's crypto user, without root's file permissions.
     pub(super) fn as_proxy<T: Send>(
         &self,
-        work: impl FnOnce(&Session) -> Result<T, Failure> + Send,
-    ) -> Result<T, Failure> {
+        work: impl FnOnce(&Session) -> Result<T, CliError> + Send,
+    ) -> Result<T, CliError> {
         let identity = Identity::of_this_process(self.proxy_user.clone());
-        self.proxy_account.act(|| self.logged_in(&identity, work))
+        self.proxy_account.impersonate(|| self.logged_in(&identity, work))
     }
 
-    pub(super) fn as_person<T>(
+    pub(super) fn as_password_user<T>(
         &self,
-        person: &Person<'_>,
+        user: &PasswordUser<'_>,
         password: Secret,
-        work: impl FnOnce(&Session) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let Person { name, answer, .. } = person;
+        work: impl FnOnce(&Session) -> Result<T, CliError>,
+    ) -> Result<T, CliError> {
+        let PasswordUser { name, setting, .. } = user;
         match self.logged_in(&Identity::with_password(name.clone(), password), work) {
-            Err(Failure::Engine(error @ Error::Login(_))) => {
+            Err(CliError::Engine(error @ Error::Login(_))) => {
                 let advice = format!(
-                    "this step needs the password of {name} (`{answer}`); or do it by hand, as in \
+                    "this step needs the password of {name} (`{setting}`); or do it by hand, as in \
                      docs/operations.md"
                 );
-                Err(Failure::Advised { error, advice: advice.into() })
+                Err(CliError::Advised { error, advice: advice.into() })
             }
             outcome => outcome,
         }
@@ -98,34 +98,34 @@ impl Cluster<'_> {
     fn logged_in<T>(
         &self,
         identity: &Arc<Identity>,
-        work: impl FnOnce(&Session) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+        work: impl FnOnce(&Session) -> Result<T, CliError>,
+    ) -> Result<T, CliError> {
         let mut client = self.connect()?;
         client.login(identity)?;
         let session = RefCell::new(client);
         let outcome = work(&session);
-        if !outcome.as_ref().is_err_and(Failure::is_lost_connection) {
-            // A failure is ignored: the session expires anyway.
+        if !outcome.as_ref().is_err_and(CliError::is_lost_connection) {
+            // Ignore errors: the session expires anyway.
             let _ = session.borrow_mut().call(&Logout);
         }
         outcome
     }
 
-    fn connect(&self) -> Result<Client, Failure> {
+    fn connect(&self) -> Result<Client, CliError> {
         engines::connect(self.sockets, self.timeout)
     }
 
-    /// Makes the first admin, and returns its password.
-    fn activate(&self, admin: &Person<'_>) -> Result<Secret, Failure> {
+    /// Creates the first admin, and returns its password.
+    fn activate(&self, admin: &PasswordUser<'_>) -> Result<Secret, CliError> {
         let password = admin.new_password(self.report)?;
         let request = ActivateCluster { admin: admin.name.clone(), password: password.duplicate() };
         let (outcome, what) = (self.connect()?.call(&request), format!("admin {}", admin.name));
-        self.report.made_unless(RefusalCode::WrongClusterState, outcome, what)?;
+        self.report.record_creation(RefusalCode::WrongClusterState, outcome, what)?;
         Ok(password)
     }
 
-    /// Whether the proxy can log in, and all these users exist. This takes no password.
-    fn proxy_finds(&self, names: &[&UserName]) -> Result<bool, Failure> {
+    /// Returns whether the proxy can log in and all these users exist. This needs no password.
+    fn proxy_sees_users(&self, names: &[&UserName]) -> Result<bool, CliError> {
         match self.as_proxy(list) {
             Ok(users) => Ok(names.iter().all(|name| users.iter().any(|user| user.name == **name))),
             Err(failure) if failure.is_refusal(RefusalCode::BadCredentials) => Ok(false),
@@ -133,13 +133,13 @@ impl Cluster<'_> {
         }
     }
 
-    fn ensure_proxy_user(&self, admin: &Session, users: &[UserInfo]) -> Result<(), Failure> {
+    fn ensure_proxy_user(&self, admin: &Session, users: &[UserInfo]) -> Result<(), CliError> {
         let (name, uid) = (self.proxy_user, self.proxy_account.uid);
         match users.iter().find(|user| user.name == *name) {
             None => self.create(admin, name, None, Some(uid)),
             Some(user) if user.peer_uid == Some(uid) => Ok(()),
-            Some(_) => Err(Failure::setup(
-                Failure::REFUSED,
+            Some(_) => Err(CliError::setup(
+                CliError::REFUSED,
                 format!("the user {name} exists, and does not log in by the proxy's uid"),
                 format!(
                     "to give the proxy its keys: hsm user set-peer-uid {name} --peer-uid {uid}"
@@ -154,7 +154,7 @@ impl Cluster<'_> {
         name: &UserName,
         password: Option<Secret>,
         peer_uid: Option<u32>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         let outcome = admin.borrow_mut().call(&UserCreate {
             idempotency_key: idempotency_key()?,
             name: name.clone(),
@@ -162,59 +162,64 @@ impl Cluster<'_> {
             password,
             peer_uid,
         });
-        self.report.made_unless(RefusalCode::AlreadyExists, outcome, format!("crypto user {name}"))
+        self.report.record_creation(
+            RefusalCode::AlreadyExists,
+            outcome,
+            format!("crypto user {name}"),
+        )
     }
 }
 
 /// A user who logs in with a password.
-pub(super) struct Person<'a> {
+pub(super) struct PasswordUser<'a> {
     name: UserName,
     file: Option<&'a Path>,
-    /// The key of the answers that names the file.
-    answer: &'static str,
+    /// The key in the answers file that names the password file.
+    setting: &'static str,
 }
 
-impl<'a> Person<'a> {
+impl<'a> PasswordUser<'a> {
     fn admin(answers: &'a Answers) -> Self {
         let file = answers.admin_password_file.as_deref();
-        Self { name: answers.admin.clone(), file, answer: "admin-password-file" }
+        Self { name: answers.admin.clone(), file, setting: "admin-password-file" }
     }
 
-    /// The owner of the CA's key, if the certificate comes from there.
+    /// Returns the owner of the private CA's key, if the site uses that CA.
     pub(super) fn ca(answers: &'a Answers) -> Option<Self> {
         let Source::OwnCa { password_file } = &answers.source else { return None };
         let name = "ca".parse().expect("a valid name");
-        Some(Self { name, file: password_file.as_deref(), answer: "ca-password-file" })
+        Some(Self { name, file: password_file.as_deref(), setting: "ca-password-file" })
     }
 
-    pub(super) fn password(&self) -> Result<Secret, Failure> {
+    pub(super) fn password(&self) -> Result<Secret, CliError> {
         match password::given(self.trusted_file()?, None)? {
             Some(password) => Ok(password),
-            None => password::ask(&format!("Password of {}: ", self.name))
+            None => password::prompt(&format!("Password of {}: ", self.name))
                 .map_err(|failure| self.with_advice(failure)),
         }
     }
 
-    /// A random password is on the disk before the engines get it, so that it can't be lost.
-    fn new_password(&self, report: &Report) -> Result<Secret, Failure> {
+    /// Returns a new password. A generated one is saved before it is used, so that it can't be
+    /// lost.
+    fn new_password(&self, report: &Report) -> Result<Secret, CliError> {
         if let Some(path) = self.file {
             files::ensure(path, files::PRIVATE, report, files::random_secret)?;
         }
-        let read = NewPassword::in_file(self.trusted_file()?).read(self.name.as_str());
+        let read = NewPassword::from_file_or_prompt(self.trusted_file()?).read(self.name.as_str());
         read.map_err(|failure| self.with_advice(failure))
     }
 
-    fn trusted_file(&self) -> Result<Option<&'a Path>, Failure> {
+    fn trusted_file(&self) -> Result<Option<&'a Path>, CliError> {
         self.file.map(|path| files::trusted(path, Kind::Secret)).transpose()
     }
 
     /// Replaces the advice for a missing terminal, which names options of other commands.
-    fn with_advice(&self, failure: Failure) -> Failure {
-        let Failure::NotLoggedIn { what, .. } = failure else { return failure };
-        Failure::NotLoggedIn { what, advice: format!("add `{}` to the answers", self.answer) }
+    fn with_advice(&self, failure: CliError) -> CliError {
+        let CliError::NotLoggedIn { what, .. } = failure else { return failure };
+        CliError::NotLoggedIn { what, advice: format!("add `{}` to the answers", self.setting) }
     }
 }
 
-fn list(session: &Session) -> Result<Vec<UserInfo>, Failure> {
+fn list(session: &Session) -> Result<Vec<UserInfo>, CliError> {
     list_users(|page| Ok(session.borrow_mut().call(page)?))
 }

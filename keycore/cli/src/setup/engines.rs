@@ -1,4 +1,4 @@
-//! Section 2 of `docs/operations.md`: the engines' configuration, their secret and their start.
+//! Section 2 of `docs/operations.md`: configures and starts the engines.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,24 +14,24 @@ use super::program::{command, has_credentials, query, run};
 use super::report::Report;
 use super::service::Service;
 use super::trust::Kind;
-use crate::failure::Failure;
+use crate::error::CliError;
 
-/// Where the unit takes the unseal secret from.
-const UNSEAL: &str = "/etc/hsm-engine/unseal";
+/// The file from which the systemd unit loads the unseal secret.
+const UNSEAL_FILE: &str = "/etc/hsm-engine/unseal";
 
 const STATE_DIRECTORY: &str = "/var/lib/hsm-engine";
 
-/// Bounds of the size limit of each replica's audit log in a new configuration, in MiB.
+/// Bounds for each replica's audit log limit in a new configuration, in MiB.
 const MIN_AUDIT_MIB: u64 = 256;
 const MAX_AUDIT_MIB: u64 = 10_240;
 
-/// Leaves engines that run and have a cluster key. Returns the directory of their sockets.
+/// Ensures that the engines are running and have a cluster key. Returns their socket directory.
 pub(super) fn ensure(
     service: &Service<'_>,
     proxy: &Account,
     timeout: Duration,
     report: &Report,
-) -> Result<PathBuf, Failure> {
+) -> Result<PathBuf, CliError> {
     let path = service.configuration;
     files::ensure(path, files::PUBLIC, report, || {
         let lines = Settings::default().missing_lines(proxy);
@@ -47,7 +47,7 @@ pub(super) fn ensure(
     let missing = settings.missing_lines(proxy);
     if !missing.is_empty() {
         let lines = format!("# Above the first [table]. Restart engines that run.\n{missing}");
-        return Err(files::lacks(path, "lacks settings", &lines));
+        return Err(files::missing_settings(path, "lacks settings", &lines));
     }
     let sockets = settings.socket_dir.clone().unwrap_or_else(|| SOCKET_DIRECTORY.into());
     let state = settings.state_dir.as_deref().unwrap_or(Path::new(STATE_DIRECTORY));
@@ -59,7 +59,7 @@ pub(super) fn ensure(
             path.display()
         ));
     }
-    // Passwords are sent to whoever listens in the directory of the sockets.
+    // Passwords are sent to any process that listens in the socket directory.
     let owners = service.account.owners();
     let has_sockets = owners.check(&sockets, Kind::Directory)?.is_some();
     owners.check(state, Kind::Directory)?;
@@ -71,8 +71,8 @@ pub(super) fn ensure(
         let mut check = command(&service.program);
         run(check.args(["check", "--config"]).arg(path), "fix that, and run hsm setup again")?;
     }
-    // All steps ask the first replica that answers, so each sees at once what the last has made.
-    // After a start, that must not change half way.
+    // Every step uses the first replica that responds, so that it sees the previous step's changes.
+    // After a start, wait for replica 0 so that this choice does not change halfway.
     let first = [Endpoint::Unix(sockets.join("engine-0.sock"))];
     let mut engine = service.ensure(is_running, timeout, report, || {
         if is_running { connect(&sockets, timeout) } else { Ok(Client::connect(&first, timeout)?) }
@@ -88,9 +88,9 @@ fn audit_limit(state: &Path) -> u64 {
     (free_mib / 8).clamp(MIN_AUDIT_MIB, MAX_AUDIT_MIB)
 }
 
-/// Connects to the first engine in a directory that answers.
-pub(super) fn connect(directory: &Path, timeout: Duration) -> Result<Client, Failure> {
-    let none = |source| Failure::NoSocket { directory: directory.to_owned(), source };
+/// Connects to the first responding engine in a directory.
+pub(super) fn connect(directory: &Path, timeout: Duration) -> Result<Client, CliError> {
+    let none = |source| CliError::NoSocket { directory: directory.to_owned(), source };
     let sockets = sockets_in(directory).map_err(|error| none(Some(error)))?;
     if sockets.is_empty() {
         return Err(none(None));
@@ -99,8 +99,9 @@ pub(super) fn connect(directory: &Path, timeout: Duration) -> Result<Client, Fai
     Ok(Client::connect(&endpoints, timeout)?)
 }
 
-/// Whether the text of a unit with its drop-ins takes the secret from elsewhere than [`UNSEAL`]. A
-/// new secret there would open nothing, but the operator would be told to keep a copy of it.
+/// Returns whether a unit, including its drop-ins, loads the secret from somewhere other than
+/// [`UNSEAL_FILE`]. A secret generated there would be unused, yet the operator would be told to
+/// back it up.
 fn has_other_secret(unit: &str) -> bool {
     let settings = unit.lines().filter_map(|line| line.split_once('='));
     let mut sources =
@@ -108,10 +109,12 @@ fn has_other_secret(unit: &str) -> bool {
             matches!(key, "LoadCredential" | "LoadCredentialEncrypted" | "SetCredentialEncrypted")
                 && value.split(':').next() == Some("unseal")
         });
-    sources.next_back().is_some_and(|last| last != ("LoadCredential", &format!("unseal:{UNSEAL}")))
+    sources
+        .next_back()
+        .is_some_and(|last| last != ("LoadCredential", &format!("unseal:{UNSEAL_FILE}")))
 }
 
-/// The settings that the steps depend on. `hsm-engine check` judges the whole file.
+/// The settings that setup depends on. `hsm-engine check` validates the whole file.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 struct Settings {
@@ -130,7 +133,7 @@ impl Settings {
         self.unseal == "custodians"
     }
 
-    /// The lines without which the engines would not start, or would keep the proxy out.
+    /// Returns the lines that are missing for the engines to start and to accept the proxy.
     fn missing_lines(&self, proxy: &Account) -> String {
         let mut lines = String::new();
         if !self.allow_uids.contains(&proxy.uid) {
@@ -141,12 +144,17 @@ impl Settings {
             lines += "socket-access = \"group\"\n";
         }
         if self.unseal_file.is_none() && !self.has_custodians() && !has_credentials() {
-            lines += &format!("unseal-file = \"{UNSEAL}\"\n");
+            lines += &format!("unseal-file = \"{UNSEAL_FILE}\"\n");
         }
         lines
     }
 
-    fn ensure_secret(&self, state: &Path, owner: &Account, report: &Report) -> Result<(), Failure> {
+    fn ensure_secret(
+        &self,
+        state: &Path,
+        owner: &Account,
+        report: &Report,
+    ) -> Result<(), CliError> {
         if self.has_custodians() {
             return Ok(());
         }
@@ -157,12 +165,12 @@ impl Settings {
             report.kept("the unseal secret that the unit hsm-engine.service names");
             return Ok(());
         }
-        let path = self.unseal_file.as_deref().unwrap_or(Path::new(UNSEAL));
+        let path = self.unseal_file.as_deref().unwrap_or(Path::new(UNSEAL_FILE));
         let is_new = !files::exists(path);
         files::ensure_owned_by(owner.owners(), path, files::PRIVATE, report, || {
             if files::exists(&state.join("store.db")) {
-                return Err(Failure::setup(
-                    Failure::READ,
+                return Err(CliError::setup(
+                    CliError::READ,
                     format!("{} has a store, but {} is missing", state.display(), path.display()),
                     "a new secret would not unseal it: restore your copy. If the engines get it \
                      in another way, start them first",
@@ -174,26 +182,31 @@ impl Settings {
             let path = path.display();
             report.warn(format_args!("copy {path} to a safe place: without it every key is lost"));
         }
-        // Otherwise systemd reads it, as root.
-        if self.unseal_file.is_some() { owner.take_from_root(path, Kind::Secret) } else { Ok(()) }
+        // Without `unseal-file`, systemd reads the file as root.
+        if self.unseal_file.is_some() { owner.chown_from_root(path, Kind::Secret) } else { Ok(()) }
     }
 
-    fn ensure_cluster_key(&self, engine: &mut Client, report: &Report) -> Result<(), Failure> {
-        let by_hand = |problem: &str, step: &str| {
-            Err(Failure::setup(Failure::REFUSED, problem, format!("{step}, then hsm setup again")))
+    fn ensure_cluster_key(&self, engine: &mut Client, report: &Report) -> Result<(), CliError> {
+        let manual_step = |problem: &str, step: &str| {
+            Err(CliError::setup(
+                CliError::REFUSED,
+                problem,
+                format!("{step}, then hsm setup again"),
+            ))
         };
         match engine.hello().state {
-            ClusterState::Sealed => by_hand("the engines are sealed", "run hsm cluster unseal"),
-            ClusterState::Uninitialized if self.has_custodians() => {
-                by_hand("the custodians have no shares", "run hsm cluster init --custodians M/N")
-            }
-            ClusterState::Uninitialized if self.cluster.is_some() => by_hand(
+            ClusterState::Sealed => manual_step("the engines are sealed", "run hsm cluster unseal"),
+            ClusterState::Uninitialized if self.has_custodians() => manual_step(
+                "the custodians have no shares",
+                "run hsm cluster init --custodians M/N",
+            ),
+            ClusterState::Uninitialized if self.cluster.is_some() => manual_step(
                 "this machine is configured as one of several, and has no cluster",
                 "run the steps of docs/machines.md",
             ),
             ClusterState::Uninitialized => {
                 let outcome = engine.call(&InitializeCluster);
-                report.made_unless(RefusalCode::WrongClusterState, outcome, "the cluster key")
+                report.record_creation(RefusalCode::WrongClusterState, outcome, "the cluster key")
             }
             ClusterState::Initialized | ClusterState::Active => {
                 report.kept("the cluster key");

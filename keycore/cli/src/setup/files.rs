@@ -10,23 +10,22 @@ use zeroize::Zeroizing;
 
 use super::report::Report;
 use super::trust::{Kind, Owners};
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file;
 
 pub(super) const PUBLIC: u32 = 0o644;
 pub(super) const PRIVATE: u32 = 0o600;
 
-/// Longest configuration that is read, in bytes.
-const LONGEST: usize = 16 * 1024 * 1024;
+/// The maximum length of a configuration file, in bytes.
+const MAX_FILE_LEN: usize = 16 * 1024 * 1024;
 
-/// Writes a file unless it exists. It appears whole, and is on the disk before the next step relies
-/// on it.
+/// Writes a file unless it exists. The write is atomic, and synced before the next step.
 pub(super) fn ensure<T: AsRef<[u8]>>(
     path: &Path,
     mode: u32,
     report: &Report,
-    content: impl FnOnce() -> Result<T, Failure>,
-) -> Result<(), Failure> {
+    content: impl FnOnce() -> Result<T, CliError>,
+) -> Result<(), CliError> {
     ensure_owned_by(Owners::operators(), path, mode, report, content)
 }
 
@@ -36,10 +35,10 @@ pub(super) fn ensure_owned_by<T: AsRef<[u8]>>(
     path: &Path,
     mode: u32,
     report: &Report,
-    content: impl FnOnce() -> Result<T, Failure>,
-) -> Result<(), Failure> {
+    content: impl FnOnce() -> Result<T, CliError>,
+) -> Result<(), CliError> {
     let kind = if mode == PRIVATE { Kind::Secret } else { Kind::File };
-    // The file must be checked after it is seen: another user may create it at any moment.
+    // Test for existence before checking, because another user may create the file at any moment.
     let is_kept = exists(path);
     if !is_inherited(path) {
         owners.check(path, kind)?;
@@ -53,19 +52,19 @@ pub(super) fn ensure_owned_by<T: AsRef<[u8]>>(
     fs::create_dir_all(directory).map_err(unwritable(directory))?;
     // Another user may have created a missing directory first.
     owners.check(path, kind)?;
-    file::write(path, content.as_ref(), mode, false).map_err(Failure::never_replaced)?;
+    file::write(path, content.as_ref(), mode, false).map_err(CliError::without_force_hint)?;
     owners.check(path, kind)?;
     File::open(directory).and_then(|it| it.sync_all()).map_err(unwritable(directory))?;
-    report.made(path.display());
+    report.created(path.display());
     Ok(())
 }
 
 /// Checks an existing file before it is read, and returns `path`.
-pub(super) fn trusted(path: &Path, kind: Kind) -> Result<&Path, Failure> {
+pub(super) fn trusted(path: &Path, kind: Kind) -> Result<&Path, CliError> {
     if is_inherited(path) || Owners::operators().check(path, kind)?.is_some() {
         return Ok(path);
     }
-    Err(Failure::Read { path: path.to_owned(), source: rustix::io::Errno::NOENT.into() })
+    Err(CliError::Read { path: path.to_owned(), source: rustix::io::Errno::NOENT.into() })
 }
 
 /// Whether the path names a descriptor that the operator's shell has opened, as `<(…)` does.
@@ -76,46 +75,49 @@ fn is_inherited(path: &Path) -> bool {
         || path.parent().is_some_and(|parent| directories.contains(&parent))
 }
 
-/// Whether the name is taken. A link to a volume that is not mounted takes it, too.
+/// Returns whether the path exists, even as a dangling link such as one to an unmounted volume.
 pub(super) fn exists(path: &Path) -> bool {
     path.symlink_metadata().is_ok()
 }
 
-/// A line with 32 random bytes in Base64.
-pub(super) fn random_secret() -> Result<Zeroizing<String>, Failure> {
+/// Returns a line with 32 random bytes in Base64.
+pub(super) fn random_secret() -> Result<Zeroizing<String>, CliError> {
     let mut bytes = Zeroizing::new([0; 32]);
-    aws_lc_rs::rand::fill(&mut *bytes).map_err(|_| Failure::NoRandom)?;
+    aws_lc_rs::rand::fill(&mut *bytes).map_err(|_| CliError::NoRandom)?;
     let mut line = Zeroizing::new(String::with_capacity(64));
     BASE64.encode_append(&*bytes, &mut line);
     line.push('\n');
     Ok(line)
 }
 
-/// Reads a file in TOML. An error does not quote its line, where a password may have been written.
-pub(super) fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
-    let invalid = |problem, advice| Failure::Content { path: path.to_owned(), problem, advice };
-    let bytes = file::read(trusted(path, Kind::File)?, LONGEST)?;
+/// Reads a TOML file. Errors don't quote the offending line, which could contain a password.
+pub(super) fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T, CliError> {
+    let invalid = |problem, advice| CliError::Content { path: path.to_owned(), problem, advice };
+    let bytes = file::read(trusted(path, Kind::File)?, MAX_FILE_LEN)?;
     let text = keycore_files::text(&bytes).map_err(|error| invalid(error.to_string(), None))?;
     toml::from_str(&text).map_err(|error| {
         let message = error.message();
         let span = error.span().filter(|_| !message.starts_with("missing field"));
         let line = span.and_then(|span| text.get(..span.start)).map(|it| it.split('\n').count());
-        let place = line.map(|line| format!("line {line}: ")).unwrap_or_default();
-        let meant = keycore_files::unknown_key(message)
+        let location = line.map(|line| format!("line {line}: ")).unwrap_or_default();
+        let suggestion = keycore_files::unknown_key(message)
             .and_then(|(key, known)| keycore_files::nearest(key, known));
-        invalid(format!("{place}{message}"), meant.map(|key| format!("did you mean `{key}`?")))
+        invalid(
+            format!("{location}{message}"),
+            suggestion.map(|key| format!("did you mean `{key}`?")),
+        )
     })
 }
 
-/// The error for a file of the operator that needs these lines.
-pub(super) fn lacks(path: &Path, problem: &str, lines: &str) -> Failure {
-    Failure::setup(
-        Failure::WRITE,
+/// Returns the error for an existing configuration file that needs these lines.
+pub(super) fn missing_settings(path: &Path, problem: &str, lines: &str) -> CliError {
+    CliError::setup(
+        CliError::WRITE,
         format!("{} {problem}, and was left alone", path.display()),
         format!("put this into it, and run hsm setup again:\n\n{}", lines.trim_end()),
     )
 }
 
-pub(super) fn unwritable(path: &Path) -> impl FnOnce(io::Error) -> Failure {
-    move |source| Failure::Write { path: path.to_owned(), source }
+pub(super) fn unwritable(path: &Path) -> impl FnOnce(io::Error) -> CliError {
+    move |source| CliError::Write { path: path.to_owned(), source }
 }

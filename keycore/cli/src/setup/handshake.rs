@@ -1,4 +1,4 @@
-//! Finds out whether a site is served, by a TLS handshake with the proxy.
+//! Checks that a site is being served, with a TLS handshake.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -13,8 +13,12 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme};
 
-/// Makes a full handshake with the listener at `address`, and sends no data.
-pub(super) fn make(mut address: SocketAddr, host: &DnsName, timeout: Duration) -> io::Result<()> {
+/// Performs a full handshake with the listener at `address`, without sending data.
+pub(super) fn connect(
+    mut address: SocketAddr,
+    host: &DnsName,
+    timeout: Duration,
+) -> io::Result<()> {
     match &mut address {
         SocketAddr::V4(any) if any.ip().is_unspecified() => any.set_ip(Ipv4Addr::LOCALHOST),
         SocketAddr::V6(any) if any.ip().is_unspecified() => any.set_ip(Ipv6Addr::LOCALHOST),
@@ -41,12 +45,12 @@ pub(super) fn make(mut address: SocketAddr, host: &DnsName, timeout: Duration) -
     Ok(())
 }
 
-/// Whether clients accept a certificate, in DER, under this name.
-pub(super) fn is_for(certificate: &[u8], host: &DnsName) -> bool {
+/// Returns whether a DER certificate is valid for this name.
+pub(super) fn is_valid_for(certificate: &[u8], host: &DnsName) -> bool {
     server_name(host).is_ok_and(|name| verify_name(&certificate.into(), &name).is_ok())
 }
 
-/// The name that a client asks for. For a wildcard, any name below it does.
+/// Returns the SNI name for a host, with an arbitrary label in place of a wildcard.
 fn server_name(host: &DnsName) -> io::Result<ServerName<'static>> {
     host.as_str().replace('*', "hsm-setup").try_into().map_err(io::Error::other)
 }
@@ -55,8 +59,8 @@ fn verify_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> Resul
     verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
 }
 
-/// Verifies the certificate's name and the handshake's signature. It leaves out the issuer, because
-/// this machine need not trust the CAs that the site's clients trust.
+/// Verifies the certificate's name and the handshake's signature, but not the issuer. This machine
+/// need not trust the same CAs as the site's clients.
 #[derive(Debug)]
 struct AnyIssuer(WebPkiSupportedAlgorithms);
 

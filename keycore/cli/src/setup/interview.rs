@@ -1,4 +1,4 @@
-//! Asks for the answers at a terminal.
+//! Prompts for the setup answers on the terminal.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -11,7 +11,7 @@ use toml::{Table, Value};
 use super::answers::{DEFAULT_ADMIN, is_wildcard};
 use super::service::PROXY_CONFIGURATION;
 use super::{files, ports};
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::prompt::confirm;
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
@@ -22,10 +22,10 @@ const SOURCES: &str = "Where does the certificate come from?
   files   a certificate and a key that you have, such as nginx's
 Certificate";
 
-/// Returns the text of a file of answers.
-pub(super) fn ask() -> Result<String, Failure> {
+/// Prompts for all answers, and returns the content of an answers file.
+pub(super) fn run() -> Result<String, CliError> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
-        return Err(Failure::Usage(
+        return Err(CliError::Usage(
             "there is no terminal to prompt on: give --answers FILE, as in docs/setup.md"
                 .to_owned(),
         ));
@@ -37,11 +37,11 @@ pub(super) fn ask() -> Result<String, Failure> {
         names.map(str::parse).collect::<Result<Vec<DnsName>, _>>()
     })?;
     set("host", hosts.iter().map(DnsName::as_str).collect::<Vec<_>>().into());
-    set("to", question("Your web server", "http://127.0.0.1:3000", web_server)?);
+    set("to", question("Your web server", "http://127.0.0.1:3000", parse_upstream)?);
     let has_ports = files::exists(PROXY_CONFIGURATION.as_ref());
-    if !has_ports && ports::everywhere(ports::HTTPS).iter().any(ports::is_taken) {
+    if !has_ports && ports::wildcard_addresses(ports::HTTPS).iter().any(ports::is_in_use) {
         let port = question("Port 443 is in use. Another port", "8443", str::parse::<NonZeroU16>)?;
-        set("listen", ports::to_toml(&ports::everywhere(port.get())));
+        set("listen", ports::to_toml(&ports::wildcard_addresses(port.get())));
     }
     let source = question(SOURCES, "", |line| match line {
         "acme" if hosts.iter().any(is_wildcard) => Err("setup can't order wildcard certificates; \
@@ -50,7 +50,7 @@ pub(super) fn ask() -> Result<String, Failure> {
         _ => Err("type acme, own-ca or files"),
     })?;
     if source == "acme" {
-        set("acme", authority()?.into());
+        set("acme", acme_settings()?.into());
     } else if source == "files" {
         set("certificate-file", question("Its file (nginx's ssl_certificate)", "", existing_file)?);
         set("key-file", question("Its key (nginx's ssl_certificate_key)", "", existing_file)?);
@@ -61,8 +61,8 @@ pub(super) fn ask() -> Result<String, Failure> {
     Ok(format!("# Answers to hsm setup. Remove this file to be asked again.\n{answers}"))
 }
 
-/// Asks for the table `[acme]`.
-fn authority() -> Result<Table, Failure> {
+/// Prompts for the `[acme]` table.
+fn acme_settings() -> Result<Table, CliError> {
     let directory = question("The authority's directory", LETS_ENCRYPT, |line| {
         line.starts_with("https://").then(|| line.into()).ok_or("it begins with https://")
     })?;
@@ -77,7 +77,7 @@ fn authority() -> Result<Table, Failure> {
     Ok(keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
-fn web_server(line: &str) -> Result<Value, &'static str> {
+fn parse_upstream(line: &str) -> Result<Value, &'static str> {
     line.contains(":/").then(|| line.into()).ok_or("write it as http://HOST:PORT or unix:/PATH")
 }
 
@@ -89,22 +89,22 @@ fn existing_file(line: &str) -> io::Result<Value> {
     Ok(path.display().to_string().into())
 }
 
-/// Asks until `parse` accepts the answer. An empty line means `default`, unless that is empty.
+/// Prompts until `parse` accepts the answer. An empty line selects `default`, if there is one.
 fn question<T, E: Display>(
     text: &str,
     default: &str,
     parse: impl Fn(&str) -> Result<T, E>,
-) -> Result<T, Failure> {
+) -> Result<T, CliError> {
     let hint = if default.is_empty() { String::new() } else { format!(" [{default}]") };
-    let mut objection = String::new();
+    let mut error_line = String::new();
     loop {
         let mut line = String::new();
-        let asked = write!(io::stderr(), "{objection}{text}{hint}: ");
+        let asked = write!(io::stderr(), "{error_line}{text}{hint}: ");
         if !matches!(asked.and_then(|()| io::stdin().read_line(&mut line)), Ok(1..)) {
-            return Err(Failure::Declined { what: "a question was not answered", advice: None });
+            return Err(CliError::Declined { what: "a question was not answered", advice: None });
         }
         let answer = [line.trim(), default].into_iter().find(|answer| !answer.is_empty());
-        objection = match answer.map(&parse) {
+        error_line = match answer.map(&parse) {
             Some(Ok(value)) => return Ok(value),
             Some(Err(error)) => format!("{error}\n"),
             None => String::new(),

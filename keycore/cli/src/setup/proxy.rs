@@ -1,4 +1,4 @@
-//! Section 5 of `docs/operations.md`: the proxy's configuration, its check and its start.
+//! Section 5 of `docs/operations.md`: configures, checks and starts the proxy.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -16,34 +16,34 @@ use super::report::Report;
 use super::service::{Service, is_active};
 use super::trust::{Kind, Owners};
 use super::{files, handshake, ports};
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file;
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const ADMIN_LISTEN: SocketAddr = SocketAddr::new(LOOPBACK, 9443);
 
-/// Where a proxy listens whose configuration does not say it.
+/// The proxy's default listen address.
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(LOOPBACK, 8443);
 
 const STATE_DIRECTORY: &str = "/var/lib/hsm-proxy";
 
-/// Where a new configuration is checked before it is put in place.
+/// The temporary file in which a new configuration is checked.
 const DRAFT: &str = "/run/hsm-setup-draft.toml";
 
-/// The proxy that is to serve the site.
+/// The proxy that will serve the site.
 pub(super) struct Proxy<'a> {
     service: Service<'a>,
     answers: &'a Answers,
-    existing: Option<Existing>,
+    existing: Option<ExistingConfig>,
     listen: Vec<SocketAddr>,
     user: UserName,
 }
 
 impl<'a> Proxy<'a> {
     /// Reads the configuration, or makes sure that the ports of a new one are free.
-    pub(super) fn plan(service: Service<'a>, answers: &'a Answers) -> Result<Self, Failure> {
+    pub(super) fn plan(service: Service<'a>, answers: &'a Answers) -> Result<Self, CliError> {
         let path = service.configuration;
-        let existing: Option<Existing> =
+        let existing: Option<ExistingConfig> =
             files::exists(path).then(|| files::read_toml(path)).transpose()?;
         let listen = match &existing {
             Some(existing) => existing.proxy.listen.clone(),
@@ -54,18 +54,19 @@ impl<'a> Proxy<'a> {
         Ok(Self { service, answers, existing, listen, user })
     }
 
-    /// The crypto user that it logs in as.
+    /// Returns the crypto user that the proxy logs in as.
     pub(super) fn user(&self) -> &UserName {
         &self.user
     }
 
-    /// Leaves a proxy that has made a handshake for the site. Returns the site's URL.
+    /// Ensures that the proxy is running and completes a handshake for the site. Returns the site's
+    /// URL.
     pub(super) fn ensure(
         &self,
         sockets: &Path,
         timeout: Duration,
         report: &Report,
-    ) -> Result<String, Failure> {
+    ) -> Result<String, CliError> {
         let Service { account, configuration, .. } = self.service;
         account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
         files::ensure(configuration, files::PUBLIC, report, || {
@@ -73,7 +74,7 @@ impl<'a> Proxy<'a> {
             Owners::operators().check(draft, Kind::File)?;
             file::write(draft, text.as_bytes(), files::PUBLIC, true)?;
             let checked = self.check(draft, &self.answers.path, report);
-            // A draft that stays does no harm: the next run replaces it.
+            // A leftover draft is harmless, because the next run replaces it.
             let _ = std::fs::remove_file(draft);
             checked.map(|()| text)
         })?;
@@ -82,13 +83,13 @@ impl<'a> Proxy<'a> {
             self.check(configuration, configuration, report)?;
         }
         let (address, host) = (self.address(), &self.answers.hosts[0]);
-        let is_running = ports::is_held_by(account.uid, address.port());
+        let is_running = ports::has_listener(account.uid, address.port());
         self.service.ensure(is_running, timeout, report, || {
-            // An nginx that still has the port would answer with the same certificate.
-            if !ports::is_held_by(account.uid, address.port()) && !is_active(account.name) {
+            // If nginx still owned the port, it would respond with the same certificate.
+            if !ports::has_listener(account.uid, address.port()) && !is_active(account.name) {
                 return Err(std::io::Error::other(format!("it does not listen at {address}")));
             }
-            handshake::make(address, host, timeout)
+            handshake::connect(address, host, timeout)
         })?;
         Ok(match address.port() {
             ports::HTTPS => format!("https://{host}/"),
@@ -100,8 +101,9 @@ impl<'a> Proxy<'a> {
         self.listen.first().copied().unwrap_or(DEFAULT_LISTEN)
     }
 
-    /// Runs `hsm-proxy check`. `origin` is the file in which the operator mends a mistake.
-    fn check(&self, file: &Path, origin: &Path, report: &Report) -> Result<(), Failure> {
+    /// Runs `hsm-proxy check` on `file`. `origin` is the file that the operator should fix on
+    /// errors.
+    fn check(&self, file: &Path, origin: &Path, report: &Report) -> Result<(), CliError> {
         let mut advice = format!("mend {}, and run hsm setup again", origin.display());
         let certificate = self.answers.certificate_path();
         if certificate.exists() {
@@ -110,22 +112,23 @@ impl<'a> Proxy<'a> {
         let mut check = command(&self.service.program);
         check.args(["check", "--as", self.service.account.name, "--config"]).arg(file);
         // The warnings about a site are indented below its line.
-        let said = run(&mut check, &advice)?.replace("\n        warning: ", "; ");
-        let warnings = said.lines().filter_map(|line| line.strip_prefix("warning"));
-        // The proxy itself has the ports, or its start fails in a moment.
+        let message = run(&mut check, &advice)?.replace("\n        warning: ", "; ");
+        let warnings = message.lines().filter_map(|line| line.strip_prefix("warning"));
+        // Either the proxy itself holds these ports, or starting it will report the conflict.
         for warning in warnings.filter(|warning| !warning.contains("in use now")) {
             report.warn(warning.trim_start());
         }
         Ok(())
     }
 
-    /// Fails if the operator's configuration lacks the site, and warns of answers without effect.
-    fn compare(&self, existing: &Existing, report: &Report) -> Result<(), Failure> {
+    /// Fails if the existing configuration lacks the site, and warns about answers that have no
+    /// effect.
+    fn compare(&self, existing: &ExistingConfig, report: &Report) -> Result<(), CliError> {
         let (answers, path) = (self.answers, self.service.configuration);
         let Some(site) = existing.site.iter().find(|site| site.has(&answers.hosts[0])) else {
             let acme = if existing.acme.is_empty() { self.acme_table() } else { String::new() };
             let problem = format!("has no site {}", answers.hosts[0]);
-            return Err(files::lacks(path, &problem, &(acme + &self.site_table())));
+            return Err(files::missing_settings(path, &problem, &(acme + &self.site_table())));
         };
         let Listeners { listen, redirect_listen, admin_listen } = &existing.proxy;
         let has_acme = match &answers.source {
@@ -189,18 +192,18 @@ impl<'a> Proxy<'a> {
     }
 }
 
-/// Returns the addresses for TLS, if no other program has any that the answers name.
-fn free_addresses(answers: &Answers) -> Result<Vec<SocketAddr>, Failure> {
-    let listen = answers.listen.clone().unwrap_or_else(|| ports::everywhere(ports::HTTPS));
+/// Returns the TLS listen addresses, after checking that all configured addresses are free.
+fn free_addresses(answers: &Answers) -> Result<Vec<SocketAddr>, CliError> {
+    let listen = answers.listen.clone().unwrap_or_else(|| ports::wildcard_addresses(ports::HTTPS));
     let admin = [answers.admin_listen.unwrap_or(ADMIN_LISTEN)];
-    // systemd hands the sockets of this unit to the proxy.
+    // systemd passes the sockets of this unit to the proxy.
     let own: &[SocketAddr] = if is_active("hsm-proxy.socket") { &[] } else { &listen };
     for (key, addresses) in
         [("listen", own), ("redirect-listen", &answers.redirect_listen), ("admin-listen", &admin)]
     {
-        if let Some(address) = addresses.iter().find(|address| ports::is_taken(address)) {
-            return Err(Failure::setup(
-                Failure::REFUSED,
+        if let Some(address) = addresses.iter().find(|address| ports::is_in_use(address)) {
+            return Err(CliError::setup(
+                CliError::REFUSED,
                 format!("another program listens at {address}"),
                 format!("stop it, or set `{key}` in {} to another port", answers.path.display()),
             ));
@@ -209,10 +212,10 @@ fn free_addresses(answers: &Answers) -> Result<Vec<SocketAddr>, Failure> {
     Ok(listen)
 }
 
-/// What the steps need of an existing configuration. `hsm-proxy check` judges the whole file.
+/// The parts of an existing configuration that setup needs. `hsm-proxy check` validates the rest.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Existing {
+struct ExistingConfig {
     proxy: Listeners,
     hsm: Login,
     acme: Table,

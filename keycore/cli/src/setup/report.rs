@@ -1,4 +1,4 @@
-//! Tells the operator what each step has made or found.
+//! Reports what each setup step has created or kept.
 
 use std::fmt::Display;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,34 +6,34 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use keycore_wire::RefusalCode;
 use serde_json::json;
 
-use crate::failure::Failure;
-use crate::output::Answer;
+use crate::error::CliError;
+use crate::output::Output;
 
-/// Prints each line at once, because a later step may fail, and keeps it for `--output json`.
+/// Prints each line immediately, because a later step may fail, and saves it for `--output json`.
 #[derive(Default)]
 pub(super) struct Report {
     lines: Mutex<Vec<(&'static str, String)>>,
 }
 
 impl Report {
-    /// Notes the outcome of a request that makes something. `exists` is the refusal which says that
-    /// it is there: an engine carries out the last request of a run that was killed, also after the
-    /// next run has looked.
-    pub(super) fn made_unless<T>(
+    /// Records the outcome of a request that creates something. The refusal `exists` counts as
+    /// success, because an engine may execute the last request of a killed run after this run has
+    /// checked.
+    pub(super) fn record_creation<T>(
         &self,
         exists: RefusalCode,
         outcome: Result<T, keycore_client::Error>,
         what: impl Display,
-    ) -> Result<(), Failure> {
-        match outcome.map_err(Failure::from) {
-            Ok(_) => self.made(what),
+    ) -> Result<(), CliError> {
+        match outcome.map_err(CliError::from) {
+            Ok(_) => self.created(what),
             Err(failure) if failure.is_refusal(exists) => self.kept(what),
             Err(failure) => return Err(failure),
         }
         Ok(())
     }
 
-    pub(super) fn made(&self, what: impl Display) {
+    pub(super) fn created(&self, what: impl Display) {
         self.add("made", what.to_string());
     }
 
@@ -45,14 +45,14 @@ impl Report {
         self.add("warning", what.to_string());
     }
 
-    pub(super) fn finish(&self, url: &str) -> Answer {
+    pub(super) fn finish(&self, url: &str) -> Output {
         let lines = self.lines();
         let [made, kept, warnings] = ["made", "kept", "warning"].map(|wanted| {
             let chosen = lines.iter().filter(|(kind, _)| *kind == wanted);
             chosen.map(|(_, text)| text).collect::<Vec<_>>()
         });
         let data = json!({ "url": url, "made": made, "kept": kept, "warnings": warnings });
-        Answer::new(format!("serving {url}"), data)
+        Output::new(format!("serving {url}"), data)
     }
 
     fn add(&self, kind: &'static str, text: String) {
@@ -73,9 +73,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_killed_run_has_made_meanwhile_is_kept() {
+    fn already_exists_refusal_counts_as_kept() {
         let report = Report::default();
-        let note = |outcome, what| report.made_unless(RefusalCode::AlreadyExists, outcome, what);
+        let note =
+            |outcome, what| report.record_creation(RefusalCode::AlreadyExists, outcome, what);
         let refused = |code| Err(Error::Refused(Refusal::new(code, "no")));
         assert!(note(Ok(()), "new").is_ok());
         assert!(note(refused(RefusalCode::AlreadyExists), "old").is_ok());

@@ -1,4 +1,4 @@
-//! Starts the engines or the proxy: by systemd, or in the background where there is none.
+//! Starts the engines or the proxy, through systemd or else as a background process.
 
 use std::fmt::Display;
 use std::fs::{File, TryLockError};
@@ -14,13 +14,13 @@ use super::account::Account;
 use super::files;
 use super::program::{command, has_systemd, query, run};
 use super::report::Report;
-use crate::failure::Failure;
+use crate::error::CliError;
 
 pub(super) const PROXY_CONFIGURATION: &str = "/etc/hsm-proxy/hsm-proxy.toml";
 
-/// The first and the longest pause between two looks at a service that is starting.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// The initial and the maximum interval between probes of a starting service.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many lines of its log are shown when a service fails.
 const LOG_LINES: usize = 10;
@@ -30,7 +30,7 @@ const MAX_LOG_TAIL: u64 = 256 * 1024;
 
 const LOGROTATE_DIRECTORY: &str = "/etc/logrotate.d";
 
-/// A service. Its program, its unit and its user have the same name.
+/// A service whose executable, unit and user all have the same name.
 pub(super) struct Service<'a> {
     pub(super) program: PathBuf,
     pub(super) account: &'a Account,
@@ -59,7 +59,7 @@ impl<'a> Service<'a> {
         timeout: Duration,
         report: &Report,
         probe: impl Fn() -> Result<T, E>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, CliError> {
         let name = self.account.name;
         let is_active = is_active(name);
         let is_running = is_running || is_active;
@@ -72,7 +72,7 @@ impl<'a> Service<'a> {
             self.ensure_log_rotation(report)?;
         }
         let deadline = Instant::now() + timeout;
-        let mut pause = FIRST_PAUSE;
+        let mut interval = MIN_PROBE_INTERVAL;
         let found = loop {
             if !is_running && !has_systemd() && process.is_none() {
                 process = self.start_process()?;
@@ -82,34 +82,34 @@ impl<'a> Service<'a> {
                 Err(reason) => reason,
             };
             if let Some(Ok(Some(status))) = process.as_mut().map(Child::try_wait) {
-                return Err(self.failed(Failure::REFUSED, &format!("{name} has ended: {status}")));
+                return Err(self.failed(CliError::REFUSED, &format!("{name} has ended: {status}")));
             }
             if Instant::now() >= deadline {
                 let problem = format!("{name} does not serve after {timeout:?}: {reason}");
-                return Err(self.failed(Failure::LATER, &problem));
+                return Err(self.failed(CliError::TEMPORARY, &problem));
             }
-            std::thread::sleep(pause);
-            pause = LONGEST_PAUSE.min(2 * pause);
+            std::thread::sleep(interval);
+            interval = MAX_PROBE_INTERVAL.min(2 * interval);
         };
         if is_running {
             report.kept(format_args!("{name} running"));
         } else {
-            report.made(format_args!("{name} run; its log: {}", self.log_place()));
+            report.created(format_args!("{name} run; its log: {}", self.log_location()));
         }
         Ok(found)
     }
 
-    /// A service that was started by hand has to come back after a reboot, too.
-    fn enable_unit(&self, report: &Report) -> Result<(), Failure> {
+    /// Enables the unit, so that a manually started service also starts at boot.
+    fn enable_unit(&self, report: &Report) -> Result<(), CliError> {
         let name = self.account.name;
         if query("systemctl", &["is-enabled", name]).is_none() {
             run(command("systemctl").args(["enable", name]), "fix that, and run hsm setup again")?;
-            report.made(format_args!("{name} start at boot"));
+            report.created(format_args!("{name} start at boot"));
         }
         Ok(())
     }
 
-    fn start_unit(&self, report: &Report) -> Result<(), Failure> {
+    fn start_unit(&self, report: &Report) -> Result<(), CliError> {
         let unit = format!("{}.service", self.account.name);
         let state = query("systemctl", &["show", "--property=LoadState", &unit]);
         if state.is_some_and(|state| state.ends_with("=not-found")) {
@@ -117,26 +117,28 @@ impl<'a> Service<'a> {
             let text = with_program(self.unit, self.account.name, &self.program);
             files::ensure(&path, files::PUBLIC, report, || Ok(text))?;
         }
-        // After several failures in a row, systemd refuses another start.
-        let _had_not_failed = query("systemctl", &["reset-failed", &unit]);
-        // Some versions of systemd report no failed start by `enable --now`.
+        // After several consecutive failures, systemd refuses to start the unit again.
+        let _ = query("systemctl", &["reset-failed", &unit]);
+        // Some versions of systemd don't report a failed start for `enable --now`.
         for verb in ["enable", "start"] {
             run(command("systemctl").args([verb, &unit]), "")
-                .map_err(|failure| self.failed(Failure::REFUSED, &failure.to_string()))?;
+                .map_err(|failure| self.failed(CliError::REFUSED, &failure.to_string()))?;
         }
         Ok(())
     }
 
-    /// Does what "Without systemd" in `docs/operations.md` says. `None` while the process of an
-    /// earlier run is still starting or ending: it has inherited the lock on its log.
-    fn start_process(&self) -> Result<Option<Child>, Failure> {
+    /// Starts the service as in "Without systemd" in `docs/operations.md`. Returns `None` while a
+    /// process from an earlier run, which has inherited the lock on the log, is still starting or
+    /// exiting.
+    fn start_process(&self) -> Result<Option<Child>, CliError> {
         let name = self.account.name;
-        let path = PathBuf::from(self.log_place());
+        let path = PathBuf::from(self.log_location());
         let log = self.open_log()?;
         if matches!(log.try_lock(), Err(TryLockError::WouldBlock)) {
             return Ok(None);
         }
-        // Root in a container may not raise limits. The programs log it if they get too little.
+        // Root in a container may be unable to raise limits. The services log limits that are too
+        // low.
         let _ = setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None });
         if keycore_files::raise_open_files(65_536) < 65_536 {
             let files = Some(65_536);
@@ -153,17 +155,17 @@ impl<'a> Service<'a> {
         start.arg(&self.program).args(["run", "--config"]).arg(self.configuration);
         start.stdout(log.try_clone().map_err(files::unwritable(&path))?).stderr(log);
         start.spawn().map(Some).map_err(|error| {
-            Failure::setup(
-                Failure::READ,
+            CliError::setup(
+                CliError::READ,
                 format!("can't run setsid: {error}"),
                 "install util-linux",
             )
         })
     }
 
-    /// Has logrotate bound the log file. The service never reopens it, hence `copytruncate`.
-    fn ensure_log_rotation(&self, report: &Report) -> Result<(), Failure> {
-        let log = self.log_place();
+    /// Configures logrotate for the log file. The service never reopens it, hence `copytruncate`.
+    fn ensure_log_rotation(&self, report: &Report) -> Result<(), CliError> {
+        let log = self.log_location();
         if query("logrotate", &["--version"]).is_none() {
             report.warn(format_args!("{log} grows without limit until logrotate is installed"));
         }
@@ -174,8 +176,8 @@ impl<'a> Service<'a> {
         })
     }
 
-    fn open_log(&self) -> Result<File, Failure> {
-        self.account.owners().open_append(Path::new(&self.log_place()), 0o640)
+    fn open_log(&self) -> Result<File, CliError> {
+        self.account.owners().open_append(Path::new(&self.log_location()), 0o640)
     }
 
     fn log_tail(&self) -> Option<String> {
@@ -187,37 +189,37 @@ impl<'a> Service<'a> {
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    fn log_place(&self) -> String {
+    fn log_location(&self) -> String {
         let name = self.account.name;
         if has_systemd() { format!("journalctl -u {name}") } else { format!("/var/log/{name}.log") }
     }
 
-    /// An error with the end of the service's log.
-    fn failed(&self, exit: u8, problem: &str) -> Failure {
+    /// Returns an error that includes the last lines of the service's log.
+    fn failed(&self, exit: u8, problem: &str) -> CliError {
         let log = if has_systemd() {
             query("journalctl", &["--unit", self.account.name, "--output=cat", "--lines=1000"])
         } else {
             self.log_tail()
         };
-        // The handshakes that this command has tried would hide the reason why they failed.
+        // Omit the failed probe handshakes, which would crowd out the cause.
         let lines = log.iter().flat_map(|log| log.lines());
         let lines: Vec<_> = lines.filter(|line| !line.contains("handshake failed")).collect();
         let end = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
         let advice = format!(
             "see {} and {}, then run hsm setup again",
-            self.log_place(),
+            self.log_location(),
             self.configuration.display()
         );
-        Failure::setup(exit, format!("{problem}\n{end}").trim_end(), advice)
+        CliError::setup(exit, format!("{problem}\n{end}").trim_end(), advice)
     }
 }
 
-/// Whether systemd runs this unit.
+/// Returns whether a systemd unit is active.
 pub(super) fn is_active(unit: &str) -> bool {
     has_systemd() && query("systemctl", &["is-active", unit]).is_some()
 }
 
-/// A unit whose commands run `program`, wherever the shipped one expects the program `name`.
+/// Rewrites a unit's `Exec` lines to run `program` instead of the packaged executable `name`.
 fn with_program(unit: &str, name: &str, program: &Path) -> String {
     let escaped = program.display().to_string().replace('%', "%%");
     let rewritten = |line: &str| {

@@ -11,7 +11,7 @@ use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
 
-use crate::failure::Failure;
+use crate::error::CliError;
 
 /// The kernel's limit on symbolic links in one path.
 const MAX_LINKS: usize = 40;
@@ -56,8 +56,8 @@ impl Owners {
 
     /// Checks `path` and all directories and links that lead to it. Returns the path without
     /// symbolic links, or `None` if it does not exist.
-    pub(super) fn check(self, path: &Path, kind: Kind) -> Result<Option<PathBuf>, Failure> {
-        let unreadable = |source| Failure::Read { path: path.to_owned(), source };
+    pub(super) fn check(self, path: &Path, kind: Kind) -> Result<Option<PathBuf>, CliError> {
+        let unreadable = |source| CliError::Read { path: path.to_owned(), source };
         let mut rest = std::path::absolute(path).map_err(unreadable)?;
         let mut resolved = PathBuf::new();
         let mut links = 0;
@@ -74,7 +74,7 @@ impl Owners {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 found => found.map_err(unreadable)?,
             };
-            self.check_owner(&found).map_err(|fault| fault.at(&resolved, path))?;
+            self.check_owner(&found).map_err(|error| error.for_path(&resolved, path))?;
             if found.is_symlink() {
                 links += 1;
                 if links > MAX_LINKS {
@@ -84,13 +84,13 @@ impl Owners {
                 resolved.pop();
             } else if found.is_dir() && found.mode() & STICKY == 0 {
                 // In a sticky directory, users can't replace the entries of others.
-                self.check_writers(&found).map_err(|fault| fault.at(&resolved, path))?;
+                self.check_writers(&found).map_err(|error| error.for_path(&resolved, path))?;
             }
         }
         let found = resolved.symlink_metadata().map_err(unreadable)?;
         let parent = resolved.parent().unwrap_or(&resolved).metadata().map_err(unreadable)?;
         self.check_entry(&found, kind, parent.mode() & 0o022 != 0)
-            .map_err(|fault| fault.at(&resolved, path))?;
+            .map_err(|error| error.for_path(&resolved, path))?;
         Ok(Some(resolved))
     }
 
@@ -98,15 +98,15 @@ impl Owners {
     ///
     /// Its directory may be writable by a group, as `/var/log` often is. So no link is followed,
     /// and the opened file is checked instead of the path.
-    pub(super) fn open_append(self, path: &Path, mode: u32) -> Result<File, Failure> {
-        let unwritable = |source| Failure::Write { path: path.to_owned(), source };
+    pub(super) fn open_append(self, path: &Path, mode: u32) -> Result<File, CliError> {
+        let unwritable = |source| CliError::Write { path: path.to_owned(), source };
         let flags = OFlags::RDWR | OFlags::APPEND | OFlags::CREATE;
         let file = match open_no_follow(path, flags, mode) {
-            Err(_) if path.is_symlink() => return Err(Fault::Link.at(path, path)),
+            Err(_) if path.is_symlink() => return Err(TrustError::Link.for_path(path, path)),
             opened => opened.map_err(unwritable)?,
         };
         let found = file.metadata().map_err(unwritable)?;
-        self.check_entry(&found, Kind::File, true).map_err(|fault| fault.at(path, path))?;
+        self.check_entry(&found, Kind::File, true).map_err(|error| error.for_path(path, path))?;
         Ok(file)
     }
 
@@ -116,60 +116,64 @@ impl Owners {
         path: &Path,
         kind: Kind,
         (uid, gid): (u32, u32),
-    ) -> Result<(), Failure> {
-        let unwritable = |source| Failure::Write { path: path.to_owned(), source };
+    ) -> Result<(), CliError> {
+        let unwritable = |source| CliError::Write { path: path.to_owned(), source };
         let Some(resolved) = self.check(path, kind)? else { return Ok(()) };
         let file = open_no_follow(&resolved, OFlags::RDONLY, 0).map_err(unwritable)?;
         let found = file.metadata().map_err(unwritable)?;
         if found.uid() != 0 {
             return Ok(());
         }
-        // The service may own a directory on the way, and could have replaced it since the check.
+        // The service may own a parent directory, and could have replaced it since the check.
         let opened = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
         if opened.map_err(unwritable)? != resolved {
-            return Err(Fault::Link.at(&resolved, path));
+            return Err(TrustError::Link.for_path(&resolved, path));
         }
-        self.check_entry(&found, kind, true).map_err(|fault| fault.at(&resolved, path))?;
+        self.check_entry(&found, kind, true).map_err(|error| error.for_path(&resolved, path))?;
         fchown(&file, Some(uid), Some(gid)).map_err(unwritable)
     }
 
-    /// Checks the last component. `is_shared` says that others can add entries to its directory.
-    fn check_entry(self, found: &Metadata, kind: Kind, is_shared: bool) -> Result<(), Fault> {
+    /// Checks the last component. `is_shared` is true if others can add entries to its directory.
+    fn check_entry(self, found: &Metadata, kind: Kind, is_shared: bool) -> Result<(), TrustError> {
         match kind {
-            Kind::Directory if !found.is_dir() => return Err(Fault::Type("a directory")),
+            Kind::Directory if !found.is_dir() => return Err(TrustError::Type("a directory")),
             Kind::File | Kind::Secret if !found.is_file() => {
-                return Err(Fault::Type("a regular file"));
+                return Err(TrustError::Type("a regular file"));
             }
             _ => {}
         }
         self.check_owner(found)?;
         if is_shared && found.is_file() && found.nlink() > 1 {
-            return Err(Fault::Link);
+            return Err(TrustError::Link);
         }
         if kind == Kind::Secret && found.mode() & 0o077 != 0 {
-            return Err(Fault::Readable(found.mode() & 0o7777));
+            return Err(TrustError::Readable(found.mode() & 0o7777));
         }
         self.check_writers(found)
     }
 
-    fn check_owner(self, found: &Metadata) -> Result<(), Fault> {
+    fn check_owner(self, found: &Metadata) -> Result<(), TrustError> {
         let uid = found.uid();
         let is_service = self.service == Some(uid) && !found.is_symlink();
-        if uid == 0 || uid == self.operator || is_service { Ok(()) } else { Err(Fault::Owner(uid)) }
+        if uid == 0 || uid == self.operator || is_service {
+            Ok(())
+        } else {
+            Err(TrustError::Owner(uid))
+        }
     }
 
-    fn check_writers(self, found: &Metadata) -> Result<(), Fault> {
+    fn check_writers(self, found: &Metadata) -> Result<(), TrustError> {
         let others = if self.operator_group == Some(found.gid()) { 0o002 } else { 0o022 };
         match found.mode() & others {
             0 => Ok(()),
-            _ => Err(Fault::Writable(found.mode() & 0o7777)),
+            _ => Err(TrustError::Writable(found.mode() & 0o7777)),
         }
     }
 }
 
 /// The reason why a path is not trusted.
 #[derive(Debug, Clone, Copy)]
-enum Fault {
+enum TrustError {
     Owner(u32),
     Writable(u32),
     Readable(u32),
@@ -177,9 +181,9 @@ enum Fault {
     Link,
 }
 
-impl Fault {
+impl TrustError {
     /// Returns the error for `path`, which leads through `component`.
-    fn at(self, component: &Path, path: &Path) -> Failure {
+    fn for_path(self, component: &Path, path: &Path) -> CliError {
         let (problem, advice) = match self {
             Self::Owner(uid) => (
                 format!("belongs to uid {uid}"),
@@ -203,7 +207,7 @@ impl Fault {
         let subject =
             if component == path { "it".to_owned() } else { component.display().to_string() };
         let problem = format!("refusing to use {}: {subject} {problem}", path.display());
-        Failure::setup(Failure::PERMISSION, problem, advice)
+        CliError::setup(CliError::PERMISSION, problem, advice)
     }
 }
 

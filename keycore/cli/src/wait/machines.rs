@@ -1,4 +1,4 @@
-//! Which machines have not applied a change, and may still sign. Does no I/O.
+//! Determines which machines have not applied a change and may still sign. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -11,46 +11,47 @@ use crate::machines::{describe, is_silent};
 /// A machine's last contact may be this many seconds later than its last report.
 const MARGIN_SECS: u64 = 2;
 
-/// How far the machines are with one change.
+/// The progress of one change across the machines.
 pub(super) struct Progress {
     revision: u64,
-    first_look: Option<Instant>,
-    /// Since when a machine reports no engines. They may run on without its link.
+    first_poll: Option<Instant>,
+    /// When each machine first reported no engines. They may still be running without its store
+    /// link.
     without_engines: BTreeMap<u16, Instant>,
     stopped: Vec<MachineStatus>,
 }
 
 impl Progress {
     pub(super) fn new(revision: u64) -> Self {
-        Self { revision, first_look: None, without_engines: BTreeMap::new(), stopped: Vec::new() }
+        Self { revision, first_poll: None, without_engines: BTreeMap::new(), stopped: Vec::new() }
     }
 
-    /// The machines that lacked the change at the last look, but had stopped signing.
+    /// Returns the machines that lacked the change at the last poll, but had stopped signing.
     pub(super) fn stopped(&self) -> &[MachineStatus] {
         &self.stopped
     }
 
-    /// The machines to wait for, by a `list` of `now`.
+    /// Returns the machines to wait for, given a `list` that was fetched at `now`.
     pub(super) fn pending(&mut self, list: &MachineList, now: Instant) -> Vec<Pending> {
-        // To a machine that is cut off itself, all others seem silent.
+        // If the queried machine is cut off itself, all others appear silent.
         if list.contact != Contact::InTouch || list.machines.is_empty() {
-            let why = "it is asked about the others, and has no contact with them".to_owned();
-            return vec![Pending { who: format!("machine {}", list.own), why, stops_in: None }];
+            let reason = "it is asked about the others, and has no contact with them".to_owned();
+            return vec![Pending { name: format!("machine {}", list.own), reason, stops_in: None }];
         }
-        let longest = list.machines.iter().map(|it| it.stale_for_secs).max().unwrap_or(0);
+        let max_stale_secs = list.machines.iter().map(|it| it.stale_for_secs).max().unwrap_or(0);
         let mut pending = Vec::new();
         self.stopped.clear();
-        // What a machine reported before the change is of another history, however high its number:
-        // the shared store has gone back in time since.
-        let waited = now.duration_since(*self.first_look.get_or_insert(now)).as_secs();
+        // A report that predates the change can't include it, however high its revision: the shared
+        // store must have been restored to an earlier state since.
+        let waited = now.duration_since(*self.first_poll.get_or_insert(now)).as_secs();
         let revision = self.revision;
-        let lacks_it = |it: &&MachineStatus| {
-            let is_from_before = is_silent(it) && u64::from(it.silent_secs) > waited + MARGIN_SECS;
-            it.applied < revision || is_from_before && !it.has_left()
+        let lacks_change = |it: &&MachineStatus| {
+            let predates_change = is_silent(it) && u64::from(it.silent_secs) > waited + MARGIN_SECS;
+            it.applied < revision || predates_change && !it.has_left()
         };
-        for machine in list.machines.iter().filter(lacks_it) {
+        for machine in list.machines.iter().filter(lacks_change) {
             let silent = u64::from(machine.silent_secs);
-            let (why, cut_off_for) = if machine.engines == 0 {
+            let (reason, cut_off_for) = if machine.engines == 0 {
                 let since = *self.without_engines.entry(machine.machine).or_insert(now);
                 let secs = now.duration_since(since).as_secs().max(silent);
                 ("none of its engines is in contact".to_owned(), Some(secs))
@@ -63,12 +64,13 @@ impl Progress {
                     }
                 }
             };
-            // A machine without engines may not tell their setting.
-            let stale_for = [machine.stale_for_secs, longest].into_iter().find(|&secs| secs > 0);
-            let left = |(limit, secs)| (u64::from(limit) + MARGIN_SECS).saturating_sub(secs);
-            match stale_for.zip(cut_off_for).map(left) {
+            // A machine without engines may not report this setting.
+            let stale_for =
+                [machine.stale_for_secs, max_stale_secs].into_iter().find(|&secs| secs > 0);
+            let remaining = |(limit, secs)| (u64::from(limit) + MARGIN_SECS).saturating_sub(secs);
+            match stale_for.zip(cut_off_for).map(remaining) {
                 Some(0) => self.stopped.push(machine.clone()),
-                stops_in => pending.push(Pending { who: describe(machine), why, stops_in }),
+                stops_in => pending.push(Pending { name: describe(machine), reason, stops_in }),
             }
         }
         pending
@@ -102,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_from_before_the_change_proves_nothing() {
+    fn report_that_predates_the_change_is_ignored() {
         let (mut list, now) = (sample(), Instant::now());
         (list.machines[1].applied, list.machines[1].silent_secs) = (1000, 20);
         assert_eq!(stops_in(&mut Progress::new(7), &list, now), [Some(42)]);

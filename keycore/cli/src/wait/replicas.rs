@@ -1,4 +1,4 @@
-//! Which replicas of a single machine have not applied a change.
+//! Determines which replicas of a single machine have not applied a change.
 
 use core::slice;
 use std::time::Duration;
@@ -8,18 +8,19 @@ use keycore_client::{Endpoint, Error, sockets_in};
 use keycore_wire::{ClusterInfo, ClusterState, ClusterStatus};
 
 use super::Pending;
-use crate::connection::ask_all;
+use crate::connection::query_all;
 
-/// Time limit for one look at a replica.
+/// The timeout for polling one replica.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// These engines, and those whose sockets are beside theirs.
-pub(super) fn with_neighbours(mut endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
-    let beside = |endpoint: &Endpoint| match endpoint {
+/// Adds the engines whose sockets are in the same directories as these.
+pub(super) fn with_sibling_sockets(mut endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
+    let siblings = |endpoint: &Endpoint| match endpoint {
         Endpoint::Unix(path) => sockets_in(std::path::absolute(path).ok()?.parent()?).ok(),
         _ => None,
     };
-    let found: Vec<_> = endpoints.iter().filter_map(beside).flatten().map(Endpoint::from).collect();
+    let found: Vec<_> =
+        endpoints.iter().filter_map(siblings).flatten().map(Endpoint::from).collect();
     for endpoint in found {
         if !endpoints.contains(&endpoint) {
             endpoints.push(endpoint);
@@ -28,29 +29,30 @@ pub(super) fn with_neighbours(mut endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     endpoints
 }
 
-/// Asks the engines that are `left`, and keeps those there that are not as far as `made`.
-pub(super) fn pending(left: &mut Vec<Endpoint>, made: &ClusterStatus) -> Vec<Pending> {
-    let answers = ask_all(left, |endpoint| {
+/// Polls the `remaining` engines, and keeps only those that are behind `target`.
+pub(super) fn pending(remaining: &mut Vec<Endpoint>, target: &ClusterStatus) -> Vec<Pending> {
+    let replies = query_all(remaining, |endpoint| {
         Client::connect(slice::from_ref(endpoint), TIMEOUT)?.call(&ClusterInfo)
     });
     let mut pending = Vec::new();
-    for (endpoint, answer) in core::mem::take(left).into_iter().zip(answers) {
-        let why = match answer {
-            Ok(status) if status.revision >= made.revision => continue,
-            Ok(status) if status.cluster != made.cluster => continue,
-            // It reads the store before it serves anybody.
+    for (endpoint, reply) in core::mem::take(remaining).into_iter().zip(replies) {
+        let reason = match reply {
+            Ok(status) if status.revision >= target.revision => continue,
+            Ok(status) if status.cluster != target.cluster => continue,
+            // A sealed engine reads the store before it serves any request.
             Ok(status) if status.state == ClusterState::Sealed => continue,
             Err(error) if is_not_running(&error) => continue,
-            Ok(status) => format!("it is at change {} of {}", status.revision, made.revision),
+            Ok(status) => format!("it is at change {} of {}", status.revision, target.revision),
             Err(_) => "it does not answer".to_owned(),
         };
-        pending.push(Pending { who: endpoint.to_string(), why, stops_in: None });
-        left.push(endpoint);
+        pending.push(Pending { name: endpoint.to_string(), reason, stops_in: None });
+        remaining.push(endpoint);
     }
     pending
 }
 
-/// Only a socket shows that: a port may be refused by a firewall.
+/// Returns whether the engine is certainly not running. Only a Unix socket can show this, because a
+/// firewall may refuse a TCP connection.
 fn is_not_running(error: &Error) -> bool {
     let Error::NoEngine { engines } = error else { return false };
     engines.iter().all(|engine| {

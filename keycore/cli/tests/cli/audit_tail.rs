@@ -1,4 +1,4 @@
-//! `hsm audit tail --follow` as a process: it prints new records, and ends with Ctrl-C.
+//! Tests that `hsm audit tail --follow` prints new records and exits on Ctrl-C.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -7,7 +7,7 @@ use keycore_audit::{Entry, Log, Subject, file};
 use rustix::process::{Pid, Signal, kill_process};
 
 #[test]
-fn following_shows_what_comes_and_ends_with_ctrl_c() {
+fn follow_prints_new_records_and_exits_on_sigint() {
     let dir = tempfile::tempdir().unwrap();
     let (chain, sink, _) = file::open(dir.path(), 0).unwrap();
     let mut log = Log::new(chain, Box::new(sink));

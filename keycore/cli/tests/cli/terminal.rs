@@ -1,4 +1,4 @@
-//! Text from other users can't control the terminal of whoever runs `hsm`.
+//! Tests that untrusted text can't control the terminal.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;

@@ -42,7 +42,7 @@ fn json(output: &Output) -> serde_json::Value {
 }
 
 #[test]
-fn no_engine_is_told_with_its_socket_and_what_to_do() {
+fn no_engine_error_names_the_socket_and_gives_advice() {
     let hsm = Hsm::new();
     for command in [&["cluster", "info"][..], &["key", "list"], &["login", "--user", "a"]] {
         let output = hsm.run(command);
@@ -54,7 +54,7 @@ fn no_engine_is_told_with_its_socket_and_what_to_do() {
 }
 
 #[test]
-fn programs_get_one_object_on_standard_output() {
+fn json_errors_are_one_object_on_standard_output() {
     let hsm = Hsm::new();
     let output = hsm.run(&["--output", "json", "cluster", "info"]);
     assert_eq!(output.status.code(), Some(69));
@@ -83,7 +83,7 @@ fn a_bad_key_file_is_found_before_any_engine_is_asked() {
 }
 
 #[test]
-fn what_exists_is_not_overwritten() {
+fn existing_output_file_is_not_overwritten() {
     let hsm = Hsm::new();
     std::fs::write(hsm.path().join("ca.pem"), "precious").unwrap();
     let output = hsm.run(&[
@@ -117,7 +117,7 @@ fn completions_and_manual_pages_are_made() {
 }
 
 #[test]
-fn an_audit_log_that_is_not_there_is_not_one_that_is_broken() {
+fn missing_audit_log_is_not_reported_as_corrupt() {
     let hsm = Hsm::new();
     let output = hsm.run(&["audit", "verify", "--dir", "none"]);
     assert_eq!(output.status.code(), Some(66));
@@ -125,7 +125,7 @@ fn an_audit_log_that_is_not_there_is_not_one_that_is_broken() {
 }
 
 #[test]
-fn a_secret_that_exists_is_never_replaced_and_nobody_is_told_that_it_could_be() {
+fn existing_secret_is_not_replaced_and_force_is_not_suggested() {
     let hsm = Hsm::new();
     for arguments in [&["--out", "new"][..], &["--out", "new", "--shares", "2/3"]] {
         std::fs::write(hsm.path().join("new"), "precious").unwrap();
@@ -151,9 +151,9 @@ fn a_request_does_not_replace_the_key_that_it_is_for() {
     }
 }
 
-/// Serves a connection as an engine without a cluster. When it is asked to create one, it closes
-/// the connection without an answer, so that the client can't know whether there is a cluster now.
-fn vanish_when_there_would_be_a_cluster(listener: &UnixListener) {
+/// Acts as an uninitialized engine for one connection. On a request that creates a cluster, it
+/// closes the connection without replying, so the client can't know the outcome.
+fn serve_until_cluster_creation(listener: &UnixListener) {
     let (mut stream, _) = listener.accept().unwrap();
     let mut received = Vec::new();
     loop {
@@ -190,10 +190,10 @@ fn vanish_when_there_would_be_a_cluster(listener: &UnixListener) {
     }
 }
 
-/// The shares are lost together with the answer. If the command were simply repeated, it would find
-/// a cluster that nobody can unseal.
+/// The shares are lost with the reply. Simply repeating the command would find a cluster that
+/// nobody can unseal.
 #[test]
-fn a_cluster_that_may_unseal_by_shares_which_nobody_has_is_told() {
+fn lost_reply_with_shares_is_reported() {
     let hsm = Hsm::new();
     assert!(hsm.run(&["backup", "keygen", "--out", "identity"]).status.success());
     std::fs::write(hsm.path().join("backup"), "as good as any for this engine").unwrap();
@@ -204,11 +204,11 @@ fn a_cluster_that_may_unseal_by_shares_which_nobody_has_is_told() {
         let listener = UnixListener::bind(&socket).unwrap();
         let output = std::thread::scope(|scope| {
             let engine = scope.spawn(move || {
-                vanish_when_there_would_be_a_cluster(&listener);
+                serve_until_cluster_creation(&listener);
                 drop(listener);
             });
             let output = hsm.run(command);
-            // If the program never connected, this connection ends the engine's thread.
+            // If hsm never connected, this connection unblocks the engine's thread.
             drop(UnixStream::connect(&socket));
             engine.join().unwrap();
             output

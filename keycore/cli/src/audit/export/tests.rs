@@ -1,3 +1,5 @@
+//! Tests of the export formats.
+
 use std::fs;
 use std::str::FromStr;
 
@@ -42,19 +44,19 @@ fn append(dir: &Path, replica: u16, entries: &[Entry<'_>]) {
     log.sync().unwrap();
 }
 
-/// Exports the log; returns the lines that were written, and the error that ended the export.
+/// Exports the log, and returns the lines written and any error.
 fn exported(dir: &Path, format: ExportFormat) -> (Vec<String>, Option<String>) {
     let arguments = FilterArguments::default();
     let host: Host = "-".parse().unwrap();
     let mut out = Vec::new();
     let outcome =
         write(dir, format, &Syslog { host: &host }, &Filter::new(&arguments, None), &mut out);
-    let stopped = match outcome {
+    let log_error = match outcome {
         Ok(_) => None,
         Err(ExportError::Log(failure)) => Some(failure.to_string()),
         Err(ExportError::Out(error)) => Some(error.to_string()),
     };
-    (String::from_utf8(out).unwrap().lines().map(str::to_owned).collect(), stopped)
+    (String::from_utf8(out).unwrap().lines().map(str::to_owned).collect(), log_error)
 }
 
 #[test]
@@ -63,17 +65,17 @@ fn replicas_are_merged_by_time() {
     let at = |time, detail| entry(time, "Login", Subject::None, detail);
     append(dir.path(), 0, &[at(10, "a"), at(30, "c"), at(20, "d")]);
     append(dir.path(), 3, &[at(15, "b"), at(40, "e")]);
-    let (lines, stopped) = exported(dir.path(), ExportFormat::Jsonl);
+    let (lines, log_error) = exported(dir.path(), ExportFormat::Jsonl);
     let detail = |line: &String| serde_json::from_str::<Value>(line).unwrap()["detail"].clone();
     let details: Vec<_> = lines.iter().map(detail).collect();
     assert_eq!(
-        (details, stopped),
+        (details, log_error),
         (vec!["a".into(), "b".into(), "c".into(), "d".into(), "e".into()], None)
     );
 }
 
 #[test]
-fn a_broken_record_ends_it_behind_what_is_good() {
+fn export_stops_at_the_first_corrupt_record() {
     let dir = tempfile::tempdir().unwrap();
     let text = "x".repeat(400);
     let entries: Vec<_> = (0..1000).map(|n| entry(n, "Login", Subject::None, &text)).collect();
@@ -85,14 +87,14 @@ fn a_broken_record_ends_it_behind_what_is_good() {
     // two.
     bytes[56 + 700 * length + length / 2] ^= 1;
     fs::write(&segment, bytes).unwrap();
-    let (lines, stopped) = exported(dir.path(), ExportFormat::Cloudtrail);
-    let stopped = stopped.unwrap();
+    let (lines, log_error) = exported(dir.path(), ExportFormat::Cloudtrail);
+    let log_error = log_error.unwrap();
     assert!((690..=710).contains(&lines.len()), "{}", lines.len());
-    assert!(stopped.contains(&format!("record {}: changed", lines.len() + 1)), "{stopped}");
+    assert!(log_error.contains(&format!("record {}: changed", lines.len() + 1)), "{log_error}");
 }
 
 #[test]
-fn an_event_of_cloudtrail_has_its_fields() {
+fn cloudtrail_event_has_the_expected_fields() {
     let subject = Subject::Key { id: Some(KeyId([1; 16])), label: "www" };
     let refused = Entry {
         outcome: Outcome::Refused(RefusalCode::NotFound),
@@ -121,20 +123,20 @@ fn an_event_of_cloudtrail_has_its_fields() {
 }
 
 #[test]
-fn a_file_of_cloudtrail_is_one_object() {
+fn cloudtrail_file_is_one_json_object() {
     let dir = tempfile::tempdir().unwrap();
     let records = |count: u64| {
         let entries: Vec<_> = (0..count).map(|n| entry(n, "Login", Subject::None, "")).collect();
         append(dir.path(), 0, &entries);
-        let (lines, stopped) = exported(dir.path(), ExportFormat::CloudtrailFile);
-        assert_eq!(stopped, None);
+        let (lines, log_error) = exported(dir.path(), ExportFormat::CloudtrailFile);
+        assert_eq!(log_error, None);
         serde_json::from_str::<Value>(&lines.concat()).unwrap()["Records"].as_array().unwrap().len()
     };
     assert_eq!([records(1), records(2)], [1, 3]);
 }
 
 #[test]
-fn a_line_of_syslog_is_as_rfc_5424_wants_it() {
+fn syslog_line_conforms_to_rfc_5424() {
     let host: Host = "hsm1.example.org".parse().unwrap();
     let entry = entry(1_795_000_000_123_456, "UserCreate", Subject::User("a\"b]c\\d\ne"), "é");
     let line = Syslog { host: &host }.line(&record(entry));
@@ -155,7 +157,7 @@ fn a_line_of_syslog_is_as_rfc_5424_wants_it() {
 type Parsed<'a> = (Vec<&'a str>, Vec<(String, String)>);
 
 /// Parses a line by the grammar of RFC 5424, section 6.
-fn parsed(line: &str) -> Option<Parsed<'_>> {
+fn parse_syslog(line: &str) -> Option<Parsed<'_>> {
     let mut header: Vec<_> = line.splitn(7, ' ').collect();
     let mut rest = header.pop()?.strip_prefix("[hsmAudit@32473")?;
     let mut parameters = Vec::new();
@@ -180,7 +182,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_text_is_one_line_and_is_read_back(
+    fn arbitrary_text_round_trips_on_one_line(
         operation in any::<String>(),
         user in any::<String>(),
         site in r#"[\]\["\\\x00-\x20a\u{80}-\u{9f}é]*"#,
@@ -204,17 +206,17 @@ proptest! {
             let text = format.text(&record, &syslog);
             prop_assert!(!text.contains('\n'));
             let read: Value = serde_json::from_str(&text).unwrap();
-            let (told, subject, name) = match format {
+            let (exported_detail, subject, name) = match format {
                 ExportFormat::Jsonl => (&read["detail"], &read["subject"], &read["operation"]),
                 _ => (&read["responseElements"]["detail"], &read["requestParameters"], &read["eventName"]),
             };
-            prop_assert_eq!(told.as_str().unwrap_or(""), &detail);
+            prop_assert_eq!(exported_detail.as_str().unwrap_or(""), &detail);
             prop_assert_eq!(subject["site"].as_str().unwrap(), &site);
             prop_assert_eq!(name.as_str().unwrap(), &operation);
         }
         let line = syslog.line(&record);
         prop_assert!(!line.chars().any(char::is_control), "{}", line);
-        let (header, parameters) = parsed(&line).unwrap();
+        let (header, parameters) = parse_syslog(&line).unwrap();
         prop_assert_eq!(header.len(), 6);
         prop_assert!(header.iter().all(|field| !field.is_empty() && field.is_ascii()));
         let value = |name: &str| {

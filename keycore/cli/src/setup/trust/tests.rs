@@ -1,3 +1,5 @@
+//! Tests of the path ownership checks.
+
 use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 
@@ -25,7 +27,7 @@ fn chmod(path: &Path, mode: u32) {
 }
 
 #[track_caller]
-fn assert_refused<T>(outcome: Result<T, Failure>, expected: &str) {
+fn assert_refused<T>(outcome: Result<T, CliError>, expected: &str) {
     let message = outcome.err().expect("a refusal").text();
     assert!(message.contains(expected), "{message}");
 }

@@ -1,8 +1,8 @@
-//! Stores the sessions of `hsm login` for later commands, in one file for each user, cluster and
-//! address of engines.
+//! Stores the sessions of `hsm login` for later commands, in one file per user, cluster and engine
+//! address.
 //!
-//! A cluster that was restored from a backup has the same id as the original, and both may run at
-//! the same time. So a login at one does not replace the session at the other.
+//! A cluster that was restored from a backup has the same id as the original, and both may be
+//! running. Including the address keeps a login at one from replacing the session at the other.
 
 use core::cmp::Reverse;
 use std::fs::{DirBuilder, File};
@@ -20,19 +20,19 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file;
 use crate::output::shell_path;
 
-/// Longest session file that is read, in bytes.
-const LONGEST: u64 = 4096;
+/// The maximum length of a session file, in bytes.
+const MAX_FILE_LEN: u64 = 4096;
 
-/// How often, and how long each time, to wait for another command that is changing a file.
-const LOCK_ATTEMPTS: u32 = 200;
-const LOCK_RETRY: Duration = Duration::from_millis(5);
+/// How often to try to take the directory's lock.
+const MAX_LOCK_ATTEMPTS: u32 = 200;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A directory of sessions, which only the user who runs hsm can access.
-pub(crate) struct Sessions {
+pub(crate) struct SessionStore {
     directory: PathBuf,
 }
 
@@ -40,18 +40,18 @@ pub(crate) struct Sessions {
 pub(crate) struct Session {
     pub(crate) user: UserName,
     pub(crate) token: SessionToken,
-    /// Whether it was made at another address, so that the engines at this one may not know it.
-    pub(crate) is_from_elsewhere: bool,
+    /// Whether the session was created at another address, so that these engines may not know it.
+    pub(crate) is_from_other_address: bool,
     expires_at: u64,
     path: PathBuf,
 }
 
-/// Identifies engines by their address: those with sockets in one directory, or the one at a port.
+/// A hash that identifies engines by their socket directory or their TCP address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Location(String);
 
 impl Location {
-    pub(crate) fn of(endpoint: &Endpoint) -> Self {
+    pub(crate) fn new(endpoint: &Endpoint) -> Self {
         let text = match endpoint {
             Endpoint::Unix(socket) => {
                 let directory = socket.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -70,23 +70,23 @@ impl Location {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct SessionFile {
     user: UserName,
     /// In seconds since 1970, by this machine's clock.
     expires_at: u64,
     token: String,
 }
 
-impl Drop for Stored {
+impl Drop for SessionFile {
     fn drop(&mut self) {
         self.token.zeroize();
     }
 }
 
-impl Sessions {
-    /// The directory of sessions: `$XDG_RUNTIME_DIR/hsm`, which is in memory and is removed when
-    /// the user leaves this machine; or else `$XDG_STATE_HOME/hsm` or `~/.local/state/hsm`.
-    pub(crate) fn of_this_user() -> Option<Self> {
+impl SessionStore {
+    /// Returns the current user's store. It is in `$XDG_RUNTIME_DIR/hsm`, which is held in memory
+    /// and removed at logout, or else in `$XDG_STATE_HOME/hsm` or `~/.local/state/hsm`.
+    pub(crate) fn for_current_user() -> Option<Self> {
         let absolute = |name| {
             std::env::var_os(name).map(PathBuf::from).filter(|directory| directory.is_absolute())
         };
@@ -97,13 +97,13 @@ impl Sessions {
     }
 
     /// Stores a login.
-    pub(crate) fn keep(
+    pub(crate) fn save(
         &self,
         cluster: ClusterId,
         location: &Location,
         user: &UserName,
         grant: &SessionGrant,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         self.make_directory()?;
         let _lock = DirectoryLock::wait(&self.directory);
         write(
@@ -114,26 +114,25 @@ impl Sessions {
         )
     }
 
-    /// The sessions of `user` at this cluster, or of the only user that is logged in. The one that
-    /// was made at this address comes first, then those of other addresses, the last to expire
-    /// first.
+    /// Returns the sessions at this cluster of `user`, or of the only logged-in user. The session
+    /// created at this address comes first, then the others by descending expiry time.
     pub(crate) fn find(
         &self,
         cluster: ClusterId,
         location: &Location,
         user: Option<&UserName>,
-    ) -> Result<Vec<Session>, Failure> {
+    ) -> Result<Vec<Session>, CliError> {
         let mut found = self.all(cluster, location, user)?;
-        found.sort_by_key(|session| (session.is_from_elsewhere, Reverse(session.expires_at)));
+        found.sort_by_key(|session| (session.is_from_other_address, Reverse(session.expires_at)));
         // Users that are logged in at this address take precedence.
-        let here = found.iter().filter(|session| !session.is_from_elsewhere).count();
-        let choice = if here > 0 { &found[..here] } else { &found[..] };
-        let mut users: Vec<_> = choice.iter().map(|session| session.user.clone()).collect();
+        let here = found.iter().filter(|session| !session.is_from_other_address).count();
+        let candidates = if here > 0 { &found[..here] } else { &found[..] };
+        let mut users: Vec<_> = candidates.iter().map(|session| session.user.clone()).collect();
         users.sort_unstable();
         users.dedup();
         if let [_, _, ..] = &users[..] {
             let users: Vec<_> = users.iter().map(UserName::as_str).collect();
-            return Err(Failure::Usage(format!(
+            return Err(CliError::Usage(format!(
                 "several users are logged in: specify --user {}",
                 users.join(" or ")
             )));
@@ -147,7 +146,7 @@ impl Sessions {
         cluster: ClusterId,
         location: &Location,
         user: Option<&UserName>,
-    ) -> Result<Vec<Session>, Failure> {
+    ) -> Result<Vec<Session>, CliError> {
         let Ok(entries) = std::fs::read_dir(&self.directory) else { return Ok(Vec::new()) };
         let prefix = prefix(cluster);
         let mut found = Vec::new();
@@ -157,31 +156,31 @@ impl Sessions {
                 continue;
             };
             // Earlier versions stored one file for all addresses.
-            let (name, made_at) = name.split_once('+').unwrap_or((name, ""));
+            let (name, created_at) = name.split_once('+').unwrap_or((name, ""));
             let Ok(named) = name.parse::<UserName>() else { continue };
             if user.is_none_or(|user| *user == named)
                 && let Some(session) = read(&entry.path(), &named)?
             {
-                found.push(Session { is_from_elsewhere: made_at != location.0, ..session });
+                found.push(Session { is_from_other_address: created_at != location.0, ..session });
             }
         }
         Ok(found)
     }
 
     fn path(&self, cluster: ClusterId, location: &Location, user: &UserName) -> PathBuf {
-        // No user's name has a plus sign.
+        // User names can't contain a plus sign.
         self.directory.join(format!("{}{user}+{}", prefix(cluster), location.0))
     }
 
-    fn make_directory(&self) -> Result<(), Failure> {
+    fn make_directory(&self) -> Result<(), CliError> {
         let path = &self.directory;
-        let failed = |source| Failure::Write { path: path.clone(), source };
+        let failed = |source| CliError::Write { path: path.clone(), source };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
         let metadata = path.symlink_metadata().map_err(failed)?;
         if metadata.is_dir() && is_private(&metadata) {
             return Ok(());
         }
-        Err(Failure::Exposed {
+        Err(CliError::Exposed {
             path: path.clone(),
             problem: "keeps sessions and must be a directory of yours with mode 0700".to_owned(),
             advice: format!("chmod 700 {}", shell_path(path)),
@@ -190,35 +189,34 @@ impl Sessions {
 }
 
 impl Session {
-    /// The identity that logs in with this session.
+    /// Returns an identity that resumes this session.
     pub(crate) fn identity(&self) -> Arc<Identity> {
         Identity::with_token(SessionToken(self.token.0.duplicate()))
     }
 
-    /// Stores the token that was returned when this session was used. It lasts longer if sessions
-    /// expire when they are not used. If another command has logged out, logged in or renewed the
-    /// token meanwhile, its change stays.
-    pub(crate) fn renew(&self, renewed: &SessionToken) -> Result<(), Failure> {
+    /// Stores the renewed token, which extends the idle timeout. Does nothing if another command
+    /// has logged out, logged in or renewed the token in the meantime.
+    pub(crate) fn renew(&self, renewed: &SessionToken) -> Result<(), CliError> {
         if renewed.0.expose() == self.token.0.expose() {
             return Ok(());
         }
         let _lock = DirectoryLock::wait(self.directory());
-        if !self.is_kept()? {
+        if !self.is_current()? {
             return Ok(());
         }
         write(&self.path, &self.user, self.expires_at, renewed)
     }
 
     /// Deletes the file, unless another command has replaced the session meanwhile.
-    pub(crate) fn forget_if_kept(&self) -> Result<(), Failure> {
+    pub(crate) fn delete_if_current(&self) -> Result<(), CliError> {
         let _lock = DirectoryLock::wait(self.directory());
-        if self.is_kept()? { self.remove() } else { Ok(()) }
+        if self.is_current()? { self.remove() } else { Ok(()) }
     }
 
-    fn is_kept(&self) -> Result<bool, Failure> {
-        let kept = parse_file(&self.path)?;
-        Ok(kept.is_some_and(|kept| {
-            kept.user == self.user && kept.token.0.expose() == self.token.0.expose()
+    fn is_current(&self) -> Result<bool, CliError> {
+        let stored = parse_file(&self.path)?;
+        Ok(stored.is_some_and(|stored| {
+            stored.user == self.user && stored.token.0.expose() == self.token.0.expose()
         }))
     }
 
@@ -227,15 +225,15 @@ impl Session {
     }
 
     /// Overwrites the token and deletes the file.
-    pub(crate) fn forget(&self) -> Result<(), Failure> {
+    pub(crate) fn delete(&self) -> Result<(), CliError> {
         let _lock = DirectoryLock::wait(self.directory());
         self.remove()
     }
 
-    fn remove(&self) -> Result<(), Failure> {
-        let failed = |source| Failure::Write { path: self.path.clone(), source };
+    fn remove(&self) -> Result<(), CliError> {
+        let failed = |source| CliError::Write { path: self.path.clone(), source };
         let wiped = open(&self.path, File::options().write(true)).and_then(|mut file| {
-            let length = file.metadata()?.len().min(LONGEST);
+            let length = file.metadata()?.len().min(MAX_FILE_LEN);
             file.write_all(&vec![0; usize::try_from(length).unwrap_or(0)])?;
             file.sync_all()
         });
@@ -251,12 +249,13 @@ fn write(
     user: &UserName,
     expires_at: u64,
     token: &SessionToken,
-) -> Result<(), Failure> {
-    let stored = Stored { user: user.clone(), expires_at, token: BASE64.encode(token.0.expose()) };
-    // Longer than any content, because a buffer that grows leaves copies in memory.
-    let mut content = Zeroizing::new(Vec::with_capacity(LONGEST as usize));
+) -> Result<(), CliError> {
+    let stored =
+        SessionFile { user: user.clone(), expires_at, token: BASE64.encode(token.0.expose()) };
+    // Allocate once, because reallocation would leave copies in memory.
+    let mut content = Zeroizing::new(Vec::with_capacity(MAX_FILE_LEN as usize));
     serde_json::to_writer(&mut *content, &stored)
-        .map_err(|error| Failure::Write { path: path.to_owned(), source: error.into() })?;
+        .map_err(|error| CliError::Write { path: path.to_owned(), source: error.into() })?;
     file::write(path, &content, 0o600, true)
 }
 
@@ -266,13 +265,13 @@ struct DirectoryLock {
 }
 
 impl DirectoryLock {
-    /// Waits for the lock, but only for [`LOCK_ATTEMPTS`] attempts. So neither a stopped command
-    /// nor a file system without locks keeps others from working.
+    /// Takes the lock, or continues without it after [`MAX_LOCK_ATTEMPTS`] attempts. A stopped
+    /// command or a file system without locks therefore does not block other commands.
     fn wait(directory: &Path) -> Self {
         let Ok(file) = File::open(directory) else { return Self { _directory: None } };
-        for _ in 0..LOCK_ATTEMPTS {
+        for _ in 0..MAX_LOCK_ATTEMPTS {
             match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-                Err(Errno::WOULDBLOCK | Errno::INTR) => std::thread::sleep(LOCK_RETRY),
+                Err(Errno::WOULDBLOCK | Errno::INTR) => std::thread::sleep(LOCK_RETRY_INTERVAL),
                 _ => break,
             }
         }
@@ -285,17 +284,17 @@ fn prefix(cluster: ClusterId) -> String {
 }
 
 /// Reads the session of a user. Deletes it if it has expired, and ignores one of another user.
-fn read(path: &Path, user: &UserName) -> Result<Option<Session>, Failure> {
+fn read(path: &Path, user: &UserName) -> Result<Option<Session>, CliError> {
     match parse_file(path)? {
         Some(session) if session.user != *user => Ok(None),
-        Some(session) if now() >= session.expires_at => session.forget_if_kept().map(|()| None),
+        Some(session) if now() >= session.expires_at => session.delete_if_current().map(|()| None),
         found => Ok(found),
     }
 }
 
 /// Reads a session, whether it has expired or not.
-fn parse_file(path: &Path) -> Result<Option<Session>, Failure> {
-    let failed = |source| Failure::Read { path: path.to_owned(), source };
+fn parse_file(path: &Path) -> Result<Option<Session>, CliError> {
+    let failed = |source| CliError::Read { path: path.to_owned(), source };
     let file = match open(path, File::options().read(true)) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -303,25 +302,25 @@ fn parse_file(path: &Path) -> Result<Option<Session>, Failure> {
     };
     let metadata = file.metadata().map_err(failed)?;
     if !metadata.is_file() || !is_private(&metadata) {
-        return Err(Failure::Exposed {
+        return Err(CliError::Exposed {
             path: path.to_owned(),
             problem: "holds a session and must be a file of yours with mode 0600".to_owned(),
             advice: format!("the session may be stolen: hsm logout, then rm {}", shell_path(path)),
         });
     }
-    let mut content = Zeroizing::new(Vec::with_capacity(LONGEST as usize + 1));
-    file.take(LONGEST).read_to_end(&mut content).map_err(failed)?;
-    let session = serde_json::from_slice::<Stored>(&content).ok().and_then(|stored| {
+    let mut content = Zeroizing::new(Vec::with_capacity(MAX_FILE_LEN as usize + 1));
+    file.take(MAX_FILE_LEN).read_to_end(&mut content).map_err(failed)?;
+    let session = serde_json::from_slice::<SessionFile>(&content).ok().and_then(|stored| {
         let token = Zeroizing::new(BASE64.decode(stored.token.as_bytes()).ok()?);
         Some(Session {
             user: stored.user.clone(),
             token: SessionToken(Secret::from(token)),
-            is_from_elsewhere: true,
+            is_from_other_address: true,
             expires_at: stored.expires_at,
             path: path.to_owned(),
         })
     });
-    session.map(Some).ok_or_else(|| Failure::Content {
+    session.map(Some).ok_or_else(|| CliError::Content {
         path: path.to_owned(),
         problem: "not a session file".to_owned(),
         advice: Some("remove it and log in again: hsm login --user NAME".to_owned()),

@@ -1,4 +1,4 @@
-//! Errors of commands: exit code, message and advice.
+//! The error type of all commands, with its exit codes and advice.
 
 use std::borrow::Cow;
 use std::io;
@@ -9,20 +9,20 @@ use keycore_client::{EngineFailure, Error as ClientError, NoSocket, TlsError};
 use keycore_wire::{Blame, QuorumToken, Refusal, RefusalCode};
 use serde_json::{Value, json};
 
-/// Why a command failed.
+/// The error of a failed command.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
-    /// An error of the engines, or of the connection to them.
+pub(crate) enum CliError {
+    /// An engine or connection error.
     #[error(transparent)]
     Engine(#[from] ClientError),
-    /// No option says where the engines are, and there are none in the default directory.
+    /// A socket directory contains no engine socket.
     #[error("no engine's socket in \
              {}{}", .directory.display(), .source.as_ref().map(|e| format!(": {e}")).unwrap_or_default())]
     NoSocket { directory: PathBuf, source: Option<io::Error> },
-    /// The files for TLS to engines on other machines can't be used.
+    /// The TLS files for remote engines can't be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// A certificate or a request could not be made.
+    /// A certificate or a request could not be created.
     #[error(transparent)]
     Certificate(hsm_certs::Error),
     /// The audit log can't be read, or is not valid.
@@ -37,7 +37,7 @@ pub(crate) enum Failure {
     /// Other users can read a file or a directory with secrets.
     #[error("{} {problem}", .path.display())]
     Exposed { path: PathBuf, problem: String, advice: String },
-    /// A file's content is not what it should be.
+    /// A file's content is invalid.
     #[error("{}: {problem}", .path.display())]
     Content { path: PathBuf, problem: String, advice: Option<String> },
     /// A file can't be read.
@@ -46,31 +46,31 @@ pub(crate) enum Failure {
     /// A file can't be written.
     #[error("can't write {}: {source}", .path.display())]
     Write { path: PathBuf, source: io::Error },
-    /// The output file exists already.
+    /// The output file already exists.
     #[error("{} exists already and was left alone", .path.display())]
     Exists { path: PathBuf },
-    /// The file for a private key exists already.
+    /// The output file for a secret already exists. `--force` does not replace it.
     #[error("{} exists already, and was left alone", .path.display())]
     KeyExists { path: PathBuf },
-    /// The user did not answer a question with yes, or there was no terminal to ask on.
+    /// The command did nothing, because it was not confirmed or a precondition is not met.
     #[error("{what}: nothing was done")]
     Declined { what: &'static str, advice: Option<&'static str> },
-    /// An error of the engines, for which the command has better advice than [`engine_advice`].
+    /// An engine error with more specific advice than [`engine_advice`] has.
     #[error("{error}")]
     Advised { error: ClientError, advice: Cow<'static, str> },
-    /// The PKCS#11 library does not do what programs need.
+    /// `hsm pkcs11 check` found a problem.
     #[error("{problem}")]
     Pkcs11 { problem: String, advice: &'static str },
     /// Engines stopped because a self-test failed.
     #[error("a self-test failed: {}", .0.join("; "))]
     SelfTest(Vec<String>),
-    /// The change was not made but proposed: other users have to approve it.
+    /// The change was only proposed, and needs the approval of other users.
     #[error("proposed as token {}", .0.id)]
     Proposed(Box<QuorumToken>),
-    /// `--wait` has given up, for this reason.
+    /// `--wait` could not confirm that the change was applied everywhere.
     #[error("the change is made, but may not be in force everywhere: {0}")]
     Unconfirmed(String),
-    /// A step of `hsm setup` can't be done on this machine as it is.
+    /// A step of `hsm setup` failed.
     #[error("{problem}")]
     Setup { exit: u8, problem: String, advice: String },
     /// The system's random generator failed.
@@ -78,8 +78,8 @@ pub(crate) enum Failure {
     NoRandom,
 }
 
-impl Failure {
-    /// Exit code: the engine refused because of the content, or the user declined.
+impl CliError {
+    /// Exit code: the engine refused the request's content, or the user declined.
     pub(crate) const REFUSED: u8 = 1;
     /// Exit code: wrong arguments. clap uses it as well.
     pub(crate) const USAGE: u8 = 2;
@@ -90,25 +90,25 @@ impl Failure {
     /// Exit code: no engine answers (EX_UNAVAILABLE).
     pub(crate) const NO_ENGINE: u8 = 69;
     /// Exit code: a bug in hsm or in the engine (EX_SOFTWARE).
-    pub(crate) const FAULT: u8 = 70;
+    pub(crate) const INTERNAL: u8 = 70;
     /// Exit code: a file can't be written (EX_CANTCREAT).
     pub(crate) const WRITE: u8 = 73;
-    /// Exit code: check the state and try again later (EX_TEMPFAIL).
-    pub(crate) const LATER: u8 = 75;
+    /// Exit code: a temporary failure; check the state and retry (EX_TEMPFAIL).
+    pub(crate) const TEMPORARY: u8 = 75;
     /// Exit code: not logged in, or not permitted (EX_NOPERM).
     pub(crate) const PERMISSION: u8 = 77;
 
-    /// The error of a step of `hsm setup`, with one of the exit codes above.
+    /// Creates the error for a step of `hsm setup`, with one of the exit codes above.
     pub(crate) fn setup(exit: u8, problem: impl Into<String>, advice: impl Into<String>) -> Self {
         Self::Setup { exit, problem: problem.into(), advice: advice.into() }
     }
 
-    /// The exit code of the process, as in the table in `docs/cli.md`.
+    /// Returns the exit code, as documented in `docs/cli.md`.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Self::Engine(error) | Self::Advised { error, .. } => engine_exit_code(error),
             Self::NoSocket { .. } => Self::NO_ENGINE,
-            // A log that is not there is no sign of tampering.
+            // A missing log is not evidence of tampering.
             Self::Audit(VerifyError::Io { .. } | VerifyError::Empty(_)) => Self::READ,
             Self::Audit(_) | Self::Certificate(_) | Self::Content { .. } => Self::DATA,
             Self::Usage(_) | Self::Tls(TlsError::Incomplete { .. }) => Self::USAGE,
@@ -119,13 +119,13 @@ impl Failure {
             Self::Read { .. } => Self::READ,
             Self::Write { .. } | Self::Exists { .. } | Self::KeyExists { .. } => Self::WRITE,
             Self::Declined { .. } | Self::Proposed(_) | Self::Pkcs11 { .. } => Self::REFUSED,
-            Self::Unconfirmed(_) => Self::LATER,
+            Self::Unconfirmed(_) => Self::TEMPORARY,
             Self::Setup { exit, .. } => *exit,
-            Self::NoRandom | Self::SelfTest(_) => Self::FAULT,
+            Self::NoRandom | Self::SelfTest(_) => Self::INTERNAL,
         }
     }
 
-    /// For people: the error, then what to do.
+    /// Formats the error and its advice as text.
     pub(crate) fn text(&self) -> String {
         let mut text = format!("hsm: {self}\n");
         if let Some(advice) = self.advice() {
@@ -134,20 +134,20 @@ impl Failure {
         text
     }
 
-    /// For programs: `error_code` is the exit code. A refusal of the engine also has its own code
-    /// and name.
+    /// Formats the error as JSON. `error_code` is the exit code, and a refusal also has its own
+    /// code and name.
     pub(crate) fn json(&self) -> Value {
-        let mut answer = json!({ "error_code": self.exit_code(), "data": self.to_string() });
+        let mut object = json!({ "error_code": self.exit_code(), "data": self.to_string() });
         if let Some(advice) = self.advice() {
-            answer["advice"] = advice.into();
+            object["advice"] = advice.into();
         }
         if let Some(Refusal { code, .. }) = self.refusal() {
-            answer["refusal"] = json!({ "code": code.code(), "name": code.name() });
+            object["refusal"] = json!({ "code": code.code(), "name": code.name() });
         }
-        answer
+        object
     }
 
-    /// The refusal, if the engine has refused.
+    /// Returns the engine's refusal, if there was one.
     pub(crate) fn refusal(&self) -> Option<&Refusal> {
         match self {
             Self::Engine(error) | Self::Advised { error, .. } => match error {
@@ -162,7 +162,7 @@ impl Failure {
         self.refusal().is_some_and(|refusal| refusal.code == code)
     }
 
-    /// Whether the engine is gone, so that another request would only wait for the timeout.
+    /// Returns whether the engine is unreachable, so that another request would only time out.
     pub(crate) fn is_lost_connection(&self) -> bool {
         let (Self::Engine(error) | Self::Advised { error, .. }) = self else { return false };
         matches!(
@@ -173,8 +173,8 @@ impl Failure {
         )
     }
 
-    /// The same error for a file that is never replaced, not even with `--force`.
-    pub(crate) fn never_replaced(self) -> Self {
+    /// Adapts the error to a file that not even `--force` replaces.
+    pub(crate) fn without_force_hint(self) -> Self {
         match self {
             Self::Exists { path } => Self::KeyExists { path },
             other => other,
@@ -230,13 +230,13 @@ impl Failure {
     }
 }
 
-impl From<NoSocket> for Failure {
+impl From<NoSocket> for CliError {
     fn from(NoSocket { directory, source }: NoSocket) -> Self {
         Self::NoSocket { directory, source }
     }
 }
 
-impl From<hsm_certs::Error> for Failure {
+impl From<hsm_certs::Error> for CliError {
     fn from(error: hsm_certs::Error) -> Self {
         match error {
             hsm_certs::Error::Engine(error) => Self::Engine(error),
@@ -248,22 +248,22 @@ impl From<hsm_certs::Error> for Failure {
 fn engine_exit_code(error: &ClientError) -> u8 {
     match error {
         ClientError::Refused(refusal) | ClientError::Login(refusal) => match refusal.code.blame() {
-            Blame::Content => Failure::REFUSED,
-            Blame::Credentials => Failure::PERMISSION,
+            Blame::Content => CliError::REFUSED,
+            Blame::Credentials => CliError::PERMISSION,
             Blame::Engine
                 if refusal.code.is_worth_retrying() && refusal.code != RefusalCode::Internal =>
             {
-                Failure::LATER
+                CliError::TEMPORARY
             }
-            // A value out of bounds that hsm has sent as it was given.
-            Blame::Request if refusal.code == RefusalCode::Malformed => Failure::DATA,
-            Blame::Engine | Blame::Request => Failure::FAULT,
+            // hsm has forwarded an out-of-range value from the user.
+            Blame::Request if refusal.code == RefusalCode::Malformed => CliError::DATA,
+            Blame::Engine | Blame::Request => CliError::INTERNAL,
         },
-        ClientError::Identity(_) => Failure::PERMISSION,
-        ClientError::NoEngine { .. } => Failure::NO_ENGINE,
-        ClientError::DeadlineExceeded | ClientError::OutcomeUnknown { .. } => Failure::LATER,
-        ClientError::TooLarge { .. } => Failure::DATA,
-        _ => Failure::FAULT,
+        ClientError::Identity(_) => CliError::PERMISSION,
+        ClientError::NoEngine { .. } => CliError::NO_ENGINE,
+        ClientError::DeadlineExceeded | ClientError::OutcomeUnknown { .. } => CliError::TEMPORARY,
+        ClientError::TooLarge { .. } => CliError::DATA,
+        _ => CliError::INTERNAL,
     }
 }
 
@@ -271,17 +271,18 @@ fn engine_exit_code(error: &ClientError) -> u8 {
 const SOCKET_ACCESS_ADVICE: &str = "this user may not open the engine's socket: see socket-access \
                                     in its configuration, and the groups of this user";
 
-/// Advice if a machine does not reach the store that it shares with others.
+/// Advice if a machine can't reach the shared store.
 const SHARED_STORE_ADVICE: &str = "run this on another machine, or name one with --engine; on this \
                                    one, see hsm cluster info and the log of hsm-store-link";
 
-/// Whether an engine has taken a connection and closed it without an answer.
-pub(crate) fn one_hung_up(engines: &[EngineFailure]) -> bool {
+/// Returns whether an engine accepted a connection and closed it without replying.
+pub(crate) fn any_closed_connection(engines: &[EngineFailure]) -> bool {
     let words = ["Connection reset", "Broken pipe", "closed the connection"];
     engines.iter().any(|engine| words.iter().any(|word| engine.reason.contains(word)))
 }
 
-/// Advice on reaching the engines. If several fail, the error of one that has answered says most.
+/// Returns advice on connecting. Errors from engines that responded take precedence, because they
+/// are more specific.
 fn connection_advice(engines: &[EngineFailure]) -> &'static str {
     let any = |words: &[&str]| {
         engines.iter().any(|engine| words.iter().any(|word| engine.reason.contains(word)))
@@ -295,7 +296,7 @@ fn connection_advice(engines: &[EngineFailure]) -> &'static str {
     } else if any(&["may not connect"]) {
         "run hsm as a user that the engine allows, or add this user's id (id -u) to allow-uids \
          in its configuration"
-    } else if one_hung_up(engines) {
+    } else if any_closed_connection(engines) {
         "an engine listens there and closed the connection: see its log; it may not allow this \
          uid (allow-uids)"
     } else if any(&["Permission denied"]) {
@@ -398,12 +399,12 @@ fn engine_advice(error: &ClientError) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    fn refused(code: RefusalCode) -> Failure {
-        Failure::Engine(ClientError::Refused(Refusal::new(code, "why")))
+    fn refused(code: RefusalCode) -> CliError {
+        CliError::Engine(ClientError::Refused(Refusal::new(code, "why")))
     }
 
     #[test]
-    fn exit_codes_say_who_has_to_act() {
+    fn errors_map_to_exit_codes() {
         for (failure, code) in [
             (refused(RefusalCode::NotFound), 1),
             (refused(RefusalCode::PermissionDenied), 77),
@@ -411,19 +412,19 @@ mod tests {
             (refused(RefusalCode::Internal), 70),
             (refused(RefusalCode::Malformed), 65),
             (refused(RefusalCode::UnknownOperation), 70),
-            (Failure::Engine(ClientError::NoEngine { engines: Vec::new() }), 69),
-            (Failure::Usage(String::new()), 2),
+            (CliError::Engine(ClientError::NoEngine { engines: Vec::new() }), 69),
+            (CliError::Usage(String::new()), 2),
         ] {
             assert_eq!(failure.exit_code(), code, "{failure}");
         }
     }
 
     #[test]
-    fn advice_fits_what_became_of_the_engines() {
+    fn advice_matches_the_connection_error() {
         let advice = |reason: &str| {
             let endpoint = keycore_client::Endpoint::Unix("/x".into());
             let engines = vec![EngineFailure { endpoint, reason: reason.to_owned() }];
-            Failure::Engine(ClientError::NoEngine { engines }).text()
+            CliError::Engine(ClientError::NoEngine { engines }).text()
         };
         for (reason, word) in [
             ("can't connect: invalid peer certificate: UnknownIssuer", "--tls-ca"),
@@ -438,17 +439,17 @@ mod tests {
     }
 
     #[test]
-    fn who_may_not_look_for_sockets_is_not_told_to_start_an_engine() {
-        let told = |kind: io::ErrorKind| {
-            Failure::NoSocket { directory: "/run/hsm-engine".into(), source: Some(kind.into()) }
+    fn permission_error_does_not_suggest_starting_an_engine() {
+        let message = |kind: io::ErrorKind| {
+            CliError::NoSocket { directory: "/run/hsm-engine".into(), source: Some(kind.into()) }
                 .text()
         };
-        assert!(told(io::ErrorKind::PermissionDenied).contains("socket-access"));
-        assert!(told(io::ErrorKind::NotFound).contains("start hsm-engine"));
+        assert!(message(io::ErrorKind::PermissionDenied).contains("socket-access"));
+        assert!(message(io::ErrorKind::NotFound).contains("start hsm-engine"));
     }
 
     #[test]
-    fn programs_get_the_refusal_and_people_the_advice() {
+    fn json_has_the_refusal_and_text_has_the_advice() {
         let failure = refused(RefusalCode::NotFound);
         let json = failure.json();
         assert_eq!((&json["error_code"], &json["refusal"]["code"]), (&json!(1), &json!(64)));

@@ -1,5 +1,4 @@
-//! The cluster's certificate for the network: makes the request, and sets what the operator's CA
-//! has made of it.
+//! `hsm cluster csr` and `hsm cluster set-certificate`: manage the engines' TLS certificate.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -14,12 +13,12 @@ use serde_json::{Value, json};
 
 use super::{name_of, view};
 use crate::connection::Connection;
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::file::{self, OutputFile};
-use crate::output::{Answer, timestamp};
+use crate::output::{Output, timestamp};
 
-/// Longest file of certificates that is read, in bytes.
-const LONGEST: usize = 256 * 1024;
+/// The maximum length of a certificate file, in bytes.
+const MAX_FILE_LEN: usize = 256 * 1024;
 
 /// The names by which clients reach the engines.
 #[derive(Args)]
@@ -58,7 +57,7 @@ impl Names {
 }
 
 impl Csr {
-    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         self.out.check()?;
         let pem = request(connection, &self.names)?;
         self.out.write("the request", &pem, json!({ "request": pem }))
@@ -66,12 +65,12 @@ impl Csr {
 }
 
 impl SetCertificate {
-    pub(super) fn run(&self, connection: &Connection) -> Result<Answer, Failure> {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         let chain = read(&self.signed_certificate)?;
         let anchor = read(&self.trust_anchor)?;
-        let request = set(&chain, &anchor);
+        let request = set_certificate_request(&chain, &anchor);
         if request.chain.is_empty() {
-            return Err(Failure::Content {
+            return Err(CliError::Content {
                 path: self.signed_certificate.clone(),
                 problem: "holds the trust anchor and no other certificate".to_owned(),
                 advice: Some(
@@ -82,27 +81,31 @@ impl SetCertificate {
             });
         }
         let status = connection.as_user_if_any(&request)?;
-        Ok(Answer::new(describe(&status), view(&status)))
+        Ok(Output::new(describe(&status), view(&status)))
     }
 }
 
-/// The certificate request for the cluster's identity key, in PEM.
-fn request(connection: &Connection, names: &Names) -> Result<String, Failure> {
-    let made = connection.as_user_if_any(&ClusterCsr { names: names.to_wire() })?;
-    Ok(to_pem("CERTIFICATE REQUEST", &made.der))
+/// Returns a certificate request for the cluster's identity key, in PEM.
+fn request(connection: &Connection, names: &Names) -> Result<String, CliError> {
+    let csr = connection.as_user_if_any(&ClusterCsr { names: names.to_wire() })?;
+    Ok(to_pem("CERTIFICATE REQUEST", &csr.der))
 }
 
-fn read(path: &Path) -> Result<Certificate, Failure> {
-    Certificate::from_pem(&file::read(path, LONGEST)?).map_err(|error| match Failure::from(error) {
-        Failure::Certificate(error) => {
-            Failure::Content { path: path.to_owned(), problem: error.to_string(), advice: None }
+fn read(path: &Path) -> Result<Certificate, CliError> {
+    Certificate::from_pem(&file::read(path, MAX_FILE_LEN)?).map_err(|error| {
+        match CliError::from(error) {
+            CliError::Certificate(error) => CliError::Content {
+                path: path.to_owned(),
+                problem: error.to_string(),
+                advice: None,
+            },
+            other => other,
         }
-        other => other,
     })
 }
 
-/// The trust anchor is left out of the chain, because clients that trust it have it.
-fn set(chain: &Certificate, anchor: &Certificate) -> SetClusterCertificate {
+/// Builds the request. The chain omits the trust anchor, which clients already have.
+fn set_certificate_request(chain: &Certificate, anchor: &Certificate) -> SetClusterCertificate {
     let trust_anchor = anchor.der().to_vec();
     let chain = chain.chain().filter(|der| *der != trust_anchor).map(<[u8]>::to_vec).collect();
     SetClusterCertificate { chain, trust_anchor }
@@ -116,7 +119,7 @@ fn describe(status: &ClusterStatus) -> String {
     text
 }
 
-/// A line about the certificate, for people.
+/// Describes the certificate in one line.
 pub(super) fn line(status: &ClusterStatus) -> Option<String> {
     let certificate = status.certificate.as_deref()?;
     let ClusterCertificateStatus { subject, not_after, trust_anchor_sha256, .. } = certificate;
@@ -127,7 +130,7 @@ pub(super) fn line(status: &ClusterStatus) -> Option<String> {
     ))
 }
 
-/// The same for programs.
+/// Describes the certificate as JSON.
 pub(super) fn json(status: &ClusterStatus) -> Value {
     status.certificate.as_deref().map_or(Value::Null, |certificate| {
         json!({

@@ -5,10 +5,10 @@ use serde_json::{Value, json};
 
 use crate::output::timestamp;
 
-/// Lines below the table of engines, from the engine with the newest revision.
-pub(super) fn lines<'a>(answers: impl Iterator<Item = &'a ClusterStatus>) -> String {
+/// Describes the backup status, according to the engine with the newest revision.
+pub(super) fn lines<'a>(replies: impl Iterator<Item = &'a ClusterStatus>) -> String {
     let mut text = String::new();
-    let Some(status) = answers.max_by_key(|status| status.revision) else { return text };
+    let Some(status) = replies.max_by_key(|status| status.revision) else { return text };
     if let Some(RestoredFrom { revision, made_at, restored_at }) = status.restored.as_deref() {
         text.push_str(&format!(
             "\nrestored {} from the backup of revision {revision}, made {}",
@@ -28,7 +28,7 @@ pub(super) fn lines<'a>(answers: impl Iterator<Item = &'a ClusterStatus>) -> Str
     text
 }
 
-/// For programs: when the cluster was restored, and from which backup.
+/// Returns as JSON when the cluster was restored, and from which backup.
 pub(super) fn restored(status: &ClusterStatus) -> Value {
     status.restored.as_deref().map_or(Value::Null, |restored| {
         json!({
@@ -39,7 +39,7 @@ pub(super) fn restored(status: &ClusterStatus) -> Value {
     })
 }
 
-/// For programs: the last backup and its failures.
+/// Returns as JSON the last backup and the failures since.
 pub(super) fn backups(status: &ClusterStatus) -> Value {
     status.backups.as_deref().map_or(Value::Null, |health| {
         json!({

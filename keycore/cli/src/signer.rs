@@ -1,5 +1,5 @@
-//! Keys that people have outside of the HSM, for approvals and as second factors. `hsm` signs with
-//! a key file, runs a command that signs, or takes a signature that was made elsewhere.
+//! Signing with users' keys outside the HSM, for approvals and second factors. A signature comes
+//! from a key file, from an external command, or from a file that was signed elsewhere.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -15,16 +15,16 @@ use clap::Args;
 use keycore_files::{Kind, pem_blocks};
 use keycore_wire::MAX_OWN_KEY;
 
-use crate::failure::Failure;
+use crate::error::CliError;
 use crate::{file, private_key};
 
-/// Longest PEM file of a public key, in bytes.
-const LONGEST_PEM: usize = 8 * 1024;
+/// The maximum length of a public key file, in bytes.
+const MAX_PEM_LEN: usize = 8 * 1024;
 
-/// Options that say where a signature comes from.
+/// Options that select the source of a signature.
 #[derive(Debug, Args)]
 #[group(required = false, multiple = false, id = "signature-source")]
-pub(crate) struct SignedBy {
+pub(crate) struct SignatureSource {
     /// PEM file with the private key: RSA, P-256 or Ed25519
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
@@ -38,54 +38,56 @@ pub(crate) struct SignedBy {
     signature: Option<PathBuf>,
 }
 
-impl SignedBy {
-    /// A signature by the private key in a file.
+impl SignatureSource {
+    /// Signs with the private key in a file.
     pub(crate) fn file(path: &Path) -> Self {
         Self { key: Some(path.to_owned()), sign_with: None, signature: None }
     }
 
-    /// A signature that a command makes.
+    /// Signs with an external command.
     pub(crate) fn command(command: &str) -> Self {
         Self { key: None, sign_with: Some(command.to_owned()), signature: None }
     }
 
-    /// The signature of `text`.
-    pub(crate) fn sign(&self, text: &str) -> Result<Vec<u8>, Failure> {
+    /// Returns the signature of `text`.
+    pub(crate) fn sign(&self, text: &str) -> Result<Vec<u8>, CliError> {
         match (&self.key, &self.sign_with, &self.signature) {
-            (Some(path), _, _) => OwnKey::read(path)?.sign(text),
-            (_, Some(command), _) => ask_command(command, text),
+            (Some(path), _, _) => SigningKey::read(path)?.sign(text),
+            (_, Some(command), _) => run_signer(command, text),
             (_, _, Some(path)) => Ok(file::read_bytes_or_base64(path, MAX_OWN_KEY)?.to_vec()),
-            _ => Err(Failure::Usage(
+            _ => Err(CliError::Usage(
                 "specify how to sign: --key, --sign-with or --signature".to_owned(),
             )),
         }
     }
 
-    /// The public key in `file`, or that of `--key`.
-    pub(crate) fn public_key(&self, public: Option<&Path>) -> Result<Vec<u8>, Failure> {
+    /// Returns the public key in the file `public`, or else that of `--key`.
+    pub(crate) fn public_key(&self, public: Option<&Path>) -> Result<Vec<u8>, CliError> {
         match (public, &self.key) {
             (Some(path), _) => read_public(path),
-            (None, Some(path)) => OwnKey::read(path)?.spki(),
-            (None, None) => Err(Failure::Usage("name the public key with --public-key".to_owned())),
+            (None, Some(path)) => SigningKey::read(path)?.spki(),
+            (None, None) => {
+                Err(CliError::Usage("name the public key with --public-key".to_owned()))
+            }
         }
     }
 }
 
-enum OwnKey {
+enum SigningKey {
     P256(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),
     Rsa(RsaKeyPair),
 }
 
-impl OwnKey {
-    fn read(path: &Path) -> Result<Self, Failure> {
+impl SigningKey {
+    fn read(path: &Path) -> Result<Self, CliError> {
         let pkcs8 = private_key::read(path)?;
         let der = pkcs8.expose();
         EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, der)
             .map(Self::P256)
             .or_else(|_| Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map(Self::Ed25519))
             .or_else(|_| RsaKeyPair::from_pkcs8(der).map(Self::Rsa))
-            .map_err(|_| Failure::Content {
+            .map_err(|_| CliError::Content {
                 path: path.to_owned(),
                 problem: "an approver's key is RSA of 2,048 bits or more, P-256 or Ed25519"
                     .to_owned(),
@@ -96,7 +98,7 @@ impl OwnKey {
             })
     }
 
-    fn sign(&self, text: &str) -> Result<Vec<u8>, Failure> {
+    fn sign(&self, text: &str) -> Result<Vec<u8>, CliError> {
         let (random, text) = (SystemRandom::new(), text.as_bytes());
         match self {
             Self::P256(key) => key.sign(&random, text).map(|signature| signature.as_ref().to_vec()),
@@ -106,44 +108,44 @@ impl OwnKey {
                 key.sign(&RSA_PKCS1_SHA256, &random, text, &mut signature).map(|()| signature)
             }
         }
-        .map_err(|_| Failure::NoRandom)
+        .map_err(|_| CliError::NoRandom)
     }
 
-    fn spki(&self) -> Result<Vec<u8>, Failure> {
+    fn spki(&self) -> Result<Vec<u8>, CliError> {
         let der: Result<PublicKeyX509Der<'_>, _> = match self {
             Self::P256(key) => key.public_key().as_der(),
             Self::Ed25519(key) => key.public_key().as_der(),
             Self::Rsa(key) => key.public_key().as_der(),
         };
-        der.map(|der| der.as_ref().to_vec()).map_err(|_| Failure::NoRandom)
+        der.map(|der| der.as_ref().to_vec()).map_err(|_| CliError::NoRandom)
     }
 }
 
 /// Reads the SubjectPublicKeyInfo out of a PEM file.
-pub(crate) fn read_public(path: &Path) -> Result<Vec<u8>, Failure> {
-    let unfit = |problem: String, advice: &str| Failure::Content {
+pub(crate) fn read_public(path: &Path) -> Result<Vec<u8>, CliError> {
+    let invalid = |problem: String, advice: &str| CliError::Content {
         path: path.to_owned(),
         problem,
         advice: Some(advice.to_owned()),
     };
-    let of_a_private_key = "openssl pkey -in KEY -pubout -out FILE extracts one from a private key";
-    let blocks = pem_blocks(&file::read(path, LONGEST_PEM)?)
-        .map_err(|error| unfit(error.to_string(), of_a_private_key))?;
+    let extract_advice = "openssl pkey -in KEY -pubout -out FILE extracts one from a private key";
+    let blocks = pem_blocks(&file::read(path, MAX_PEM_LEN)?)
+        .map_err(|error| invalid(error.to_string(), extract_advice))?;
     match blocks.iter().find(|block| block.kind() == Kind::PublicKey) {
         Some(key) if key.label() == "PUBLIC KEY" => {
-            let der = key.der().map_err(|error| unfit(error.to_string(), of_a_private_key))?;
+            let der = key.der().map_err(|error| invalid(error.to_string(), extract_advice))?;
             Ok(der.to_vec())
         }
-        Some(key) => Err(unfit(
+        Some(key) => Err(invalid(
             format!("it holds a public key of the older form {}", key.label()),
             "openssl rsa -RSAPublicKey_in -in FILE -pubout -out new.pem",
         )),
-        None => Err(unfit("no public key in PEM".to_owned(), of_a_private_key)),
+        None => Err(invalid("no public key in PEM".to_owned(), extract_advice)),
     }
 }
 
-fn ask_command(command: &str, text: &str) -> Result<Vec<u8>, Failure> {
-    let failed = |source| Failure::Read { path: command.into(), source };
+fn run_signer(command: &str, text: &str) -> Result<Vec<u8>, CliError> {
+    let failed = |source| CliError::Read { path: command.into(), source };
     let mut child = Command::new("sh")
         .args(["-c", command])
         .stdin(Stdio::piped())
@@ -157,7 +159,7 @@ fn ask_command(command: &str, text: &str) -> Result<Vec<u8>, Failure> {
     }
     let output = child.wait_with_output().map_err(failed)?;
     if !output.status.success() {
-        return Err(Failure::Usage(format!("{command}: {}", output.status)));
+        return Err(CliError::Usage(format!("{command}: {}", output.status)));
     }
     Ok(output.stdout)
 }
@@ -167,32 +169,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_openssl_sign_and_tell_their_public_half() {
+    fn openssl_keys_sign_and_yield_their_public_key() {
         let directory = tempfile::tempdir().unwrap();
         for (algorithm, option) in
             [("EC", "ec_paramgen_curve:P-256"), ("RSA", "rsa_keygen_bits:2048"), ("ED25519", "")]
         {
             let path = directory.path().join(algorithm);
             let public = directory.path().join("public");
-            let mut make = Command::new("openssl");
-            make.args(["genpkey", "-algorithm", algorithm, "-out"]).arg(&path);
+            let mut generate = Command::new("openssl");
+            generate.args(["genpkey", "-algorithm", algorithm, "-out"]).arg(&path);
             if !option.is_empty() {
-                make.args(["-pkeyopt", option]);
+                generate.args(["-pkeyopt", option]);
             }
-            let made = make.output().expect("openssl is installed");
-            assert!(made.status.success(), "{made:?}");
-            let mut tell = Command::new("openssl");
-            tell.args(["pkey", "-pubout", "-in"]).arg(&path).arg("-out").arg(&public);
-            assert!(tell.output().unwrap().status.success());
-            let by = SignedBy::file(&path);
-            assert_eq!(by.public_key(None).unwrap(), by.public_key(Some(&public)).unwrap());
-            assert!(by.sign("text").unwrap().len() >= 64);
+            let generated = generate.output().expect("openssl is installed");
+            assert!(generated.status.success(), "{generated:?}");
+            let mut export = Command::new("openssl");
+            export.args(["pkey", "-pubout", "-in"]).arg(&path).arg("-out").arg(&public);
+            assert!(export.output().unwrap().status.success());
+            let source = SignatureSource::file(&path);
+            assert_eq!(source.public_key(None).unwrap(), source.public_key(Some(&public)).unwrap());
+            assert!(source.sign("text").unwrap().len() >= 64);
         }
     }
 
     #[test]
-    fn a_command_gets_the_text_and_gives_the_signature() {
-        assert_eq!(SignedBy::command("tr a-z A-Z").sign("text").unwrap(), b"TEXT");
-        assert!(SignedBy::command("exit 3").sign("text").is_err());
+    fn signing_command_reads_the_text_and_writes_the_signature() {
+        assert_eq!(SignatureSource::command("tr a-z A-Z").sign("text").unwrap(), b"TEXT");
+        assert!(SignatureSource::command("exit 3").sign("text").is_err());
     }
 }
