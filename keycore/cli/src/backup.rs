@@ -284,7 +284,9 @@ fn with_path(path: &Path, error: ClientError) -> CliError {
 
 fn list(connection: &Connection) -> Result<Output, CliError> {
     connection.as_user(|user| {
-        let (mut rows, mut backups, mut damaged) = (Vec::new(), Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut backups = Vec::new();
+        let mut damaged = Vec::new();
         let mut after: Option<String> = None;
         loop {
             let page = user.call(&BackupList { after: after.clone(), limit: MAX_BACKUP_PAGE })?;

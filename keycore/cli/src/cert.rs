@@ -130,7 +130,8 @@ fn csr(
         (true, true) => Ok(hsm_certs::client_request(key, subject)?),
         (false, true) => usage("a server certificate requires a name: give --dns or --ip"),
         (false, false) => {
-            let (mut subject, names) = (subject.clone(), server_names(names)?);
+            let mut subject = subject.clone();
+            let names = server_names(names)?;
             subject.common_name = subject.common_name.or_else(|| names.common_name());
             Ok(hsm_certs::request(key, &subject, &names)?)
         }

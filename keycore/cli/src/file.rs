@@ -127,7 +127,8 @@ mod tests {
     #[test]
     fn the_file_that_is_checked_is_the_one_that_is_read() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, other) = (directory.path().join("x"), directory.path().join("other"));
+        let path = directory.path().join("x");
+        let other = directory.path().join("other");
         std::fs::write(&path, b"private").unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
         std::fs::write(&other, b"another's").unwrap();

@@ -69,7 +69,8 @@ pub(crate) fn all_engines(
     connection: &Connection,
     engine: &UserClient,
 ) -> Result<(Vec<Endpoint>, SkippedMachines), CliError> {
-    let (mut endpoints, mut skipped) = (connection.endpoints()?, Vec::new());
+    let mut endpoints = connection.endpoints()?;
+    let mut skipped = Vec::new();
     let Some(list) = list(engine)? else { return Ok((endpoints, SkippedMachines::default())) };
     let local = matches!(engine.endpoint(), Endpoint::Unix(_)).then_some(list.own);
     let access = connection.remote_access();

@@ -99,7 +99,8 @@ impl ObjectCommand {
             Self::Create(new) => new.create(connection),
             Self::Delete { object, yes } => connection.as_user(|engine| {
                 let object = find(engine, object)?;
-                let (class, label) = (object.content.class.name(), &object.content.label);
+                let class = object.content.class.name();
+                let label = &object.content.label;
                 connection.confirm(
                     *yes,
                     &format!("Delete the {class} {label} ({}) permanently? Type yes: ", object.id),
@@ -129,7 +130,9 @@ impl NewObject {
                 (None, Some(spki)) => id_of_key(engine, spki)?,
                 (None, None) => GivenId::default(),
             };
-            let (label, value, attributes) = (self.label.clone(), value.clone(), Vec::new());
+            let label = self.label.clone();
+            let value = value.clone();
+            let attributes = Vec::new();
             let content = ObjectContent { class, id, label, value, attributes };
             engine.call(&CreateObject { idempotency_key: idempotency_key()?, content })
         })?;
@@ -160,7 +163,8 @@ impl ObjectFile {
                 let chain = cert::read(path, Certificate::from_pem)?;
                 // If engines don't support the key type, no user can have the private key.
                 let spki = chain.public_key().ok().map(|key| key.spki());
-                let (value, extra_certificates) = (chain.der().to_vec(), chain.chain().count() - 1);
+                let value = chain.der().to_vec();
+                let extra_certificates = chain.chain().count() - 1;
                 Self { class: ObjectClass::Certificate, value, spki, extra_certificates }
             }
             Class::PublicKey => {
@@ -225,7 +229,8 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
 }
 
 fn show(object: &ObjectInfo, out: &OutputFile) -> Result<Output, CliError> {
-    let (value, mut data) = (&object.content.value, view(object));
+    let value = &object.content.value;
+    let mut data = view(object);
     let label = match object.content.class {
         ObjectClass::Certificate => "CERTIFICATE",
         ObjectClass::PublicKey => "PUBLIC KEY",

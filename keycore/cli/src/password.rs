@@ -150,7 +150,8 @@ fn prompt_new_password(user: &str) -> Result<Secret, CliError> {
 }
 
 fn prompt_twice(question: &str, what: &str) -> Result<Secret, CliError> {
-    let (first, second) = (prompt(question)?, prompt("Once more: ")?);
+    let first = prompt(question)?;
+    let second = prompt("Once more: ")?;
     if first.expose() == second.expose() {
         Ok(first)
     } else {

@@ -241,7 +241,8 @@ fn log_in(
 fn objects(session: &Session) -> Result<String, CliError> {
     let list_error = |error| library_error("can't list the objects", &error, LOG_ADVICE);
     let of = |class| session.find_objects(&[Attribute::Class(class)]).map_err(list_error);
-    let (keys, certificates) = (of(ObjectClass::PRIVATE_KEY)?, of(ObjectClass::CERTIFICATE)?);
+    let keys = of(ObjectClass::PRIVATE_KEY)?;
+    let certificates = of(ObjectClass::CERTIFICATE)?;
     let mut orphans = Vec::new();
     for &certificate in &certificates {
         let names = session

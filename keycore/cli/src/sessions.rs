@@ -80,7 +80,9 @@ fn list(
     of: &SessionsOf,
 ) -> Result<Output, CliError> {
     let replies = query_all(endpoints, |endpoint| sessions_at(endpoint, timeout, identity, of));
-    let (mut merged, mut errors, mut replied) = (Merged::new(), Vec::new(), BTreeSet::new());
+    let mut merged = Merged::new();
+    let mut errors = Vec::new();
+    let mut replied = BTreeSet::new();
     for (endpoint, reply) in endpoints.iter().zip(replies) {
         match reply {
             // An engine may have two addresses.
@@ -127,7 +129,8 @@ fn sessions_at(
     of: &SessionsOf,
 ) -> Result<(u16, Vec<SessionInfo>), Error> {
     let mut client = logged_in(endpoint, timeout, identity)?;
-    let (mut found, mut after) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut after = None;
     loop {
         let page = client.call(&SessionList { of: of.clone(), after, limit: MAX_SESSION_PAGE })?;
         after = page.sessions.last().map(|last| last.handle);
@@ -147,7 +150,8 @@ fn end(
     timeout: Duration,
     handle: SessionHandle,
 ) -> Result<Endpoint, CliError> {
-    let (mut errors, mut unknown) = (None, None);
+    let mut errors = None;
+    let mut unknown = None;
     for endpoint in endpoints {
         let result = if engine.proposes {
             // The engine refuses this, because ending a session needs no approval.

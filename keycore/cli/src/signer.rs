@@ -99,7 +99,8 @@ impl SigningKey {
     }
 
     fn sign(&self, text: &str) -> Result<Vec<u8>, CliError> {
-        let (random, text) = (SystemRandom::new(), text.as_bytes());
+        let random = SystemRandom::new();
+        let text = text.as_bytes();
         match self {
             Self::P256(key) => key.sign(&random, text).map(|signature| signature.as_ref().to_vec()),
             Self::Ed25519(key) => Ok(key.sign(text).as_ref().to_vec()),

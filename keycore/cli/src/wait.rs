@@ -85,7 +85,8 @@ impl Waiter<'_> {
     }
 
     fn wait(&self, scope: Scope, output: Output) -> Result<Output, CliError> {
-        let (endpoints, timeout) = (self.connection.endpoints()?, self.connection.timeout());
+        let endpoints = self.connection.endpoints()?;
+        let timeout = self.connection.timeout();
         let changed_at = self.changed_at.clone().unwrap_or_else(|| self.engine.endpoint());
         let target = Client::connect(slice::from_ref(&changed_at), timeout)?.call(&ClusterInfo)?;
         let mut progress = machines::Progress::new(target.revision);
@@ -159,7 +160,9 @@ fn poll(
     mut check: impl FnMut() -> Result<Vec<Pending>, Error>,
 ) -> Result<(), CliError> {
     let started = Instant::now();
-    let (mut timeout_start, mut reported_at, mut reported) = (started, started, Vec::new());
+    let mut timeout_start = started;
+    let mut reported_at = started;
+    let mut reported = Vec::new();
     loop {
         let pending = check()?;
         if pending.is_empty() {
@@ -179,7 +182,8 @@ fn poll(
             for line in lines {
                 eprint(&format!("the change is made; waiting for {line}\n"));
             }
-            (reported, reported_at) = (status, Instant::now());
+            reported = status;
+            reported_at = Instant::now();
         }
         std::thread::sleep(
             (started.elapsed() / 10).clamp(Duration::from_millis(10), PROGRESS_DELAY),

@@ -107,7 +107,8 @@ impl Client {
         if !Arc::ptr_eq(&self.engines, engines)
             && let Some(index) = engines.endpoints().iter().position(|it| it == self.endpoint())
         {
-            (self.engines, self.current) = (Arc::clone(engines), index);
+            self.engines = Arc::clone(engines);
+            self.current = index;
         }
     }
 
@@ -253,7 +254,8 @@ impl Client {
 
     /// Tries each engine, starting after the current one, until connecting and logging in succeed.
     fn reconnect(&mut self, deadline: Instant, retry: &mut RetryState) -> Result<(), Error> {
-        let (next, identity) = (self.current + 1, self.identity.as_ref());
+        let next = self.current + 1;
+        let identity = self.identity.as_ref();
         let (current, connection, hello) =
             self.engines.open_any(next, identity, deadline, retry)?;
         self.current = current;

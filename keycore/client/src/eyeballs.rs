@@ -98,7 +98,8 @@ pub fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let Some(is_ipv4) = addresses.first().map(SocketAddr::is_ipv4) else { return addresses };
     let (first, second): (Vec<_>, Vec<_>) =
         addresses.into_iter().partition(|address| address.is_ipv4() == is_ipv4);
-    let (mut first, mut second) = (first.into_iter(), second.into_iter());
+    let mut first = first.into_iter();
+    let mut second = second.into_iter();
     let mut all = Vec::with_capacity(first.len() + second.len());
     while first.len() + second.len() > 0 {
         all.extend(first.next());

@@ -135,15 +135,18 @@ impl FakeEngine {
             unreachable!("it listens at a Unix socket")
         };
         let listener = UnixListener::bind(path).unwrap();
-        let (behaviour, cluster) = (Rc::clone(&self.behaviour), Rc::clone(&self.cluster));
-        let (frozen, connections) = (self.frozen.subscribe(), Rc::clone(&self.connections));
+        let behaviour = Rc::clone(&self.behaviour);
+        let cluster = Rc::clone(&self.cluster);
+        let frozen = self.frozen.subscribe();
+        let connections = Rc::clone(&self.connections);
         self.freeze(false);
         self.server = Some(spawn_local(async move {
             loop {
                 wait_until_thawed(&frozen).await;
                 let Ok((stream, _)) = listener.accept().await else { return };
-                let (behaviour, cluster, frozen) =
-                    (Rc::clone(&behaviour), Rc::clone(&cluster), frozen.clone());
+                let behaviour = Rc::clone(&behaviour);
+                let cluster = Rc::clone(&cluster);
+                let frozen = frozen.clone();
                 connections.borrow_mut().push(spawn_local(async move {
                     behaviour.connections.set(behaviour.connections.get() + 1);
                     serve(stream, &behaviour, &cluster, &frozen).await;

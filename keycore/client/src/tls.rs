@@ -156,11 +156,9 @@ impl TlsFiles {
         let named = |path: &'_ Option<PathBuf>, missing| {
             path.clone().ok_or(TlsError::Incomplete { missing })
         };
-        let (ca, certificate, key) = (
-            named(&self.ca, "CA")?,
-            named(&self.certificate, "client certificate")?,
-            named(&self.key, "key")?,
-        );
+        let ca = named(&self.ca, "CA")?;
+        let certificate = named(&self.certificate, "client certificate")?;
+        let key = named(&self.key, "key")?;
         let mut roots = RootCertStore::empty();
         for anchor in certificates("CA certificate", &ca)? {
             roots.add(anchor).map_err(unusable("CA certificate", &ca))?;

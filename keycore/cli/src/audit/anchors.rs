@@ -150,7 +150,8 @@ fn fetch(connection: &Connection) -> Result<Anchors, CliError> {
 }
 
 fn fetch_anchors(user: &UserClient) -> Result<Anchors, CliError> {
-    let (mut anchors, mut after) = (Vec::new(), None);
+    let mut anchors = Vec::new();
+    let mut after = None;
     loop {
         let limit = MAX_ANCHOR_PAGE;
         let page = match if_supported(user.call(&ListAnchors { after, limit }))? {

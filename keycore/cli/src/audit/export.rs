@@ -87,7 +87,8 @@ fn write(
 ) -> Result<(u64, u64), ExportError> {
     let log_error = |error| ExportError::Log(CliError::Audit(error));
     let mut records = Merged::new(dir, filter.replicas(), false).map_err(log_error)?;
-    let (mut read, mut written) = (0, 0);
+    let mut read = 0;
+    let mut written = 0;
     let [prefix, separator, terminator, suffix] = format.frame();
     let mut emit = |text: &str| out.write_all(text.as_bytes()).map_err(ExportError::Out);
     emit(prefix)?;

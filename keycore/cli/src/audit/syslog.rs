@@ -56,7 +56,8 @@ impl Syslog<'_> {
         );
         structured(record, &mut line);
         let user = entry.user.as_ref().map_or("-", |user| user.name);
-        let (user, operation) = (printable(user), printable(entry.operation));
+        let user = printable(user);
+        let operation = printable(entry.operation);
         let mut text = format!("{user}: {operation}");
         let detail = printable(&describe_detail(entry));
         for part in [&subject(&entry.subject), outcome(entry.outcome), &detail] {

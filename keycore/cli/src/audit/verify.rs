@@ -116,8 +116,8 @@ fn describe_changes(replicas: &[ReplicaReport]) -> String {
     let sum = |part: fn(&Changes) -> u64| {
         replicas.iter().map(|replica| part(&replica.changes)).sum::<u64>()
     };
-    let (begun, unfinished_count) =
-        (sum(|changes| changes.begun), sum(|changes| changes.unfinished));
+    let begun = sum(|changes| changes.begun);
+    let unfinished_count = sum(|changes| changes.unfinished);
     let running = match sum(|changes| changes.in_progress) {
         0 => String::new(),
         running => format!(", {running} in progress"),

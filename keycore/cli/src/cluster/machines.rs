@@ -225,7 +225,8 @@ mod tests {
     #[test]
     fn a_machine_that_is_cut_off_does_not_advise_to_forget_the_others() {
         let mut list = machines::sample();
-        (list.machines[1].silent_secs, list.machines[1].applied) = (20, 4);
+        list.machines[1].silent_secs = 20;
+        list.machines[1].applied = 4;
         let text = lines(&list);
         assert!(text.contains("forget 1") && text.contains("4 (3 behind)"), "{text}");
         list.contact = Contact::CutOff { since_secs: 20, signs_for_secs: 40 };

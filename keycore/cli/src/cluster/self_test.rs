@@ -42,7 +42,8 @@ fn line(endpoint: &Endpoint, report: &Result<SelfTestReport, Error>) -> String {
     match report {
         Ok(report) => {
             let module = if report.fips { ", FIPS module" } else { "" };
-            let (count, at) = (report.tests.len(), timestamp(report.ran_at));
+            let count = report.tests.len();
+            let at = timestamp(report.ran_at);
             let mut text = format!(
                 "{endpoint}: {count} self-tests passed at {at}; {}{module}\n",
                 report.library

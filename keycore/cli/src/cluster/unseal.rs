@@ -116,8 +116,11 @@ impl UnsealOptions {
         let Some(Split { threshold, count }) = self.custodians else {
             return Output::new(format!("{head}\n{SAFEKEEPING_ADVICE}"), data);
         };
-        let (mut text, mut files) = (head, files.into_iter());
-        let (mut written, mut shown, mut failed) = (Vec::new(), Vec::new(), false);
+        let mut text = head;
+        let mut files = files.into_iter();
+        let mut written = Vec::new();
+        let mut shown = Vec::new();
+        let mut failed = false;
         for (at, share) in created.shares.iter().enumerate() {
             let share = String::from_utf8_lossy(share.expose());
             let file =

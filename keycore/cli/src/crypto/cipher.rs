@@ -60,7 +60,8 @@ pub(super) fn encrypt(
     data: &Data,
 ) -> Result<Output, CliError> {
     let plain = file::read_secret(&data.data_file, MAX_CRYPTO_INPUT)?;
-    let (key, aad) = (cipher.find(engine)?, cipher.aad()?);
+    let key = cipher.find(engine)?;
+    let aad = cipher.aad()?;
     let mechanism = cipher.mechanism(&key, &aad);
     let encrypted = engine.call(&Encrypt { key: key.id, mechanism, iv: &[], data: &plain })?;
     let combined = [&encrypted.iv[..], &encrypted.bytes[..]].concat();
@@ -86,7 +87,8 @@ pub(super) fn decrypt(
     data: &Data,
 ) -> Result<Output, CliError> {
     let combined = file::read_bytes_or_base64(&data.data_file, MAX_CRYPTO_INPUT + MAX_OVERHEAD)?;
-    let (key, aad) = (cipher.find(engine)?, cipher.aad()?);
+    let key = cipher.find(engine)?;
+    let aad = cipher.aad()?;
     let mechanism = cipher.mechanism(&key, &aad);
     let iv_len = cipher.argument(&key).iv_len();
     let Some((iv, bytes)) = combined.split_at_checked(iv_len) else {

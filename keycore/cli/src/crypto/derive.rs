@@ -87,7 +87,8 @@ impl Derivation {
         let read = |path: &Option<PathBuf>| {
             path.as_deref().map_or(Ok(Vec::new()), |path| file::read(path, MAX_INFO))
         };
-        let (info, salt) = (read(&self.info_file)?, read(&self.salt_file)?);
+        let info = read(&self.info_file)?;
+        let salt = read(&self.salt_file)?;
         let peer =
             self.peer_key.as_deref().map(signer::read_public).transpose()?.unwrap_or_default();
         let mechanism = self.mechanism.mechanism(self.hash, &peer, &info, &salt);

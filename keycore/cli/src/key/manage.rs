@@ -126,7 +126,8 @@ pub(super) fn rotate(
 ) -> Result<Output, CliError> {
     let key = resolve_id(engine, key)?;
     crate::kms::check_may_lose_version(engine, key)?;
-    let (idempotency_key, grace_secs) = (idempotency_key()?, grace.seconds);
+    let idempotency_key = idempotency_key()?;
+    let grace_secs = grace.seconds;
     let new_key = engine.call(&RotateKey { idempotency_key, key, grace_secs })?;
     // The grace period starts when the new key was created, by the engine's clock.
     let end =

@@ -300,7 +300,8 @@ impl Usage {
 impl NewKey {
     pub(crate) fn template(&self) -> KeyTemplate {
         let mut template = KeyTemplate::new(self.label.clone(), self.usage.attributes());
-        let (with, without) = (Attributes::of(&self.with), Attributes::of(&self.without));
+        let with = Attributes::of(&self.with);
+        let without = Attributes::of(&self.without);
         template.attributes = template.attributes.with(with).without(without);
         template.quorum_management = self.quorum_management;
         template.quorum_usage = self.quorum_usage;

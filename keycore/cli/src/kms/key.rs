@@ -62,11 +62,13 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
     for Stored { record: alias, .. } in records::list::<Alias>(engine, &ObjectsWanted::All)? {
         aliases.entry(alias.key.to_string()).or_default().push(alias.name.to_string());
     }
-    let (mut rows, mut views) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut views = Vec::new();
     let mut warnings = Vec::new();
     for Stored { record: key, .. } in records::list::<KeyRecord>(engine, &KeyRecord::in_group(""))?
     {
-        let (label, created_at) = (key.id.label().to_string(), timestamp(key.created_at));
+        let label = key.id.label().to_string();
+        let created_at = timestamp(key.created_at);
         let aliases = aliases.remove(&key.id.to_string()).unwrap_or_default();
         let defect = key.policy.as_ref().and_then(Policy::defect).map(ToString::to_string);
         if let Some(defect) = &defect {

@@ -148,7 +148,8 @@ fn delete(engine: &UserClient, name: &PrincipalName) -> Result<Output, CliError>
 
 fn describe(principals: &[Principal]) -> String {
     let row = |it: &Principal| {
-        let (actions, keys) = (joined(&it.actions), joined(&it.keys));
+        let actions = joined(&it.actions);
+        let keys = joined(&it.keys);
         [it.name.to_string(), actions, keys, joined(&it.aws_principals), joined(&it.via_services)]
     };
     let rows: Vec<_> = principals.iter().map(row).collect();

@@ -31,7 +31,8 @@ pub(super) fn to_pkcs8(bytes: &[u8]) -> Result<Zeroizing<Vec<u8>>, KeyFileError>
         return Err(KeyFileError::damaged());
     };
     let mut fields = SshReader(private);
-    let (check, check_copy) = (fields.read_u32(), fields.read_u32());
+    let check = fields.read_u32();
+    let check_copy = fields.read_u32();
     let Some([kind]) = fields.strings().filter(|_| check == check_copy) else {
         return Err(KeyFileError::damaged());
     };

@@ -96,7 +96,8 @@ fn files_without_exactly_one_valid_key_are_rejected() {
 #[test]
 fn keys_are_read_in_any_encoding() {
     let key = p256();
-    let (pkcs8, text) = (key.to_pkcs8_der().unwrap(), key.to_pkcs8_pem(LineEnding::LF).unwrap());
+    let pkcs8 = key.to_pkcs8_der().unwrap();
+    let text = key.to_pkcs8_pem(LineEnding::LF).unwrap();
     let sec1 = sec1(&key.to_bytes(), "1.2.840.10045.3.1.7");
     let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
     for saved in [

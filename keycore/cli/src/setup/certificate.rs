@@ -44,7 +44,8 @@ pub(super) fn ensure(
         let chain = import(cluster, answers, source, key)?;
         files::ensure(&path, files::PUBLIC, report, || Ok(chain.chain_pem()))?;
         if read_chain(certificate).is_ok_and(|given| given.der() != chain.der()) {
-            let (given, path) = (certificate.display(), path.display());
+            let given = certificate.display();
+            let path = path.display();
             report.warn(format_args!("{given} has another certificate: remove {path} to use it"));
         }
         if key.exists() {

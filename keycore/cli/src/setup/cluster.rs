@@ -119,7 +119,8 @@ impl Cluster<'_> {
     fn activate(&self, admin: &PasswordUser<'_>) -> Result<Secret, CliError> {
         let password = admin.new_password(self.report)?;
         let request = ActivateCluster { admin: admin.name.clone(), password: password.duplicate() };
-        let (outcome, what) = (self.connect()?.call(&request), format!("admin {}", admin.name));
+        let outcome = self.connect()?.call(&request);
+        let what = format!("admin {}", admin.name);
         self.report.record_creation(RefusalCode::WrongClusterState, outcome, what)?;
         Ok(password)
     }
@@ -134,7 +135,8 @@ impl Cluster<'_> {
     }
 
     fn ensure_proxy_user(&self, admin: &Session, users: &[UserInfo]) -> Result<(), CliError> {
-        let (name, uid) = (self.proxy_user, self.proxy_account.uid);
+        let name = self.proxy_user;
+        let uid = self.proxy_account.uid;
         match users.iter().find(|user| user.name == *name) {
             None => self.create(admin, name, None, Some(uid)),
             Some(user) if user.peer_uid == Some(uid) => Ok(()),

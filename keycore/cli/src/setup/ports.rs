@@ -23,7 +23,8 @@ pub(super) fn is_in_use(address: &SocketAddr) -> bool {
 pub(super) fn has_listener(uid: u32, port: u16) -> bool {
     /// `TCP_LISTEN`, in the tables of `proc_net(5)`.
     const TCP_LISTEN: &str = "0A";
-    let (uid, port) = (uid.to_string(), format!(":{port:04X}"));
+    let uid = uid.to_string();
+    let port = format!(":{port:04X}");
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(std::fs::read_to_string);
     tables.iter().flatten().flat_map(|table| table.lines()).any(|line| {
         let fields: Vec<_> = line.split_whitespace().collect();

@@ -70,7 +70,8 @@ impl<'a> Proxy<'a> {
         let Service { account, configuration, .. } = self.service;
         account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
         files::ensure(configuration, files::PUBLIC, report, || {
-            let (text, draft) = (self.configuration(sockets), Path::new(DRAFT));
+            let text = self.configuration(sockets);
+            let draft = Path::new(DRAFT);
             Owners::operators().check(draft, Kind::File)?;
             file::write(draft, text.as_bytes(), files::PUBLIC, true)?;
             let checked = self.check(draft, &self.answers.path, report);
@@ -82,7 +83,8 @@ impl<'a> Proxy<'a> {
             self.compare(existing, report)?;
             self.check(configuration, configuration, report)?;
         }
-        let (address, host) = (self.address(), &self.answers.hosts[0]);
+        let address = self.address();
+        let host = &self.answers.hosts[0];
         let is_running = ports::has_listener(account.uid, address.port());
         self.service.ensure(is_running, timeout, report, || {
             // If nginx still owned the port, it would respond with the same certificate.
@@ -124,7 +126,8 @@ impl<'a> Proxy<'a> {
     /// Fails if the existing configuration lacks the site, and warns about answers that have no
     /// effect.
     fn compare(&self, existing: &ExistingConfig, report: &Report) -> Result<(), CliError> {
-        let (answers, path) = (self.answers, self.service.configuration);
+        let answers = self.answers;
+        let path = self.service.configuration;
         let Some(site) = existing.site.iter().find(|site| site.has(&answers.hosts[0])) else {
             let acme = if existing.acme.is_empty() { self.acme_table() } else { String::new() };
             let problem = format!("has no site {}", answers.hosts[0]);

@@ -90,7 +90,9 @@ mod tests {
 
     #[test]
     fn a_machine_is_waited_for_until_it_has_the_change_or_has_stopped() {
-        let (mut progress, mut list, now) = (Progress::new(7), sample(), Instant::now());
+        let mut progress = Progress::new(7);
+        let mut list = sample();
+        let now = Instant::now();
         assert!(progress.pending(&list, now).is_empty());
         list.machines[1].applied = 6;
         for (silent, expected) in [(0, &[None][..]), (20, &[Some(42)]), (60, &[Some(2)]), (62, &[])]
@@ -105,16 +107,22 @@ mod tests {
 
     #[test]
     fn report_that_predates_the_change_is_ignored() {
-        let (mut list, now) = (sample(), Instant::now());
-        (list.machines[1].applied, list.machines[1].silent_secs) = (1000, 20);
+        let mut list = sample();
+        let now = Instant::now();
+        list.machines[1].applied = 1000;
+        list.machines[1].silent_secs = 20;
         assert_eq!(stops_in(&mut Progress::new(7), &list, now), [Some(42)]);
     }
 
     #[test]
     fn engines_that_have_lost_their_link_may_still_sign() {
-        let (mut progress, mut list, now) = (Progress::new(7), sample(), Instant::now());
+        let mut progress = Progress::new(7);
+        let mut list = sample();
+        let now = Instant::now();
         let machine = &mut list.machines[1];
-        (machine.applied, machine.engines, machine.stale_for_secs) = (6, 0, 0);
+        machine.applied = 6;
+        machine.engines = 0;
+        machine.stale_for_secs = 0;
         assert_eq!(stops_in(&mut progress, &list, now), [Some(62)]);
         assert!(progress.pending(&list, now + Duration::from_secs(62)).is_empty());
     }

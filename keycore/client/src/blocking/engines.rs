@@ -200,7 +200,8 @@ impl Health {
         if until == 0 {
             return Rank::Healthy;
         }
-        let (next, relaxed) = (now + millis(AVOID_DURATION), Ordering::Relaxed);
+        let next = now + millis(AVOID_DURATION);
+        let relaxed = Ordering::Relaxed;
         if until <= now && self.0.compare_exchange(until, next, relaxed, relaxed).is_ok() {
             Rank::Due
         } else {

@@ -71,7 +71,8 @@ fn only_an_up_to_date_list_removes_a_machine() {
     let contact = Contact::CutOff { since_secs: 5, signs_for_secs: 25 };
     let cut_off = MachineList { contact, ..list(&["a"]) };
     let mut stopped = list(&["a", ""]);
-    (stopped.machines[1].engines, stopped.machines[1].addresses) = (0, Vec::new());
+    stopped.machines[1].engines = 0;
+    stopped.machines[1].addresses = Vec::new();
     for reported in [&cut_off, &stopped, &list(&[])] {
         members.learn(&at("/e"), reported);
         assert_eq!(members, before, "{reported:?}");

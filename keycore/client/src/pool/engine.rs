@@ -334,7 +334,8 @@ impl Engine {
         self.cause = None;
         self.quick = 0;
         self.last_received = now;
-        (self.no_changes_until, self.no_requests_until) = (None, None);
+        self.no_changes_until = None;
+        self.no_requests_until = None;
     }
 
     /// Handles the reply to the hello.

@@ -84,7 +84,8 @@ fn bucket(latency: Duration) -> usize {
 }
 
 fn upper_bound(bucket: usize) -> Duration {
-    let (exponent, fraction) = (bucket / 4, bucket as u64 % 4);
+    let exponent = bucket / 4;
+    let fraction = bucket as u64 % 4;
     Duration::from_nanos((((5 + fraction) * 1000) << exponent) / 4)
 }
 

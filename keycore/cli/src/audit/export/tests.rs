@@ -163,7 +163,8 @@ fn parse_syslog(line: &str) -> Option<Parsed<'_>> {
     let mut parameters = Vec::new();
     while let Some(parameter) = rest.strip_prefix(' ') {
         let (name, value) = parameter.split_once("=\"")?;
-        let (mut text, mut chars) = (String::new(), value.char_indices());
+        let mut text = String::new();
+        let mut chars = value.char_indices();
         let end = loop {
             match chars.next()? {
                 (at, '"') => break at + 1,

@@ -199,7 +199,8 @@ fn two_machines(now: Instant) -> Dispatch {
     let mut hello = Vec::new();
     frame::append::<()>(&mut hello, 0, |out| {
         let limits = Limits { max_frame: MAX_FRAME as u32, max_in_flight: 256 };
-        let (cluster, state) = (None, ClusterState::Active);
+        let cluster = None;
+        let state = ClusterState::Active;
         let reply = HelloReply { version: VERSION, cluster, state, replica: 0, limits };
         Reply::encode(&Ok(Reply::Hello(reply)), out);
         Ok(())
@@ -238,7 +239,8 @@ fn machines_are_polled_every_ten_seconds_unless_unsupported() {
             Request::ListMachines(_) => Action::Refuse(RefusalCode::UnknownOperation),
             _ => Action::Reply,
         });
-        let (began, mut lists) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut lists = Vec::new();
         wait_until("three lists", || {
             lists.extend(setup.pool.machine_lists());
             lists.len() == 3
