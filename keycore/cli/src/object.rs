@@ -140,7 +140,8 @@ impl NewObject {
         Ok(match extra_certificates {
             0 => output,
             extra_certificates => output.note(format!(
-                "Only the first certificate of the file is stored; {extra_certificates} more follow in it."
+                "Only the first certificate of the file is stored; {extra_certificates} more \
+                 follow in it."
             )),
         })
     }

@@ -173,7 +173,7 @@ impl Endpoint {
     /// Returns whether both engines are on the same remote host, and so likely to fail together.
     #[cfg(feature = "pool")]
     pub(crate) fn shares_remote_host(&self, other: &Self) -> bool {
-        matches!((self, other), (Self::Tcp(one), Self::Tcp(other_engine)) if one.host == other_engine.host)
+        matches!((self, other), (Self::Tcp(a), Self::Tcp(b)) if a.host == b.host)
     }
 }
 

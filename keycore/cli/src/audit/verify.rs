@@ -133,8 +133,9 @@ fn describe_changes(replicas: &[ReplicaReport]) -> String {
         more => format!("and {more} more\n"),
     };
     format!(
-        "{begun} changes{running}; {unfinished_count} have no record of their outcome: the engine was killed \
-         in between, or could not write it. Check whether they were made:\n{}{more}",
+        "{begun} changes{running}; {unfinished_count} have no record of their outcome: the \
+         engine was killed in between, or could not write it. Check whether they were \
+         made:\n{}{more}",
         table(HEADERS, &rows)
     )
 }

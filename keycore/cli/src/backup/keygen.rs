@@ -12,8 +12,8 @@ use crate::file;
 use crate::output::Output;
 use crate::split::Split;
 
-const SAFEKEEPING_ADVICE: &str = "Keep it away from the engine and its backups: without it no backup can be \
-                    decrypted, with it anybody can decrypt all of them.";
+const SAFEKEEPING_ADVICE: &str = "Keep it away from the engine and its backups: without it no backup can be decrypted, with \
+     it anybody can decrypt all of them.";
 
 /// Advice if the identity could not be printed.
 const LOST_OUTPUT_ADVICE: &str =
@@ -45,7 +45,8 @@ impl Keygen {
             })
         };
         let configure = format!(
-            "For [backup] in the engine's configuration: recipients = [\"{recipient}\"]\n{SAFEKEEPING_ADVICE}"
+            "For [backup] in the engine's configuration: recipients = \
+             [\"{recipient}\"]\n{SAFEKEEPING_ADVICE}"
         );
         if file::is_standard_output(&self.out) {
             if self.shares.is_some() {

@@ -222,9 +222,8 @@ const SAFEKEEPING_ADVICE: &str =
     "Keep the engine's unseal secret safe: without it every key is lost.";
 
 /// Advice if the shares could not be printed or written.
-const LOST_OUTPUT_ADVICE: &str = "the cluster is now unsealed by shares, and some of them are lost: change that \
-                    immediately, while its engines run: hsm cluster change-unseal (after hsm \
-                    cluster activate, if it is new)";
+const LOST_OUTPUT_ADVICE: &str = "the cluster is now unsealed by shares, and some of them are lost: change that immediately, \
+     while its engines run: hsm cluster change-unseal (after hsm cluster activate, if it is new)";
 
 /// Advice if the connection was lost, so that the cluster may or may not be initialized.
 const UNCERTAIN_INIT_ADVICE: &str = "the cluster may be initialized, and need shares that nobody \
@@ -264,7 +263,10 @@ impl UnsealInput {
         };
         let mut replies: Vec<_> =
             endpoints.iter().map(|endpoint| (endpoint, submit(endpoint))).collect();
-        let is_not_sealed = |error: &Error| matches!(error, Error::Refused(refusal) if refusal.code == RefusalCode::WrongClusterState);
+        let is_not_sealed = |error: &Error| match error {
+            Error::Refused(refusal) => refusal.code == RefusalCode::WrongClusterState,
+            _ => false,
+        };
         if let Some(failed) = replies.iter().position(|(_, reply)| reply.is_err())
             && replies.iter().all(|(_, reply)| reply.is_err())
         {

@@ -100,7 +100,7 @@ pub(super) fn connect(directory: &Path, timeout: Duration) -> Result<Client, Cli
 }
 
 /// Returns whether a unit, including its drop-ins, loads the secret from somewhere other than
-/// [`UNSEAL_FILE`]. A secret generated there would be unused, yet the operator would be told to
+/// [`UNSEAL_FILE`]. A secret generated there would be unused, yet setup would ask the operator to
 /// back it up.
 fn has_other_secret(unit: &str) -> bool {
     let settings = unit.lines().filter_map(|line| line.split_once('='));

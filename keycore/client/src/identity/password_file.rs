@@ -45,7 +45,10 @@ pub enum IdentityError {
         group: &'static str,
     },
     /// Not a regular file, or too short or too long for a password.
-    #[error("the password file {} must be a regular file of 1 to {MAX_PASSWORD_LEN} bytes", .path.display())]
+    #[error(
+        "the password file {} must be a regular file of 1 to {MAX_PASSWORD_LEN} bytes",
+        .path.display()
+    )]
     NotAPassword {
         /// Path of the file.
         path: PathBuf,

@@ -124,7 +124,7 @@ fn one_connection_uses_the_password_while_others_wait_for_its_token() {
     let late = now + Duration::from_secs(95);
     let renewal = identity.credential(late);
     assert_eq!(password(&renewal), b"password", "nine tenths of its time are over");
-    assert_eq!(token(&identity.credential(late)), b"token", "others go on with it meanwhile");
+    assert_eq!(token(&identity.credential(late)), b"token", "others keep using it");
     drop(renewal);
     assert_eq!(password(&identity.credential(now + Duration::from_secs(101))), b"password");
 }

@@ -81,7 +81,7 @@ fn run(test: impl Future<Output = ()>) {
 async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(3600);
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until  {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         sleep(Duration::from_millis(1)).await;
     }
 }

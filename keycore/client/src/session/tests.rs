@@ -223,7 +223,9 @@ proptest! {
 
     /// Arbitrary input causes neither a panic nor unbounded memory use.
     #[test]
-    fn arbitrary_input_does_not_panic(noise in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..20)) {
+    fn arbitrary_input_does_not_panic(
+        noise in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..20),
+    ) {
         let mut session = established(LIMITS);
         session.request(1, &encode(&Ping), false).unwrap();
         for chunk in noise {
