@@ -324,7 +324,7 @@ fn after_each_mistake_it_goes_on_and_ends_with_a_certificate_by_acme() {
     let files = "certificate = 'files'\nkey-file = 'acme.key'\ncertificate-file = ";
     assert_stops(&attempt(&[site, admin, files, "'acme.pem'"]), 65, "not for www.example.org");
     assert_stops(&attempt(&[site, admin, files, "'site.pem'"]), 65, "not the key of");
-    assert_stops(&attempt(&[&site.replace("http:", "ftp:"), acme]), 1, "mend /etc/first-site");
+    assert_stops(&attempt(&[&site.replace("http:", "ftp:"), acme]), 1, "fix /etc/first-site");
     assert_eq!(machine.read(Path::new(PROXY)), None);
 
     let authority = json!({ "pebble": {

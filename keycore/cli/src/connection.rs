@@ -335,7 +335,7 @@ impl Connection {
         {
             // If this fails, the session remains valid but expires earlier.
             if let Err(failure) = session.renew(&renewed) {
-                let what = "the session ends as if it was not used now";
+                let what = "the session's idle timeout was not extended";
                 eprint(&format!("hsm: warning: {failure}; {what}\n"));
             }
         }

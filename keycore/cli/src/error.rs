@@ -67,7 +67,7 @@ pub(crate) enum CliError {
     #[error("proposed as token {}", .0.id)]
     Proposed(Box<QuorumToken>),
     /// `--wait` could not confirm that the change was applied everywhere.
-    #[error("the change is made, but may not be in force everywhere: {0}")]
+    #[error("the change is made, but may not have taken effect everywhere: {0}")]
     Unconfirmed(String),
     /// A step of `hsm setup` failed.
     #[error("{problem}")]

@@ -133,7 +133,9 @@ fn log_in(connection: &Connection, method: LoginMethod) -> Result<Output, CliErr
         });
     };
     let sessions = SessionStore::for_current_user().ok_or_else(|| {
-        CliError::Usage("there is no place for a session: set XDG_RUNTIME_DIR or HOME".to_owned())
+        CliError::Usage(
+            "there is no directory to store the session in: set XDG_RUNTIME_DIR or HOME".to_owned(),
+        )
     })?;
     let user = connection.require_user(&client)?;
     let location = Location::new(client.endpoint());
@@ -152,7 +154,7 @@ fn log_in(connection: &Connection, method: LoginMethod) -> Result<Output, CliErr
                 .lines()
                 .any(|line| line.strip_prefix("user: ") == Some(user.as_str()))
             {
-                return Err(CliError::Usage(format!("the challenge is not one for {user}")));
+                return Err(CliError::Usage(format!("the challenge is not for {user}")));
             }
             client.call(&signed)?
         }

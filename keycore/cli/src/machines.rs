@@ -48,7 +48,7 @@ impl SkippedMachines {
         );
         let output = output.with("machines_not_asked", views.collect());
         self.describe().iter().fold(output, |output, machine| {
-            output.note(format!("not asked, so its {items} are missing: {machine}"))
+            output.note(format!("not queried, so its {items} are missing: {machine}"))
         })
     }
 }

@@ -100,7 +100,7 @@ impl QuorumCommand {
                 let tokens = engine.call(&QuorumList)?.tokens;
                 let found = tokens.into_iter().find(|found| found.id == *token);
                 let found = found.ok_or_else(|| {
-                    CliError::Usage(format!("no token {token} waits for approval"))
+                    CliError::Usage(format!("no token {token} is awaiting approval"))
                 })?;
                 // Show the text on standard error before signing it.
                 eprint(&found.text);
@@ -253,7 +253,7 @@ fn describe_rules(rules: &QuorumRules) -> Output {
 /// Returns a warning if a single admin can still bypass the configured quorums.
 fn single_admin_warning(rules: &QuorumRules) -> Option<String> {
     let values = [
-        ("user", rules.user, "make admins and change passwords"),
+        ("user", rules.user, "create admins and change passwords"),
         ("cluster", rules.cluster, "change how the cluster unseals, and its backups"),
         ("quorum", rules.quorum, "set every value back to 1"),
     ];

@@ -117,7 +117,7 @@ fn list(
         json!({ "sessions": sessions, "unreachable": unreachable }),
     );
     Ok(errors.iter().fold(output, |output, (endpoint, error)| {
-        output.note(format!("not asked, so its sessions are missing: {endpoint}: {error}"))
+        output.note(format!("not queried, so its sessions are missing: {endpoint}: {error}"))
     }))
 }
 
@@ -181,7 +181,7 @@ fn with_skipped_machines(failure: CliError, skipped: &SkippedMachines) -> CliErr
     let machines = skipped.describe().join("; ");
     match (is_not_found(&failure) && !machines.is_empty(), failure) {
         (true, CliError::Engine(error)) => {
-            let advice = format!("it may be at a machine that was not asked: {machines}").into();
+            let advice = format!("it may be at a machine that was not queried: {machines}").into();
             CliError::Advised { error, advice }
         }
         (_, failure) => failure,

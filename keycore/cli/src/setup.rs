@@ -98,7 +98,7 @@ fn reject_connection_options(connection: &Connection) -> Result<(), CliError> {
     {
         return Err(CliError::Usage(
             "hsm setup accepts no --engine, --user, --peer or password: it sets up this machine, \
-             and the admin is among its answers"
+             and the admin is set in the answers"
                 .to_owned(),
         ));
     }
@@ -111,7 +111,7 @@ fn lock() -> Result<File, CliError> {
         return Err(CliError::setup(
             CliError::PERMISSION,
             "hsm setup creates system users and files in /etc, which requires root",
-            "run it with sudo; hsm-proxy dev tries everything out without root",
+            "run it with sudo; to try the proxy without root, use hsm-proxy dev",
         ));
     }
     let file = Owners::operators().open_append(Path::new(LOCK), files::PRIVATE)?;
@@ -119,7 +119,7 @@ fn lock() -> Result<File, CliError> {
         CliError::setup(
             CliError::TEMPORARY,
             format!("can't lock {LOCK}: {error}"),
-            "wait until the other hsm setup has ended",
+            "wait until the other hsm setup has finished",
         )
     })?;
     Ok(file)

@@ -68,8 +68,8 @@ const NOT_FOUND: CliError =
     CliError::Declined { what: "there is no such site", advice: Some("see hsm site list") };
 
 const EXISTS: CliError = CliError::Declined {
-    what: "a site of that name exists",
-    advice: Some("see hsm site list, and give --replace to change it"),
+    what: "a site with that name already exists",
+    advice: Some("see hsm site list, and pass --replace to change it"),
 };
 
 const AMBIGUOUS: CliError = CliError::Declined {
@@ -163,8 +163,9 @@ impl<'a> CertificateFile<'a> {
         }
         match file.sites.iter().find(|site| !site.is_covered()) {
             Some(site) => {
-                let problem = format!("it is not for {}, but for {}", site.name, certified[0]);
-                Err(file.invalid(problem, "leave the names out to serve those of the certificate"))
+                let problem =
+                    format!("it is not for {}; its first name is {}", site.name, certified[0]);
+                Err(file.invalid(problem, "omit the names to serve those in the certificate"))
             }
             None => Ok(file),
         }
@@ -173,7 +174,9 @@ impl<'a> CertificateFile<'a> {
     fn require_key(&self, engine: &UserClient) -> Result<(), CliError> {
         let problem = match key_by_spki(engine, &self.spki)? {
             Some(key) if key.attributes.has(Attribute::TlsServer) => return Ok(()),
-            Some(key) => format!("its key {} is disabled, or not of usage tls-server", key.label),
+            Some(key) => {
+                format!("its key {} is disabled, or its usage is not tls-server", key.label)
+            }
             None => format!("{} has no key for it", engine.user),
         };
         let advice =
@@ -223,7 +226,7 @@ fn update(
         }
     }
     Err(CliError::Declined {
-        what: "the site's object is damaged, or others change it all the time",
+        what: "the site's object is damaged, or keeps being changed concurrently",
         advice: Some("try again, or delete it: hsm object delete site:NAME"),
     })
 }
@@ -259,7 +262,7 @@ fn renew(engine: &UserClient, names: &[DnsName]) -> Result<Output, CliError> {
     if sites.iter().any(|site| site.renewal.is_none()) {
         return Err(CliError::Declined {
             what: "the site's certificate came from a file",
-            advice: Some("bring a new one: hsm site add --replace --cert FILE"),
+            advice: Some("add a new one: hsm site add --replace --cert FILE"),
         });
     }
     for site in &mut sites {

@@ -112,7 +112,7 @@ impl ChangeKey {
             Self::Remove { name } => {
                 let user = engine.call(&UserRemoveKey { name: name.clone(), purpose })?;
                 Ok(Output::new(
-                    format!("{name} has no such key any more: {}", purpose.name()),
+                    format!("removed the key of {name}: {}", purpose.name()),
                     view(&user),
                 ))
             }
@@ -137,7 +137,7 @@ impl UserCommand {
                     engine.call(&UserSetPeerUid { name: name.clone(), peer_uid: *peer_uid })?;
                 let who = peer_uid.map_or("no uid".to_owned(), |uid| format!("uid {uid}"));
                 Ok(Output::new(
-                    format!("{who} logs in as {name}; older sessions are ended"),
+                    format!("{who} can log in as {name}; older sessions were ended"),
                     view(&user),
                 ))
             }
@@ -179,7 +179,7 @@ fn create(
         password,
         peer_uid,
     })?;
-    Ok(Output::new(format!("made user {name} ({role})"), view(&user)))
+    Ok(Output::new(format!("created user {name} ({role})"), view(&user)))
 }
 
 fn list(engine: &UserClient) -> Result<Output, CliError> {
@@ -218,7 +218,7 @@ fn change_password(
     waiter.new_login = own.then(|| Identity::with_password(target.clone(), new.duplicate()));
     engine.call(&UserChangePassword { name: name.filter(|_| !own).cloned(), current, new })?;
     waiter.finish(Output::new(
-        format!("{target} has a new password; older sessions are ended"),
+        format!("{target} has a new password; older sessions were ended"),
         json!({ "name": target }),
     ))
 }

@@ -111,8 +111,9 @@ impl Waiter<'_> {
         let waited = json!({ "revision": target.revision, "stopped_machines": stopped });
         let names = progress.stopped().iter().map(crate::machines::describe);
         Ok(names.fold(output.with("waited", waited), |output, name| {
-            output
-                .note(format!("{name} has not applied the change, and signs nothing until it has"))
+            output.note(format!(
+                "{name} has not applied the change, and has stopped signing until it does"
+            ))
         }))
     }
 

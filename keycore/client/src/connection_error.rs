@@ -26,11 +26,13 @@ pub(crate) enum ConnectionError {
     Login(Refusal),
     #[error("{0}")]
     Identity(IdentityError),
-    #[error("it sees no uid, so it needs a password or a session from an engine of this machine")]
+    #[error(
+        "a remote engine can't see the uid, so it needs a password or a session from a local engine"
+    )]
     NoLocalSession,
     #[error("the engine's limits leave no room for a login")]
     NoCapacity,
-    #[error("it is not an engine of this pool any more")]
+    #[error("the engine was removed from the pool")]
     Removed,
 }
 

@@ -41,7 +41,11 @@ impl Account {
             report.created(format_args!("system user {name}"));
         }
         let mut account = Self::find(name).ok_or_else(|| {
-            CliError::setup(CliError::REFUSED, format!("id(1) knows no user {name}"), MANUAL_ADVICE)
+            CliError::setup(
+                CliError::REFUSED,
+                format!("id(1) can't find the user {name}"),
+                MANUAL_ADVICE,
+            )
         })?;
         if let Some(other) = member_of.filter(|other| !account.groups.contains(&other.gid)) {
             run(
@@ -105,7 +109,7 @@ impl Account {
                 .map_err(|error| {
                     CliError::setup(
                         CliError::PERMISSION,
-                        format!("can't act as {}: {error}", self.name),
+                        format!("can't switch to user {}: {error}", self.name),
                         "in a container, root needs CAP_SETUID and CAP_SETGID",
                     )
                 })?;

@@ -61,12 +61,12 @@ impl Answers {
         let hosts = hosts.collect::<Result<Vec<_>, _>>();
         let hosts = hosts.map_err(|error| invalid(&format!("`host`: {error}")))?;
         if !(1..=ServerNames::MAX).contains(&hosts.len()) {
-            return Err(invalid(&format!("`host` has 1 to {} names", ServerNames::MAX)));
+            return Err(invalid(&format!("`host` must have 1 to {} names", ServerNames::MAX)));
         }
         if parsed.listen.as_ref().is_some_and(|listen| {
             listen.is_empty() || listen.iter().any(|address| address.port() == 0)
         }) {
-            return Err(invalid("`listen` needs an address, and ports other than 0"));
+            return Err(invalid("`listen` needs an address, and port 0 is not allowed"));
         }
         if let Some(key) = parsed.conflicting_key() {
             return Err(invalid(&format!("`{key}` can't be combined with this `certificate`")));
@@ -81,9 +81,7 @@ impl Answers {
                     ));
                 }
                 if acme.get("terms-agreed") != Some(&Value::Boolean(true)) {
-                    return Err(invalid(
-                        "nothing is ordered without terms-agreed = true in [acme]",
-                    ));
+                    return Err(invalid("ACME requires terms-agreed = true in [acme]"));
                 }
                 Source::Acme(acme)
             }
@@ -131,7 +129,7 @@ pub(super) fn is_wildcard(host: &DnsName) -> bool {
 
 /// The value of a `host` key, here and in the proxy's configuration.
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "`host` is a name in quotes, or an array of them")]
+#[serde(untagged, expecting = "`host` must be a string or an array of strings")]
 pub(super) enum Hosts {
     One(String),
     Several(Vec<String>),

@@ -46,7 +46,9 @@ pub(super) fn ensure(
         if read_chain(certificate).is_ok_and(|given| given.der() != chain.der()) {
             let given = certificate.display();
             let path = path.display();
-            report.warn(format_args!("{given} has another certificate: remove {path} to use it"));
+            report.warn(format_args!(
+                "{given} contains a different certificate: remove {path} to use it"
+            ));
         }
         if key.exists() {
             let key = key.display();
@@ -142,7 +144,7 @@ fn import(
     let invalid = |path: &Path, problem| CliError::Content {
         path: path.to_owned(),
         problem,
-        advice: Some(format!("look at the names and files in {}", answers.path.display())),
+        advice: Some(format!("check the names and files in {}", answers.path.display())),
     };
     let chain = read_chain(certificate)?;
     if let Some(host) =

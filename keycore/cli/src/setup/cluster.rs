@@ -44,7 +44,10 @@ impl Cluster<'_> {
             std::iter::once(self.proxy_user).chain(ca.iter().map(|ca| &ca.name)).collect();
         if crypto_users.contains(&&admin.name) {
             let path = answers.path.display();
-            let problem = format!("{path}: `admin` can't be {}, a crypto user's name", admin.name);
+            let problem = format!(
+                "{path}: `admin` can't be {}, which is the name of a crypto user",
+                admin.name
+            );
             return Err(CliError::Usage(problem));
         }
         let password = if self.connect()?.hello().state != ClusterState::Active {
@@ -142,7 +145,7 @@ impl Cluster<'_> {
             Some(user) if user.peer_uid == Some(uid) => Ok(()),
             Some(_) => Err(CliError::setup(
                 CliError::REFUSED,
-                format!("the user {name} exists, and does not log in by the proxy's uid"),
+                format!("the user {name} exists, but can't log in with the proxy's uid"),
                 format!(
                     "to give the proxy its keys: hsm user set-peer-uid {name} --peer-uid {uid}"
                 ),

@@ -46,8 +46,10 @@ pub(super) fn ensure(
     let settings: Settings = files::read_toml(path)?;
     let missing = settings.missing_lines(proxy);
     if !missing.is_empty() {
-        let lines = format!("# Above the first [table]. Restart engines that run.\n{missing}");
-        return Err(files::missing_settings(path, "lacks settings", &lines));
+        let lines = format!(
+            "# Insert above the first [table], and restart any running engines.\n{missing}"
+        );
+        return Err(files::missing_settings(path, "is missing settings", &lines));
     }
     let sockets = settings.socket_dir.clone().unwrap_or_else(|| SOCKET_DIRECTORY.into());
     let state = settings.state_dir.as_deref().unwrap_or(Path::new(STATE_DIRECTORY));
@@ -172,8 +174,8 @@ impl Settings {
                 return Err(CliError::setup(
                     CliError::READ,
                     format!("{} has a store, but {} is missing", state.display(), path.display()),
-                    "a new secret would not unseal it: restore your copy. If the engines get it \
-                     in another way, start them first",
+                    "a new secret would not unseal it: restore your copy. If the engines load it \
+                     from elsewhere, start them first",
                 ));
             }
             files::random_secret()
@@ -197,12 +199,12 @@ impl Settings {
         match engine.hello().state {
             ClusterState::Sealed => manual_step("the engines are sealed", "run hsm cluster unseal"),
             ClusterState::Uninitialized if self.has_custodians() => manual_step(
-                "the custodians have no shares",
+                "the custodians' shares have not been created",
                 "run hsm cluster init --custodians M/N",
             ),
             ClusterState::Uninitialized if self.cluster.is_some() => manual_step(
-                "this machine is configured as one of several, and has no cluster",
-                "run the steps of docs/machines.md",
+                "this machine is configured for a shared store, but has not joined a cluster",
+                "follow the steps in docs/machines.md",
             ),
             ClusterState::Uninitialized => {
                 let outcome = engine.call(&InitializeCluster);

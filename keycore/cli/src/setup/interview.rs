@@ -17,9 +17,9 @@ use crate::prompt::confirm;
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
 const SOURCES: &str = "Where does the certificate come from?
-  acme    Let's Encrypt or another CA; it renews itself
+  acme    Let's Encrypt or another ACME CA, with automatic renewal
   own-ca  a new CA in the engines, which your clients have to trust
-  files   a certificate and a key that you have, such as nginx's
+  files   an existing certificate and key, such as nginx's
 Certificate";
 
 /// Prompts for all answers, and returns the content of an answers file.
@@ -52,8 +52,11 @@ pub(super) fn run() -> Result<String, CliError> {
     if source == "acme" {
         set("acme", acme_settings()?.into());
     } else if source == "files" {
-        set("certificate-file", question("Its file (nginx's ssl_certificate)", "", existing_file)?);
-        set("key-file", question("Its key (nginx's ssl_certificate_key)", "", existing_file)?);
+        set(
+            "certificate-file",
+            question("Certificate file (nginx's ssl_certificate)", "", existing_file)?,
+        );
+        set("key-file", question("Key file (nginx's ssl_certificate_key)", "", existing_file)?);
     }
     set("certificate", source.into());
     let admin = question("Name of the admin", DEFAULT_ADMIN, str::parse::<UserName>)?;
@@ -63,13 +66,13 @@ pub(super) fn run() -> Result<String, CliError> {
 
 /// Prompts for the `[acme]` table.
 fn acme_settings() -> Result<Table, CliError> {
-    let directory = question("The authority's directory", LETS_ENCRYPT, |line| {
-        line.starts_with("https://").then(|| line.into()).ok_or("it begins with https://")
+    let directory = question("URL of the CA's ACME directory", LETS_ENCRYPT, |line| {
+        line.starts_with("https://").then(|| line.into()).ok_or("the URL must begin with https://")
     })?;
-    let contact = question("Mail address for its notices", "none", |line| match line {
+    let contact = question("Mail address for notices from the CA", "none", |line| match line {
         "none" => Ok(Vec::new()),
         _ if line.contains('@') => Ok(vec![format!("mailto:{}", line.replace("mailto:", ""))]),
-        _ => Err("write it like operator@example.org"),
+        _ => Err("expected an address such as operator@example.org"),
     })?;
     confirm("Do you agree to its terms of service? Type yes: ")?;
     let keys =
@@ -78,7 +81,7 @@ fn acme_settings() -> Result<Table, CliError> {
 }
 
 fn parse_upstream(line: &str) -> Result<Value, &'static str> {
-    line.contains(":/").then(|| line.into()).ok_or("write it as http://HOST:PORT or unix:/PATH")
+    line.contains(":/").then(|| line.into()).ok_or("expected http://HOST:PORT or unix:/PATH")
 }
 
 fn existing_file(line: &str) -> io::Result<Value> {

@@ -43,11 +43,14 @@ pub(super) fn find(name: &str) -> Result<PathBuf, CliError> {
         (None, Some(path)) => Err(CliError::setup(
             CliError::PERMISSION,
             format!("a service can't run {}", path.display()),
-            format!("put it where all users can: install -t /usr/local/bin {}", shell_path(path)),
+            format!(
+                "install it where all users can run it: install -t /usr/local/bin {}",
+                shell_path(path)
+            ),
         )),
         (None, None) => Err(CliError::setup(
             CliError::READ,
-            format!("{name} is neither beside hsm nor in $PATH"),
+            format!("{name} was not found next to hsm or in $PATH"),
             "install it: see docs/install.md",
         )),
     }

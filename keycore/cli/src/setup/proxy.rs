@@ -89,7 +89,7 @@ impl<'a> Proxy<'a> {
         self.service.ensure(is_running, timeout, report, || {
             // If nginx still owned the port, it would respond with the same certificate.
             if !ports::has_listener(account.uid, address.port()) && !is_active(account.name) {
-                return Err(std::io::Error::other(format!("it does not listen at {address}")));
+                return Err(std::io::Error::other(format!("it is not listening on {address}")));
             }
             handshake::connect(address, host, timeout)
         })?;
@@ -106,7 +106,7 @@ impl<'a> Proxy<'a> {
     /// Runs `hsm-proxy check` on `file`. `origin` is the file that the operator should fix on
     /// errors.
     fn check(&self, file: &Path, origin: &Path, report: &Report) -> Result<(), CliError> {
-        let mut advice = format!("mend {}, and run hsm setup again", origin.display());
+        let mut advice = format!("fix {}, and run hsm setup again", origin.display());
         let certificate = self.answers.certificate_path();
         if certificate.exists() {
             advice += &format!("; for another certificate, remove {}", certificate.display());
@@ -152,7 +152,9 @@ impl<'a> Proxy<'a> {
         ];
         for (key, _) in keys.iter().filter(|(_, agrees)| !agrees) {
             let path = path.display();
-            report.warn(format_args!("`{key}` in {path} differs from the answers, and stays"));
+            report.warn(format_args!(
+                "`{key}` in {path} differs from the answers, and was not changed"
+            ));
         }
         Ok(())
     }
@@ -207,7 +209,7 @@ fn free_addresses(answers: &Answers) -> Result<Vec<SocketAddr>, CliError> {
         if let Some(address) = addresses.iter().find(|address| ports::is_in_use(address)) {
             return Err(CliError::setup(
                 CliError::REFUSED,
-                format!("another program listens at {address}"),
+                format!("another program is listening on {address}"),
                 format!("stop it, or set `{key}` in {} to another port", answers.path.display()),
             ));
         }

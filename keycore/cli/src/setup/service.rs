@@ -82,10 +82,10 @@ impl<'a> Service<'a> {
                 Err(reason) => reason,
             };
             if let Some(Ok(Some(status))) = process.as_mut().map(Child::try_wait) {
-                return Err(self.failed(CliError::REFUSED, &format!("{name} has ended: {status}")));
+                return Err(self.failed(CliError::REFUSED, &format!("{name} has exited: {status}")));
             }
             if Instant::now() >= deadline {
-                let problem = format!("{name} does not serve after {timeout:?}: {reason}");
+                let problem = format!("{name} is not ready after {timeout:?}: {reason}");
                 return Err(self.failed(CliError::TEMPORARY, &problem));
             }
             std::thread::sleep(interval);

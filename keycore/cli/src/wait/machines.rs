@@ -35,7 +35,8 @@ impl Progress {
     pub(super) fn pending(&mut self, list: &MachineList, now: Instant) -> Vec<Pending> {
         // If the queried machine is cut off itself, all others appear silent.
         if list.contact != Contact::InTouch || list.machines.is_empty() {
-            let reason = "it is asked about the others, and has no contact with them".to_owned();
+            let reason =
+                "it is the machine being queried, but has no contact with the others".to_owned();
             return vec![Pending { name: format!("machine {}", list.own), reason, stops_in: None }];
         }
         let max_stale_secs = list.machines.iter().map(|it| it.stale_for_secs).max().unwrap_or(0);
@@ -54,14 +55,15 @@ impl Progress {
             let (reason, cut_off_for) = if machine.engines == 0 {
                 let since = *self.without_engines.entry(machine.machine).or_insert(now);
                 let secs = now.duration_since(since).as_secs().max(silent);
-                ("none of its engines is in contact".to_owned(), Some(secs))
+                ("none of its engines is connected".to_owned(), Some(secs))
             } else {
                 self.without_engines.remove(&machine.machine);
                 match is_silent(machine) {
                     true => (format!("it has been silent for {silent} s"), Some(silent)),
-                    false => {
-                        (format!("it is at change {} of {}", machine.applied, self.revision), None)
-                    }
+                    false => (
+                        format!("it is at revision {} of {}", machine.applied, self.revision),
+                        None,
+                    ),
                 }
             };
             // A machine without engines may not report this setting.

@@ -42,7 +42,7 @@ pub(super) fn pending(remaining: &mut Vec<Endpoint>, target: &ClusterStatus) -> 
             // A sealed engine reads the store before it serves any request.
             Ok(status) if status.state == ClusterState::Sealed => continue,
             Err(error) if is_not_running(&error) => continue,
-            Ok(status) => format!("it is at change {} of {}", status.revision, target.revision),
+            Ok(status) => format!("it is at revision {} of {}", status.revision, target.revision),
             Err(_) => "it does not answer".to_owned(),
         };
         pending.push(Pending { name: endpoint.to_string(), reason, stops_in: None });

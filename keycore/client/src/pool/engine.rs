@@ -185,7 +185,7 @@ impl Engine {
     /// Starts removing the engine from the pool. Requests in flight can still complete.
     pub(super) fn start_draining(&mut self) {
         if self.is_member() {
-            info!(engine = %self.endpoint, "the engine is not used any more");
+            info!(engine = %self.endpoint, "the engine was removed from the pool");
             self.membership = Membership::Draining;
             self.close_if_drained();
         }
@@ -278,7 +278,7 @@ impl Engine {
     /// machines can't make changes but still signs, so a refused change only diverts changes.
     pub(super) fn store_failed(&mut self, changes: bool, refusal: &Refusal, now: Instant) {
         if !self.will_refuse(changes) {
-            warn!(engine = %self.endpoint, %refusal, changes, "other engines are asked for a while");
+            warn!(engine = %self.endpoint, %refusal, changes, "temporarily avoiding the engine");
         }
         let until = if changes { &mut self.no_changes_until } else { &mut self.no_requests_until };
         *until = Some(now + AVOID_DURATION);
@@ -373,7 +373,7 @@ impl Engine {
         self.silent_since = now;
         let recovered = core::mem::take(&mut self.suspect);
         if recovered {
-            info!(engine = %self.endpoint, "the engine answers again");
+            info!(engine = %self.endpoint, "the engine is responding again");
         }
         recovered
     }
@@ -399,7 +399,7 @@ impl Engine {
         self.suspect = true;
         self.counters.suspicions += 1;
         let silent = now.duration_since(self.silent_since);
-        warn!(engine = %self.endpoint, ?silent, "the engine does not answer; its requests go to \
+        warn!(engine = %self.endpoint, ?silent, "the engine is not responding; its requests go to \
                                                  other engines");
     }
 

@@ -69,8 +69,7 @@ impl Engine {
         let refusal = if with_password { identity.with_password_hint(refusal) } else { refusal };
         if with_password && is_password_refusal(refusal.code) {
             let user = identity.user().map_or("", UserName::as_str);
-            warn!(engine = %self.endpoint, user, %refusal, "login refused; not tried again for a \
-                while");
+            warn!(engine = %self.endpoint, user, %refusal, "login refused; backing off");
             identity.password_refused(&refusal, now.into_std());
         } else if !with_password && refusal.code.blame() != Blame::Engine {
             if let Some(serial) = self.token_serial.take() {
@@ -80,7 +79,7 @@ impl Engine {
             self.log_in(identity, options, now);
             return;
         } else {
-            warn!(engine = %self.endpoint, %refusal, "login refused; tried again in a second");
+            warn!(engine = %self.endpoint, %refusal, "login refused; retrying in a second");
         }
         if !self.ready {
             self.last_error = Some(ConnectionError::Login(refusal.clone()).to_string());
