@@ -214,16 +214,18 @@ fn with_peer_logins(output: Output, client: Client) -> Output {
 }
 
 /// Advice if the engine already has a cluster.
-const EXISTING_CLUSTER_ADVICE: &str = "a backup is restored into an engine without a cluster, before any hsm cluster init: stop \
-     this one, give it an empty state-dir, and start it again";
+const EXISTING_CLUSTER_ADVICE: &str = "a backup is restored into an engine without a cluster, \
+                                       before any hsm cluster init: stop this one, give it an \
+                                       empty state-dir, and start it again";
 
 /// Advice if the shares of a restored cluster could not be printed or written.
-const LOST_OUTPUT_ADVICE: &str = "the restored cluster is unsealed by shares, and some of them are lost: stop its engines, \
-     remove the store, and restore again";
+const LOST_OUTPUT_ADVICE: &str = "the restored cluster is unsealed by shares, and some of them \
+                                  are lost: stop its engines, remove the store, and restore again";
 
 /// Advice if the connection was lost, so that the outcome of the restore is unknown.
-const UNCERTAIN_RESTORE_ADVICE: &str = "the cluster may be restored, and need shares that nobody has: see hsm cluster info; if it \
-     is sealed, stop its engines, remove the store, and restore again";
+const UNCERTAIN_RESTORE_ADVICE: &str = "the cluster may be restored, and need shares that nobody \
+                                        has: see hsm cluster info; if it is sealed, stop its \
+                                        engines, remove the store, and restore again";
 
 fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<Output, CliError> {
     let mut client = connection.connect()?;

@@ -16,7 +16,11 @@ pub(crate) enum CliError {
     #[error(transparent)]
     Engine(#[from] ClientError),
     /// A socket directory contains no engine socket.
-    #[error("no engine's socket in {}{}", .directory.display(), .source.as_ref().map(|e| format!(": {e}")).unwrap_or_default())]
+    #[error(
+        "no engine's socket in {}{}",
+        .directory.display(),
+        .source.as_ref().map(|e| format!(": {e}")).unwrap_or_default()
+    )]
     NoSocket { directory: PathBuf, source: Option<io::Error> },
     /// The TLS files for remote engines can't be used.
     #[error(transparent)]

@@ -12,8 +12,9 @@ use crate::file;
 use crate::output::Output;
 use crate::split::Split;
 
-const SAFEKEEPING_ADVICE: &str = "Keep it away from the engine and its backups: without it no backup can be decrypted, with \
-     it anybody can decrypt all of them.";
+const SAFEKEEPING_ADVICE: &str = "Keep it away from the engine and its backups: without it no \
+                                  backup can be decrypted, with it anybody can decrypt all of \
+                                  them.";
 
 /// Advice if the identity could not be printed.
 const LOST_OUTPUT_ADVICE: &str =

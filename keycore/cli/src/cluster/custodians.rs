@@ -203,8 +203,8 @@ fn confirmed(status: &ClusterStatus) -> String {
 const NOTHING_CHANGED_ADVICE: &str =
     "nothing was changed, and the lost shares are worthless: run the command again";
 
-const RUN_AGAIN_ADVICE: &str = "the shares are in the files. Either they unseal the cluster now, or the former method still \
-     does: run the same command again";
+const RUN_AGAIN_ADVICE: &str = "the shares are in the files. Either they unseal the cluster now, \
+                                or the former method still does: run the same command again";
 
-const CONFIRM_AGAIN_ADVICE: &str = "either the shares unseal the cluster now, or the former method still does: run the same \
-     command again";
+const CONFIRM_AGAIN_ADVICE: &str = "either the shares unseal the cluster now, or the former \
+                                    method still does: run the same command again";

@@ -222,8 +222,10 @@ const SAFEKEEPING_ADVICE: &str =
     "Keep the engine's unseal secret safe: without it every key is lost.";
 
 /// Advice if the shares could not be printed or written.
-const LOST_OUTPUT_ADVICE: &str = "the cluster is now unsealed by shares, and some of them are lost: change that immediately, \
-     while its engines run: hsm cluster change-unseal (after hsm cluster activate, if it is new)";
+const LOST_OUTPUT_ADVICE: &str = "the cluster is now unsealed by shares, and some of them are \
+                                  lost: change that immediately, while its engines run: hsm \
+                                  cluster change-unseal (after hsm cluster activate, if it is \
+                                  new)";
 
 /// Advice if the connection was lost, so that the cluster may or may not be initialized.
 const UNCERTAIN_INIT_ADVICE: &str = "the cluster may be initialized, and need shares that nobody \
