@@ -240,9 +240,9 @@ fn log_in(
 /// the keys of such certificates.
 fn objects(session: &Session) -> Result<String, CliError> {
     let list_error = |error| library_error("can't list the objects", &error, LOG_ADVICE);
-    let of = |class| session.find_objects(&[Attribute::Class(class)]).map_err(list_error);
-    let keys = of(ObjectClass::PRIVATE_KEY)?;
-    let certificates = of(ObjectClass::CERTIFICATE)?;
+    let find_class = |class| session.find_objects(&[Attribute::Class(class)]).map_err(list_error);
+    let keys = find_class(ObjectClass::PRIVATE_KEY)?;
+    let certificates = find_class(ObjectClass::CERTIFICATE)?;
     let mut orphans = Vec::new();
     for &certificate in &certificates {
         let names = session

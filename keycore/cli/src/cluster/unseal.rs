@@ -118,39 +118,39 @@ impl UnsealOptions {
         };
         let mut text = head;
         let mut files = files.into_iter();
-        let mut written = Vec::new();
-        let mut shown = Vec::new();
+        let mut written_files = Vec::new();
+        let mut printed = Vec::new();
         let mut failed = false;
         for (at, share) in created.shares.iter().enumerate() {
             let share = String::from_utf8_lossy(share.expose());
             let file =
                 files.next().map(|file| (file.path().display().to_string(), write(file, &share)));
             match file {
-                Some((path, Ok(()))) => written.push(path),
+                Some((path, Ok(()))) => written_files.push(path),
                 Some((_, Err(error))) => {
                     failed = true;
                     text.push_str(&format!("\n{error}; this is the share:\n{share}"));
-                    shown.push(share.into_owned());
+                    printed.push(share.into_owned());
                 }
                 None => {
                     text.push_str(&format!("\nshare {}: {share}", at + 1));
-                    shown.push(share.into_owned());
+                    printed.push(share.into_owned());
                 }
             }
         }
-        if !written.is_empty() {
-            text.push_str(&format!("\nwrote the shares to {}", written.join(", ")));
-            data["files"] = json!(written);
+        if !written_files.is_empty() {
+            text.push_str(&format!("\nwrote the shares to {}", written_files.join(", ")));
+            data["files"] = json!(written_files);
         }
-        if !shown.is_empty() {
-            data["shares"] = json!(shown);
+        if !printed.is_empty() {
+            data["shares"] = json!(printed);
         }
         text.push_str(&format!(
             "\nGive each custodian one; {threshold} of the {count} unseal an engine: hsm cluster \
              unseal. They are shown \
              this once, and without {threshold} of them every key is lost.",
         ));
-        let has_printed_shares = !shown.is_empty();
+        let has_printed_shares = !printed.is_empty();
         let mut output = Output::new(text, data);
         if has_printed_shares {
             output = output.shown_once(lost);

@@ -136,11 +136,11 @@ mod tests {
             text: "/wo=".to_owned(),
             is_secret: true,
         };
-        let answer = |out| output(out).write_bytes(&result, json!({})).unwrap();
+        let write_result = |out| output(out).write_bytes(&result, json!({})).unwrap();
         for standard in ["-", "/dev/stdout"] {
-            assert_eq!(answer(Some(standard)).printed(), b"\xff\n");
+            assert_eq!(write_result(Some(standard)).printed(), b"\xff\n");
         }
-        assert_eq!(answer(None).printed(), b"/wo=\n");
+        assert_eq!(write_result(None).printed(), b"/wo=\n");
     }
 
     /// The check can't predict that a disk will fill up.

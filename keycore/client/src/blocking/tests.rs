@@ -59,7 +59,7 @@ fn sign(client: &mut Client, message: &[u8]) -> Result<(), Error> {
 }
 
 /// Sends a reply that makes the client close the connection.
-fn broken(request: &Request<'_>) -> Action {
+fn protocol_violation(request: &Request<'_>) -> Action {
     match request {
         Request::TlsSign(_) | Request::DeleteKey(_) => Action::Bytes(vec![0xff; 8]),
         _ => Action::Reply,
@@ -176,7 +176,7 @@ fn fails_over_from_a_broken_frozen_or_overloaded_engine() {
         Request::TlsSign(_) | Request::Ping(_) => Action::Ignore,
         _ => Action::Reply,
     };
-    let scripts: [fn(&Request<'_>) -> Action; 3] = [broken, silent, overloaded];
+    let scripts: [fn(&Request<'_>) -> Action; 3] = [protocol_violation, silent, overloaded];
     for script in scripts {
         run(
             2,
@@ -229,7 +229,7 @@ fn non_repeatable_request_is_sent_once() {
                 if let Request::DeleteKey(_) = request {
                     seen.fetch_add(1, Ordering::Relaxed);
                 }
-                broken(request)
+                protocol_violation(request)
             });
         },
         |endpoints| {
@@ -246,7 +246,7 @@ fn non_repeatable_request_is_sent_once() {
 fn gives_up_in_time_and_reports_each_engine() {
     run(
         2,
-        |_, engine, _| engine.script(broken),
+        |_, engine, _| engine.script(protocol_violation),
         |endpoints| {
             let mut client = connected(&endpoints);
             let start = Instant::now();

@@ -53,15 +53,15 @@ fn feed(
     session: &mut Session<usize>,
     mut bytes: &[u8],
 ) -> Result<Vec<(usize, usize)>, ProtocolError> {
-    let mut answers = Vec::new();
+    let mut replies = Vec::new();
     loop {
         while let Some(event) = session.next_event()? {
             if let Event::Reply { tag, body } = event {
-                answers.push((tag, body.len()));
+                replies.push((tag, body.len()));
             }
         }
         if bytes.is_empty() {
-            return Ok(answers);
+            return Ok(replies);
         }
         let space = session.read_buffer();
         let now = bytes.len().min(space.len());
@@ -136,31 +136,31 @@ fn duplicate_reply_does_not_match_the_next_request() {
     let mut session = established(LIMITS);
     session.request(1, &encode(&Ping), false).unwrap();
     let first = written(&mut session)[0];
-    let answer = reply(first, &Ok(Reply::Done(Done)));
-    assert_eq!(feed(&mut session, &answer).unwrap().len(), 1);
+    let response = reply(first, &Ok(Reply::Done(Done)));
+    assert_eq!(feed(&mut session, &response).unwrap().len(), 1);
     session.request(2, &encode(&Ping), false).unwrap();
-    assert_eq!(feed(&mut session, &answer), Err(ProtocolError::UnknownRequest(first)));
+    assert_eq!(feed(&mut session, &response), Err(ProtocolError::UnknownRequest(first)));
 }
 
 #[test]
 fn invalid_hello_replies_are_reported() {
-    let answer = |make: &dyn Fn(u32) -> Vec<u8>| {
+    let response = |make: &dyn Fn(u32) -> Vec<u8>| {
         let mut session = Session::<usize>::new("test");
         let id = written(&mut session)[0];
         feed(&mut session, &make(id)).unwrap_err()
     };
     let refusal = Refusal::new(RefusalCode::UnsupportedVersion, "version 2 or nothing");
-    let refused = answer(&|id| reply(id, &Err(refusal.clone())));
+    let refused = response(&|id| reply(id, &Err(refusal.clone())));
     assert_eq!(refused.to_string(), "it refused the hello: version 2 or nothing");
     assert_eq!(
-        answer(&|id| reply(id, &Ok(Reply::Done(Done)))),
+        response(&|id| reply(id, &Ok(Reply::Done(Done)))),
         ProtocolError::Undecodable("Hello")
     );
     assert!(matches!(
-        answer(&|id| reply(id + 1, &Ok(hello(LIMITS)))),
+        response(&|id| reply(id + 1, &Ok(hello(LIMITS)))),
         ProtocolError::UnknownRequest(_)
     ));
-    let long = answer(&|_| vec![0, 0, 2, 0]);
+    let long = response(&|_| vec![0, 0, 2, 0]);
     assert!(
         matches!(long, ProtocolError::Frame(_)),
         "before the hello, 512 bytes are the limit: {long}"
@@ -168,7 +168,7 @@ fn invalid_hello_replies_are_reported() {
     let Reply::Hello(other) = hello(LIMITS) else { panic!() };
     let other = HelloReply { version: 9, ..other };
     assert_eq!(
-        answer(&|id| reply(id, &Ok(Reply::Hello(other.clone())))),
+        response(&|id| reply(id, &Ok(Reply::Hello(other.clone())))),
         ProtocolError::Version(9)
     );
 }
@@ -208,16 +208,16 @@ proptest! {
                 Ok(())
             }).unwrap();
         }
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         let mut cuts = cuts.iter().cycle();
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
             let (now, later) = rest.split_at(rest.len().min(*cuts.next().unwrap()));
-            answers.extend(feed(&mut session, now).unwrap());
+            replies.extend(feed(&mut session, now).unwrap());
             rest = later;
         }
         let expected: Vec<_> = order.iter().map(|&index| (index, 1 + lengths[index])).collect();
-        prop_assert_eq!(answers, expected);
+        prop_assert_eq!(replies, expected);
         prop_assert_eq!(session.in_flight(), 0);
     }
 

@@ -18,7 +18,7 @@ async fn with_broken_engine(what: Action) -> Setup {
 fn protocol_violation_closes_the_connection_without_failing_calls() {
     let unknown_id = [0, 0, 0, 5, 9, 9, 9, 9, 0].to_vec();
     let endless = [0xff; 8].to_vec();
-    for (what, breaks) in [
+    for (what, action) in [
         ("an answer to nothing", Action::Bytes(unknown_id)),
         ("a frame of 4 GiB", Action::Bytes(endless)),
         ("a body that is no reply", Action::Body(vec![77, 1, 2])),
@@ -26,7 +26,7 @@ fn protocol_violation_closes_the_connection_without_failing_calls() {
         ("an answer given twice", Action::Duplicate),
     ] {
         run(async {
-            let setup = with_broken_engine(breaks).await;
+            let setup = with_broken_engine(action).await;
             wait_until("the loss shows", || setup.pool.status()[0].counters.losses == 1).await;
             wait_until("it is connected again", || setup.usable() == 2).await;
             assert_eq!(setup.pool.counters().failures, 0, "{what}");
