@@ -192,7 +192,7 @@ fn rules_between_keys_are_checked() {
         (acme("a.example", ""), ":1:1: cert = \"acme\" needs `terms-agreed = true` in [acme]"),
         (
             acme("*.a.example", "terms-agreed = true"),
-            ":1:1: cert = \"acme\" can't prove the wildcard *.a.example",
+            ":1:1: cert = \"acme\" can't validate the wildcard *.a.example",
         ),
         ("[acme]\nchallenge = 'dns-01'".to_owned(), "needs acme.dns-tsig-key or acme.dns-program"),
         ("[acme]\ndns-program = 'set-record'".to_owned(), "an absolute path"),

@@ -173,7 +173,7 @@ mod tests {
             (format!("{LEAST}user = 'ca'"), "add password-file"),
             (format!("{LEAST}password-file = 'a'"), "add user"),
             (format!("{LEAST}pasword-file = 'a'"), "line 5: unknown key `pasword-file`; did you"),
-            (LEAST.replace("'ca.pem'", r#""C:\Program Files\ca.pem""#), "line 2: a path with"),
+            (LEAST.replace("'ca.pem'", r#""C:\Program Files\ca.pem""#), "line 2: put a path with"),
             (LEAST.replace("'ca.pem'", r#""C:\temp\new.pem""#), "in single quotes"),
         ] {
             let reason = read_bytes(directory.path(), text.as_bytes()).unwrap_err().reason;

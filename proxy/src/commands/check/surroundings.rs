@@ -293,7 +293,7 @@ mod tests {
         }
         mode(directory.path(), 0o700);
         let warning = files_for_root(&Config::default(), &file);
-        assert_eq!(warning.is_some_and(|text| text.contains("a.pem: this check did")), is_root);
+        assert_eq!(warning.is_some_and(|text| text.contains("a.pem: this check could")), is_root);
     }
 
     #[test]
