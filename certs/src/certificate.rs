@@ -3,9 +3,9 @@
 use keycore_files::{Foreign, Kind, PemError, pem_of_kind};
 use x509_parser::certificate::X509Certificate;
 
-use crate::issuer::require_ca;
 use crate::key::{RemoteKey, SubjectKey};
 use crate::verify::verify;
+use crate::x509::{parse, require_ca};
 use crate::{Error, in_order, to_pem};
 
 /// A certificate with the intermediate certificates that a server sends with it. The root is not
@@ -123,15 +123,5 @@ impl Certificate {
             &made.signature_value.data,
             || Error::SelfCheck,
         )
-    }
-}
-
-/// Reads one certificate in DER. Nothing may follow it.
-pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
-    let unreadable = |reason: String| Error::Unreadable { what: "certificate", reason };
-    match x509_parser::parse_x509_certificate(der) {
-        Ok(([], certificate)) => Ok(certificate),
-        Ok(_) => Err(unreadable("trailing bytes after the DER data".to_owned())),
-        Err(error) => Err(unreadable(error.to_string())),
     }
 }

@@ -4,7 +4,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 
 use crate::Error;
-use crate::certificate::parse;
+use crate::x509::{key_identifier, parse};
 
 /// Sorts certificates: the one with the public key `spki` first, and the issuer of each after it
 /// (RFC 8446, section 4.4.2). This is needed because some programs write the root before the
@@ -54,12 +54,4 @@ fn signed(ca: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
             _ => None,
         });
     issuers.is_none_or(|identifier| key_identifier(ca).is_none_or(|own| own == identifier.0))
-}
-
-/// The identifier of a CA's key, from its certificate.
-pub(crate) fn key_identifier<'a>(ca: &'a X509Certificate<'_>) -> Option<&'a [u8]> {
-    ca.extensions().iter().find_map(|extension| match extension.parsed_extension() {
-        ParsedExtension::SubjectKeyIdentifier(identifier) => Some(identifier.0),
-        _ => None,
-    })
 }

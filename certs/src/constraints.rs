@@ -1,13 +1,13 @@
 //! Name constraints: the names that a CA may certify (RFC 5280, section 4.2.1.10). Clients refuse a
 //! certificate that violates them, so none is made.
 
-use std::net::IpAddr;
-
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, GeneralSubtree};
 use x509_parser::x509::{RelativeDistinguishedName, X509Name};
 
-use crate::{Error, request};
+use crate::Error;
+use crate::names::is_host;
+use crate::x509::address;
 
 /// Most constraints that an error message lists.
 const MAX_LISTED: usize = 5;
@@ -58,7 +58,7 @@ fn names<'a>(certificate: &'a X509Certificate<'_>) -> Vec<GeneralName<'a>> {
     let has_dns = names.iter().any(|name| matches!(name, GeneralName::DNSName(_)));
     if !has_dns && !certificate.is_ca() {
         let common = certificate.subject().iter_common_name().filter_map(|name| name.as_str().ok());
-        names.extend(common.filter(|name| request::is_host(name)).map(GeneralName::DNSName));
+        names.extend(common.filter(|name| is_host(name)).map(GeneralName::DNSName));
     }
     if certificate.subject().iter_rdn().next().is_some() {
         names.push(GeneralName::DirectoryName(certificate.subject().clone()));
@@ -144,11 +144,6 @@ fn describe_subtree(subtree: &GeneralSubtree<'_>) -> String {
         }
         name => describe_name(name),
     }
-}
-
-pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
-    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 #[cfg(test)]

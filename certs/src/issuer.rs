@@ -1,15 +1,10 @@
 //! Issues certificates.
 
-use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::ParsedExtension;
-use x509_parser::x509::X509Version;
-
-use crate::certificate::parse;
-use crate::chain::key_identifier;
 use crate::constraints::require_permitted;
 use crate::encode::{NoSignature, signed};
 use crate::key::{RemoteKey, SubjectKey};
 use crate::profile::{CaProfile, ClientProfile, ServerProfile, Validity};
+use crate::x509::{key_identifier, parse, require_ca};
 use crate::{Certificate, Error};
 
 /// A CA whose key is in the engine.
@@ -166,30 +161,4 @@ pub(crate) fn sign_self(
     let made = Certificate::new(der, Vec::new());
     made.require_issued_by(&parse(made.der())?)?;
     Ok(made)
-}
-
-/// Checks that a certificate allows issuing others; returns its path length.
-pub(crate) fn require_ca(certificate: &X509Certificate<'_>) -> Result<Option<u32>, Error> {
-    let not_a_ca = |reason| Err(Error::NotACa { reason });
-    let mut path_length = None;
-    for extension in certificate.extensions() {
-        match extension.parsed_extension() {
-            ParsedExtension::BasicConstraints(constraints) if constraints.ca => {
-                path_length = Some(constraints.path_len_constraint);
-            }
-            ParsedExtension::KeyUsage(usage) if !usage.key_cert_sign() => {
-                return not_a_ca("its key usage lacks keyCertSign");
-            }
-            _ => {}
-        }
-    }
-    match path_length {
-        Some(_) if certificate.subject().iter_rdn().next().is_none() => not_a_ca("it has no name"),
-        Some(path_length) => Ok(path_length),
-        None if certificate.version() == X509Version::V1 => not_a_ca(
-            "it is a version 1 certificate, which can't be a CA; create a new one with \
-             basicConstraints=CA:TRUE",
-        ),
-        None => not_a_ca("it is not a CA certificate (basic constraints)"),
-    }
 }

@@ -45,6 +45,7 @@ mod profile;
 mod request;
 mod stored_site;
 mod verify;
+mod x509;
 
 pub use certificate::Certificate;
 pub use chain::in_order;

@@ -41,6 +41,11 @@ pub fn name_covers(certified: &str, name: &str) -> bool {
     certified == name || certified.strip_prefix("*.").is_some_and(|of| Some(of) == parent)
 }
 
+/// Whether the text is a full host name, and not a single word.
+pub(crate) fn is_host(text: &str) -> bool {
+    (text.contains('.') || text == "localhost") && text.parse::<DnsName>().is_ok()
+}
+
 impl FromStr for DnsName {
     type Err = InvalidCertificateName;
 

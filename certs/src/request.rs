@@ -10,11 +10,11 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::AttributeTypeAndValue;
 
-use crate::constraints::address;
 use crate::key::{RemoteKey, SubjectKey};
-use crate::names::{AlternativeName, DnsName, InvalidCertificateName, SubjectText};
+use crate::names::{AlternativeName, InvalidCertificateName, SubjectText, is_host};
 use crate::profile::{Subject, server_params};
 use crate::verify::verify;
+use crate::x509::address;
 use crate::{Error, ServerNames, to_pem};
 
 /// Makes a certificate signing request (PKCS#10, RFC 2986) for a TLS server, in PEM. Keys of usage
@@ -226,11 +226,6 @@ fn alternative_name(name: &GeneralName<'_>) -> Result<AlternativeName, String> {
 fn host_in(common_name: &str) -> Option<AlternativeName> {
     let address = common_name.parse::<IpAddr>().ok().map(AlternativeName::Ip);
     address.or_else(|| is_host(common_name).then(|| common_name.parse().ok()).flatten())
-}
-
-/// Whether the text is a full host name, and not a single word.
-pub(crate) fn is_host(text: &str) -> bool {
-    (text.contains('.') || text == "localhost") && text.parse::<DnsName>().is_ok()
 }
 
 /// Reads an attribute of the subject, or returns why a certificate can't have it.

@@ -8,7 +8,7 @@ use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 
-use crate::certificate::parse;
+use crate::x509::parse;
 use crate::{DnsName, name_covers};
 
 const PREFIX: &str = "site:";

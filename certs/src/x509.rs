@@ -1,0 +1,58 @@
+//! Parses certificates and reads their extensions.
+
+use std::net::IpAddr;
+
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::ParsedExtension;
+use x509_parser::x509::X509Version;
+
+use crate::Error;
+
+/// Reads one certificate in DER. Nothing may follow it.
+pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
+    let unreadable = |reason: String| Error::Unreadable { what: "certificate", reason };
+    match x509_parser::parse_x509_certificate(der) {
+        Ok(([], certificate)) => Ok(certificate),
+        Ok(_) => Err(unreadable("trailing bytes after the DER data".to_owned())),
+        Err(error) => Err(unreadable(error.to_string())),
+    }
+}
+
+/// The identifier of a CA's key, from its certificate.
+pub(crate) fn key_identifier<'a>(ca: &'a X509Certificate<'_>) -> Option<&'a [u8]> {
+    ca.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::SubjectKeyIdentifier(identifier) => Some(identifier.0),
+        _ => None,
+    })
+}
+
+/// Checks that a certificate allows issuing others; returns its path length.
+pub(crate) fn require_ca(certificate: &X509Certificate<'_>) -> Result<Option<u32>, Error> {
+    let not_a_ca = |reason| Err(Error::NotACa { reason });
+    let mut path_length = None;
+    for extension in certificate.extensions() {
+        match extension.parsed_extension() {
+            ParsedExtension::BasicConstraints(constraints) if constraints.ca => {
+                path_length = Some(constraints.path_len_constraint);
+            }
+            ParsedExtension::KeyUsage(usage) if !usage.key_cert_sign() => {
+                return not_a_ca("its key usage lacks keyCertSign");
+            }
+            _ => {}
+        }
+    }
+    match path_length {
+        Some(_) if certificate.subject().iter_rdn().next().is_none() => not_a_ca("it has no name"),
+        Some(path_length) => Ok(path_length),
+        None if certificate.version() == X509Version::V1 => not_a_ca(
+            "it is a version 1 certificate, which can't be a CA; create a new one with \
+             basicConstraints=CA:TRUE",
+        ),
+        None => not_a_ca("it is not a CA certificate (basic constraints)"),
+    }
+}
+
+pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
