@@ -9,15 +9,15 @@ mod account;
 mod cluster;
 mod directory;
 mod dns;
-mod doubts;
-mod failure;
+mod error;
 mod https;
 mod jws;
 mod order;
-mod place;
 mod renewal;
 mod site;
 mod state;
+mod storage;
+mod warnings;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -28,11 +28,11 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
-pub(crate) use doubts::{doubts, key_warnings};
 pub(crate) use site::AcmeSite;
+pub(crate) use warnings::{doubts, key_warnings};
 
 use directory::KnownDirectory;
-use failure::Failure;
+use error::Failure;
 use https::Https;
 use site::Shared;
 

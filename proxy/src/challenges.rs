@@ -2,7 +2,7 @@
 //! Shared by all workers and generations.
 
 pub(crate) mod certificate;
-mod pool;
+mod shared;
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -13,8 +13,8 @@ use rustls::sign::CertifiedKey;
 
 use crate::signing::WatchedKey;
 use crate::signing::keys::KeySource;
-use pool::PoolAnswers;
-pub(crate) use pool::Published;
+use shared::PoolAnswers;
+pub(crate) use shared::Published;
 
 /// The protocol of TLS-ALPN-01 (RFC 8737, section 6.2).
 pub(crate) const ACME_TLS: &[u8] = b"acme-tls/1";

@@ -3,6 +3,7 @@
 //! handshakes that are signed at once.
 
 mod budget;
+mod budgeted_key;
 mod certificate_keys;
 pub(crate) mod engine_keys;
 mod engine_time;
@@ -11,9 +12,9 @@ pub(crate) mod keys;
 mod objects;
 mod proof;
 pub(crate) mod upstream_handshake;
-mod watched_key;
 
 pub(crate) use budget::{BudgetLimits, SigningBudget};
+pub(crate) use budgeted_key::WatchedKey;
 pub use certificate_keys::CertificateKeys;
 pub(crate) use certificate_keys::Signs;
 pub(crate) use engine_time::{EngineTime, SignatureTime};
@@ -23,4 +24,3 @@ pub(crate) use objects::{Change, Changes};
 pub(crate) use proof::verify;
 pub(crate) use proof::verify_by_key;
 pub use proof::{End, ProofError};
-pub(crate) use watched_key::WatchedKey;

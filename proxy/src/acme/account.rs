@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
 use super::directory::Directory;
-use super::failure::Failure;
+use super::error::Failure;
 use super::https::{Https, Reply};
 use super::jws::{Jwk, Signatory, Unsigned};
 use super::on_blocking_thread;

@@ -1,8 +1,8 @@
 //! Orders the certificates of the sites that the cluster holds. Every proxy knows which are due,
 //! and the first to claim one orders it.
 
-mod agenda;
 mod claim;
+mod due_sites;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -12,13 +12,13 @@ use tokio::time::sleep;
 
 pub(super) use claim::Claim;
 
-use super::failure::Failure;
+use super::error::Failure;
 use super::site::{AcmeSite, Schedule, Shared};
 use super::{ORDERS, on_blocking_thread};
 use crate::config::HostPattern;
 use crate::signing::SharedObjects;
 use crate::unix_time;
-use agenda::Agenda;
+use due_sites::Agenda;
 
 /// The value of the label `site` in metrics, for all these sites together.
 pub(super) const METRICS_NAME: &str = "cluster";

@@ -7,7 +7,7 @@ use http::Method;
 use serde::Deserialize;
 use tokio::sync::Mutex;
 
-use super::failure::Failure;
+use super::error::Failure;
 use super::https::Https;
 use crate::config::AcmeUrl;
 

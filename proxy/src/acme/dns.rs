@@ -11,7 +11,7 @@ use data_encoding::BASE64URL_NOPAD;
 use hsm_certs::DnsName;
 use tokio::time::{Instant, sleep};
 
-use super::failure::Failure;
+use super::error::Failure;
 use super::on_blocking_thread;
 use crate::config::AcmeSettings;
 use crate::signing::CertificateKeys;

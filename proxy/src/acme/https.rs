@@ -13,7 +13,7 @@ use http_body_util::Full;
 use rustls::ClientConfig;
 use tokio::time::timeout;
 
-use super::failure::{Failure, Problem};
+use super::error::{Failure, Problem};
 use crate::config::AcmeUrl;
 use crate::outgoing::http_client;
 

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::account::{Account, located};
 use super::dns;
-use super::failure::{Failure, Problem};
+use super::error::{Failure, Problem};
 use super::https::Reply;
 use super::{on_blocking_thread, random_fraction};
 use crate::challenges::{Answer, Challenges, Published, certificate, is_token};

@@ -8,7 +8,7 @@ use time::format_description::well_known::Rfc3339;
 use x509_parser::extensions::ParsedExtension;
 
 use super::directory::Directory;
-use super::failure::Failure;
+use super::error::Failure;
 use super::https::Https;
 use super::random_fraction;
 use crate::certs::chain::{self, Chain};

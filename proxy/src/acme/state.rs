@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use super::failure::Failure;
+use super::error::Failure;
 use super::renewal;
 use crate::config::AcmeUrl;
 

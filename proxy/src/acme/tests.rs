@@ -1,19 +1,19 @@
 //! Tests with an authority in this process, for what Debian's pebble does not offer: advice on
 //! renewal, and refusals with a time for the next attempt.
 
-mod authority;
-mod customs;
+mod fixture;
 mod hostile;
 mod key_origin;
 mod keys;
-mod stage;
-mod wishes;
+mod mock_ca;
+mod quirks;
+mod warnings;
 
 use std::time::Duration;
 
 use time::macros::datetime;
 
-use authority::{Answer, Authority, Honest};
+use mock_ca::{Answer, Authority, Honest};
 
 use super::directory::Directory;
 use super::https::Https;

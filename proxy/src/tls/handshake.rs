@@ -1,13 +1,13 @@
 //! One TLS handshake, from the client's first byte to a stream.
 
 mod alert;
+mod error;
 mod established;
-mod failure;
 mod failure_log;
 mod gate;
-mod misfits;
 mod offered_tickets;
 mod quic;
+mod reject;
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -26,15 +26,15 @@ use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
-pub(crate) use failure::HandshakeError;
+pub(crate) use error::HandshakeError;
 pub(crate) use failure_log::FailureLog;
 pub(crate) use gate::Gate;
 pub(crate) use quic::{EstablishedQuic, QuicTls};
 
 use alert::{INTERNAL_ERROR, MISSING_EXTENSION, UNRECOGNIZED_NAME, refuse};
 use established::{Established, establish};
-use misfits::turn_away;
 use offered_tickets::{is_session_of, offered_tickets};
+use reject::turn_away;
 
 use super::{Carrier, Tls};
 use crate::capacity::Capacity;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hsm_certs::{Renewal, StoredSite};
 use keycore_wire::ObjectInfo;
 
-use crate::acme::failure::Failure;
+use crate::acme::error::Failure;
 use crate::signing::SharedObjects;
 
 /// A site's object as this proxy wrote it last. Each write names that version, so a proxy that has

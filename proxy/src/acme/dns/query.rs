@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket, lookup_host};
 use tokio::time::timeout;
 
-use crate::acme::failure::Failure;
+use crate::acme::error::Failure;
 use crate::config::NameServer;
 
 /// How long an answer may take by UDP, and then by TCP.

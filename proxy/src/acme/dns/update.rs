@@ -11,7 +11,7 @@ use simple_dns::{CLASS, Name, OPCODE, ResourceRecord, TYPE};
 
 use super::query::{HEADER, Server, question};
 use super::{Action, Record};
-use crate::acme::failure::Failure;
+use crate::acme::error::Failure;
 use crate::acme::on_blocking_thread;
 use crate::unix_time;
 

@@ -15,8 +15,8 @@ use time::macros::datetime;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::authority::{Answer, Asked, Content, Honest};
-use super::stage::{BOUND, DAY, Stage, at, changed};
+use super::fixture::{BOUND, DAY, Stage, at, changed};
+use super::mock_ca::{Answer, Asked, Content, Honest};
 use crate::acme::site::ATTEMPT_TIMEOUT;
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use keycore_wire::{Attribute, Attributes, KeyAlgorithm, KeyTemplate};
 
-use super::stage::Stage;
+use super::fixture::Stage;
 use crate::signing::CertificateKeys;
 
 #[tokio::test]

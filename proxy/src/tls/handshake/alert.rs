@@ -2,7 +2,7 @@
 
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
-use super::failure::HandshakeError;
+use super::error::HandshakeError;
 
 /// Fatal alerts of RFC 8446, section 6, that rustls does not send by itself, as plaintext records.
 /// Nothing is encrypted before the server's first message, and each of these alerts is the first.

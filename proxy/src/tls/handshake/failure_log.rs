@@ -1,7 +1,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::failure::{Category, HandshakeError};
+use super::error::{Category, HandshakeError};
 use crate::throttle::Throttle;
 
 /// How many lines of a category may come at once after a silence.

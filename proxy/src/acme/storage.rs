@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::cluster::Claim;
-use super::failure::Failure;
+use super::error::Failure;
 use super::state::{Progress, SiteFiles};
 use crate::certs::chain::Chain;
 

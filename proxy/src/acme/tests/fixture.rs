@@ -11,8 +11,8 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::authority::{Answer, Asked, Authority, Honest};
 use super::keys::MemoryKeys;
+use super::mock_ca::{Answer, Asked, Authority, Honest};
 use crate::acme::directory::KnownDirectory;
 use crate::acme::site::{ATTEMPT_TIMEOUT, AcmeSite, Schedule, Shared};
 use crate::acme::state::Progress;

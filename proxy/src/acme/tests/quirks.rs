@@ -11,10 +11,10 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::task::JoinSet;
 
-use super::authority::{Answer, Asked, Honest};
-use super::stage::{Stage, at, changed};
+use super::fixture::{Stage, at, changed};
+use super::mock_ca::{Answer, Asked, Honest};
 use crate::acme::directory::Directory;
-use crate::acme::failure::Failure;
+use crate::acme::error::Failure;
 use crate::acme::site::Shared;
 use crate::certs::chain::{Chain, parse};
 

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::alert::{PROTOCOL_VERSION, alert};
-use super::failure::HandshakeError;
+use super::error::HandshakeError;
 use super::gate::Gate;
 use crate::http::respond::closing_response;
 

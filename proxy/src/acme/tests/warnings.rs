@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::authority::{Authority, Honest};
-use super::stage::changed;
+use super::fixture::changed;
+use super::mock_ca::{Authority, Honest};
 use crate::acme::doubts;
 use crate::config::Config;
 

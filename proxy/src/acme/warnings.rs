@@ -7,7 +7,7 @@ use rustix::fs::{Access, access};
 
 use super::account::AccountKey;
 use super::directory::Directory;
-use super::failure::Failure;
+use super::error::Failure;
 use super::https::Https;
 use super::site::AcmeSite;
 use crate::certs::chain::Chain;
