@@ -21,8 +21,8 @@ impl Certificate {
         Self { der, issuers }
     }
 
-    /// Reads a chain that begins with this certificate: PEM in any encoding that editors save, or
-    /// one certificate in DER. PEM blocks of other kinds are skipped.
+    /// Parses a chain that starts with this certificate: PEM in any common text encoding, or a
+    /// single DER certificate. Other kinds of PEM blocks are skipped.
     ///
     /// # Errors
     ///
@@ -32,7 +32,7 @@ impl Certificate {
         let mut chain = match pem_of_kind(pem, Kind::Certificate) {
             Ok(blocks) => blocks.iter().map(|der| der.to_vec()).collect(),
             Err(PemError::Foreign { found: Foreign::Certificate, .. }) => vec![pem.to_vec()],
-            Err(error) => return Err(Error::of_file(error, "CERTIFICATE")),
+            Err(error) => return Err(Error::from_pem_error(error, "CERTIFICATE")),
         }
         .into_iter();
         let der = chain.next().ok_or(Error::NoPem { expected: "CERTIFICATE" })?;
@@ -43,8 +43,8 @@ impl Certificate {
         Ok(certificate)
     }
 
-    /// The same chain, sorted: the certificate of this key first, and each one's issuer after it.
-    pub(crate) fn in_order_for(&self, key: &RemoteKey<'_>) -> Result<Self, Error> {
+    /// Returns the chain sorted for `key`: its certificate first, each followed by its issuer.
+    pub(crate) fn sorted_for(&self, key: &RemoteKey<'_>) -> Result<Self, Error> {
         let all: Vec<_> = self.chain().collect();
         let mut chain = in_order(&all, &key.subject().spki())?.into_iter();
         let der = chain.next().unwrap_or_else(|| self.der.clone());
@@ -85,7 +85,7 @@ impl Certificate {
         }
     }
 
-    /// The public key that it certifies.
+    /// Returns the certified public key.
     ///
     /// # Errors
     ///
@@ -109,18 +109,18 @@ impl Certificate {
         })
     }
 
-    /// Verifies a new certificate with that of its issuer: the name, byte by byte, and the
-    /// signature.
+    /// Checks that `issuer` issued this certificate: the names must match byte for byte, and the
+    /// signature must verify.
     pub(crate) fn require_issued_by(&self, issuer: &X509Certificate<'_>) -> Result<(), Error> {
-        let made = parse(&self.der)?;
-        if made.issuer().as_raw() != issuer.subject().as_raw() {
+        let certificate = parse(&self.der)?;
+        if certificate.issuer().as_raw() != issuer.subject().as_raw() {
             return Err(Error::SelfCheck);
         }
         verify(
             issuer.public_key(),
-            &made.signature_algorithm,
-            made.tbs_certificate.as_ref(),
-            &made.signature_value.data,
+            &certificate.signature_algorithm,
+            certificate.tbs_certificate.as_ref(),
+            &certificate.signature_value.data,
             || Error::SelfCheck,
         )
     }

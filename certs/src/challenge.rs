@@ -5,12 +5,12 @@ use time::OffsetDateTime;
 
 use crate::issuer::sign_self;
 use crate::names::{AlternativeName, DnsName};
-use crate::profile::{Days, Validity, complete};
+use crate::profile::{Days, Validity, set_serial_and_validity};
 use crate::{Certificate, Error, RemoteKey};
 
-/// Makes the certificate that answers a TLS-ALPN-01 challenge (RFC 8737, section 3) for `name`. It
-/// is self-signed, has only this name, and has the critical extension acmeIdentifier with the
-/// SHA-256 of the key authorization. It is valid for a day.
+/// Creates the certificate for a TLS-ALPN-01 challenge (RFC 8737, section 3). It is self-signed,
+/// contains only `name`, and has the critical acmeIdentifier extension with the SHA-256 of the key
+/// authorization. It is valid for one day.
 ///
 /// # Errors
 ///
@@ -24,7 +24,7 @@ pub fn tls_alpn_challenge(
     let day = Days::new(1)?;
     sign_self(key, || {
         let mut params = CertificateParams::default();
-        complete(&mut params, Validity::starting(now, day))?;
+        set_serial_and_validity(&mut params, Validity::starting(now, day))?;
         params.subject_alt_names = vec![AlternativeName::Dns(name.clone()).to_rcgen()?];
         params.is_ca = IsCa::ExplicitNoCa;
         params.custom_extensions = vec![CustomExtension::new_acme_identifier(&authorization)];

@@ -1,4 +1,4 @@
-//! Keys of TLS clients. They are files on the clients' own machines.
+//! TLS client keys, which are stored in files on the client machines.
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair};
@@ -15,12 +15,12 @@ impl ClientKey {
     ///
     /// # Errors
     ///
-    /// [`Error::NoKey`] if the system gives no random numbers.
+    /// [`Error::NoKey`] if the system random number generator fails.
     pub fn generate() -> Result<Self, Error> {
         EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).map(Self).map_err(|_| Error::NoKey)
     }
 
-    /// The private key as unencrypted PKCS#8 (RFC 5958) in PEM; its copies are wiped.
+    /// Returns the private key as unencrypted PKCS#8 (RFC 5958) in PEM. All copies are zeroized.
     ///
     /// # Errors
     ///

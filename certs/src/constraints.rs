@@ -1,5 +1,5 @@
-//! Name constraints: the names that a CA may certify (RFC 5280, section 4.2.1.10). Clients refuse a
-//! certificate that violates them, so none is made.
+//! Name constraints: the names that a CA may certify (RFC 5280, section 4.2.1.10). Clients reject a
+//! certificate that violates them, so none is issued.
 
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, GeneralSubtree};
@@ -7,9 +7,9 @@ use x509_parser::x509::{RelativeDistinguishedName, X509Name};
 
 use crate::Error;
 use crate::names::is_host;
-use crate::x509::address;
+use crate::x509::ip_address;
 
-/// Most constraints that an error message lists.
+/// Maximum number of constraints listed in an error message.
 const MAX_LISTED: usize = 5;
 
 /// Checks all names in `certificate` against the constraints of one CA above it.
@@ -34,12 +34,12 @@ pub(crate) fn require_permitted(
             return refused(format!("{} is excluded", describe_subtree(subtree)));
         }
         // Constraints for one kind of name don't limit names of another kind.
-        let of_its_kind: Vec<_> =
+        let same_kind: Vec<_> =
             permitted.iter().filter(|subtree| contains(&subtree.base, &name).is_some()).collect();
-        if !of_its_kind.is_empty()
-            && !of_its_kind.iter().any(|subtree| contains(&subtree.base, &name) == Some(true))
+        if !same_kind.is_empty()
+            && !same_kind.iter().any(|subtree| contains(&subtree.base, &name) == Some(true))
         {
-            let list: Vec<_> = of_its_kind
+            let list: Vec<_> = same_kind
                 .iter()
                 .take(MAX_LISTED)
                 .map(|subtree| describe_subtree(subtree))
@@ -69,10 +69,14 @@ fn names<'a>(certificate: &'a X509Certificate<'_>) -> Vec<GeneralName<'a>> {
 /// Whether the name is in this subtree; `None` if they are names of different kinds.
 fn contains(base: &GeneralName<'_>, name: &GeneralName<'_>) -> Option<bool> {
     match (base, name) {
-        (GeneralName::DNSName(base), GeneralName::DNSName(name)) => Some(is_below(name, base)),
-        (GeneralName::IPAddress(base), GeneralName::IPAddress(name)) => Some(is_in(name, base)),
+        (GeneralName::DNSName(base), GeneralName::DNSName(name)) => {
+            Some(in_dns_subtree(name, base))
+        }
+        (GeneralName::IPAddress(base), GeneralName::IPAddress(name)) => {
+            Some(in_network(name, base))
+        }
         (GeneralName::DirectoryName(base), GeneralName::DirectoryName(name)) => {
-            Some(begins_with(name, base))
+            Some(in_directory_subtree(name, base))
         }
         _ => None,
     }
@@ -92,10 +96,11 @@ fn overlaps(name: &GeneralName<'_>, base: &GeneralName<'_>) -> bool {
     covers || contains(base, name) == Some(true)
 }
 
-/// Whether a host is in the subtree of `base`: it has that name, or one below it. If `base` begins
-/// with a dot, only names below it count. No standard says so, but OpenSSL and webpki do it.
-fn is_below(name: &str, base: &str) -> bool {
-    let (name, base) = (name.to_ascii_lowercase(), base.to_ascii_lowercase());
+/// Whether `name` equals `base` or is a subdomain of it. If `base` starts with a dot, only
+/// subdomains match. No standard specifies this, but OpenSSL and webpki behave this way.
+fn in_dns_subtree(name: &str, base: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let base = base.to_ascii_lowercase();
     match base.strip_prefix('.') {
         _ if base.is_empty() => true,
         Some(_) => name.ends_with(&base),
@@ -106,13 +111,13 @@ fn is_below(name: &str, base: &str) -> bool {
 }
 
 /// Whether an address is in a subtree, which consists of an address and a mask.
-fn is_in(address: &[u8], base: &[u8]) -> bool {
+fn in_network(address: &[u8], base: &[u8]) -> bool {
     let (network, mask) = base.split_at(base.len() / 2);
     let bits = address.iter().zip(network).zip(mask);
     network.len() == address.len() && bits.into_iter().all(|((a, n), mask)| a & mask == n & mask)
 }
 
-fn begins_with(name: &X509Name<'_>, base: &X509Name<'_>) -> bool {
+fn in_directory_subtree(name: &X509Name<'_>, base: &X509Name<'_>) -> bool {
     let same = |one: &RelativeDistinguishedName<'_>, other: &RelativeDistinguishedName<'_>| {
         one.iter().count() == other.iter().count()
             && one.iter().zip(other.iter()).all(|(one, other)| {
@@ -128,7 +133,7 @@ fn describe_name(name: &GeneralName<'_>) -> String {
     match name {
         GeneralName::DNSName(name) => (*name).to_owned(),
         GeneralName::IPAddress(bytes) => {
-            address(bytes).map_or_else(|| "an address".to_owned(), |ip| ip.to_string())
+            ip_address(bytes).map_or_else(|| "an address".to_owned(), |ip| ip.to_string())
         }
         GeneralName::DirectoryName(name) => format!("the subject {name}"),
         _ => "a name of another kind".to_owned(),
@@ -140,7 +145,7 @@ fn describe_subtree(subtree: &GeneralSubtree<'_>) -> String {
         GeneralName::IPAddress(bytes) => {
             let (network, mask) = bytes.split_at(bytes.len() / 2);
             let bits: u32 = mask.iter().map(|byte| byte.count_ones()).sum();
-            address(network).map_or_else(|| "a network".to_owned(), |ip| format!("{ip}/{bits}"))
+            ip_address(network).map_or_else(|| "a network".to_owned(), |ip| format!("{ip}/{bits}"))
         }
         name => describe_name(name),
     }
@@ -151,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subtrees_of_hosts_are_whole_labels() {
+    fn dns_subtrees_match_whole_labels() {
         for (name, base, inside) in [
             ("example.net", "example.net", true),
             ("WWW.Example.net", "example.net", true),
@@ -161,7 +166,7 @@ mod tests {
             ("www.example.net", ".example.net", true),
             ("anything", "", true),
         ] {
-            assert_eq!(is_below(name, base), inside, "{name} in {base}");
+            assert_eq!(in_dns_subtree(name, base), inside, "{name} in {base}");
         }
         let dns = GeneralName::DNSName;
         assert!(overlaps(&dns("*.example.net"), &dns("www.example.net")), "a wildcard covers it");
@@ -169,9 +174,9 @@ mod tests {
     }
 
     #[test]
-    fn networks_are_of_one_family() {
+    fn networks_match_only_their_address_family() {
         let net = [10, 0, 0, 0, 255, 0, 0, 0];
-        assert!(is_in(&[10, 1, 2, 3], &net) && !is_in(&[11, 1, 2, 3], &net));
-        assert!(!is_in(&[10; 16], &net));
+        assert!(in_network(&[10, 1, 2, 3], &net) && !in_network(&[11, 1, 2, 3], &net));
+        assert!(!in_network(&[10; 16], &net));
     }
 }

@@ -1,16 +1,15 @@
-//! Makes certificates whose issuer name has exactly the bytes of the issuer's certificate.
+//! Encodes certificates whose issuer name matches the CA's subject byte for byte.
 //!
-//! rcgen writes names from its own model, in which each attribute occurs once. Names of real CAs
-//! don't fit that: those of Active Directory have several `DC`, others several `OU`. So rcgen
-//! writes everything else, and the issuer's name is copied from its certificate (RFC 5280, section
-//! 4.1.2.4).
+//! rcgen's model of a name allows each attribute only once, but real CAs repeat them: Active
+//! Directory uses several `DC`, others several `OU`. So rcgen encodes everything else, and the
+//! issuer name is copied from the CA certificate (RFC 5280, section 4.1.2.4).
 
 use rcgen::{PublicKeyData, SignatureAlgorithm, SigningKey};
 use x509_parser::asn1_rs::{Any, BitString, FromDer, Sequence, ToDer};
 
 use crate::key::RemoteKey;
 
-/// A key that returns an empty signature, for the time while rcgen writes the content.
+/// A key that returns an empty signature. Used to make rcgen encode the TBSCertificate.
 pub(crate) struct NoSignature<'k, 's>(pub(crate) &'k RemoteKey<'s>);
 
 impl PublicKeyData for NoSignature<'_, '_> {
@@ -29,8 +28,8 @@ impl SigningKey for NoSignature<'_, '_> {
     }
 }
 
-/// Signs the content of a certificate (`tbs`) after replacing its issuer's name.
-pub(crate) fn signed(
+/// Replaces the issuer name in a TBSCertificate, signs it, and returns the certificate.
+pub(crate) fn sign_with_issuer(
     tbs: &[u8],
     issuer: &[u8],
     key: &RemoteKey<'_>,
@@ -46,13 +45,13 @@ pub(crate) fn signed(
 /// Replaces the issuer. Also returns the signature algorithm, which a certificate contains twice.
 fn with_issuer(tbs: &[u8], issuer: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let fields = Sequence::from_der(tbs).ok()?.1.content;
-    let behind = |fields| Any::from_der(fields).ok().map(|(rest, _)| rest);
+    let skip_field = |fields| Any::from_der(fields).ok().map(|(rest, _)| rest);
     // Version and serial number come first (RFC 5280, section 4.1).
-    let from_algorithm = behind(behind(&fields)?)?;
-    let from_issuer = behind(from_algorithm)?;
+    let from_algorithm = skip_field(skip_field(&fields)?)?;
+    let from_issuer = skip_field(from_algorithm)?;
     let algorithm = &from_algorithm[..from_algorithm.len() - from_issuer.len()];
     let before = &fields[..fields.len() - from_issuer.len()];
-    Some((sequence(&[before, issuer, behind(from_issuer)?])?, algorithm.to_vec()))
+    Some((sequence(&[before, issuer, skip_field(from_issuer)?])?, algorithm.to_vec()))
 }
 
 fn sequence(fields: &[&[u8]]) -> Option<Vec<u8>> {

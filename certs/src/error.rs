@@ -4,40 +4,40 @@ use keycore_files::{Foreign, PemError};
 use keycore_wire::{KeyAlgorithm, KeyLabel};
 use time::OffsetDateTime;
 
-/// Why a certificate or a request could not be made.
+/// An error from creating or parsing a certificate or a certificate request.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The engine refused, or could not be reached.
     #[error(transparent)]
     Engine(#[from] keycore_client::Error),
-    /// The engine's answer about a key contradicts itself.
+    /// The engine returned inconsistent information about a key.
     #[error("the engine's public key of {label} is not a valid {algorithm} key")]
     InvalidPublicKey {
-        /// Which key.
+        /// The key's label.
         label: KeyLabel,
-        /// The algorithm that the engine named.
+        /// The algorithm that the engine reported.
         algorithm: KeyAlgorithm,
     },
-    /// Certificates are not made with keys of this algorithm.
+    /// Keys of this algorithm can't be used in certificates.
     #[error(
         "key {label} is of type {algorithm}; certificates support RSA, P-256, P-384, P-521 and \
          Ed25519 keys"
     )]
     NotForCertificates {
-        /// Which key.
+        /// The key's label.
         label: KeyLabel,
         /// The algorithm of the key.
         algorithm: KeyAlgorithm,
     },
-    /// The key signs TLS handshakes and its own request, never a certificate.
+    /// The key may sign only TLS handshakes and its own request, not certificates.
     #[error(
         "key {label} is bound to TLS (usage tls-server or tls-client): it signs handshakes and \
          its own certificate request, but no certificate; let a CA issue its certificate, or \
          generate a key with usage sign"
     )]
     TlsBound {
-        /// Which key.
+        /// The key's label.
         label: KeyLabel,
     },
     /// A name or a value of a profile is not valid.
@@ -66,7 +66,7 @@ pub enum Error {
     /// The certificate belongs to another key.
     #[error("the certificate does not belong to key {label}: their public keys differ")]
     KeyMismatch {
-        /// Which key.
+        /// The key's label.
         label: KeyLabel,
     },
     /// The certificate was not issued by the given CA.
@@ -86,14 +86,14 @@ pub enum Error {
         .issuer_ends.date()
     )]
     OutlivesIssuer {
-        /// When the issuer's certificate ends.
+        /// When the issuer's certificate expires.
         issuer_ends: OffsetDateTime,
     },
     /// The issuer's certificate has expired.
     #[error("the issuer's certificate expired on {}: create a new one first, for example with hsm \
          cert ca-init", .ended.date())]
     IssuerExpired {
-        /// When it ended.
+        /// When it expired.
         ended: OffsetDateTime,
     },
     /// The constraints of a CA don't permit this name (RFC 5280, section 4.2.1.10).
@@ -123,13 +123,13 @@ pub enum Error {
     /// The request asks for something that no profile allows.
     #[error("the request can't be granted: {reason}")]
     RequestRefused {
-        /// The request for it.
+        /// The reason.
         reason: &'static str,
     },
     /// The request asks for a name of a kind that this crate doesn't certify.
     #[error("the request asks for {what}, which is not certified here")]
     RequestedName {
-        /// Which name, in words.
+        /// A description of the name.
         what: String,
     },
     /// An algorithm that is not accepted: SHA-1, DSA, RSA below 2048 bits, curves other than
@@ -157,8 +157,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// The error for a file that lacks the expected PEM block.
-    pub(crate) fn of_file(error: PemError, expected: &'static str) -> Self {
+    /// Converts the error for a file that lacks the expected PEM block.
+    pub(crate) fn from_pem_error(error: PemError, expected: &'static str) -> Self {
         match error {
             PemError::NotPem { .. } | PemError::Foreign { found: Foreign::Empty, .. } => {
                 Self::NoPem { expected }

@@ -1,7 +1,7 @@
 //! Issues certificates.
 
 use crate::constraints::require_permitted;
-use crate::encode::{NoSignature, signed};
+use crate::encode::{NoSignature, sign_with_issuer};
 use crate::key::{RemoteKey, SubjectKey};
 use crate::profile::{CaProfile, ClientProfile, ServerProfile, Validity};
 use crate::x509::{key_identifier, parse, require_ca};
@@ -23,9 +23,9 @@ impl<'k, 's> Issuer<'k, 's> {
     /// [`Error::NotACa`], [`Error::KeyMismatch`], [`Error::TlsBound`], [`Error::NoPem`],
     /// [`Error::Unreadable`].
     pub fn new(pem: &[u8], key: &'k RemoteKey<'s>) -> Result<Self, Error> {
-        let chain = Certificate::from_pem(pem)?.in_order_for(key)?;
+        let chain = Certificate::from_pem(pem)?.sorted_for(key)?;
         let path_length = require_ca(&parse(chain.der())?)?;
-        key.require_certifying()?;
+        key.require_certificate_signing()?;
         chain.require_key(key)?;
         Ok(Self { chain, key, path_length })
     }
@@ -35,38 +35,38 @@ impl<'k, 's> Issuer<'k, 's> {
         &self.chain
     }
 
-    /// Issues a certificate to a TLS server's key. It begins no earlier than the CA's certificate.
+    /// Issues a TLS server certificate. Its validity starts no earlier than the CA's.
     ///
     /// # Errors
     ///
-    /// [`Error::OutlivesIssuer`] if it would end after the CA's certificate,
+    /// [`Error::OutlivesIssuer`] if it would expire after the CA's certificate,
     /// [`Error::NotPermitted`] if the CA may not certify these names, [`Error::Engine`].
     pub fn issue(
         &self,
         subject: &SubjectKey,
         profile: &ServerProfile,
     ) -> Result<Certificate, Error> {
-        let validity = self.fit(profile.validity)?;
+        let validity = self.clamp_validity(profile.validity)?;
         self.sign(subject, || profile.to_rcgen(validity))
     }
 
-    /// Issues a certificate to a TLS client's key. It begins no earlier than the CA's certificate.
+    /// Issues a TLS client certificate. Its validity starts no earlier than the CA's.
     ///
     /// # Errors
     ///
-    /// [`Error::OutlivesIssuer`] if it would end after the CA's certificate,
+    /// [`Error::OutlivesIssuer`] if it would expire after the CA's certificate,
     /// [`Error::NotPermitted`] if the CA may not certify these names, [`Error::Engine`].
     pub fn issue_client(
         &self,
         subject: &SubjectKey,
         profile: &ClientProfile,
     ) -> Result<Certificate, Error> {
-        let validity = self.fit(profile.validity)?;
+        let validity = self.clamp_validity(profile.validity)?;
         self.sign(subject, || profile.to_rcgen(validity))
     }
 
-    /// Issues a certificate to a CA below this one. If the profile has no path length, it gets one
-    /// less than this CA has, if that has one.
+    /// Issues a subordinate CA certificate. The path length defaults to one less than this CA's, or
+    /// to unlimited if this CA has no limit.
     ///
     /// # Errors
     ///
@@ -77,26 +77,26 @@ impl<'k, 's> Issuer<'k, 's> {
         subject: &SubjectKey,
         profile: &CaProfile,
     ) -> Result<Certificate, Error> {
-        let validity = self.fit(profile.validity)?;
+        let validity = self.clamp_validity(profile.validity)?;
         let path_length = match (self.path_length, profile.path_length) {
-            (None, wanted) => wanted,
+            (None, requested) => requested,
             (Some(issuer), None) if issuer > 0 => Some(u8::try_from(issuer - 1).unwrap_or(u8::MAX)),
-            (Some(issuer), Some(wanted)) if u32::from(wanted) < issuer => Some(wanted),
+            (Some(issuer), Some(requested)) if u32::from(requested) < issuer => Some(requested),
             (Some(issuer), _) => return Err(Error::PathLength { issuer }),
         };
         self.sign(subject, || profile.to_rcgen(path_length, validity))
     }
 
-    fn fit(&self, validity: Validity) -> Result<Validity, Error> {
-        let own = parse(self.chain.der())?;
-        let issuer_ends = own.validity().not_after.to_datetime();
+    fn clamp_validity(&self, validity: Validity) -> Result<Validity, Error> {
+        let ca = parse(self.chain.der())?;
+        let issuer_ends = ca.validity().not_after.to_datetime();
         if issuer_ends <= validity.not_before() {
             return Err(Error::IssuerExpired { ended: issuer_ends });
         }
         if validity.not_after() > issuer_ends {
             return Err(Error::OutlivesIssuer { issuer_ends });
         }
-        Ok(validity.not_before_that_of(own.validity().not_before.to_datetime()))
+        Ok(validity.clamp_start(ca.validity().not_before.to_datetime()))
     }
 
     fn sign(
@@ -104,21 +104,22 @@ impl<'k, 's> Issuer<'k, 's> {
         subject: &SubjectKey,
         params: impl FnOnce() -> Result<rcgen::CertificateParams, rcgen::Error>,
     ) -> Result<Certificate, Error> {
-        let own = parse(self.chain.der())?;
-        let mut named = rcgen::CertificateParams::default();
-        if let Some(identifier) = key_identifier(&own) {
-            named.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(identifier.to_vec());
+        let ca = parse(self.chain.der())?;
+        let mut issuer_params = rcgen::CertificateParams::default();
+        if let Some(identifier) = key_identifier(&ca) {
+            issuer_params.key_identifier_method =
+                rcgen::KeyIdMethod::PreSpecified(identifier.to_vec());
         }
-        let issuer = rcgen::Issuer::new(named, NoSignature(self.key));
+        let issuer = rcgen::Issuer::new(issuer_params, NoSignature(self.key));
         let mut params = params().map_err(Error::Encoding)?;
         params.use_authority_key_identifier_extension = true;
         let draft = params.signed_by(&subject.0, &issuer).map_err(Error::Encoding)?;
         let draft = parse(draft.der())?;
-        for above in self.chain.chain() {
-            require_permitted(&draft, &parse(above)?)?;
+        for ancestor in self.chain.chain() {
+            require_permitted(&draft, &parse(ancestor)?)?;
         }
         let tbs = draft.tbs_certificate.as_ref();
-        let der = self.key.encode(|key| signed(tbs, own.subject().as_raw(), key))?;
+        let der = self.key.encode(|key| sign_with_issuer(tbs, ca.subject().as_raw(), key))?;
         // Servers don't send the root: clients that trust it have it.
         let mut issuers = Vec::new();
         for der in self.chain.chain() {
@@ -127,13 +128,13 @@ impl<'k, 's> Issuer<'k, 's> {
                 issuers.push(der.to_vec());
             }
         }
-        let made = Certificate::new(der, issuers);
-        made.require_issued_by(&own)?;
-        Ok(made)
+        let certificate = Certificate::new(der, issuers);
+        certificate.require_issued_by(&ca)?;
+        Ok(certificate)
     }
 }
 
-/// Makes a root CA's certificate, signed with its own key.
+/// Creates a self-signed root CA certificate.
 ///
 /// # Errors
 ///
@@ -142,8 +143,7 @@ pub fn root_ca(key: &RemoteKey<'_>, profile: &CaProfile) -> Result<Certificate, 
     sign_self(key, || profile.to_rcgen(profile.path_length, profile.validity))
 }
 
-/// Makes a self-signed certificate for a TLS server. It is for tests, and for clients that are
-/// configured to trust this one certificate.
+/// Creates a self-signed TLS server certificate, for tests and for clients that pin it.
 ///
 /// # Errors
 ///
@@ -156,9 +156,9 @@ pub(crate) fn sign_self(
     key: &RemoteKey<'_>,
     params: impl FnOnce() -> Result<rcgen::CertificateParams, rcgen::Error>,
 ) -> Result<Certificate, Error> {
-    key.require_certifying()?;
+    key.require_certificate_signing()?;
     let der = key.encode(|key| Ok(params()?.self_signed(key)?.der().to_vec()))?;
-    let made = Certificate::new(der, Vec::new());
-    made.require_issued_by(&parse(made.der())?)?;
-    Ok(made)
+    let certificate = Certificate::new(der, Vec::new());
+    certificate.require_issued_by(&parse(certificate.der())?)?;
+    Ok(certificate)
 }

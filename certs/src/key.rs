@@ -1,4 +1,4 @@
-//! Keys in the engine, as rcgen uses them.
+//! Adapts keys in the engine to rcgen's signing traits.
 
 use std::cell::{Cell, RefCell};
 use std::sync::{Mutex, PoisonError};
@@ -13,7 +13,7 @@ use rcgen::{PublicKeyData, SignatureAlgorithm, SigningKey};
 
 use crate::Error;
 
-/// Makes signatures with keys that are elsewhere.
+/// Signs with keys that are held outside this process.
 pub trait RemoteSigner {
     /// Signs the whole `message`. The signature has the encoding of TLS and X.509: DER for ECDSA.
     ///
@@ -63,22 +63,22 @@ pub struct RemoteKey<'a> {
 }
 
 impl<'a> RemoteKey<'a> {
-    /// A key whose public key is known already.
+    /// Creates a key from an already fetched public key.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidPublicKey`] if the public key doesn't fit the algorithm or the hash in the
+    /// [`Error::InvalidPublicKey`] if the public key doesn't match the algorithm or the hash in the
     /// key's information; [`Error::NotForCertificates`].
     pub fn new(reply: PublicKeyReply, signer: &'a dyn RemoteSigner) -> Result<Self, Error> {
         let PublicKeyReply { info, spki } = reply;
-        let Some((signature_algorithm, scheme)) = in_certificates(info.algorithm) else {
+        let Some((signature_algorithm, scheme)) = signature_algorithm_for(info.algorithm) else {
             return Err(Error::NotForCertificates { label: info.label, algorithm: info.algorithm });
         };
         let hash = digest::digest(&digest::SHA256, &spki);
         let subject = SubjectKey::from_spki(&spki).ok().filter(|subject| {
             info.spki_sha256.is_some_and(|spki| spki.0 == hash.as_ref())
                 && subject.0.subject_public_key_info()
-                    == PublicHalf { bytes: subject.0.der_bytes(), algorithm: signature_algorithm }
+                    == RawPublicKey { bytes: subject.0.der_bytes(), algorithm: signature_algorithm }
                         .subject_public_key_info()
         });
         let Some(subject) = subject else {
@@ -119,7 +119,7 @@ impl<'a> RemoteKey<'a> {
     }
 
     /// Checks that the engine signs certificates with this key.
-    pub(crate) fn require_certifying(&self) -> Result<(), Error> {
+    pub(crate) fn require_certificate_signing(&self) -> Result<(), Error> {
         if self.info.attributes.has_any(Attributes::TLS_BOUND) {
             return Err(Error::TlsBound { label: self.info.label.clone() });
         }
@@ -182,12 +182,12 @@ impl SubjectKey {
     }
 }
 
-struct PublicHalf<'a> {
+struct RawPublicKey<'a> {
     bytes: &'a [u8],
     algorithm: &'static SignatureAlgorithm,
 }
 
-impl PublicKeyData for PublicHalf<'_> {
+impl PublicKeyData for RawPublicKey<'_> {
     fn der_bytes(&self) -> &[u8] {
         self.bytes
     }
@@ -197,9 +197,9 @@ impl PublicKeyData for PublicHalf<'_> {
     }
 }
 
-/// How keys of this algorithm sign certificates and requests; `None` if common software doesn't
-/// support that.
-fn in_certificates(
+/// Returns the rcgen algorithm and the scheme with which such keys sign certificates and requests;
+/// `None` if common software doesn't support them.
+fn signature_algorithm_for(
     algorithm: KeyAlgorithm,
 ) -> Option<(&'static SignatureAlgorithm, SignatureScheme)> {
     match algorithm {

@@ -1,4 +1,4 @@
-//! Names in certificates. The types allow only valid ones.
+//! Validated names for use in certificates.
 
 use core::fmt;
 use core::str::FromStr;
@@ -34,14 +34,14 @@ impl DnsName {
     }
 }
 
-/// Whether a name in a certificate is valid for all hosts that `name` stands for (RFC 6125, section
-/// 6.4.3). Both are in lower case, and may be wildcards.
+/// Whether the certificate name `certified` covers every host that `name` matches (RFC 6125,
+/// section 6.4.3). Both must be in lower case, and either may be a wildcard.
 pub fn name_covers(certified: &str, name: &str) -> bool {
     let parent = name.split_once('.').map(|(_, parent)| parent);
-    certified == name || certified.strip_prefix("*.").is_some_and(|of| Some(of) == parent)
+    certified == name || certified.strip_prefix("*.").is_some_and(|suffix| Some(suffix) == parent)
 }
 
-/// Whether the text is a full host name, and not a single word.
+/// Whether the text is a host name with several labels, or `localhost`.
 pub(crate) fn is_host(text: &str) -> bool {
     (text.contains('.') || text == "localhost") && text.parse::<DnsName>().is_ok()
 }
@@ -141,7 +141,7 @@ impl fmt::Display for AlternativeName {
 pub struct ServerNames(Vec<AlternativeName>);
 
 impl ServerNames {
-    /// Most names in one certificate.
+    /// Maximum number of names in one certificate.
     pub const MAX: usize = 100;
 
     /// # Errors
@@ -150,23 +150,23 @@ impl ServerNames {
     pub fn new(
         names: impl IntoIterator<Item = AlternativeName>,
     ) -> Result<Self, InvalidCertificateName> {
-        let mut kept: Vec<AlternativeName> = Vec::new();
+        let mut unique: Vec<AlternativeName> = Vec::new();
         for name in names {
-            if !kept.contains(&name) {
-                kept.push(name);
+            if !unique.contains(&name) {
+                unique.push(name);
             }
-            if kept.len() > Self::MAX {
+            if unique.len() > Self::MAX {
                 return Err(InvalidCertificateName::new("list of names", "", "at most 100 names"));
             }
         }
-        if kept.is_empty() {
+        if unique.is_empty() {
             return Err(InvalidCertificateName::new(
                 "list of names",
                 "",
                 "at least one DNS name or IP address",
             ));
         }
-        Ok(Self(kept))
+        Ok(Self(unique))
     }
 
     /// The names.
@@ -174,9 +174,9 @@ impl ServerNames {
         &self.0
     }
 
-    /// The common name for a request with these names, because some CAs refuse an empty subject:
-    /// the first DNS name of at most 64 characters. `None` if there are only addresses, which Let's
-    /// Encrypt refuses there.
+    /// Returns the common name for a request with these names: the first DNS name of at most 64
+    /// characters. Some CAs reject an empty subject. Returns `None` if there is no such name,
+    /// because Let's Encrypt rejects an IP address as the common name.
     pub fn common_name(&self) -> Option<SubjectText> {
         self.0.iter().find_map(|name| match name {
             AlternativeName::Dns(name) => name.as_str().parse().ok(),
@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn dns_names_are_lower_case_host_names() {
         assert_eq!("WWW.Example.ORG".parse::<DnsName>().unwrap().as_str(), "www.example.org");
-        for good in [
+        for valid in [
             "localhost",
             "*.example.org",
             "xn--bcher-kva.example",
@@ -235,10 +235,10 @@ mod tests {
             "PC_01.corp.example",
             "_web.a.example",
         ] {
-            assert!(good.parse::<DnsName>().is_ok(), "{good}");
+            assert!(valid.parse::<DnsName>().is_ok(), "{valid}");
         }
         let long = format!("{}.org", "a.".repeat(126));
-        for bad in [
+        for invalid in [
             "",
             ".",
             "a..b",
@@ -257,19 +257,19 @@ mod tests {
             "a\0.org",
             &long,
         ] {
-            assert!(bad.parse::<DnsName>().is_err(), "{bad:?}");
+            assert!(invalid.parse::<DnsName>().is_err(), "{invalid:?}");
         }
     }
 
     #[test]
-    fn addresses_are_told_from_names() {
+    fn ip_addresses_are_distinguished_from_dns_names() {
         assert_eq!("::1".parse(), Ok(AlternativeName::Ip("::1".parse().unwrap())));
         assert_eq!("127.0.0.1".parse(), Ok(AlternativeName::Ip([127, 0, 0, 1].into())));
         assert!(matches!("a.org".parse(), Ok(AlternativeName::Dns(_))));
     }
 
     #[test]
-    fn server_names_are_some_and_distinct() {
+    fn server_names_are_non_empty_and_distinct() {
         let name: AlternativeName = "a.org".parse().unwrap();
         assert_eq!(ServerNames::new([name.clone(), name.clone()]).unwrap().as_slice(), [name]);
         assert!(ServerNames::new([]).is_err());
@@ -291,8 +291,8 @@ mod tests {
     #[test]
     fn subject_text_is_bounded_in_characters() {
         assert!("é".repeat(64).parse::<SubjectText>().is_ok());
-        for bad in [String::new(), "é".repeat(65), "a\nb".to_owned(), " a".to_owned()] {
-            assert!(bad.parse::<SubjectText>().is_err(), "{bad:?}");
+        for invalid in [String::new(), "é".repeat(65), "a\nb".to_owned(), " a".to_owned()] {
+            assert!(invalid.parse::<SubjectText>().is_err(), "{invalid:?}");
         }
     }
 }

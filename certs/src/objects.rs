@@ -12,28 +12,28 @@ use keycore_wire::{
     ObjectInfo, ObjectPage, ObjectsWanted, Refusal, RefusalCode, ReplaceObject,
 };
 
-/// How often an object is written that others change meanwhile.
-const ATTEMPTS: usize = 8;
+/// Maximum number of attempts to write an object that is being modified concurrently.
+const MAX_ATTEMPTS: usize = 8;
 
-/// The engines' operations on objects. All block.
+/// Blocking operations on the objects in the engines.
 pub trait ObjectStore {
-    /// A page of objects.
+    /// Returns one page of objects.
     ///
     /// # Errors
     ///
-    /// The refusal of the engines, or why they were not reached. This holds for all methods.
+    /// All methods fail if the engines refuse the request or are unreachable.
     fn list(&self, request: &ListObjects) -> Result<ObjectPage, Error>;
 
     /// Stores an object.
     fn create(&self, request: &CreateObject) -> Result<ObjectInfo, Error>;
 
-    /// Replaces an object that nobody else has changed.
+    /// Replaces an object if it still has the expected version.
     fn replace(&self, request: &ReplaceObject) -> Result<ObjectInfo, Error>;
 
     /// Deletes an object.
     fn delete(&self, request: DeleteObject) -> Result<(), Error>;
 
-    /// Hands each page of a list to `take`, so that a long list need not be kept.
+    /// Calls `take` with each page of a listing, so that a long list need not be held in memory.
     fn each_page(
         &self,
         which: &ObjectsWanted,
@@ -92,7 +92,9 @@ pub trait ObjectStore {
         idempotency_key.0.copy_from_slice(&hash.as_ref()[..16]);
         match self.create(&CreateObject { idempotency_key, content: content.clone() }) {
             Err(Error::Refused(refusal)) if refusal.code == RefusalCode::AlreadyExists => Ok(None),
-            made => made.map(|made| Some(made).filter(|made| made.content == *content)),
+            created => {
+                created.map(|created| Some(created).filter(|created| created.content == *content))
+            }
         }
     }
 
@@ -128,7 +130,7 @@ pub trait ObjectStore {
 
     /// Stores an object in place of all those with its label.
     fn put(&self, content: &ObjectContent) -> Result<ObjectInfo, Error> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             if let Some(written) = self.replace_all(&self.all_labelled(&content.label)?, content)? {
                 return Ok(written);
             }
@@ -138,7 +140,7 @@ pub trait ObjectStore {
     }
 }
 
-/// The request for the first object with this label.
+/// Returns the request that lists the first object with this label.
 pub fn with_label(label: GivenLabel) -> ListObjects {
     ListObjects { which: ObjectsWanted::WithLabel(label), after: None, limit: 1 }
 }

@@ -8,7 +8,7 @@ pub fn to_pem(label: &str, der: &[u8]) -> String {
     core::mem::take(&mut *secret_to_pem(label, der))
 }
 
-/// The same for a secret: no copy of it stays in freed memory.
+/// Like [`to_pem`], but leaves no copy of the data in freed memory.
 pub(crate) fn secret_to_pem(label: &str, der: &[u8]) -> Zeroizing<String> {
     let text = Zeroizing::new(BASE64.encode(der));
     // Large enough from the start, because a string that grows leaves copies in memory.

@@ -1,13 +1,13 @@
-//! Certificates that only name a key.
+//! Placeholder certificates, which only identify a key.
 
 use rcgen::CertificateParams;
 
 use crate::key::SubjectKey;
 use crate::{Certificate, ClientKey, Error, Subject, Validity};
 
-/// Makes a certificate for a key that can't sign, such as one that decrypts. Programs want it
-/// because they find their keys by certificates. It proves nothing: it is signed with a key that
-/// nobody has.
+/// Creates a certificate for a key that can't sign, such as a decryption key. Some programs need
+/// one because they look up keys by certificate. It proves nothing: it is signed with a throwaway
+/// key.
 ///
 /// # Errors
 ///
@@ -22,8 +22,8 @@ pub fn placeholder(
     params.not_before = validity.not_before();
     params.not_after = validity.not_after();
     let issuer = rcgen::Issuer::new(params.clone(), ClientKey::generate()?);
-    let made = params.signed_by(&key.0, &issuer).map_err(Error::Encoding)?;
-    Ok(Certificate::new(made.der().to_vec(), Vec::new()))
+    let certificate = params.signed_by(&key.0, &issuer).map_err(Error::Encoding)?;
+    Ok(Certificate::new(certificate.der().to_vec(), Vec::new()))
 }
 
 #[cfg(test)]
@@ -34,14 +34,14 @@ mod tests {
     use crate::Days;
 
     #[test]
-    fn it_has_the_key_and_its_name() {
+    fn placeholder_contains_the_key_and_subject() {
         let key = rcgen::KeyPair::generate().unwrap();
         let key = SubjectKey::from_spki(&rcgen::PublicKeyData::subject_public_key_info(&key));
         let subject = Subject { common_name: Some("disk".parse().unwrap()), organization: None };
         let validity = Validity::starting(OffsetDateTime::now_utc(), Days::new(1).unwrap());
-        let made = placeholder(key.as_ref().unwrap(), &subject, validity).unwrap();
-        assert_eq!(made.public_key().unwrap(), key.unwrap());
-        let (_, read) = x509_parser::parse_x509_certificate(made.der()).unwrap();
+        let certificate = placeholder(key.as_ref().unwrap(), &subject, validity).unwrap();
+        assert_eq!(certificate.public_key().unwrap(), key.unwrap());
+        let (_, read) = x509_parser::parse_x509_certificate(certificate.der()).unwrap();
         assert_eq!(read.subject().to_string(), "CN=disk");
     }
 }

@@ -57,33 +57,33 @@ impl Validity {
     /// `now`.
     pub fn starting(now: OffsetDateTime, days: Days) -> Self {
         // The latest time that a certificate can contain (RFC 5280, section 4.1.2.5).
-        let end_of_time = datetime!(9999-12-31 23:59:59 UTC);
+        let max_time = datetime!(9999-12-31 23:59:59 UTC);
         let now = now.replace_nanosecond(0).unwrap_or(now);
         Self {
             not_before: now.checked_sub(Duration::HOUR).unwrap_or(now),
             not_after: now
                 .checked_add(Duration::days(days.0.into()))
-                .map_or(end_of_time, |end| end.min(end_of_time)),
+                .map_or(max_time, |end| end.min(max_time)),
         }
     }
 
-    /// The first second.
+    /// The first second of the period.
     pub fn not_before(&self) -> OffsetDateTime {
         self.not_before
     }
 
-    /// The last second.
+    /// The last second of the period.
     pub fn not_after(&self) -> OffsetDateTime {
         self.not_after
     }
 
-    /// The same end, but a beginning no earlier than `start`.
-    pub(crate) fn not_before_that_of(self, start: OffsetDateTime) -> Self {
+    /// Returns the same period, but starting no earlier than `start`.
+    pub(crate) fn clamp_start(self, start: OffsetDateTime) -> Self {
         Self { not_before: self.not_before.max(start), ..self }
     }
 }
 
-/// The subject of a certificate, for people.
+/// The human-readable subject of a certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Subject {
     /// The common name (CN). TLS clients ignore it.
@@ -126,7 +126,7 @@ impl ServerProfile {
 
     pub(crate) fn to_rcgen(&self, validity: Validity) -> Result<CertificateParams, rcgen::Error> {
         let mut params = server_params(&self.subject, &self.names)?;
-        complete(&mut params, validity)?;
+        set_serial_and_validity(&mut params, validity)?;
         params.is_ca = IsCa::ExplicitNoCa;
         Ok(params)
     }
@@ -160,7 +160,7 @@ pub struct ClientProfile {
 impl ClientProfile {
     pub(crate) fn to_rcgen(&self, validity: Validity) -> Result<CertificateParams, rcgen::Error> {
         let mut params = CertificateParams::default();
-        complete(&mut params, validity)?;
+        set_serial_and_validity(&mut params, validity)?;
         let subject = Subject {
             common_name: Some(self.common_name.clone()),
             organization: self.organization.clone(),
@@ -198,7 +198,7 @@ impl CaProfile {
         validity: Validity,
     ) -> Result<CertificateParams, rcgen::Error> {
         let mut params = CertificateParams::default();
-        complete(&mut params, validity)?;
+        set_serial_and_validity(&mut params, validity)?;
         let subject = Subject {
             common_name: Some(self.common_name.clone()),
             organization: self.organization.clone(),
@@ -213,7 +213,7 @@ impl CaProfile {
     }
 }
 
-pub(crate) fn complete(
+pub(crate) fn set_serial_and_validity(
     params: &mut CertificateParams,
     validity: Validity,
 ) -> Result<(), rcgen::Error> {
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn validity_is_backdated_by_an_hour_and_ends_with_time() {
+    fn validity_is_backdated_by_an_hour_and_capped_at_year_9999() {
         let now = datetime!(2026-11-22 10:30:15.5 UTC);
         let validity = Validity::starting(now, Days::new(90).unwrap());
         assert_eq!(validity.not_before(), datetime!(2026-11-22 9:30:15 UTC));

@@ -1,4 +1,4 @@
-//! Makes and reads certificate signing requests.
+//! Creates and parses certificate signing requests.
 
 use std::net::IpAddr;
 
@@ -14,11 +14,11 @@ use crate::key::{RemoteKey, SubjectKey};
 use crate::names::{AlternativeName, InvalidCertificateName, SubjectText, is_host};
 use crate::profile::{Subject, server_params};
 use crate::verify::verify;
-use crate::x509::address;
+use crate::x509::ip_address;
 use crate::{Error, ServerNames, to_pem};
 
-/// Makes a certificate signing request (PKCS#10, RFC 2986) for a TLS server, in PEM. Keys of usage
-/// `sign` and `tls-server` can sign it.
+/// Creates a certificate signing request (PKCS#10, RFC 2986) for a TLS server, in PEM. Keys with
+/// usage `sign` or `tls-server` can sign it.
 ///
 /// # Errors
 ///
@@ -37,8 +37,8 @@ pub fn request(
     Ok(to_pem("CERTIFICATE REQUEST", &der))
 }
 
-/// The same for a TLS client. It contains only the client's name. The CA decides what the
-/// certificate may be used for.
+/// Creates a certificate signing request for a TLS client, in PEM. It contains only the client's
+/// name. The CA decides what the certificate may be used for.
 ///
 /// # Errors
 ///
@@ -56,23 +56,23 @@ pub fn client_request(key: &RemoteKey<'_>, subject: &Subject) -> Result<String, 
 
 /// A certificate signing request whose signature proves that its author has the private key.
 ///
-/// It provides the public key, the common name and organization of the subject, the DNS names and
-/// the IP addresses. Anything else that it asks for is decided by the CA's profile. Invalid names
-/// are no error until somebody wants to certify them, because a CA may replace them all.
+/// It provides the public key, the subject's common name and organization, the DNS names and the IP
+/// addresses. The CA's profile decides everything else. Invalid names are reported only by the
+/// accessors that would certify them, because a CA may replace them all.
 #[derive(Debug, Clone)]
 pub struct CertificateRequest {
     subject_key: SubjectKey,
     subject: Subject,
-    /// Why the subject has no common name or no organization.
-    bad_common_name: Option<InvalidCertificateName>,
-    bad_organization: Option<InvalidCertificateName>,
+    /// Why the requested common name or organization was left out of `subject`.
+    common_name_error: Option<InvalidCertificateName>,
+    organization_error: Option<InvalidCertificateName>,
     names: Vec<AlternativeName>,
     /// The first requested name that is not in `names`.
     other_name: Option<String>,
 }
 
 impl CertificateRequest {
-    /// Reads a request from PEM, in any encoding that editors save, or from DER, and verifies its
+    /// Parses a request from PEM, in any common text encoding, or from DER, and verifies its
     /// signature.
     ///
     /// # Errors
@@ -85,7 +85,7 @@ impl CertificateRequest {
                 Self::from_der(blocks.first().ok_or(Error::NoPem { expected })?)
             }
             Err(PemError::Foreign { found: Foreign::Request, .. }) => Self::from_der(pem),
-            Err(error) => Err(Error::of_file(error, "CERTIFICATE REQUEST")),
+            Err(error) => Err(Error::from_pem_error(error, "CERTIFICATE REQUEST")),
         }
     }
 
@@ -110,7 +110,8 @@ impl CertificateRequest {
             &request.signature_value.data,
             || Error::RequestSignature,
         )?;
-        let (mut names, mut other_name) = (Vec::new(), None);
+        let mut names = Vec::new();
+        let mut other_name = None;
         for extension in request.requested_extensions().into_iter().flatten() {
             match extension {
                 ParsedExtension::SubjectAlternativeName(found) => {
@@ -130,17 +131,17 @@ impl CertificateRequest {
                 _ => {}
             }
         }
-        let (common_name, bad_common_name) = subject_text(info.subject.iter_common_name().next());
-        let (organization, bad_organization) =
+        let (common_name, common_name_error) = subject_text(info.subject.iter_common_name().next());
+        let (organization, organization_error) =
             subject_text(info.subject.iter_organization().next());
         if names.is_empty() && other_name.is_none() {
-            names.extend(common_name.as_ref().and_then(|name| host_in(name.as_str())));
+            names.extend(common_name.as_ref().and_then(|name| parse_host(name.as_str())));
         }
         Ok(Self {
             subject_key: SubjectKey::from_spki(info.subject_pki.raw)?,
             subject: Subject { common_name, organization },
-            bad_common_name,
-            bad_organization,
+            common_name_error,
+            organization_error,
             names,
             other_name,
         })
@@ -151,7 +152,7 @@ impl CertificateRequest {
         &self.subject_key
     }
 
-    /// The subject, as far as a certificate can have it.
+    /// The valid attributes of the requested subject.
     pub fn subject(&self) -> &Subject {
         &self.subject
     }
@@ -162,7 +163,7 @@ impl CertificateRequest {
     ///
     /// [`Error::Name`] if it is not valid in a certificate.
     pub fn common_name(&self) -> Result<Option<&SubjectText>, Error> {
-        granted(self.subject.common_name.as_ref(), self.bad_common_name.as_ref())
+        valid_or_error(self.subject.common_name.as_ref(), self.common_name_error.as_ref())
     }
 
     /// The requested organization, if there is one.
@@ -171,17 +172,17 @@ impl CertificateRequest {
     ///
     /// [`Error::Name`] if it is not valid in a certificate.
     pub fn organization(&self) -> Result<Option<&SubjectText>, Error> {
-        granted(self.subject.organization.as_ref(), self.bad_organization.as_ref())
+        valid_or_error(self.subject.organization.as_ref(), self.organization_error.as_ref())
     }
 
-    /// The requested names that a server's certificate can have; may be empty. If the request has
-    /// no alternative names, as those of `openssl req`, this is the common name, if it is a host's
-    /// name.
+    /// The requested names that are valid in a server certificate; may be empty. If the request has
+    /// no alternative names, which is the default of `openssl req`, the common name is used if it
+    /// is a host name or an IP address.
     pub fn names(&self) -> &[AlternativeName] {
         &self.names
     }
 
-    /// The same names, if the request asks for no others.
+    /// Like [`Self::names`], but fails if the request contains any other name.
     ///
     /// # Errors
     ///
@@ -194,12 +195,12 @@ impl CertificateRequest {
     }
 }
 
-fn granted<'a>(
+fn valid_or_error<'a>(
     text: Option<&'a SubjectText>,
-    bad: Option<&InvalidCertificateName>,
+    error: Option<&InvalidCertificateName>,
 ) -> Result<Option<&'a SubjectText>, Error> {
-    match bad {
-        Some(bad) => Err(Error::Name(bad.clone())),
+    match error {
+        Some(error) => Err(Error::Name(error.clone())),
         None => Ok(text),
     }
 }
@@ -210,7 +211,7 @@ fn alternative_name(name: &GeneralName<'_>) -> Result<AlternativeName, String> {
         GeneralName::DNSName(name) => {
             name.parse().map(AlternativeName::Dns).map_err(|_| format!("the DNS name {name:?}"))
         }
-        GeneralName::IPAddress(bytes) => address(bytes)
+        GeneralName::IPAddress(bytes) => ip_address(bytes)
             .map(AlternativeName::Ip)
             .ok_or_else(|| "an IP address of a wrong length".to_owned()),
         GeneralName::RFC822Name(name) => Err(format!("the e-mail address {name:?}")),
@@ -222,8 +223,8 @@ fn alternative_name(name: &GeneralName<'_>) -> Result<AlternativeName, String> {
     }
 }
 
-/// The host in a common name, if it is a full host name or an address.
-fn host_in(common_name: &str) -> Option<AlternativeName> {
+/// Parses a common name as a full host name or an IP address.
+fn parse_host(common_name: &str) -> Option<AlternativeName> {
     let address = common_name.parse::<IpAddr>().ok().map(AlternativeName::Ip);
     address.or_else(|| is_host(common_name).then(|| common_name.parse().ok()).flatten())
 }

@@ -1,5 +1,5 @@
-//! A site that the cluster holds: one name and its certificate, as an object of the engines. The
-//! format is in `docs/cluster-sites.md`.
+//! Sites stored in the cluster. Each is one object in the engines, with a name and its certificate
+//! chain. The format is described in `docs/cluster-sites.md`.
 
 use keycore_wire::{
     GivenId, GivenLabel, MAX_GIVEN_NAME, MAX_OBJECT, ObjectAttribute, ObjectClass, ObjectContent,
@@ -13,38 +13,38 @@ use crate::{DnsName, name_covers};
 
 const PREFIX: &str = "site:";
 
-/// Attributes from PKCS#11's range for vendors.
+/// Attribute codes, from the vendor-defined range of PKCS#11.
 const DUE: u64 = 0xc853_0001;
 const FORCED: u64 = 0xc853_0002;
 const FAILURE: u64 = 0xc853_0003;
 const PROGRESS: u64 = 0xc853_0004;
 
-/// One name, or one wildcard.
+/// A stored site: one host name or wildcard, and its certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredSite {
-    /// What clients ask for.
+    /// The name that clients request.
     pub name: DnsName,
-    /// In DER, the site's own certificate first. Empty until the first one has come by ACME.
+    /// The chain in DER, leaf first. Empty until ACME has issued the first certificate.
     pub chain: Vec<Vec<u8>>,
-    /// `None` if people bring the certificates.
+    /// `None` if the operator provides the certificates.
     pub renewal: Option<Renewal>,
 }
 
-/// The state of a site whose certificates proxies order.
+/// The renewal state of a site whose certificates the proxies order by ACME.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Renewal {
-    /// When a proxy takes care of the site next, in Unix time. One that does so keeps moving this
-    /// ahead, so the others take over if it dies.
+    /// When a proxy should next process the site, in Unix time. This is also a lease: the proxy
+    /// that works on the site keeps extending it, so that another one takes over if it dies.
     pub due: u64,
-    /// Whether to order a certificate although the present one is young.
+    /// Whether to order a certificate even though the current one is not due.
     pub is_forced: bool,
-    /// Why the last attempt has failed.
+    /// Why the last attempt failed.
     pub failure: Option<String>,
-    /// What a proxy notes for the next one.
+    /// Opaque order state, which lets another proxy resume the order.
     pub progress: Vec<u8>,
 }
 
-/// A site that fits into no object.
+/// A site exceeds the size limits of an object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SiteTooLarge {
     /// Its name is too long.
@@ -56,7 +56,7 @@ pub enum SiteTooLarge {
 }
 
 impl Renewal {
-    /// The length of the periods by which sites that are due are found, in seconds.
+    /// One week in seconds. Sites are indexed by the week in which they are due.
     pub const WEEK: u64 = 7 * 24 * 3600;
 
     /// The id of all sites that are due in the week with this number.
@@ -66,8 +66,8 @@ impl Renewal {
 }
 
 impl StoredSite {
-    /// The label of the object that changes when any site is removed. Engines list what has
-    /// changed, but not what is gone.
+    /// The label of a marker object that is rewritten whenever a site is removed. It is needed
+    /// because engines list changed objects, but not deleted ones.
     pub const REMOVALS: &str = "sites:removed";
 
     /// The label of a name's object; `None` if the name is too long.
@@ -75,7 +75,7 @@ impl StoredSite {
         format!("{PREFIX}{name}").try_into().ok()
     }
 
-    /// The name that an object with this label is for.
+    /// Extracts the site name from an object's label.
     pub fn name_in(label: &GivenLabel) -> Option<&str> {
         label.as_str().strip_prefix(PREFIX)
     }
@@ -91,14 +91,15 @@ impl StoredSite {
         }
     }
 
-    /// Reads an object; `None` if it is no site.
+    /// Parses an object; `None` if it is not a valid site.
     pub fn of(content: &ObjectContent) -> Option<Self> {
         let name = Self::name_in(&content.label)?.parse().ok()?;
-        let (mut chain, mut rest) = (Vec::new(), &content.value[..]);
+        let mut chain = Vec::new();
+        let mut rest = &content.value[..];
         while !rest.is_empty() {
-            let (behind, _) = x509_parser::asn1_rs::Sequence::from_der(rest).ok()?;
-            chain.push(rest[..rest.len() - behind.len()].to_vec());
-            rest = behind;
+            let (tail, _) = x509_parser::asn1_rs::Sequence::from_der(rest).ok()?;
+            chain.push(rest[..rest.len() - tail.len()].to_vec());
+            rest = tail;
         }
         let attribute = |code| {
             let found = content.attributes.iter().find(|attribute| attribute.code == code);
@@ -116,7 +117,7 @@ impl StoredSite {
         Some(Self { name, chain, renewal })
     }
 
-    /// The site as an object.
+    /// Encodes the site as an object.
     ///
     /// # Errors
     ///
@@ -163,11 +164,11 @@ pub fn dns_names(der: &[u8]) -> Vec<DnsName> {
     let Ok(parsed) = parse(der) else { return Vec::new() };
     let names = parsed.subject_alternative_name().ok().flatten();
     let names = names.iter().flat_map(|names| &names.value.general_names);
-    let of_dns = |name: &GeneralName<'_>| match name {
+    let dns_name = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => name.parse().ok(),
         _ => None,
     };
-    names.filter_map(of_dns).collect()
+    names.filter_map(dns_name).collect()
 }
 
 #[cfg(test)]
@@ -175,13 +176,13 @@ mod tests {
     use super::*;
 
     fn site(name: &str, certified: &str) -> StoredSite {
-        let made = rcgen::generate_simple_self_signed([certified.to_owned()]).unwrap();
-        let chain = vec![made.cert.der().to_vec(); 2];
+        let generated = rcgen::generate_simple_self_signed([certified.to_owned()]).unwrap();
+        let chain = vec![generated.cert.der().to_vec(); 2];
         StoredSite { name: name.parse().unwrap(), chain, renewal: None }
     }
 
     #[test]
-    fn a_site_is_read_as_it_was_written() {
+    fn site_round_trips_through_an_object() {
         let given = site("a.example", "a.example");
         let renewal = Renewal {
             due: 3 * Renewal::WEEK + 1,
@@ -197,9 +198,12 @@ mod tests {
             assert_eq!(content.id.as_bytes(), id.as_bytes());
             assert_eq!(StoredSite::of(&content).as_ref(), Some(site));
         }
-        let mut cut = given.content().unwrap();
-        cut.value.pop();
-        assert_eq!((StoredSite::of(&cut), StoredSite::of(&StoredSite::removal())), (None, None));
+        let mut truncated = given.content().unwrap();
+        truncated.value.pop();
+        assert_eq!(
+            (StoredSite::of(&truncated), StoredSite::of(&StoredSite::removal())),
+            (None, None)
+        );
         let long = StoredSite { chain: vec![given.chain[0].clone(); 100], ..given };
         assert!(matches!(long.content(), Err(SiteTooLarge::Chain(_))));
     }

@@ -7,8 +7,8 @@ use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 
 use crate::Error;
 
-/// Length of the smallest RSA modulus that is accepted, in bits.
-const SMALLEST_RSA: usize = 2048;
+/// Minimum size of an RSA modulus, in bits.
+const MIN_RSA_BITS: usize = 2048;
 
 const RSA: &str = "1.2.840.113549.1.1.1";
 const EC: &str = "1.2.840.10045.2.1";
@@ -17,26 +17,27 @@ const P256: &str = "1.2.840.10045.3.1.7";
 const P384: &str = "1.3.132.0.34";
 const P521: &str = "1.3.132.0.35";
 
-/// Verifies `signature` of `message` with a public key. `bad` makes the error if it is wrong.
+/// Verifies the `signature` of `message` with a public key. `bad_signature` creates the error for
+/// an invalid signature.
 ///
 /// # Errors
 ///
-/// The error of `bad`, or [`Error::UnsupportedAlgorithm`] for SHA-1, RSA below 2048 bits and
-/// RSASSA-PSS.
+/// The result of `bad_signature`, or [`Error::UnsupportedAlgorithm`] for SHA-1, RSA below 2048 bits
+/// and RSASSA-PSS.
 pub(crate) fn verify(
     key: &SubjectPublicKeyInfo<'_>,
     algorithm: &AlgorithmIdentifier<'_>,
     message: &[u8],
     signature: &[u8],
-    bad: impl FnOnce() -> Error,
+    bad_signature: impl FnOnce() -> Error,
 ) -> Result<(), Error> {
     let unsupported = |what| Err(Error::UnsupportedAlgorithm { what });
     if let Ok(PublicKey::RSA(key)) = key.parsed()
-        && key.key_size() < SMALLEST_RSA
+        && key.key_size() < MIN_RSA_BITS
     {
         return unsupported("the RSA key, of less than 2048 bits,");
     }
-    let Some(verification) = verification(key, algorithm) else {
+    let Some(verification) = verification_algorithm(key, algorithm) else {
         let curve = key
             .algorithm
             .parameters
@@ -46,7 +47,7 @@ pub(crate) fn verify(
             _ if curve.is_some_and(|curve| curve.tag() != Tag::Oid) => {
                 "the key, which has the parameters of its curve instead of the name,"
             }
-            _ if curve.is_some_and(|curve| !is_known(curve)) => {
+            _ if curve.is_some_and(|curve| !is_nist_curve(curve)) => {
                 "the key, whose curve is not one of NIST's,"
             }
             "1.2.840.113549.1.1.5" | "1.2.840.10045.4.1" => "the signature, by SHA-1,",
@@ -56,14 +57,14 @@ pub(crate) fn verify(
     };
     UnparsedPublicKey::new(verification, key.subject_public_key.data.as_ref())
         .verify(message, signature)
-        .map_err(|_| bad())
+        .map_err(|_| bad_signature())
 }
 
-fn is_known(curve: &Any<'_>) -> bool {
+fn is_nist_curve(curve: &Any<'_>) -> bool {
     curve.as_oid().is_ok_and(|curve| [P256, P384, P521].contains(&curve.to_id_string().as_str()))
 }
 
-fn verification(
+fn verification_algorithm(
     key: &SubjectPublicKeyInfo<'_>,
     algorithm: &AlgorithmIdentifier<'_>,
 ) -> Option<&'static dyn VerificationAlgorithm> {

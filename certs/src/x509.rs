@@ -8,7 +8,7 @@ use x509_parser::x509::X509Version;
 
 use crate::Error;
 
-/// Reads one certificate in DER. Nothing may follow it.
+/// Parses one DER certificate, and rejects trailing data.
 pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
     let unreadable = |reason: String| Error::Unreadable { what: "certificate", reason };
     match x509_parser::parse_x509_certificate(der) {
@@ -18,7 +18,7 @@ pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
     }
 }
 
-/// The identifier of a CA's key, from its certificate.
+/// Returns the subject key identifier of a CA certificate.
 pub(crate) fn key_identifier<'a>(ca: &'a X509Certificate<'_>) -> Option<&'a [u8]> {
     ca.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectKeyIdentifier(identifier) => Some(identifier.0),
@@ -52,7 +52,8 @@ pub(crate) fn require_ca(certificate: &X509Certificate<'_>) -> Result<Option<u32
     }
 }
 
-pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
+/// Parses the 4 or 16 bytes of an iPAddress name.
+pub(crate) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }

@@ -1,3 +1,5 @@
+//! Issuing certificate chains, checked with webpki and OpenSSL.
+
 use std::time::Duration;
 
 use hsm_certs::{
@@ -35,13 +37,14 @@ fn chains_of_every_algorithm_are_accepted() {
     ] {
         let mut engine = FakeEngine::with(&[("root", algorithm), ("middle", algorithm)]);
         engine.generate("site", algorithm, Attributes::TLS_SERVER);
-        let (root_key, middle_key) = (engine.key("root"), engine.key("middle"));
+        let root_key = engine.key("root");
+        let intermediate_key = engine.key("middle");
         let root = root(&root_key);
         let middle = Issuer::new(root.chain_pem().as_bytes(), &root_key)
             .unwrap()
-            .intermediate_ca(&middle_key.subject(), &ca_profile("Test issuing CA", 365))
+            .intermediate_ca(&intermediate_key.subject(), &ca_profile("Test issuing CA", 365))
             .unwrap();
-        let site = Issuer::new(middle.chain_pem().as_bytes(), &middle_key)
+        let site = Issuer::new(middle.chain_pem().as_bytes(), &intermediate_key)
             .unwrap()
             .issue(&engine.key("site").subject(), &site())
             .unwrap();
@@ -77,10 +80,12 @@ fn self_signed_certificates_are_their_own_root() {
 }
 
 #[test]
-fn what_must_not_verify_does_not() {
+fn wrong_name_time_or_root_fails_verification() {
     let engine = FakeEngine::with(&[("root", KeyAlgorithm::P256), ("other", KeyAlgorithm::P256)]);
-    let (root_key, other_key) = (engine.key("root"), engine.key("other"));
-    let (root, other) = (root(&root_key), root(&other_key));
+    let root_key = engine.key("root");
+    let other_key = engine.key("other");
+    let other = root(&other_key);
+    let root = root(&root_key);
     let site = Issuer::new(root.pem().as_bytes(), &root_key)
         .unwrap()
         .issue(&other_key.subject(), &site())
@@ -92,12 +97,12 @@ fn what_must_not_verify_does_not() {
         webpki(&site, &other, "localhost", NOW).is_err(),
         "a root of the same name with another key"
     );
-    // A server's certificate can't be used as an issuer: not here, and not by a thief of its key.
+    // A server certificate can't be used as an issuer.
     assert!(matches!(Issuer::new(site.pem().as_bytes(), &other_key), Err(Error::NotACa { .. })));
 }
 
 #[test]
-fn an_issuer_needs_its_own_key_and_one_that_may_certify() {
+fn issuer_requires_a_matching_key_that_can_sign_certificates() {
     let mut engine =
         FakeEngine::with(&[("root", KeyAlgorithm::P256), ("other", KeyAlgorithm::P256)]);
     engine.generate("bound", KeyAlgorithm::P256, Attributes::TLS_SERVER);
@@ -124,9 +129,10 @@ fn an_issuer_needs_its_own_key_and_one_that_may_certify() {
 }
 
 #[test]
-fn path_lengths_shrink_downwards() {
+fn path_length_decreases_along_the_chain() {
     let engine = FakeEngine::with(&[("root", KeyAlgorithm::P256), ("a", KeyAlgorithm::P256)]);
-    let (root_key, key) = (engine.key("root"), engine.key("a"));
+    let root_key = engine.key("root");
+    let key = engine.key("a");
     let root = root_ca(&root_key, &CaProfile { path_length: Some(1), ..ca_profile("Root", 3650) })
         .unwrap();
     let issuer = Issuer::new(root.pem().as_bytes(), &root_key).unwrap();
@@ -154,18 +160,18 @@ fn nothing_outlives_its_issuer() {
 
     // A shorter lifetime doesn't help if the issuer's certificate expired long ago.
     let then = OffsetDateTime::now_utc() - time::Duration::days(60);
-    let ended = CaProfile {
+    let expired = CaProfile {
         validity: Validity::starting(then, Days::new(30).unwrap()),
         ..ca_profile("Ended", 30)
     };
-    let root = root_ca(&root_key, &ended).unwrap();
+    let root = root_ca(&root_key, &expired).unwrap();
     let issuer = Issuer::new(root.pem().as_bytes(), &root_key).unwrap();
     let error = issuer.issue(&engine.key("site").subject(), &site()).unwrap_err();
     assert!(matches!(error, Error::IssuerExpired { .. }), "{error}");
 }
 
 #[test]
-fn a_public_key_that_is_not_the_one_named_is_refused() {
+fn inconsistent_public_key_is_rejected() {
     let engine = FakeEngine::with(&[("a", KeyAlgorithm::P256), ("b", KeyAlgorithm::P256)]);
     let mut swapped = engine.public_key("a");
     swapped.spki = engine.public_key("b").spki;
@@ -176,7 +182,7 @@ fn a_public_key_that_is_not_the_one_named_is_refused() {
 }
 
 #[test]
-fn clients_are_certified_for_nothing_else() {
+fn client_certificates_are_valid_only_for_client_auth() {
     let engine = FakeEngine::with(&[("root", KeyAlgorithm::P384)]);
     let root_key = engine.key("root");
     let root =

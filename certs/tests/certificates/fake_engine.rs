@@ -33,7 +33,7 @@ impl FakeEngine {
         let hash =
             aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &pair.subject_public_key_info());
         let info = KeyInfo {
-            id: id_of(label),
+            id: key_id(label),
             owner: UserId([7; 16]),
             label: label.parse().unwrap(),
             algorithm,
@@ -61,13 +61,13 @@ impl FakeEngine {
     }
 
     pub(crate) fn public_key(&self, label: &str) -> PublicKeyReply {
-        let (pair, info) = &self.keys[&id_of(label)];
+        let (pair, info) = &self.keys[&key_id(label)];
         PublicKeyReply { info: info.clone(), spki: pair.subject_public_key_info() }
     }
 
     /// Returns a private key in PEM, for other programs.
     pub(crate) fn private_key(&self, label: &str) -> String {
-        self.keys[&id_of(label)].0.serialize_pem()
+        self.keys[&key_id(label)].0.serialize_pem()
     }
 
     pub(crate) fn key(&self, label: &str) -> RemoteKey<'_> {
@@ -93,6 +93,6 @@ impl RemoteSigner for FakeEngine {
     }
 }
 
-fn id_of(label: &str) -> KeyId {
-    KeyId(core::array::from_fn(|at| label.as_bytes().get(at).copied().unwrap_or(0)))
+fn key_id(label: &str) -> KeyId {
+    KeyId(core::array::from_fn(|index| label.as_bytes().get(index).copied().unwrap_or(0)))
 }

@@ -14,7 +14,7 @@ use crate::verifiers::{names, openssl, validity, webpki};
 
 /// Runs openssl in a new directory, in which `key.pem` has the key `label`. Returns the content of
 /// the file `out` that openssl writes.
-fn made_by_openssl(engine: &FakeEngine, label: &str, arguments: &[&str]) -> Vec<u8> {
+fn run_openssl(engine: &FakeEngine, label: &str, arguments: &[&str]) -> Vec<u8> {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("key.pem"), engine.private_key(label)).unwrap();
     let mut command = Command::new("openssl");
@@ -25,18 +25,18 @@ fn made_by_openssl(engine: &FakeEngine, label: &str, arguments: &[&str]) -> Vec<
 
 fn request(engine: &FakeEngine, arguments: &[&str]) -> Vec<u8> {
     let common = ["req", "-new", "-key", "key.pem", "-out", "out"];
-    made_by_openssl(engine, "site", &[&common[..], arguments].concat())
+    run_openssl(engine, "site", &[&common[..], arguments].concat())
 }
 
 fn ca(engine: &FakeEngine, arguments: &[&str]) -> Vec<u8> {
     let usage = ["-addext", "keyUsage=critical,keyCertSign"];
     let common =
         [&["req", "-x509", "-days", "30", "-key", "key.pem", "-out", "out"], &usage[..]].concat();
-    made_by_openssl(engine, "ca", &[&common[..], arguments].concat())
+    run_openssl(engine, "ca", &[&common[..], arguments].concat())
 }
 
 #[test]
-fn a_cas_name_is_copied_byte_for_byte() {
+fn issuer_name_is_copied_byte_for_byte() {
     let engine = FakeEngine::with(&[("ca", KeyAlgorithm::P256), ("site", KeyAlgorithm::P256)]);
     let key = engine.key("ca");
     for name in [
@@ -56,14 +56,14 @@ fn a_cas_name_is_copied_byte_for_byte() {
 }
 
 #[test]
-fn a_ca_of_version_1_is_refused_as_such() {
+fn version_1_ca_is_rejected() {
     let engine = FakeEngine::with(&[("ca", KeyAlgorithm::P256)]);
     let key = engine.key("ca");
     // `openssl x509 -req` makes such a certificate if it gets no file of extensions.
     let mut ca = rcgen::CertificateParams::default();
     ca.distinguished_name.push(rcgen::DnType::CommonName, "Old CA");
-    let made = ca.self_signed(&key).unwrap();
-    let error = Issuer::new(made.der(), &key).err().unwrap();
+    let certificate = ca.self_signed(&key).unwrap();
+    let error = Issuer::new(certificate.der(), &key).err().unwrap();
     assert!(error.to_string().contains("it is not a CA certificate"), "{error}");
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("key.pem"), engine.private_key("ca")).unwrap();
@@ -76,8 +76,8 @@ fn a_ca_of_version_1_is_refused_as_such() {
     let error =
         Issuer::new(&std::fs::read(directory.path().join("ca.pem")).unwrap(), &key).err().unwrap();
     // Newer versions of openssl make a certificate of version 3.
-    let because = ["it is a version 1", "it is not a CA certificate"];
-    assert!(because.iter().any(|because| error.to_string().contains(because)), "{error}");
+    let reason = ["it is a version 1", "it is not a CA certificate"];
+    assert!(reason.iter().any(|reason| error.to_string().contains(reason)), "{error}");
 }
 
 #[test]
@@ -88,8 +88,8 @@ fn names_that_a_ca_may_not_certify_are_refused() {
                        excluded;DNS:secret.example.net";
     let pem = ca(&engine, &["-subj", "/CN=Limited", "-addext", constraints]);
     let issuer = Issuer::new(&pem, &key).unwrap();
-    let issue = |wanted: &[&str]| {
-        let profile = ServerProfile::new(names(wanted), validity(10));
+    let issue = |requested: &[&str]| {
+        let profile = ServerProfile::new(names(requested), validity(10));
         issuer.issue(&engine.key("site").subject(), &profile)
     };
     for name in ["example.net", "www.example.net", "10.1.2.3"] {
@@ -97,7 +97,7 @@ fn names_that_a_ca_may_not_certify_are_refused() {
         assert_eq!(webpki(&site, issuer.certificate(), name, Duration::ZERO), Ok(()), "{name}");
         assert!(openssl(&site, issuer.certificate(), name), "{name}");
     }
-    for (wanted, rule) in [
+    for (requested, rule) in [
         (&["www.example.net", "www.example.org"][..], "www.example.org: by the name constraints"),
         (&["badexample.net"], "permitted is only example.net"),
         (&["192.168.0.1"], "permitted is only 10.0.0.0/8"),
@@ -105,17 +105,19 @@ fn names_that_a_ca_may_not_certify_are_refused() {
         (&["a.secret.example.net"], "secret.example.net is excluded"),
         (&["*.example.net"], "secret.example.net is excluded"),
     ] {
-        let error = issue(wanted).unwrap_err();
+        let error = issue(requested).unwrap_err();
         assert!(matches!(error, Error::NotPermitted { .. }), "{error}");
         assert!(error.to_string().contains(rule), "{rule} is not in {error}");
     }
     // The constraints also apply to a CA below this one whose own certificate has none.
-    let below = CaProfile::new("Below".parse().unwrap(), validity(10));
-    let below = issuer.intermediate_ca(&engine.key("site").subject(), &below).unwrap();
-    let below_key = engine.key("site");
-    let below = Issuer::new(&[below.pem().as_bytes(), &pem].concat(), &below_key).unwrap();
+    let intermediate = CaProfile::new("Below".parse().unwrap(), validity(10));
+    let intermediate =
+        issuer.intermediate_ca(&engine.key("site").subject(), &intermediate).unwrap();
+    let intermediate_key = engine.key("site");
+    let intermediate =
+        Issuer::new(&[intermediate.pem().as_bytes(), &pem].concat(), &intermediate_key).unwrap();
     let profile = ServerProfile::new(names(&["www.example.org"]), validity(5));
-    let error = below.issue(&key.subject(), &profile).unwrap_err();
+    let error = intermediate.issue(&key.subject(), &profile).unwrap_err();
     assert!(matches!(error, Error::NotPermitted { .. }), "{error}");
 }
 
@@ -147,11 +149,11 @@ fn subjects_are_constrained_too() {
 }
 
 #[test]
-fn requests_are_read_however_they_were_saved() {
+fn requests_are_parsed_in_any_encoding() {
     let engine = FakeEngine::with(&[("site", KeyAlgorithm::Rsa2048)]);
-    let wanted = ["-subj", "/CN=a.example", "-addext", "subjectAltName=DNS:a.example"];
-    let pem = request(&engine, &wanted);
-    let new = request(&engine, &[&wanted[..], &["-newhdr"]].concat());
+    let requested = ["-subj", "/CN=a.example", "-addext", "subjectAltName=DNS:a.example"];
+    let pem = request(&engine, &requested);
+    let new = request(&engine, &[&requested[..], &["-newhdr"]].concat());
     assert!(new.starts_with(b"-----BEGIN NEW CERTIFICATE REQUEST-----"));
     let text = std::str::from_utf8(&pem).unwrap();
     for saved in [
@@ -161,7 +163,7 @@ fn requests_are_read_however_they_were_saved() {
             .encode_utf16()
             .flat_map(u16::to_le_bytes)
             .collect(),
-        request(&engine, &[&wanted[..], &["-outform", "DER"]].concat()),
+        request(&engine, &[&requested[..], &["-outform", "DER"]].concat()),
     ] {
         let read = CertificateRequest::from_pem(&saved).unwrap();
         assert_eq!(read.names(), names(&["a.example"]).as_slice());
@@ -171,20 +173,21 @@ fn requests_are_read_however_they_were_saved() {
 }
 
 #[test]
-fn a_cas_file_is_read_however_it_was_saved() {
+fn ca_file_is_parsed_in_any_encoding_and_order() {
     let engine = FakeEngine::with(&[("root", KeyAlgorithm::P256), ("ca", KeyAlgorithm::P256)]);
-    let (root_key, key) = (engine.key("root"), engine.key("ca"));
+    let root_key = engine.key("root");
+    let key = engine.key("ca");
     let root = root_ca(&root_key, &CaProfile::new("Root".parse().unwrap(), validity(30))).unwrap();
-    let below = CaProfile::new("Below".parse().unwrap(), validity(20));
-    let below = Issuer::new(root.der(), &root_key)
+    let intermediate = CaProfile::new("Below".parse().unwrap(), validity(20));
+    let intermediate = Issuer::new(root.der(), &root_key)
         .unwrap()
-        .intermediate_ca(&key.subject(), &below)
+        .intermediate_ca(&key.subject(), &intermediate)
         .unwrap();
     // The root comes first, and the CA is there twice.
-    let file =
-        format!("\u{feff}{}{}{}", root.pem(), below.pem(), below.pem()).replace('\n', "\r\n");
+    let file = format!("\u{feff}{}{}{}", root.pem(), intermediate.pem(), intermediate.pem())
+        .replace('\n', "\r\n");
     let issuer = Issuer::new(file.as_bytes(), &key).unwrap();
-    assert_eq!(issuer.certificate().chain().collect::<Vec<_>>(), [below.der(), root.der()]);
+    assert_eq!(issuer.certificate().chain().collect::<Vec<_>>(), [intermediate.der(), root.der()]);
     let profile = ServerProfile::new(names(&["pc_01.corp.example"]), validity(5));
     let site = issuer.issue(&root_key.subject(), &profile).unwrap();
     assert_eq!(site.chain().count(), 2, "the site's certificate and one CA");
@@ -193,7 +196,7 @@ fn a_cas_file_is_read_however_it_was_saved() {
 }
 
 #[test]
-fn names_of_a_request_are_judged_when_they_are_granted() {
+fn invalid_requested_names_fail_only_when_used() {
     let engine = FakeEngine::with(&[("site", KeyAlgorithm::P256)]);
     let read = |subject: &str, alternative: Option<&str>| {
         let extension = alternative.map(|names| format!("subjectAltName={names}"));

@@ -1,3 +1,5 @@
+//! Creating and parsing certificate signing requests.
+
 use std::time::Duration;
 
 use std::process::Command;
@@ -19,7 +21,7 @@ fn subject() -> Subject {
 }
 
 #[test]
-fn requests_of_every_algorithm_come_back_whole() {
+fn requests_round_trip_for_every_algorithm() {
     for algorithm in KeyAlgorithm::TLS {
         if matches!(algorithm, KeyAlgorithm::Rsa3072 | KeyAlgorithm::Rsa4096) {
             continue; // as 2048, only slower
@@ -72,7 +74,7 @@ fn a_changed_request_is_refused() {
 
 /// Issues a certificate for a request that openssl has made.
 #[test]
-fn foreign_requests_are_served_and_none_becomes_a_ca() {
+fn openssl_requests_are_accepted_except_for_ca_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let make = |algorithm: &[&str], digest: &str, extension: &str| {
         let output = Command::new("openssl")
@@ -109,15 +111,15 @@ fn foreign_requests_are_served_and_none_becomes_a_ca() {
 
     let refused = make(&p384, "-sha384", "basicConstraints=critical,CA:TRUE").unwrap_err();
     assert!(matches!(refused, Error::RequestRefused { .. }), "{refused}");
-    for (algorithm, digest, because) in [
+    for (algorithm, digest, reason) in [
         ("rsa:1024", "-sha256", "the RSA key, of less than 2048 bits, is of an algorithm or size"),
         ("rsa:2048", "-sha1", "the signature, by SHA-1, is of an algorithm"),
     ] {
         let refused =
             make(&["-newkey", algorithm], digest, "subjectAltName=DNS:b.example.org").unwrap_err();
-        assert!(refused.to_string().contains(because), "{refused}");
+        assert!(refused.to_string().contains(reason), "{refused}");
     }
-    for (parameter, because) in [
+    for (parameter, reason) in [
         ("ec_paramgen_curve:secp256k1", "the key, whose curve is not one of NIST's, is"),
         (
             "ec_param_enc:explicit",
@@ -126,6 +128,6 @@ fn foreign_requests_are_served_and_none_becomes_a_ca() {
     ] {
         let key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-pkeyopt", parameter];
         let refused = make(&key, "-sha256", "subjectAltName=DNS:b.example.org").unwrap_err();
-        assert!(refused.to_string().contains(because), "{refused}");
+        assert!(refused.to_string().contains(reason), "{refused}");
     }
 }
