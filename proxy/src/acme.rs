@@ -1,9 +1,8 @@
-//! ACME (RFC 8555): orders and renews certificates, and puts them where a reload finds them, or
-//! into the cluster. Their keys stay in the engines.
+//! An ACME client (RFC 8555). Orders and renews certificates, and stores them in files, where a
+//! reload picks them up, or in the cluster. Their keys stay in the engines.
 //!
-//! Workers need only the answers to an authority's challenges from this module. Orders run on the
-//! main thread, which otherwise waits for signals. Calls to engines and to the file system block,
-//! so they run on threads of their own.
+//! Workers only serve the challenge responses. Orders run on the main thread, which otherwise waits
+//! for signals. Calls to the engines and the file system run on blocking threads.
 
 mod account;
 mod cluster;
@@ -29,108 +28,110 @@ use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 pub(crate) use site::AcmeSite;
-pub(crate) use warnings::{doubts, key_warnings};
+pub(crate) use warnings::{config_warnings, key_warnings};
 
-use directory::KnownDirectory;
-use error::Failure;
-use https::Https;
-use site::Shared;
+use directory::DirectoryCache;
+use error::AcmeError;
+use https::HttpsClient;
+use site::AcmeClient;
 
 use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, Config, HostPattern};
 use crate::metrics::AcmeMetrics;
 use crate::signing::keys::KeySource;
 
-/// How many orders run at once, over all sites: authorities limit the requests of an account.
-const ORDERS: usize = 4;
+/// Maximum number of concurrent orders, over all sites. CAs rate-limit each account.
+const MAX_CONCURRENT_ORDERS: usize = 4;
 
-/// How many requests about renewals (RFC 9773) run at once, over all sites.
-const QUESTIONS: usize = 4;
+/// Maximum number of concurrent requests for renewal information (RFC 9773), over all sites.
+const MAX_CONCURRENT_ARI_REQUESTS: usize = 4;
 
-/// The first orders are spread at random over this much time per new site, because authorities
-/// limit the number of requests per second.
-const SPREAD: Duration = Duration::from_millis(100);
+/// The first orders start at random times within this much time per new site, because CAs limit the
+/// number of requests per second.
+const STARTUP_JITTER_PER_SITE: Duration = Duration::from_millis(100);
 
-/// The sites whose certificates come by ACME, and the authority.
+/// The ACME part of a configuration: the CA's settings and the sites that need certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AcmePlan {
     settings: AcmeSettings,
     sites: Vec<AcmeSite>,
     /// The hosts of the sites with `cert = "cluster"`.
-    of_cluster: Vec<HostPattern>,
+    cluster_hosts: Vec<HostPattern>,
 }
 
 impl AcmePlan {
     /// `None` if no certificate comes by ACME.
-    pub(crate) fn of(config: &Config) -> Option<Self> {
+    pub(crate) fn from_config(config: &Config) -> Option<Self> {
         let sites: Vec<_> = config
             .sites
             .iter()
             .filter(|site| site.cert.is_acme())
             .filter_map(|site| AcmeSite::new(&site.host, &config.acme.certificate_file(site)))
             .collect();
-        let of_cluster = config.sites.iter().filter(|site| site.cert.is_looked_up());
-        let of_cluster = of_cluster.filter(|site| config.may_order(site));
-        let of_cluster: Vec<_> = of_cluster.flat_map(|site| site.host.clone()).collect();
-        let is_needed = !sites.is_empty() || !of_cluster.is_empty();
-        is_needed.then(|| Self { settings: config.acme.clone(), sites, of_cluster })
+        let looked_up = config.sites.iter().filter(|site| site.cert.is_looked_up());
+        let orderable = looked_up.filter(|site| config.may_order(site));
+        let cluster_hosts: Vec<_> = orderable.flat_map(|site| site.host.clone()).collect();
+        let is_needed = !sites.is_empty() || !cluster_hosts.is_empty();
+        is_needed.then(|| Self { settings: config.acme.clone(), sites, cluster_hosts })
     }
 }
 
-/// Orders and renews the certificates of the plan, which `plan_of` finds in each configuration.
-/// Never ends.
-pub(crate) async fn follow<T>(
+/// Orders and renews certificates, according to the plan that `plan_of` extracts from each
+/// configuration. Never returns.
+pub(crate) async fn run<T>(
     mut configurations: watch::Receiver<T>,
     plan_of: impl Fn(&T) -> Option<Arc<AcmePlan>>,
     keys: Arc<dyn KeySource>,
     challenges: Arc<Challenges>,
     metrics: Arc<AcmeMetrics>,
 ) -> Infallible {
-    let (mut tasks, mut introduction) = (JoinSet::new(), JoinSet::new());
+    let mut tasks = JoinSet::new();
+    let mut account_task = JoinSet::new();
     let mut running = HashMap::<Box<str>, (AcmeSite, AbortHandle)>::new();
-    let mut shared: Option<Arc<Shared>> = None;
-    let mut of_cluster: Option<(Vec<HostPattern>, AbortHandle)> = None;
+    let mut client: Option<Arc<AcmeClient>> = None;
+    let mut cluster_task: Option<(Vec<HostPattern>, AbortHandle)> = None;
     loop {
         let plan = plan_of(&configurations.borrow_and_update());
         let settings = plan.as_ref().map(|plan| &plan.settings);
-        if shared.as_ref().map(|shared| &shared.settings) != settings {
+        if client.as_ref().map(|client| &client.settings) != settings {
             running.drain().for_each(|(_, (_, task))| task.abort());
-            of_cluster.take().inspect(|(_, task)| task.abort());
-            shared = settings.and_then(|settings| start(settings, &*keys, &challenges, &metrics));
-            introduction.abort_all();
-            if let Some(shared) = &shared {
-                introduction.spawn(Arc::clone(shared).introduce());
+            cluster_task.take().inspect(|(_, task)| task.abort());
+            client = settings.and_then(|settings| start(settings, &*keys, &challenges, &metrics));
+            account_task.abort_all();
+            if let Some(client) = &client {
+                account_task.spawn(Arc::clone(client).load_account_key());
             }
         }
         let sites = plan.as_ref().map(|plan| &plan.sites[..]).unwrap_or_default();
         running.retain(|_, (site, task)| {
-            let stays = sites.contains(site);
-            if !stays {
+            let keep = sites.contains(site);
+            if !keep {
                 task.abort();
             }
-            stays
+            keep
         });
-        let hosts = plan.as_ref().map(|plan| &plan.of_cluster[..]).unwrap_or_default();
-        of_cluster.take_if(|(before, _)| before != hosts).inspect(|(_, task)| task.abort());
-        if let (None, [_, ..], Some(shared)) = (&of_cluster, hosts, &shared)
+        let hosts = plan.as_ref().map(|plan| &plan.cluster_hosts[..]).unwrap_or_default();
+        cluster_task.take_if(|(before, _)| before != hosts).inspect(|(_, task)| task.abort());
+        if let (None, [_, ..], Some(client)) = (&cluster_task, hosts, &client)
             && let Some(objects) = keys.objects()
         {
-            let task = tasks.spawn(cluster::follow(Arc::clone(shared), objects, hosts.to_vec()));
-            of_cluster = Some((hosts.to_vec(), task));
+            let task = tasks.spawn(cluster::run(Arc::clone(client), objects, hosts.to_vec()));
+            cluster_task = Some((hosts.to_vec(), task));
         }
         metrics.keep(|site| {
-            running.contains_key(site) || (site == cluster::METRICS_NAME && of_cluster.is_some())
+            running.contains_key(site) || (site == cluster::METRICS_NAME && cluster_task.is_some())
         });
-        if let Some(shared) = &shared {
+        if let Some(client) = &client {
             let new: Vec<_> =
                 sites.iter().filter(|site| !running.contains_key(&site.name)).collect();
-            let spread = SPREAD.saturating_mul(u32::try_from(new.len()).unwrap_or(u32::MAX));
+            let spread = STARTUP_JITTER_PER_SITE
+                .saturating_mul(u32::try_from(new.len()).unwrap_or(u32::MAX));
             for site in new {
-                let (followed, begins) =
-                    (Arc::clone(shared).follow(site.clone()), spread.mul_f64(random_fraction()));
+                let renewals = Arc::clone(client).renew_loop(site.clone());
+                let delay = spread.mul_f64(random_fraction());
                 let task = tasks.spawn(async move {
-                    sleep(begins).await;
-                    followed.await;
+                    sleep(delay).await;
+                    renewals.await;
                 });
                 running.insert(site.name.clone(), (site.clone(), task));
             }
@@ -155,41 +156,41 @@ fn start(
     keys: &dyn KeySource,
     challenges: &Arc<Challenges>,
     metrics: &Arc<AcmeMetrics>,
-) -> Option<Arc<Shared>> {
+) -> Option<Arc<AcmeClient>> {
     let Some(keys) = keys.certificate_keys() else {
         tracing::error!("ACME is disabled: the key store can't generate keys");
         return None;
     };
-    let https = match Https::new(settings.ca.as_deref(), &settings.directory) {
+    let https = match HttpsClient::new(settings.ca.as_deref(), &settings.directory) {
         Ok(https) => Arc::new(https),
         Err(error) => {
             tracing::error!(%error, "no certificates by ACME");
             return None;
         }
     };
-    let waits_for_dns = settings.changes_dns().then_some(settings.dns_timeout);
-    Some(Arc::new(Shared {
+    let dns_timeout = settings.changes_dns().then_some(settings.dns_timeout);
+    Some(Arc::new(AcmeClient {
         settings: settings.clone(),
         https,
-        directory: KnownDirectory::default(),
+        directory: DirectoryCache::default(),
         keys,
         challenges: Arc::clone(challenges),
         metrics: Arc::clone(metrics),
-        room: Semaphore::new(ORDERS),
-        questions: Semaphore::new(QUESTIONS),
-        opening: Mutex::new(()),
-        patience: site::ATTEMPT_TIMEOUT + waits_for_dns.unwrap_or_default(),
+        order_permits: Semaphore::new(MAX_CONCURRENT_ORDERS),
+        ari_permits: Semaphore::new(MAX_CONCURRENT_ARI_REQUESTS),
+        registration_lock: Mutex::new(()),
+        attempt_timeout: site::ATTEMPT_TIMEOUT + dns_timeout.unwrap_or_default(),
     }))
 }
 
-/// Runs work that waits for engines or files, on a thread that may block.
+/// Runs work that blocks on the engines or on files, on a blocking thread.
 async fn on_blocking_thread<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
-) -> Result<T, Failure> {
-    spawn_blocking(work).await.unwrap_or(Err(Failure::Interrupted))
+    work: impl FnOnce() -> Result<T, AcmeError> + Send + 'static,
+) -> Result<T, AcmeError> {
+    spawn_blocking(work).await.unwrap_or(Err(AcmeError::Interrupted))
 }
 
-/// A random number from 0 up to 1, so that tasks that fail together don't try again together.
+/// Returns a random number in `[0, 1)`, for jitter.
 fn random_fraction() -> f64 {
     let mut random = [0; 4];
     // A failure leaves 0. Without random numbers there is no TLS either.

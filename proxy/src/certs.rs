@@ -1,4 +1,4 @@
-//! Certificates: chains, the files and directories that have them, OCSP, and whether they work.
+//! Site and client certificates: loading, selection, OCSP stapling and health checks.
 
 pub(crate) mod chain;
 pub(crate) mod choice;

@@ -1,5 +1,5 @@
-//! Answers to ACME challenges, by which an authority sees whether a name belongs to this proxy.
-//! Shared by all workers and generations.
+//! Responses to ACME challenges, with which a CA validates control of a name. Shared by all workers
+//! and generations.
 
 pub(crate) mod certificate;
 mod shared;
@@ -11,68 +11,70 @@ use rustls::ServerConfig;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use crate::signing::WatchedKey;
+use crate::signing::BudgetedKey;
 use crate::signing::keys::KeySource;
-use shared::PoolAnswers;
 pub(crate) use shared::Published;
+use shared::SharedAnswers;
 
 /// The protocol of TLS-ALPN-01 (RFC 8737, section 6.2).
 pub(crate) const ACME_TLS: &[u8] = b"acme-tls/1";
 
-/// The path under which an authority looks for the answer over plain HTTP (RFC 8555, section 8.3).
+/// The path prefix of HTTP-01 challenges (RFC 8555, section 8.3).
 pub(crate) const HTTP_01_PATH: &str = "/.well-known/acme-challenge/";
 
-/// Lengths of tokens that are answered. 128 random bits have 22 characters (RFC 8555, section 8);
-/// the upper limit keeps responses short.
-const TOKEN: std::ops::RangeInclusive<usize> = 22..=128;
+/// Accepted token lengths. 128 random bits take 22 characters (RFC 8555, section 8); the upper
+/// limit keeps responses short.
+const TOKEN_LENGTHS: std::ops::RangeInclusive<usize> = 22..=128;
 
-/// The answers. They are used only when an authority asks, so their locks are on no hot path.
+/// The active challenge responses. Only validation requests use them, so the locks are not on a hot
+/// path.
 #[derive(Default)]
 pub(crate) struct Challenges {
     /// The thumbprint of the account's key, once it is known.
     thumbprint: RwLock<Option<Arc<str>>>,
-    /// By name: the TLS configuration for the handshake with an authority that asks for it.
+    /// The TLS configuration for each name with a pending TLS-ALPN-01 challenge.
     handshakes: RwLock<HashMap<Box<str>, Arc<ServerConfig>>>,
-    pool: Option<PoolAnswers>,
+    shared: Option<SharedAnswers>,
 }
 
-/// An answer by TLS-ALPN-01. Dropping it withdraws the answer.
-pub(crate) struct Answer {
+/// Guard for a TLS-ALPN-01 response. Dropping it withdraws the response.
+pub(crate) struct ResponseGuard {
     challenges: Arc<Challenges>,
     name: Box<str>,
 }
 
 impl Challenges {
-    /// Answers that are shared with all proxies of the same crypto user.
-    pub(crate) fn of_pool(keys: &dyn KeySource) -> Self {
-        Self { pool: PoolAnswers::of(keys), ..Self::default() }
+    /// Creates a set of responses that is shared with all proxies of the same crypto user.
+    pub(crate) fn new(keys: &dyn KeySource) -> Self {
+        Self { shared: SharedAnswers::new(keys), ..Self::default() }
     }
 
     /// Returns the key authorization of HTTP-01 for a path; `None` if the path is not that of a
     /// challenge, or if there is no account yet.
     ///
-    /// Every token is answered, not only those that this process asked for. So any proxy of the
-    /// same account answers, behind a load balancer and after a restart. The answer only says which
-    /// account may prove the name, and only the holder of that account's key can make use of it.
-    pub(crate) fn over_http(&self, path: &str) -> Option<String> {
+    /// Every token is answered, not only those of this process's orders. So any proxy with the same
+    /// account can respond, behind a load balancer or after a restart. The response only identifies
+    /// the account that may validate the name, and is useless without that account's key.
+    pub(crate) fn http_01_response(&self, path: &str) -> Option<String> {
         let token = path.strip_prefix(HTTP_01_PATH).filter(|token| is_token(token))?;
         let thumbprint = self.thumbprint.read().unwrap_or_else(PoisonError::into_inner).clone()?;
         Some(format!("{token}.{thumbprint}"))
     }
 
-    /// Returns the TLS configuration for an authority that asks for `name`; `None` if no proxy has
-    /// a challenge for it.
-    pub(crate) async fn over_tls(&self, name: &str) -> Option<Arc<ServerConfig>> {
-        let own = self.handshakes.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
-        match own {
+    /// Returns the TLS configuration for a TLS-ALPN-01 validation of `name`; `None` if no proxy has
+    /// a pending challenge for it.
+    pub(crate) async fn tls_alpn_01_config(&self, name: &str) -> Option<Arc<ServerConfig>> {
+        let local =
+            self.handshakes.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
+        match local {
             Some(config) => Some(config),
-            None => config_with(self.pool.as_ref()?.find(name).await?).ok(),
+            None => challenge_config(self.shared.as_ref()?.find(name).await?).ok(),
         }
     }
 
     /// Lets the other proxies answer for `name`, too, until the result is dropped. Blocks.
     pub(crate) fn publish(&self, name: &str, digest: [u8; 32]) -> Option<Published> {
-        self.pool.as_ref()?.publish(name, digest).unwrap_or_else(|error| {
+        self.shared.as_ref()?.publish(name, digest).unwrap_or_else(|error| {
             tracing::warn!(name, %error, "only this proxy can answer a challenge");
             None
         })
@@ -82,36 +84,36 @@ impl Challenges {
         self.thumbprint.read().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 
-    /// Answers for the account with this thumbprint from now on.
-    pub(crate) fn account(&self, thumbprint: &Arc<str>) {
+    /// Sets the account key thumbprint for HTTP-01 responses.
+    pub(crate) fn set_account(&self, thumbprint: &Arc<str>) {
         *self.thumbprint.write().unwrap_or_else(PoisonError::into_inner) =
             Some(Arc::clone(thumbprint));
     }
 
-    /// Answers for `name` with this certificate, until the result is dropped.
-    pub(crate) fn answer(
+    /// Serves this challenge certificate for `name` until the guard is dropped.
+    pub(crate) fn register(
         self: &Arc<Self>,
         name: &str,
         certificate: CertifiedKey,
-    ) -> Result<Answer, rustls::Error> {
-        let config = config_with(certificate)?;
+    ) -> Result<ResponseGuard, rustls::Error> {
+        let config = challenge_config(certificate)?;
         self.handshakes.write().unwrap_or_else(PoisonError::into_inner).insert(name.into(), config);
-        Ok(Answer { challenges: Arc::clone(self), name: name.into() })
+        Ok(ResponseGuard { challenges: Arc::clone(self), name: name.into() })
     }
 }
 
-/// Whether the client speaks only `acme-tls/1`.
-pub(crate) fn is_of_an_authority(hello: &ClientHello<'_>) -> bool {
+/// Whether the client offers only `acme-tls/1`.
+pub(crate) fn is_acme_validation(hello: &ClientHello<'_>) -> bool {
     hello.alpn().is_some_and(|protocols| protocols.eq([ACME_TLS]))
 }
 
-fn config_with(mut certificate: CertifiedKey) -> Result<Arc<ServerConfig>, rustls::Error> {
-    certificate.key = Arc::new(WatchedKey(certificate.key));
+fn challenge_config(mut certificate: CertifiedKey) -> Result<Arc<ServerConfig>, rustls::Error> {
+    certificate.key = Arc::new(BudgetedKey(certificate.key));
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(Only(Arc::new(certificate))));
+        .with_cert_resolver(Arc::new(SingleCert(Arc::new(certificate))));
     config.alpn_protocols = vec![ACME_TLS.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -121,10 +123,10 @@ fn config_with(mut certificate: CertifiedKey) -> Result<Arc<ServerConfig>, rustl
 /// Whether this can be a challenge's token (RFC 8555, section 8.1).
 pub(crate) fn is_token(text: &str) -> bool {
     let is_base64url = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    TOKEN.contains(&text.len()) && text.bytes().all(is_base64url)
+    TOKEN_LENGTHS.contains(&text.len()) && text.bytes().all(is_base64url)
 }
 
-impl Drop for Answer {
+impl Drop for ResponseGuard {
     fn drop(&mut self) {
         self.challenges
             .handshakes
@@ -135,9 +137,9 @@ impl Drop for Answer {
 }
 
 #[derive(Debug)]
-struct Only(Arc<CertifiedKey>);
+struct SingleCert(Arc<CertifiedKey>);
 
-impl ResolvesServerCert for Only {
+impl ResolvesServerCert for SingleCert {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0))
     }
@@ -148,13 +150,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_are_answered_and_nothing_else_is_said_back() {
+    fn only_valid_tokens_are_answered() {
         let challenges = Challenges::default();
         let token = "LoqXcYV8q5ONbJQxbmR7SCTNo3tiAXDfowyjxAjEuX0";
         let path = format!("{HTTP_01_PATH}{token}");
-        assert_eq!(challenges.over_http(&path), None, "no account yet");
-        challenges.account(&"thumb".into());
-        assert_eq!(challenges.over_http(&path), Some(format!("{token}.thumb")));
+        assert_eq!(challenges.http_01_response(&path), None, "no account yet");
+        challenges.set_account(&"thumb".into());
+        assert_eq!(challenges.http_01_response(&path), Some(format!("{token}.thumb")));
         for bad in [
             "",
             "short",
@@ -162,9 +164,12 @@ mod tests {
             "<script>alert(1)</script>",
             "a%41aaaaaaaaaaaaaaaaaaaaaaa",
         ] {
-            assert_eq!(challenges.over_http(&format!("{HTTP_01_PATH}{bad}")), None, "{bad}");
+            assert_eq!(challenges.http_01_response(&format!("{HTTP_01_PATH}{bad}")), None, "{bad}");
         }
-        assert_eq!(challenges.over_http(&format!("{HTTP_01_PATH}{}", "a".repeat(129))), None);
-        assert_eq!(challenges.over_http(&format!("/other/{token}")), None);
+        assert_eq!(
+            challenges.http_01_response(&format!("{HTTP_01_PATH}{}", "a".repeat(129))),
+            None
+        );
+        assert_eq!(challenges.http_01_response(&format!("/other/{token}")), None);
     }
 }

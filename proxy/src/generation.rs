@@ -78,7 +78,7 @@ impl Generation {
     /// directory, only the ones count that clients asked for lately.
     pub(crate) fn soonest(&self, most: usize) -> Vec<Expiry> {
         let looked_up = self.directories.iter().filter_map(|(site, directory)| {
-            Some(Expiry { site: site.clone(), not_after: directory.first_end()? })
+            Some(Expiry { site: site.clone(), not_after: directory.earliest_expiry()? })
         });
         let health = self.health();
         let mut soonest: Vec<_> =
@@ -106,7 +106,7 @@ impl Generation {
 
     /// Checks the state of the certificates now.
     pub(crate) fn look_at_certificates(&self, keys: &KnownKeys, now: OffsetDateTime) {
-        self.health.set(Health::of(self.all_certificates(), keys, now));
+        self.health.set(Health::new(self.all_certificates(), keys, now));
     }
 
     /// Returns the certificates that are served in place of what is in their files.
@@ -123,7 +123,7 @@ impl Generation {
         clock_was_set: bool,
     ) -> bool {
         self.all_certificates().any(|(_, site)| site.can_be_renewed(keys, now))
-            || self.staples.iter().any(|staple| staple.is_worth_another_look(now, clock_was_set))
+            || self.staples.iter().any(|staple| staple.needs_recheck(now, clock_was_set))
     }
 
     /// Whether the proxy can serve any client: some site may have a key that signs, or connections

@@ -1,6 +1,6 @@
-//! Signs handshakes with keys that the proxy does not have. This room has the interface to the
-//! holder of the keys, the facts that a handshake and its signer exchange, and the limit of
-//! handshakes that are signed at once.
+//! Handshake signing with keys that the proxy does not hold. Contains the [`keys::KeySource`]
+//! interface, the state shared between a handshake and its signer, and the limit on concurrent
+//! signatures.
 
 mod budget;
 mod budgeted_key;
@@ -14,12 +14,12 @@ mod proof;
 pub(crate) mod upstream_handshake;
 
 pub(crate) use budget::{BudgetLimits, SigningBudget};
-pub(crate) use budgeted_key::WatchedKey;
+pub(crate) use budgeted_key::BudgetedKey;
 pub use certificate_keys::CertificateKeys;
-pub(crate) use certificate_keys::Signs;
+pub(crate) use certificate_keys::SignerAdapter;
 pub(crate) use engine_time::{EngineTime, SignatureTime};
 pub use objects::SharedObjects;
-pub(crate) use objects::{Change, Changes};
+pub(crate) use objects::{Change, ChangeTracker};
 #[cfg(test)]
 pub(crate) use proof::verify;
 pub(crate) use proof::verify_by_key;

@@ -1,4 +1,4 @@
-//! How the proxy speaks TLS with clients.
+//! TLS termination for client connections.
 
 pub(crate) mod handshake;
 mod sha256;
@@ -23,36 +23,37 @@ use crate::signing;
 use crate::sites::policy::TlsPolicy;
 use crate::sites::{Site, Sites};
 
-/// The TLS configurations of all sites: one value for the process, shared by all workers, so that
-/// session tickets are good on each of them.
+/// The TLS configurations of all sites. One instance is shared by all workers, so that session
+/// tickets are valid on each of them.
 ///
-/// TLS 1.2 is never on without 1.3: see "What is not configurable" in `docs/configuration.md`.
+/// TLS 1.2 is never enabled without TLS 1.3: see "What is not configurable" in
+/// `docs/configuration.md`.
 pub(crate) struct Tls {
     pub(crate) sites: Arc<Sites>,
-    /// For TCP, and for QUIC.
+    /// Indexed by [`TransportKind`].
     by_policy: HashMap<TlsPolicy, [Configs; 2]>,
-    /// Protects the first packets of QUIC, before a site is known.
+    /// Protects QUIC Initial packets, before the site is known.
     quic_initial: Arc<QuicServerConfig>,
 }
 
-/// What carries a client's TLS.
+/// The transport that carries a client's handshake.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Carrier {
+enum TransportKind {
     Tcp,
     Quic,
 }
 
 /// The configurations for sites with the same policy.
 struct Configs {
-    /// Uses the client's cipher suite that comes first in [`SUITES`].
-    by_our_order: Arc<ServerConfig>,
-    /// Uses the cipher suite that the client prefers. Otherwise it is the same as the other.
-    by_their_order: Arc<ServerConfig>,
+    /// Picks the cipher suite by the order of [`SUITES`].
+    server_order: Arc<ServerConfig>,
+    /// The same configuration, but picks the cipher suite by the client's order.
+    client_order: Arc<ServerConfig>,
 }
 
-/// The cheapest first, on processors with instructions for AES and SHA-256. The key schedule of a
-/// TLS 1.3 handshake is some thirty HMACs. With SHA-384, for which there are no instructions, they
-/// cost a third of the proxy's work for a handshake.
+/// Cipher suites, cheapest first on processors with AES and SHA-256 instructions. The TLS 1.3 key
+/// schedule takes about thirty HMACs. With SHA-384, which has no such instructions, they are a
+/// third of the proxy's cost for a handshake.
 static SUITES: [SupportedCipherSuite; 9] = [
     sha256::TLS13_AES_128_GCM_SHA256,
     cipher_suite::TLS13_AES_256_GCM_SHA384,
@@ -76,13 +77,14 @@ impl Tls {
             if !by_policy.contains_key(&site.policy) {
                 let configs =
                     Configs::new(&site.policy, Arc::clone(sites), tickets.ticketer(&site.policy))?;
-                let of_quic = configs.for_quic();
-                by_policy.insert(site.policy.clone(), [configs, of_quic]);
+                let quic = configs.for_quic();
+                by_policy.insert(site.policy.clone(), [configs, quic]);
             }
         }
         let policy = TlsPolicy::default();
-        let any = Configs::new(&policy, Arc::default(), tickets.ticketer(&policy))?.by_our_order;
-        let quic_initial = QuicServerConfig::try_from(any)
+        let fallback =
+            Configs::new(&policy, Arc::default(), tickets.ticketer(&policy))?.server_order;
+        let quic_initial = QuicServerConfig::try_from(fallback)
             .map_err(|error| rustls::Error::General(error.to_string()))?;
         Ok(Self { sites: Arc::clone(sites), by_policy, quic_initial: Arc::new(quic_initial) })
     }
@@ -93,9 +95,11 @@ impl Tls {
         &self,
         hello: &ClientHello<'_>,
         site: &Site,
-        carrier: Carrier,
+        transport: TransportKind,
     ) -> Option<Arc<ServerConfig>> {
-        self.by_policy.get(&site.policy).map(|configs| configs[carrier as usize].for_client(hello))
+        self.by_policy
+            .get(&site.policy)
+            .map(|configs| configs[transport as usize].for_client(hello))
     }
 }
 
@@ -115,30 +119,33 @@ impl Configs {
         let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(policy.versions())?
             .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::new(BySni { sites }));
+            .with_cert_resolver(Arc::new(SniResolver { sites }));
         // `http/1.0` is for clients that offer only the version of their request, such as curl 7.88
         // to 8.4 with `--http1.0`.
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         // Tickets instead of a cache: they work on every worker, and cost no memory and no lock.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.ticketer = ticketer;
-        // One ticket, where rustls sends two: a browser that speaks HTTP/2 opens one connection,
-        // and each resumed connection brings the next ticket. Clients that need more can ask for
-        // them (RFC 9149).
+        // One ticket instead of rustls's default of two: an HTTP/2 browser opens one connection,
+        // and each resumption issues the next ticket. Clients that need more can request them (RFC
+        // 9149).
         config.send_tls13_tickets = 1;
         config.max_tls13_tickets = 4;
-        let by_their_order = Arc::new(config.clone());
+        let client_order = Arc::new(config.clone());
         config.ignore_client_order = true;
-        Ok(Self { by_our_order: Arc::new(config), by_their_order })
+        Ok(Self { server_order: Arc::new(config), client_order })
     }
 
     fn for_quic(&self) -> Self {
-        let of = |config: &ServerConfig| {
+        let with_h3 = |config: &ServerConfig| {
             let mut config = config.clone();
             config.alpn_protocols = vec![b"h3".to_vec()];
             Arc::new(config)
         };
-        Self { by_our_order: of(&self.by_our_order), by_their_order: of(&self.by_their_order) }
+        Self {
+            server_order: with_h3(&self.server_order),
+            client_order: with_h3(&self.client_order),
+        }
     }
 
     /// Returns the configuration for a client. A client that puts ChaCha20-Poly1305 first has no
@@ -148,27 +155,27 @@ impl Configs {
             TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
             TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256, TLS13_CHACHA20_POLY1305_SHA256,
         };
-        // The first suite may be a reserved value without meaning (RFC 8701).
+        // Skip GREASE values (RFC 8701).
         let first = hello.cipher_suites().iter().find(|suite| suite.as_str().is_some());
         let config = match first {
             Some(
                 TLS13_CHACHA20_POLY1305_SHA256
                 | TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256
                 | TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
-            ) => &self.by_their_order,
-            _ => &self.by_our_order,
+            ) => &self.client_order,
+            _ => &self.server_order,
         };
         Arc::clone(config)
     }
 }
 
-/// Finds the certificate by the name that the client asks for. Clients with an unknown name never
-/// get here: [`Handshaker`](handshake::Handshaker) has refused them with the right alert.
-struct BySni {
+/// Resolves the certificate by SNI. Clients with an unknown name never get here:
+/// [`Handshaker`](handshake::Handshaker) has already rejected them with the right alert.
+struct SniResolver {
     sites: Arc<Sites>,
 }
 
-impl ResolvesServerCert for BySni {
+impl ResolvesServerCert for SniResolver {
     fn resolve(&self, client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let site = self.sites.for_sni(client_hello.server_name())?;
         if site.certificates.lookup().is_some() {
@@ -179,8 +186,8 @@ impl ResolvesServerCert for BySni {
     }
 }
 
-impl fmt::Debug for BySni {
+impl fmt::Debug for SniResolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("BySni")
+        f.write_str("SniResolver")
     }
 }

@@ -146,7 +146,7 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
             let tickets = Arc::clone(&shared.tickets);
             let generation = shared.generation.clone();
             tokio::task::spawn_local(
-                tickets.follow(move || generation.borrow().ticket_keys, Arc::clone(&shared.keys)),
+                tickets.rotate(move || generation.borrow().ticket_keys, Arc::clone(&shared.keys)),
             );
             tokio::task::spawn_local(follow_health_checks(shared.generation.clone()));
         }

@@ -1,4 +1,4 @@
-//! An account at an authority: requests are signed with its key.
+//! An ACME account, and the requests signed with its key.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
 use super::directory::Directory;
-use super::error::Failure;
-use super::https::{Https, Reply};
-use super::jws::{Jwk, Signatory, Unsigned};
+use super::error::AcmeError;
+use super::https::{HttpsClient, Reply};
+use super::jws::{Jwk, KeyRef, UnsignedRequest};
 use super::on_blocking_thread;
 use crate::config::{AcmeSettings, AcmeUrl};
 use crate::signing::CertificateKeys;
 
-/// How often a request is sent again because the authority refuses its nonce: authorities may
-/// forget nonces (RFC 8555, section 6.5).
-const NONCES: usize = 10;
+/// Maximum number of attempts for a request that fails with `badNonce`. CAs may forget nonces (RFC
+/// 8555, section 6.5).
+const MAX_NONCE_ATTEMPTS: usize = 10;
 
-/// The longest nonce that the proxy signs, in characters. Those of authorities have some 50.
-const LONGEST_NONCE: usize = 512;
+/// Maximum length of a nonce that the proxy signs. Real nonces have about 50 characters.
+const MAX_NONCE_LEN: usize = 512;
 
 const REPLAY_NONCE: HeaderName = HeaderName::from_static("replay-nonce");
 
@@ -41,12 +41,13 @@ pub(super) struct AccountKey {
 }
 
 impl AccountKey {
-    /// Finds the key, or makes it.
+    /// Finds the key, or generates it.
     pub(super) async fn open(
         settings: &AcmeSettings,
         keys: &Arc<dyn CertificateKeys>,
-    ) -> Result<Self, Failure> {
-        let (keys, label) = (Arc::clone(keys), settings.account_key.clone());
+    ) -> Result<Self, AcmeError> {
+        let keys = Arc::clone(keys);
+        let label = settings.account_key.clone();
         let (key, is_confined) = on_blocking_thread(move || {
             let key = match keys.find(&label)? {
                 Some(key) => key,
@@ -55,7 +56,8 @@ impl AccountKey {
                     keys.make(KeyAlgorithm::P256, KeyTemplate::new(label.clone(), usage))?
                 }
             };
-            let account = Self::of(&key).ok_or_else(|| Failure::WrongKey(label.to_string()))?;
+            let account = Self::from_public_key(&key)
+                .ok_or_else(|| AcmeError::WrongKey(label.to_string()))?;
             Ok((account, key.info.is_confined()))
         })
         .await?;
@@ -75,36 +77,36 @@ impl AccountKey {
         )
     }
 
-    fn of(key: &PublicKeyReply) -> Option<Self> {
-        let jwk = Jwk::of_spki(&key.spki)?;
-        let signs = key.info.attributes.has(Attribute::Sign);
+    fn from_public_key(key: &PublicKeyReply) -> Option<Self> {
+        let jwk = Jwk::from_spki(&key.spki)?;
+        let can_sign = key.info.attributes.has(Attribute::Sign);
         let thumbprint = jwk.thumbprint().into();
-        signs.then_some(Self { id: key.info.id, jwk, thumbprint })
+        can_sign.then_some(Self { id: key.info.id, jwk, thumbprint })
     }
 }
 
-/// An account that the authority knows.
+/// A registered account.
 pub(super) struct Account {
-    https: Arc<Https>,
+    https: Arc<HttpsClient>,
     pub(super) directory: Arc<Directory>,
     keys: Arc<dyn CertificateKeys>,
     pub(super) key: AccountKey,
-    /// The account's URL, which is its name at the authority.
+    /// The account URL, which is the `kid` of its requests.
     url: String,
     /// A nonce from the last response, for the next request.
     nonce: Mutex<Option<String>>,
 }
 
 impl Account {
-    /// Finds the account of the key at the authority, or opens one (RFC 8555, section 7.3). To be
-    /// called only if the terms of service are agreed to.
+    /// Finds the key's account at the CA, or registers one (RFC 8555, section 7.3). Must be called
+    /// only if the operator has agreed to the terms of service.
     pub(super) async fn open(
         settings: &AcmeSettings,
-        https: &Arc<Https>,
+        https: &Arc<HttpsClient>,
         directory: Arc<Directory>,
         keys: &Arc<dyn CertificateKeys>,
         key: AccountKey,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, AcmeError> {
         let mut account = Self {
             https: Arc::clone(https),
             directory,
@@ -113,55 +115,55 @@ impl Account {
             url: String::new(),
             nonce: Mutex::new(None),
         };
-        let opened = account.opened(settings).await?;
-        account.url = located(&opened)?.to_string();
+        let reply = account.register(settings).await?;
+        account.url = location(&reply)?.to_string();
         Ok(account)
     }
 
-    /// Finds the account at the authority, or opens it. Returns the response, which names its URL.
-    async fn opened(&self, settings: &AcmeSettings) -> Result<Reply, Failure> {
+    /// Sends the newAccount request. The response's `Location` header is the account URL.
+    async fn register(&self, settings: &AcmeSettings) -> Result<Reply, AcmeError> {
         let url = &self.directory.new_account;
-        let mut wanted = json!({ "termsOfServiceAgreed": settings.terms_agreed });
+        let mut payload = json!({ "termsOfServiceAgreed": settings.terms_agreed });
         if !settings.contact.is_empty() {
-            wanted["contact"] = json!(settings.contact);
+            payload["contact"] = json!(settings.contact);
         }
         let (Some(kid), Some(path)) = (&settings.eab_kid, &settings.eab_key_file) else {
-            return self.ask(url, Some(&wanted)).await;
+            return self.post(url, Some(&payload)).await;
         };
         // Looks for an existing account first, which needs no external binding (RFC 8555, section
         // 7.3.1). The binding's MAC key may be good for one account only, or may have expired or
         // been deleted.
-        match self.ask(url, Some(&json!({ "onlyReturnExisting": true }))).await {
+        match self.post(url, Some(&json!({ "onlyReturnExisting": true }))).await {
             Err(failure)
                 if failure.is("accountDoesNotExist") || failure.is("externalAccountRequired") => {}
             outcome => return outcome,
         }
         let mac_key = read_mac_key(path)?;
-        wanted["externalAccountBinding"] =
+        payload["externalAccountBinding"] =
             self.key.jwk.external_binding(kid, &mac_key, &url.to_string());
-        self.ask(url, Some(&wanted)).await
+        self.post(url, Some(&payload)).await
     }
 
-    /// Reads the resource at a URL.
-    pub(super) async fn read(&self, url: &AcmeUrl) -> Result<Reply, Failure> {
-        self.ask(url, None).await
+    /// Fetches a resource with POST-as-GET.
+    pub(super) async fn read(&self, url: &AcmeUrl) -> Result<Reply, AcmeError> {
+        self.post(url, None).await
     }
 
     /// Sends a payload to a URL.
-    pub(super) async fn send(&self, url: &AcmeUrl, payload: &Value) -> Result<Reply, Failure> {
-        self.ask(url, Some(payload)).await
+    pub(super) async fn send(&self, url: &AcmeUrl, payload: &Value) -> Result<Reply, AcmeError> {
+        self.post(url, Some(payload)).await
     }
 
-    async fn ask(&self, url: &AcmeUrl, payload: Option<&Value>) -> Result<Reply, Failure> {
+    async fn post(&self, url: &AcmeUrl, payload: Option<&Value>) -> Result<Reply, AcmeError> {
         let mut last = None;
-        for _ in 0..NONCES {
+        for _ in 0..MAX_NONCE_ATTEMPTS {
             let nonce = self.nonce().await?;
-            let signatory = match &self.url[..] {
-                "" => Signatory::Key(&self.key.jwk),
-                url => Signatory::Account(url),
+            let key_ref = match &self.url[..] {
+                "" => KeyRef::Key(&self.key.jwk),
+                url => KeyRef::Account(url),
             };
-            let unsigned = Unsigned::new(signatory, &nonce, &url.to_string(), payload);
-            let body = self.signed(unsigned).await?;
+            let unsigned = UnsignedRequest::new(key_ref, &nonce, &url.to_string(), payload);
+            let body = self.sign(unsigned).await?;
             let reply = self.https.request(Method::POST, url, Some(body)).await?;
             *self.nonce.lock().await = nonce_of(&reply);
             match reply.success() {
@@ -169,36 +171,37 @@ impl Account {
                 outcome => return outcome,
             }
         }
-        Err(last.unwrap_or(Failure::Malformed("no nonce is good")))
+        Err(last.unwrap_or(AcmeError::Malformed("no nonce is good")))
     }
 
-    async fn nonce(&self) -> Result<String, Failure> {
+    async fn nonce(&self) -> Result<String, AcmeError> {
         if let Some(nonce) = self.nonce.lock().await.take() {
             return Ok(nonce);
         }
         let reply =
             self.https.request(Method::HEAD, &self.directory.new_nonce, None).await?.success()?;
-        nonce_of(&reply).ok_or(Failure::Malformed("newNonce has no nonce"))
+        nonce_of(&reply).ok_or(AcmeError::Malformed("newNonce has no nonce"))
     }
 
-    async fn signed(&self, unsigned: Unsigned) -> Result<Vec<u8>, Failure> {
-        let (keys, key) = (Arc::clone(&self.keys), self.key.id);
+    async fn sign(&self, unsigned: UnsignedRequest) -> Result<Vec<u8>, AcmeError> {
+        let keys = Arc::clone(&self.keys);
+        let key = self.key.id;
         on_blocking_thread(move || {
             let scheme = SignatureScheme::EcdsaP256Sha256;
             let signature = keys.sign(key, scheme, unsigned.message().as_bytes())?;
             unsigned
-                .signed(&signature)
-                .ok_or_else(|| Failure::WrongKey("of the account".to_owned()))
+                .with_signature(&signature)
+                .ok_or_else(|| AcmeError::WrongKey("of the account".to_owned()))
         })
         .await
     }
 }
 
-/// Reads the MAC key of an external account binding. It is in base64url; some authorities add
+/// Reads the MAC key of an external account binding. It is in base64url; some CAs add
 /// padding, or use the alphabet of plain Base64.
-fn read_mac_key(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
+fn read_mac_key(path: &Path) -> Result<Zeroizing<Vec<u8>>, AcmeError> {
     let file = keycore_client::read_password_file(path)
-        .map_err(|error| Failure::MacKey(error.to_string()))?;
+        .map_err(|error| AcmeError::MacKey(error.to_string()))?;
     let mut text = keycore_files::line(file.expose());
     for byte in text.iter_mut() {
         *byte = match *byte {
@@ -210,7 +213,7 @@ fn read_mac_key(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
     let digits = text.iter().rposition(|byte| *byte != b'=').map_or(0, |last| last + 1);
     let key = data_encoding::BASE64URL_NOPAD.decode(&text[..digits]).map(Zeroizing::new);
     key.ok().filter(|key| !key.is_empty()).ok_or_else(|| {
-        Failure::MacKey(format!(
+        AcmeError::MacKey(format!(
             "{} does not contain a base64url key: it must contain only the key, as provided by \
              the CA",
             path.display()
@@ -222,15 +225,15 @@ fn read_mac_key(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
 /// 6.5.1), or that is too long: the next request would sign it.
 fn nonce_of(reply: &Reply) -> Option<String> {
     let is_base64url = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    let nonce = reply.field(&REPLAY_NONCE)?;
-    let good = (1..=LONGEST_NONCE).contains(&nonce.len()) && nonce.bytes().all(is_base64url);
-    good.then(|| nonce.to_owned())
+    let nonce = reply.header(&REPLAY_NONCE)?;
+    let is_valid = (1..=MAX_NONCE_LEN).contains(&nonce.len()) && nonce.bytes().all(is_base64url);
+    is_valid.then(|| nonce.to_owned())
 }
 
-/// Returns the URL of the resource that a request has created.
-pub(super) fn located(reply: &Reply) -> Result<AcmeUrl, Failure> {
-    let url = reply.field(&LOCATION).and_then(|url| url.parse().ok());
-    url.ok_or(Failure::Malformed("a required Location header is missing"))
+/// Returns the URL in the `Location` header.
+pub(super) fn location(reply: &Reply) -> Result<AcmeUrl, AcmeError> {
+    let url = reply.header(&LOCATION).and_then(|url| url.parse().ok());
+    url.ok_or(AcmeError::Malformed("a required Location header is missing"))
 }
 
 #[cfg(test)]

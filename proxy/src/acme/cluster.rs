@@ -1,5 +1,5 @@
-//! Orders the certificates of the sites that the cluster holds. Every proxy knows which are due,
-//! and the first to claim one orders it.
+//! Orders certificates for the sites stored in the cluster. Every proxy tracks which sites are due,
+//! and the first to claim a site orders its certificate.
 
 mod claim;
 mod due_sites;
@@ -12,81 +12,85 @@ use tokio::time::sleep;
 
 pub(super) use claim::Claim;
 
-use super::error::Failure;
-use super::site::{AcmeSite, Schedule, Shared};
-use super::{ORDERS, on_blocking_thread};
+use super::error::AcmeError;
+use super::site::{AcmeClient, AcmeSite, Schedule};
+use super::{MAX_CONCURRENT_ORDERS, on_blocking_thread};
 use crate::config::HostPattern;
 use crate::signing::SharedObjects;
 use crate::unix_time;
-use due_sites::Agenda;
+use due_sites::DueSites;
 
 /// The value of the label `site` in metrics, for all these sites together.
 pub(super) const METRICS_NAME: &str = "cluster";
 
-/// How often engines are asked whether anything has changed.
-const POLL: Duration = Duration::from_millis(500);
+/// How often the engines are polled for changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long the others wait for a proxy that has gone silent in an order; and how often it shows
-/// that it has not.
-const LEASE: Duration = Duration::from_secs(15);
-const HEARTBEAT: Duration = Duration::from_secs(4);
+/// How long a claim lasts unless it is extended, and how often its holder extends it.
+const LEASE_DURATION: Duration = Duration::from_secs(15);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 
-/// The shortest time after which the authority is asked again for its advice about a site. With
-/// many sites it is longer, so that the authority gets one such request in [`ADVICE_PACE`].
-const ADVICE: Duration = Duration::from_secs(6 * 3600);
-const ADVICE_PACE: Duration = Duration::from_secs(2);
+/// Minimum interval between requests for one site's renewal information. With many sites it grows,
+/// so that the CA gets about one such request per [`ARI_REQUEST_SPACING`].
+const MIN_ARI_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const ARI_REQUEST_SPACING: Duration = Duration::from_secs(2);
 
-/// How much of the reason for a failure is stored, in characters.
-const LONGEST_FAILURE: usize = 500;
+/// Maximum length of a stored error message, in characters.
+const MAX_ERROR_LEN: usize = 500;
 
-/// Takes care of the sites whose names belong to one of `hosts`, for ever.
-pub(super) async fn follow(
-    shared: Arc<Shared>,
+/// Renews the sites that match one of `hosts`, until the task is aborted.
+pub(super) async fn run(
+    client: Arc<AcmeClient>,
     objects: Arc<dyn SharedObjects>,
     hosts: Vec<HostPattern>,
 ) {
-    let (mut agenda, mut orders) = (Agenda::new(Arc::clone(&objects), hosts), JoinSet::new());
+    let mut due_sites = DueSites::new(Arc::clone(&objects), hosts);
+    let mut orders = JoinSet::new();
     loop {
         let updated = spawn_blocking(move || {
-            if let Err(error) = agenda.update(unix_time::now()) {
+            if let Err(error) = due_sites.update(unix_time::now()) {
                 tracing::debug!(%error, "can't get updates of the cluster's sites");
             }
-            agenda
+            due_sites
         });
         let Ok(updated) = updated.await else { return };
-        agenda = updated;
-        while orders.len() < ORDERS
-            && let Some(name) = agenda.take_due(unix_time::now())
+        due_sites = updated;
+        while orders.len() < MAX_CONCURRENT_ORDERS
+            && let Some(name) = due_sites.take_due(unix_time::now())
         {
-            let (shared, objects) = (Arc::clone(&shared), Arc::clone(&objects));
-            let longest = ADVICE.max(ADVICE_PACE.saturating_mul(agenda.objects()));
-            orders.spawn(async move { (attend(&shared, objects, &name, longest).await, name) });
+            let client = Arc::clone(&client);
+            let objects = Arc::clone(&objects);
+            let max_wait =
+                MIN_ARI_INTERVAL.max(ARI_REQUEST_SPACING.saturating_mul(due_sites.object_count()));
+            orders.spawn(
+                async move { (process_site(&client, objects, &name, max_wait).await, name) },
+            );
         }
         tokio::select! {
             Some(ended) = orders.join_next() => if let Ok((Err(error), name)) = ended {
                 tracing::warn!(site = &*name, %error, "postponed a site of the cluster");
-                agenda.add(unix_time::now() + LEASE.as_secs(), &name);
+                due_sites.add(unix_time::now() + LEASE_DURATION.as_secs(), &name);
             },
-            () = sleep(POLL) => {}
+            () = sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
-/// Claims a site unless another proxy has, orders a certificate if it needs one, and notes when it
-/// is due again: after `longest` at most.
-async fn attend(
-    shared: &Shared,
+/// Claims a site unless another proxy has, orders a certificate if needed, and schedules the next
+/// check, at most `max_wait` from now.
+async fn process_site(
+    client: &AcmeClient,
     objects: Arc<dyn SharedObjects>,
     name: &str,
-    longest: Duration,
-) -> Result<(), Failure> {
-    let _permit = shared.room.acquire().await;
-    let wanted = name.to_owned();
-    let take = move || Claim::take(objects, &wanted, unix_time::now(), LEASE);
+    max_wait: Duration,
+) -> Result<(), AcmeError> {
+    let _permit = client.order_permits.acquire().await;
+    let owned_name = name.to_owned();
+    let take = move || Claim::take(objects, &owned_name, unix_time::now(), LEASE_DURATION);
     let Some((claim, is_forced)) = on_blocking_thread(take).await? else { return Ok(()) };
-    let site = AcmeSite::of_cluster(name, Arc::clone(&claim));
-    let site = site.ok_or_else(|| Failure::NotOrdered(name.to_owned()))?;
-    let put_off = |wait: Duration, failure: Option<String>| {
+    let site = AcmeSite::from_claim(name, Arc::clone(&claim));
+    let site = site.ok_or_else(|| AcmeError::NotOrdered(name.to_owned()))?;
+    let postpone = |wait: Duration, failure: Option<String>| {
         let claim = Arc::clone(&claim);
         on_blocking_thread(move || {
             claim.change(|_, renewal| {
@@ -97,32 +101,38 @@ async fn attend(
     };
     let heartbeat = async {
         loop {
-            sleep(HEARTBEAT).await;
-            if let Err(failure) = put_off(LEASE, None).await {
+            sleep(HEARTBEAT_INTERVAL).await;
+            if let Err(failure) = postpone(LEASE_DURATION, None).await {
                 return failure;
             }
         }
     };
     let (wait, failure) = tokio::select! {
         lost = heartbeat => return Err(lost),
-        outcome = renew(shared, &site, is_forced) => outcome,
+        outcome = renew(client, &site, is_forced) => outcome,
     };
-    put_off(wait.min(longest), failure).await
+    postpone(wait.min(max_wait), failure).await
 }
 
-/// Returns how long the site needs nothing, and why it has got no certificate.
-async fn renew(shared: &Shared, site: &AcmeSite, is_forced: bool) -> (Duration, Option<String>) {
-    let (mut progress, schedule) = (shared.progress(site).await, || Schedule::of(&site.name));
-    let until_due = async || shared.until_due(site, &mut schedule()).await.unwrap_or_default();
-    let needless = if is_forced { Duration::ZERO } else { until_due().await };
-    let wait = needless.max(progress.pause(SystemTime::now()));
+/// Orders a certificate if one is due. Returns the time until the next check, and the error message
+/// if the order failed.
+async fn renew(
+    client: &AcmeClient,
+    site: &AcmeSite,
+    is_forced: bool,
+) -> (Duration, Option<String>) {
+    let mut progress = client.progress(site).await;
+    let schedule = || Schedule::for_name(&site.name);
+    let until_due = async || client.until_due(site, &mut schedule()).await.unwrap_or_default();
+    let due_in = if is_forced { Duration::ZERO } else { until_due().await };
+    let wait = due_in.max(progress.pause(SystemTime::now()));
     if !wait.is_zero() {
         return (wait, None);
     }
-    let outcome = shared.order_in_time(site, &mut progress).await;
+    let outcome = client.order_with_timeout(site, &mut progress).await;
     let pause = progress.pause(SystemTime::now());
     match outcome {
         Ok(()) => (until_due().await.max(pause), None),
-        Err(failure) => (pause, Some(failure.to_string().chars().take(LONGEST_FAILURE).collect())),
+        Err(failure) => (pause, Some(failure.to_string().chars().take(MAX_ERROR_LEN).collect())),
     }
 }

@@ -1,4 +1,4 @@
-//! An authority's directory: the URLs for each kind of request.
+//! Fetches and caches a CA's directory, which has the URL for each kind of request.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,15 +7,14 @@ use http::Method;
 use serde::Deserialize;
 use tokio::sync::Mutex;
 
-use super::error::Failure;
-use super::https::Https;
+use super::error::AcmeError;
+use super::https::HttpsClient;
 use crate::config::AcmeUrl;
 
-/// How long a directory is used before it is fetched again. Authorities limit how many times per
-/// second it may be fetched.
-const HOLDS: Duration = Duration::from_secs(3600);
+/// How long a directory is cached. CAs rate-limit requests for it.
+const CACHE_TTL: Duration = Duration::from_secs(3600);
 
-/// An authority's directory (RFC 8555, section 7.1.1; RFC 9773, section 3).
+/// A CA's directory (RFC 8555, section 7.1.1; RFC 9773, section 3).
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Directory {
@@ -27,62 +26,62 @@ pub(super) struct Directory {
     pub(super) meta: Meta,
 }
 
-/// What an authority says about itself.
+/// The CA's metadata.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Meta {
-    /// Whether the authority opens accounts only for customers that it knows.
+    /// Whether new accounts require an external account binding.
     pub(super) external_account_required: bool,
 }
 
 impl Directory {
-    pub(super) async fn fetch(https: &Https, url: &AcmeUrl) -> Result<Self, Failure> {
+    pub(super) async fn fetch(https: &HttpsClient, url: &AcmeUrl) -> Result<Self, AcmeError> {
         https.request(Method::GET, url, None).await?.success()?.json()
     }
 }
 
-/// The directory that all sites share.
+/// A cache of the directory, shared by all sites.
 #[derive(Default)]
-pub(super) struct KnownDirectory {
-    last: Mutex<Option<Fetched>>,
+pub(super) struct DirectoryCache {
+    last: Mutex<Option<CacheEntry>>,
 }
 
-struct Fetched {
+struct CacheEntry {
     at: Instant,
-    outcome: Result<Arc<Directory>, Arc<Failure>>,
+    outcome: Result<Arc<Directory>, Arc<AcmeError>>,
 }
 
-impl KnownDirectory {
+impl DirectoryCache {
     /// Returns the directory, which is fetched at most once an hour. If that fails, all tasks that
-    /// wait for it get the same failure. Later tasks get it, too, until the authority allows
+    /// wait for it get the same failure. Later tasks get it, too, until the CA allows
     /// another request (`Retry-After`).
     pub(super) async fn get(
         &self,
-        https: &Https,
+        https: &HttpsClient,
         url: &AcmeUrl,
-    ) -> Result<Arc<Directory>, Failure> {
-        let came = Instant::now();
+    ) -> Result<Arc<Directory>, AcmeError> {
+        let requested_at = Instant::now();
         let mut last = self.last.lock().await;
-        if let Some(known) = last.as_ref().filter(|known| known.holds(came)) {
-            return known.outcome();
+        if let Some(entry) = last.as_ref().filter(|entry| entry.is_fresh(requested_at)) {
+            return entry.outcome();
         }
         let outcome = Directory::fetch(https, url).await.map(Arc::new).map_err(Arc::new);
-        last.insert(Fetched { at: Instant::now(), outcome }).outcome()
+        last.insert(CacheEntry { at: Instant::now(), outcome }).outcome()
     }
 }
 
-impl Fetched {
-    /// Whether this result is still good for a task that has waited since `came`.
-    fn holds(&self, came: Instant) -> bool {
-        let long = match &self.outcome {
-            Ok(_) => HOLDS,
+impl CacheEntry {
+    /// Whether this result is still valid for a task that has waited since `requested_at`.
+    fn is_fresh(&self, requested_at: Instant) -> bool {
+        let ttl = match &self.outcome {
+            Ok(_) => CACHE_TTL,
             Err(failure) => failure.retry_after().unwrap_or_default(),
         };
-        self.at >= came || self.at.elapsed() < long
+        self.at >= requested_at || self.at.elapsed() < ttl
     }
 
-    fn outcome(&self) -> Result<Arc<Directory>, Failure> {
-        let failed = |failure: &Arc<Failure>| Failure::Directory {
+    fn outcome(&self) -> Result<Arc<Directory>, AcmeError> {
+        let failed = |failure: &Arc<AcmeError>| AcmeError::Directory {
             failure: Arc::clone(failure),
             at: self.at,
         };

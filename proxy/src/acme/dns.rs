@@ -1,4 +1,5 @@
-//! DNS-01 (RFC 8555, section 8.4): a TXT record that proves a name, from its making to its removal.
+//! DNS-01 challenges (RFC 8555, section 8.4): creates the TXT record, waits for it to propagate,
+//! and removes it.
 
 mod program;
 mod query;
@@ -11,14 +12,14 @@ use data_encoding::BASE64URL_NOPAD;
 use hsm_certs::DnsName;
 use tokio::time::{Instant, sleep};
 
-use super::error::Failure;
+use super::error::AcmeError;
 use super::on_blocking_thread;
 use crate::config::AcmeSettings;
 use crate::signing::CertificateKeys;
 use query::{Resolvers, Server};
 
-/// The pause between two questions to a name server that lacks the record.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// The interval between queries to a name server that lacks the record.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
@@ -26,13 +27,13 @@ enum Action {
     Remove,
 }
 
-/// A record, and what it takes to change it.
+/// A TXT record, with the settings and keys needed to change it.
 #[derive(Clone)]
 struct Record {
     settings: Arc<AcmeSettings>,
     keys: Arc<dyn CertificateKeys>,
     resolvers: Resolvers,
-    /// Where the name's `_acme-challenge` leads.
+    /// The `_acme-challenge` name, after following CNAME records.
     name: DnsName,
     value: String,
 }
@@ -41,19 +42,19 @@ struct Record {
 pub(super) struct Published(Option<Record>);
 
 impl Published {
-    /// Adds the record that proves `name`, which is given without `*.`. `digest` is the SHA-256 of
-    /// the key authorization.
+    /// Adds the record that validates `name`, which is given without `*.`. `digest` is the SHA-256
+    /// of the key authorization.
     pub(super) async fn add(
         settings: &AcmeSettings,
         keys: &Arc<dyn CertificateKeys>,
         name: &str,
         digest: [u8; 32],
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, AcmeError> {
         if !settings.changes_dns() {
             let reason = "set acme.dns-tsig-key or acme.dns-program, or no record can be created";
-            return Err(Failure::Dns(reason.to_owned()));
+            return Err(AcmeError::Dns(reason.to_owned()));
         }
-        let resolvers = Resolvers::of(&settings.dns_resolvers).await?;
+        let resolvers = Resolvers::new(&settings.dns_resolvers).await?;
         let name = format!("_acme-challenge.{name}").parse().map_err(hsm_certs::Error::from)?;
         let record = Record {
             settings: Arc::new(settings.clone()),
@@ -62,38 +63,39 @@ impl Published {
             resolvers,
             value: BASE64URL_NOPAD.encode(&digest),
         };
-        // A change that fails or is given up may have been made nevertheless.
+        // Create the guard first: a change that fails or is cancelled may still have been applied.
         let published = Self(Some(record.clone()));
         record.change(Action::Add).await?;
         Ok(published)
     }
 
-    /// Waits until each name server of its zone has it: the authority may ask any, and asks once.
-    pub(super) async fn everywhere(&self, deadline: Instant) -> Result<(), Failure> {
+    /// Waits until every name server of the zone has the record. The CA may query any of them, and
+    /// does not retry.
+    pub(super) async fn wait_for_propagation(&self, deadline: Instant) -> Result<(), AcmeError> {
         let Some(Record { settings, resolvers, name, value, .. }) = &self.0 else { return Ok(()) };
         let mut servers = Vec::new();
-        for named in &settings.dns_name_servers {
-            servers.push(Server::named(named).await?);
+        for server_name in &settings.dns_name_servers {
+            servers.push(Server::resolve(server_name).await?);
         }
         if servers.is_empty() {
             servers = resolvers.name_servers(&resolvers.zone(name).await?.name).await?;
         }
-        let all = servers.len();
+        let total = servers.len();
         loop {
             let mut lacking = Vec::new();
             for server in std::mem::take(&mut servers) {
-                match server.has_text(name, value).await {
+                match server.has_txt(name, value).await {
                     Ok(true) => {}
                     answer => lacking.push((server, answer.err())),
                 }
             }
-            // Servers that answer come first.
-            lacking.sort_by_key(|(_, silence)| silence.is_some());
-            let Some((server, silence)) = lacking.first() else { return Ok(()) };
+            // Servers that responded come first.
+            lacking.sort_by_key(|(_, io_error)| io_error.is_some());
+            let Some((server, io_error)) = lacking.first() else { return Ok(()) };
             if Instant::now() >= deadline {
-                let lack = match silence {
-                    // The authority asks another server if it gets no answer either.
-                    Some(error) if lacking.len() < all => {
+                let reason = match io_error {
+                    // The CA also falls back to another server if this one does not respond.
+                    Some(error) if lacking.len() < total => {
                         tracing::warn!(
                             record = %name, %server, %error,
                             "a name server is not responding"
@@ -103,10 +105,10 @@ impl Published {
                     Some(error) => format!("{server} does not answer ({error})"),
                     None => format!("{server} lacks the record"),
                 };
-                return Err(Failure::Dns(format!("after acme.dns-timeout, {lack} for {name}")));
+                return Err(AcmeError::Dns(format!("after acme.dns-timeout, {reason} for {name}")));
             }
             servers = lacking.into_iter().map(|(server, _)| server).collect();
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -127,12 +129,14 @@ impl Drop for Published {
 }
 
 impl Record {
-    async fn change(&self, action: Action) -> Result<(), Failure> {
+    async fn change(&self, action: Action) -> Result<(), AcmeError> {
         match self.settings.dns_program.clone() {
             Some(path) => {
-                let (name, value) = (self.name.clone(), self.value.clone());
-                let (_awaited, wanted) = program::while_wanted();
-                on_blocking_thread(move || program::run(&path, action, &name, &value, wanted)).await
+                let name = self.name.clone();
+                let value = self.value.clone();
+                let (_guard, is_wanted) = program::cancel_on_drop();
+                on_blocking_thread(move || program::run(&path, action, &name, &value, is_wanted))
+                    .await
             }
             None => update::send(self, action).await,
         }

@@ -1,3 +1,5 @@
+//! ACME errors, and the CA's problem documents.
+
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
@@ -12,10 +14,10 @@ use time::OffsetDateTime;
 use crate::certs::chain::ChainError;
 use crate::outgoing::trust::TrustError;
 
-/// Why an order failed. The variants are grouped by where somebody has to act: at the engines, on
-/// this machine, or at the authority.
+/// An error in an ACME order. The variants are grouped by where the fix is needed: in the engines,
+/// in the DNS, on this machine, or at the CA.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum AcmeError {
     // The engines.
     #[error(transparent)]
     Engine(#[from] keycore_client::Error),
@@ -37,7 +39,7 @@ pub(super) enum Failure {
     #[error("another proxy has taken the order over, or the site was changed")]
     ClaimLost,
     // The DNS.
-    #[error("dns-01: {}", plain(.0))]
+    #[error("dns-01: {}", sanitize(.0))]
     Dns(String),
     // This machine.
     #[error("acme.ca: {0}")]
@@ -48,36 +50,36 @@ pub(super) enum Failure {
     MacKey(String),
     #[error("an attempt was interrupted")]
     Interrupted,
-    // The authority.
-    #[error("{host} can't be reached: {reason}", reason = plain(&source.to_string()))]
+    // The CA.
+    #[error("{host} can't be reached: {reason}", reason = sanitize(&source.to_string()))]
     Unreachable { host: String, source: io::Error },
     #[error("{host} did not answer within {after:?}")]
-    Silent { host: String, after: Duration },
+    RequestTimeout { host: String, after: Duration },
     #[error(
         "refusing to contact the CA's address {}:{port}: it is not at the host and port of \
          acme.directory",
-        plain(host)
+        sanitize(host)
     )]
-    Elsewhere { host: String, port: u16 },
+    ForeignOrigin { host: String, port: u16 },
     #[error("the order did not complete within {0:?}")]
-    TooSlow(Duration),
+    AttemptTimeout(Duration),
     /// The directory could not be fetched at this time. All tasks that need it share the failure.
     #[error("{failure}")]
     Directory { failure: Arc<Self>, at: Instant },
     #[error("the CA responded: {problem}")]
     Refused { status: StatusCode, problem: Problem, retry_after: Option<Duration> },
-    /// A response without a problem document. It may come from a server in front of the authority,
-    /// which knows nothing of orders.
+    /// An error response without a problem document. It may come from a load balancer in front of
+    /// the CA, and so says nothing about the order.
     #[error("the CA responded: status {status}")]
-    Unexplained { status: StatusCode, retry_after: Option<Duration> },
-    /// A final state (RFC 8555, section 7.1.6).
+    HttpStatus { status: StatusCode, retry_after: Option<Duration> },
+    /// The order reached a final state without a certificate (RFC 8555, section 7.1.6).
     #[error("the CA ended the order: {0}")]
-    Ended(Problem),
-    #[error("the CA could not validate {name}: {problem}", name = plain(name))]
-    NotProven { name: String, problem: Problem },
+    OrderInvalid(Problem),
+    #[error("the CA could not validate {name}: {problem}", name = sanitize(name))]
+    ValidationFailed { name: String, problem: Problem },
     #[error(
         "the CA offers no {kind} challenge for {name}{}",
-        other_challenge(*.other), name = plain(name)
+        other_challenge(*.other), name = sanitize(name)
     )]
     NoSuchChallenge { name: String, kind: &'static str, other: Option<&'static str> },
     #[error("invalid response from the CA: {0}")]
@@ -87,23 +89,26 @@ pub(super) enum Failure {
     #[error("the issued certificate: {0}")]
     Certificates(hsm_certs::Error),
     #[error("the CA issued a certificate for a different key")]
-    OtherKey,
+    KeyMismatch,
     #[error("the issued certificate is not for {0}")]
-    OtherName(String),
+    NameMismatch(String),
     #[error(
         "the issued certificate is not valid now, but from {from} to {until}: check this \
          machine's clock"
     )]
-    NotNow { from: OffsetDateTime, until: OffsetDateTime },
-    #[error("the CA requires authorization for an identifier that was not ordered: {}", plain(.0))]
+    NotValidNow { from: OffsetDateTime, until: OffsetDateTime },
+    #[error(
+        "the CA requires authorization for an identifier that was not ordered: {}",
+        sanitize(.0)
+    )]
     NotOrdered(String),
 }
 
-impl Failure {
-    /// Returns how long the authority asks to wait before the next request.
+impl AcmeError {
+    /// Returns how long the CA asks to wait before the next request.
     pub(super) fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Refused { retry_after, .. } | Self::Unexplained { retry_after, .. } => {
+            Self::Refused { retry_after, .. } | Self::HttpStatus { retry_after, .. } => {
                 *retry_after
             }
             Self::Directory { failure, at } => {
@@ -113,42 +118,42 @@ impl Failure {
         }
     }
 
-    /// Whether the authority has decided against this order, so that only another order may
-    /// succeed. Overload, rate limits and responses without a reason decide nothing.
-    pub(super) fn spoils_the_order(&self) -> bool {
+    /// Whether this order can no longer succeed, so that a new one is needed. Overload, rate limits
+    /// and responses without a problem document don't count.
+    pub(super) fn is_fatal_for_order(&self) -> bool {
         match self {
             Self::Refused { status, problem, .. } => {
-                let passing = ["rateLimited", "serverInternal", "badNonce"];
-                may_be_final(*status) && !passing.iter().any(|kind| problem.is(kind))
+                let transient = ["rateLimited", "serverInternal", "badNonce"];
+                may_be_final(*status) && !transient.iter().any(|kind| problem.is(kind))
             }
-            Self::Ended(_)
-            | Self::NotProven { .. }
+            Self::OrderInvalid(_)
+            | Self::ValidationFailed { .. }
             | Self::NoSuchChallenge { .. }
             | Self::Malformed(_)
-            | Self::Elsewhere { .. }
+            | Self::ForeignOrigin { .. }
             | Self::Chain(_)
             | Self::Certificates(_)
             | Self::TooLarge(_)
-            | Self::OtherKey
-            | Self::OtherName(_)
+            | Self::KeyMismatch
+            | Self::NameMismatch(_)
             | Self::NotOrdered(_) => true,
-            // A certificate that is not valid yet can be fetched later, when the clock of this
-            // machine is right.
-            Self::NotNow { until, .. } => *until <= OffsetDateTime::now_utc(),
+            // A certificate that is not valid yet can be fetched again once this machine's clock is
+            // correct.
+            Self::NotValidNow { until, .. } => *until <= OffsetDateTime::now_utc(),
             _ => false,
         }
     }
 
-    /// Whether the order is to be given up if it fails like this several times in a row.
-    pub(super) fn is_of_no_use(&self) -> bool {
+    /// Whether the order should be abandoned after several such errors in a row.
+    pub(super) fn is_fatal_if_repeated(&self) -> bool {
         match self {
-            Self::TooSlow(_) => true,
-            Self::Unexplained { status, .. } => may_be_final(*status),
+            Self::AttemptTimeout(_) => true,
+            Self::HttpStatus { status, .. } => may_be_final(*status),
             _ => false,
         }
     }
 
-    /// Whether the authority refused the request with a problem of this kind.
+    /// Whether the CA refused the request with a problem of this kind.
     pub(super) fn is(&self, kind: &str) -> bool {
         matches!(self, Self::Refused { problem, .. } if problem.is(kind))
     }
@@ -163,7 +168,8 @@ fn other_challenge(other: Option<&str>) -> String {
     other.map(|kind| format!(", but {kind}: set acme.challenge = \"{kind}\"")).unwrap_or_default()
 }
 
-/// A problem document: why an authority refuses a request (RFC 8555, section 6.7; RFC 9457).
+/// A problem document, which explains why the CA rejected a request (RFC 8555, section 6.7; RFC
+/// 9457).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(super) struct Problem {
@@ -171,8 +177,8 @@ pub(super) struct Problem {
     kind: String,
     detail: String,
     subproblems: Vec<Subproblem>,
-    /// A page for people, if they have to do something, such as to agree to new terms (RFC 8555,
-    /// section 7.3.3).
+    /// The URL of a page for the operator, if an action such as accepting new terms is required
+    /// (RFC 8555, section 7.3.3).
     instance: String,
 }
 
@@ -185,17 +191,18 @@ struct Subproblem {
 /// The prefix of the types of ACME's problems.
 const NAMESPACE: &str = "urn:ietf:params:acme:error:";
 
-/// How many characters of an authority's text get into the log.
-const LONGEST: usize = 300;
+/// Maximum number of characters of remote text that are logged.
+const MAX_TEXT_LEN: usize = 300;
 
-/// Prepares text from another machine for the log: cuts it, and replaces characters that begin a
-/// new line or change the direction of text.
-fn plain(text: &str) -> String {
-    let odd = |c: char| {
+/// Sanitizes remote text for the log: truncates it, and replaces control characters, line
+/// separators and bidirectional overrides.
+fn sanitize(text: &str) -> String {
+    let is_unsafe = |c: char| {
         c.is_control()
-            || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+            || matches!(c, '\u{200e}' | '\u{200f}')
+            || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
     };
-    text.chars().map(|c| if odd(c) { ' ' } else { c }).take(LONGEST).collect()
+    text.chars().map(|c| if is_unsafe(c) { ' ' } else { c }).take(MAX_TEXT_LEN).collect()
 }
 
 impl Problem {
@@ -211,19 +218,19 @@ impl Problem {
 }
 
 impl fmt::Display for Problem {
-    /// Writes one line. The authority's text is cut, and has no control characters.
+    /// Writes one line, with the CA's text sanitized.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&plain(if self.detail.is_empty() { "no reason" } else { &self.detail }))?;
+        f.write_str(&sanitize(if self.detail.is_empty() { "no reason" } else { &self.detail }))?;
         for subproblem in
             self.subproblems.iter().take(3).filter(|subproblem| !subproblem.detail.is_empty())
         {
-            write!(f, "; {}", plain(&subproblem.detail))?;
+            write!(f, "; {}", sanitize(&subproblem.detail))?;
         }
         if self.is("userActionRequired") && !self.instance.is_empty() {
-            write!(f, "; see {}", plain(&self.instance))?;
+            write!(f, "; see {}", sanitize(&self.instance))?;
         }
         let kind = self.kind.strip_prefix(NAMESPACE).unwrap_or(&self.kind);
-        if kind.is_empty() { Ok(()) } else { write!(f, " ({})", plain(kind)) }
+        if kind.is_empty() { Ok(()) } else { write!(f, " ({})", sanitize(kind)) }
     }
 }
 
@@ -232,11 +239,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_the_authority_forge_no_lines() {
+    fn names_from_the_ca_cannot_forge_log_lines() {
         let name = format!("a\nERROR {}", "x".repeat(10_000));
-        let line = Failure::NotOrdered(name.clone()).to_string();
+        let line = AcmeError::NotOrdered(name.clone()).to_string();
         assert!(!line.contains('\n') && line.len() < 400, "{line}");
-        let line = Failure::NotProven { name, problem: Problem::default() }.to_string();
+        let line = AcmeError::ValidationFailed { name, problem: Problem::default() }.to_string();
         assert!(!line.contains('\n') && line.len() < 400, "{line}");
     }
 

@@ -1,4 +1,4 @@
-//! Requests to the authority: HTTP/1.1 over TLS, with a connection for each request, and limits on
+//! The HTTP client for the CA: HTTP/1.1 over TLS, with one connection per request, and limits on
 //! time and size.
 
 use std::io;
@@ -13,22 +13,22 @@ use http_body_util::Full;
 use rustls::ClientConfig;
 use tokio::time::timeout;
 
-use super::error::{Failure, Problem};
+use super::error::{AcmeError, Problem};
 use crate::config::AcmeUrl;
 use crate::outgoing::http_client;
 
 /// How long one request may take, from resolving the name to the end of the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Longest body of a response, in bytes: a certificate chain is some 10 KiB.
-const LONGEST: usize = 1024 * 1024;
+/// Maximum size of a response body, in bytes. A certificate chain takes about 10 KiB.
+const MAX_BODY_SIZE: usize = 1024 * 1024;
 
-/// Sends requests to one authority.
-pub(super) struct Https {
+/// Sends requests to one CA.
+pub(super) struct HttpsClient {
     tls: Arc<ClientConfig>,
-    /// The authority's directory. All requests go to its host and port.
+    /// The CA's directory. All requests go to its host and port.
     directory: AcmeUrl,
-    pub(super) patience: Duration,
+    pub(super) request_timeout: Duration,
 }
 
 /// A complete response.
@@ -38,35 +38,38 @@ pub(super) struct Reply {
     pub(super) body: Bytes,
 }
 
-impl Https {
+impl HttpsClient {
     /// Returns a client for the server of `directory` and no other. It trusts the anchors in the
     /// file `ca`, or the system's.
-    pub(super) fn new(ca: Option<&Path>, directory: &AcmeUrl) -> Result<Self, Failure> {
+    pub(super) fn new(ca: Option<&Path>, directory: &AcmeUrl) -> Result<Self, AcmeError> {
         Ok(Self {
             tls: http_client::trusting(ca)?,
             directory: directory.clone(),
-            patience: REQUEST_TIMEOUT,
+            request_timeout: REQUEST_TIMEOUT,
         })
     }
 
     /// Sends a request. A body is a JWS. Redirects are not followed.
     ///
-    /// URLs of another host or port than the directory's are refused. All other URLs come from the
-    /// authority, which could otherwise make the proxy connect to any server in its networks. RFC
-    /// 8555, section 10.4, describes the same danger for the authority.
+    /// URLs with a different host or port than the directory's are rejected. All other URLs come
+    /// from the CA, which could otherwise make the proxy connect to any server in the proxy's
+    /// network. RFC 8555, section 10.4, describes the same risk (SSRF) for the CA.
     pub(super) async fn request(
         &self,
         method: Method,
         url: &AcmeUrl,
         body: Option<Vec<u8>>,
-    ) -> Result<Reply, Failure> {
+    ) -> Result<Reply, AcmeError> {
         if !url.same_origin(&self.directory) {
-            return Err(Failure::Elsewhere { host: url.host().to_owned(), port: url.port() });
+            return Err(AcmeError::ForeignOrigin { host: url.host().to_owned(), port: url.port() });
         }
-        match timeout(self.patience, self.exchange(method, url, body)).await {
+        match timeout(self.request_timeout, self.exchange(method, url, body)).await {
             Ok(Ok(reply)) => Ok(reply),
-            Ok(Err(source)) => Err(Failure::Unreachable { host: url.host().to_owned(), source }),
-            Err(_) => Err(Failure::Silent { host: url.host().to_owned(), after: self.patience }),
+            Ok(Err(source)) => Err(AcmeError::Unreachable { host: url.host().to_owned(), source }),
+            Err(_) => Err(AcmeError::RequestTimeout {
+                host: url.host().to_owned(),
+                after: self.request_timeout,
+            }),
         }
     }
 
@@ -95,40 +98,43 @@ impl Https {
                 .insert(CONTENT_TYPE, HeaderValue::from_static("application/jose+json"));
         }
         let exchange =
-            http_client::exchange(Some(&self.tls), url.host(), url.port(), request, LONGEST);
+            http_client::exchange(Some(&self.tls), url.host(), url.port(), request, MAX_BODY_SIZE);
         let (parts, body) = exchange.await?.into_parts();
         Ok(Reply { status: parts.status, headers: parts.headers, body })
     }
 }
 
 impl Reply {
-    /// Returns a header field's value, if it is text.
-    pub(super) fn field(&self, name: &HeaderName) -> Option<&str> {
+    /// Returns a header's value, if it is text.
+    pub(super) fn header(&self, name: &HeaderName) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
 
-    /// Returns how long the authority asks to wait (RFC 9110, section 10.2.3).
+    /// Returns how long the CA asks to wait (RFC 9110, section 10.2.3).
     pub(super) fn retry_after(&self) -> Option<Duration> {
-        http_client::retry_after(self.field(&RETRY_AFTER)?)
+        http_client::retry_after(self.header(&RETRY_AFTER)?)
     }
 
-    /// Returns the response if it is a success, and otherwise the authority's problem.
-    pub(super) fn success(self) -> Result<Self, Failure> {
+    /// Returns the response if it is a success, and otherwise the CA's problem.
+    pub(super) fn success(self) -> Result<Self, AcmeError> {
         if self.status.is_success() {
             return Ok(self);
         }
-        let (status, retry_after) = (self.status, self.retry_after());
+        let status = self.status;
+        let retry_after = self.retry_after();
         Err(match serde_json::from_slice::<Problem>(&self.body) {
-            Ok(problem) if !problem.is_empty() => Failure::Refused { status, problem, retry_after },
-            _ => Failure::Unexplained { status, retry_after },
+            Ok(problem) if !problem.is_empty() => {
+                AcmeError::Refused { status, problem, retry_after }
+            }
+            _ => AcmeError::HttpStatus { status, retry_after },
         })
     }
 
     /// Parses the body as JSON of this type.
-    pub(super) fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, Failure> {
+    pub(super) fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, AcmeError> {
         serde_json::from_slice(&self.body).map_err(|error| {
             tracing::debug!(%error, "the authority's JSON");
-            Failure::Malformed("its JSON does not conform to RFC 8555")
+            AcmeError::Malformed("its JSON does not conform to RFC 8555")
         })
     }
 }

@@ -1,4 +1,4 @@
-//! One order, from its beginning to the certificate (RFC 8555, section 7.4).
+//! The order flow, from newOrder to the certificate (RFC 8555, section 7.4).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,25 +13,25 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::account::{Account, located};
+use super::account::{Account, location};
 use super::dns;
-use super::error::{Failure, Problem};
+use super::error::{AcmeError, Problem};
 use super::https::Reply;
 use super::{on_blocking_thread, random_fraction};
-use crate::challenges::{Answer, Challenges, Published, certificate, is_token};
+use crate::challenges::{Challenges, Published, ResponseGuard, certificate, is_token};
 use crate::config::{AcmeSettings, AcmeUrl, ChallengeKind};
-use crate::signing::{CertificateKeys, Signs};
+use crate::signing::{CertificateKeys, SignerAdapter};
 
-/// The first pause between two requests for the state of an order that the authority still
-/// processes. Each further pause is twice as long, up to [`LONGEST_LOOK`].
-const FIRST_LOOK: Duration = Duration::from_millis(500);
-const LONGEST_LOOK: Duration = Duration::from_secs(10);
+/// The initial interval for polling an order or authorization. It doubles each time, up to
+/// [`MAX_POLL_INTERVAL`].
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long the proxies of other machines may take to see an answer by TLS-ALPN-01.
-const SPREADING: Duration = Duration::from_millis(250);
+/// How long a published TLS-ALPN-01 response may take to reach the proxies on other machines.
+const PROPAGATION_DELAY: Duration = Duration::from_millis(250);
 
-/// Makes orders for these names, with an account and what it needs to answer challenges.
-pub(super) struct Orderer<'a> {
+/// Runs orders for one set of names.
+pub(super) struct OrderFlow<'a> {
     pub(super) account: &'a Account,
     pub(super) keys: &'a Arc<dyn CertificateKeys>,
     pub(super) challenges: &'a Arc<Challenges>,
@@ -42,7 +42,7 @@ pub(super) struct Orderer<'a> {
 #[derive(Debug, Deserialize)]
 struct Order {
     status: OrderStatus,
-    /// An order that has ended may lack the fields from here on.
+    /// An invalid order may lack the remaining fields.
     #[serde(default)]
     authorizations: Vec<AcmeUrl>,
     finalize: Option<AcmeUrl>,
@@ -97,8 +97,8 @@ struct Challenge {
     error: Option<Problem>,
 }
 
-/// A challenge that is to be answered.
-struct Proof<'a> {
+/// A challenge that has yet to be validated.
+struct PendingChallenge<'a> {
     authorization: &'a AcmeUrl,
     challenge: AcmeUrl,
     kind: ChallengeKind,
@@ -108,295 +108,312 @@ struct Proof<'a> {
     digest: [u8; 32],
 }
 
-impl Orderer<'_> {
-    /// Begins an order for the names, and returns its URL. `replaces` names the certificate that
-    /// the new one follows (RFC 9773, section 5).
-    pub(super) async fn begin(&self, replaces: Option<&str>) -> Result<AcmeUrl, Failure> {
+impl OrderFlow<'_> {
+    /// Creates an order for the names, and returns its URL. `replaces` identifies the certificate
+    /// that it renews (RFC 9773, section 5).
+    pub(super) async fn begin(&self, replaces: Option<&str>) -> Result<AcmeUrl, AcmeError> {
         let names = self.names.as_slice().iter();
         let identifiers: Vec<Value> =
             names.map(|name| json!({ "type": "dns", "value": name.to_string() })).collect();
-        let mut wanted = json!({ "identifiers": identifiers });
+        let mut payload = json!({ "identifiers": identifiers });
         let url = &self.account.directory.new_order;
         if let Some(replaces) = replaces {
-            wanted["replaces"] = replaces.into();
-            match self.account.send(url, &wanted).await {
-                // The authority does not know that certificate, or it was replaced already. Then
-                // the order is made without naming it.
+            payload["replaces"] = replaces.into();
+            match self.account.send(url, &payload).await {
+                // The CA does not know that certificate, or it was already replaced. Retry without
+                // `replaces`.
                 Err(failure)
                     if ["alreadyReplaced", "malformed", "unauthorized"]
                         .iter()
                         .any(|kind| failure.is(kind)) =>
                 {
                     tracing::debug!(error = %failure, "an order that replaces another");
-                    wanted.as_object_mut().and_then(|wanted| wanted.remove("replaces"));
+                    payload.as_object_mut().and_then(|payload| payload.remove("replaces"));
                 }
-                outcome => return located(&outcome?),
+                outcome => return location(&outcome?),
             }
         }
-        located(&self.account.send(url, &wanted).await?)
+        location(&self.account.send(url, &payload).await?)
     }
 
-    /// Follows an order to its end. Returns the certificate chain for this key, as the authority
-    /// sent it.
+    /// Drives an order to completion. Returns the certificate chain for this key, as the CA sent
+    /// it.
     pub(super) async fn fulfil(
         &self,
         url: &AcmeUrl,
         key: &PublicKeyReply,
-    ) -> Result<Bytes, Failure> {
-        let (mut order, _) = self.look_at(url).await?;
+    ) -> Result<Bytes, AcmeError> {
+        let (mut order, _) = self.fetch_order(url).await?;
         if order.authorizations.len() > self.names.as_slice().len() {
-            return Err(Failure::NotOrdered(format!(
+            return Err(AcmeError::NotOrdered(format!(
                 "{} authorizations",
                 order.authorizations.len()
             )));
         }
         if order.status == OrderStatus::Pending {
             let mut records = Vec::new();
-            let proven = self.prove_all(&order.authorizations, &mut records).await;
+            let authorized = self.authorize_all(&order.authorizations, &mut records).await;
             for record in records {
                 record.remove().await;
             }
-            proven?;
-            order = self.until(url, |status| status != OrderStatus::Pending).await?;
+            authorized?;
+            order = self.poll_until(url, |status| status != OrderStatus::Pending).await?;
         }
         if order.status == OrderStatus::Ready {
             self.finalize(url, &order, key).await?;
             let done = |status| matches!(status, OrderStatus::Valid | OrderStatus::Invalid);
-            order = self.until(url, done).await?;
+            order = self.poll_until(url, done).await?;
         } else if order.status == OrderStatus::Processing {
-            order = self.until(url, |status| status != OrderStatus::Processing).await?;
+            order = self.poll_until(url, |status| status != OrderStatus::Processing).await?;
         }
         match (order.status, &order.certificate) {
             (OrderStatus::Valid, Some(certificate)) => {
                 Ok(self.account.read(certificate).await?.body)
             }
             (OrderStatus::Valid, None) => {
-                Err(Failure::Malformed("the order is valid, and has no certificate"))
+                Err(AcmeError::Malformed("the order is valid, and has no certificate"))
             }
-            _ => Err(Failure::Ended(order.error.unwrap_or_default())),
+            _ => Err(AcmeError::OrderInvalid(order.error.unwrap_or_default())),
         }
     }
 
-    /// Asks for the certificate of an order whose names are proven.
+    /// Finalizes an order whose authorizations are valid.
     ///
-    /// RFC 8555, section 7.4, leaves it to the client whether a name is the common name as well.
-    /// Some authorities refuse a request without one, others may refuse one that has it.
+    /// RFC 8555, section 7.4, lets the client choose whether to repeat a name as the common name.
+    /// Some CAs reject a CSR without one, and others may reject a CSR that has one.
     async fn finalize(
         &self,
         url: &AcmeUrl,
         order: &Order,
         key: &PublicKeyReply,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AcmeError> {
         let common_name = self.names.common_name();
-        let can_do_without = common_name.is_some();
-        let mut outcome = self.request(order, key, common_name).await;
-        if can_do_without && outcome.as_ref().is_err_and(|failure| failure.is("badCSR")) {
-            outcome = self.request(order, key, None).await;
+        let has_common_name = common_name.is_some();
+        let mut outcome = self.submit_csr(order, key, common_name).await;
+        if has_common_name && outcome.as_ref().is_err_and(|failure| failure.is("badCSR")) {
+            outcome = self.submit_csr(order, key, None).await;
         }
         match outcome {
             // An earlier attempt may have sent this request already, without receiving the
             // response.
             Err(failure) if failure.is("orderNotReady") => {
-                let (order, _) = self.look_at(url).await?;
-                let waits = matches!(order.status, OrderStatus::Pending | OrderStatus::Ready);
-                if waits { Err(failure) } else { Ok(()) }
+                let (order, _) = self.fetch_order(url).await?;
+                let is_unfinalized =
+                    matches!(order.status, OrderStatus::Pending | OrderStatus::Ready);
+                if is_unfinalized { Err(failure) } else { Ok(()) }
             }
             outcome => outcome,
         }
     }
 
-    async fn request(
+    async fn submit_csr(
         &self,
         order: &Order,
         key: &PublicKeyReply,
         common_name: Option<SubjectText>,
-    ) -> Result<(), Failure> {
-        let missing = Failure::Malformed("the order has no finalize URL");
+    ) -> Result<(), AcmeError> {
+        let missing = AcmeError::Malformed("the order has no finalize URL");
         let url = order.finalize.as_ref().ok_or(missing)?;
-        let request = self.request_of(key, common_name).await?;
+        let request = self.csr(key, common_name).await?;
         let request = json!({ "csr": BASE64URL_NOPAD.encode(&request) });
         self.account.send(url, &request).await.map(drop)
     }
 
-    async fn look_at(&self, url: &AcmeUrl) -> Result<(Order, Reply), Failure> {
+    async fn fetch_order(&self, url: &AcmeUrl) -> Result<(Order, Reply), AcmeError> {
         let reply = self.account.read(url).await?;
         Ok((reply.json()?, reply))
     }
 
-    async fn until(
+    async fn poll_until(
         &self,
         url: &AcmeUrl,
         done: impl Fn(OrderStatus) -> bool,
-    ) -> Result<Order, Failure> {
-        let mut pause = FIRST_LOOK;
+    ) -> Result<Order, AcmeError> {
+        let mut pause = INITIAL_POLL_INTERVAL;
         loop {
-            let (order, reply) = self.look_at(url).await?;
+            let (order, reply) = self.fetch_order(url).await?;
             if done(order.status) {
                 return Ok(order);
             }
-            wait(&mut pause, &reply).await;
+            back_off(&mut pause, &reply).await;
         }
     }
 
-    /// Proves that the names belong to this proxy. Records in the DNS are all made first, so that
-    /// they spread side by side.
-    async fn prove_all(
+    /// Completes all authorizations. All DNS records are created first, so that they propagate
+    /// concurrently.
+    async fn authorize_all(
         &self,
         authorizations: &[AcmeUrl],
         records: &mut Vec<dns::Published>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AcmeError> {
         let mut by_dns = Vec::new();
         for url in authorizations {
-            let Some(proof) = self.proof_for(url).await? else { continue };
-            let (name, digest) = (&proof.name, proof.digest);
-            match proof.kind {
-                ChallengeKind::Http01 => self.validate(&proof).await?,
+            let Some(pending) = self.pending_challenge(url).await? else { continue };
+            let name = &pending.name;
+            let digest = pending.digest;
+            match pending.kind {
+                ChallengeKind::Http01 => self.validate(&pending).await?,
                 ChallengeKind::TlsAlpn01 => {
-                    let answer = self.answer_over_tls(name, digest).await?;
+                    let answer = self.respond_tls_alpn_01(name, digest).await?;
                     if answer.published.is_some() {
-                        sleep(SPREADING).await;
+                        sleep(PROPAGATION_DELAY).await;
                     }
-                    self.validate(&proof).await?;
+                    self.validate(&pending).await?;
                 }
                 ChallengeKind::Dns01 => {
                     records
                         .push(dns::Published::add(self.settings, self.keys, name, digest).await?);
-                    by_dns.push(proof);
+                    by_dns.push(pending);
                 }
             }
         }
         let deadline = Instant::now() + self.settings.dns_timeout;
         for record in &*records {
-            record.everywhere(deadline).await?;
+            record.wait_for_propagation(deadline).await?;
         }
-        for proof in &by_dns {
-            self.validate(proof).await?;
+        for pending in &by_dns {
+            self.validate(pending).await?;
         }
         Ok(())
     }
 
-    /// Reads what the authority wants to see of one name; `None` if that is proven already.
-    async fn proof_for<'a>(&self, url: &'a AcmeUrl) -> Result<Option<Proof<'a>>, Failure> {
+    /// Fetches an authorization and selects its challenge; `None` if it is already valid.
+    async fn pending_challenge<'a>(
+        &self,
+        url: &'a AcmeUrl,
+    ) -> Result<Option<PendingChallenge<'a>>, AcmeError> {
         let authorization: Authorization = self.account.read(url).await?.json()?;
         let Identifier { kind, value: name } = authorization.identifier;
-        let whole = if authorization.wildcard { format!("*.{name}") } else { name.clone() };
-        let is_ordered =
-            self.names.as_slice().iter().any(|of| of.to_string().eq_ignore_ascii_case(&whole));
+        let full_name = if authorization.wildcard { format!("*.{name}") } else { name.clone() };
+        let is_ordered = self
+            .names
+            .as_slice()
+            .iter()
+            .any(|ordered| ordered.to_string().eq_ignore_ascii_case(&full_name));
         if kind != "dns" || !is_ordered {
-            return Err(Failure::NotOrdered(format!("{kind} {whole}")));
+            return Err(AcmeError::NotOrdered(format!("{kind} {full_name}")));
         }
         match authorization.status {
             AuthorizationStatus::Valid => return Ok(None),
-            AuthorizationStatus::Invalid => return Err(not_proven(name, authorization.challenges)),
+            AuthorizationStatus::Invalid => {
+                return Err(validation_error(name, authorization.challenges));
+            }
             AuthorizationStatus::Pending => {}
         }
         let kind =
-            if whole.starts_with('*') { ChallengeKind::Dns01 } else { self.settings.challenge };
+            if full_name.starts_with('*') { ChallengeKind::Dns01 } else { self.settings.challenge };
         let offered = |kind: ChallengeKind| {
             authorization.challenges.iter().find(|challenge| challenge.kind == kind.name())
         };
         let Some(challenge) = offered(kind) else {
             let mut others = [ChallengeKind::TlsAlpn01, ChallengeKind::Http01].into_iter();
             let other = others.find(|other| offered(*other).is_some()).map(ChallengeKind::name);
-            return Err(Failure::NoSuchChallenge { name, kind: kind.name(), other });
+            return Err(AcmeError::NoSuchChallenge { name, kind: kind.name(), other });
         };
-        let address = challenge.url.as_ref().and_then(|url| url.parse::<AcmeUrl>().ok());
-        let address = address.ok_or(Failure::Malformed("a challenge has no https:// address"))?;
+        let challenge_url = challenge.url.as_ref().and_then(|url| url.parse::<AcmeUrl>().ok());
+        let challenge_url =
+            challenge_url.ok_or(AcmeError::Malformed("a challenge has no https:// address"))?;
         let token = challenge.token.as_ref().filter(|token| is_token(token));
-        let token =
-            token.ok_or(Failure::Malformed("a challenge's token is not 22 to 128 of base64url"))?;
+        let token = token
+            .ok_or(AcmeError::Malformed("a challenge's token is not 22 to 128 of base64url"))?;
         let key_authorization = format!("{token}.{}", self.account.key.thumbprint);
         let hash =
             aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, key_authorization.as_bytes());
         let mut digest = [0; 32];
         digest.copy_from_slice(hash.as_ref());
-        Ok(Some(Proof {
+        Ok(Some(PendingChallenge {
             authorization: url,
-            challenge: address,
+            challenge: challenge_url,
             kind,
-            name: whole.trim_start_matches("*.").to_ascii_lowercase(),
+            name: full_name.trim_start_matches("*.").to_ascii_lowercase(),
             digest,
         }))
     }
 
-    /// Tells the authority that the answer is in place, and waits for its verdict.
-    async fn validate(&self, proof: &Proof<'_>) -> Result<(), Failure> {
-        self.account.send(&proof.challenge, &json!({})).await?;
-        let mut pause = FIRST_LOOK;
+    /// Notifies the CA that the challenge response is ready, and waits for the result.
+    async fn validate(&self, pending: &PendingChallenge<'_>) -> Result<(), AcmeError> {
+        self.account.send(&pending.challenge, &json!({})).await?;
+        let mut pause = INITIAL_POLL_INTERVAL;
         loop {
-            let reply = self.account.read(proof.authorization).await?;
+            let reply = self.account.read(pending.authorization).await?;
             let authorization: Authorization = reply.json()?;
             match authorization.status {
                 AuthorizationStatus::Valid => return Ok(()),
                 AuthorizationStatus::Invalid => {
-                    return Err(not_proven(proof.name.clone(), authorization.challenges));
+                    return Err(validation_error(pending.name.clone(), authorization.challenges));
                 }
-                AuthorizationStatus::Pending => wait(&mut pause, &reply).await,
+                AuthorizationStatus::Pending => back_off(&mut pause, &reply).await,
             }
         }
     }
 
-    /// Lets workers answer a challenge by TLS-ALPN-01. The key for it is in the engines and is
-    /// deleted with this order, or at the latest with the session.
-    async fn answer_over_tls(
+    /// Sets up the response to a TLS-ALPN-01 challenge. Its key is in the engines, and is deleted
+    /// when the result is dropped, or at the latest when the session ends.
+    async fn respond_tls_alpn_01(
         &self,
         name: &str,
         digest: [u8; 32],
-    ) -> Result<ChallengeAnswer, Failure> {
+    ) -> Result<ChallengeAnswer, AcmeError> {
         let name: DnsName = name.parse().map_err(hsm_certs::Error::from)?;
-        let (keys, challenges) = (Arc::clone(self.keys), Arc::clone(self.challenges));
+        let keys = Arc::clone(self.keys);
+        let challenges = Arc::clone(self.challenges);
         on_blocking_thread(move || {
-            let key = certificate::make_key(&*keys).ok_or(Failure::Interrupted)??;
-            let ends = KeyEnds { keys: Arc::clone(&keys), key: key.info.id };
+            let key = certificate::make_key(&*keys).ok_or(AcmeError::Interrupted)??;
+            let key_guard = KeyGuard { keys: Arc::clone(&keys), key: key.info.id };
             let certified = certificate::make(&*keys, &key, &name, digest)?;
-            let answer = challenges
-                .answer(name.as_str(), certified)
-                .map_err(|error| Failure::Trust(crate::outgoing::trust::TrustError::Tls(error)))?;
+            let answer = challenges.register(name.as_str(), certified).map_err(|error| {
+                AcmeError::Trust(crate::outgoing::trust::TrustError::Tls(error))
+            })?;
             let published = challenges.publish(name.as_str(), digest);
-            Ok(ChallengeAnswer { _answer: answer, published, _key: ends })
+            Ok(ChallengeAnswer { _answer: answer, published, _key: key_guard })
         })
         .await
     }
 
-    /// Returns the certification request for the names, in DER, signed by an engine.
-    async fn request_of(
+    /// Returns the CSR for the names, in DER, signed by an engine.
+    async fn csr(
         &self,
         key: &PublicKeyReply,
         common_name: Option<SubjectText>,
-    ) -> Result<Vec<u8>, Failure> {
-        let (keys, key, names) = (Arc::clone(self.keys), key.clone(), self.names.clone());
+    ) -> Result<Vec<u8>, AcmeError> {
+        let keys = Arc::clone(self.keys);
+        let key = key.clone();
+        let names = self.names.clone();
         on_blocking_thread(move || {
-            let signs = Signs(&*keys);
+            let signer = SignerAdapter(&*keys);
             let subject = Subject { common_name, organization: None };
-            let pem = hsm_certs::request(&RemoteKey::new(key, &signs)?, &subject, &names)?;
+            let pem = hsm_certs::request(&RemoteKey::new(key, &signer)?, &subject, &names)?;
             let der = CertificateSigningRequestDer::from_pem_slice(pem.as_bytes());
-            der.map(|der| der.to_vec()).map_err(|_| Failure::Malformed("the certification request"))
+            der.map(|der| der.to_vec())
+                .map_err(|_| AcmeError::Malformed("the certification request"))
         })
         .await
     }
 }
 
-fn not_proven(name: String, challenges: Vec<Challenge>) -> Failure {
+fn validation_error(name: String, challenges: Vec<Challenge>) -> AcmeError {
     let mut errors = challenges.into_iter().filter_map(|challenge| challenge.error);
-    Failure::NotProven { name, problem: errors.next().unwrap_or_default() }
+    AcmeError::ValidationFailed { name, problem: errors.next().unwrap_or_default() }
 }
 
-/// The answer to a challenge. The fields are dropped in this order: first the answer, then its key.
+/// Keeps a TLS-ALPN-01 response active. The field order matters: the response must be dropped
+/// before its key.
 struct ChallengeAnswer {
-    _answer: Answer,
+    _answer: ResponseGuard,
     published: Option<Published>,
-    _key: KeyEnds,
+    _key: KeyGuard,
 }
 
-/// Deletes a session's key when dropped.
-struct KeyEnds {
+/// Deletes a session key when dropped.
+struct KeyGuard {
     keys: Arc<dyn CertificateKeys>,
     key: KeyId,
 }
 
-impl Drop for KeyEnds {
+impl Drop for KeyGuard {
     fn drop(&mut self) {
-        let (keys, key) = (Arc::clone(&self.keys), self.key);
+        let keys = Arc::clone(&self.keys);
+        let key = self.key;
         let delete = move || {
             if let Err(error) = keys.delete(key) {
                 // The key is deleted with its session anyway.
@@ -410,10 +427,10 @@ impl Drop for KeyEnds {
     }
 }
 
-/// Waits for `pause`, or longer if the authority asks for it. Then doubles `pause` for the next
+/// Waits for `pause`, or longer if the CA asks for it. Then doubles `pause` for the next
 /// time.
-async fn wait(pause: &mut Duration, reply: &Reply) {
-    let asked = reply.retry_after().unwrap_or_default().min(Duration::from_secs(60));
-    sleep(asked.max(pause.mul_f64(0.75 + random_fraction() / 2.0))).await;
-    *pause = (*pause * 2).min(LONGEST_LOOK);
+async fn back_off(pause: &mut Duration, reply: &Reply) {
+    let retry_after = reply.retry_after().unwrap_or_default().min(Duration::from_secs(60));
+    sleep(retry_after.max(pause.mul_f64(0.75 + random_fraction() / 2.0))).await;
+    *pause = (*pause * 2).min(MAX_POLL_INTERVAL);
 }

@@ -1,30 +1,30 @@
-//! Where a site's certificate and the progress of its order are kept.
+//! Storage for a site's certificate and the progress of its order.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use super::cluster::Claim;
-use super::error::Failure;
+use super::error::AcmeError;
 use super::state::{Progress, SiteFiles};
 use crate::certs::chain::Chain;
 
-/// All methods block.
+/// Files in the state directory, or an object in the cluster. All methods block.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum Storage {
     Files(SiteFiles),
     Cluster(Arc<Claim>),
 }
 
-impl Place {
+impl Storage {
     pub(super) fn certificate(&self) -> Option<Chain> {
         match self {
             Self::Files(files) => Chain::load(&files.certificate).ok(),
-            Self::Cluster(claim) => chain_of(&claim.read()?.0).ok(),
+            Self::Cluster(claim) => parse_chain(&claim.read()?.0).ok(),
         }
     }
 
-    /// Replaces the certificate by these, which are in DER.
-    pub(super) fn install(&self, certificates: Vec<Vec<u8>>) -> Result<(), Failure> {
+    /// Replaces the certificate chain with these DER certificates.
+    pub(super) fn install(&self, certificates: Vec<Vec<u8>>) -> Result<(), AcmeError> {
         match self {
             Self::Files(files) => {
                 let pem = certificates.iter().map(|der| hsm_certs::to_pem("CERTIFICATE", der));
@@ -36,17 +36,17 @@ impl Place {
         }
     }
 
-    /// Begins anew if there is no progress for the purpose `of`.
-    pub(super) fn read(&self, of: &str) -> Progress {
+    /// Returns the stored progress, or a fresh one if it has a different `purpose`.
+    pub(super) fn read(&self, purpose: &str) -> Progress {
         match self {
-            Self::Files(files) => files.read(of),
+            Self::Files(files) => files.read(purpose),
             Self::Cluster(claim) => {
-                Progress::parse(&claim.read().unwrap_or_default().1.progress, of)
+                Progress::parse(&claim.read().unwrap_or_default().1.progress, purpose)
             }
         }
     }
 
-    pub(super) fn write(&self, progress: &Progress) -> Result<(), Failure> {
+    pub(super) fn write(&self, progress: &Progress) -> Result<(), AcmeError> {
         match self {
             Self::Files(files) => files.write(progress),
             Self::Cluster(claim) => claim.change(|_, renewal| renewal.progress = progress.bytes()),
@@ -55,9 +55,12 @@ impl Place {
 }
 
 /// Parses certificates in DER.
-pub(super) fn chain_of(certificates: &[Vec<u8>]) -> Result<Chain, Failure> {
+pub(super) fn parse_chain(certificates: &[Vec<u8>]) -> Result<Chain, AcmeError> {
     if certificates.is_empty() {
-        return Err(Failure::Malformed("it has no certificate"));
+        return Err(AcmeError::Malformed("it has no certificate"));
     }
-    Ok(Chain::of(certificates.iter().cloned().map(Into::into).collect(), Path::new("its chain"))?)
+    Ok(Chain::from_der(
+        certificates.iter().cloned().map(Into::into).collect(),
+        Path::new("its chain"),
+    )?)
 }

@@ -1,5 +1,5 @@
-//! Tests with an authority in this process, for what Debian's pebble does not offer: advice on
-//! renewal, and refusals with a time for the next attempt.
+//! Tests against an in-process CA, for what Debian's pebble lacks: renewal information (ARI), and
+//! errors with `Retry-After`.
 
 mod fixture;
 mod hostile;
@@ -13,49 +13,50 @@ use std::time::Duration;
 
 use time::macros::datetime;
 
-use mock_ca::{Answer, Authority, Honest};
+use mock_ca::{CaResponse, GoodCa, MockCa};
 
 use super::directory::Directory;
-use super::https::Https;
+use super::https::HttpsClient;
 use super::renewal::{Advice, Window, certificate_id};
 use crate::certs::chain::Chain;
 
-/// A directory with advice on renewal.
-fn directory(base: &str) -> Answer {
-    let mut directory = Honest::directory(base);
+/// A directory that offers renewal information.
+fn directory(base: &str) -> CaResponse {
+    let mut directory = GoodCa::directory(base);
     directory["renewalInfo"] = format!("{base}/renewal/").into();
-    Answer::json(&directory)
+    CaResponse::json(&directory)
 }
 
 #[tokio::test]
-async fn an_authority_is_asked_when_to_renew_and_for_how_long_that_holds() {
-    let authority = Authority::start(|asked| match &*asked.path {
-        "/directory" => directory(&asked.base),
-        "/renewal/aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE" => Answer::new(200, r#"{"suggestedWindow":{"start":"2026-01-02T04:00:00Z","end":"2026-01-03T04:00:00Z"},"explanationURL":"https://x/why"}"#)
+async fn renewal_info_is_fetched_with_its_retry_after() {
+    let authority = MockCa::start(|request| match &*request.path {
+        "/directory" => directory(&request.base),
+        "/renewal/aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE" => CaResponse::new(200, r#"{"suggestedWindow":{"start":"2026-01-02T04:00:00Z","end":"2026-01-03T04:00:00Z"},"explanationURL":"https://x/why"}"#)
             .with("retry-after", "7200"),
-        _ => Answer::problem(429, "rateLimited", "too many").with("retry-after", "90"),
+        _ => CaResponse::problem(429, "rateLimited", "too many").with("retry-after", "90"),
     })
     .await;
     let https = authority.https();
     let found = Directory::fetch(&https, &authority.directory()).await.unwrap();
-    let asked = Window::ask(&https, &found, "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE").await.unwrap();
-    let Advice { window, holds, explanation } = asked.unwrap();
+    let advice =
+        Window::fetch(&https, &found, "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE").await.unwrap();
+    let Advice { window, ttl, explanation } = advice.unwrap();
     let latest = datetime!(2027-01-01 00:00 UTC);
     assert_eq!(window.at(0.0, latest), datetime!(2026-01-02 04:00 UTC));
     assert_eq!(window.at(0.5, latest), datetime!(2026-01-02 16:00 UTC));
-    assert_eq!(holds, Duration::from_secs(7200));
+    assert_eq!(ttl, Duration::from_secs(7200));
     assert_eq!(explanation.as_deref(), Some("https://x/why"));
 
-    let refused = Window::ask(&https, &found, "unknown").await.unwrap_err();
-    assert!(refused.is("rateLimited") && !refused.spoils_the_order(), "{refused}");
+    let refused = Window::fetch(&https, &found, "unknown").await.unwrap_err();
+    assert!(refused.is("rateLimited") && !refused.is_fatal_for_order(), "{refused}");
     assert_eq!(refused.retry_after(), Some(Duration::from_secs(90)));
 }
 
 #[tokio::test]
-async fn an_authority_that_nobody_vouches_for_is_asked_nothing() {
-    let authority = Authority::start(|asked| directory(&asked.base)).await;
-    let other = Authority::start(|asked| directory(&asked.base)).await;
-    let https = Https::new(Some(&other.ca()), &authority.directory()).unwrap();
+async fn untrusted_ca_is_rejected() {
+    let authority = MockCa::start(|request| directory(&request.base)).await;
+    let other = MockCa::start(|request| directory(&request.base)).await;
+    let https = HttpsClient::new(Some(&other.ca()), &authority.directory()).unwrap();
     let error = Directory::fetch(&https, &authority.directory()).await.unwrap_err().to_string();
     assert!(
         error.contains("localhost can't be reached") && error.contains("certificate"),
@@ -64,7 +65,7 @@ async fn an_authority_that_nobody_vouches_for_is_asked_nothing() {
 }
 
 #[test]
-fn a_certificate_is_called_as_in_the_rfc() {
+fn certificate_id_matches_the_rfc_example() {
     // RFC 9773, section 4.1.
     let issuer_key = rcgen::KeyPair::generate().unwrap();
     let mut issuer = rcgen::CertificateParams::default();
@@ -76,9 +77,9 @@ fn a_certificate_is_called_as_in_the_rfc() {
     parameters.serial_number =
         Some(rcgen::SerialNumber::from_slice(&[0x00, 0x87, 0x65, 0x43, 0x21]));
     parameters.use_authority_key_identifier_extension = true;
-    let made = parameters.signed_by(&rcgen::KeyPair::generate().unwrap(), &issuer).unwrap();
+    let certificate = parameters.signed_by(&rcgen::KeyPair::generate().unwrap(), &issuer).unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), made.pem()).unwrap();
+    std::fs::write(file.path(), certificate.pem()).unwrap();
     let chain = Chain::load(file.path()).unwrap();
     assert_eq!(certificate_id(&chain).as_deref(), Some("aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE"));
 }

@@ -1,4 +1,4 @@
-//! Warnings of `hsm-proxy check` about certificates that are to be ordered.
+//! The warnings of `hsm-proxy check` about ACME.
 
 use std::io;
 use std::path::Path;
@@ -7,16 +7,16 @@ use rustix::fs::{Access, access};
 
 use super::account::AccountKey;
 use super::directory::Directory;
-use super::error::Failure;
-use super::https::Https;
+use super::error::AcmeError;
+use super::https::HttpsClient;
 use super::site::AcmeSite;
 use crate::certs::chain::Chain;
 use crate::config::{AcmeSettings, Config};
 use crate::signing::CertificateKeys;
 
-/// Returns what may keep certificates from being issued, one line each: missing settings, or an
-/// authority that can't be reached. Blocks.
-pub(crate) fn doubts(config: &Config) -> Vec<String> {
+/// Returns one line for each problem that may prevent issuance, such as a missing setting or an
+/// unreachable CA. Blocks.
+pub(crate) fn config_warnings(config: &Config) -> Vec<String> {
     let mut hosts = config
         .sites
         .iter()
@@ -27,17 +27,17 @@ pub(crate) fn doubts(config: &Config) -> Vec<String> {
         return Vec::new();
     }
     let settings = &config.acme;
-    let mut doubts = Vec::new();
-    // An authority with its own trust anchors is a private one, which may certify any name.
+    let mut warnings = Vec::new();
+    // A CA with its own trust anchors is private, and may certify any name.
     if settings.ca.is_none()
         && let Some(host) = hosts.find(|host| !host.is_any() && !is_public(host.as_str()))
     {
-        doubts.push(format!(
+        warnings.push(format!(
             "acme: public CAs do not issue certificates for {host}: it is not a public DNS name"
         ));
     }
     if settings.eab_kid.is_some() && settings.contact.is_empty() {
-        doubts.push(
+        warnings.push(
             "acme.contact is empty: some CAs with external account binding reject an account \
              without a contact, which uses up the EAB key; set contact = \
              [\"mailto:operator@example.org\"]"
@@ -47,25 +47,25 @@ pub(crate) fn doubts(config: &Config) -> Vec<String> {
     if let Some(path) = &settings.dns_program
         && let Err(error) = access(path, Access::EXEC_OK)
     {
-        doubts.push(format!("acme.dns-program: {} can't be run: {error}", path.display()));
+        warnings.push(format!("acme.dns-program: {} can't be run: {error}", path.display()));
     }
     if config.sites.iter().any(|site| site.cert.is_acme())
         && let Some(reason) = unwritable(&settings.state_dir)
     {
-        doubts.push(format!("acme.state-dir: nothing can be ordered: {reason}"));
+        warnings.push(format!("acme.state-dir: nothing can be ordered: {reason}"));
     }
     match probe(settings) {
         Ok(directory) if directory.meta.external_account_required && settings.eab_kid.is_none() => {
             let host = settings.directory.host();
-            doubts.push(format!(
+            warnings.push(format!(
                 "acme.eab-kid is missing: {host} requires external account binding; get an \
                  eab-kid and a key from the CA"
             ));
         }
         Ok(_) => {}
-        Err(reason) => doubts.push(format!("acme.directory: {reason}")),
+        Err(reason) => warnings.push(format!("acme.directory: {reason}")),
     }
-    doubts
+    warnings
 }
 
 /// Returns warnings about account and site keys that may exist outside the engines. Blocks.
@@ -83,7 +83,7 @@ fn check_keys(
     config: &Config,
     keys: &dyn CertificateKeys,
     warnings: &mut Vec<String>,
-) -> Result<(), Failure> {
+) -> Result<(), AcmeError> {
     let settings = &config.acme;
     if keys.find(&settings.account_key)?.is_some_and(|key| !key.info.is_confined()) {
         warnings.push(AccountKey::unconfined_warning(&settings.account_key));
@@ -94,7 +94,7 @@ fn check_keys(
         if let Some(key) = keys.find(&site.key_label(settings)?)?
             && !key.info.is_confined()
         {
-            let failure = Failure::UnconfinedKey { label: key.info.label, id: key.info.id };
+            let failure = AcmeError::UnconfinedKey { label: key.info.label, id: key.info.id };
             warnings.push(format!("acme: {}: {failure}", site.name));
         }
         if let Ok(chain) = Chain::load(&file)
@@ -110,7 +110,7 @@ fn check_keys(
     Ok(())
 }
 
-/// Whether a public authority may certify the name. None certifies names with underscores, single
+/// Whether a public CA may certify the name. None certifies names with underscores, single
 /// words, or names that are reserved for private networks (RFC 6761, RFC 6762, RFC 8375) or
 /// commonly used there.
 fn is_public(host: &str) -> bool {
@@ -131,24 +131,25 @@ fn is_public(host: &str) -> bool {
     !host.contains('_') && last.is_some_and(|last| !PRIVATE.contains(&last))
 }
 
-/// Returns why no file can be written in this directory. Makes the directory if it does not exist.
+/// Returns why files can't be written in this directory. If it does not exist yet, checks its
+/// nearest existing ancestor.
 fn unwritable(directory: &Path) -> Option<String> {
     let here = Path::new(".");
-    let there = directory.ancestors().find(|path| path.exists()).unwrap_or(here);
+    let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(here);
     let needed = Access::WRITE_OK | Access::EXEC_OK;
-    let error = if there.is_dir() {
-        access(there, needed).err()?.into()
+    let error = if existing.is_dir() {
+        access(existing, needed).err()?.into()
     } else {
         io::Error::from(io::ErrorKind::NotADirectory)
     };
-    Some(format!("{} can't be written to: {error}", there.display()))
+    Some(format!("{} can't be written to: {error}", existing.display()))
 }
 
-/// Fetches the authority's directory, or says in one line why that fails.
+/// Fetches the CA's directory. The error is a one-line description.
 fn probe(settings: &AcmeSettings) -> Result<Directory, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let fetched = runtime.map_err(|error| error.to_string())?.block_on(async {
-        let https = Https::new(settings.ca.as_deref(), &settings.directory)?;
+        let https = HttpsClient::new(settings.ca.as_deref(), &settings.directory)?;
         Directory::fetch(&https, &settings.directory).await
     });
     fetched.map_err(|error| error.to_string())
@@ -159,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_ones_own_network_are_told_from_public_ones() {
+    fn private_names_are_distinguished_from_public_ones() {
         for host in ["example.org", "www.example.co.uk", "xn--bcher-kva.example"] {
             assert!(is_public(host), "{host}");
         }
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_can_be_made_below_one_that_is_there() {
+    fn missing_directory_is_checked_through_its_ancestor() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("file"), "").unwrap();
         assert_eq!(unwritable(&directory.path().join("new/acme")), None);

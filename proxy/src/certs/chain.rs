@@ -16,7 +16,7 @@ use crate::certs::health::Validity;
 use crate::config::HostPattern;
 use crate::signing::keys::spki_sha256;
 
-/// A certificate chain from a PEM file, the site's own certificate first.
+/// A certificate chain from a PEM file, leaf first.
 #[derive(Debug, Clone)]
 pub struct Chain {
     certificates: Vec<CertificateDer<'static>>,
@@ -43,7 +43,7 @@ pub enum ChainError {
     NotPem {
         /// The file.
         path: PathBuf,
-        /// What is in the file instead, and how to convert it.
+        /// Describes the actual content, and how to convert it.
         source: PemError,
     },
     /// The file is empty.
@@ -52,7 +52,7 @@ pub enum ChainError {
         /// The file.
         path: PathBuf,
     },
-    /// There is a private key in it, where none must be.
+    /// The file contains a private key.
     #[error(
         "{} holds a private key: give the proxy the certificates only, import the key into the \
          engine \
@@ -67,7 +67,7 @@ pub enum ChainError {
     Malformed {
         /// The file.
         path: PathBuf,
-        /// Which certificate, from 1.
+        /// The certificate's position in the file, starting at 1.
         number: usize,
         /// The cause, in one line.
         reason: String,
@@ -75,37 +75,37 @@ pub enum ChainError {
 }
 
 impl Chain {
-    /// Reads a PEM file: certificates, the site's own first.
+    /// Reads a PEM file of certificates, leaf first.
     ///
     /// # Errors
     ///
     /// [`ChainError`], with the file.
     pub fn load(path: &Path) -> Result<Self, ChainError> {
-        // Wiped when dropped, in case there is a key in it after all.
+        // Zeroized on drop, in case the file contains a private key.
         let pem = keycore_files::read_secret(path, MAX_CERTIFICATE_FILE)
             .map_err(|source| ChainError::Unreadable { path: path.to_owned(), source })?;
-        Self::of(certificates_in(&pem, path)?, path)
+        Self::from_der(parse_pem(&pem, path)?, path)
     }
 
-    /// The chain of these certificates, at least one; `path` is for messages.
-    pub(crate) fn of(
+    /// Parses a non-empty list of certificates. `path` is used in error messages.
+    pub(crate) fn from_der(
         certificates: Vec<CertificateDer<'static>>,
         path: &Path,
     ) -> Result<Self, ChainError> {
-        let malformed = |at: usize, reason: String| ChainError::Malformed {
+        let malformed = |index: usize, reason: String| ChainError::Malformed {
             path: path.to_owned(),
-            number: at + 1,
+            number: index + 1,
             reason,
         };
-        let leaf = &certificates[0]; // `certificates_in` finds at least one
-        for (at, certificate) in certificates.iter().enumerate().skip(1) {
-            parse(certificate).map_err(|reason| malformed(at, reason))?;
+        let leaf = &certificates[0]; // `parse_pem` finds at least one
+        for (index, certificate) in certificates.iter().enumerate().skip(1) {
+            parse(certificate).map_err(|reason| malformed(index, reason))?;
         }
         let parsed = parse(leaf).map_err(|reason| malformed(0, reason))?;
         let spki = SubjectPublicKeyInfoDer::from(parsed.public_key().raw.to_vec());
         let validity = parsed.validity();
-        let (not_before, not_after) =
-            (validity.not_before.to_datetime(), validity.not_after.to_datetime());
+        let not_before = validity.not_before.to_datetime();
+        let not_after = validity.not_after.to_datetime();
         let names = names(&parsed);
         Ok(Self { spki, not_before, not_after, names, certificates })
     }
@@ -115,27 +115,27 @@ impl Chain {
         &self.certificates
     }
 
-    /// The site's own certificate.
+    /// The leaf certificate.
     pub fn leaf(&self) -> &CertificateDer<'static> {
-        &self.certificates[0] // `certificates_in` finds at least one
+        &self.certificates[0] // `parse_pem` finds at least one
     }
 
-    /// The public key of the site's own certificate.
+    /// The public key of the leaf certificate.
     pub fn spki(&self) -> &SubjectPublicKeyInfoDer<'static> {
         &self.spki
     }
 
-    /// Returns the engines' name for the key of the site's own certificate.
+    /// Returns the SHA-256 of the leaf's public key, by which the engines identify the key.
     pub fn spki_sha256(&self) -> SpkiSha256 {
         spki_sha256(&self.spki)
     }
 
-    /// When the site's own certificate begins to be valid.
+    /// When the leaf certificate becomes valid.
     pub fn not_before(&self) -> OffsetDateTime {
         self.not_before
     }
 
-    /// When the site's own certificate expires.
+    /// When the leaf certificate expires.
     pub fn not_after(&self) -> OffsetDateTime {
         self.not_after
     }
@@ -144,25 +144,24 @@ impl Chain {
         Validity { not_before: self.not_before, not_after: self.not_after }
     }
 
-    /// The names of the site's own certificate: DNS names in lower case, and IP addresses as text.
+    /// The leaf's alternative names: DNS names in lower case, and IP addresses as text.
     pub fn names(&self) -> &[Box<str>] {
         &self.names
     }
 
-    /// Whether the certificate is valid for all names that `host` stands for (RFC 6125, section
-    /// 6.4.3).
+    /// Whether the certificate covers every name that `host` matches (RFC 6125, section 6.4.3).
     pub fn covers(&self, host: &HostPattern) -> bool {
-        cover(&self.names, host)
+        names_cover(&self.names, host)
     }
 }
 
-/// Reads the certificates of a PEM file, of which there is at least one.
+/// Extracts the certificates from a PEM file. The result is never empty.
 ///
 /// # Errors
 ///
-/// [`ChainError`]; also if a private key is among them, in whatever form.
-fn certificates_in(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, ChainError> {
-    let refused = |source: PemError| match &source {
+/// [`ChainError`], including when the file contains a private key in any format.
+fn parse_pem(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, ChainError> {
+    let to_error = |source: PemError| match &source {
         PemError::Foreign { found: Foreign::Empty, .. } => {
             ChainError::Empty { path: path.to_owned() }
         }
@@ -171,7 +170,7 @@ fn certificates_in(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static
         _ if source.is_private_key() => ChainError::PrivateKey { path: path.to_owned() },
         _ => ChainError::NotPem { path: path.to_owned(), source },
     };
-    let blocks = pem_blocks(pem).map_err(refused)?;
+    let blocks = pem_blocks(pem).map_err(to_error)?;
     if blocks.iter().any(|block| block.kind() == Kind::PrivateKey) {
         return Err(ChainError::PrivateKey { path: path.to_owned() });
     }
@@ -181,30 +180,30 @@ fn certificates_in(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static
         certificates.map(|der| der.map(|der| CertificateDer::from(der.to_vec()))).collect();
     match certificates {
         Ok(certificates) if certificates.is_empty() => match pem_of_kind(pem, Kind::Certificate) {
-            Err(source) => Err(refused(source)),
+            Err(source) => Err(to_error(source)),
             Ok(_) => Ok(certificates),
         },
-        certificates => certificates.map_err(refused),
+        certificates => certificates.map_err(to_error),
     }
 }
 
-/// Whether one of these names of a certificate covers all names that `host` stands for.
-pub(crate) fn cover(names: &[Box<str>], host: &HostPattern) -> bool {
+/// Whether one of a certificate's `names` covers every name that `host` matches.
+pub(crate) fn names_cover(names: &[Box<str>], host: &HostPattern) -> bool {
     names.iter().any(|name| hsm_certs::name_covers(name, host.as_str()))
 }
 
-/// Returns the first few names of a certificate, for a message: some certificates have hundreds.
-pub(crate) fn some_names(names: &[Box<str>]) -> String {
-    const SHOWN: usize = 5;
-    let shown = names.iter().take(SHOWN).map(|name| &**name).collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(SHOWN) {
+/// Formats the first few names of a certificate for a message. Some certificates have hundreds.
+pub(crate) fn abbreviate_names(names: &[Box<str>]) -> String {
+    const MAX_SHOWN: usize = 5;
+    let shown = names.iter().take(MAX_SHOWN).map(|name| &**name).collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(MAX_SHOWN) {
         0 if shown.is_empty() => "none".to_owned(),
         0 => shown,
         more => format!("{shown} and {more} more"),
     }
 }
 
-/// Parses a certificate, or says in one line why it is malformed.
+/// Parses a certificate. The error is a one-line description.
 pub(crate) fn parse<'a>(
     certificate: &'a CertificateDer<'_>,
 ) -> Result<X509Certificate<'a>, String> {

@@ -11,12 +11,12 @@ use rustls::sign::CertifiedKey;
 
 use crate::certs::directory::CertificateLookup;
 
-/// The certificates of a site. Each client gets the best that it can verify. Empty while the first
-/// one is on order.
+/// The certificates of a site. Each client gets the best one that it can verify. Empty until the
+/// first ACME order completes.
 #[derive(Debug, Clone)]
 pub struct Certificates {
     served: Box<[Served]>,
-    /// Finds the certificate for a name, if each name of the site has its own.
+    /// Set if the site has a separate certificate for each name.
     lookup: Option<Arc<dyn CertificateLookup>>,
 }
 
@@ -34,17 +34,17 @@ struct Stapled {
     /// When the response expires.
     until: SystemTime,
     file: Box<Path>,
-    complained: AtomicBool,
+    expiry_logged: AtomicBool,
 }
 
-/// A certificate is of no use: no client would get it.
+/// A certificate would never be selected for any client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "every client that could verify this certificate gets another one of the site: its key is of \
      the same kind"
 )]
 pub struct NeverChosen {
-    /// Its position in the list that was given, from 0.
+    /// Its zero-based index in the given list.
     pub at: usize,
 }
 
@@ -54,18 +54,17 @@ impl Certificates {
         Self { served: Box::new([Served { certificate, stapled: None }]), lookup: None }
     }
 
-    /// No certificate yet, since the first one is on order.
+    /// An empty set, for a site whose first certificate is still being ordered.
     pub fn pending() -> Self {
         Self { served: Box::new([]), lookup: None }
     }
 
-    /// A certificate of its own for each name, found by `lookup`.
+    /// A separate certificate for each name, found by `lookup`.
     pub(crate) fn looked_up(lookup: Arc<dyn CertificateLookup>) -> Self {
         Self { served: Box::new([]), lookup: Some(lookup) }
     }
 
-    /// Returns what finds the certificate of a name; `None` if all names have the same
-    /// certificates.
+    /// Returns the per-name lookup; `None` if all names share the same certificates.
     pub(crate) fn lookup(&self) -> Option<&dyn CertificateLookup> {
         self.lookup.as_deref()
     }
@@ -80,7 +79,7 @@ impl Certificates {
     ///
     /// # Errors
     ///
-    /// [`NeverChosen`] if one of them is of no use, and for no certificate at all.
+    /// [`NeverChosen`] if one of them would never be selected, or if the list is empty.
     pub fn several(certificates: Vec<Arc<CertifiedKey>>) -> Result<Self, NeverChosen> {
         let mut ordered: Vec<_> = certificates.into_iter().enumerate().collect();
         ordered.sort_by_key(|(_, certificate)| {
@@ -88,14 +87,17 @@ impl Certificates {
         });
         let mut verifiable = Vec::new();
         for (at, certificate) in &ordered {
-            let more: Vec<_> = all_schemes()
-                .filter(|scheme| !verifiable.contains(scheme) && signs(certificate, &[*scheme]))
+            let added: Vec<_> = all_schemes()
+                .filter(|scheme| {
+                    !verifiable.contains(scheme) && supports_any(certificate, &[*scheme])
+                })
                 .collect();
             // If a key supports no scheme at all, that is reported elsewhere.
-            if more.is_empty() && all_schemes().any(|scheme| signs(certificate, &[scheme])) {
+            if added.is_empty() && all_schemes().any(|scheme| supports_any(certificate, &[scheme]))
+            {
                 return Err(NeverChosen { at: *at });
             }
-            verifiable.extend(more);
+            verifiable.extend(added);
         }
         if ordered.is_empty() {
             return Err(NeverChosen { at: 0 });
@@ -111,24 +113,27 @@ impl Certificates {
     pub(crate) fn for_client(&self, offered: &[SignatureScheme]) -> Option<&Arc<CertifiedKey>> {
         let chosen = match &*self.served {
             [only] => Some(only),
-            all => all.iter().find(|served| signs(&served.certificate, offered)).or(all.first()),
+            all => {
+                all.iter().find(|served| supports_any(&served.certificate, offered)).or(all.first())
+            }
         };
-        chosen.map(Served::now)
+        chosen.map(Served::current)
     }
 
-    /// Staples an OCSP response from a file to each certificate for which it is good. `good_until`
-    /// returns when the response expires. Returns the earliest of these times. If the response is
-    /// good for no certificate, returns the reason that says most.
+    /// Staples an OCSP response to each certificate that it is valid for. `valid_until` checks the
+    /// response against a certificate and returns its expiry. Returns the earliest expiry or, if
+    /// the response fits no certificate, the most specific error.
     pub(crate) fn staple<E>(
         &mut self,
         response: &[u8],
         file: &Path,
-        good_until: impl Fn(&CertifiedKey) -> Result<SystemTime, E>,
-        is_of_another: impl Fn(&E) -> bool,
+        valid_until: impl Fn(&CertifiedKey) -> Result<SystemTime, E>,
+        is_for_other_certificate: impl Fn(&E) -> bool,
     ) -> Result<SystemTime, Option<E>> {
-        let (mut soonest, mut reason) = (None, None);
+        let mut earliest = None;
+        let mut reason = None;
         for served in &mut self.served {
-            match good_until(&served.certificate) {
+            match valid_until(&served.certificate) {
                 Ok(until) => {
                     let mut stapled = CertifiedKey::clone(&served.certificate);
                     stapled.ocsp = Some(response.to_vec());
@@ -136,15 +141,17 @@ impl Certificates {
                         certificate: Arc::new(stapled),
                         until,
                         file: file.into(),
-                        complained: AtomicBool::new(false),
+                        expiry_logged: AtomicBool::new(false),
                     }));
-                    soonest = Some(soonest.map_or(until, |end: SystemTime| end.min(until)));
+                    earliest = Some(earliest.map_or(until, |end: SystemTime| end.min(until)));
                 }
-                Err(error) if reason.is_none() || !is_of_another(&error) => reason = Some(error),
+                Err(error) if reason.is_none() || !is_for_other_certificate(&error) => {
+                    reason = Some(error);
+                }
                 Err(_) => {}
             }
         }
-        soonest.ok_or(reason)
+        earliest.ok_or(reason)
     }
 
     /// Whether each client gets the same certificate from `self` and from `other`.
@@ -166,13 +173,13 @@ impl Certificates {
 }
 
 impl Served {
-    /// The certificate, with its OCSP response as long as that is good.
-    fn now(&self) -> &Arc<CertifiedKey> {
+    /// Returns the certificate, with its OCSP response unless that has expired.
+    fn current(&self) -> &Arc<CertifiedKey> {
         let Some(stapled) = &self.stapled else { return &self.certificate };
         if SystemTime::now() < stapled.until {
             return &stapled.certificate;
         }
-        if !stapled.complained.swap(true, Relaxed) {
+        if !stapled.expiry_logged.swap(true, Relaxed) {
             let file = stapled.file.display();
             tracing::warn!(
                 %file,
@@ -183,7 +190,7 @@ impl Served {
     }
 }
 
-fn signs(certificate: &CertifiedKey, offered: &[SignatureScheme]) -> bool {
+fn supports_any(certificate: &CertifiedKey, offered: &[SignatureScheme]) -> bool {
     certificate.key.choose_scheme(offered).is_some()
 }
 

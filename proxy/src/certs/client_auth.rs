@@ -1,4 +1,4 @@
-//! Certificates of clients: whether they are asked for, and which are accepted.
+//! Client certificate authentication.
 
 mod verifier;
 
@@ -23,7 +23,7 @@ use crate::certs::pinned::PinnedCertificates;
 use crate::config::ClientAuth;
 use verifier::Verifier;
 
-/// Which certificates of clients a site accepts.
+/// A site's policy for client certificates.
 #[derive(Clone)]
 pub struct ClientCertificates {
     verifier: Arc<dyn ClientCertVerifier>,
@@ -32,7 +32,7 @@ pub struct ClientCertificates {
     digest: [u8; 32],
 }
 
-/// A site's settings for clients' certificates can't be used.
+/// An error in a site's client certificate settings.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientAuthError {
@@ -44,14 +44,15 @@ pub enum ClientAuthError {
         /// The cause, in one line.
         reason: String,
     },
-    /// The files don't fit together, as a CRL whose issuer is not among the authorities.
+    /// The files are inconsistent, for example a CRL whose issuer is not among the CAs.
     #[error("client-ca, client-crl: {0}")]
     Verifier(String),
 }
 
 impl ClientCertificates {
-    /// Reads the trust anchors, and the revocation lists if there are any. With lists, each issuer
-    /// below the anchors must have one. If there are `names`, a certificate needs one of them.
+    /// Loads the trust anchors and any revocation lists. If there are lists, every issuer in a
+    /// client's chain must have one. If `names` is not empty, a certificate must contain one of
+    /// them.
     ///
     /// # Errors
     ///
@@ -68,30 +69,32 @@ impl ClientCertificates {
             ClientAuth::Require => b"require",
             ClientAuth::Request => b"request",
         });
-        let (mut roots, mut own) = (RootCertStore::empty(), Vec::new());
+        let mut roots = RootCertStore::empty();
+        let mut pinned_anchors = Vec::new();
         for anchor in read(anchors, Kind::Certificate)? {
             let anchor = CertificateDer::from(anchor.to_vec());
-            feed(&mut digest, &anchor);
-            own.push(anchor.clone());
+            hash_field(&mut digest, &anchor);
+            pinned_anchors.push(anchor.clone());
             let added = roots.add(anchor);
             added.map_err(|error| ClientAuthError::File {
                 path: anchors.to_owned(),
                 reason: error.to_string(),
             })?;
         }
-        let (mut revoked, mut numbers) = (Vec::new(), HashSet::new());
+        let mut revoked = Vec::new();
+        let mut revoked_ids = HashSet::new();
         for path in lists {
             for list in read(path, Kind::Crl)? {
-                feed(&mut digest, &list);
-                let numbers_of = numbers_in(&list);
-                numbers.extend(
-                    numbers_of
+                hash_field(&mut digest, &list);
+                let entries = revoked_by(&list);
+                revoked_ids.extend(
+                    entries
                         .map_err(|reason| ClientAuthError::File { path: path.clone(), reason })?,
                 );
                 revoked.push(CertificateRevocationListDer::from(list.to_vec()));
             }
         }
-        names.iter().for_each(|name| feed(&mut digest, name.as_bytes()));
+        names.iter().for_each(|name| hash_field(&mut digest, name.as_bytes()));
         let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
         if !revoked.is_empty() {
             // If there are lists, a certificate is refused if its issuer has no list, or only an
@@ -103,8 +106,10 @@ impl ClientCertificates {
         }
         let verifier =
             verifier.build().map_err(|error| ClientAuthError::Verifier(error.to_string()))?;
-        own.retain(|anchor| number_of(anchor).is_none_or(|number| !numbers.contains(&number)));
-        let verifier = Arc::new(Verifier::new(verifier, PinnedCertificates::new(&own), names));
+        pinned_anchors
+            .retain(|anchor| issuer_and_serial(anchor).is_none_or(|id| !revoked_ids.contains(&id)));
+        let verifier =
+            Arc::new(Verifier::new(verifier, PinnedCertificates::new(&pinned_anchors), names));
         let mut bytes = [0; 32];
         bytes.copy_from_slice(digest.finish().as_ref());
         Ok(Self { verifier, digest: bytes })
@@ -131,15 +136,15 @@ fn read(path: &Path, kind: Kind) -> Result<Vec<Zeroizing<Vec<u8>>>, ClientAuthEr
 }
 
 /// A certificate's issuer and serial number, in DER.
-type Number = (Vec<u8>, Vec<u8>);
+type IssuerAndSerial = (Vec<u8>, Vec<u8>);
 
-fn number_of(certificate: &CertificateDer<'_>) -> Option<Number> {
+fn issuer_and_serial(certificate: &CertificateDer<'_>) -> Option<IssuerAndSerial> {
     let parsed = parse(certificate).ok()?;
     Some((parsed.issuer().as_raw().to_vec(), parsed.raw_serial().to_vec()))
 }
 
-/// The certificates that a list revokes, or why the list can't be used.
-fn numbers_in(list: &[u8]) -> Result<Vec<Number>, String> {
+/// Returns the certificates that a CRL revokes, or why the CRL is unusable.
+fn revoked_by(list: &[u8]) -> Result<Vec<IssuerAndSerial>, String> {
     let unusable = |error: &dyn fmt::Display| format!("the revocation list can't be used: {error}");
     let (_, parsed) =
         CertificateRevocationList::from_der(list).map_err(|error| unusable(&error))?;
@@ -156,7 +161,7 @@ fn numbers_in(list: &[u8]) -> Result<Vec<Number>, String> {
     Ok(revoked.map(|revoked| (issuer.to_vec(), revoked.raw_serial().to_vec())).collect())
 }
 
-fn feed(digest: &mut Context, der: &[u8]) {
+fn hash_field(digest: &mut Context, der: &[u8]) {
     digest.update(&(der.len() as u64).to_be_bytes());
     digest.update(der);
 }

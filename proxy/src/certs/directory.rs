@@ -1,5 +1,4 @@
-//! Certificates that are looked up when a client asks for their name: in a directory of PEM files,
-//! named by host, or in the cluster.
+//! On-demand certificate lookup by SNI name, in a directory of PEM files or in the cluster.
 
 mod cluster;
 
@@ -28,98 +27,96 @@ use cluster::Cluster;
 
 /// Finds the certificate of a name.
 pub(crate) trait CertificateLookup: Send + Sync + fmt::Debug {
-    /// The certificate for this name, in lower case and without a dot at its end; `None` if there
-    /// is no such site. Called on a worker's thread: it must not block.
+    /// Returns the certificate for `name`, which is in lower case and has no trailing dot; `None`
+    /// if there is no such site. Called on a worker thread, so it must not block.
     fn find<'a>(
         &'a self,
         name: &'a str,
-    ) -> Pin<Box<dyn Future<Output = Found<Arc<CertifiedKey>>> + 'a>>;
+    ) -> Pin<Box<dyn Future<Output = LookupResult<Arc<CertifiedKey>>> + 'a>>;
 }
 
-/// What a lookup found.
-pub(crate) type Found<T> = Result<Option<T>, LookupError>;
+/// The result of a lookup; `Ok(None)` if the name has no certificate.
+pub(crate) type LookupResult<T> = Result<Option<T>, LookupError>;
 
-/// Why a certificate can't be served, though there may be one.
+/// A lookup failed, although the name may have a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LookupError {
     /// The file can't be used.
     #[error("{0}")]
     Unusable(Arc<str>),
-    /// Too many clients ask for names that are in no cache.
+    /// The rate limit for cache misses was exceeded.
     #[error("too many certificates are looked up")]
     Busy,
 }
 
-/// How many certificates are remembered: those that were asked for last.
-const KNOWN: usize = 48 * 1024;
+/// Capacity of the LRU cache of certificates.
+const CACHE_CAPACITY: usize = 48 * 1024;
 
-/// How many names without a usable certificate are remembered. They have a cache of their own, so
-/// that invented names drive out no certificate.
-const REFUSED: usize = 16 * 1024;
+/// Capacity of the negative cache, for names without a usable certificate. It is separate so that
+/// requests for made-up names evict no certificates.
+const NEGATIVE_CACHE_CAPACITY: usize = 16 * 1024;
 
-/// The number of parts that the caches have, each with its own lock.
+/// The number of cache shards, each with its own lock.
 const SHARDS: usize = 16;
 
-/// After this time the proxy checks again whether a name has a file, and whether that has changed.
-const RECHECK: Duration = Duration::from_secs(10);
+/// How long a cached result is used before the file is checked again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How many lookups may wait for the file system at a time, each on a thread of its own.
-const AT_A_TIME: usize = 8;
+/// Maximum number of concurrent file reads, each on its own blocking thread.
+const MAX_CONCURRENT_READS: usize = 8;
 
-/// How many lookups in a second may go to the file system or to the engines. Handshakes beyond that
-/// are refused.
-const MOST: Rate = Rate::per_second(10_000);
+/// Rate limit for lookups in the file system or the engines. Handshakes above it are refused.
+const MAX_LOOKUP_RATE: Rate = Rate::per_second(10_000);
 
-/// The largest file that is read, in bytes: a chain of certificates has some kilobytes.
-const LARGEST: u64 = 256 * 1024;
+/// Maximum size of a certificate file, in bytes. A chain takes a few kilobytes.
+const MAX_FILE_SIZE: u64 = 256 * 1024;
 
-/// How many log lines about unusable files may come at once; then one comes in a second. A broken
-/// rollout may spoil all files.
-const LOG_LINES: u64 = 16;
+/// Burst size for log lines about unusable files; after that, one line per second. A bad rollout
+/// may break all files at once.
+const LOG_BURST: u64 = 16;
 
-/// The longest file name that file systems accept, without `.pem`.
-const LONGEST_NAME: usize = 251;
+/// Maximum length of a host name such that `NAME.pem` is a valid file name.
+const MAX_NAME_LEN: usize = 251;
 
 enum Source {
-    /// PEM files: `www.example.org.pem`, and `_.example.org.pem` for all names of one label more
-    /// than the domain.
+    /// PEM files: `www.example.org.pem`, and `_.example.org.pem` for `*.example.org`.
     Files(PathBuf),
     Cluster(Cluster),
 }
 
-/// Certificates by name, and what is remembered of them.
+/// A cached source of per-name certificates.
 pub(crate) struct CertificateDirectory {
     source: Source,
     keys: Arc<dyn KeySource>,
     start: Instant,
     hasher: RandomState,
     shards: [Mutex<Shard>; SHARDS],
-    at_a_time: Semaphore,
-    budget: SharedBucket,
+    read_permits: Semaphore,
+    rate_limit: SharedBucket,
     lookups: Arc<Lookups>,
     log_throttle: Throttle,
-    /// When the first of the certificates expires, and until when this answer is used.
-    first_end: Mutex<Option<(OffsetDateTime, Duration)>>,
+    /// The cached result of [`Self::earliest_expiry`], and when it becomes stale.
+    earliest_expiry: Mutex<Option<(OffsetDateTime, Duration)>>,
 }
 
-/// The caches for a part of the names.
+/// One shard of the caches.
 struct Shard {
-    known: LruCache<HostPattern, Known>,
-    refused: LruCache<HostPattern, Refused>,
-    /// Lookups that are under way. Other lookups of the same name wait for the same answer.
-    pending: HashMap<HostPattern, Arc<Answer>>,
+    cached: LruCache<HostPattern, CacheEntry>,
+    negative: LruCache<HostPattern, NegativeEntry>,
+    /// Lookups in flight. Concurrent lookups of the same name share one result.
+    pending: HashMap<HostPattern, Arc<SharedLookup>>,
 }
 
-type Answer = OnceCell<Found<Arc<LoadedCertificate>>>;
+type SharedLookup = OnceCell<LookupResult<Arc<LoadedCertificate>>>;
 
-struct Known {
+struct CacheEntry {
     certificate: Arc<LoadedCertificate>,
-    recheck: Duration,
+    expires: Duration,
 }
 
-struct Refused {
+struct NegativeEntry {
     reason: Option<LookupError>,
-    recheck: Duration,
+    expires: Duration,
 }
 
 impl CertificateDirectory {
@@ -127,7 +124,7 @@ impl CertificateDirectory {
     ///
     /// # Errors
     ///
-    /// If it can't be read, or is no directory.
+    /// If the path is not a readable directory.
     pub(crate) fn open(
         path: &Path,
         keys: Arc<dyn KeySource>,
@@ -137,8 +134,8 @@ impl CertificateDirectory {
         Ok(Arc::new(Self::new(Source::Files(path.to_owned()), keys, lookups)))
     }
 
-    /// The sites that the cluster holds. Asks no engine yet.
-    pub(crate) fn of_cluster(
+    /// Serves the sites stored in the cluster. Contacts no engine yet.
+    pub(crate) fn from_cluster(
         objects: Arc<dyn SharedObjects>,
         keys: Arc<dyn KeySource>,
         lookups: Arc<Lookups>,
@@ -155,11 +152,11 @@ impl CertificateDirectory {
             start: Instant::now(),
             hasher: RandomState::new(),
             shards: std::array::from_fn(|_| Mutex::new(Shard::new())),
-            at_a_time: Semaphore::new(AT_A_TIME),
-            budget: SharedBucket::new(MOST),
+            read_permits: Semaphore::new(MAX_CONCURRENT_READS),
+            rate_limit: SharedBucket::new(MAX_LOOKUP_RATE),
             lookups,
-            log_throttle: Throttle::bursts(LOG_LINES, Duration::from_secs(1)),
-            first_end: Mutex::default(),
+            log_throttle: Throttle::bursts(LOG_BURST, Duration::from_secs(1)),
+            earliest_expiry: Mutex::default(),
         }
     }
 
@@ -171,92 +168,94 @@ impl CertificateDirectory {
         }
     }
 
-    /// Has a host's certificate, or every one, looked up again when a client asks for it.
-    fn outdate(&self, host: Option<&HostPattern>) {
+    /// Invalidates the cache entry of one host, or all entries.
+    fn invalidate(&self, host: Option<&HostPattern>) {
         let Some(host) = host else {
             for shard in &self.shards {
                 let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
-                shard.known.iter_mut().for_each(|(_, known)| known.recheck = Duration::ZERO);
-                shard.refused.clear();
+                shard.cached.iter_mut().for_each(|(_, cached)| cached.expires = Duration::ZERO);
+                shard.negative.clear();
             }
             return;
         };
         let mut shard = self.shard(host);
-        shard.known.peek_mut(host).into_iter().for_each(|known| known.recheck = Duration::ZERO);
-        shard.refused.pop(host);
+        shard.cached.peek_mut(host).into_iter().for_each(|cached| cached.expires = Duration::ZERO);
+        shard.negative.pop(host);
     }
 
-    /// Returns when the first of the remembered certificates expires; `None` if none was asked for.
-    /// This looks at all of them, so the answer is kept for as long as files are not checked again.
-    pub(crate) fn first_end(&self) -> Option<OffsetDateTime> {
+    /// Returns the earliest expiry among the cached certificates; `None` if there are none. This
+    /// scans the whole cache, so the result is reused for [`RECHECK_INTERVAL`].
+    pub(crate) fn earliest_expiry(&self) -> Option<OffsetDateTime> {
         let now = self.start.elapsed();
-        let mut known = self.first_end.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((first, until)) = *known
+        let mut cached = self.earliest_expiry.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((first, until)) = *cached
             && now < until
         {
             return Some(first);
         }
-        let first_of = |shard: &Mutex<Shard>| {
+        let earliest_in = |shard: &Mutex<Shard>| {
             let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
-            shard.known.iter().map(|(_, known)| known.certificate.validity.not_after).min()
+            shard.cached.iter().map(|(_, cached)| cached.certificate.validity.not_after).min()
         };
-        let first = self.shards.iter().filter_map(first_of).min();
-        *known = first.map(|first| (first, now + RECHECK));
+        let first = self.shards.iter().filter_map(earliest_in).min();
+        *cached = first.map(|first| (first, now + RECHECK_INTERVAL));
         first
     }
 
-    async fn find(&self, name: &str) -> Found<Arc<LoadedCertificate>> {
-        // Only valid host names get to the file system: no separator, no `..`, no empty label.
+    async fn find(&self, name: &str) -> LookupResult<Arc<LoadedCertificate>> {
+        // Only valid host names reach the file system: no separator, no `..`, no empty label.
         let Ok(host) = name.parse::<HostPattern>() else { return Ok(None) };
         if host.is_any() || host.wildcard_suffix().is_some() {
             return Ok(None);
         }
-        if let Some(certificate) = self.of_file(&host).await? {
+        if let Some(certificate) = self.find_exact(&host).await? {
             return Ok(Some(certificate));
         }
         let wildcard =
             name.split_once('.').and_then(|(_, parent)| format!("*.{parent}").parse().ok());
         match wildcard {
-            Some(wildcard) => self.of_file(&wildcard).await,
+            Some(wildcard) => self.find_exact(&wildcard).await,
             None => Ok(None),
         }
     }
 
-    /// Returns the certificate in the file of this name or wildcard.
-    async fn of_file(&self, host: &HostPattern) -> Found<Arc<LoadedCertificate>> {
-        let (answer, previous) = {
+    /// Returns the certificate stored under exactly this name or wildcard.
+    async fn find_exact(&self, host: &HostPattern) -> LookupResult<Arc<LoadedCertificate>> {
+        let (result, previous) = {
             let now = self.start.elapsed();
             let mut shard = self.shard(host);
-            let previous = match shard.known.get(host) {
-                Some(known) if now < known.recheck => {
+            let previous = match shard.cached.get(host) {
+                Some(cached) if now < cached.expires => {
                     self.lookups.count(Lookup::Cached);
-                    return Ok(Some(Arc::clone(&known.certificate)));
+                    return Ok(Some(Arc::clone(&cached.certificate)));
                 }
-                known => known.map(|known| Arc::clone(&known.certificate)),
+                cached => cached.map(|cached| Arc::clone(&cached.certificate)),
             };
-            if let Some(refused) = shard.refused.get(host).filter(|refused| now < refused.recheck) {
+            if let Some(negative) =
+                shard.negative.get(host).filter(|negative| now < negative.expires)
+            {
                 self.lookups.count(Lookup::Cached);
-                return refused.reason.clone().map_or(Ok(None), Err);
+                return negative.reason.clone().map_or(Ok(None), Err);
             }
             (Arc::clone(shard.pending.entry(host.clone()).or_default()), previous)
         };
-        let waiting = Waiting { directory: self, host, answer: &answer };
-        let found = answer.get_or_init(|| self.look(host, previous)).await.clone();
-        drop(waiting);
+        let guard = PendingGuard { directory: self, host, result: &result };
+        let found = result.get_or_init(|| self.fetch(host, previous)).await.clone();
+        drop(guard);
         found
     }
 
-    /// Asks the source, and remembers its answer.
-    async fn look(
+    /// Queries the source, and caches the result.
+    async fn fetch(
         &self,
         host: &HostPattern,
         previous: Option<Arc<LoadedCertificate>>,
-    ) -> Found<Arc<LoadedCertificate>> {
+    ) -> LookupResult<Arc<LoadedCertificate>> {
         let (found, revision) = match &self.source {
-            _ if host.as_str().len() > LONGEST_NAME => (Ok(None), None),
-            _ if self.budget.take().is_err() => (Err(LookupError::Busy), None),
+            _ if host.as_str().len() > MAX_NAME_LEN => (Ok(None), None),
+            _ if self.rate_limit.take().is_err() => (Err(LookupError::Busy), None),
             Source::Files(path) => (self.read(path, host, previous.clone()).await, None),
-            Source::Cluster(cluster) => cluster.ask(host, &self.keys, previous.clone()).await,
+            Source::Cluster(cluster) => cluster.fetch(host, &self.keys, previous.clone()).await,
         };
         let is_usable = found.is_ok();
         self.lookups.count(match &found {
@@ -281,22 +280,24 @@ impl CertificateDirectory {
             (found, _) => found,
         };
         let mut shard = self.shard(host);
-        let holds = match &self.source {
-            Source::Files(_) => RECHECK,
-            Source::Cluster(cluster) => cluster.holds(revision, is_usable),
+        let ttl = match &self.source {
+            Source::Files(_) => RECHECK_INTERVAL,
+            Source::Cluster(cluster) => cluster.ttl(revision, is_usable),
         };
-        let recheck = self.start.elapsed() + holds;
+        let expires = self.start.elapsed() + ttl;
         match &found {
             Ok(Some(certificate)) => {
                 let certificate = Arc::clone(certificate);
-                shard.refused.pop(host);
-                shard.known.put(host.clone(), Known { certificate, recheck });
+                shard.negative.pop(host);
+                shard.cached.put(host.clone(), CacheEntry { certificate, expires });
             }
-            // This is not remembered: the proxy is busy now, which says nothing about the name.
+            // Not cached: overload says nothing about the name.
             Err(LookupError::Busy) => {}
             Ok(None) | Err(LookupError::Unusable(_)) => {
-                shard.known.pop(host);
-                shard.refused.put(host.clone(), Refused { reason: found.clone().err(), recheck });
+                shard.cached.pop(host);
+                shard
+                    .negative
+                    .put(host.clone(), NegativeEntry { reason: found.clone().err(), expires });
             }
         }
         found
@@ -307,24 +308,25 @@ impl CertificateDirectory {
         directory: &Path,
         host: &HostPattern,
         previous: Option<Arc<LoadedCertificate>>,
-    ) -> Found<Arc<LoadedCertificate>> {
+    ) -> LookupResult<Arc<LoadedCertificate>> {
         // The semaphore is never closed.
-        let Ok(_permit) = self.at_a_time.acquire().await else { return Err(LookupError::Busy) };
-        let (path, host, keys) =
-            (directory.join(file_name(host)), host.clone(), Arc::clone(&self.keys));
+        let Ok(_permit) = self.read_permits.acquire().await else { return Err(LookupError::Busy) };
+        let path = directory.join(file_name(host));
+        let host = host.clone();
+        let keys = Arc::clone(&self.keys);
         let read = tokio::task::spawn_blocking(move || {
-            LoadedCertificate::of_host(&path, &host, &*keys, previous.as_ref(), LARGEST)
+            LoadedCertificate::load_for_host(&path, &host, &*keys, previous.as_ref(), MAX_FILE_SIZE)
         });
         match read.await {
             Ok(read) => read.map_err(|error| LookupError::Unusable(error.to_string().into())),
-            Err(ended) => Err(LookupError::Unusable(ended.to_string().into())),
+            Err(error) => Err(LookupError::Unusable(error.to_string().into())),
         }
     }
 
     fn shard(&self, host: &HostPattern) -> MutexGuard<'_, Shard> {
         // The lowest byte of the hash is enough: there are fewer than 256 shards.
-        let at = usize::from(self.hasher.hash_one(host).to_le_bytes()[0]) % SHARDS;
-        self.shards[at].lock().unwrap_or_else(PoisonError::into_inner)
+        let index = usize::from(self.hasher.hash_one(host).to_le_bytes()[0]) % SHARDS;
+        self.shards[index].lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -332,7 +334,7 @@ impl CertificateLookup for CertificateDirectory {
     fn find<'a>(
         &'a self,
         name: &'a str,
-    ) -> Pin<Box<dyn Future<Output = Found<Arc<CertifiedKey>>> + 'a>> {
+    ) -> Pin<Box<dyn Future<Output = LookupResult<Arc<CertifiedKey>>> + 'a>> {
         Box::pin(async move {
             let found = Self::find(self, name).await?;
             Ok(found.map(|loaded| Arc::clone(&loaded.certified_key)))
@@ -348,31 +350,31 @@ impl fmt::Debug for CertificateDirectory {
 
 impl Shard {
     fn new() -> Self {
-        let part = |all: usize| NonZeroUsize::new(all / SHARDS).unwrap_or(NonZeroUsize::MIN);
+        let per_shard = |all: usize| NonZeroUsize::new(all / SHARDS).unwrap_or(NonZeroUsize::MIN);
         Self {
-            known: LruCache::new(part(KNOWN)),
-            refused: LruCache::new(part(REFUSED)),
+            cached: LruCache::new(per_shard(CACHE_CAPACITY)),
+            negative: LruCache::new(per_shard(NEGATIVE_CACHE_CAPACITY)),
             pending: HashMap::new(),
         }
     }
 }
 
-/// A lookup that waits for an answer. It removes the answer from the pending ones when it ends, if
-/// the answer is there or if no other lookup waits for it. So there are never more pending answers
-/// than handshakes, even if clients disconnect.
-struct Waiting<'a> {
+/// Guard of a lookup that waits for a pending result. On drop it removes the pending entry, if the
+/// result is ready or no other lookup waits for it. So there are never more pending entries than
+/// handshakes, even if clients disconnect.
+struct PendingGuard<'a> {
     directory: &'a CertificateDirectory,
     host: &'a HostPattern,
-    answer: &'a Arc<Answer>,
+    result: &'a Arc<SharedLookup>,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         let mut shard = self.directory.shard(self.host);
-        let is_mine =
-            shard.pending.get(self.host).is_some_and(|known| Arc::ptr_eq(known, self.answer));
-        // Two references are left: that of the pending answers, and this one.
-        if is_mine && (self.answer.initialized() || Arc::strong_count(self.answer) == 2) {
+        let is_current =
+            shard.pending.get(self.host).is_some_and(|cached| Arc::ptr_eq(cached, self.result));
+        // The last two references are the map's and this lookup's.
+        if is_current && (self.result.initialized() || Arc::strong_count(self.result) == 2) {
             shard.pending.remove(self.host);
         }
     }
@@ -386,8 +388,8 @@ fn file_name(host: &HostPattern) -> String {
     }
 }
 
-/// Returns the name or wildcard that a file of this name is for; `None` if it is for none.
-pub(crate) fn host_of(file_name: &str) -> Option<HostPattern> {
+/// Returns the host name or wildcard that a file name maps to, if any.
+pub(crate) fn host_from_file_name(file_name: &str) -> Option<HostPattern> {
     let stem = file_name.strip_suffix(".pem")?;
     let host: HostPattern = match stem.strip_prefix("_.") {
         Some(suffix) => format!("*.{suffix}").parse().ok()?,

@@ -1,5 +1,4 @@
-//! The certificates that are served, each with the key that the engines hold for it, as they were
-//! read from their files.
+//! Certificates loaded from files, each paired with its key in the engines.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -11,12 +10,12 @@ use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
-use crate::certs::chain::{Chain, ChainError, parse, some_names};
+use crate::certs::chain::{Chain, ChainError, abbreviate_names, parse};
 use crate::certs::health::{KeyState, KnownKeys, Validity};
 use crate::certs::kept::KeptChain;
 use crate::config::HostPattern;
 use crate::signing::keys::{KeyError, KeySource};
-use crate::signing::{End, ProofError, WatchedKey};
+use crate::signing::{BudgetedKey, End, ProofError};
 
 /// The certificates of one configuration, by file.
 #[derive(Default)]
@@ -27,12 +26,12 @@ pub(crate) struct CertificateFiles {
 /// One certificate chain, ready to be served.
 pub(crate) struct LoadedCertificate {
     pub(crate) certified_key: Arc<CertifiedKey>,
-    /// When the site's own certificate is valid.
+    /// The validity period of the leaf certificate.
     pub(crate) validity: Validity,
     /// Its names. Empty for a certificate from a directory, which is only used for the name that it
     /// was looked up for.
     pub(crate) names: Box<[Box<str>]>,
-    /// The name of its key in the engines.
+    /// The identifier of its key in the engines.
     pub(crate) key: SpkiSha256,
     /// The state of the file when it was read; `None` if that was unknown.
     stamp: Option<FileStamp>,
@@ -47,15 +46,15 @@ pub(crate) enum CertificateError {
     Key(#[from] KeyError),
 }
 
-/// Why a host gets no certificate from the file for it.
+/// An error from loading the certificate for one host.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HostCertificateError {
     #[error(transparent)]
     Certificate(#[from] CertificateError),
     #[error("{} is not a regular file, or is larger than {} KiB", .0.display(), .1 / 1024)]
-    NoFile(PathBuf, u64),
+    InvalidFile(PathBuf, u64),
     #[error("the certificate in {} is not for {host}; its names: {names}", .path.display())]
-    AnotherName { path: PathBuf, host: HostPattern, names: String },
+    NameMismatch { path: PathBuf, host: HostPattern, names: String },
     #[error(
         "the certificate in {} expired on {}, and the previous one is valid",
         .0.display(), .1.date()
@@ -66,12 +65,12 @@ pub(crate) enum HostCertificateError {
 }
 
 impl CertificateFiles {
-    /// The certificate in this file, read at most once. A file that has not changed since
-    /// `previous` was loaded is not read again, and its certificate stays the same object.
+    /// Loads the certificate in this file, at most once. If the file is unchanged since `previous`
+    /// loaded it, the same `Arc` is reused.
     ///
     /// # Errors
     ///
-    /// [`CertificateError`]; nothing is kept then.
+    /// [`CertificateError`]. Failures are not cached.
     pub(crate) fn load(
         &mut self,
         path: &Path,
@@ -86,9 +85,9 @@ impl CertificateFiles {
         let stamp = FileStamp::of(path);
         let unchanged = previous
             .and_then(|previous| previous.by_file.get(path))
-            .filter(|known| known.is_of(stamp));
+            .filter(|loaded| loaded.has_stamp(stamp));
         let certificate = match unchanged {
-            Some(known) => Arc::clone(known),
+            Some(loaded) => Arc::clone(loaded),
             None => Arc::new(LoadedCertificate::read(path, stamp, keys)?),
         };
         self.keep(path, &certificate);
@@ -101,19 +100,18 @@ impl CertificateFiles {
 }
 
 impl LoadedCertificate {
-    /// The certificate of a host, from the file for it. Returns `previous` if the file has not
-    /// changed since, and `None` if there is no file. A file of more than `largest` bytes is not
-    /// read.
+    /// Loads a host's certificate from `path`. Returns `previous` if the file is unchanged, and
+    /// `None` if it does not exist. Files larger than `max_size` bytes are rejected.
     ///
     /// # Errors
     ///
     /// [`HostCertificateError`]; also if the certificate is not for this host.
-    pub(crate) fn of_host(
+    pub(crate) fn load_for_host(
         path: &Path,
         host: &HostPattern,
         keys: &dyn KeySource,
         previous: Option<&Arc<Self>>,
-        largest: u64,
+        max_size: u64,
     ) -> Result<Option<Arc<Self>>, HostCertificateError> {
         let metadata = match std::fs::metadata(path) {
             Ok(metadata) => metadata,
@@ -124,20 +122,20 @@ impl LoadedCertificate {
             }
         };
         let stamp = Some(FileStamp::from(&metadata));
-        if let Some(previous) = previous.filter(|previous| previous.is_of(stamp)) {
+        if let Some(previous) = previous.filter(|previous| previous.has_stamp(stamp)) {
             return Ok(Some(Arc::clone(previous)));
         }
         // Opening a pipe would block until somebody writes to it.
-        if !metadata.is_file() || metadata.len() > largest {
-            return Err(HostCertificateError::NoFile(path.to_owned(), largest));
+        if !metadata.is_file() || metadata.len() > max_size {
+            return Err(HostCertificateError::InvalidFile(path.to_owned(), max_size));
         }
         let chain = Chain::load(path).map_err(CertificateError::from)?;
-        let loaded = Self::for_host(&chain, path, host, keys, previous.map(|known| &**known))?;
+        let loaded = Self::for_host(&chain, path, host, keys, previous.map(|loaded| &**loaded))?;
         Ok(Some(Arc::new(Self { stamp, ..loaded })))
     }
 
-    /// A host's certificate, which is to follow `previous`. Blocks if that has another key. `path`
-    /// is for messages.
+    /// Prepares `chain` as the host's replacement for `previous`. Blocks if the keys differ. `path`
+    /// is used in error messages.
     ///
     /// # Errors
     ///
@@ -150,30 +148,33 @@ impl LoadedCertificate {
         previous: Option<&Self>,
     ) -> Result<Self, HostCertificateError> {
         if !chain.covers(host) {
-            let (path, host, names) = (path.to_owned(), host.clone(), some_names(chain.names()));
-            return Err(HostCertificateError::AnotherName { path, host, names });
+            let path = path.to_owned();
+            let host = host.clone();
+            let names = abbreviate_names(chain.names());
+            return Err(HostCertificateError::NameMismatch { path, host, names });
         }
-        let loaded = Self { names: Box::default(), ..Self::of(chain, None, keys)? };
+        let loaded = Self { names: Box::default(), ..Self::new(chain, None, keys)? };
         if let Some(previous) = previous {
-            loaded.may_replace(previous, path, host, keys)?;
+            loaded.check_replacement(previous, path, host, keys)?;
         }
         Ok(loaded)
     }
 
-    /// Refuses this certificate if clients can't use it, but can use `previous`.
-    fn may_replace(
+    /// Fails if this certificate is unusable for clients while `previous` has not expired.
+    fn check_replacement(
         &self,
         previous: &Self,
         path: &Path,
         host: &HostPattern,
         keys: &dyn KeySource,
     ) -> Result<(), HostCertificateError> {
-        let (now, ends) = (OffsetDateTime::now_utc(), self.validity.not_after);
+        let now = OffsetDateTime::now_utc();
+        let not_after = self.validity.not_after;
         if previous.validity.not_after < now {
             return Ok(());
         }
-        if ends < now {
-            return Err(HostCertificateError::Expired(path.to_owned(), ends));
+        if not_after < now {
+            return Err(HostCertificateError::Expired(path.to_owned(), not_after));
         }
         if self.key == previous.key {
             return Ok(());
@@ -185,15 +186,15 @@ impl LoadedCertificate {
         }
     }
 
-    /// Returns, by file, the certificates that the previous process served in place of what is in
-    /// the files. Leaves out those that can't be used.
-    pub(crate) fn of_predecessor(
+    /// Loads the certificates that the previous process retained instead of those in the files,
+    /// keyed by file. Skips unusable ones.
+    pub(crate) fn from_predecessor(
         kept: &[KeptChain],
         keys: &dyn KeySource,
     ) -> HashMap<PathBuf, Arc<Self>> {
         let load = |kept: &KeptChain| {
-            let chain = Chain::of(kept.certificates()?, &kept.path).ok()?;
-            Some((kept.path.clone(), Arc::new(Self::of(&chain, None, keys).ok()?)))
+            let chain = Chain::from_der(kept.certificates()?, &kept.path).ok()?;
+            Some((kept.path.clone(), Arc::new(Self::new(&chain, None, keys).ok()?)))
         };
         kept.iter().filter_map(load).collect()
     }
@@ -204,7 +205,7 @@ impl LoadedCertificate {
         Some(SubjectPublicKeyInfoDer::from(parsed.public_key().raw.to_vec()))
     }
 
-    /// Returns when clients begin to refuse the certificate.
+    /// Returns when the certificate expires or its key is deleted, whichever is earlier.
     pub(crate) fn end(&self, keys: &KnownKeys) -> OffsetDateTime {
         self.validity.end(&self.key_state(keys))
     }
@@ -219,17 +220,17 @@ impl LoadedCertificate {
         stamp: Option<FileStamp>,
         keys: &dyn KeySource,
     ) -> Result<Self, CertificateError> {
-        Self::of(&Chain::load(path)?, stamp, keys)
+        Self::new(&Chain::load(path)?, stamp, keys)
     }
 
-    fn of(
+    fn new(
         chain: &Chain,
         stamp: Option<FileStamp>,
         keys: &dyn KeySource,
     ) -> Result<Self, CertificateError> {
         let key = keys.signing_key(chain.spki())?;
         let certified_key =
-            CertifiedKey::new(chain.certificates().to_vec(), Arc::new(WatchedKey(key)));
+            CertifiedKey::new(chain.certificates().to_vec(), Arc::new(BudgetedKey(key)));
         if matches!(certified_key.keys_match(), Err(rustls::Error::InconsistentKeys(reason))
             if reason == rustls::InconsistentKeys::KeyMismatch)
         {
@@ -244,7 +245,7 @@ impl LoadedCertificate {
         })
     }
 
-    fn is_of(&self, stamp: Option<FileStamp>) -> bool {
+    fn has_stamp(&self, stamp: Option<FileStamp>) -> bool {
         stamp.is_some() && self.stamp == stamp
     }
 }

@@ -1,5 +1,5 @@
-//! The state of the certificates: one answer for the log, `/readyz`, the metrics, the status page
-//! and `hsm-proxy check`.
+//! Certificate health, as reported by the log, `/readyz`, the metrics, the status page and
+//! `hsm-proxy check`.
 
 mod known_keys;
 mod summary;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use time::{Duration, OffsetDateTime};
 
-use crate::certs::chain::{cover, some_names};
+use crate::certs::chain::{abbreviate_names, names_cover};
 use crate::config::{HostPattern, SiteSettings};
 
 pub(crate) use known_keys::{KeyState, KnownKeys};
@@ -18,31 +18,31 @@ pub(crate) use summary::{CurrentHealth, Expiry, Health, LoggedProblems, SiteProb
 
 /// How long before an expiry the warnings begin. For certificates of a few weeks or less, they
 /// begin when a third of the lifetime is left.
-const EXPIRES_SOON: Duration = Duration::days(14);
+const EXPIRY_WARNING_PERIOD: Duration = Duration::days(14);
 
-/// What is wrong with a certificate, or will be.
+/// A current or upcoming problem with a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Problem {
-    /// Its key does not sign, and why.
+    /// The key can't sign, for this reason.
     Key(Arc<str>),
     Expired(OffsetDateTime),
     NotYetValid(OffsetDateTime),
     /// The certificate does not cover this host of the site. The text has the names that it covers.
-    OtherName(HostPattern, Arc<str>),
-    /// There is no certificate yet, and why.
+    NameMismatch(HostPattern, Arc<str>),
+    /// There is no certificate yet, for this reason.
     Pending(Arc<str>),
-    /// Another certificate is in the file and is not served. `kind` says why in one word, `reason`
-    /// in a sentence.
+    /// The file contains a replacement that is not served. `kind` gives the cause in one word,
+    /// `reason` in a sentence.
     Stale {
         kind: &'static str,
         reason: Arc<str>,
     },
-    /// Its key was rotated, and is deleted before the certificate ends.
-    KeyEnds(OffsetDateTime),
+    /// The key was rotated, and will be deleted before the certificate expires.
+    KeyExpires(OffsetDateTime),
     ExpiresSoon(OffsetDateTime),
 }
 
-/// When a certificate is valid.
+/// A certificate's validity period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Validity {
     pub(crate) not_before: OffsetDateTime,
@@ -53,17 +53,17 @@ impl Problem {
     /// Whether clients are refused, or get an older certificate than the one in the file. Otherwise
     /// it is a warning.
     pub(crate) fn is_error(&self) -> bool {
-        !matches!(self, Self::KeyEnds(_) | Self::ExpiresSoon(_))
+        !matches!(self, Self::KeyExpires(_) | Self::ExpiresSoon(_))
     }
 
-    /// How bad it is for clients; 0 if they notice nothing.
-    pub(crate) fn weight(&self) -> u8 {
+    /// The impact on clients; 0 if they notice nothing.
+    pub(crate) fn severity(&self) -> u8 {
         match self {
             Self::Key(_) | Self::Pending(_) => 3,
-            // People may ignore the warning of their browser, and some programs verify nothing.
+            // Users can click through a browser warning, and some programs verify nothing.
             Self::Expired(_) | Self::NotYetValid(_) => 2,
-            Self::OtherName(..) => 1,
-            Self::Stale { .. } | Self::KeyEnds(_) | Self::ExpiresSoon(_) => 0,
+            Self::NameMismatch(..) => 1,
+            Self::Stale { .. } | Self::KeyExpires(_) | Self::ExpiresSoon(_) => 0,
         }
     }
 
@@ -73,17 +73,17 @@ impl Problem {
             Self::Key(_) => "no-key",
             Self::Expired(_) => "expired",
             Self::NotYetValid(_) => "not-yet-valid",
-            Self::OtherName(..) => "other-name",
+            Self::NameMismatch(..) => "other-name",
             Self::Pending(_) => "no-certificate",
             Self::Stale { .. } => "stale",
-            Self::KeyEnds(_) => "key-ends",
+            Self::KeyExpires(_) => "key-ends",
             Self::ExpiresSoon(_) => "expires-soon",
         }
     }
 
-    /// What distinguishes the problems of a site in the log: the kind, and why a certificate is
-    /// held back.
-    fn logged_as(&self) -> (&'static str, &'static str) {
+    /// The key for deduplicating a site's log lines: the kind of problem and, for a stale
+    /// certificate, the cause.
+    fn log_key(&self) -> (&'static str, &'static str) {
         match self {
             Self::Stale { kind, .. } => (self.kind(), kind),
             problem => (problem.kind(), ""),
@@ -97,55 +97,55 @@ impl fmt::Display for Problem {
             Self::Key(reason) => f.write_str(reason),
             Self::Expired(at) => write!(f, "the certificate expired on {}", at.date()),
             Self::NotYetValid(from) => {
-                write!(f, "the certificate is not valid before {}", minute(*from))
+                write!(f, "the certificate is not valid before {}", format_time(*from))
             }
-            Self::OtherName(host, names) => {
+            Self::NameMismatch(host, names) => {
                 write!(f, "the certificate is not for {host}; its names: {names}")
             }
             Self::Pending(reason) => write!(f, "there is no certificate yet: {reason}"),
             Self::Stale { reason, .. } => {
                 write!(f, "the previous certificate is served, not the one in the file: {reason}")
             }
-            Self::KeyEnds(at) => write!(
+            Self::KeyExpires(at) => write!(
                 f,
                 "the certificate's key was rotated and is deleted on {}, before the certificate \
                  expires: get a certificate for the new key before that",
-                minute(*at)
+                format_time(*at)
             ),
             Self::ExpiresSoon(at) => write!(f, "the certificate expires on {}", at.date()),
         }
     }
 }
 
-fn minute(at: OffsetDateTime) -> String {
+fn format_time(at: OffsetDateTime) -> String {
     format!("{} at {:02}:{:02} UTC", at.date(), at.hour(), at.minute())
 }
 
 impl Validity {
-    /// The problems that come from its dates and its key, the worst first.
+    /// Returns the problems with the certificate's key and validity period.
     pub(crate) fn problems(
         self,
         key: &KeyState,
         now: OffsetDateTime,
     ) -> impl Iterator<Item = Problem> + use<> {
         let Self { not_before, not_after } = self;
-        let of_key = match key {
+        let key_problem = match key {
             KeyState::Unusable(reason) => Some(Problem::Key(Arc::clone(reason))),
             KeyState::Signs { until: Some(until) } if *until < not_after => {
-                Some(Problem::KeyEnds(*until))
+                Some(Problem::KeyExpires(*until))
             }
             KeyState::Signs { .. } | KeyState::Unknown => None,
         };
-        let of_dates = if now > not_after {
+        let date_problem = if now > not_after {
             Some(Problem::Expired(not_after))
         } else if now < not_before {
             Some(Problem::NotYetValid(not_before))
-        } else if not_after - now < EXPIRES_SOON.min((not_after - not_before) / 3) {
+        } else if not_after - now < EXPIRY_WARNING_PERIOD.min((not_after - not_before) / 3) {
             Some(Problem::ExpiresSoon(not_after))
         } else {
             None
         };
-        of_key.into_iter().chain(of_dates)
+        key_problem.into_iter().chain(date_problem)
     }
 
     /// Returns when clients begin to refuse the certificate: when it expires, or when its key is
@@ -158,19 +158,21 @@ impl Validity {
     }
 }
 
-/// Returns a problem for each host of the site that a certificate with these names does not cover.
-/// A certificate for IP addresses alone is for clients that connect by address. They get the
-/// default site, whose host names do not matter then.
-pub(crate) fn other_names_of(names: &[Box<str>], site: &SiteSettings) -> Vec<Problem> {
+/// Returns a problem for each host of the site that `names` does not cover. The default site is
+/// exempt if its certificate has only IP addresses: it is then meant for clients that connect by
+/// address.
+pub(crate) fn uncovered_site_hosts(names: &[Box<str>], site: &SiteSettings) -> Vec<Problem> {
     let is_by_address =
         !names.is_empty() && names.iter().all(|name| name.parse::<IpAddr>().is_ok());
-    if site.is_default && is_by_address { Vec::new() } else { other_names(names, &site.host) }
+    if site.is_default && is_by_address { Vec::new() } else { uncovered_hosts(names, &site.host) }
 }
 
 /// Returns a problem for each of these hosts that a certificate with these names does not cover.
-pub(crate) fn other_names(names: &[Box<str>], hosts: &[HostPattern]) -> Vec<Problem> {
-    let missing = hosts.iter().filter(|host| !host.is_any() && !cover(names, host));
-    missing.map(|host| Problem::OtherName(host.clone(), some_names(names).into())).collect()
+pub(crate) fn uncovered_hosts(names: &[Box<str>], hosts: &[HostPattern]) -> Vec<Problem> {
+    let missing = hosts.iter().filter(|host| !host.is_any() && !names_cover(names, host));
+    missing
+        .map(|host| Problem::NameMismatch(host.clone(), abbreviate_names(names).into()))
+        .collect()
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Certificates that an old process serves in place of what is in their files, for the process that
-//! takes over. Without them, a site with a bad renewal would go down when the program is replaced.
+//! Hands retained certificates to the new process during an upgrade. A certificate is retained when
+//! the replacement in its file is unusable; without the handover, that site would go down.
 
 use std::fs::File;
 use std::io::{self, Seek, Write};
@@ -10,11 +10,11 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
-/// A chain that is served, and the file that has another one.
+/// A chain that is served instead of the one in the file at `path`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeptChain {
     pub(crate) path: PathBuf,
-    /// In DER, the site's own certificate first.
+    /// In DER, leaf first.
     chain: Vec<Vec<u8>>,
 }
 
@@ -30,7 +30,7 @@ impl KeptChain {
     }
 }
 
-/// Writes the chains to a file without a name, which can be handed to another process.
+/// Writes the chains to a memfd, which can be passed to another process.
 pub(crate) fn write(kept: &[KeptChain]) -> io::Result<OwnedFd> {
     let mut file = File::from(memfd_create("kept-certificates", MemfdFlags::CLOEXEC)?);
     serde_json::to_writer(&mut file, kept)?;
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn chains_round_trip() {
         let kept = [KeptChain::new("/etc/a.pem".into(), &[CertificateDer::from(vec![1, 2, 3])])];
         assert_eq!(read(write(&kept).unwrap()).unwrap(), kept);
     }

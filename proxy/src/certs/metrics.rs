@@ -7,8 +7,9 @@ use crate::certs::ocsp::Staple;
 use crate::metrics::{Area, Page};
 use crate::unix_time;
 
-/// How many sites are listed. With a million sites, those that expire last are of no interest.
-pub(crate) const LISTED: usize = 1_000;
+/// Maximum number of sites per metric. There may be a million, and only the earliest expiries
+/// matter.
+pub(crate) const MAX_LISTED: usize = 1_000;
 
 impl Area for Health {
     fn write(&self, page: &mut Page) {
@@ -23,13 +24,14 @@ impl Area for Health {
             "Sites that clients can't use because of their certificates.",
         )
         .value(self.failing);
-        let help = format!("1 for each problem with the site's certificate; {LISTED} at most.");
+        let help = format!("1 for each problem with the site's certificate; {MAX_LISTED} at most.");
         let mut problems = page.gauge("hsm_proxy_site_problem", &help);
-        // A site of several certificates may have the same problem twice: a series is written once.
+        // A site with several certificates may have the same problem twice, but a series must be
+        // unique.
         let found: BTreeSet<_> = self
             .problems
             .iter()
-            .take(LISTED)
+            .take(MAX_LISTED)
             .map(|found| (&*found.site, found.problem.kind()))
             .collect();
         for (site, problem) in found {
@@ -38,16 +40,16 @@ impl Area for Health {
     }
 }
 
-/// When certificates expire: the first [`LISTED`] of them at most.
+/// Certificate expiry times. The caller passes at most the [`MAX_LISTED`] earliest.
 impl Area for [Expiry] {
     fn write(&self, page: &mut Page) {
         let help = format!(
             "Unix time at which the site's certificate expires or, if earlier, its key is \
-             deleted; the {LISTED} earliest only."
+             deleted; the {MAX_LISTED} earliest only."
         );
-        let mut ends = page.gauge("hsm_proxy_certificate_expiry_timestamp_seconds", &help);
+        let mut expiries = page.gauge("hsm_proxy_certificate_expiry_timestamp_seconds", &help);
         for Expiry { site, not_after } in self {
-            ends.series(&[("site", site)], not_after.unix_timestamp());
+            expiries.series(&[("site", site)], not_after.unix_timestamp());
         }
     }
 }
@@ -55,12 +57,12 @@ impl Area for [Expiry] {
 /// When stapled OCSP responses expire.
 impl Area for [Staple] {
     fn write(&self, page: &mut Page) {
-        let mut ends = page.gauge(
+        let mut expiries = page.gauge(
             "hsm_proxy_ocsp_expiry_timestamp_seconds",
             "When the site's stapled OCSP response expires, in Unix time; 0 if one is not stapled.",
         );
-        for Staple { site, until, .. } in self.iter().take(LISTED) {
-            ends.series(&[("site", site)], until.map_or(0, unix_time::of));
+        for Staple { site, until, .. } in self.iter().take(MAX_LISTED) {
+            expiries.series(&[("site", site)], until.map_or(0, unix_time::of));
         }
     }
 }

@@ -1,9 +1,7 @@
-//! Responses of OCSP (RFC 6960) from files, to be stapled to handshakes (RFC 8446, section
-//! 4.4.2.1).
+//! OCSP responses (RFC 6960), read from files for stapling (RFC 8446, section 4.4.2.1).
 //!
-//! Clients verify a response's signature. Here a response is read only far enough to see that it
-//! helps them. A response that is for another certificate, revokes it or has expired is worse than
-//! none.
+//! The signature is left for clients to verify. A response is parsed only to check that it is
+//! useful: one that is for another certificate, revokes it or has expired is worse than none.
 
 mod der;
 
@@ -25,21 +23,21 @@ use crate::config::SiteSettings;
 use der::{Malformed, Reader, tag};
 
 /// How far the responder's clock may be ahead of this machine's.
-const LEEWAY: Duration = Duration::from_secs(300);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 
-/// Longest file that is read, in bytes: a response is one to three KiB.
-const LONGEST: u64 = 64 * 1024;
+/// Maximum file size in bytes. A response takes 1 to 3 KiB.
+const MAX_FILE_SIZE: u64 = 64 * 1024;
 
-/// An OCSP response: the status of some certificates, as their authority says.
+/// A parsed OCSP response, with the status of one or more certificates.
 #[derive(Debug)]
 pub(crate) struct OcspResponse {
     der: Vec<u8>,
-    singles: Vec<Single>,
+    responses: Vec<SingleResponse>,
 }
 
 /// The status of one certificate.
 #[derive(Debug, PartialEq, Eq)]
-struct Single {
+struct SingleResponse {
     hash: Hash,
     issuer_name: Vec<u8>,
     issuer_key: Vec<u8>,
@@ -68,7 +66,7 @@ enum Status {
 pub(crate) enum OcspError {
     #[error("{}: {source}", .path.display())]
     File { path: PathBuf, source: io::Error },
-    #[error("{} is longer than {LONGEST} bytes: it is not an OCSP response", .0.display())]
+    #[error("{} is longer than {MAX_FILE_SIZE} bytes: it is not an OCSP response", .0.display())]
     TooLong(PathBuf),
     #[error("{} is not an OCSP response in DER (RFC 6960)", .0.display())]
     Malformed(PathBuf),
@@ -86,7 +84,7 @@ pub(crate) enum OcspError {
     #[error("{} was valid until {until}", .path.display())]
     Expired { path: PathBuf, until: OffsetDateTime },
     #[error("{} has no expiry time (nextUpdate)", .0.display())]
-    NoEnd(PathBuf),
+    NoNextUpdate(PathBuf),
 }
 
 impl OcspResponse {
@@ -104,12 +102,12 @@ impl OcspResponse {
             )));
         }
         let mut der = Vec::new();
-        file.take(LONGEST + 1).read_to_end(&mut der).map_err(failed)?;
-        if der.len() as u64 > LONGEST {
+        file.take(MAX_FILE_SIZE + 1).read_to_end(&mut der).map_err(failed)?;
+        if der.len() as u64 > MAX_FILE_SIZE {
             return Err(OcspError::TooLong(path.to_owned()));
         }
-        match singles(&der) {
-            Ok(Ok(singles)) => Ok(Self { der, singles }),
+        match parse_responses(&der) {
+            Ok(Ok(responses)) => Ok(Self { der, responses }),
             Ok(Err(status)) => Err(OcspError::Unsuccessful { path: path.to_owned(), status }),
             Err(Malformed) => Err(OcspError::Malformed(path.to_owned())),
         }
@@ -120,10 +118,10 @@ impl OcspResponse {
         &self.der
     }
 
-    /// Returns until when the response may be stapled to the first certificate of a chain, whose
-    /// issuer is the second one. Without an issuer in the chain, only the serial number and the
-    /// issuer's name are compared.
-    pub(crate) fn good_until(
+    /// Checks the response against the leaf of `chain`, and returns when it expires. The second
+    /// certificate is taken as the issuer. Without one, only the serial number and the issuer's
+    /// name are compared.
+    pub(crate) fn valid_until(
         &self,
         chain: &[CertificateDer<'_>],
         path: &Path,
@@ -132,8 +130,8 @@ impl OcspResponse {
         let other = || OcspError::OtherCertificate(path.to_owned());
         let leaf = chain.first().and_then(|leaf| parse(leaf).ok()).ok_or_else(other)?;
         let issuer = chain.get(1).and_then(|issuer| parse(issuer).ok());
-        let of_it = self.singles.iter().find(|single| single.is_of(&leaf, issuer.as_ref()));
-        let single = of_it.ok_or_else(other)?;
+        let matching = self.responses.iter().find(|single| single.matches(&leaf, issuer.as_ref()));
+        let single = matching.ok_or_else(other)?;
         let path = path.to_owned();
         match single.status {
             Status::Good => {}
@@ -142,13 +140,13 @@ impl OcspResponse {
                 return Err(OcspError::NotGood { path, status: "unknown to the responder" });
             }
         }
-        if now + LEEWAY < single.this_update {
+        if now + MAX_CLOCK_SKEW < single.this_update {
             return Err(OcspError::TooEarly { path, from: single.this_update });
         }
         match single.next_update {
             Some(until) if now < until => Ok(until.into()),
             Some(until) => Err(OcspError::Expired { path, until }),
-            None => Err(OcspError::NoEnd(path)),
+            None => Err(OcspError::NoNextUpdate(path)),
         }
     }
 }
@@ -160,31 +158,40 @@ pub(crate) struct Staple {
     pub(crate) site: Box<str>,
     /// When the first of its responses expires; `None` if one of them is not stapled.
     pub(crate) until: Option<SystemTime>,
-    /// When the next response becomes valid, of those that are not valid yet.
-    again: Option<OffsetDateTime>,
+    /// The earliest time at which a response that is not yet valid becomes valid.
+    recheck_at: Option<OffsetDateTime>,
 }
 
 impl Staple {
-    /// Staples the responses that a site names to its certificates. Those that are not good are
-    /// left out, and logged. `None` if the site names none.
-    pub(crate) fn of(site: &SiteSettings, certificates: &mut Certificates) -> Option<Self> {
+    /// Loads the site's responses and staples them to its certificates. Invalid responses are
+    /// logged and skipped. Returns `None` if the site has none configured.
+    pub(crate) fn load(site: &SiteSettings, certificates: &mut Certificates) -> Option<Self> {
         let now = OffsetDateTime::now_utc();
-        let (mut until, mut again) = (None, None);
-        let mut all = true;
+        let mut until = None;
+        let mut recheck_at = None;
+        let mut all_stapled = true;
         for path in &site.ocsp {
             let stapled = OcspResponse::load(path).map_err(Some).and_then(|response| {
-                let good_until = |key: &CertifiedKey| response.good_until(&key.cert, path, now);
-                certificates.staple(response.der(), path, good_until, OcspError::is_of_another)
+                let valid_until = |key: &CertifiedKey| response.valid_until(&key.cert, path, now);
+                certificates.staple(
+                    response.der(),
+                    path,
+                    valid_until,
+                    OcspError::is_for_other_certificate,
+                )
             });
             match stapled {
-                Ok(end) => until = Some(until.map_or(end, |soonest: SystemTime| soonest.min(end))),
+                Ok(end) => {
+                    until = Some(until.map_or(end, |earliest: SystemTime| earliest.min(end)));
+                }
                 Err(error) => {
-                    all = false;
+                    all_stapled = false;
                     if let Some(error) = error {
                         if let OcspError::TooEarly { from, .. } = error {
-                            let from = from - LEEWAY;
-                            again = Some(
-                                again.map_or(from, |soonest: OffsetDateTime| soonest.min(from)),
+                            let from = from - MAX_CLOCK_SKEW;
+                            recheck_at = Some(
+                                recheck_at
+                                    .map_or(from, |earliest: OffsetDateTime| earliest.min(from)),
                             );
                         }
                         tracing::warn!(site = site.name(), %error, "an OCSP response is not \
@@ -193,31 +200,33 @@ impl Staple {
                 }
             }
         }
-        let until = until.filter(|_| all);
-        (!site.ocsp.is_empty()).then(|| Self { site: site.name().into(), until, again })
+        let until = until.filter(|_| all_stapled);
+        (!site.ocsp.is_empty()).then(|| Self { site: site.name().into(), until, recheck_at })
     }
 
     /// Whether a response that is not stapled may be valid by now.
-    pub(crate) fn is_worth_another_look(&self, now: OffsetDateTime, clock_was_set: bool) -> bool {
-        self.until.is_none() && (clock_was_set || self.again.is_some_and(|again| again <= now))
+    pub(crate) fn needs_recheck(&self, now: OffsetDateTime, clock_was_set: bool) -> bool {
+        self.until.is_none()
+            && (clock_was_set || self.recheck_at.is_some_and(|recheck_at| recheck_at <= now))
     }
 }
 
-/// Returns why responses will not be stapled to the certificate of this chain, one line each. Also
-/// reports a certificate that demands a response if there is none.
+/// Returns one line for each response that won't be stapled to this chain, and one if a Must-Staple
+/// certificate has no valid response.
 pub(crate) fn inspect(site: &SiteSettings, chain: &Chain, now: OffsetDateTime) -> Vec<String> {
-    let (mut problems, mut good) = (Vec::new(), false);
+    let mut problems = Vec::new();
+    let mut has_valid = false;
     let several = site.cert.files().len() > 1;
     for path in &site.ocsp {
-        let looked = OcspResponse::load(path)
-            .and_then(|response| response.good_until(chain.certificates(), path, now).map(drop));
-        match looked {
-            Ok(()) => good = true,
-            Err(error) if several && error.is_of_another() => {}
+        let checked = OcspResponse::load(path)
+            .and_then(|response| response.valid_until(chain.certificates(), path, now).map(drop));
+        match checked {
+            Ok(()) => has_valid = true,
+            Err(error) if several && error.is_for_other_certificate() => {}
             Err(error) => problems.push(format!("not stapled: {error}")),
         }
     }
-    if !good && must_staple(chain) {
+    if !has_valid && must_staple(chain) {
         problems.push(
             "the certificate demands a stapled OCSP response (RFC 7633), and there is none: \
              clients may refuse it"
@@ -239,14 +248,14 @@ fn must_staple(chain: &Chain) -> bool {
 
 impl OcspError {
     /// Whether the file may belong to another certificate of the same site.
-    pub(crate) fn is_of_another(&self) -> bool {
+    pub(crate) fn is_for_other_certificate(&self) -> bool {
         matches!(self, Self::OtherCertificate(_))
     }
 }
 
-impl Single {
-    fn is_of(&self, leaf: &X509Certificate<'_>, issuer: Option<&X509Certificate<'_>>) -> bool {
-        let hash = |bytes: &[u8]| self.hash.of(bytes);
+impl SingleResponse {
+    fn matches(&self, leaf: &X509Certificate<'_>, issuer: Option<&X509Certificate<'_>>) -> bool {
+        let hash = |bytes: &[u8]| self.hash.digest(bytes);
         self.serial == leaf.raw_serial()
             && hash(leaf.issuer().as_raw()).is_some_and(|name| name == self.issuer_name)
             && issuer.is_none_or(|issuer| {
@@ -257,7 +266,7 @@ impl Single {
 }
 
 impl Hash {
-    fn of(self, bytes: &[u8]) -> Option<Vec<u8>> {
+    fn digest(self, bytes: &[u8]) -> Option<Vec<u8>> {
         let algorithm: &'static Algorithm = match self {
             // RFC 5019 demands SHA-1 here. It only finds the certificate, so collisions do no harm.
             Self::Sha1 => &digest::SHA1_FOR_LEGACY_USE_ONLY,
@@ -268,8 +277,9 @@ impl Hash {
     }
 }
 
-/// The statuses in a response (RFC 6960, section 4.2.1), or the error status of the responder.
-fn singles(der: &[u8]) -> Result<Result<Vec<Single>, u8>, Malformed> {
+/// Parses the SingleResponses (RFC 6960, section 4.2.1). The inner error is the responder's status
+/// code.
+fn parse_responses(der: &[u8]) -> Result<Result<Vec<SingleResponse>, u8>, Malformed> {
     const SHA1: &[u8] = &[0x2b, 0x0e, 3, 2, 0x1a];
     const SHA256: &[u8] = &[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, 1];
     const BASIC: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 0x30, 1, 1];
@@ -294,7 +304,7 @@ fn singles(der: &[u8]) -> Result<Result<Vec<Single>, u8>, Malformed> {
     }
     data.take(tag::GENERALIZED_TIME)?;
     let mut list = data.take(tag::SEQUENCE)?;
-    let mut singles = Vec::new();
+    let mut responses = Vec::new();
     while !list.is_empty() {
         let mut single = list.take(tag::SEQUENCE)?;
         let mut id = single.take(tag::SEQUENCE)?;
@@ -320,7 +330,7 @@ fn singles(der: &[u8]) -> Result<Result<Vec<Single>, u8>, Malformed> {
             Some(mut next) => Some(next.time()?),
             None => None,
         };
-        singles.push(Single {
+        responses.push(SingleResponse {
             hash,
             issuer_name,
             issuer_key,
@@ -330,7 +340,7 @@ fn singles(der: &[u8]) -> Result<Result<Vec<Single>, u8>, Malformed> {
             next_update,
         });
     }
-    Ok(Ok(singles))
+    Ok(Ok(responses))
 }
 
 #[cfg(test)]

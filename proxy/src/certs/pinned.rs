@@ -1,11 +1,10 @@
-//! Certificates that are accepted because the operator's own file has exactly them.
+//! Pinned certificates: peer certificates that are themselves listed as trust anchors.
 //!
-//! webpki accepts no CA's certificate for a server or client (rustls/webpki#205), and none of
-//! version 1. Yet that is what `openssl req -x509` and many appliances make, and an operator who
-//! writes such a certificate into a file of trust anchors means this very certificate. So a
-//! certificate that webpki refuses for its form is accepted if it is among the anchors byte for
-//! byte. Its dates, its purpose, its name and the signature of the handshake are verified all the
-//! same.
+//! webpki rejects CA certificates (rustls/webpki#205) and version 1 certificates as end entities.
+//! But `openssl req -x509` and many appliances create just those, and an operator who lists one as
+//! a trust anchor means to trust that exact certificate. So a certificate that webpki rejects for
+//! its form is accepted if it matches an anchor byte for byte. Its dates, purpose and name, and the
+//! handshake signature, are still verified.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -25,31 +24,30 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, ExtendedKeyPurpose}
 use crate::certs::chain::parse;
 use crate::signing::verify_by_key;
 
-/// The SHA-256 of each trust anchor, to find the certificate that a peer shows among them.
+/// The SHA-256 of each trust anchor, for matching against a peer's certificate.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PinnedCertificates(HashSet<[u8; 32]>);
 
 impl PinnedCertificates {
-    /// Remembers these anchors.
+    /// Pins these anchors.
     pub(crate) fn new<'a>(anchors: impl IntoIterator<Item = &'a CertificateDer<'a>>) -> Self {
         Self(anchors.into_iter().map(|anchor| sha256(anchor)).collect())
     }
 
-    /// Decides about a certificate that webpki refused for the reason `refusal`. Accepts it if the
-    /// reason is its form or its issuer, and if it is one of these certificates and valid at `now`.
-    /// Names are not compared here: a client may have any name, and that of a server is to be
-    /// [verified](verify_name).
+    /// Overrides webpki's `refusal` if it concerns the certificate's form or issuer, and the
+    /// certificate is pinned and valid at `now`. Names are not checked here: use [`verify_name`]
+    /// for a server's certificate.
     ///
     /// # Errors
     ///
-    /// The refusal, or that the certificate is not valid at this time.
+    /// Returns `refusal`, or an error if the certificate is not valid at `now`.
     pub(crate) fn accept(
         &self,
         certificate: &CertificateDer<'_>,
         now: UnixTime,
         refusal: Error,
     ) -> Result<(), Error> {
-        if !is_about_form(&refusal) || !self.0.contains(&sha256(certificate)) {
+        if !is_overridable(&refusal) || !self.0.contains(&sha256(certificate)) {
             return Err(refusal);
         }
         let Ok(parsed) = parse(certificate) else { return Err(refusal) };
@@ -69,9 +67,9 @@ impl PinnedCertificates {
     }
 }
 
-/// Verifies that an accepted certificate is for this purpose. A certificate that names no purpose
-/// is for all (RFC 5280, section 4.2.1.12). webpki refuses a CA's certificate before it looks at
-/// that.
+/// Verifies the extended key usage of a pinned certificate. One without that extension is valid for
+/// all purposes (RFC 5280, section 4.2.1.12). webpki rejects a CA certificate before it checks
+/// this.
 ///
 /// # Errors
 ///
@@ -82,13 +80,13 @@ pub(crate) fn verify_purpose(
 ) -> Result<(), Error> {
     let parsed = parse(certificate).map_err(|_| CertificateError::BadEncoding)?;
     let usage = parsed.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
-    let is_for_it = usage.is_none_or(|usage| match required {
+    let is_allowed = usage.is_none_or(|usage| match required {
         _ if usage.value.any => true,
         ExtendedKeyPurpose::ClientAuth => usage.value.client_auth,
         ExtendedKeyPurpose::ServerAuth => usage.value.server_auth,
         ExtendedKeyPurpose::Other(_) => false,
     });
-    if is_for_it {
+    if is_allowed {
         Ok(())
     } else {
         Err(CertificateError::InvalidPurposeContext { required, presented: Vec::new() }.into())
@@ -106,7 +104,8 @@ pub(crate) fn verify_name(
     name: &ServerName<'_>,
 ) -> Result<(), Error> {
     let refused = || {
-        let (expected, presented) = (name.to_owned(), common_names(certificate));
+        let expected = name.to_owned();
+        let presented = common_names(certificate);
         Error::from(CertificateError::NotValidForNameContext { expected, presented })
     };
     if let Ok(Ok(Some(_))) =
@@ -115,23 +114,25 @@ pub(crate) fn verify_name(
         return verify_server_name(&ParsedCertificate::try_from(certificate)?, name);
     }
     let expected = name.to_str();
-    let is_it = |common: &String| match (common.parse::<IpAddr>(), expected.parse::<IpAddr>()) {
-        (Ok(common), Ok(expected)) => common == expected,
-        (Err(_), Err(_)) => {
-            let covers = common.strip_prefix("*.").zip(expected.split_once('.'));
-            common.eq_ignore_ascii_case(&expected)
-                || covers.is_some_and(|(suffix, (_, parent))| suffix.eq_ignore_ascii_case(parent))
-        }
-        _ => false,
-    };
-    if common_names(certificate).iter().any(is_it) { Ok(()) } else { Err(refused()) }
+    let matches_name =
+        |common: &String| match (common.parse::<IpAddr>(), expected.parse::<IpAddr>()) {
+            (Ok(common), Ok(expected)) => common == expected,
+            (Err(_), Err(_)) => {
+                let covers = common.strip_prefix("*.").zip(expected.split_once('.'));
+                common.eq_ignore_ascii_case(&expected)
+                    || covers
+                        .is_some_and(|(suffix, (_, parent))| suffix.eq_ignore_ascii_case(parent))
+            }
+            _ => false,
+        };
+    if common_names(certificate).iter().any(matches_name) { Ok(()) } else { Err(refused()) }
 }
 
-/// Verifies the signature of a handshake in TLS 1.2, also by a certificate of version 1.
+/// Verifies a TLS 1.2 handshake signature. Unlike rustls, supports version 1 certificates.
 ///
 /// # Errors
 ///
-/// Those of rustls.
+/// Returns rustls's error.
 pub(crate) fn verify_tls12_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -148,11 +149,11 @@ pub(crate) fn verify_tls12_signature(
         .map_err(|_| CertificateError::BadSignature.into())
 }
 
-/// Verifies the signature of a handshake in TLS 1.3, also by a certificate of version 1.
+/// Verifies a TLS 1.3 handshake signature. Unlike rustls, supports version 1 certificates.
 ///
 /// # Errors
 ///
-/// Those of rustls.
+/// Returns rustls's error.
 pub(crate) fn verify_tls13_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -168,8 +169,7 @@ pub(crate) fn verify_tls13_signature(
     }
 }
 
-/// Returns what to do about a certificate that was refused for its form; `None` for other reasons,
-/// which need no advice.
+/// Returns advice for a certificate that was rejected for its form; `None` for other errors.
 pub(crate) fn advice(refusal: &Error) -> Option<&'static str> {
     match webpki_reason(refusal)? {
         webpki::Error::CaUsedAsEndEntity => Some(
@@ -184,12 +184,12 @@ pub(crate) fn advice(refusal: &Error) -> Option<&'static str> {
     }
 }
 
-fn is_about_form(refusal: &Error) -> bool {
+fn is_overridable(refusal: &Error) -> bool {
     match refusal {
         Error::InvalidCertificate(
             CertificateError::UnknownIssuer
-            // Old certificates are signed with SHA-1. A certificate that signs itself needs no
-            // signature.
+            // Old certificates are signed with SHA-1. The signature of a pinned certificate is
+            // irrelevant.
             | CertificateError::UnsupportedSignatureAlgorithmContext { .. }
             | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
             // Old certificates may have a common name only.

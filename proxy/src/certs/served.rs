@@ -1,5 +1,5 @@
-//! Chooses the certificate that a site serves for each file that its configuration names. It is the
-//! one in the file, unless clients would be worse off with it than with the previous one.
+//! Chooses the certificate to serve for each configured file: the one in the file, unless it would
+//! be worse for clients than the previous one.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,13 +7,12 @@ use std::sync::Arc;
 use time::OffsetDateTime;
 
 use crate::certs::files::{CertificateError, LoadedCertificate};
-use crate::certs::health::{KeyState, KnownKeys, Problem, other_names_of};
+use crate::certs::health::{KeyState, KnownKeys, Problem, uncovered_site_hosts};
 use crate::certs::kept::KeptChain;
 use crate::config::SiteSettings;
 use crate::signing::End;
 
-/// A site's certificates from files, or the certificate that the proxy shows to the servers of an
-/// upstream.
+/// A site's certificates from files, or the client certificate for an upstream.
 pub(crate) struct SiteCertificates {
     pub(crate) end: End,
     pub(crate) served: Vec<ServedCertificate>,
@@ -28,11 +27,12 @@ pub(crate) struct ServedCertificate {
     pub(crate) path: PathBuf,
     pub(crate) certificate: Arc<LoadedCertificate>,
     /// A problem for each host of the site that the certificate does not cover.
-    pub(crate) other_names: Vec<Problem>,
-    /// Why it is served in place of the certificate in the file.
+    pub(crate) name_problems: Vec<Problem>,
+    /// Set if this certificate is served instead of the one in the file.
     pub(crate) held_back: Option<HeldBack>,
 }
 
+/// A replacement certificate that is not served, and why.
 #[derive(Clone)]
 pub(crate) struct HeldBack {
     pub(crate) problem: Problem,
@@ -44,34 +44,34 @@ pub(crate) struct HeldBack {
 #[derive(Clone)]
 pub(crate) struct Candidate {
     pub(crate) certificate: Arc<LoadedCertificate>,
-    pub(crate) other_names: Vec<Problem>,
+    pub(crate) name_problems: Vec<Problem>,
 }
 
-/// How much a certificate harms clients: the weight of its worst problem, and the number of hosts
-/// that it does not cover.
-type Harm = (u8, usize);
+/// A certificate's impact on clients, for comparison: the severity of its worst problem, then the
+/// number of uncovered hosts.
+type Impact = (u8, usize);
 
-/// The least harm of a certificate whose key no engine has proven.
-const UNPROVEN: Harm = (1, 0);
+/// The minimum impact of a certificate whose key has not been proven.
+const UNPROVEN: Impact = (1, 0);
 
 impl SiteCertificates {
     pub(crate) fn new(end: End) -> Self {
         Self { end, served: Vec::new(), pending: None }
     }
 
-    /// Returns the problems of these certificates, also those that are to come.
+    /// Returns the current and upcoming problems of these certificates.
     pub(crate) fn problems(
         &self,
         keys: &KnownKeys,
         now: OffsetDateTime,
     ) -> impl Iterator<Item = Problem> {
-        let of_each = move |served: &ServedCertificate| {
-            let of_it =
+        let problems_of = move |served: &ServedCertificate| {
+            let own =
                 served.certificate.validity.problems(&served.certificate.key_state(keys), now);
             let held_back = served.held_back.iter().map(|held_back| held_back.problem.clone());
-            of_it.chain(served.other_names.iter().cloned()).chain(held_back).collect::<Vec<_>>()
+            own.chain(served.name_problems.iter().cloned()).chain(held_back).collect::<Vec<_>>()
         };
-        self.served.iter().flat_map(of_each).chain(self.pending.clone())
+        self.served.iter().flat_map(problems_of).chain(self.pending.clone())
     }
 
     /// Returns when the first of them expires, or when the key of one is deleted.
@@ -79,8 +79,7 @@ impl SiteCertificates {
         self.served.iter().map(|served| served.certificate.end(keys)).min()
     }
 
-    /// Returns the certificates whose keys have to be known: those that are served, and those that
-    /// are held back.
+    /// Returns the served and the held-back certificates, all of whose keys must be checked.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<LoadedCertificate>> {
         self.served.iter().flat_map(|served| {
             let candidate =
@@ -112,9 +111,13 @@ impl SiteCertificates {
 
     /// Returns the certificate that this site served for the same file before. For a new file, this
     /// is the certificate at the same position, if its own file is no longer configured.
-    pub(crate) fn before(&self, at: usize, files: &[PathBuf]) -> Option<&ServedCertificate> {
-        let same = self.served.iter().find(|served| served.path == files[at]);
-        let gone = self.served.get(at).filter(|served| !files.contains(&served.path));
+    pub(crate) fn previous_for(
+        &self,
+        index: usize,
+        files: &[PathBuf],
+    ) -> Option<&ServedCertificate> {
+        let same = self.served.iter().find(|served| served.path == files[index]);
+        let gone = self.served.get(index).filter(|served| !files.contains(&served.path));
         same.or(gone)
     }
 }
@@ -123,35 +126,40 @@ impl ServedCertificate {
     pub(crate) fn as_candidate(&self) -> Candidate {
         Candidate {
             certificate: Arc::clone(&self.certificate),
-            other_names: self.other_names.clone(),
+            name_problems: self.name_problems.clone(),
         }
     }
 }
 
 impl Candidate {
     pub(crate) fn new(certificate: &Arc<LoadedCertificate>, site: Option<&SiteSettings>) -> Self {
-        let other_names =
-            site.map(|site| other_names_of(&certificate.names, site)).unwrap_or_default();
-        Self { certificate: Arc::clone(certificate), other_names }
+        let name_problems =
+            site.map(|site| uncovered_site_hosts(&certificate.names, site)).unwrap_or_default();
+        Self { certificate: Arc::clone(certificate), name_problems }
     }
 
     pub(crate) fn serve(self, path: &Path, held_back: Option<HeldBack>) -> ServedCertificate {
-        let Self { certificate, other_names } = self;
-        ServedCertificate { path: path.to_owned(), certificate, other_names, held_back }
+        let Self { certificate, name_problems } = self;
+        ServedCertificate { path: path.to_owned(), certificate, name_problems, held_back }
     }
 
     /// Whether clients are no worse off with this certificate than with `before`.
-    pub(crate) fn may_replace(&self, before: &Self, keys: &KnownKeys, now: OffsetDateTime) -> bool {
-        let harm = match self.certificate.key_state(keys) {
-            KeyState::Unknown => self.harm(keys, now).max(UNPROVEN),
-            _ => self.harm(keys, now),
+    pub(crate) fn may_replace(
+        &self,
+        current: &Self,
+        keys: &KnownKeys,
+        now: OffsetDateTime,
+    ) -> bool {
+        let impact = match self.certificate.key_state(keys) {
+            KeyState::Unknown => self.impact(keys, now).max(UNPROVEN),
+            _ => self.impact(keys, now),
         };
-        harm <= before.harm(keys, now)
+        impact <= current.impact(keys, now)
     }
 
-    fn harm(&self, keys: &KnownKeys, now: OffsetDateTime) -> Harm {
-        let worst = self.problems(keys, now).map(|problem| problem.weight()).max();
-        (worst.unwrap_or(0), self.other_names.len())
+    fn impact(&self, keys: &KnownKeys, now: OffsetDateTime) -> Impact {
+        let worst = self.problems(keys, now).map(|problem| problem.severity()).max();
+        (worst.unwrap_or(0), self.name_problems.len())
     }
 
     pub(crate) fn problems(
@@ -159,8 +167,8 @@ impl Candidate {
         keys: &KnownKeys,
         now: OffsetDateTime,
     ) -> impl Iterator<Item = Problem> {
-        let of_it = self.certificate.validity.problems(&self.certificate.key_state(keys), now);
-        of_it.chain(self.other_names.iter().cloned())
+        let own = self.certificate.validity.problems(&self.certificate.key_state(keys), now);
+        own.chain(self.name_problems.iter().cloned())
     }
 }
 

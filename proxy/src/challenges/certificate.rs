@@ -1,5 +1,4 @@
-//! The certificate that answers a challenge by TLS-ALPN-01 (RFC 8737, section 3). Both
-//! functions block.
+//! The certificate for a TLS-ALPN-01 challenge (RFC 8737, section 3). Both functions block.
 
 use hsm_certs::{DnsName, RemoteKey};
 use keycore_wire::{
@@ -8,9 +7,10 @@ use keycore_wire::{
 use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
-use crate::signing::{CertificateKeys, Signs};
+use crate::signing::{CertificateKeys, SignerAdapter};
 
-/// Makes a key that ends with the proxy's session at the latest. `None` without random bytes.
+/// Generates a session key, which is deleted when the proxy's session ends at the latest. Returns
+/// `None` if the random number generator fails.
 pub(crate) fn make_key(
     keys: &dyn CertificateKeys,
 ) -> Option<Result<PublicKeyReply, keycore_client::Error>> {
@@ -29,15 +29,16 @@ pub(crate) fn make_key(
     }))
 }
 
-/// `digest` is the SHA-256 of the key authorization.
+/// Creates the challenge certificate. `digest` is the SHA-256 of the key authorization.
 pub(crate) fn make(
     keys: &dyn CertificateKeys,
     key: &PublicKeyReply,
     name: &DnsName,
     digest: [u8; 32],
 ) -> Result<CertifiedKey, hsm_certs::Error> {
-    let (signs, now) = (Signs(keys), OffsetDateTime::now_utc());
-    let made =
-        hsm_certs::tls_alpn_challenge(&RemoteKey::new(key.clone(), &signs)?, name, digest, now)?;
-    Ok(CertifiedKey::new(vec![made.der().to_vec().into()], keys.challenge_key(key)))
+    let signer = SignerAdapter(keys);
+    let now = OffsetDateTime::now_utc();
+    let certificate =
+        hsm_certs::tls_alpn_challenge(&RemoteKey::new(key.clone(), &signer)?, name, digest, now)?;
+    Ok(CertifiedKey::new(vec![certificate.der().to_vec().into()], keys.challenge_key(key)))
 }

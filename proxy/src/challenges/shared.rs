@@ -1,5 +1,6 @@
-//! Answers by TLS-ALPN-01 as objects in the engines, so that the authority may ask any proxy.
-//! An object has only the digest to show, which is no secret: keys of sessions can't be shared.
+//! Shares TLS-ALPN-01 responses as objects in the engines, so that the CA may reach any proxy. An
+//! object holds only the digest, which is not secret. Each proxy creates its own certificate,
+//! because session keys can't be shared.
 
 use std::sync::Arc;
 
@@ -19,8 +20,8 @@ use crate::signing::{CertificateKeys, SharedObjects};
 use crate::throttle::SharedBucket;
 use crate::unix_time;
 
-/// How many clients in a second make the proxy ask the engines. Anybody can pose as an authority.
-const MOST: Rate = Rate::per_second(1_000);
+/// Rate limit for lookups in the engines. Any client can pose as a CA.
+const MAX_LOOKUP_RATE: Rate = Rate::per_second(1_000);
 
 /// The age in seconds after which a published answer is ignored. Otherwise an intruder could leave
 /// an answer behind, and use it to obtain a certificate after being locked out.
@@ -30,11 +31,11 @@ const MAX_ANSWER_AGE: u64 = 3600;
 const MAX_LEFTOVERS: usize = 16;
 
 /// The answers of all proxies with the same crypto user.
-pub(super) struct PoolAnswers {
+pub(super) struct SharedAnswers {
     objects: Arc<dyn SharedObjects>,
     keys: Arc<dyn CertificateKeys>,
     budget: SharedBucket,
-    /// This process's key for the others' challenges, made when first needed.
+    /// This process's key for challenges that other proxies published. Generated on first use.
     key: Arc<Mutex<Option<PublicKeyReply>>>,
 }
 
@@ -44,9 +45,10 @@ pub(crate) struct Published {
     object: ObjectId,
 }
 
-impl PoolAnswers {
-    pub(super) fn of(keys: &dyn KeySource) -> Option<Self> {
-        let (budget, key) = (SharedBucket::new(MOST), Arc::default());
+impl SharedAnswers {
+    pub(super) fn new(keys: &dyn KeySource) -> Option<Self> {
+        let budget = SharedBucket::new(MAX_LOOKUP_RATE);
+        let key = Arc::default();
         Some(Self { objects: keys.objects()?, keys: keys.certificate_keys()?, budget, key })
     }
 
@@ -61,13 +63,16 @@ impl PoolAnswers {
                 deleted => deleted?,
             }
         }
-        let (id, value, attributes) = (GivenId::default(), digest.to_vec(), Vec::new());
+        let id = GivenId::default();
+        let value = digest.to_vec();
+        let attributes = Vec::new();
         let content = ObjectContent { class: ObjectClass::Data, id, label, value, attributes };
         let object = self.objects.put(&content)?.id;
         Ok(Some(Published { objects: Arc::clone(&self.objects), object }))
     }
 
-    /// The answer that any proxy has published for this name. For a worker's thread.
+    /// Returns a challenge certificate if any proxy has published a response for this name. Must be
+    /// polled on a worker thread.
     pub(super) async fn find(&self, name: &str) -> Option<CertifiedKey> {
         self.budget.take().ok()?;
         let answer = self.objects.look_up(label(name)?).await.ok()?.objects.pop()?;
@@ -76,13 +81,15 @@ impl PoolAnswers {
         }
         let digest = answer.content.value.try_into().ok()?;
         let name = name.parse().ok()?;
-        let (keys, mut own) = (Arc::clone(&self.keys), Arc::clone(&self.key).lock_owned().await);
+        let keys = Arc::clone(&self.keys);
+        let mut session_key = Arc::clone(&self.key).lock_owned().await;
         let make = move || {
-            let with = |key: &PublicKeyReply| certificate::make(&*keys, key, &name, digest).ok();
+            let certify = |key: &PublicKeyReply| certificate::make(&*keys, key, &name, digest).ok();
             // The key is gone if its session has ended.
-            own.as_ref()
-                .and_then(with)
-                .or_else(|| with(own.insert(certificate::make_key(&*keys)?.ok()?)))
+            session_key
+                .as_ref()
+                .and_then(certify)
+                .or_else(|| certify(session_key.insert(certificate::make_key(&*keys)?.ok()?)))
         };
         spawn_blocking(make).await.ok()?
     }
@@ -98,9 +105,10 @@ fn label(name: &str) -> Option<GivenLabel> {
 
 impl Drop for Published {
     fn drop(&mut self) {
-        let (objects, object) = (Arc::clone(&self.objects), self.object);
+        let objects = Arc::clone(&self.objects);
+        let object = self.object;
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            // An object that stays expires, and the next order replaces it.
+            // If the deletion fails, the object expires, and the next order replaces it.
             drop(runtime.spawn_blocking(move || objects.delete(DeleteObject { object })));
         }
     }

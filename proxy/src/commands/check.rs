@@ -13,7 +13,7 @@ use time::OffsetDateTime;
 
 use crate::acme;
 use crate::certs::chain::Chain;
-use crate::certs::health::{KeyState, other_names_of};
+use crate::certs::health::{KeyState, uncovered_site_hosts};
 use crate::certs::ocsp;
 use crate::config::{Config, HostPattern, SiteSettings, UpstreamSettings};
 use crate::observe::traces::Exporter;
@@ -97,7 +97,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .chain(surroundings::open_files(config, file))
         .chain(surroundings::unreachable_upstreams(config))
         .chain(Exporter::doubt(&config.traces))
-        .chain(acme::doubts(config))
+        .chain(acme::config_warnings(config))
         .chain(keys.certificate_keys().iter().flat_map(|keys| acme::key_warnings(config, &**keys)))
         .chain(config.warnings())
         .collect();
@@ -180,7 +180,7 @@ fn check_certificate(
             return report;
         }
     };
-    report.errors.extend(other_names_of(chain.names(), site).iter().map(ToString::to_string));
+    report.errors.extend(uncovered_site_hosts(chain.names(), site).iter().map(ToString::to_string));
     report.warnings.extend(ocsp::inspect(site, &chain, now));
     prove(End::Server, &chain, site.name(), keys, now, &mut report);
     report

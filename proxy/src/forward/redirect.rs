@@ -40,7 +40,7 @@ pub(super) fn redirect(
         // For an ACME site, the CA expects the challenge response over plain HTTP, so don't
         // redirect. For other sites, another ACME client may respond over HTTPS: CAs follow
         // redirects and don't verify the certificate there.
-        if let Some(answer) = challenges.over_http(parts.uri.path()) {
+        if let Some(answer) = challenges.http_01_response(parts.uri.path()) {
             let mut response = Response::new(Source::local(Bytes::from(answer)));
             let binary = HeaderValue::from_static("application/octet-stream");
             response.headers_mut().insert(CONTENT_TYPE, binary);

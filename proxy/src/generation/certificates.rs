@@ -77,7 +77,7 @@ impl<'a> Loading<'a> {
             self.previous.and_then(|previous| previous.certificates_of.get(settings.name()));
         let mut site = SiteCertificates::new(End::Server);
         for (at, path) in files.iter().enumerate() {
-            let before = before.and_then(|before| before.before(at, &files));
+            let before = before.and_then(|before| before.previous_for(at, &files));
             match self.choose(path, purpose, before) {
                 Ok(served) => site.served.push(served),
                 Err(error) if settings.cert.is_acme() => {
@@ -131,7 +131,7 @@ impl<'a> Loading<'a> {
     ) -> Result<Arc<CertifiedKey>, TrustError> {
         let name: Box<str> = format!("upstream {upstream}").into();
         let before = self.previous.and_then(|previous| previous.shown.get(&name));
-        let before = before.and_then(|before| before.before(0, &[path.to_owned()]));
+        let before = before.and_then(|before| before.previous_for(0, &[path.to_owned()]));
         let served =
             self.choose(path, Purpose { end: End::Client, name: upstream, site: None }, before);
         let served = served.map_err(|error| match error {
@@ -176,9 +176,9 @@ impl<'a> Loading<'a> {
         if candidate.may_replace(&before, keys, now) {
             return Ok(candidate.serve(path, None));
         }
-        let worst = candidate.problems(keys, now).max_by_key(Problem::weight);
+        let worst = candidate.problems(keys, now).max_by_key(Problem::severity);
         let (kind, reason) = match (worst, unproven) {
-            (Some(problem), _) if problem.weight() > 0 => (problem.kind(), problem.to_string()),
+            (Some(problem), _) if problem.severity() > 0 => (problem.kind(), problem.to_string()),
             (_, Some(error)) => ("unproven", error.to_string()),
             // No problem is left, so it is held back only because no engine has proven the key.
             _ => ("unproven", "no engine has signed with its key yet".to_owned()),
@@ -240,7 +240,7 @@ impl<'a> Loading<'a> {
         let Some(path) = path else {
             let site = settings.name().to_owned();
             let objects = keys.objects().ok_or(StartError::NoCluster { site })?;
-            return Ok(CertificateDirectory::of_cluster(objects, keys, lookups));
+            return Ok(CertificateDirectory::from_cluster(objects, keys, lookups));
         };
         CertificateDirectory::open(path, keys, lookups).map_err(|source| {
             let source = ChainError::Unreadable { path: path.to_owned(), source };

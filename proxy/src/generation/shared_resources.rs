@@ -55,7 +55,7 @@ impl SharedResources {
     pub(crate) fn new(keys: Arc<dyn KeySource>) -> Result<Self, StartError> {
         let metrics = Arc::<Metrics>::default();
         Ok(Self {
-            challenges: Arc::new(Challenges::of_pool(&*keys)),
+            challenges: Arc::new(Challenges::new(&*keys)),
             keys,
             handlers: Vec::new(),
             tickets: TicketKeys::new().map_err(StartError::Tls)?,
@@ -112,7 +112,7 @@ impl SharedResources {
             admin_hosts: config.proxy.admin_hosts.clone(),
             access_log: self.access_log(&config.log, previous)?,
             traces: Exporter::open(&config.traces, &self.exporters, traces)?,
-            acme: AcmePlan::of(config).map(Arc::new),
+            acme: AcmePlan::from_config(config).map(Arc::new),
             certificates,
             certificates_of,
             shown,
@@ -181,7 +181,7 @@ impl SharedResources {
         upstreams: &ServerGroups,
     ) -> Result<(Site, Option<Staple>), StartError> {
         let mut certificates = loading.of(config, settings)?;
-        let staple = Staple::of(settings, &mut certificates);
+        let staple = Staple::load(settings, &mut certificates);
         let site =
             Site::new(settings.host.clone(), certificates, self.upstream(settings, upstreams));
         let http = HttpPolicy::from_settings(settings)

@@ -154,7 +154,7 @@ fn ask(resources: &SharedResources, generation: &Generation) -> (usize, bool) {
         .filter(|(_, fate)| **fate == KeyFate::Gone)
         .map(|(key, _)| *key)
         .collect();
-    known_keys.learn(known.into_iter().zip(fates));
+    known_keys.update(known.into_iter().zip(fates));
     let mut proven = Vec::new();
     for (key, (end, site, certificate)) in &certificates {
         let is_worth_asking = match known_keys.state(key) {
@@ -179,6 +179,6 @@ fn ask(resources: &SharedResources, generation: &Generation) -> (usize, bool) {
     }
     // Keys that have just signed may have been rotated before.
     let fates = keys.fates(&proven);
-    known_keys.learn(proven.into_iter().zip(fates));
+    known_keys.update(proven.into_iter().zip(fates));
     (certificates.len(), true)
 }

@@ -128,7 +128,7 @@ impl ProxyBuilder {
     pub fn bind(self) -> Result<Proxy, StartError> {
         let Self { config, watched, mut inherited, keys, handlers } = self;
         let watched = watched.map(|file| file.named_by(&config));
-        let from_predecessor = LoadedCertificate::of_predecessor(&inherited.kept, &*keys);
+        let from_predecessor = LoadedCertificate::from_predecessor(&inherited.kept, &*keys);
         let resources = SharedResources {
             handlers,
             inherited: from_predecessor,

@@ -1,5 +1,4 @@
-//! Limits how many full handshakes a worker computes and has signed at once, and decides which
-//! handshake is next.
+//! Limits the number of concurrent full handshakes on a worker, and schedules the waiting ones.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
@@ -11,21 +10,20 @@ use tokio::sync::oneshot;
 use crate::config::Limits;
 use crate::metrics::{Metrics, Waiting};
 
-/// The slots for full handshakes of one worker, which has an equal part of the process's slots.
-/// Workers share nothing here, so nothing is locked.
+/// One worker's slots for full handshakes. Each worker has an equal share of the process's slots
+/// and its own budget, so no lock is needed.
 ///
-/// A handshake takes a slot before its key exchange and gives it back with its signature. Without a
-/// free slot, handshakes wait in the queue of their site, first come, first served, and sites take
-/// turns: while one site is flooded, a handshake of another waits for one handshake of each site at
-/// most. No site gets all slots.
+/// A handshake acquires a slot before its key exchange and releases it once it has its signature.
+/// If no slot is free, it waits in its site's FIFO queue. Sites are served round-robin: while one
+/// site is flooded, the first waiter of another waits for at most one handshake per site. A
+/// per-site limit keeps one site from taking all slots.
 pub(crate) struct SigningBudget {
     slots: Rc<RefCell<Slots>>,
     workers: usize,
     metrics: Arc<Metrics>,
 }
 
-/// The number of slots in the process and for one site, and the number of a site's handshakes that
-/// may wait.
+/// The process-wide limits: slots in total, slots per site, and queued handshakes per site.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BudgetLimits {
     slots: usize,
@@ -43,161 +41,161 @@ impl From<&Limits> for BudgetLimits {
     }
 }
 
-/// The right to have a signature made. Dropping it lets the next handshake in.
+/// A permit for one signature. Dropping it admits the next handshake.
 pub(super) struct Slot {
     slots: Rc<RefCell<Slots>>,
     site: Arc<str>,
 }
 
-/// The site already has as many waiting handshakes as it may have.
+/// The site's queue of waiting handshakes is full.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct QueueIsFull;
+pub(crate) struct QueueFull;
 
 #[derive(Default)]
 struct Slots {
     limit: usize,
     site_limit: usize,
-    taken: usize,
-    /// The sites that have a slot, or handshakes that wait for one.
+    in_use: usize,
+    /// The sites that hold a slot or have waiting handshakes.
     sites: HashMap<Arc<str>, SiteQueue>,
-    /// Each site whose handshakes wait, or waited until recently. The first site is next.
-    turns: VecDeque<Arc<str>>,
+    /// Round-robin order of the sites that have, or recently had, waiting handshakes.
+    rotation: VecDeque<Arc<str>>,
 }
 
 #[derive(Default)]
 struct SiteQueue {
-    taken: usize,
+    in_use: usize,
     waiting: VecDeque<oneshot::Sender<Slot>>,
-    /// Whether the site is among [`Slots::turns`].
-    has_turn: bool,
+    /// Whether the site is in [`Slots::rotation`].
+    is_scheduled: bool,
 }
 
 impl SigningBudget {
-    /// Creates the budget of one worker, if the process has this many.
+    /// Creates the budget for one of `workers` workers.
     pub(crate) fn new(workers: usize, metrics: Arc<Metrics>) -> Self {
         Self { slots: Rc::default(), workers, metrics }
     }
 
     /// Waits for a slot for a handshake of this site.
-    pub(super) async fn enter(
+    pub(super) async fn acquire(
         &self,
         site: &str,
         limits: BudgetLimits,
-    ) -> Result<Slot, QueueIsFull> {
-        let turn = {
+    ) -> Result<Slot, QueueFull> {
+        let receiver = {
             let mut slots = self.slots.borrow_mut();
             slots.resize(self.share(limits.slots), self.share(limits.per_site));
-            let site = slots.name(site);
-            if slots.has_room_for(&site) {
+            let site = slots.intern(site);
+            if slots.has_free_slot(&site) {
                 return Ok(slots.take(&self.slots, site));
             }
-            slots.queue(site, self.share(limits.waiting))?
+            slots.enqueue(site, self.share(limits.waiting))?
         };
         let _waiting = Waiting::begin(&self.metrics.signing_queue);
         // A waiter's sender is dropped only with the whole budget.
-        turn.await.map_err(|_| QueueIsFull)
+        receiver.await.map_err(|_| QueueFull)
     }
 
-    /// Takes a slot if the handshake need not wait for it.
-    pub(super) fn try_enter(&self, site: &str) -> Option<Slot> {
+    /// Acquires a slot if one is available without waiting.
+    pub(super) fn try_acquire(&self, site: &str) -> Option<Slot> {
         let mut slots = self.slots.borrow_mut();
-        let site = slots.name(site);
-        slots.has_room_for(&site).then(|| slots.take(&self.slots, site))
+        let site = slots.intern(site);
+        slots.has_free_slot(&site).then(|| slots.take(&self.slots, site))
     }
 
-    fn share(&self, of_process: usize) -> usize {
-        of_process.div_ceil(self.workers.max(1))
+    fn share(&self, total: usize) -> usize {
+        total.div_ceil(self.workers.max(1))
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.slots.borrow_mut().leave(&self.site);
+        self.slots.borrow_mut().release(&self.site);
         loop {
             let Some((waiter, site)) = self.slots.borrow_mut().next() else { return };
             let slot = self.slots.borrow_mut().take(&self.slots, site);
-            // The receiver belongs to a task of this thread, and was open a moment ago.
+            // Can't fail: `next` just saw the receiver open, and it belongs to this thread.
             let _ = waiter.send(slot);
         }
     }
 }
 
 impl Slots {
-    /// Sets new limits. Slots above the old limit are given out when the next slot is given back.
+    /// Sets new limits. Additional slots are handed to waiters when the next slot is released.
     fn resize(&mut self, limit: usize, site_limit: usize) {
         (self.limit, self.site_limit) = (limit, site_limit);
     }
 
-    fn name(&self, site: &str) -> Arc<str> {
+    fn intern(&self, site: &str) -> Arc<str> {
         self.sites.get_key_value(site).map_or_else(|| site.into(), |(name, _)| Arc::clone(name))
     }
 
-    /// Whether a handshake of this site need not wait.
-    fn has_room_for(&self, site: &str) -> bool {
-        let of_site = self.sites.get(site);
-        self.taken < self.limit
-            && of_site.is_none_or(|of| of.taken < self.site_limit && of.waiting.is_empty())
+    /// Whether a handshake of this site can get a slot without waiting.
+    fn has_free_slot(&self, site: &str) -> bool {
+        let queue = self.sites.get(site);
+        self.in_use < self.limit
+            && queue.is_none_or(|queue| queue.in_use < self.site_limit && queue.waiting.is_empty())
     }
 
     fn take(&mut self, this: &Rc<RefCell<Self>>, site: Arc<str>) -> Slot {
-        self.taken += 1;
-        self.sites.entry(Arc::clone(&site)).or_default().taken += 1;
+        self.in_use += 1;
+        self.sites.entry(Arc::clone(&site)).or_default().in_use += 1;
         Slot { slots: Rc::clone(this), site }
     }
 
-    fn leave(&mut self, site: &str) {
-        self.taken -= 1;
-        if let Some(of_site) = self.sites.get_mut(site) {
-            of_site.taken -= 1;
-            if of_site.taken == 0 && !of_site.has_turn {
+    fn release(&mut self, site: &str) {
+        self.in_use -= 1;
+        if let Some(queue) = self.sites.get_mut(site) {
+            queue.in_use -= 1;
+            if queue.in_use == 0 && !queue.is_scheduled {
                 self.sites.remove(site);
             }
         }
     }
 
-    fn queue(
+    fn enqueue(
         &mut self,
         site: Arc<str>,
         limit: usize,
-    ) -> Result<oneshot::Receiver<Slot>, QueueIsFull> {
-        let of_site = self.sites.entry(Arc::clone(&site)).or_default();
-        if of_site.waiting.len() >= limit {
-            // Handshakes that have ended while they waited don't count.
-            of_site.waiting.retain(|waiter| !waiter.is_closed());
+    ) -> Result<oneshot::Receiver<Slot>, QueueFull> {
+        let queue = self.sites.entry(Arc::clone(&site)).or_default();
+        if queue.waiting.len() >= limit {
+            // Cancelled handshakes don't count towards the limit.
+            queue.waiting.retain(|waiter| !waiter.is_closed());
         }
-        if of_site.waiting.len() >= limit {
-            return Err(QueueIsFull);
+        if queue.waiting.len() >= limit {
+            return Err(QueueFull);
         }
-        let (waiter, turn) = oneshot::channel();
-        of_site.waiting.push_back(waiter);
-        if !of_site.has_turn {
-            of_site.has_turn = true;
-            self.turns.push_back(site);
+        let (waiter, receiver) = oneshot::channel();
+        queue.waiting.push_back(waiter);
+        if !queue.is_scheduled {
+            queue.is_scheduled = true;
+            self.rotation.push_back(site);
         }
-        Ok(turn)
+        Ok(receiver)
     }
 
-    /// Returns the handshake that gets the next slot, if there is a slot that it may have.
+    /// Dequeues the next handshake that may have a slot, if a slot is free.
     fn next(&mut self) -> Option<(oneshot::Sender<Slot>, Arc<str>)> {
-        if self.taken >= self.limit {
+        if self.in_use >= self.limit {
             return None;
         }
-        for _ in 0..self.turns.len() {
-            let site = self.turns.pop_front()?;
-            let of_site = self.sites.get_mut(&site)?;
-            while of_site.waiting.front().is_some_and(oneshot::Sender::is_closed) {
-                of_site.waiting.pop_front();
+        for _ in 0..self.rotation.len() {
+            let site = self.rotation.pop_front()?;
+            let queue = self.sites.get_mut(&site)?;
+            while queue.waiting.front().is_some_and(oneshot::Sender::is_closed) {
+                queue.waiting.pop_front();
             }
-            if of_site.waiting.is_empty() {
-                of_site.has_turn = false;
-                if of_site.taken == 0 {
+            if queue.waiting.is_empty() {
+                queue.is_scheduled = false;
+                if queue.in_use == 0 {
                     self.sites.remove(&site);
                 }
                 continue;
             }
-            self.turns.push_back(Arc::clone(&site));
-            if of_site.taken < self.site_limit {
-                return of_site.waiting.pop_front().map(|waiter| (waiter, site));
+            self.rotation.push_back(Arc::clone(&site));
+            if queue.in_use < self.site_limit {
+                return queue.waiting.pop_front().map(|waiter| (waiter, site));
             }
         }
         None
@@ -216,27 +214,26 @@ mod tests {
         BudgetLimits { slots, per_site, waiting }
     }
 
-    type Entering<'a> = Pin<Box<dyn Future<Output = Result<Slot, QueueIsFull>> + 'a>>;
+    type Acquire<'a> = Pin<Box<dyn Future<Output = Result<Slot, QueueFull>> + 'a>>;
 
-    /// Returns the result of entering, if there is one already.
-    fn poll(entering: &mut Entering<'_>) -> Option<Result<Slot, QueueIsFull>> {
-        match entering.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(entered) => Some(entered),
+    /// Polls the future once.
+    fn poll(acquire: &mut Acquire<'_>) -> Option<Result<Slot, QueueFull>> {
+        match acquire.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(result) => Some(result),
             Poll::Pending => None,
         }
     }
 
-    /// Asks for a slot. Returns the result if there is one at once, and otherwise the waiting
-    /// future.
-    fn ask<'a>(
+    /// Requests a slot. Returns the result if it is ready, and otherwise the pending future.
+    fn request<'a>(
         budget: &'a SigningBudget,
         site: &'a str,
         limits: BudgetLimits,
-    ) -> Result<Result<Slot, QueueIsFull>, Entering<'a>> {
-        let mut entering: Entering<'a> = Box::pin(budget.enter(site, limits));
-        match poll(&mut entering) {
-            Some(entered) => Ok(entered),
-            None => Err(entering),
+    ) -> Result<Result<Slot, QueueFull>, Acquire<'a>> {
+        let mut acquire: Acquire<'a> = Box::pin(budget.acquire(site, limits));
+        match poll(&mut acquire) {
+            Some(result) => Ok(result),
+            None => Err(acquire),
         }
     }
 
@@ -246,27 +243,29 @@ mod tests {
 
     #[test]
     fn a_site_gets_its_share_and_no_more() {
-        let (budget, limits) = (budget(2), limits(8, 6, 4));
+        let budget = budget(2);
+        let limits = limits(8, 6, 4);
         let slots: Vec<_> =
-            (0..3).map(|_| ask(&budget, "a", limits).ok().unwrap().unwrap()).collect();
-        assert!(budget.try_enter("a").is_none(), "half of the process's six are this worker's");
-        let other = ask(&budget, "b", limits).ok().unwrap().unwrap();
-        assert!(budget.try_enter("c").is_none(), "four in all");
+            (0..3).map(|_| request(&budget, "a", limits).ok().unwrap().unwrap()).collect();
+        assert!(budget.try_acquire("a").is_none(), "this worker has three of the site's six slots");
+        let other = request(&budget, "b", limits).ok().unwrap().unwrap();
+        assert!(budget.try_acquire("c").is_none(), "four in all");
         drop(other);
-        assert!(budget.try_enter("c").is_some());
+        assert!(budget.try_acquire("c").is_some());
         drop(slots);
         assert!(budget.slots.borrow().sites.is_empty(), "nothing is left behind");
     }
 
     #[test]
-    fn sites_take_turns_however_many_wait_for_one_of_them() {
-        let (budget, limits) = (budget(1), limits(1, 1, 100));
-        let mut running = ask(&budget, "flooded", limits).ok().unwrap().unwrap();
+    fn sites_are_served_round_robin_during_a_flood() {
+        let budget = budget(1);
+        let limits = limits(1, 1, 100);
+        let mut running = request(&budget, "flooded", limits).ok().unwrap().unwrap();
         let mut flood: VecDeque<_> =
-            (0..50).map(|_| ask(&budget, "flooded", limits).err().unwrap()).collect();
+            (0..50).map(|_| request(&budget, "flooded", limits).err().unwrap()).collect();
         let mut others: VecDeque<_> = ["b", "c", "b"]
             .into_iter()
-            .map(|site| (site, ask(&budget, site, limits).err().unwrap()))
+            .map(|site| (site, request(&budget, site, limits).err().unwrap()))
             .collect();
         assert_eq!(budget.metrics.signing_queue.waiting(), 53);
         for expected in ["flooded", "b", "c", "flooded", "b", "flooded", "flooded"] {
@@ -274,33 +273,39 @@ mod tests {
             running = if expected == "flooded" {
                 poll(&mut flood.pop_front().unwrap()).expect("its turn").unwrap()
             } else {
-                let at = others.iter().position(|(site, _)| *site == expected).unwrap();
-                poll(&mut others.remove(at).unwrap().1).expect("its turn").unwrap()
+                let index = others.iter().position(|(site, _)| *site == expected).unwrap();
+                poll(&mut others.remove(index).unwrap().1).expect("its turn").unwrap()
             };
         }
         assert!(flood.iter_mut().all(|waiting| poll(waiting).is_none()));
         drop(flood);
         drop(running);
-        assert!(budget.slots.borrow().sites.is_empty() && budget.slots.borrow().turns.is_empty());
+        assert!(
+            budget.slots.borrow().sites.is_empty() && budget.slots.borrow().rotation.is_empty()
+        );
         assert_eq!(budget.metrics.signing_queue.waiting(), 0);
     }
 
     #[test]
-    fn a_full_queue_refuses_and_those_who_gave_up_make_room() {
-        let (budget, limits) = (budget(1), limits(2, 1, 2));
-        let running = ask(&budget, "a", limits).ok().unwrap().unwrap();
-        let first = ask(&budget, "a", limits).err().unwrap();
-        let mut second = ask(&budget, "a", limits).err().unwrap();
-        assert_eq!(ask(&budget, "a", limits).ok().unwrap().err(), Some(QueueIsFull));
-        assert!(ask(&budget, "b", limits).ok().unwrap().is_ok(), "another site does not notice");
+    fn full_queue_rejects_and_cancelled_waiters_free_space() {
+        let budget = budget(1);
+        let limits = limits(2, 1, 2);
+        let running = request(&budget, "a", limits).ok().unwrap().unwrap();
+        let first = request(&budget, "a", limits).err().unwrap();
+        let mut second = request(&budget, "a", limits).err().unwrap();
+        assert_eq!(request(&budget, "a", limits).ok().unwrap().err(), Some(QueueFull));
+        assert!(
+            request(&budget, "b", limits).ok().unwrap().is_ok(),
+            "another site does not notice"
+        );
         drop(first);
-        let third = ask(&budget, "a", limits).err().unwrap();
+        let third = request(&budget, "a", limits).err().unwrap();
         drop(running);
-        let running = poll(&mut second).expect("the one who stayed").unwrap();
-        // A handshake that ends when it has its slot already gives the slot back.
+        let running = poll(&mut second).expect("the remaining waiter gets the slot").unwrap();
+        // Dropping a waiter and then the slot leaves no state behind.
         drop(third);
         drop(running);
         assert!(budget.slots.borrow().sites.is_empty());
-        assert!(ask(&budget, "a", limits).ok().unwrap().is_ok());
+        assert!(request(&budget, "a", limits).ok().unwrap().is_ok());
     }
 }

@@ -1,3 +1,5 @@
+//! A signing key wrapper that enforces the signing budget.
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
@@ -8,13 +10,13 @@ use rustls::sign::{Signer, SigningKey};
 
 use super::in_progress;
 
-/// Any key of a site. Before each signature it takes a slot in the signing budget. Afterwards it
-/// tells the handshake the result, above all that there is no signature.
-pub(crate) struct WatchedKey(pub(crate) Arc<dyn SigningKey>);
+/// Wraps a site's key. Checks the signing budget before each signature, and afterwards records the
+/// duration and any failure in the current handshake.
+pub(crate) struct BudgetedKey(pub(crate) Arc<dyn SigningKey>);
 
-impl SigningKey for WatchedKey {
+impl SigningKey for BudgetedKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        Some(Box::new(WatchedSigner(self.0.choose_scheme(offered)?)))
+        Some(Box::new(BudgetedSigner(self.0.choose_scheme(offered)?)))
     }
 
     fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
@@ -26,16 +28,16 @@ impl SigningKey for WatchedKey {
     }
 }
 
-impl fmt::Debug for WatchedKey {
+impl fmt::Debug for BudgetedKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
 #[derive(Debug)]
-struct WatchedSigner(Box<dyn Signer>);
+struct BudgetedSigner(Box<dyn Signer>);
 
-impl Signer for WatchedSigner {
+impl Signer for BudgetedSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
         let handshake = in_progress::current();
         if handshake.as_ref().is_some_and(|handshake| !handshake.may_sign()) {
@@ -44,9 +46,9 @@ impl Signer for WatchedSigner {
         let start = Instant::now();
         let signature = self.0.sign(message);
         if let Some(handshake) = handshake {
-            handshake.waited_for_signature(start);
+            handshake.record_signature_time(start);
             if signature.is_err() {
-                handshake.leave_unsigned();
+                handshake.mark_signing_failed();
             }
         }
         signature

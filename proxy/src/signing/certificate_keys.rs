@@ -1,3 +1,5 @@
+//! The interface to the keys that ACME orders use.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,14 +9,14 @@ use keycore_wire::{
 };
 use rustls::sign::SigningKey;
 
-/// Makes and uses the keys that certificates are ordered with. All but
-/// [`CertificateKeys::challenge_key`] block.
+/// Creates and uses the keys for ACME orders. All methods except [`CertificateKeys::challenge_key`]
+/// block.
 pub trait CertificateKeys: Send + Sync {
     /// The key with this label, if there is one.
     ///
     /// # Errors
     ///
-    /// The refusal of the engines, or why they were not reached. This holds for all methods.
+    /// All methods fail if the engines refuse the request or are unreachable.
     fn find(&self, label: &KeyLabel) -> Result<Option<PublicKeyReply>, Error>;
 
     /// Whether the user owns the key with this public key, and no copy of it can exist outside the
@@ -23,22 +25,22 @@ pub trait CertificateKeys: Send + Sync {
         Ok(true)
     }
 
-    /// Makes a key. If there is one with that label already, returns that one: another proxy was
-    /// quicker.
+    /// Generates a key. If another proxy has already created a key with that label, returns that
+    /// key.
     fn make(&self, algorithm: KeyAlgorithm, template: KeyTemplate)
     -> Result<PublicKeyReply, Error>;
 
-    /// Replaces an old key by a new one with the same label. The old key goes on signing handshakes
+    /// Replaces a key with a new one that has the same label. The old key can still sign handshakes
     /// for `grace`.
     fn rotate(&self, key: KeyId, grace: Duration) -> Result<PublicKeyReply, Error>;
 
-    /// Deletes a key. It is no error if the key is not there.
+    /// Deletes a key. Succeeds if the key does not exist.
     fn delete(&self, key: KeyId) -> Result<(), Error>;
 
     /// Signs the whole message. Returns the signature in the encoding of TLS.
     fn sign(&self, key: KeyId, scheme: SignatureScheme, message: &[u8]) -> Result<Vec<u8>, Error>;
 
-    /// The HMAC of a message by the secret with this label; `None` if there is no such key.
+    /// Computes an HMAC with the secret key that has this label; `None` if there is no such key.
     fn authenticate(
         &self,
         _key: &KeyLabel,
@@ -52,10 +54,10 @@ pub trait CertificateKeys: Send + Sync {
     fn challenge_key(&self, key: &PublicKeyReply) -> Arc<dyn SigningKey>;
 }
 
-/// Signs for `hsm_certs`, which encodes certificates and requests.
-pub(crate) struct Signs<'a>(pub(crate) &'a dyn CertificateKeys);
+/// Adapts [`CertificateKeys`] to the signer trait of `hsm_certs`.
+pub(crate) struct SignerAdapter<'a>(pub(crate) &'a dyn CertificateKeys);
 
-impl hsm_certs::RemoteSigner for Signs<'_> {
+impl hsm_certs::RemoteSigner for SignerAdapter<'_> {
     fn sign(&self, key: KeyId, scheme: SignatureScheme, message: &[u8]) -> Result<Vec<u8>, Error> {
         self.0.sign(key, scheme, message)
     }

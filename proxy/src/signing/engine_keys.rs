@@ -20,7 +20,7 @@ use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 
-pub(crate) use engines::NOT_FOR_ALL;
+pub(crate) use engines::SOCKET_ACCESS_HINT;
 pub use settings::SettingsError;
 pub(crate) use settings::{DEFAULT_ENGINES, engine_addresses};
 
@@ -31,7 +31,7 @@ use crate::signing::keys::{
     Asked, KeyError, KeyFate, KeySource, LoginState, SignerStatus, SigningCounts, TicketSecret,
     spki_sha256,
 };
-use crate::signing::upstream_handshake::asked_server;
+use crate::signing::upstream_handshake::current_server;
 use crate::signing::{CertificateKeys, End, ProofError, SharedObjects, in_progress};
 
 /// The keys of one crypto user, in the engines.
@@ -44,27 +44,27 @@ pub struct EngineKeys {
 }
 
 impl EngineKeys {
-    /// The keys of the user `identity` in these engines; a signature may take `timeout`. Connects
-    /// to nothing yet.
+    /// Creates a key source for the user `identity` on these engines, without connecting yet.
+    /// `timeout` limits each signature.
     pub fn new(endpoints: Vec<Endpoint>, identity: Arc<Identity>, timeout: Duration) -> Self {
         let location = Location::Endpoints(endpoints);
         Self { engines: Arc::new(Engines::new(location, identity, timeout)) }
     }
 
-    /// Another handle on the same keys.
+    /// Returns another handle to the same keys.
     pub(crate) fn share(&self) -> Self {
         Self { engines: Arc::clone(&self.engines) }
     }
 
-    /// Returns the key with this public key. Whether the engines have the key shows only when it
-    /// signs.
+    /// Returns a handle to the private key for `spki`. Whether the engines have the key is not
+    /// checked until it signs.
     ///
     /// # Errors
     ///
-    /// [`KeyError`] if engines can't have such a key.
+    /// [`KeyError`] if the public key is malformed or of an unsupported type.
     pub fn key(&self, spki: &SubjectPublicKeyInfoDer<'_>) -> Result<EngineSigningKey, KeyError> {
         Ok(EngineSigningKey {
-            algorithm: algorithm::of(spki)?,
+            algorithm: algorithm::from_spki(spki)?,
             id: spki_sha256(spki),
             spki: spki.clone().into_owned(),
             engines: Arc::clone(&self.engines),
@@ -138,7 +138,7 @@ impl KeySource for EngineKeys {
     }
 }
 
-/// A site's private key, as the proxy knows it: by its public key.
+/// A handle to a site's private key in the engines, identified by its public key.
 pub struct EngineSigningKey {
     algorithm: KeyAlgorithm,
     id: SpkiSha256,
@@ -152,7 +152,7 @@ impl EngineSigningKey {
         self.algorithm
     }
 
-    /// Asks an engine for a signature, and blocks until it is there.
+    /// Requests a signature from an engine, and blocks until it arrives.
     ///
     /// # Errors
     ///
@@ -163,7 +163,12 @@ impl EngineSigningKey {
         site: &str,
         message: &[u8],
     ) -> Result<Vec<u8>, Error> {
-        self.engines.ask_blocking(&TlsSign { key: self.id, scheme, site: bounded(site), message })
+        self.engines.sign_blocking(&TlsSign {
+            key: self.id,
+            scheme,
+            site: truncate_site(site),
+            message,
+        })
     }
 }
 
@@ -186,7 +191,7 @@ impl SigningKey for EngineSigningKey {
                 SignatureAlgorithm::ECDSA
             }
             KeyAlgorithm::Ed25519 => SignatureAlgorithm::ED25519,
-            // `algorithm::of` returns no other algorithm.
+            // `algorithm::from_spki` returns no other algorithm.
             _ => SignatureAlgorithm::Anonymous,
         }
     }
@@ -198,7 +203,7 @@ impl fmt::Debug for EngineSigningKey {
     }
 }
 
-/// One signature to be made.
+/// The signer for one handshake.
 struct EngineSigner {
     key: SpkiSha256,
     scheme: keycore_wire::SignatureScheme,
@@ -208,15 +213,16 @@ struct EngineSigner {
 impl Signer for EngineSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
         let handshake = in_progress::current();
-        let server = asked_server();
+        let server = current_server();
         let site = match (&handshake, &server) {
             (Some(handshake), _) => &*handshake.site,
             (None, Some(server)) => server,
             (None, None) => "",
         };
-        let request = TlsSign { key: self.key, scheme: self.scheme, site: bounded(site), message };
+        let request =
+            TlsSign { key: self.key, scheme: self.scheme, site: truncate_site(site), message };
         self.engines.sign_handshake(&request).map_err(|error| {
-            self.engines.complain(site, self.key, &error);
+            self.engines.report_failure(site, self.key, &error);
             rustls::Error::General(format!("no signature: {error}"))
         })
     }
@@ -232,8 +238,8 @@ impl fmt::Debug for EngineSigner {
     }
 }
 
-/// A site's name, cut to the length that the audit log takes.
-fn bounded(site: &str) -> &str {
+/// Truncates a site name to the maximum length that the audit log accepts.
+fn truncate_site(site: &str) -> &str {
     site.get(..MAX_SITE).unwrap_or(site)
 }
 

@@ -1,3 +1,5 @@
+//! Timing of handshake signatures.
+
 use std::time::{Duration, Instant};
 
 use keycore_wire::TimedSignature;
@@ -5,13 +7,13 @@ use keycore_wire::TimedSignature;
 pub(crate) use crate::metrics::EngineTime;
 
 impl EngineTime {
-    pub(crate) fn of(signature: &TimedSignature) -> Self {
+    pub(crate) fn from_signature(signature: &TimedSignature) -> Self {
         let micros = |time: u32| Duration::from_micros(time.into());
         Self { queued: micros(signature.queued_us), computing: micros(signature.computing_us) }
     }
 }
 
-/// When a handshake's signature was asked for, and how long it took.
+/// When a handshake's signature was requested, and how long it took.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SignatureTime {
     pub(crate) asked: Instant,

@@ -1,5 +1,5 @@
-//! The facts that a handshake and its signer exchange. rustls stands between them and calls the
-//! signer without any context, so they are in a task-local value.
+//! State shared between a handshake and its signer. rustls passes no context to the signer, so the
+//! state is kept in a task-local value.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -11,51 +11,51 @@ use std::time::Instant;
 use rustls::sign::CertifiedKey;
 use tokio::task::futures::TaskLocalFuture;
 
-use super::budget::{BudgetLimits, QueueIsFull, SigningBudget, Slot};
+use super::budget::{BudgetLimits, QueueFull, SigningBudget, Slot};
 use super::{EngineTime, SignatureTime};
 use crate::metrics::Metrics;
 
 tokio::task_local! {
-    /// The handshake that runs. Set whenever its fiber runs.
+    /// The current handshake. Set whenever its fiber runs.
     static CURRENT: Rc<InProgress>;
 }
 
-/// A handshake in progress, as its signer and the rest of the handshake see it.
+/// The state of a handshake in progress.
 pub(crate) struct InProgress {
     /// The name that the client asked for, or the default site's.
     pub(crate) site: Arc<str>,
-    /// The certificate that was looked up for that name, if each name of the site has its own.
+    /// The certificate that was looked up for that name, if the site has per-name certificates.
     pub(crate) certificate: Option<Arc<CertifiedKey>>,
     /// The engine that signed, once one has.
     signed_by: RefCell<Option<Arc<str>>>,
     /// How long that engine took for the signature, if it reports that.
     engine_time: Cell<Option<EngineTime>>,
     signature: Rc<Cell<Option<SignatureTime>>>,
-    /// Set if the key could not sign. That shuts the connection's `Gate`.
-    unsigned: Arc<AtomicBool>,
+    /// Set if signing failed. This closes the connection's `Gate`.
+    signing_failed: Arc<AtomicBool>,
     metrics: Arc<Metrics>,
-    turn: SigningTurn,
+    admission: Admission,
 }
 
-/// The place of a handshake in the signing budget.
-pub(crate) struct SigningTurn {
+/// A handshake's state in the signing budget.
+pub(crate) struct Admission {
     budget: Rc<SigningBudget>,
-    /// The site, by its name in logs: all its hosts share a queue.
+    /// The queue's key: the site's name, or the SNI name if that has its own certificate.
     site: Box<str>,
     limits: BudgetLimits,
     /// The client offers a ticket, so most likely no signature is needed.
     resumes: bool,
-    /// The signature has been asked for. A handshake needs no second one.
-    done: Cell<bool>,
-    /// Held from before the key exchange until the signature is there.
+    /// The signature has been requested. A handshake needs only one.
+    signature_requested: Cell<bool>,
+    /// Held from before the key exchange until the signature arrives.
     slot: RefCell<Option<Slot>>,
     /// The handshake got no slot.
     refused: Cell<bool>,
 }
 
-impl SigningTurn {
-    /// The turn of a handshake with `site`. One that most likely `resumes` a session takes no
-    /// slot, unless it has to be signed after all.
+impl Admission {
+    /// Creates the state for a handshake with `site`. If `resumes` is set, the handshake takes no
+    /// slot unless it turns out to need a signature.
     pub(crate) fn new(
         budget: &Rc<SigningBudget>,
         site: &str,
@@ -67,18 +67,18 @@ impl SigningTurn {
             site: site.into(),
             limits,
             resumes,
-            done: Cell::new(false),
+            signature_requested: Cell::new(false),
             slot: RefCell::new(None),
             refused: Cell::new(false),
         }
     }
 
     /// Waits for a slot, if this handshake still needs one.
-    pub(crate) async fn enter(&self) -> Result<(), QueueIsFull> {
-        if self.resumes || self.done.get() || self.slot.borrow().is_some() {
+    pub(crate) async fn acquire(&self) -> Result<(), QueueFull> {
+        if self.resumes || self.signature_requested.get() || self.slot.borrow().is_some() {
             return Ok(());
         }
-        let slot = self.budget.enter(&self.site, self.limits).await?;
+        let slot = self.budget.acquire(&self.site, self.limits).await?;
         self.slot.replace(Some(slot));
         Ok(())
     }
@@ -89,81 +89,92 @@ impl InProgress {
         site: Arc<str>,
         certificate: Option<Arc<CertifiedKey>>,
         signature: Rc<Cell<Option<SignatureTime>>>,
-        unsigned: Arc<AtomicBool>,
+        signing_failed: Arc<AtomicBool>,
         metrics: Arc<Metrics>,
-        turn: SigningTurn,
+        admission: Admission,
     ) -> Self {
-        let (signed_by, engine_time) = (RefCell::new(None), Cell::new(None));
-        Self { site, certificate, signed_by, engine_time, signature, unsigned, metrics, turn }
+        let signed_by = RefCell::new(None);
+        let engine_time = Cell::new(None);
+        Self {
+            site,
+            certificate,
+            signed_by,
+            engine_time,
+            signature,
+            signing_failed,
+            metrics,
+            admission,
+        }
     }
 
-    /// Runs a part of this handshake, which is the [`current`] one meanwhile.
+    /// Runs `part` with this handshake as the [`current`] one.
     pub(crate) fn scope<F: Future>(self: &Rc<Self>, part: F) -> TaskLocalFuture<Rc<Self>, F> {
         CURRENT.scope(Rc::clone(self), part)
     }
 
     /// Waits for a slot in the signing budget, if the handshake still needs one. If the site's
-    /// queue is full, the handshake ends without a signature.
-    pub(crate) async fn enter_budget(&self) {
-        if let Err(QueueIsFull) = self.turn.enter().await {
+    /// queue is full, the handshake fails.
+    pub(crate) async fn acquire_slot(&self) {
+        if let Err(QueueFull) = self.admission.acquire().await {
             self.refuse();
         }
     }
 
-    /// Gives the slot back while the handshake waits for the client.
-    pub(crate) fn leave_budget(&self) {
-        drop(self.turn.slot.take());
+    /// Releases the slot while the handshake waits for the client.
+    pub(crate) fn release_slot(&self) {
+        drop(self.admission.slot.take());
     }
 
-    /// Whether the budget allows a signature now. A handshake that entered without a slot, because
-    /// its ticket looked good, gets one only if no other handshake waits for it. Otherwise clients
-    /// could get past the queue with invented tickets.
+    /// Whether the budget allows a signature now. A handshake that skipped the queue because its
+    /// ticket looked valid gets a slot only if one is free without waiting. Otherwise clients could
+    /// bypass the queue with tickets that don't resume.
     pub(super) fn may_sign(&self) -> bool {
-        let turn = &self.turn;
-        turn.done.set(true);
-        if turn.slot.borrow().is_some() {
+        let admission = &self.admission;
+        admission.signature_requested.set(true);
+        if admission.slot.borrow().is_some() {
             return true;
         }
-        let Some(slot) = turn.budget.try_enter(&turn.site) else {
+        let Some(slot) = admission.budget.try_acquire(&admission.site) else {
             self.refuse();
             return false;
         };
-        turn.slot.replace(Some(slot));
+        admission.slot.replace(Some(slot));
         true
     }
 
-    /// Ends the handshake, since it gets no slot. The client gets an alert, and nothing else.
+    /// Fails the handshake for lack of a slot. The client receives only an alert.
     fn refuse(&self) {
-        self.turn.refused.set(true);
-        self.leave_unsigned();
+        self.admission.refused.set(true);
+        self.mark_signing_failed();
     }
 
     /// Records which engine has signed, and how long it took.
-    pub(super) fn signed(&self, by: Option<Arc<str>>, time: Option<EngineTime>) {
-        self.signed_by.replace(by);
+    pub(super) fn record_signer(&self, engine: Option<Arc<str>>, time: Option<EngineTime>) {
+        self.signed_by.replace(engine);
         self.engine_time.set(time);
     }
 
-    /// Records that the signature that was requested at this time was made, or failed.
-    pub(super) fn waited_for_signature(&self, asked: Instant) {
-        let (took, engine) = (asked.elapsed(), self.engine_time.take());
+    /// Records the duration of a signature request, whether or not it succeeded.
+    pub(super) fn record_signature_time(&self, asked: Instant) {
+        let took = asked.elapsed();
+        let engine = self.engine_time.take();
         self.metrics.timings.answered(took, engine);
         self.signature.set(Some(SignatureTime { asked, took, engine }));
     }
 
-    /// Records that there is no signature: nothing more of this handshake may reach the client.
-    pub(super) fn leave_unsigned(&self) {
-        self.unsigned.store(true, Relaxed);
+    /// Records that signing failed. No further handshake messages may reach the client.
+    pub(super) fn mark_signing_failed(&self) {
+        self.signing_failed.store(true, Relaxed);
     }
 
-    /// Whether the key could not sign.
-    pub(crate) fn is_unsigned(&self) -> bool {
-        self.unsigned.load(Relaxed)
+    /// Whether signing failed.
+    pub(crate) fn has_signing_failed(&self) -> bool {
+        self.signing_failed.load(Relaxed)
     }
 
     /// Whether the signing budget had no slot for this handshake.
     pub(crate) fn is_refused(&self) -> bool {
-        self.turn.refused.get()
+        self.admission.refused.get()
     }
 
     /// The engine that signed, if one did.
@@ -172,7 +183,7 @@ impl InProgress {
     }
 }
 
-/// The handshake that runs; `None` outside of handshakes.
+/// Returns the current handshake; `None` outside of a handshake.
 pub(crate) fn current() -> Option<Rc<InProgress>> {
     CURRENT.try_with(Rc::clone).ok()
 }

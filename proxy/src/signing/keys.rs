@@ -17,18 +17,18 @@ use crate::signing::{CertificateKeys, End, ProofError, SharedObjects};
 /// Unix time.
 pub(crate) const TICKET_PERIOD: u64 = 6 * 60 * 60;
 
-/// The holder of the sites' private keys. The product uses [`EngineKeys`](crate::EngineKeys).
+/// The provider of the sites' private keys. The proxy uses [`EngineKeys`](crate::EngineKeys).
 pub trait KeySource: Send + Sync {
-    /// Returns a signer with the private key of this public key.
+    /// Returns a signing key for the private key that matches `spki`.
     ///
-    /// The signer's `sign` is called on a worker's thread, inside a fiber
+    /// The signer's `sign` is called on a worker thread, inside a fiber
     /// ([`handshake_fiber::wait`]), and must not block. If it can't sign, it returns
-    /// [`rustls::Error::General`], and the client gets the alert `internal_error`. That the key
-    /// does not exist may show only then.
+    /// [`rustls::Error::General`], and the client gets the alert `internal_error`. A missing key
+    /// may not be detected until then.
     ///
     /// # Errors
     ///
-    /// [`KeyError`] if no such key can exist there.
+    /// [`KeyError`] if this source can't hold such a key.
     fn signing_key(
         &self,
         spki: &SubjectPublicKeyInfoDer<'_>,
@@ -37,7 +37,7 @@ pub trait KeySource: Send + Sync {
     /// Called once on each worker's thread, inside its `LocalSet`, before anything is signed there.
     fn start_worker(&self) {}
 
-    /// Called on each worker's thread when it ends.
+    /// Called on each worker thread before it exits.
     fn stop_worker(&self) {}
 
     /// Returns the secret of the session tickets of a period, which is the same for all proxies
@@ -58,22 +58,20 @@ pub trait KeySource: Send + Sync {
         LoginState::default()
     }
 
-    /// Returns what makes the keys for certificates that are ordered; `None` if that is not
-    /// possible.
+    /// Returns the key manager for ACME orders; `None` if this source can't generate keys.
     fn certificate_keys(&self) -> Option<Arc<dyn CertificateKeys>> {
         None
     }
 
-    /// Returns what holds the sites of `cert = "cluster"`; `None` if nothing does. Each result has
-    /// a connection of its own for the calls that block.
+    /// Returns the object store for sites with `cert = "cluster"`; `None` if there is none. Each
+    /// returned store has its own connection for blocking calls.
     fn objects(&self) -> Option<Arc<dyn SharedObjects>> {
         None
     }
 
-    /// Proves that the key with this public key is there: has it make a signature as in a handshake
-    /// of `end`, and verifies that. `site` is the name for the engines' audit log. Blocks, so it is
-    /// never called on a worker's thread. By default nothing is proven, which is right for keys in
-    /// this process.
+    /// Proves possession of the private key for `spki`: requests a signature as in a handshake of
+    /// `end`, and verifies it. `site` is recorded in the engines' audit log. Blocks, so it is never
+    /// called on a worker thread. The default does nothing, which suits in-process keys.
     ///
     /// # Errors
     ///
@@ -120,12 +118,12 @@ pub trait KeySource: Send + Sync {
 /// Whether a key that has signed still exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyFate {
-    /// The key is there.
+    /// The key exists.
     Kept {
-        /// When it is deleted, if it was rotated.
+        /// When it will be deleted, if it was rotated.
         retired_until: Option<OffsetDateTime>,
     },
-    /// The key is not there any more, is not enabled, or this user may not use it any more.
+    /// The key was deleted or disabled, or this user may no longer use it.
     Gone,
 }
 
@@ -136,8 +134,8 @@ pub struct SigningCounts {
     pub calls: u64,
     /// Signatures that no engine made in time, or that engines refused.
     pub failures: u64,
-    /// Requests sent to another engine, because the first one was lost, or silent, or refused for a
-    /// reason of its own.
+    /// Requests retried on another engine, because the first one disconnected, was unresponsive, or
+    /// failed for a reason specific to it.
     pub failovers: u64,
     /// Requests sent to a second engine because the answer was late.
     pub hedges: u64,
@@ -168,20 +166,20 @@ pub struct LoginState {
     pub is_refused: bool,
 }
 
-/// The future of a request that runs on a worker's thread.
+/// The future of a ticket secret request, which runs on a worker thread.
 pub type Asked<'a, T> = Pin<Box<dyn Future<Output = Result<T, TicketSecretError>> + 'a>>;
 
 /// The secret that session tickets are encrypted with; wiped when dropped.
 pub type TicketSecret = Zeroizing<[u8; 32]>;
 
-/// Why there is no secret for session tickets.
+/// An error from fetching or deleting a session ticket secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TicketSecretError {
-    /// The holder of these keys has no such secrets.
+    /// This key source does not provide ticket secrets.
     #[error("there are no secrets for session tickets")]
     NotOffered,
-    /// No engine could be asked now.
+    /// No engine is reachable at the moment.
     #[error("{0}")]
     Unreachable(String),
     /// The engines refuse the secret to this user.
@@ -208,13 +206,13 @@ pub struct SignerStatus {
     pub answers: u64,
     /// Connections to it that were lost.
     pub losses: u64,
-    /// The losses of the worker that had most: when an engine ends, each worker loses a connection.
+    /// The highest `losses` of any worker. When an engine exits, each worker loses one connection.
     pub outages: u64,
     /// How often it seemed frozen, so that other engines were asked instead.
     pub silences: u64,
     /// Answers whose time was measured.
     pub timed_answers: u64,
-    /// How long these took together, from sending the request.
+    /// The total latency of those answers.
     pub answer_time: Duration,
 }
 
@@ -236,7 +234,7 @@ pub enum KeyError {
     Mismatch,
 }
 
-/// Returns the engines' name for the key with this public key.
+/// Returns the SHA-256 of a public key, by which the engines identify the key.
 pub(crate) fn spki_sha256(spki: &SubjectPublicKeyInfoDer<'_>) -> SpkiSha256 {
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, spki);
     let mut bytes = [0; 32];

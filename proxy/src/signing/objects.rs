@@ -1,4 +1,4 @@
-//! What proxies share in the engines besides keys, and how they learn that it has changed.
+//! Objects that proxies share through the engines, and polling for changes to them.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,36 +9,39 @@ use keycore_wire::{GivenLabel, ListObjects, MAX_PAGE, ObjectInfo, ObjectPage, Ob
 
 /// The objects of the proxy's crypto user.
 pub trait SharedObjects: ObjectStore + Send + Sync {
-    /// The store's revision, which grows with every change. Blocks, and leaves no record in the
-    /// audit log.
+    /// Returns the store's revision, which increases with every change. Blocks, and writes no audit
+    /// record.
     ///
     /// # Errors
     ///
-    /// Why no engine has answered.
+    /// If no engine is reachable.
     fn revision(&self) -> Result<u64, Error>;
 
-    /// A page with the object of this label, if there is one. For a worker's thread.
+    /// Returns a page with the object that has this label, if any. Must be polled on a worker
+    /// thread.
     fn look_up(
         &self,
         label: GivenLabel,
     ) -> Pin<Box<dyn Future<Output = Result<ObjectPage, Error>>>>;
 }
 
-/// Follows the changes of all objects.
-pub(crate) struct Changes {
+/// Tracks changes to all objects.
+pub(crate) struct ChangeTracker {
     objects: Arc<dyn SharedObjects>,
-    /// The revision that the engine named last, and the one up to which changes are listed.
+    /// The last revision that the engine reported, and the revision up to which changes were
+    /// listed.
     seen: Option<(u64, u64)>,
 }
 
-/// What may be outdated.
+/// A change that may invalidate cached objects.
 pub(crate) enum Change {
     Object(ObjectInfo),
-    /// All that was read before this revision: it is the first, or the store has gone back to it.
-    Anything(u64),
+    /// Invalidates everything read so far. This is the first poll, or the store was rolled back to
+    /// this revision.
+    Reset(u64),
 }
 
-impl Changes {
+impl ChangeTracker {
     pub(crate) fn new(objects: Arc<dyn SharedObjects>) -> Self {
         Self { objects, seen: None }
     }
@@ -47,11 +50,11 @@ impl Changes {
     pub(crate) fn poll(&mut self, mut report: impl FnMut(Change)) -> Result<(), Error> {
         let revision = self.objects.revision()?;
         let mut since = match self.seen {
-            Some((named, _)) if named == revision => return Ok(()),
-            Some((named, listed)) if named < revision => listed,
+            Some((reported, _)) if reported == revision => return Ok(()),
+            Some((reported, listed)) if reported < revision => listed,
             _ => {
                 self.seen = Some((revision, revision));
-                report(Change::Anything(revision));
+                report(Change::Reset(revision));
                 return Ok(());
             }
         };

@@ -1,3 +1,5 @@
+//! Proof that the engines hold a certificate's private key.
+
 use std::sync::Arc;
 
 use aws_lc_rs::rand;
@@ -6,7 +8,7 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, aws_lc_rs as provider};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use webpki::RawPublicKeyEntity;
 
-use crate::signing::engine_keys::NOT_FOR_ALL;
+use crate::signing::engine_keys::SOCKET_ACCESS_HINT;
 
 /// The side of a connection for whose handshakes a key signs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,7 +19,7 @@ pub enum End {
     Client,
 }
 
-/// Why a certificate's key could not be proven.
+/// An error from checking that the engines can sign with a certificate's key.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProofError {
@@ -28,7 +30,7 @@ pub enum ProofError {
          import`"
     )]
     NoKey,
-    /// The key is there, but it is for something else.
+    /// The key exists, but has a different usage.
     #[error(
         "the certificate's key in the engines is not of usage {0}, and its usage can't be \
          changed: generate one (`hsm key generate-asymmetric-pair ec --usage {0} …`) and a \
@@ -36,13 +38,13 @@ pub enum ProofError {
          with --usage {0}"
     )]
     WrongUsage(&'static str),
-    /// The key may not sign handshakes, or not by itself.
+    /// The key may not sign handshakes, or needs a quorum to do so.
     #[error("the engines do not sign with the certificate's key: {0}")]
     Refused(Arc<str>),
-    /// The signature that came back is not by this key.
+    /// The returned signature does not verify with this key.
     #[error("the engine's signature does not verify with the certificate: {0}")]
     WrongSignature(Arc<str>),
-    /// No engine could be asked, which says nothing about the key.
+    /// No engine was reachable, so the state of the key is unknown.
     #[error("no engine signed with the certificate's key: {0}")]
     NobodyAsked(Arc<str>),
 }
@@ -58,8 +60,8 @@ impl End {
 }
 
 impl ProofError {
-    /// Returns why a handshake of this end was not signed.
-    pub(crate) fn of(end: End, error: &keycore_client::Error) -> Self {
+    /// Classifies the error of a failed test signature for `end`.
+    pub(crate) fn from_client_error(end: End, error: &keycore_client::Error) -> Self {
         use RefusalCode::{
             KeyDisabled, KeyExhausted, KeyNotSuitable, KeyPendingDeletion, MechanismNotOffered,
             NotATlsHandshake, NotFound, PermissionDenied, QuorumRequired,
@@ -78,15 +80,15 @@ impl ProofError {
         }
     }
 
-    /// Whether the key is the reason. Then it signs nothing until somebody changes it. Otherwise no
-    /// engine could be asked.
+    /// Whether the key itself is the problem, so that retrying won't help until an operator acts.
+    /// Otherwise no engine was reachable.
     pub fn is_about_the_key(&self) -> bool {
         !matches!(self, Self::NobodyAsked(_))
     }
 }
 
-/// Returns what to do when no engine was asked. If a socket is missing, the error has its own
-/// advice.
+/// Returns advice for an error that kept the request from reaching an engine. The error for a
+/// missing socket includes its own advice.
 fn advice(error: &keycore_client::Error) -> Option<&'static str> {
     match error {
         keycore_client::Error::Login(refusal) => Some(match refusal.code {
@@ -105,7 +107,7 @@ fn advice(error: &keycore_client::Error) -> Option<&'static str> {
             let failed =
                 engines.iter().find(|engine| engine.reason.starts_with("can't connect"))?;
             Some(if failed.reason.contains("Permission denied") {
-                NOT_FOR_ALL
+                SOCKET_ACCESS_HINT
             } else {
                 "is hsm-engine running, and `engines` in [hsm] right?"
             })
@@ -119,7 +121,7 @@ fn advice(error: &keycore_client::Error) -> Option<&'static str> {
 ///
 /// # Errors
 ///
-/// [`ProofError::NobodyAsked`] if the system gives no random bytes.
+/// [`ProofError::NobodyAsked`] if the system random number generator fails.
 pub(crate) fn certificate_verify(end: End) -> Result<Vec<u8>, ProofError> {
     let mut transcript_hash = [0; 32];
     rand::fill(&mut transcript_hash)
@@ -133,7 +135,7 @@ pub(crate) fn certificate_verify(end: End) -> Result<Vec<u8>, ProofError> {
     Ok(message)
 }
 
-/// Verifies that a signature is by this public key.
+/// Verifies a signature with this public key.
 ///
 /// # Errors
 ///
@@ -150,11 +152,11 @@ pub(crate) fn verify(
         .map_err(|error| ProofError::WrongSignature(error.to_string().into()))
 }
 
-/// Verifies a signature by a public key without a certificate.
+/// Verifies a signature with a raw public key.
 ///
 /// # Errors
 ///
-/// Those of webpki.
+/// Returns webpki's error.
 pub(crate) fn verify_by_key(
     spki: &SubjectPublicKeyInfoDer<'_>,
     scheme: rustls::SignatureScheme,
@@ -163,9 +165,9 @@ pub(crate) fn verify_by_key(
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<(), webpki::Error> {
     let key = RawPublicKeyEntity::try_from(spki)?;
-    let of_scheme = algorithms.mapping.iter().filter(|(known, _)| *known == scheme);
+    let matching = algorithms.mapping.iter().filter(|(known, _)| *known == scheme);
     let mut outcome = Err(webpki::Error::InvalidSignatureForPublicKey);
-    for &algorithm in of_scheme.flat_map(|(_, all)| *all) {
+    for &algorithm in matching.flat_map(|(_, all)| *all) {
         outcome = key.verify_signature(algorithm, message, signature);
         if outcome.is_ok() {
             break;
@@ -182,14 +184,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_could_not_ask_an_engine_is_told_what_to_do() {
-        let told = |error: &Error| ProofError::of(End::Server, error).to_string();
-        let login = |code| told(&Error::Login(Refusal::new(code, "no")));
+    fn connection_and_login_errors_include_advice() {
+        let message = |error: &Error| ProofError::from_client_error(End::Server, error).to_string();
+        let login = |code| message(&Error::Login(Refusal::new(code, "no")));
         assert!(login(RefusalCode::BadCredentials).contains("`password-file` in [hsm]"));
         assert!(login(RefusalCode::AccountLocked).contains("correct `password-file`"));
         let unreachable = |reason: &str| {
             let endpoint = std::path::Path::new("/engine-0.sock").into();
-            told(&Error::NoEngine {
+            message(&Error::NoEngine {
                 engines: vec![EngineFailure { endpoint, reason: reason.to_owned() }],
             })
         };

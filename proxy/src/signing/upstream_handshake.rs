@@ -1,5 +1,5 @@
-//! Handshakes with upstream servers to which the proxy shows a certificate. The certificate's key
-//! is in the engines, like those of the sites.
+//! Handshakes with upstream servers that require a client certificate. Its key is in the engines,
+//! like those of the sites.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -11,26 +11,26 @@ use handshake_fiber::{Fiber, StackPool};
 
 use crate::next_poll::next_poll;
 
-/// How many stacks a worker keeps for its next handshakes with servers.
-const STACKS: usize = 8;
+/// Maximum number of fiber stacks that a worker caches for upstream handshakes.
+const MAX_CACHED_STACKS: usize = 8;
 
 thread_local! {
-    static POOL: StackPool = StackPool::new(STACKS);
+    static POOL: StackPool = StackPool::new(MAX_CACHED_STACKS);
 }
 
 tokio::task_local! {
-    /// The server with which the running handshake is made.
+    /// The upstream server of the current handshake.
     static SERVER: Rc<str>;
 }
 
-/// Returns the server for whose handshake a signature is being made, for the engines' audit log;
-/// `None` outside of such a handshake.
-pub(crate) fn asked_server() -> Option<Rc<str>> {
+/// Returns the upstream server of the current handshake, for the engines' audit log; `None` outside
+/// of such a handshake.
+pub(crate) fn current_server() -> Option<Rc<str>> {
     SERVER.try_with(Rc::clone).ok()
 }
 
-/// Makes a handshake in which an engine signs. Each step runs in a fiber, so that the worker serves
-/// other connections meanwhile. The handshake has no stack while it waits for the server.
+/// Drives a handshake that an engine signs. Each step runs in a fiber, so that the worker can serve
+/// other connections meanwhile. The handshake holds no stack while it waits for the server.
 pub(crate) async fn in_fibers<F: Future + 'static>(
     mut handshake: Pin<Box<F>>,
     server: Rc<str>,

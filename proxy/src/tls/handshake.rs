@@ -33,19 +33,19 @@ pub(crate) use quic::{EstablishedQuic, QuicTls};
 
 use alert::{INTERNAL_ERROR, MISSING_EXTENSION, UNRECOGNIZED_NAME, refuse};
 use established::{Established, establish};
-use offered_tickets::{is_session_of, offered_tickets};
-use reject::turn_away;
+use offered_tickets::{offered_tickets, session_matches_name};
+use reject::reject_client;
 
-use super::{Carrier, Tls};
+use super::{Tls, TransportKind};
 use crate::capacity::Capacity;
 use crate::config::Limits;
 use crate::metrics::Metrics;
 use crate::next_poll::next_poll;
-use crate::signing::in_progress::{InProgress, SigningTurn};
+use crate::signing::in_progress::{Admission, InProgress};
 use crate::signing::{BudgetLimits, SignatureTime, SigningBudget};
 use crate::sites::Site;
 
-/// Makes handshakes; one per worker.
+/// Performs handshakes. There is one per worker.
 pub(crate) struct Handshaker {
     stacks: StackPool,
     /// The limit of fibers in the process.
@@ -56,41 +56,40 @@ pub(crate) struct Handshaker {
 
 /// The result of a handshake.
 pub(crate) enum Accepted<IO> {
-    /// A client that is to be served.
+    /// A client connection that is ready to be served.
     Client(Box<Established<IO>>),
-    /// An authority that has seen the answer to its challenge (RFC 8737). The connection has ended.
-    Authority,
+    /// A TLS-ALPN-01 validation (RFC 8737). The connection is already closed.
+    AcmeValidation,
 }
 
-/// What is known about a handshake, even if it fails.
+/// Details of a handshake that are available even if it fails.
 #[derive(Default)]
-pub(crate) struct Known {
+pub(crate) struct HandshakeInfo {
     /// The name that the client has sent in SNI.
     pub(crate) sni: Option<Arc<str>>,
     pub(crate) signature: Rc<Cell<Option<SignatureTime>>>,
 }
 
-/// The ClientHello of a client that has got no answer yet.
+/// A connection whose ClientHello has been read but not yet answered.
 pub(crate) struct Hello<IO> {
     start: StartHandshake<Gate<IO>>,
-    unsigned: Arc<AtomicBool>,
-    /// The name as the client asked for it, in lower case.
+    signing_failed: Arc<AtomicBool>,
+    /// The SNI name in lower case.
     name: Option<String>,
-    /// The same name without a dot at its end.
+    /// The same name without a trailing dot.
     pub(crate) sni: Option<Arc<str>>,
-    /// How long the signature took, as soon as the handshake has waited for one. It is there even
-    /// if the handshake fails.
+    /// The signature's timing. Set once the signature request completes, even if the handshake then
+    /// fails.
     pub(crate) signature: Rc<Cell<Option<SignatureTime>>>,
 }
 
 impl<IO> Hello<IO> {
-    /// Returns the connection and all bytes that were read from it, for another server that makes
-    /// the handshake instead.
+    /// Returns the connection and all bytes read from it, for passthrough to another server.
     ///
     /// # Errors
     ///
-    /// If more than 16 KiB were read, which is the most that is kept.
-    pub(crate) fn give_up(mut self) -> Result<(IO, Vec<u8>), HandshakeError> {
+    /// If more than 16 KiB were read, which exceeds the buffer.
+    pub(crate) fn into_parts(mut self) -> Result<(IO, Vec<u8>), HandshakeError> {
         match self.start.io.take_first_bytes() {
             bytes if bytes.is_empty() => {
                 Err(HandshakeError::Tls(rustls::Error::PeerSentOversizedRecord))
@@ -110,35 +109,33 @@ impl Handshaker {
         Self { stacks, fibers, budget: Rc::new(budget), metrics }
     }
 
-    /// Reads the ClientHello of a new connection, which names the server that the client wants.
-    /// Dropping the future ends it at any point.
+    /// Reads the ClientHello of a new connection. Drop the future to cancel it.
     pub(crate) async fn hello<IO>(&self, io: IO) -> Result<Hello<IO>, HandshakeError>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let unsigned = Arc::new(AtomicBool::new(false));
-        let gated = Gate::new(io, Arc::clone(&unsigned));
-        // This runs without a fiber: a client that says nothing costs no stack.
+        let signing_failed = Arc::new(AtomicBool::new(false));
+        let gated = Gate::new(io, Arc::clone(&signing_failed));
+        // This runs without a fiber, so that an idle client costs no stack.
         let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), gated);
         let mut start = match (&mut acceptor).await {
             Ok(start) => start,
             Err(error) => {
-                let error = HandshakeError::of(error);
+                let error = HandshakeError::from_io(error);
                 return Err(match acceptor.take_io() {
                     Some(gate) if matches!(error, HandshakeError::Tls(_)) => {
-                        turn_away(gate, error).await
+                        reject_client(gate, error).await
                     }
                     _ => error,
                 });
             }
         };
-        start.io.hello_is_read();
-        let (name, sni) = names(&start.client_hello());
-        Ok(Hello { start, unsigned, name, sni, signature: Rc::default() })
+        start.io.finish_hello();
+        let (name, sni) = server_names(&start.client_hello());
+        Ok(Hello { start, signing_failed, name, sni, signature: Rc::default() })
     }
 
-    /// Makes the handshake with a client that has begun it, for one of the sites of `tls`. Dropping
-    /// the future ends it at any point.
+    /// Completes the handshake for one of the sites of `tls`. Drop the future to cancel it.
     pub(crate) async fn accept<IO>(
         &self,
         hello: Hello<IO>,
@@ -148,46 +145,48 @@ impl Handshaker {
     where
         IO: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let Hello { mut start, unsigned, name, sni, signature } = hello;
-        let offer = Offer::to(&start.client_hello(), sni.as_deref(), tls, Carrier::Tcp).await;
-        let offer = match offer {
-            Ok(offer) => offer,
+        let Hello { mut start, signing_failed, name, sni, signature } = hello;
+        let selection =
+            Selection::new(&start.client_hello(), sni.as_deref(), tls, TransportKind::Tcp).await;
+        let selection = match selection {
+            Ok(selection) => selection,
             Err((alert, error)) => return Err(refuse(&mut start.io, &alert, error).await),
         };
-        let known = Known { sni, signature };
-        let resumes = will_resume(&start.io.take_first_bytes(), &offer.config, name.as_deref());
-        let Some(progress) = self.take_turn(&offer, &known, unsigned, resumes, limits).await else {
+        let info = HandshakeInfo { sni, signature };
+        let resumes = will_resume(&start.io.take_first_bytes(), &selection.config, name.as_deref());
+        let Some(progress) = self.admit(&selection, &info, signing_failed, resumes, limits).await
+        else {
             return Err(refuse(&mut start.io, &INTERNAL_ERROR, HandshakeError::SigningBudget).await);
         };
-        let Offer { site, config, .. } = offer;
-        // `into_stream` already requests the signature, so it is called inside the future, which
-        // runs in a fiber. The stream is put on the heap as soon as it is made: it is large, and is
-        // moved many times.
+        let Selection { site, config, .. } = selection;
+        // `into_stream` already requests the signature, so it must be called inside the future,
+        // which runs in a fiber. The stream is boxed at once, because it is large and is moved many
+        // times.
         let handshake =
             Box::pin(async move { start.into_stream(config).into_fallible().await.map(Box::new) });
         match self.in_fibers(handshake, &progress).await? {
             Ok(stream) => {
                 let clients = site.policy.client_certificates.as_ref();
-                establish(stream, known.sni, clients, progress.take_signer()).await
+                establish(stream, info.sni, clients, progress.take_signer()).await
             }
-            Err((error, gate)) => Err(failed(error, gate, &progress, site).await),
+            Err((error, gate)) => Err(abort(error, gate, &progress, site).await),
         }
     }
 
-    /// Waits in the signing budget, before anything was computed for the client. Returns `None` if
-    /// the site's queue is full.
-    async fn take_turn(
+    /// Waits for a slot in the signing budget, before any expensive work. Returns `None` if the
+    /// site's queue is full.
+    async fn admit(
         &self,
-        Offer { site, certificate, .. }: &Offer<'_>,
-        Known { sni, signature }: &Known,
-        unsigned: Arc<AtomicBool>,
+        Selection { site, certificate, .. }: &Selection<'_>,
+        HandshakeInfo { sni, signature }: &HandshakeInfo,
+        signing_failed: Arc<AtomicBool>,
         resumes: bool,
         limits: &Limits,
     ) -> Option<Rc<InProgress>> {
         // A name with a certificate of its own has a queue of its own, like a site.
         let queue = sni.as_deref().filter(|_| certificate.is_some()).unwrap_or(site.name());
-        let turn = SigningTurn::new(&self.budget, queue, BudgetLimits::from(limits), resumes);
-        if turn.enter().await.is_err() {
+        let admission = Admission::new(&self.budget, queue, BudgetLimits::from(limits), resumes);
+        if admission.acquire().await.is_err() {
             site.requests.handshake_refused();
             return None;
         }
@@ -195,15 +194,15 @@ impl Handshaker {
             sni.clone().unwrap_or_else(|| Arc::from(site.name())),
             certificate.clone(),
             Rc::clone(signature),
-            unsigned,
+            signing_failed,
             Arc::clone(&self.metrics),
-            turn,
+            admission,
         )))
     }
 
-    /// Runs each step of the handshake in a fiber. The handshake has a stack while it computes or
-    /// waits for a signature, and none while it waits for the client. So clients that leave their
-    /// handshakes unfinished use up no fibers.
+    /// Runs each step of the handshake in a fiber. The handshake holds a stack while it computes or
+    /// waits for a signature, but not while it waits for the client. So stalled clients use up no
+    /// fibers.
     async fn in_fibers<F: Future + 'static>(
         &self,
         mut handshake: Pin<Box<F>>,
@@ -211,9 +210,9 @@ impl Handshaker {
     ) -> Result<F::Output, HandshakeError> {
         loop {
             let queued = Instant::now();
-            // This returns at once in the first step, and after the signature. It waits only if the
-            // client had to choose another key exchange group.
-            progress.enter_budget().await;
+            // Returns immediately in the first step and after the signature. It waits only after a
+            // HelloRetryRequest.
+            progress.acquire_slot().await;
             // The semaphore is never closed.
             let permit = self.fibers.acquire().await;
             self.metrics.timings.queue.observe(queued.elapsed());
@@ -226,7 +225,7 @@ impl Handshaker {
             let fiber = Fiber::new(&self.stacks, step).map_err(HandshakeError::NoStack)?;
             let (unfinished, polled) = progress.scope(fiber).await;
             drop(permit);
-            progress.leave_budget();
+            progress.release_slot();
             if let Poll::Ready(output) = polled {
                 return Ok(output);
             }
@@ -236,23 +235,22 @@ impl Handshaker {
     }
 }
 
-/// The site, the certificate and the configuration that a client gets.
-struct Offer<'a> {
+/// The site, certificate and configuration selected for a client.
+struct Selection<'a> {
     site: &'a Site,
-    /// The certificate that was looked up for the client's name, if each name of the site has its
-    /// own.
+    /// The certificate that was looked up for the SNI name, if the site has per-name certificates.
     certificate: Option<Arc<CertifiedKey>>,
     config: Arc<ServerConfig>,
 }
 
-impl<'a> Offer<'a> {
-    /// Returns the offer to a client that asks for `sni`. If there is none, returns the alert for
-    /// the client, and the reason.
-    async fn to(
+impl<'a> Selection<'a> {
+    /// Selects them for a client that requests `sni`. On failure, returns the alert to send and the
+    /// error.
+    async fn new(
         hello: &ClientHello<'_>,
         sni: Option<&str>,
         tls: &'a Tls,
-        carrier: Carrier,
+        transport: TransportKind,
     ) -> Result<Self, ([u8; 7], HandshakeError)> {
         let Some(site) = tls.sites.for_sni(sni) else {
             return Err(match sni {
@@ -260,9 +258,10 @@ impl<'a> Offer<'a> {
                 None => (MISSING_EXTENSION, HandshakeError::NoName),
             });
         };
-        if let (Some(answers), Some(name), Carrier::Tcp) = (&site.challenges, sni, carrier)
-            && crate::challenges::is_of_an_authority(hello)
-            && let Some(config) = Box::pin(answers.over_tls(name)).await
+        if let (Some(challenges), Some(name), TransportKind::Tcp) =
+            (&site.challenges, sni, transport)
+            && crate::challenges::is_acme_validation(hello)
+            && let Some(config) = Box::pin(challenges.tls_alpn_01_config(name)).await
         {
             return Ok(Self { site, certificate: None, config });
         }
@@ -272,14 +271,14 @@ impl<'a> Offer<'a> {
                 Ok(None) => return Err((UNRECOGNIZED_NAME, HandshakeError::UnknownName)),
                 Err(error) => return Err((INTERNAL_ERROR, HandshakeError::Lookup(error))),
             },
-            // Without a name there is nothing to look up. The configuration gives the default site
-            // no directory.
+            // Without SNI there is nothing to look up. The configuration does not allow a
+            // certificate directory on the default site.
             _ => None,
         };
         if site.certificates.is_pending() {
             return Err((INTERNAL_ERROR, HandshakeError::NoCertificate));
         }
-        match tls.for_client(hello, site, carrier) {
+        match tls.for_client(hello, site, transport) {
             Some(config) => Ok(Self { site, certificate, config }),
             None => {
                 let error = rustls::Error::General("the site has no TLS".to_owned());
@@ -289,24 +288,24 @@ impl<'a> Offer<'a> {
     }
 }
 
-/// The name that a client asks for, in lower case; and the same without a dot at its end.
-fn names(hello: &ClientHello<'_>) -> (Option<String>, Option<Arc<str>>) {
+/// Returns the SNI name in lower case, as sent and without a trailing dot.
+fn server_names(hello: &ClientHello<'_>) -> (Option<String>, Option<Arc<str>>) {
     let name = hello.server_name().map(str::to_ascii_lowercase);
     let sni = name.as_deref().map(|name| Arc::from(name.trim_end_matches('.')));
     (name, sni)
 }
 
-/// Whether the ClientHello in `first_bytes` offers a ticket that is good with the server of this
-/// name: then the handshake most likely needs no signature.
+/// Whether the ClientHello in `first_bytes` offers a valid ticket for this server name. If so, the
+/// handshake most likely needs no signature.
 fn will_resume(first_bytes: &[u8], config: &ServerConfig, name: Option<&str>) -> bool {
     offered_tickets(first_bytes).iter().any(|ticket| {
         let session = config.ticketer.decrypt(ticket);
-        session.is_some_and(|session| is_session_of(&session, name))
+        session.is_some_and(|session| session_matches_name(&session, name))
     })
 }
 
-/// Ends a handshake that rustls has given up, and says why.
-async fn failed<IO>(
+/// Closes a connection whose handshake failed in rustls, and returns the cause.
+async fn abort<IO>(
     error: io::Error,
     mut gate: Gate<IO>,
     progress: &InProgress,
@@ -315,16 +314,16 @@ async fn failed<IO>(
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
-    if !progress.is_unsigned() {
-        // A failed write is ignored: the connection is over anyway.
-        let _ = poll_fn(|cx| Poll::Ready(gate.poll_let_go(cx))).await;
-        return HandshakeError::of(error);
+    if !progress.has_signing_failed() {
+        // A write error is ignored: the connection is being closed anyway.
+        let _ = poll_fn(|cx| Poll::Ready(gate.poll_release(cx))).await;
+        return HandshakeError::from_io(error);
     }
-    refuse(&mut gate.into_inner(), &INTERNAL_ERROR, unsigned(error, progress, site)).await
+    refuse(&mut gate.into_inner(), &INTERNAL_ERROR, signing_error(error, progress, site)).await
 }
 
-/// Says why a handshake has got no signature.
-fn unsigned(error: io::Error, progress: &InProgress, site: &Site) -> HandshakeError {
+/// Returns the error for a handshake that got no signature.
+fn signing_error(error: io::Error, progress: &InProgress, site: &Site) -> HandshakeError {
     if progress.is_refused() {
         site.requests.handshake_refused();
         return HandshakeError::SigningBudget;

@@ -1,8 +1,8 @@
-//! The hashes and the key schedule of the usual cipher suite of TLS 1.3.
+//! SHA-256 and HKDF for `TLS13_AES_128_GCM_SHA256`, the most common cipher suite.
 //!
-//! A handshake has some thirty HMACs of one block. AWS-LC sets up, copies and wipes a context of
-//! more than a kilobyte for each, which takes longer than the hashing. The states of `hmac` and
-//! `sha2` are a tenth of that, and are wiped, too.
+//! A handshake computes about thirty single-block HMACs. For each, AWS-LC initializes, copies and
+//! zeroizes a context of more than a kilobyte, which takes longer than the hashing. The states of
+//! `hmac` and `sha2` are a tenth of that size, and are also zeroized.
 
 use hmac::digest::CtOutput;
 use hmac::{Hmac, KeyInit, Mac};
@@ -14,27 +14,27 @@ use rustls::crypto::tls13::{Hkdf, HkdfExpander, OkmBlock, OutputLengthError};
 use rustls::{SupportedCipherSuite, Tls13CipherSuite};
 use sha2::{Digest, Sha256};
 
-const LENGTH: usize = 32;
+const HASH_LEN: usize = 32;
 
-/// rustls's suite of this name, with the SHA-256 of this file.
+/// rustls's suite of this name, with the hash and HKDF providers of this module.
 pub(super) static TLS13_AES_128_GCM_SHA256: SupportedCipherSuite = {
-    let SupportedCipherSuite::Tls13(theirs) = cipher_suite::TLS13_AES_128_GCM_SHA256 else {
+    let SupportedCipherSuite::Tls13(base) = cipher_suite::TLS13_AES_128_GCM_SHA256 else {
         panic!("it is a suite of TLS 1.3");
     };
     SupportedCipherSuite::Tls13(&Tls13CipherSuite {
         common: CipherSuiteCommon {
-            suite: theirs.common.suite,
+            suite: base.common.suite,
             hash_provider: &Provider,
-            confidentiality_limit: theirs.common.confidentiality_limit,
+            confidentiality_limit: base.common.confidentiality_limit,
         },
         hkdf_provider: &Provider,
-        aead_alg: theirs.aead_alg,
-        quic: theirs.quic,
+        aead_alg: base.aead_alg,
+        quic: base.quic,
     })
 };
 
-/// The result of HMAC-SHA256. It is wiped when it is dropped.
-pub(super) type Code = CtOutput<Hmac<Sha256>>;
+/// An HMAC-SHA256 tag, zeroized on drop.
+pub(super) type HmacTag = CtOutput<Hmac<Sha256>>;
 
 /// HMAC-SHA256 with a key.
 #[derive(Clone)]
@@ -45,8 +45,8 @@ impl HmacKey {
         Self(Hmac::new_from_slice(key).expect("HMAC takes keys of any length"))
     }
 
-    /// The HMAC of these parts, one after the other.
-    pub(super) fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> Code {
+    /// Computes the HMAC of the concatenated parts.
+    pub(super) fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> HmacTag {
         let mut hmac = self.0.clone();
         parts.into_iter().for_each(|part| hmac.update(part));
         hmac.finalize()
@@ -58,11 +58,11 @@ struct Provider;
 /// RFC 5869.
 impl Hkdf for Provider {
     fn extract_from_zero_ikm(&self, salt: Option<&[u8]>) -> Box<dyn HkdfExpander> {
-        self.extract_from_secret(salt, &[0; LENGTH])
+        self.extract_from_secret(salt, &[0; HASH_LEN])
     }
 
     fn extract_from_secret(&self, salt: Option<&[u8]>, secret: &[u8]) -> Box<dyn HkdfExpander> {
-        let extracted = HmacKey::new(salt.unwrap_or(&[0; LENGTH])).sign([secret]);
+        let extracted = HmacKey::new(salt.unwrap_or(&[0; HASH_LEN])).sign([secret]);
         Box::new(HmacKey::new(extracted.as_bytes()))
     }
 
@@ -77,14 +77,15 @@ impl Hkdf for Provider {
 
 impl HkdfExpander for HmacKey {
     fn expand_slice(&self, info: &[&[u8]], output: &mut [u8]) -> Result<(), OutputLengthError> {
-        let blocks = u8::try_from(output.len().div_ceil(LENGTH)).map_err(|_| OutputLengthError)?;
-        let mut before: &[u8] = &[];
-        for (number, block) in (1..=blocks).zip(output.chunks_mut(LENGTH)) {
+        let blocks =
+            u8::try_from(output.len().div_ceil(HASH_LEN)).map_err(|_| OutputLengthError)?;
+        let mut previous: &[u8] = &[];
+        for (number, block) in (1..=blocks).zip(output.chunks_mut(HASH_LEN)) {
             let number = [number];
-            let code =
-                self.sign([before].into_iter().chain(info.iter().copied()).chain([&number[..]]));
-            block.copy_from_slice(&code.as_bytes()[..block.len()]);
-            before = block;
+            let tag =
+                self.sign([previous].into_iter().chain(info.iter().copied()).chain([&number[..]]));
+            block.copy_from_slice(&tag.as_bytes()[..block.len()]);
+            previous = block;
         }
         Ok(())
     }
@@ -94,7 +95,7 @@ impl HkdfExpander for HmacKey {
     }
 
     fn hash_len(&self) -> usize {
-        LENGTH
+        HASH_LEN
     }
 }
 
@@ -108,7 +109,7 @@ impl hash::Hash for Provider {
     }
 
     fn output_len(&self) -> usize {
-        LENGTH
+        HASH_LEN
     }
 
     fn algorithm(&self) -> HashAlgorithm {
@@ -128,7 +129,7 @@ impl hash::Context for Transcript {
     }
 
     fn finish(self: Box<Self>) -> Output {
-        // Not moved out, so that the state is wiped where it is.
+        // Not moved out of the box, so that the state is zeroized in place.
         self.fork_finish()
     }
 
@@ -142,14 +143,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_is_as_aws_lc_computes_it() {
+    fn results_match_aws_lc() {
         let suites = [TLS13_AES_128_GCM_SHA256, cipher_suite::TLS13_AES_128_GCM_SHA256];
-        for length in (0..200).chain([255 * LENGTH, 255 * LENGTH + 1]) {
+        for length in (0..200).chain([255 * HASH_LEN, 255 * HASH_LEN + 1]) {
             let bytes: Vec<u8> = (0..length).map(|at| (at * 7 + length) as u8).collect();
             let short = &bytes[..length.min(64)];
             let [ours, theirs] = suites.map(|suite| {
                 let suite = suite.tls13().unwrap();
-                let (hkdf, hash) = (suite.hkdf_provider, suite.common.hash_provider);
+                let hkdf = suite.hkdf_provider;
+                let hash = suite.common.hash_provider;
                 let okm = OkmBlock::new(short);
                 let mut all = Vec::new();
                 for expander in [

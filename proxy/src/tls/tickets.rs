@@ -1,9 +1,8 @@
 //! Keys of session tickets (RFC 8446, section 4.6.1; RFC 5077).
 //!
-//! A ticket is good on all workers, on all proxies of the same crypto user, and after a restart,
-//! because its key comes from the engines. Each period has a key of its own, which is deleted when
-//! no ticket needs it any more. So somebody who takes over a proxy later can't decrypt sessions
-//! that were recorded before.
+//! The keys come from the engines, so a ticket is valid on all workers, on all proxies of the same
+//! crypto user, and after a restart. Each period has its own key, which is deleted once its tickets
+//! have expired. So a later compromise of a proxy does not expose sessions recorded earlier.
 //!
 //! When the engines end the proxy's session, it drops their keys and fetches them again. This is
 //! how `hsm user recover` replaces the keys of running proxies.
@@ -29,26 +28,26 @@ use reset_key::ResetKey;
 use ring::Ring;
 use ticketer::Ticketer;
 
-/// How long tickets are made with the same key, in seconds; they are good for as long again. So a
-/// ticket lives for one to two periods.
+/// How long a key encrypts new tickets, in seconds. It decrypts them for one more period, so a
+/// ticket is valid for one to two periods.
 ///
-/// Periods are numbered by their length. If the length changes, no proxy finds the keys that were
-/// made before. They stay in the engines until somebody deletes them (`hsm-proxy-tickets-N`).
+/// Period numbers depend on this length. If it changes, the proxies no longer find the old keys
+/// (`hsm-proxy-tickets-N`), which stay in the engines until they are deleted by hand.
 pub(crate) const PERIOD: u64 = TICKET_PERIOD;
 
-/// How soon to ask again for a key that no engine gave.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
+/// The delay before retrying a key that could not be fetched.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The longest time after which the clock is read again, which may have been set meanwhile.
-const LOOK: Duration = Duration::from_secs(60);
+/// Maximum time between checks of the system clock, which may be adjusted.
+const MAX_SLEEP: Duration = Duration::from_secs(60);
 
 /// How often the state of the login is polled.
 const LOGIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many old periods are searched for keys that no proxy has deleted: ten days.
-const LEFTOVERS: u64 = 40;
+const CLEANUP_PERIODS: u64 = 40;
 
-/// The ticket keys of this process. They stay over reloads.
+/// The ticket keys of this process. They survive reloads.
 pub(crate) struct TicketKeys {
     /// Read at each handshake, and written four times a day. The lock is held only while a pointer
     /// is copied.
@@ -57,35 +56,37 @@ pub(crate) struct TicketKeys {
 }
 
 impl TicketKeys {
-    /// Begins with a random key, which is used until the engines give one.
+    /// Starts with a random key, which is used until the engines provide one.
     pub(crate) fn new() -> Result<Arc<Self>, rustls::Error> {
         let mut ring = Ring::default();
-        ring.make_own(period_now())?;
+        ring.generate_local(period_now())?;
         Ok(Arc::new(Self {
             ring: RwLock::new(Arc::new(ring)),
             log_throttle: Throttle::bursts(1, Duration::from_secs(600)),
         }))
     }
 
-    /// Makes tickets for sites with this policy. They are good with no other policy.
+    /// Returns a ticketer for sites with this policy. Its tickets are invalid under any other
+    /// policy.
     pub(crate) fn ticketer(self: &Arc<Self>, policy: &TlsPolicy) -> Arc<dyn ProducesTickets> {
         Arc::new(Ticketer::new(Arc::clone(self), policy.ticket_context()))
     }
 
-    /// Encrypts the messages by which proxies share limits, so that none is good as a ticket.
+    /// Returns a ticketer for the messages with which proxies share limits. It has its own context,
+    /// so that no message is valid as a ticket.
     pub(crate) fn for_shared_limits(self: &Arc<Self>) -> Arc<dyn ProducesTickets> {
         Arc::new(Ticketer::new(Arc::clone(self), *b"hsm-proxy shared limits format 1"))
     }
 
-    /// The key of QUIC's stateless resets at this address. It follows from the key of tickets, so a
-    /// process can tell the clients of one that has crashed.
+    /// Returns the QUIC stateless reset key for this address. It is derived from the ticket key, so
+    /// a new process can reset the connections of one that crashed.
     pub(crate) fn reset_key(&self, address: SocketAddr) -> Arc<dyn quinn_proto::crypto::HmacKey> {
         Arc::new(ResetKey::new(self.ring(), address))
     }
 
-    /// Changes the keys with time, for ever. Runs on one worker and uses its connections to the
-    /// engines. `source` is called at each turn, since a reload may change the setting.
-    pub(crate) async fn follow(
+    /// Rotates the keys. Never returns. Runs on one worker and uses its connections to the engines.
+    /// `source` is called in each iteration, since a reload may change the setting.
+    pub(crate) async fn rotate(
         self: Arc<Self>,
         source: impl Fn() -> TicketKeySource,
         keys: Arc<dyn KeySource>,
@@ -93,19 +94,20 @@ impl TicketKeys {
         let mut cleaned = 0;
         let mut login = keys.login_state();
         loop {
-            let (now, source) = (period_now(), source());
+            let now = period_now();
+            let source = source();
             let complete = match source {
                 TicketKeySource::Engines => self.fetch(&*keys, now).await,
                 TicketKeySource::Process => {
-                    // Other proxies have the shared keys, too, and their tickets are no longer
-                    // meant for this process.
+                    // Other proxies still have the shared keys, but their tickets must no longer be
+                    // accepted here.
                     self.drop_shared(now);
                     true
                 }
             };
             if complete && source == TicketKeySource::Engines && cleaned < now {
                 let first = if cleaned == 0 {
-                    now.saturating_sub(LEFTOVERS)
+                    now.saturating_sub(CLEANUP_PERIODS)
                 } else {
                     cleaned.saturating_sub(2)
                 };
@@ -115,28 +117,28 @@ impl TicketKeys {
                 }
                 cleaned = now;
             }
-            let pause = if complete { LOOK.min(until_next_period()) } else { ASK_AGAIN };
+            let pause = if complete { MAX_SLEEP.min(until_next_period()) } else { RETRY_INTERVAL };
             login = self.watch_login(&*keys, login, pause).await;
         }
     }
 
-    /// Waits for `pause`, or until the login differs from `known`. Returns its state.
+    /// Waits for `pause`, or until the login differs from `previous`. Returns its state.
     async fn watch_login(
         &self,
         keys: &dyn KeySource,
-        known: LoginState,
+        previous: LoginState,
         pause: Duration,
     ) -> LoginState {
         let end = Instant::now() + pause;
-        let mut login = known;
-        while login == known && Instant::now() < end {
+        let mut login = previous;
+        while login == previous && Instant::now() < end {
             sleep(LOGIN_POLL_INTERVAL.min(end.saturating_duration_since(Instant::now()))).await;
             login = keys.login_state();
         }
-        if login.ended_sessions != known.ended_sessions {
+        if login.ended_sessions != previous.ended_sessions {
             // The keys may be revoked, and the next login may not succeed for a long time.
             self.drop_shared(period_now());
-        } else if login != known {
+        } else if login != previous {
             // The proxy may have missed a revocation while it was disconnected.
             self.update(|ring| {
                 ring.mark_stale();
@@ -163,14 +165,14 @@ impl TicketKeys {
                     Ok(())
                 }),
                 Err(TicketSecretError::NotOffered) => {
-                    self.update(|ring| ring.make_own(now));
+                    self.update(|ring| ring.generate_local(now));
                     return true;
                 }
                 Err(TicketSecretError::Refused(reason)) => {
                     self.warn_of_missing_key(period, &reason);
                     self.update(|ring| {
                         ring.remove(period);
-                        ring.make_own(now)
+                        ring.generate_local(now)
                     });
                 }
                 Err(TicketSecretError::LoggedOut(reason)) => {
@@ -212,7 +214,7 @@ impl TicketKeys {
     fn drop_shared(&self, now: u64) {
         self.update(|ring| {
             ring.drop_shared();
-            ring.make_own(now)
+            ring.generate_local(now)
         });
     }
 
@@ -224,7 +226,7 @@ impl TicketKeys {
         let mut ring = Ring::clone(&self.ring());
         match change(&mut ring) {
             Ok(()) => *self.ring.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(ring),
-            // The system gave no random bytes. The next turn tries again.
+            // The random number generator failed. The next iteration retries.
             Err(error) => tracing::error!(%error, "no new ticket key"),
         }
     }

@@ -22,7 +22,7 @@ use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::peers::proxy_protocol::{self, Endpoints};
 use crate::peers::socket::Socket;
-use crate::tls::handshake::{Accepted, Gate, HandshakeError, Known};
+use crate::tls::handshake::{Accepted, Gate, HandshakeError, HandshakeInfo};
 use crate::worker::listener;
 
 /// How many connections of a listening socket may wait for their PROXY header. They don't count for
@@ -188,11 +188,11 @@ impl Worker {
     ) -> Option<AfterHandshake> {
         let generation = &*serving.generation;
         let deadline = accepted + generation.timeouts.handshake;
-        let mut known = Known::default();
+        let mut known = HandshakeInfo::default();
         let handshake = timeout_at(deadline, self.handshake(stream, generation, &mut known)).await;
         let established = match handshake.unwrap_or(Err(HandshakeError::TimedOut)) {
             Ok(AfterHello::Accepted(Accepted::Client(established))) => *established,
-            Ok(AfterHello::Accepted(Accepted::Authority)) => return None,
+            Ok(AfterHello::Accepted(Accepted::AcmeValidation)) => return None,
             Ok(AfterHello::PassthroughConnection(connection)) => {
                 return Some(AfterHandshake::PassthroughConnection(Box::new(connection)));
             }
@@ -218,7 +218,7 @@ impl Worker {
     pub(super) fn record_established(
         &self,
         serving: &WorkerGeneration,
-        known: &Known,
+        known: &HandshakeInfo,
         accepted: Instant,
         connection: ClientConnection,
     ) -> Rc<ClientConnection> {
@@ -240,7 +240,7 @@ impl Worker {
     pub(super) fn record_failed(
         &self,
         serving: &WorkerGeneration,
-        known: &Known,
+        known: &HandshakeInfo,
         accepted: Instant,
         ends: Endpoints,
         error: &HandshakeError,
@@ -255,13 +255,13 @@ impl Worker {
         &self,
         stream: TcpStream,
         generation: &Generation,
-        known: &mut Known,
+        known: &mut HandshakeInfo,
     ) -> Result<AfterHello, HandshakeError> {
         let hello = self.handshaker.hello(Socket::new(stream)).await?;
         let sni = hello.sni.clone();
-        *known = Known { sni: sni.clone(), signature: Rc::clone(&hello.signature) };
+        *known = HandshakeInfo { sni: sni.clone(), signature: Rc::clone(&hello.signature) };
         if let Some(to) = sni.as_deref().and_then(|name| generation.sites.find_passthrough(name)) {
-            let (client, first_bytes) = hello.give_up()?;
+            let (client, first_bytes) = hello.into_parts()?;
             let client = client.into_inner();
             return Ok(AfterHello::PassthroughConnection(PassthroughConnection {
                 client,
@@ -295,7 +295,7 @@ impl Worker {
 }
 
 fn facts<'a>(
-    known: &'a Known,
+    known: &'a HandshakeInfo,
     accepted: Instant,
     ends: Endpoints,
     outcome: Result<(&'a Handshake, Protocol), &'a HandshakeError>,

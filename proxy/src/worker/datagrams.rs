@@ -21,7 +21,7 @@ use crate::peers::proxy_protocol::Endpoints;
 use crate::quic::{self, Attempt, Listener, Settings};
 use crate::shutdown::Shutdown;
 use crate::throttle::Throttle;
-use crate::tls::handshake::{EstablishedQuic, HandshakeError, Known, QuicTls};
+use crate::tls::handshake::{EstablishedQuic, HandshakeError, HandshakeInfo, QuicTls};
 
 /// How long address validation is required of all clients after one was refused only after its
 /// handshake. With validation, a client over its limits is refused before anything is signed.
@@ -216,7 +216,7 @@ impl Worker {
         let generation = &*serving.generation;
         let accepted = Instant::now();
         let ends = Endpoints::new(attempt.remote(), attempt.local());
-        let mut known = Known::default();
+        let mut known = HandshakeInfo::default();
         let settings = (&*generation.tls, &generation.limits);
         let handshake = self.handshaker.accept_quic(attempt, tls, settings, &mut known);
         let handshake = timeout_at(accepted + generation.timeouts.handshake, handshake).await;

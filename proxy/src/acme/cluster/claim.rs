@@ -1,4 +1,4 @@
-//! The right to order one site's certificate.
+//! An exclusive lease for ordering one site's certificate.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,24 +7,25 @@ use std::time::Duration;
 use hsm_certs::{Renewal, StoredSite};
 use keycore_wire::ObjectInfo;
 
-use crate::acme::error::Failure;
+use crate::acme::error::AcmeError;
 use crate::signing::SharedObjects;
 
-/// A site's object as this proxy wrote it last. Each write names that version, so a proxy that has
-/// lost its claim writes nothing more, whatever its clock says. All methods block.
+/// A site's object as this proxy last wrote it. Each write is a compare-and-swap on that version,
+/// so a proxy that has lost its claim can't write, whatever its clock says. All methods block.
 pub(in crate::acme) struct Claim {
     objects: Arc<dyn SharedObjects>,
     written: Mutex<ObjectInfo>,
 }
 
 impl Claim {
-    /// Puts a site off by `lease` if it is due. Also returns whether its renewal is forced.
+    /// Claims a site if it is due, by postponing it by `lease`. Also returns whether its renewal is
+    /// forced.
     pub(super) fn take(
         objects: Arc<dyn SharedObjects>,
         name: &str,
         now: u64,
         lease: Duration,
-    ) -> Result<Option<(Arc<Self>, bool)>, Failure> {
+    ) -> Result<Option<(Arc<Self>, bool)>, AcmeError> {
         let Some(label) = StoredSite::label(name) else { return Ok(None) };
         // Proxies serve the first object. A duplicate must not let its certificate expire.
         let mut labelled = objects.all_labelled(&label)?.into_iter();
@@ -42,7 +43,7 @@ impl Claim {
             );
         }
         match claim.change(|_, renewal| renewal.due = now + lease.as_secs()) {
-            Err(Failure::ClaimLost) => Ok(None),
+            Err(AcmeError::ClaimLost) => Ok(None),
             taken => taken.map(|()| Some((Arc::new(claim), renewal.is_forced))),
         }
     }
@@ -53,16 +54,18 @@ impl Claim {
         Some((site.chain, site.renewal?))
     }
 
-    /// Stores what `change` makes of these two.
+    /// Modifies the chain and the renewal state with `change`, and stores the result.
     pub(in crate::acme) fn change(
         &self,
         change: impl FnOnce(&mut Vec<Vec<u8>>, &mut Renewal),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AcmeError> {
         let mut written = self.written();
-        let mut site = StoredSite::of(&written.content).ok_or(Failure::ClaimLost)?;
-        change(&mut site.chain, site.renewal.as_mut().ok_or(Failure::ClaimLost)?);
-        *written =
-            self.objects.replace_unchanged(&written, site.content()?)?.ok_or(Failure::ClaimLost)?;
+        let mut site = StoredSite::of(&written.content).ok_or(AcmeError::ClaimLost)?;
+        change(&mut site.chain, site.renewal.as_mut().ok_or(AcmeError::ClaimLost)?);
+        *written = self
+            .objects
+            .replace_unchanged(&written, site.content()?)?
+            .ok_or(AcmeError::ClaimLost)?;
         Ok(())
     }
 

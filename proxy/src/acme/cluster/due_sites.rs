@@ -1,5 +1,5 @@
-//! Which of the cluster's sites are due. Engines find them by week, so a proxy knows only a small
-//! part of all sites.
+//! Tracks which of the cluster's sites are due. Sites are indexed by week, so a proxy holds only a
+//! small fraction of them in memory.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,34 +9,34 @@ use keycore_client::Error;
 use keycore_wire::{ObjectInfo, ObjectsWanted};
 
 use crate::config::HostPattern;
-use crate::signing::{Change, Changes, SharedObjects};
+use crate::signing::{Change, ChangeTracker, SharedObjects};
 
 /// How many past weeks are searched at the start, for sites that fell due while no proxy ran.
-const WEEKS_BACK: u64 = 60;
+const LOOKBACK_WEEKS: u64 = 60;
 
-pub(super) struct Agenda {
+pub(super) struct DueSites {
     objects: Arc<dyn SharedObjects>,
-    changes: Changes,
+    changes: ChangeTracker,
     hosts: Vec<HostPattern>,
     /// The last week whose sites were listed.
     listed: Option<u64>,
     /// How many objects the user had at the last listing.
     total: u64,
-    /// Times and names. An entry may be outdated, which shows when its site is claimed.
+    /// Due times and site names. An entry may be stale; that is detected when the site is claimed.
     due: BTreeSet<(u64, Box<str>)>,
 }
 
-impl Agenda {
+impl DueSites {
     pub(super) fn new(objects: Arc<dyn SharedObjects>, hosts: Vec<HostPattern>) -> Self {
-        let changes = Changes::new(Arc::clone(&objects));
+        let changes = ChangeTracker::new(Arc::clone(&objects));
         Self { objects, changes, hosts, listed: None, total: 0, due: BTreeSet::new() }
     }
 
-    /// Learns of changes, and of the sites of a new week. Blocks.
+    /// Applies changes, and lists the sites of a newly started week. Blocks.
     pub(super) fn update(&mut self, now: u64) -> Result<(), Error> {
         let Self { objects, changes, hosts, listed, total, due } = self;
         let this_week = now / Renewal::WEEK;
-        let mut note = |object: &ObjectInfo| {
+        let mut record = |object: &ObjectInfo| {
             if let Some(StoredSite { name, renewal: Some(renewal), .. }) =
                 StoredSite::of(&object.content)
                 && renewal.due / Renewal::WEEK <= this_week
@@ -46,24 +46,24 @@ impl Agenda {
             }
         };
         changes.poll(|change| match change {
-            Change::Object(object) => note(&object),
-            Change::Anything(_) => *listed = None,
+            Change::Object(object) => record(&object),
+            Change::Reset(_) => *listed = None,
         })?;
-        // New sites are due in the week 0.
-        let oldest = this_week.saturating_sub(WEEKS_BACK);
+        // New sites are due in week 0.
+        let oldest = this_week.saturating_sub(LOOKBACK_WEEKS);
         let first = listed.map_or(oldest, |week| oldest.max(week + 1));
         for week in listed.is_none().then_some(0).into_iter().chain(first..=this_week) {
             objects.each_page(&ObjectsWanted::WithId(Renewal::of_week(week)), &mut |page| {
                 *total = page.total;
-                page.objects.iter().for_each(&mut note);
+                page.objects.iter().for_each(&mut record);
             })?;
         }
         *listed = Some(this_week);
         Ok(())
     }
 
-    /// About how many objects the user has, sites included.
-    pub(super) fn objects(&self) -> u32 {
+    /// Returns the approximate number of the user's objects, including sites.
+    pub(super) fn object_count(&self) -> u32 {
         u32::try_from(self.total.max(self.due.len() as u64)).unwrap_or(u32::MAX)
     }
 
@@ -71,14 +71,14 @@ impl Agenda {
         self.due.insert((at, name.into()));
     }
 
-    /// Removes the site that has been due for longest.
+    /// Removes and returns the most overdue site.
     pub(super) fn take_due(&mut self, now: u64) -> Option<Box<str>> {
         self.due.first().filter(|(at, _)| *at <= now)?;
         self.due.pop_first().map(|(_, name)| name)
     }
 }
 
-/// Whether clients that a `[[site]]` with this host gets may be served the certificate of `name`.
+/// Whether a `[[site]]` with this host can serve the certificate for `name`.
 fn includes(host: &HostPattern, name: &str) -> bool {
     fn parent(name: &str) -> Option<&str> {
         name.split_once('.').map(|(_, parent)| parent)

@@ -1,4 +1,4 @@
-//! Changes a record by the operator's program, which knows the provider's API.
+//! Changes a record by running the operator's program, which calls the DNS provider's API.
 
 use std::fs::File;
 use std::io;
@@ -14,40 +14,40 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::Action;
-use crate::acme::error::Failure;
+use crate::acme::error::AcmeError;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How many of the last bytes of its error output get into the message.
-const SHOWN: usize = 200;
+/// Number of bytes from the end of the program's stderr to include in the error message.
+const STDERR_TAIL_LEN: usize = 200;
 
-/// The second result says true until the first is dropped.
-pub(super) fn while_wanted() -> (Arc<()>, impl Fn() -> bool + Send) {
-    let wanted = Arc::new(());
-    let watched = Arc::downgrade(&wanted);
-    (wanted, move || watched.strong_count() > 0)
+/// Returns a guard, and a function that returns true until the guard is dropped.
+pub(super) fn cancel_on_drop() -> (Arc<()>, impl Fn() -> bool + Send) {
+    let guard = Arc::new(());
+    let weak = Arc::downgrade(&guard);
+    (guard, move || weak.strong_count() > 0)
 }
 
-/// Runs it with the arguments that lego's provider `exec` passes. Blocks. It is killed once it is
-/// not wanted, so that it does not hold up the end of the proxy.
+/// Runs the program with the arguments of lego's `exec` provider. Blocks. The program is killed
+/// once `is_wanted` returns false, so that it does not delay the proxy's shutdown.
 pub(super) fn run(
     path: &Path,
     action: Action,
     name: &DnsName,
     value: &str,
     is_wanted: impl Fn() -> bool,
-) -> Result<(), Failure> {
+) -> Result<(), AcmeError> {
     let started = Instant::now();
     let verb = if action == Action::Add { "present" } else { "cleanup" };
     let mut command = Command::new(path);
     command.args([verb, &format!("{name}."), value]).env_remove("NOTIFY_SOCKET");
-    finish(command, || is_wanted() && started.elapsed() < TIMEOUT)
-        .map_err(|error| Failure::Dns(format!("dns-program {verb}: {error}")))
+    run_to_completion(command, || is_wanted() && started.elapsed() < TIMEOUT)
+        .map_err(|error| AcmeError::Dns(format!("dns-program {verb}: {error}")))
 }
 
-fn finish(mut command: Command, may_run: impl Fn() -> bool) -> io::Result<()> {
-    // Not a pipe, which a process that it leaves behind would keep open.
+fn run_to_completion(mut command: Command, may_run: impl Fn() -> bool) -> io::Result<()> {
+    // Not a pipe, because a background process that the program starts would keep it open.
     let errors = File::from(memfd_create("dns-program", MemfdFlags::CLOEXEC)?);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors.try_clone()?);
     let mut child = command.process_group(0).spawn()?;
@@ -62,16 +62,16 @@ fn finish(mut command: Command, may_run: impl Fn() -> bool) -> io::Result<()> {
                 "it was killed after the timeout of {TIMEOUT:?}"
             )));
         }
-        std::thread::sleep(LOOK_AGAIN);
+        std::thread::sleep(POLL_INTERVAL);
     };
     if status.success() {
         return Ok(());
     }
-    let mut last = [0; SHOWN];
-    let length =
-        errors.read_at(&mut last, errors.metadata()?.len().saturating_sub(SHOWN as u64))?;
-    let said = String::from_utf8_lossy(&last[..length]);
-    Err(io::Error::other(format!("{status}: {}", said.trim())))
+    let mut last = [0; STDERR_TAIL_LEN];
+    let length = errors
+        .read_at(&mut last, errors.metadata()?.len().saturating_sub(STDERR_TAIL_LEN as u64))?;
+    let stderr = String::from_utf8_lossy(&last[..length]);
+    Err(io::Error::other(format!("{status}: {}", stderr.trim())))
 }
 
 #[cfg(test)]
@@ -83,7 +83,7 @@ mod tests {
         let outcome = |script: &str, may_run: bool| {
             let mut command = Command::new("sh");
             command.args(["-c", script]);
-            finish(command, || may_run).map_err(|error| error.to_string())
+            run_to_completion(command, || may_run).map_err(|error| error.to_string())
         };
         assert_eq!(outcome("seq 100000; seq 100000 >&2", true), Ok(()));
         let error = outcome("seq 1000 >&2; echo no token >&2; exit 3", true).unwrap_err();

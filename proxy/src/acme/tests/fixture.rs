@@ -1,5 +1,4 @@
-//! A site whose certificate is due for renewal, an authority that deviates from an honest one in
-//! one way, and the result of an attempt.
+//! The fixture for tests of a complete ACME attempt.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -12,26 +11,26 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::keys::MemoryKeys;
-use super::mock_ca::{Answer, Asked, Authority, Honest};
-use crate::acme::directory::KnownDirectory;
-use crate::acme::site::{ATTEMPT_TIMEOUT, AcmeSite, Schedule, Shared};
+use super::mock_ca::{CaRequest, CaResponse, GoodCa, MockCa};
+use crate::acme::directory::DirectoryCache;
+use crate::acme::site::{ATTEMPT_TIMEOUT, AcmeClient, AcmeSite, Schedule};
 use crate::acme::state::Progress;
 use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, HostPattern};
 use crate::metrics::AcmeMetrics;
 use crate::signing::CertificateKeys;
 
-/// The longest wait in these tests. On a busy machine it may take seconds.
-pub(super) const BOUND: Duration = Duration::from_secs(60);
+/// Timeout for any wait in these tests. It is generous, because the machine may be busy.
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A site with a certificate that is due for renewal, and an authority that is honest except for
-/// its twist.
-pub(super) struct Stage {
-    pub(super) authority: Authority,
+/// A site whose certificate is due for renewal, and a CA that is well-behaved except for the
+/// responses that a test overrides.
+pub(super) struct Fixture {
+    pub(super) authority: MockCa,
     pub(super) keys: Arc<MemoryKeys>,
-    pub(super) shared: Shared,
+    pub(super) client: AcmeClient,
     pub(super) site: AcmeSite,
     /// The certificate that the site has at the beginning.
     pub(super) before: String,
@@ -54,14 +53,14 @@ impl io::Write for Lines {
     }
 }
 
-impl Stage {
+impl Fixture {
     pub(super) async fn new(
-        twist: impl Fn(&Honest, &Asked) -> Option<Answer> + Send + Sync + 'static,
+        respond: impl Fn(&GoodCa, &CaRequest) -> Option<CaResponse> + Send + Sync + 'static,
     ) -> Self {
-        let honest = Arc::new(Honest::new());
-        let says = Arc::clone(&honest);
-        let authority = Authority::start(move |asked| {
-            twist(&says, asked).unwrap_or_else(|| says.answer(asked))
+        let good_ca = Arc::new(GoodCa::new());
+        let responder = Arc::clone(&good_ca);
+        let authority = MockCa::start(move |request| {
+            respond(&responder, request).unwrap_or_else(|| responder.answer(request))
         })
         .await;
         let files = tempfile::tempdir().unwrap();
@@ -72,60 +71,60 @@ impl Stage {
             terms_agreed: true,
             ..AcmeSettings::default()
         };
-        let hosts = Honest::NAMES.map(|name| name.parse::<HostPattern>().unwrap());
+        let hosts = GoodCa::NAMES.map(|name| name.parse::<HostPattern>().unwrap());
         let site = AcmeSite::new(&hosts, &files.path().join("a.example.pem")).unwrap();
         let keys = Arc::new(MemoryKeys::default());
         let template = KeyTemplate::new(site.key_label(&settings).unwrap(), Attributes::TLS_SERVER);
         let key = keys.make(KeyAlgorithm::P256, template).unwrap();
         let before =
-            honest.chain(&SubjectPublicKeyInfo::from_der(&key.spki).unwrap(), |certificate| {
+            good_ca.chain(&SubjectPublicKeyInfo::from_der(&key.spki).unwrap(), |certificate| {
                 certificate.not_before -= time::Duration::days(80);
                 certificate.not_after -= time::Duration::days(80);
             });
         std::fs::write(files.path().join("a.example.pem"), &before).unwrap();
-        let shared = Shared {
+        let client = AcmeClient {
             https: Arc::new(authority.https()),
-            directory: KnownDirectory::default(),
+            directory: DirectoryCache::default(),
             keys: Arc::clone(&keys) as Arc<dyn CertificateKeys>,
             challenges: Arc::new(Challenges::default()),
             metrics: Arc::new(AcmeMetrics::default()),
-            room: Semaphore::new(1),
-            questions: Semaphore::new(1),
-            opening: tokio::sync::Mutex::new(()),
-            patience: ATTEMPT_TIMEOUT,
+            order_permits: Semaphore::new(1),
+            ari_permits: Semaphore::new(1),
+            registration_lock: tokio::sync::Mutex::new(()),
+            attempt_timeout: ATTEMPT_TIMEOUT,
             settings,
         };
-        let progress = shared.progress(&site).await;
-        Self { authority, keys, shared, site, before, files, progress, schedule: Schedule::new() }
+        let progress = client.progress(&site).await;
+        Self { authority, keys, client, site, before, files, progress, schedule: Schedule::new() }
     }
 
     /// Restarts the proxy, which then knows only what is in the state directory.
     pub(super) async fn restarted(mut self) -> Self {
-        self.shared.directory = KnownDirectory::default();
-        self.shared.patience = ATTEMPT_TIMEOUT;
-        self.progress = self.shared.progress(&self.site).await;
+        self.client.directory = DirectoryCache::default();
+        self.client.attempt_timeout = ATTEMPT_TIMEOUT;
+        self.progress = self.client.progress(&self.site).await;
         self.schedule = Schedule::new();
         self
     }
 
-    /// Goes to a time long afterwards, when the certificate is due for renewal again.
-    pub(super) fn renew(&mut self) {
+    /// Restores the initial state, in which the certificate is due for renewal.
+    pub(super) fn make_due(&mut self) {
         std::fs::write(self.files.path().join("a.example.pem"), &self.before).unwrap();
-        self.progress = Progress { of: self.progress.of.clone(), ..Progress::default() };
+        self.progress = Progress { purpose: self.progress.purpose.clone(), ..Progress::default() };
         self.schedule = Schedule::new();
     }
 
     /// Changes how long one request may take.
-    pub(super) fn request_patience(mut self, patience: Duration) -> Self {
+    pub(super) fn with_request_timeout(mut self, limit: Duration) -> Self {
         let mut https = self.authority.https();
-        https.patience = patience;
-        self.shared.https = Arc::new(https);
+        https.request_timeout = limit;
+        self.client.https = Arc::new(https);
         self
     }
 
     /// Changes how long an attempt may take.
-    pub(super) fn patience(mut self, patience: Duration) -> Self {
-        self.shared.patience = patience;
+    pub(super) fn with_attempt_timeout(mut self, limit: Duration) -> Self {
+        self.client.attempt_timeout = limit;
         self
     }
 
@@ -143,31 +142,32 @@ impl Stage {
             .with_writer(move || writer.clone())
             .finish();
         let guard = tracing::subscriber::set_default(subscriber);
-        let attempt = self.shared.attempt(&self.site, &mut self.progress, &mut self.schedule);
-        timeout(BOUND, attempt).await.expect("an attempt ends");
+        let attempt = self.client.attempt(&self.site, &mut self.progress, &mut self.schedule);
+        timeout(TEST_TIMEOUT, attempt).await.expect("an attempt ends");
         drop(guard);
         let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
         text.lines().map(str::to_owned).collect()
     }
 
-    /// Asserts that two attempts fail for this reason, and do no harm.
-    pub(super) async fn in_vain(&mut self, because: &str) {
+    /// Asserts that two attempts fail for this reason, without side effects.
+    pub(super) async fn assert_fails_twice(&mut self, reason: &str) {
         for failures in 1..=2 {
-            self.fails(because).await;
+            self.assert_fails(reason).await;
             assert_eq!(self.progress.failures, failures);
         }
-        self.nothing_piles_up().await;
+        self.assert_no_leaks().await;
     }
 
-    pub(super) async fn fails(&mut self, because: &str) {
-        let (requests, signatures) = (self.authority.requests(), self.keys.signatures());
+    pub(super) async fn assert_fails(&mut self, reason: &str) {
+        let requests = self.authority.requests();
+        let signatures = self.keys.signatures();
         let lines = self.attempt().await;
         let errors: Vec<_> =
             lines.iter().filter(|line| line.split_whitespace().nth(1) == Some("ERROR")).collect();
         let [line] = errors[..] else { panic!("not one error: {lines:#?}") };
-        assert!(line.contains(because), "{because} is not in {line}");
+        assert!(line.contains(reason), "{reason} is not in {line}");
         for line in &lines {
-            // Each line is one of this program, and short.
+            // Every line comes from the proxy, and is short.
             let begins = line.get(..2) == Some("20") && line.contains("hsm_proxy::acme");
             assert!(begins && line.len() < 2000, "{line}");
             assert!(!line.contains(['\u{2028}', '\u{202e}', '\r', '\u{1b}']), "{line:?}");
@@ -179,35 +179,35 @@ impl Stage {
             self.authority.requests() - requests <= 60 && self.keys.signatures() - signatures <= 60
         );
         // After a restart, the proxy would know the same.
-        let kept = self.shared.progress(&self.site).await;
+        let kept = self.client.progress(&self.site).await;
         assert_eq!(kept, self.progress);
     }
 
-    /// Waits until three keys are left: the account's, the site's, and the one that it was rotated
-    /// from. None of them belongs to a session.
-    pub(super) async fn nothing_piles_up(&self) {
+    /// Waits until only three keys remain: the account key, the site's key and its predecessor.
+    /// None of them is a session key.
+    pub(super) async fn assert_no_leaks(&self) {
         let gone = async {
             while self.keys.labels().len() > 3 {
                 tokio::task::yield_now().await;
             }
         };
-        assert!(timeout(BOUND, gone).await.is_ok(), "{:?}", self.keys.labels());
+        assert!(timeout(TEST_TIMEOUT, gone).await.is_ok(), "{:?}", self.keys.labels());
         assert!(self.keys.made() <= 3 + 8, "{}", self.keys.made());
         let left: Vec<_> = std::fs::read_dir(self.files.path()).unwrap().collect();
         assert!(left.len() <= 3, "{left:?}");
     }
 }
 
-/// Responds to requests for this path only. The honest authority responds to all others.
-pub(super) fn at(
+/// Overrides the response for one path. [`GoodCa`] answers all other requests.
+pub(super) fn on_path(
     path: &'static str,
-    answer: impl Fn(&Honest, &Asked) -> Answer + Send + Sync + 'static,
-) -> impl Fn(&Honest, &Asked) -> Option<Answer> + Send + Sync + 'static {
-    move |honest, asked| (asked.path == path).then(|| answer(honest, asked))
+    answer: impl Fn(&GoodCa, &CaRequest) -> CaResponse + Send + Sync + 'static,
+) -> impl Fn(&GoodCa, &CaRequest) -> Option<CaResponse> + Send + Sync + 'static {
+    move |good_ca, request| (request.path == path).then(|| answer(good_ca, request))
 }
 
 /// Responds with this JSON after replacing the value at `pointer`.
-pub(super) fn changed(mut json: Value, pointer: &str, value: impl Into<Value>) -> Answer {
+pub(super) fn patched(mut json: Value, pointer: &str, value: impl Into<Value>) -> CaResponse {
     *json.pointer_mut(pointer).expect("a place") = value.into();
-    Answer::json(&json)
+    CaResponse::json(&json)
 }

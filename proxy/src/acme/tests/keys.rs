@@ -1,4 +1,4 @@
-//! Keys in memory instead of the engines, with counts of what was done with them.
+//! In-memory keys in place of the engines, with operation counters.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};

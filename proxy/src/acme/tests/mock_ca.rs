@@ -1,4 +1,4 @@
-//! A server on loopback that plays an authority, and the answers of an honest authority.
+//! A mock CA on loopback, and the responses of a well-behaved CA.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -26,44 +26,44 @@ use time::OffsetDateTime;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-use crate::acme::https::Https;
+use crate::acme::https::HttpsClient;
 use crate::config::AcmeUrl;
 
-/// A request to the authority.
-pub(super) struct Asked {
-    /// The authority's own address, without a slash at its end.
+/// A request to the CA.
+pub(super) struct CaRequest {
+    /// The CA's base URL, without a trailing slash.
     pub(super) base: String,
     pub(super) path: String,
     /// How many times this path was requested, including this request.
     pub(super) times: usize,
-    /// The signed payload, as JSON; null if the request only reads.
+    /// The signed payload, as JSON; null for POST-as-GET.
     pub(super) payload: Value,
 }
 
-/// A response of the authority.
-pub(super) struct Answer {
+/// A response of the CA.
+pub(super) struct CaResponse {
     pub(super) status: StatusCode,
-    pub(super) fields: Vec<(&'static str, String)>,
+    pub(super) headers: Vec<(&'static str, String)>,
     pub(super) content: Content,
 }
 
 /// The body of a response.
 pub(super) enum Content {
     Whole(Bytes),
-    /// Bytes without end, as fast as the client reads them.
+    /// An endless body, sent as fast as the client reads it.
     Endless,
-    /// A space each 20 milliseconds, for ever.
+    /// An endless body of one space every 20 milliseconds.
     Slow(tokio::time::Interval),
     /// No response at all, not even a status.
     Never,
 }
 
-impl Answer {
+impl CaResponse {
     pub(super) fn new(status: u16, body: impl Into<Bytes>) -> Self {
         let status = StatusCode::from_u16(status).unwrap();
         // Each response has a nonce: the client may need it for its next request.
-        let fields = vec![("replay-nonce", "bm9uY2U".to_owned())];
-        Self { status, fields, content: Content::Whole(body.into()) }
+        let headers = vec![("replay-nonce", "bm9uY2U".to_owned())];
+        Self { status, headers, content: Content::Whole(body.into()) }
     }
 
     pub(super) fn json(body: &Value) -> Self {
@@ -79,10 +79,10 @@ impl Answer {
         Self { content, ..Self::new(200, "") }
     }
 
-    /// Sets a header field. It replaces an earlier one of that name.
+    /// Sets a header, replacing any earlier one of that name.
     pub(super) fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
-        self.fields.retain(|(field, _)| *field != name);
-        self.fields.push((name, value.into()));
+        self.headers.retain(|(field, _)| *field != name);
+        self.headers.push((name, value.into()));
         self
     }
 }
@@ -116,37 +116,43 @@ impl Body for Content {
 }
 
 /// The server. Its tasks end with the test's runtime.
-pub(super) struct Authority {
+pub(super) struct MockCa {
     files: tempfile::TempDir,
     pub(super) url: String,
     /// The method and path of each request, in the order of arrival.
     log: Arc<Mutex<Vec<String>>>,
 }
 
-impl Authority {
+impl MockCa {
     /// Starts a server that responds with what `answer` returns.
-    pub(super) async fn start(answer: impl Fn(&Asked) -> Answer + Send + Sync + 'static) -> Self {
-        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    pub(super) async fn start(
+        answer: impl Fn(&CaRequest) -> CaResponse + Send + Sync + 'static,
+    ) -> Self {
+        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let files = tempfile::tempdir().unwrap();
-        std::fs::write(files.path().join("ca.pem"), made.cert.pem()).unwrap();
-        let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
+        std::fs::write(files.path().join("ca.pem"), generated.cert.pem()).unwrap();
+        let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let tls = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
-            .with_single_cert(vec![made.cert.der().clone()], key)
+            .with_single_cert(vec![generated.cert.der().clone()], key)
             .unwrap();
         let acceptor = TlsAcceptor::from(Arc::new(tls));
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let url = format!("https://localhost:{}", listener.local_addr().unwrap().port());
-        let (answer, base, log) = (Arc::new(answer), url.clone(), Arc::new(Mutex::new(Vec::new())));
+        let answer = Arc::new(answer);
+        let base = url.clone();
+        let log = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&log);
         tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                let (acceptor, answer) = (acceptor.clone(), Arc::clone(&answer));
-                let (base, seen) = (base.clone(), Arc::clone(&seen));
+                let acceptor = acceptor.clone();
+                let answer = Arc::clone(&answer);
+                let base = base.clone();
+                let seen = Arc::clone(&seen);
                 tokio::spawn(async move {
                     let Ok(stream) = acceptor.accept(stream).await else { return };
                     let service = service_fn(move |request: Request<Incoming>| {
@@ -161,11 +167,11 @@ impl Authority {
         Self { files, url, log }
     }
 
-    pub(super) fn https(&self) -> Https {
-        Https::new(Some(&self.ca()), &self.directory()).unwrap()
+    pub(super) fn https(&self) -> HttpsClient {
+        HttpsClient::new(Some(&self.ca()), &self.directory()).unwrap()
     }
 
-    /// Returns the file with the trust anchor of the authority's server.
+    /// Returns the file with the trust anchor of the CA's server.
     pub(super) fn ca(&self) -> std::path::PathBuf {
         self.files.path().join("ca.pem")
     }
@@ -174,7 +180,7 @@ impl Authority {
         format!("{}/directory", self.url).parse().unwrap()
     }
 
-    /// Returns how many times it got this request, as in `"POST /order"`.
+    /// Returns how many times it received this request, such as `"POST /order"`.
     pub(super) fn times(&self, what: &str) -> usize {
         self.log.lock().unwrap().iter().filter(|line| *line == what).count()
     }
@@ -186,7 +192,7 @@ impl Authority {
 }
 
 async fn serve(
-    answer: Arc<impl Fn(&Asked) -> Answer>,
+    answer: Arc<impl Fn(&CaRequest) -> CaResponse>,
     base: String,
     log: Arc<Mutex<Vec<String>>>,
     request: Request<Incoming>,
@@ -205,28 +211,28 @@ async fn serve(
         log.push(line.clone());
         log.iter().filter(|seen| **seen == line).count()
     };
-    let Answer { status, fields, content } = answer(&Asked { base, path, times, payload });
+    let CaResponse { status, headers, content } = answer(&CaRequest { base, path, times, payload });
     if matches!(content, Content::Never) {
         return std::future::pending().await;
     }
     let mut response = Response::new(content);
     *response.status_mut() = status;
-    for (name, value) in fields {
+    for (name, value) in headers {
         response.headers_mut().insert(name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
     }
     Ok(response)
 }
 
-/// The responses of an honest authority. It handles one order at a time, whatever names are
-/// ordered, and lists the names in the order of [`Honest::NAMES`].
-pub(super) struct Honest {
+/// The responses of a well-behaved CA. It handles one order at a time, and always uses the names in
+/// [`GoodCa::NAMES`], whatever is ordered.
+pub(super) struct GoodCa {
     issuer: Issuer<'static, KeyPair>,
     root: String,
     orders: AtomicUsize,
     progress: Mutex<HashMap<&'static str, Value>>,
 }
 
-impl Honest {
+impl GoodCa {
     pub(super) const NAMES: [&'static str; 2] = ["a.example", "b.example"];
     pub(super) const TOKEN: &'static str = "LoqXcYV8q5ONbJQxbmR7SCTNo3tiAXDfowyjxAjEuX0";
 
@@ -236,7 +242,8 @@ impl Honest {
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
         let root = parameters.self_signed(&key).unwrap().pem();
-        let (issuer, orders) = (Issuer::new(parameters, key), AtomicUsize::new(0));
+        let issuer = Issuer::new(parameters, key);
+        let orders = AtomicUsize::new(0);
         Self { issuer, root, orders, progress: Mutex::default() }
     }
 
@@ -245,39 +252,39 @@ impl Honest {
         self.orders.load(Ordering::Relaxed)
     }
 
-    /// Whether the client has sent the certification request of the last order.
+    /// Whether the client has sent the CSR of the last order.
     pub(super) fn is_finalized(&self) -> bool {
         self.progress.lock().unwrap().contains_key("finalize")
     }
 
-    /// Forgets the last certification request, as if it had not arrived.
-    pub(super) fn forget_request(&self) {
+    /// Forgets the last CSR, as if it had not arrived.
+    pub(super) fn forget_csr(&self) {
         self.progress.lock().unwrap().remove("finalize");
     }
 
-    /// Returns three certificates: one like that of [`Honest::chain`], that of the intermediate CA
+    /// Returns three certificates: one like that of [`GoodCa::chain`], that of the intermediate CA
     /// that issued it, and the root.
     pub(super) fn long_chain(&self, key: &impl PublicKeyData) -> [String; 3] {
-        let mut between = CertificateParams::default();
-        between.distinguished_name.push(rcgen::DnType::CommonName, "between");
-        between.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let between_key = KeyPair::generate().unwrap();
-        let certified = between.signed_by(&between_key, &self.issuer).unwrap().pem();
-        let below = Self {
-            issuer: Issuer::new(between, between_key),
+        let mut intermediate = CertificateParams::default();
+        intermediate.distinguished_name.push(rcgen::DnType::CommonName, "between");
+        intermediate.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let intermediate_key = KeyPair::generate().unwrap();
+        let certified = intermediate.signed_by(&intermediate_key, &self.issuer).unwrap().pem();
+        let issuing = Self {
+            issuer: Issuer::new(intermediate, intermediate_key),
             root: String::new(),
             orders: AtomicUsize::new(0),
             progress: Mutex::default(),
         };
-        [below.chain(key, |_| {}), certified, self.root.clone()]
+        [issuing.chain(key, |_| {}), certified, self.root.clone()]
     }
 
-    /// Returns the authority's root certificate, in PEM.
+    /// Returns the CA's root certificate, in PEM.
     pub(super) fn root(&self) -> &str {
         &self.root
     }
 
-    /// Issues a certificate for this key, and adds that of the issuer. It is for [`Honest::NAMES`]
+    /// Issues a certificate for this key, and adds that of the issuer. It is for [`GoodCa::NAMES`]
     /// and valid for 90 days, unless `change` says otherwise.
     pub(super) fn chain(
         &self,
@@ -292,8 +299,8 @@ impl Honest {
         format!("{}{}", parameters.signed_by(key, &self.issuer).unwrap().pem(), self.root)
     }
 
-    /// Returns the certification request that was sent last, after verifying its signature.
-    pub(super) fn request(&self) -> CertificateSigningRequestParams {
+    /// Returns the last CSR, after verifying its signature.
+    pub(super) fn csr(&self) -> CertificateSigningRequestParams {
         let progress = self.progress.lock().unwrap();
         let der = BASE64URL_NOPAD
             .decode(progress["finalize"]["csr"].as_str().unwrap().as_bytes())
@@ -302,8 +309,8 @@ impl Honest {
     }
 
     /// Returns the order, with this status.
-    pub(super) fn order(&self, asked: &Asked, status: &str) -> Value {
-        let base = &asked.base;
+    pub(super) fn order(&self, request: &CaRequest, status: &str) -> Value {
+        let base = &request.base;
         let mut order = json!({
             "status": status,
             "authorizations": [format!("{base}/authorization/0"), format!("{base}/authorization/1")],
@@ -316,9 +323,9 @@ impl Honest {
     }
 
     /// Returns the authorization of a name, with this status.
-    pub(super) fn authorization(asked: &Asked, name: &str, status: &str) -> Value {
+    pub(super) fn authorization(request: &CaRequest, name: &str, status: &str) -> Value {
         let challenge = |kind: &str| {
-            let url = format!("{}/challenge", asked.base);
+            let url = format!("{}/challenge", request.base);
             json!({ "type": kind, "url": url, "token": Self::TOKEN, "status": "pending" })
         };
         let challenges: Vec<_> =
@@ -339,24 +346,23 @@ impl Honest {
         })
     }
 
-    pub(super) fn answer(&self, asked: &Asked) -> Answer {
-        let base = &asked.base;
+    pub(super) fn answer(&self, request: &CaRequest) -> CaResponse {
+        let base = &request.base;
         let mut progress = self.progress.lock().unwrap();
         let mut authorization = |name: &'static str| {
-            // After a request for a challenge, the name is proven when its authorization is read
-            // next.
+            // After a challenge request, the next authorization that is read is valid.
             let status = if progress.remove("challenge").is_some() { "valid" } else { "pending" };
-            Answer::json(&Self::authorization(asked, name, status))
+            CaResponse::json(&Self::authorization(request, name, status))
         };
-        match &*asked.path {
-            "/directory" => Answer::json(&Self::directory(base)),
-            "/nonce" => Answer::new(200, ""),
-            "/account" => Answer::new(201, r#"{"status":"valid"}"#)
+        match &*request.path {
+            "/directory" => CaResponse::json(&Self::directory(base)),
+            "/nonce" => CaResponse::new(200, ""),
+            "/account" => CaResponse::new(201, r#"{"status":"valid"}"#)
                 .with("location", format!("{base}/account/1")),
             "/order" => {
                 progress.clear();
                 self.orders.fetch_add(1, Ordering::Relaxed);
-                Answer::new(201, self.order(asked, "pending").to_string())
+                CaResponse::new(201, self.order(request, "pending").to_string())
                     .with("location", format!("{base}/order/1"))
             }
             "/order/1" => {
@@ -369,23 +375,23 @@ impl Honest {
                     progress.insert("proven", Value::Null);
                     "pending"
                 };
-                Answer::json(&self.order(asked, status))
+                CaResponse::json(&self.order(request, status))
             }
             "/authorization/0" => authorization(Self::NAMES[0]),
             "/authorization/1" => authorization(Self::NAMES[1]),
             "/challenge" => {
                 progress.insert("challenge", Value::Null);
-                Answer::json(&json!({}))
+                CaResponse::json(&json!({}))
             }
             "/finalize" => {
-                progress.insert("finalize", asked.payload.clone());
-                Answer::json(&self.order(asked, "processing"))
+                progress.insert("finalize", request.payload.clone());
+                CaResponse::json(&self.order(request, "processing"))
             }
             "/certificate" => {
                 drop(progress);
-                Answer::new(200, self.chain(&self.request().public_key, |_| {}))
+                CaResponse::new(200, self.chain(&self.csr().public_key, |_| {}))
             }
-            path => Answer::problem(404, "malformed", &format!("there is no {path}")),
+            path => CaResponse::problem(404, "malformed", &format!("there is no {path}")),
         }
     }
 }

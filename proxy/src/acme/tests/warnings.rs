@@ -1,24 +1,24 @@
-//! What `hsm-proxy check` says of an authority that wants more than is configured.
+//! The warnings of `hsm-proxy check` about CA requirements that the configuration does not meet.
 
 use serde_json::json;
 
-use super::fixture::changed;
-use super::mock_ca::{Authority, Honest};
-use crate::acme::doubts;
+use super::fixture::patched;
+use super::mock_ca::{GoodCa, MockCa};
+use crate::acme::config_warnings;
 use crate::config::Config;
 
 #[tokio::test]
-async fn check_says_what_an_authority_wants_that_is_not_configured() {
+async fn check_reports_unmet_ca_requirements() {
     let binding = "eab-kid = \"1\"\neab-key-file = \"/key\"\n";
-    for (external, keys, doubt) in [
+    for (external, keys, expected) in [
         (false, "", None),
         (true, "", Some("acme.eab-kid is missing: localhost requires external account binding")),
         (true, binding, Some("acme.contact is empty")),
     ] {
-        let authority = Authority::start(move |asked| {
+        let authority = MockCa::start(move |request| {
             let meta =
                 json!({ "externalAccountRequired": external, "caaIdentities": ["ca.example"] });
-            changed(Honest::directory(&asked.base), "/meta", meta)
+            patched(GoodCa::directory(&request.base), "/meta", meta)
         })
         .await;
         let config = Config::parse(&format!(
@@ -29,8 +29,8 @@ async fn check_says_what_an_authority_wants_that_is_not_configured() {
             authority.ca().display(),
         ))
         .unwrap();
-        let doubts = tokio::task::spawn_blocking(move || doubts(&config)).await.unwrap();
-        assert_eq!(doubts.len(), usize::from(doubt.is_some()), "{doubts:?}");
-        assert!(doubt.is_none_or(|doubt| doubts[0].contains(doubt)), "{doubts:?}");
+        let warnings = tokio::task::spawn_blocking(move || config_warnings(&config)).await.unwrap();
+        assert_eq!(warnings.len(), usize::from(expected.is_some()), "{warnings:?}");
+        assert!(expected.is_none_or(|expected| warnings[0].contains(expected)), "{warnings:?}");
     }
 }

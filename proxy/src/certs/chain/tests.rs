@@ -1,6 +1,6 @@
 use std::io::Write;
 
-use super::{Chain, ChainError, some_names};
+use super::{Chain, ChainError, abbreviate_names};
 use crate::config::HostPattern;
 
 fn load(content: &str) -> Result<Chain, ChainError> {
@@ -16,19 +16,19 @@ fn self_signed(names: &[&str]) -> rcgen::CertifiedKey<rcgen::KeyPair> {
 
 #[test]
 fn certificates_are_read_and_a_private_key_is_refused() {
-    let made = self_signed(&["www.example.org", "127.0.0.1"]);
-    let chain = load(&format!("a comment\n{}", made.cert.pem())).unwrap();
+    let generated = self_signed(&["www.example.org", "127.0.0.1"]);
+    let chain = load(&format!("a comment\n{}", generated.cert.pem())).unwrap();
     assert_eq!(chain.certificates().len(), 1);
     assert_eq!(chain.names(), ["www.example.org".into(), "127.0.0.1".into()]);
     assert!(chain.not_before() < chain.not_after());
 
-    let with_key = format!("{}{}", made.cert.pem(), made.signing_key.serialize_pem());
+    let with_key = format!("{}{}", generated.cert.pem(), generated.signing_key.serialize_pem());
     let error = load(&with_key).unwrap_err();
     assert!(matches!(error, ChainError::PrivateKey { .. }), "{error}");
 }
 
 #[test]
-fn files_that_hold_no_chain_say_why() {
+fn invalid_files_report_the_cause() {
     assert!(load("").unwrap_err().to_string().ends_with("it holds no certificate: it is empty"));
     assert!(matches!(load("\n").unwrap_err(), ChainError::Empty { .. }));
     let broken = "-----BEGIN CERTIFICATE-----\n!!!!\n-----END CERTIFICATE-----\n";
@@ -59,12 +59,13 @@ fn a_wildcard_covers_one_label() {
 }
 
 #[test]
-fn a_chain_is_read_however_it_was_saved_and_no_part_of_it_is_lost() {
-    let (leaf, issuer) = (self_signed(&["a.example"]).cert, self_signed(&["b.example"]).cert);
+fn whole_chain_is_read_in_any_text_encoding() {
+    let leaf = self_signed(&["a.example"]).cert;
+    let issuer = self_signed(&["b.example"]).cert;
     let pem = leaf.pem() + &issuer.pem();
     let utf16: Vec<u8> =
         format!("\u{feff}{pem}").encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for (how, content) in [
+    for (case, content) in [
         ("as it is", pem.clone().into_bytes()),
         (
             "without the newline between them",
@@ -78,56 +79,61 @@ fn a_chain_is_read_however_it_was_saved_and_no_part_of_it_is_lost() {
     ] {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(&content).unwrap();
-        let chain = Chain::load(file.path()).unwrap_or_else(|error| panic!("{how}: {error}"));
-        assert_eq!(chain.certificates(), [leaf.der().clone(), issuer.der().clone()], "{how}");
+        let chain = Chain::load(file.path()).unwrap_or_else(|error| panic!("{case}: {error}"));
+        assert_eq!(chain.certificates(), [leaf.der().clone(), issuer.der().clone()], "{case}");
     }
 }
 
 #[test]
-fn a_private_key_is_refused_in_whatever_form_and_place() {
-    let made = self_signed(&["a.example"]);
-    let (certificate, key) = (made.cert.pem(), made.signing_key.serialize_pem());
-    for (how, content) in [
-        ("behind the certificate, in its last line", certificate.trim_end().to_owned() + &key),
-        ("first, behind a byte order mark", format!("\u{feff}{key}{certificate}")),
-        ("behind a blank", format!("{certificate} {key}")),
+fn private_key_is_rejected_in_any_format_and_position() {
+    let generated = self_signed(&["a.example"]);
+    let certificate = generated.cert.pem();
+    let key = generated.signing_key.serialize_pem();
+    for (case, content) in [
+        ("after the certificate, in its last line", certificate.trim_end().to_owned() + &key),
+        ("first, after a byte order mark", format!("\u{feff}{key}{certificate}")),
+        ("after a blank", format!("{certificate} {key}")),
         ("encrypted", certificate.clone() + &key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY")),
         ("of OpenSSH", certificate.clone() + &key.replace("PRIVATE KEY", "OPENSSH PRIVATE KEY")),
         ("cut off", certificate.clone() + &key[..60]),
         ("alone", key.clone()),
     ] {
         let error = load(&content).unwrap_err();
-        assert!(matches!(error, ChainError::PrivateKey { .. }), "{how}: {error}");
+        assert!(matches!(error, ChainError::PrivateKey { .. }), "{case}: {error}");
     }
 }
 
 #[test]
-fn what_is_no_chain_is_named_with_what_helps() {
-    let made = self_signed(&["a.example"]).cert;
+fn wrong_format_errors_include_advice() {
+    let generated = self_signed(&["a.example"]).cert;
     let refusal = |content: &[u8]| {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(content).unwrap();
         Chain::load(file.path()).unwrap_err().to_string()
     };
-    let cut_off = refusal(&made.pem().as_bytes()[..300]);
+    let truncated = refusal(&generated.pem().as_bytes()[..300]);
     assert!(
-        cut_off.contains("no line -----END CERTIFICATE-----") && cut_off.len() < 300,
-        "{cut_off}"
+        truncated.contains("no line -----END CERTIFICATE-----") && truncated.len() < 300,
+        "{truncated}"
     );
-    assert!(refusal(made.der()).contains("openssl x509 -inform DER"), "{}", refusal(made.der()));
+    assert!(
+        refusal(generated.der()).contains("openssl x509 -inform DER"),
+        "{}",
+        refusal(generated.der())
+    );
     let pkcs7 = refusal(b"-----BEGIN PKCS7-----\nMAA=\n-----END PKCS7-----\n");
     assert!(pkcs7.contains("openssl pkcs7 -print_certs"), "{pkcs7}");
 }
 
 #[test]
-fn of_many_names_a_few_are_told() {
+fn long_name_lists_are_abbreviated() {
     let names: Vec<Box<str>> = (0..600).map(|n| format!("n{n}.example").into()).collect();
     assert_eq!(
-        some_names(&names),
+        abbreviate_names(&names),
         "n0.example, n1.example, n2.example, n3.example, n4.example and 595 more"
     );
     assert_eq!(
-        (some_names(&names[..1]), some_names(&[])),
+        (abbreviate_names(&names[..1]), abbreviate_names(&[])),
         ("n0.example".to_owned(), "none".to_owned())
     );
 }

@@ -6,7 +6,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use time::OffsetDateTime;
 
 use super::{ClientAuth, ClientCertificates};
-use crate::certs::pinned::tests::{of_ca, version_1};
+use crate::certs::pinned::tests::{self_signed_ca, version_1};
 
 fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64.encode(der))
@@ -16,7 +16,7 @@ fn pem(label: &str, der: &[u8]) -> String {
 fn accepted(
     ca: &str,
     crl: Option<&str>,
-    shown: &[&CertificateDer<'_>],
+    presented: &[&CertificateDer<'_>],
 ) -> Result<Vec<bool>, String> {
     let directory = tempfile::tempdir().unwrap();
     let [anchors, list] = ["ca.pem", "crl.pem"].map(|name| directory.path().join(name));
@@ -25,39 +25,43 @@ fn accepted(
         crl.map(|crl| fs::write(&list, crl).map(|()| list).unwrap()).into_iter().collect();
     let clients = ClientCertificates::load(ClientAuth::Require, &anchors, &lists, &[]);
     let verifier = clients.map_err(|error| error.to_string())?.verifier();
-    let accepts = |shown: &&CertificateDer<'_>| {
-        verifier.verify_client_cert(shown, &[], UnixTime::now()).is_ok()
+    let accepts = |presented: &&CertificateDer<'_>| {
+        verifier.verify_client_cert(presented, &[], UnixTime::now()).is_ok()
     };
-    Ok(shown.iter().map(accepts).collect())
+    Ok(presented.iter().map(accepts).collect())
 }
 
 #[test]
-fn a_certificate_that_stands_in_the_file_is_accepted_whatever_its_form() {
+fn pinned_version_1_and_ca_certificates_are_accepted() {
     let key = KeyPair::generate().unwrap();
-    let (old, own, other) =
-        (version_1(&key, "old"), of_ca(&key, "own", &[]), of_ca(&key, "other", &[]));
+    let old = version_1(&key, "old");
+    let own = self_signed_ca(&key, "own", &[]);
+    let other = self_signed_ca(&key, "other", &[]);
     let file = pem("CERTIFICATE", &old) + &pem("CERTIFICATE", &own);
     assert_eq!(accepted(&file, None, &[&old, &own, &other]).unwrap(), [true, true, false]);
 }
 
 #[test]
-fn no_authority_is_lost_however_the_file_was_saved() {
+fn all_anchors_are_read_despite_bom_or_missing_newline() {
     let key = KeyPair::generate().unwrap();
-    let [one, other] = ["one", "other"].map(|name| of_ca(&key, name, &[]));
+    let [one, other] = ["one", "other"].map(|name| self_signed_ca(&key, name, &[]));
     let [first, second] = [&one, &other].map(|der| pem("CERTIFICATE", der));
     for file in [format!("\u{feff}{first}{second}"), first.trim_end().to_owned() + &second] {
         assert_eq!(accepted(&file, None, &[&one, &other]).unwrap(), [true, true], "{file}");
     }
-    let cut_off = accepted(&(first + &second[..40]), None, &[]).unwrap_err();
-    assert!(cut_off.contains("ca.pem: line") && cut_off.contains("END CERTIFICATE"), "{cut_off}");
+    let truncated = accepted(&(first + &second[..40]), None, &[]).unwrap_err();
+    assert!(
+        truncated.contains("ca.pem: line") && truncated.contains("END CERTIFICATE"),
+        "{truncated}"
+    );
 }
 
 #[test]
-fn one_that_is_revoked_is_not_accepted_and_an_old_list_is_named() {
+fn revoked_certificate_and_version_1_crl_are_rejected() {
     let key = KeyPair::generate().unwrap();
     let certificate = version_1(&key, "old"); // its serial number is 7
     let now = OffsetDateTime::now_utc();
-    let list_of = |serial: u64| {
+    let crl_revoking = |serial: u64| {
         let mut issuer = rcgen::CertificateParams::new(Vec::new()).unwrap();
         issuer.distinguished_name = rcgen::DistinguishedName::new();
         issuer.distinguished_name.push(rcgen::DnType::CommonName, "old");
@@ -80,7 +84,7 @@ fn one_that_is_revoked_is_not_accepted_and_an_old_list_is_named() {
     };
     let file = pem("CERTIFICATE", &certificate);
     for (serial, is_accepted) in [(6, true), (7, false)] {
-        let list = list_of(serial).pem().unwrap();
+        let list = crl_revoking(serial).pem().unwrap();
         assert_eq!(
             accepted(&file, Some(&list), &[&certificate]).unwrap(),
             [is_accepted],
@@ -89,7 +93,7 @@ fn one_that_is_revoked_is_not_accepted_and_an_old_list_is_named() {
     }
     // Without the version, INTEGER 1, which is the first field of the content; lengths are written
     // in two bytes here.
-    let list = list_of(7);
+    let list = crl_revoking(7);
     let der = list.der();
     let at = der.windows(3).position(|bytes| bytes == [2, 1, 1]).unwrap();
     let shorter = |at: usize| der[at].checked_sub(3).unwrap();

@@ -1,3 +1,5 @@
+//! The rustls verifier for client certificates.
+
 use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
@@ -13,13 +15,13 @@ use x509_parser::extensions::GeneralName;
 use crate::certs::chain::parse;
 use crate::certs::pinned::{self, PinnedCertificates};
 
-/// Verifies clients' certificates by trust anchors. Also accepts a certificate that is an anchor
-/// itself.
+/// Verifies client certificates against trust anchors. Also accepts a certificate that is itself an
+/// anchor.
 #[derive(Debug)]
 pub(super) struct Verifier {
     webpki: Arc<dyn ClientCertVerifier>,
     pinned: PinnedCertificates,
-    /// Any name is accepted if there are none.
+    /// The allowed names. If empty, any name is accepted.
     names: Vec<String>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -34,21 +36,22 @@ impl Verifier {
         Self { webpki, pinned, names: names.to_vec(), algorithms }
     }
 
-    /// Names are compared as text, so a wildcard in a certificate stands for no other name.
+    /// Names are compared literally, so a wildcard in a certificate matches no other name.
     fn verify_name(&self, certificate: &CertificateDer<'_>) -> Result<(), CertificateError> {
         if self.names.is_empty() {
             return Ok(());
         }
         let parsed = parse(certificate).map_err(|_| CertificateError::BadEncoding)?;
-        let others =
+        let alt_names =
             parsed.subject_alternative_name().map_err(|_| CertificateError::BadEncoding)?;
-        let others = others.map_or(&[][..], |others| &others.value.general_names);
+        let alt_names = alt_names.map_or(&[][..], |alt_names| &alt_names.value.general_names);
         let has = |name: &String| {
-            parsed.subject().iter_common_name().any(|it| it.as_str().is_ok_and(|it| it == name))
-                || others.iter().any(|other| match other {
-                    GeneralName::DNSName(other) => other.eq_ignore_ascii_case(name),
-                    _ => false,
-                })
+            parsed.subject().iter_common_name().any(|common_name| {
+                common_name.as_str().is_ok_and(|common_name| common_name == name)
+            }) || alt_names.iter().any(|alt_name| match alt_name {
+                GeneralName::DNSName(alt_name) => alt_name.eq_ignore_ascii_case(name),
+                _ => false,
+            })
         };
         if self.names.iter().any(has) { Ok(()) } else { Err(CertificateError::NotValidForName) }
     }

@@ -1,5 +1,5 @@
-//! The cluster as a directory of certificates: lookups in the engines, and a thread that learns
-//! which of their answers are outdated.
+//! The cluster as a source of certificates: lookups in the engines, and a thread that invalidates
+//! cached results when sites change.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -9,41 +9,50 @@ use std::time::Duration;
 use hsm_certs::StoredSite;
 use keycore_wire::ObjectContent;
 
-use super::{CertificateDirectory, Found, LookupError, RECHECK};
+use super::{CertificateDirectory, LookupError, LookupResult, RECHECK_INTERVAL};
 use crate::certs::chain::Chain;
 use crate::certs::files::{CertificateError, LoadedCertificate};
 use crate::config::HostPattern;
 use crate::signing::keys::KeySource;
-use crate::signing::{Change, Changes, SharedObjects};
+use crate::signing::{Change, ChangeTracker, SharedObjects};
 
-/// How often engines are asked whether anything has changed; and how long an answer is used that
-/// may be older than the last change.
-const POLL: Duration = Duration::from_millis(200);
+/// How often the engines are polled for changes. Also the TTL of a result that may predate the last
+/// change.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long other answers are used. Only an object that was deleted by hand is gone unnoticed.
-const TRUSTED: Duration = Duration::from_secs(600);
+/// The TTL of an up-to-date result. Changes invalidate it sooner; only an object that was deleted
+/// by hand goes unnoticed for this long.
+const CACHE_TTL: Duration = Duration::from_secs(600);
 
 pub(super) struct Cluster {
     objects: Arc<dyn SharedObjects>,
     directory: Weak<CertificateDirectory>,
-    follower: Once,
-    /// The revision of the last change for which the caches were searched.
-    followed: AtomicU64,
+    watcher: Once,
+    /// The revision of the last change that was applied to the caches.
+    applied_revision: AtomicU64,
 }
 
 impl Cluster {
-    pub(super) fn new(objects: Arc<dyn SharedObjects>, of: Weak<CertificateDirectory>) -> Self {
-        Self { objects, directory: of, follower: Once::new(), followed: AtomicU64::new(u64::MAX) }
+    pub(super) fn new(
+        objects: Arc<dyn SharedObjects>,
+        directory: Weak<CertificateDirectory>,
+    ) -> Self {
+        Self {
+            objects,
+            directory,
+            watcher: Once::new(),
+            applied_revision: AtomicU64::new(u64::MAX),
+        }
     }
 
     /// Returns a host's certificate, and the store's revision if an engine has answered.
-    pub(super) async fn ask(
+    pub(super) async fn fetch(
         &self,
         host: &HostPattern,
         keys: &Arc<dyn KeySource>,
         previous: Option<Arc<LoadedCertificate>>,
-    ) -> (Found<Arc<LoadedCertificate>>, Option<u64>) {
-        self.follower.call_once(|| self.start_following());
+    ) -> (LookupResult<Arc<LoadedCertificate>>, Option<u64>) {
+        self.watcher.call_once(|| self.start_watcher());
         let Some(label) = StoredSite::label(host.as_str()) else { return (Ok(None), None) };
         match self.objects.look_up(label).await {
             Ok(mut page) => match page.objects.pop() {
@@ -56,49 +65,49 @@ impl Cluster {
         }
     }
 
-    /// How long an answer of this revision is used. To be called under the lock of its cache: then
-    /// a later change either is known here, or finds the answer there.
-    pub(super) fn holds(&self, revision: Option<u64>, is_usable: bool) -> Duration {
+    /// Returns how long to cache a result from this revision. Must be called with the shard locked,
+    /// so that a later change is either visible here or finds the entry and invalidates it.
+    pub(super) fn ttl(&self, revision: Option<u64>, is_usable: bool) -> Duration {
         match revision {
-            Some(revision) if revision >= self.followed.load(Relaxed) => {
+            Some(revision) if revision >= self.applied_revision.load(Relaxed) => {
                 if is_usable {
-                    TRUSTED
+                    CACHE_TTL
                 } else {
-                    RECHECK
+                    RECHECK_INTERVAL
                 }
             }
-            _ => POLL,
+            _ => POLL_INTERVAL,
         }
     }
 
-    fn start_following(&self) {
-        let (mut changes, directory) =
-            (Changes::new(Arc::clone(&self.objects)), Weak::clone(&self.directory));
-        let follow = move || {
+    fn start_watcher(&self) {
+        let mut changes = ChangeTracker::new(Arc::clone(&self.objects));
+        let directory = Weak::clone(&self.directory);
+        let watch = move || {
             while let Some(directory) = directory.upgrade() {
-                if let Err(error) = changes.poll(|change| outdate(&directory, &change)) {
+                if let Err(error) = changes.poll(|change| invalidate(&directory, &change)) {
                     tracing::debug!(%error, "can't get updates of the cluster's sites");
                 }
                 drop(directory);
-                std::thread::sleep(POLL);
+                std::thread::sleep(POLL_INTERVAL);
             }
         };
-        if let Err(error) = std::thread::Builder::new().name("sites".to_owned()).spawn(follow) {
+        if let Err(error) = std::thread::Builder::new().name("sites".to_owned()).spawn(watch) {
             tracing::warn!(%error, "no thread follows the cluster's sites, so they are not cached");
         }
     }
 }
 
-fn outdate(directory: &CertificateDirectory, change: &Change) {
+fn invalidate(directory: &CertificateDirectory, change: &Change) {
     let super::Source::Cluster(cluster) = &directory.source else { return };
     let (revision, label) = match change {
-        Change::Anything(revision) => (*revision, None),
+        Change::Reset(revision) => (*revision, None),
         Change::Object(object) => (object.version, Some(&object.content.label)),
     };
     let host = label.and_then(StoredSite::name_in).and_then(|name| name.parse().ok());
     if host.is_some() || label.is_none_or(|label| label.as_str() == StoredSite::REMOVALS) {
-        cluster.followed.store(revision, Relaxed);
-        directory.outdate(host.as_ref());
+        cluster.applied_revision.store(revision, Relaxed);
+        directory.invalidate(host.as_ref());
     }
 }
 
@@ -107,23 +116,25 @@ async fn load(
     host: &HostPattern,
     keys: &Arc<dyn KeySource>,
     previous: Option<Arc<LoadedCertificate>>,
-) -> Found<Arc<LoadedCertificate>> {
+) -> LookupResult<Arc<LoadedCertificate>> {
     let damaged = || unusable(format_args!("the object {} is not a site", content.label));
     let certificates: Vec<_> =
         StoredSite::of(content).ok_or_else(damaged)?.chain.into_iter().map(Into::into).collect();
     if certificates.is_empty() {
         return Ok(None);
     }
-    if previous.as_ref().is_some_and(|known| known.certified_key.cert == certificates) {
+    if previous.as_ref().is_some_and(|cached| cached.certified_key.cert == certificates) {
         return Ok(previous);
     }
-    let (blocks, host, keys) = (previous.is_some(), host.clone(), Arc::clone(keys));
+    let blocks = previous.is_some();
+    let host = host.clone();
+    let keys = Arc::clone(keys);
     let load = move || {
-        let place = Path::new("the cluster");
-        let chain = Chain::of(certificates, place).map_err(CertificateError::from)?;
-        LoadedCertificate::for_host(&chain, place, &host, &*keys, previous.as_deref())
+        let origin = Path::new("the cluster");
+        let chain = Chain::from_der(certificates, origin).map_err(CertificateError::from)?;
+        LoadedCertificate::for_host(&chain, origin, &host, &*keys, previous.as_deref())
     };
-    // A key that replaces another has to sign first.
+    // A replacement key must pass a test signature first, which blocks.
     let loaded =
         if blocks { tokio::task::spawn_blocking(load).await.map_err(unusable)? } else { load() };
     loaded.map(|loaded| Some(Arc::new(loaded))).map_err(unusable)

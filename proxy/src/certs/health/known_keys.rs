@@ -1,3 +1,5 @@
+//! Caches whether each certificate's key can sign.
+
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -8,12 +10,12 @@ use time::OffsetDateTime;
 use crate::signing::keys::{KeyFate, KeySource};
 use crate::signing::{End, ProofError};
 
-/// What is known about the certificates' keys. Stays over reloads: a renewed certificate with the
+/// The state of the certificates' keys. Survives reloads, so that a renewed certificate with the
 /// same key needs no new proof.
 #[derive(Default)]
 pub(crate) struct KnownKeys {
     states: Mutex<HashMap<SpkiSha256, KeyState>>,
-    /// Those that no certificate had at the last call of [`Self::retain`].
+    /// The keys that no certificate used at the last call of [`Self::retain`].
     unused: Mutex<HashSet<SpkiSha256>>,
 }
 
@@ -23,9 +25,9 @@ pub(crate) enum KeyState {
     /// No engine could be asked yet.
     #[default]
     Unknown,
-    /// It has signed. If it was rotated, `until` is when it is deleted.
+    /// It has signed. If it was rotated, `until` is when it will be deleted.
     Signs { until: Option<OffsetDateTime> },
-    /// It does not sign, and why.
+    /// It can't sign, for this reason.
     Unusable(Arc<str>),
 }
 
@@ -38,12 +40,12 @@ impl KnownKeys {
         matches!(self.lock().get(key), None | Some(KeyState::Unknown))
     }
 
-    /// Has the key sign, unless it has done so before. Blocks, so it is never called on a worker's
-    /// thread.
+    /// Requests a test signature, unless the key has already signed. Blocks, so it must not be
+    /// called on a worker thread.
     ///
     /// # Errors
     ///
-    /// If no engine could be asked. Then nothing is known.
+    /// If no engine was reachable. The state is then unchanged.
     pub(crate) fn prove(
         &self,
         keys: &dyn KeySource,
@@ -65,8 +67,9 @@ impl KnownKeys {
         Ok(state)
     }
 
-    /// Updates keys that have signed. A key that is gone has to sign again.
-    pub(crate) fn learn(&self, fates: impl Iterator<Item = (SpkiSha256, KeyFate)>) {
+    /// Updates the keys that have signed. A key that is gone becomes `Unknown`, and must be proven
+    /// again.
+    pub(crate) fn update(&self, fates: impl Iterator<Item = (SpkiSha256, KeyFate)>) {
         let mut known = self.lock();
         for (key, fate) in fates {
             let Some(state) = known.get_mut(&key) else { continue };
@@ -75,14 +78,15 @@ impl KnownKeys {
                     *until = retired_until;
                 }
                 (KeyState::Signs { .. }, KeyFate::Gone) => *state = KeyState::Unknown,
-                // The key may have been made or shared since, so it is asked to sign again.
+                // Keys that have not signed are proven again anyway: they may have been created or
+                // shared since.
                 _ => {}
             }
         }
     }
 
-    /// Forgets the other keys if they were unused at the last call, too. A reload may just have
-    /// asked for a key that is not in use yet.
+    /// Forgets keys that are unused now and were unused at the last call. The delay protects a key
+    /// that a reload has just proven but does not serve yet.
     pub(crate) fn retain(&self, used: &HashSet<SpkiSha256>) {
         let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
         let mut states = self.lock();

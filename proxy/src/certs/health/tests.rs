@@ -1,6 +1,6 @@
 use time::{Duration, OffsetDateTime};
 
-use super::{KeyState, Problem, Validity, other_names, other_names_of};
+use super::{KeyState, Problem, Validity, uncovered_hosts, uncovered_site_hosts};
 use crate::config::Config;
 
 const NOW: OffsetDateTime = OffsetDateTime::UNIX_EPOCH;
@@ -14,7 +14,7 @@ fn kinds(validity: Validity, key: &KeyState) -> Vec<&'static str> {
 }
 
 #[test]
-fn dates_and_key_decide_and_the_earlier_end_counts() {
+fn problems_and_expiry_depend_on_dates_and_key() {
     let signs =
         |days: Option<i64>| KeyState::Signs { until: days.map(|days| NOW + Duration::days(days)) };
     for (validity, key, expected) in [
@@ -36,11 +36,11 @@ fn dates_and_key_decide_and_the_earlier_end_counts() {
 }
 
 #[test]
-fn each_host_that_a_certificate_is_not_for_is_named() {
+fn uncovered_hosts_are_reported() {
     let names = ["www.example.org".into(), "*.example.net".into()];
     let hosts =
         ["www.example.org", "a.example.net", "b.example", "*"].map(|host| host.parse().unwrap());
-    let problems = other_names(&names, &hosts);
+    let problems = uncovered_hosts(&names, &hosts);
     assert_eq!(
         problems.iter().map(ToString::to_string).collect::<Vec<_>>(),
         ["the certificate is not for b.example; its names: www.example.org, *.example.net"]
@@ -49,7 +49,7 @@ fn each_host_that_a_certificate_is_not_for_is_named() {
 }
 
 #[test]
-fn a_certificate_of_addresses_is_the_default_sites() {
+fn default_site_may_have_an_ip_only_certificate() {
     let site = "[[site]]\nhost = \"by-address\"\ncert = \"/c\"\nto = \"http://b\"\n";
     for (tls, name, missing) in [
         ("[tls]\ndefault-site = \"by-address\"\n", "127.0.0.1", 0),
@@ -57,6 +57,10 @@ fn a_certificate_of_addresses_is_the_default_sites() {
         ("", "127.0.0.1", 1),
     ] {
         let config = Config::parse(&format!("{tls}{site}")).unwrap();
-        assert_eq!(other_names_of(&[name.into()], &config.sites[0]).len(), missing, "{tls}{name}");
+        assert_eq!(
+            uncovered_site_hosts(&[name.into()], &config.sites[0]).len(),
+            missing,
+            "{tls}{name}"
+        );
     }
 }

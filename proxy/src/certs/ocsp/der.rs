@@ -3,7 +3,7 @@
 use time::macros::format_description;
 use time::{OffsetDateTime, PrimitiveDateTime};
 
-/// The tags of elements: type, class, and whether the content is elements again.
+/// DER tags, including the class and the constructed bit.
 pub(super) mod tag {
     pub(in crate::certs::ocsp) const INTEGER: u8 = 0x02;
     pub(in crate::certs::ocsp) const OCTET_STRING: u8 = 0x04;
@@ -12,22 +12,22 @@ pub(super) mod tag {
     pub(in crate::certs::ocsp) const GENERALIZED_TIME: u8 = 0x18;
     pub(in crate::certs::ocsp) const SEQUENCE: u8 = 0x30;
 
-    /// `[number]`, with elements in it.
+    /// The constructed context-specific tag `[number]`.
     pub(in crate::certs::ocsp) const fn context(number: u8) -> u8 {
         0xa0 | number
     }
 
-    /// `[number]`, with bytes in it.
+    /// The primitive context-specific tag `[number]`.
     pub(in crate::certs::ocsp) const fn primitive(number: u8) -> u8 {
         0x80 | number
     }
 }
 
-/// The bytes are no DER, or other elements than expected.
+/// The input is not DER, or has an unexpected structure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Malformed;
 
-/// The bytes that are left to be read.
+/// A cursor over DER input.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reader<'a>(&'a [u8]);
 
@@ -74,8 +74,8 @@ impl<'a> Reader<'a> {
         self.take_if(tag).map(|element| element.is_some())
     }
 
-    /// A time in the only form that responses may have (RFC 6960, section 4.2.2.1; RFC 5280,
-    /// section 4.1.2.5.2).
+    /// Reads a GeneralizedTime in the only format that responses may use (RFC 6960, section
+    /// 4.2.2.1; RFC 5280, section 4.1.2.5.2).
     pub(super) fn time(&mut self) -> Result<OffsetDateTime, Malformed> {
         let form = format_description!("[year][month][day][hour][minute][second]Z");
         let text =

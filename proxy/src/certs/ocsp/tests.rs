@@ -6,12 +6,12 @@ use time::macros::datetime;
 use super::*;
 
 /// A certificate and its issuer's.
-struct Made {
+struct TestChain {
     chain: Vec<CertificateDer<'static>>,
     pem: String,
 }
 
-fn made(serial: u8, extensions: Vec<CustomExtension>) -> Made {
+fn test_chain(serial: u8, extensions: Vec<CustomExtension>) -> TestChain {
     let mut ca = CertificateParams::default();
     ca.distinguished_name.push(rcgen::DnType::CommonName, "CA");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -22,7 +22,7 @@ fn made(serial: u8, extensions: Vec<CustomExtension>) -> Made {
     leaf.custom_extensions = extensions;
     let leaf = leaf.signed_by(&KeyPair::generate().unwrap(), &Issuer::new(ca, ca_key)).unwrap();
     let chain = vec![leaf.der().clone(), ca_certificate.der().clone()];
-    Made { chain, pem: leaf.pem() + &ca_certificate.pem() }
+    TestChain { chain, pem: leaf.pem() + &ca_certificate.pem() }
 }
 
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
@@ -30,10 +30,11 @@ fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     [&[tag, 0x82][..], &length, content].concat()
 }
 
-/// A response of SHA-1, in the form that responders give.
-fn response(made: &Made, serial: u8, status: &[u8], next_update: Option<&str>) -> Vec<u8> {
-    let (leaf, issuer) = (parse(&made.chain[0]).unwrap(), parse(&made.chain[1]).unwrap());
-    let hash = |bytes: &[u8]| element(tag::OCTET_STRING, &Hash::Sha1.of(bytes).unwrap());
+/// Builds a response with a SHA-1 CertID, as real responders do.
+fn response(issued: &TestChain, serial: u8, status: &[u8], next_update: Option<&str>) -> Vec<u8> {
+    let leaf = parse(&issued.chain[0]).unwrap();
+    let issuer = parse(&issued.chain[1]).unwrap();
+    let hash = |bytes: &[u8]| element(tag::OCTET_STRING, &Hash::Sha1.digest(bytes).unwrap());
     let sha1 = element(tag::SEQUENCE, &[6, 5, 0x2b, 0x0e, 3, 2, 0x1a, 5, 0]);
     let id = [
         sha1,
@@ -59,114 +60,113 @@ fn response(made: &Made, serial: u8, status: &[u8], next_update: Option<&str>) -
 
 const GOOD: &[u8] = &[0x80, 0];
 
-fn judged(der: &[u8], made: &Made, now: OffsetDateTime) -> Result<SystemTime, OcspError> {
+fn check(der: &[u8], issued: &TestChain, now: OffsetDateTime) -> Result<SystemTime, OcspError> {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("a.ocsp");
     std::fs::write(&file, der).unwrap();
-    OcspResponse::load(&file)?.good_until(&made.chain, &file, now)
+    OcspResponse::load(&file)?.valid_until(&issued.chain, &file, now)
 }
 
 #[test]
-fn a_response_is_good_for_its_certificate_and_time_only() {
-    let made_one = made(7, Vec::new());
+fn response_is_valid_only_for_its_certificate_and_period() {
+    let issued = test_chain(7, Vec::new());
     let now = datetime!(2026-01-02 00:00 UTC);
     let next = Some("20260103000000Z");
-    let good = response(&made_one, 7, GOOD, next);
+    let good = response(&issued, 7, GOOD, next);
     assert_eq!(
-        judged(&good, &made_one, now).unwrap(),
+        check(&good, &issued, now).unwrap(),
         SystemTime::from(datetime!(2026-01-03 00:00 UTC))
     );
 
-    let says = |der: &[u8], made: &Made, now| judged(der, made, now).unwrap_err().to_string();
-    assert!(says(&good, &made_one, datetime!(2026-01-03 00:00 UTC)).contains("was valid until"));
+    let error_of =
+        |der: &[u8], issued: &TestChain, now| check(der, issued, now).unwrap_err().to_string();
+    assert!(error_of(&good, &issued, datetime!(2026-01-03 00:00 UTC)).contains("was valid until"));
     assert!(
-        says(&good, &made_one, datetime!(2025-12-31 00:00 UTC)).contains("is not valid before")
+        error_of(&good, &issued, datetime!(2025-12-31 00:00 UTC)).contains("is not valid before")
     );
     // The responder's clock may be some seconds ahead.
-    judged(&good, &made_one, datetime!(2025-12-31 23:59:30 UTC)).unwrap();
+    check(&good, &issued, datetime!(2025-12-31 23:59:30 UTC)).unwrap();
     assert!(
-        says(&good, &made_one, datetime!(2025-12-31 23:50 UTC)).contains("is not valid before")
+        error_of(&good, &issued, datetime!(2025-12-31 23:50 UTC)).contains("is not valid before")
     );
     let revoked = [&[0xa1, 17, 0x18, 15][..], b"20260101000000Z"].concat();
-    let revoked = response(&made_one, 7, &revoked, next);
-    assert!(says(&revoked, &made_one, now).contains("the certificate is revoked"));
-    let unknown = response(&made_one, 7, &[0x82, 0], next);
-    assert!(says(&unknown, &made_one, now).contains("unknown to the responder"));
-    let endless = response(&made_one, 7, GOOD, None);
-    assert!(says(&endless, &made_one, now).contains("no expiry time"));
-    let other_serial = response(&made_one, 8, GOOD, next);
-    assert!(says(&other_serial, &made_one, now).contains("another certificate"));
+    let revoked = response(&issued, 7, &revoked, next);
+    assert!(error_of(&revoked, &issued, now).contains("the certificate is revoked"));
+    let unknown = response(&issued, 7, &[0x82, 0], next);
+    assert!(error_of(&unknown, &issued, now).contains("unknown to the responder"));
+    let endless = response(&issued, 7, GOOD, None);
+    assert!(error_of(&endless, &issued, now).contains("no expiry time"));
+    let other_serial = response(&issued, 8, GOOD, next);
+    assert!(error_of(&other_serial, &issued, now).contains("another certificate"));
     assert!(
-        says(&good, &made(7, Vec::new()), now).contains("another issuer"),
+        error_of(&good, &test_chain(7, Vec::new()), now).contains("another issuer"),
         "same name, another key"
     );
-    assert!(says(&element(tag::SEQUENCE, &[10, 1, 6]), &made_one, now).contains("(6)"));
-    assert!(says(&[0x30; 70_000], &made_one, now).contains("is longer"));
+    assert!(error_of(&element(tag::SEQUENCE, &[10, 1, 6]), &issued, now).contains("(6)"));
+    assert!(error_of(&[0x30; 70_000], &issued, now).contains("is longer"));
 }
 
 #[test]
-fn no_cut_and_no_flipped_byte_does_harm() {
-    let made = made(7, Vec::new());
-    let good = response(&made, 7, GOOD, Some("20260103000000Z"));
+fn truncated_or_corrupted_response_does_not_panic() {
+    let issued = test_chain(7, Vec::new());
+    let good = response(&issued, 7, GOOD, Some("20260103000000Z"));
     for at in 0..good.len() {
-        assert_eq!(singles(&good[..at]).unwrap_err(), Malformed, "{at}");
+        assert_eq!(parse_responses(&good[..at]).unwrap_err(), Malformed, "{at}");
         let mut flipped = good.clone();
         flipped[at] ^= 0xff;
-        let _read = singles(&flipped);
+        let _read = parse_responses(&flipped);
     }
-    assert_eq!(singles(&[&good[..], &[0]].concat()).unwrap_err(), Malformed);
+    assert_eq!(parse_responses(&[&good[..], &[0]].concat()).unwrap_err(), Malformed);
 }
 
 #[test]
-fn a_certificate_that_demands_a_response_and_has_none_is_warned_of() {
+fn must_staple_certificate_without_a_response_is_reported() {
     let feature =
         CustomExtension::from_oid_content(&[1, 3, 6, 1, 5, 5, 7, 1, 24], vec![0x30, 3, 2, 1, 5]);
     let directory = tempfile::tempdir().unwrap();
-    let (certificate, file) = (directory.path().join("a.pem"), directory.path().join("a.ocsp"));
+    let certificate = directory.path().join("a.pem");
+    let file = directory.path().join("a.ocsp");
     let to = "http://127.0.0.1:1".parse().unwrap();
     let mut site =
         SiteSettings::new(vec!["a.example".parse().unwrap()], vec![certificate.clone()], to);
     let now = datetime!(2026-01-02 00:00 UTC);
-    for (demanding, extensions) in [(true, vec![feature]), (false, Vec::new())] {
-        let made = made(7, extensions);
-        std::fs::write(&certificate, &made.pem).unwrap();
+    for (must_staple, extensions) in [(true, vec![feature]), (false, Vec::new())] {
+        let issued = test_chain(7, extensions);
+        std::fs::write(&certificate, &issued.pem).unwrap();
         let chain = Chain::load(&certificate).unwrap();
         site.ocsp.clear();
         let problems = inspect(&site, &chain, now);
         assert_eq!(
             problems.iter().any(|problem| problem.contains("RFC 7633")),
-            demanding,
+            must_staple,
             "{problems:?}"
         );
-        std::fs::write(&file, response(&made, 7, GOOD, Some("20260103000000Z"))).unwrap();
+        std::fs::write(&file, response(&issued, 7, GOOD, Some("20260103000000Z"))).unwrap();
         site.ocsp = vec![file.clone()];
         assert_eq!(inspect(&site, &chain, now), Vec::<String>::new());
         let late = inspect(&site, &chain, datetime!(2026-02-02 00:00 UTC));
         assert!(
-            late[0].starts_with("not stapled: ") && late.len() == 1 + usize::from(demanding),
+            late[0].starts_with("not stapled: ") && late.len() == 1 + usize::from(must_staple),
             "{late:?}"
         );
     }
 }
 
 #[test]
-fn a_response_of_the_future_is_looked_at_again_when_its_time_has_come() {
-    let again = datetime!(2026-01-02 00:00 UTC);
-    let staple = |again| Staple { site: "a.example".into(), until: None, again };
-    let late = again + time::Duration::SECOND;
-    assert!(staple(Some(again)).is_worth_another_look(late, false));
-    assert!(!staple(Some(again)).is_worth_another_look(again - time::Duration::SECOND, false));
-    assert!(!staple(None).is_worth_another_look(late, false));
-    assert!(
-        staple(None).is_worth_another_look(late, true),
-        "the clock was wrong when it was judged"
-    );
+fn future_response_is_rechecked_once_valid() {
+    let recheck_at = datetime!(2026-01-02 00:00 UTC);
+    let staple = |recheck_at| Staple { site: "a.example".into(), until: None, recheck_at };
+    let late = recheck_at + time::Duration::SECOND;
+    assert!(staple(Some(recheck_at)).needs_recheck(late, false));
+    assert!(!staple(Some(recheck_at)).needs_recheck(recheck_at - time::Duration::SECOND, false));
+    assert!(!staple(None).needs_recheck(late, false));
+    assert!(staple(None).needs_recheck(late, true), "the clock was wrong when it was judged");
     let until = Some(SystemTime::now());
-    assert!(!Staple { until, ..staple(None) }.is_worth_another_look(late, true), "it is stapled");
+    assert!(!Staple { until, ..staple(None) }.needs_recheck(late, true), "it is stapled");
 }
 
 #[test]
-fn a_pipe_is_no_response_and_holds_nobody_up() {
+fn fifo_is_rejected_without_blocking() {
     let directory = tempfile::tempdir().unwrap();
     let pipe = directory.path().join("pipe");
     rustix::fs::mknodat(

@@ -5,9 +5,8 @@ use rcgen::{
 
 use super::*;
 
-/// Makes a CA's certificate for this common name, signed by its own key, with these alternative
-/// names.
-pub(crate) fn of_ca(
+/// Creates a self-signed CA certificate with this common name and these alternative names.
+pub(crate) fn self_signed_ca(
     key: &KeyPair,
     common_name: &str,
     alternative: &[&str],
@@ -19,8 +18,8 @@ pub(crate) fn of_ca(
     params.self_signed(key).unwrap().der().clone()
 }
 
-/// Makes a certificate of version 1, as `openssl x509 -req` does without extensions. It is valid
-/// until 2049, and has no signature: nobody verifies the signature that an anchor has of itself.
+/// Creates a version 1 certificate, as `openssl x509 -req` does without extensions. It is valid
+/// until 2049. Its signature is empty, because an anchor's self-signature is never verified.
 pub(crate) fn version_1(key: &KeyPair, common_name: &str) -> CertificateDer<'static> {
     fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
         let content = parts.concat();
@@ -52,9 +51,9 @@ fn refusal() -> Error {
 }
 
 #[test]
-fn only_the_very_certificate_is_accepted_and_only_while_it_is_valid() {
+fn only_the_exact_certificate_is_accepted_while_valid() {
     let key = KeyPair::generate().unwrap();
-    let [one, other] = [version_1(&key, "a.test"), of_ca(&key, "a.test", &["a.test"])];
+    let [one, other] = [version_1(&key, "a.test"), self_signed_ca(&key, "a.test", &["a.test"])];
     let pinned = PinnedCertificates::new([&one]);
     let at =
         |year: u64| UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_557_600));
@@ -104,9 +103,9 @@ fn a_certificate_for_another_purpose_is_not_accepted() {
 }
 
 #[test]
-fn the_common_name_counts_where_there_is_no_other() {
+fn common_name_is_used_only_without_alternative_names() {
     let key = KeyPair::generate().unwrap();
-    for (common, alternative, name, is_it) in [
+    for (common, alternative, name, expected) in [
         ("a.test", &[][..], "a.test", true),
         ("A.test", &[], "a.TEST", true),
         ("a.test", &[], "b.test", false),
@@ -118,16 +117,16 @@ fn the_common_name_counts_where_there_is_no_other() {
         ("a.test", &["b.test"], "b.test", true),
     ] {
         let name = ServerName::try_from(name).unwrap();
-        let certificate = of_ca(&key, common, alternative);
+        let certificate = self_signed_ca(&key, common, alternative);
         assert_eq!(
             verify_name(&certificate, &name).is_ok(),
-            is_it,
+            expected,
             "{common} {alternative:?} {name:?}"
         );
         if alternative.is_empty() {
             assert_eq!(
                 verify_name(&version_1(&key, common), &name).is_ok(),
-                is_it,
+                expected,
                 "{common} {name:?}"
             );
         }

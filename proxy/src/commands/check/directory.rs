@@ -6,8 +6,8 @@ use time::OffsetDateTime;
 
 use super::{SiteReport, hosts, prove};
 use crate::certs::chain::Chain;
-use crate::certs::directory::host_of;
-use crate::certs::health::other_names;
+use crate::certs::directory::host_from_file_name;
+use crate::certs::health::uncovered_hosts;
 use crate::config::{Config, HostPattern, SiteSettings};
 use crate::signing::End;
 use crate::signing::engine_keys::EngineKeys;
@@ -47,7 +47,7 @@ pub(super) fn check(
     for entry in entries.take(LOOKED_AT).flatten() {
         let name = entry.file_name();
         let Some(name) = name.to_str().filter(|name| name.ends_with(".pem")) else { continue };
-        match host_of(name) {
+        match host_from_file_name(name) {
             Some(host) => reports.push(check_file(&entry.path(), &host, keys, now)),
             None => about.warnings.push(format!(
                 "{name} is never served: the name must be that of a host in lower case, or _. and \
@@ -81,7 +81,9 @@ fn check_file(
     match Chain::load(path) {
         Ok(chain) => {
             let hosts = std::slice::from_ref(host);
-            report.errors.extend(other_names(chain.names(), hosts).iter().map(ToString::to_string));
+            report
+                .errors
+                .extend(uncovered_hosts(chain.names(), hosts).iter().map(ToString::to_string));
             prove(End::Server, &chain, host.as_str(), keys, now, &mut report);
         }
         Err(error) => report.errors.push(error.to_string()),

@@ -159,7 +159,7 @@ fn the_proof_accepts_the_right_key_only() {
 fn a_key_of_another_usage_is_told_from_one_that_is_not_there_and_one_that_does_not_answer() {
     let told = |end, code| {
         let detail = "some detail".to_owned();
-        ProofError::of(end, &Error::Refused(Refusal { code, detail })).to_string()
+        ProofError::from_client_error(end, &Error::Refused(Refusal { code, detail })).to_string()
     };
     for code in [RefusalCode::NotATlsHandshake, RefusalCode::KeyNotSuitable] {
         assert!(told(End::Client, code).contains("is not of usage tls-client"), "{code:?}");

@@ -15,7 +15,7 @@ use super::*;
 use crate::certs::chain::Chain;
 use crate::config::Config;
 use crate::signing::keys::{KeyError, KeySource};
-use crate::signing::upstream_handshake::asked_server;
+use crate::signing::upstream_handshake::current_server;
 
 /// A key that suspends the fiber while it signs, like a key in an engine. It can be made to fail.
 #[derive(Debug, Clone)]
@@ -57,7 +57,7 @@ impl Signer for RemoteSigner {
         // Simulates the latency of an engine.
         handshake_fiber::wait(tokio::time::sleep(Duration::from_millis(1)))
             .map_err(|_| rustls::Error::General("this would block the worker".to_owned()))?;
-        self.by.asked.lock().unwrap().push(asked_server().unwrap().to_string());
+        self.by.asked.lock().unwrap().push(current_server().unwrap().to_string());
         if self.by.works {
             self.signer.sign(message)
         } else {

@@ -9,7 +9,7 @@ use rustls::{
 };
 
 use super::*;
-use crate::certs::pinned::tests::{of_ca, version_1};
+use crate::certs::pinned::tests::{self_signed_ca, version_1};
 
 /// Performs a handshake with a server that presents `certificate` and signs with `key`. The client
 /// trusts `anchor`.
@@ -58,14 +58,16 @@ fn handshake(
 fn a_pinned_certificate_requires_its_key_and_name() {
     let [key, thief] = [KeyPair::generate().unwrap(), KeyPair::generate().unwrap()];
     for version in [&TLS12, &TLS13] {
-        for certificate in
-            [of_ca(&key, "x", &["a.test"]), of_ca(&key, "a.test", &[]), version_1(&key, "a.test")]
-        {
+        for certificate in [
+            self_signed_ca(&key, "x", &["a.test"]),
+            self_signed_ca(&key, "a.test", &[]),
+            version_1(&key, "a.test"),
+        ] {
             let try_with = |key, name| handshake(&certificate, key, &certificate, name, version);
             try_with(&key, "a.test").unwrap();
             try_with(&thief, "a.test").unwrap_err();
             try_with(&key, "b.test").unwrap_err();
-            let other = of_ca(&key, "other", &["a.test"]);
+            let other = self_signed_ca(&key, "other", &["a.test"]);
             handshake(&certificate, &key, &other, "a.test", version).unwrap_err();
         }
     }
@@ -74,10 +76,11 @@ fn a_pinned_certificate_requires_its_key_and_name() {
 #[test]
 fn a_certificate_format_error_includes_advice() {
     let key = KeyPair::generate().unwrap();
-    let other = of_ca(&key, "other", &["a.test"]);
-    for (certificate, reason) in
-        [(of_ca(&key, "x", &["a.test"]), "CA:TRUE"), (version_1(&key, "a.test"), "version 1")]
-    {
+    let other = self_signed_ca(&key, "other", &["a.test"]);
+    for (certificate, reason) in [
+        (self_signed_ca(&key, "x", &["a.test"]), "CA:TRUE"),
+        (version_1(&key, "a.test"), "version 1"),
+    ] {
         let error =
             with_advice(handshake(&certificate, &key, &other, "a.test", &TLS13).unwrap_err());
         assert!(error.to_string().contains(reason), "{error}");

@@ -126,7 +126,7 @@ impl Background {
     fn of(proxy: &mut Proxy) -> io::Result<Self> {
         let Shared { generation, keys, challenges, metrics, tickets, .. } = &*proxy.shared;
         let reopening = reopen_log(generation.clone(), signal(SignalKind::user_defined1())?);
-        let certificates = acme::follow(
+        let certificates = acme::run(
             generation.clone(),
             |generation| generation.acme.clone(),
             Arc::clone(keys),

@@ -1,4 +1,4 @@
-//! Keys of certificates that are ordered: made, rotated and deleted in the engines.
+//! [`CertificateKeys`] backed by the engines.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,15 +18,14 @@ use rustls::{SignatureAlgorithm, SignatureScheme};
 use super::engines::Engines;
 use crate::signing::CertificateKeys;
 
-/// How long one request may take: RSA keys of 4,096 bits take seconds to make, and no handshake waits
-/// for them.
+/// Timeout for one request. Generating an RSA-4096 key takes seconds, and no handshake waits for
+/// it.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Makes and uses the keys for certificates, for the same user and in the same engines as the
-/// sites' keys.
+/// Manages ACME keys with the same user and engines as the sites' keys.
 pub(super) struct EngineCertificateKeys {
     engines: Arc<Engines>,
-    /// The connection to the engines, made when first needed.
+    /// Connected on first use.
     client: Mutex<Option<Client>>,
 }
 
@@ -35,9 +34,8 @@ impl EngineCertificateKeys {
         Self { engines, client: Mutex::new(None) }
     }
 
-    pub(super) fn ask<T: Operation>(&self, request: &T) -> Result<T::Reply, Error> {
-        // A panic while it was held left at worst a connection in the middle of a call, which
-        // `take` removed.
+    pub(super) fn call<T: Operation>(&self, request: &T) -> Result<T::Reply, Error> {
+        // Poisoning is harmless: the client is taken out during a call, so a panic drops it.
         let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         let mut connected = match client.take() {
             Some(connected) => connected,
@@ -49,14 +47,14 @@ impl EngineCertificateKeys {
         reply
     }
 
-    fn public_half(&self, key: KeySelector) -> Result<PublicKeyReply, Error> {
-        self.ask(&PublicKey { key })
+    fn public_key(&self, key: KeySelector) -> Result<PublicKeyReply, Error> {
+        self.call(&PublicKey { key })
     }
 }
 
 impl CertificateKeys for EngineCertificateKeys {
     fn find(&self, label: &KeyLabel) -> Result<Option<PublicKeyReply>, Error> {
-        match self.public_half(KeySelector::Label(label.clone())) {
+        match self.public_key(KeySelector::Label(label.clone())) {
             Ok(found) => Ok(Some(found)),
             Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -64,7 +62,7 @@ impl CertificateKeys for EngineCertificateKeys {
     }
 
     fn has_confined_key(&self, key: SpkiSha256) -> Result<bool, Error> {
-        match self.ask(&FindKey { key: KeySelector::SpkiSha256(key) }) {
+        match self.call(&FindKey { key: KeySelector::SpkiSha256(key) }) {
             Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(false),
             found => Ok(found?.is_confined()),
         }
@@ -76,10 +74,14 @@ impl CertificateKeys for EngineCertificateKeys {
         template: KeyTemplate,
     ) -> Result<PublicKeyReply, Error> {
         let label = template.label.clone();
-        match self.ask(&GenerateKey { idempotency_key: unique(), algorithm, template }) {
-            Ok(made) => self.public_half(KeySelector::Id(made.id)),
+        match self.call(&GenerateKey {
+            idempotency_key: random_idempotency_key(),
+            algorithm,
+            template,
+        }) {
+            Ok(generated) => self.public_key(KeySelector::Id(generated.id)),
             Err(Error::Refused(refusal)) if refusal.code == RefusalCode::AlreadyExists => {
-                self.public_half(KeySelector::Label(label))
+                self.public_key(KeySelector::Label(label))
             }
             Err(error) => Err(error),
         }
@@ -87,12 +89,13 @@ impl CertificateKeys for EngineCertificateKeys {
 
     fn rotate(&self, key: KeyId, grace: Duration) -> Result<PublicKeyReply, Error> {
         let grace_secs = u32::try_from(grace.as_secs()).unwrap_or(u32::MAX);
-        let made = self.ask(&RotateKey { idempotency_key: unique(), key, grace_secs })?;
-        self.public_half(KeySelector::Id(made.id))
+        let generated =
+            self.call(&RotateKey { idempotency_key: random_idempotency_key(), key, grace_secs })?;
+        self.public_key(KeySelector::Id(generated.id))
     }
 
     fn delete(&self, key: KeyId) -> Result<(), Error> {
-        match self.ask(&DeleteKey { key }) {
+        match self.call(&DeleteKey { key }) {
             Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(()),
             outcome => outcome.map(drop),
         }
@@ -104,7 +107,7 @@ impl CertificateKeys for EngineCertificateKeys {
         scheme: keycore_wire::SignatureScheme,
         message: &[u8],
     ) -> Result<Vec<u8>, Error> {
-        Ok(self.ask(&Sign { key, scheme, message })?.bytes)
+        Ok(self.call(&Sign { key, scheme, message })?.bytes)
     }
 
     fn authenticate(
@@ -113,14 +116,14 @@ impl CertificateKeys for EngineCertificateKeys {
         hash: Hash,
         data: &[u8],
     ) -> Result<Option<Vec<u8>>, Error> {
-        let key = match self.ask(&FindKey { key: KeySelector::Label(key.clone()) }) {
+        let key = match self.call(&FindKey { key: KeySelector::Label(key.clone()) }) {
             Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => {
                 return Ok(None);
             }
             found => found?.id,
         };
         let mechanism = SignMechanism::Hmac(hash);
-        Ok(Some(self.ask(&SignData { key, mechanism, prehashed: false, data })?.bytes))
+        Ok(Some(self.call(&SignData { key, mechanism, prehashed: false, data })?.bytes))
     }
 
     fn challenge_key(&self, key: &PublicKeyReply) -> Arc<dyn SigningKey> {
@@ -132,16 +135,16 @@ impl CertificateKeys for EngineCertificateKeys {
     }
 }
 
-/// A random name for a request, so that it takes effect once, however often it is sent.
-fn unique() -> IdempotencyKey {
+/// Returns a random idempotency key, so that a retried request takes effect only once.
+fn random_idempotency_key() -> IdempotencyKey {
     let mut key = IdempotencyKey([0; 16]);
-    // If this fails, the engine takes the request for a repetition. It refuses it, or answers with
-    // what was made the first time.
+    // If this fails, the engine treats the request as a retry: it refuses it, or returns the result
+    // of the first one.
     let _ = aws_lc_rs::rand::fill(&mut key.0);
     key
 }
 
-/// A P-256 key of usage `sign`, which answers a challenge and nothing else.
+/// A P-256 key with usage `sign`, used only for TLS-ALPN-01 challenges.
 struct ChallengeKey {
     key: KeyId,
     spki: SubjectPublicKeyInfoDer<'static>,
@@ -180,7 +183,7 @@ struct ChallengeSigner {
 impl Signer for ChallengeSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
         let scheme = keycore_wire::SignatureScheme::EcdsaP256Sha256;
-        self.engines.ask(&Sign { key: self.key, scheme, message }).map_err(|error| {
+        self.engines.sign(&Sign { key: self.key, scheme, message }).map_err(|error| {
             rustls::Error::General(format!("no signature for a challenge: {error}"))
         })
     }

@@ -24,16 +24,16 @@ use crate::signing::keys::{SignerStatus, SigningCounts, TicketSecretError};
 use crate::signing::{EngineTime, in_progress};
 use crate::throttle::Throttle;
 
-/// How often a worker looks for new sockets, and for changes of the cluster's machines.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// How often a worker polls for new sockets, membership changes and store status.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// If an engine does not know the request for a signature with its time, no engine gets that
-/// request for this long. Afterwards a newer version may run there.
-const TIMING_UNSUPPORTED: Duration = Duration::from_mins(1);
+/// How long to avoid `TlsSignTimed` after an engine rejects it as unknown. It is then tried again,
+/// because the engine may have been upgraded.
+const TIMING_RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
 thread_local! {
     /// This worker's connections to the engines; none while there are no engines.
-    static WORKER: RefCell<Option<Connected>> = const { RefCell::new(None) };
+    static WORKER: RefCell<Option<WorkerPool>> = const { RefCell::new(None) };
 }
 
 /// All engines of one cluster, for one crypto user.
@@ -42,9 +42,9 @@ pub(super) struct Engines {
     /// `None` if the proxy has no certificate for other machines.
     membership: Option<Arc<Membership>>,
     identity: Arc<Identity>,
-    /// Longest that one signature may take.
+    /// Timeout for one signature.
     timeout: Duration,
-    /// For callers that may block. Made when first needed.
+    /// The client for blocking callers, connected on first use.
     blocking: Mutex<Option<Client>>,
     failures: Throttle,
     refusals: AtomicU64,
@@ -54,21 +54,20 @@ pub(super) struct Engines {
     store_watcher: tokio::sync::Mutex<()>,
 }
 
-/// Where engines are.
+/// How the configured engines are found.
 pub(super) enum Location {
     /// At these addresses.
     Endpoints(Vec<Endpoint>),
-    /// At the sockets in this directory, also those that come later: a proxy may start before its
-    /// engines.
+    /// At the sockets in this directory, including those created later: a proxy may start before
+    /// its engines.
     Directory(PathBuf),
 }
 
 /// One worker's connections.
 #[derive(Clone)]
-struct Connected {
+struct WorkerPool {
     pool: Pool,
-    /// Until this time no engine is asked for the time of its signatures, since one did not know
-    /// that request.
+    /// `TlsSignTimed` is not used until this time, because an engine did not support it.
     timing_unsupported_until: Rc<Cell<Option<Instant>>>,
     /// Handshakes of this worker that engines refused to sign.
     refused: Rc<Cell<u64>>,
@@ -89,12 +88,12 @@ impl Engines {
         }
     }
 
-    /// Uses the engines of all machines of the cluster, and not only those at the location.
+    /// Also uses the engines on the cluster's other machines, not only the configured ones.
     pub(super) fn learn_by(&mut self, membership: Membership) {
         self.membership = Some(Arc::new(membership));
     }
 
-    /// Connects the calling worker. If engines may come and go, goes on looking for them.
+    /// Connects the calling worker. If the set of engines can change, starts a task that tracks it.
     pub(super) fn start_worker(self: &Arc<Self>) {
         let configured = self.location.endpoints();
         let used = self.with_members(&configured);
@@ -104,7 +103,7 @@ impl Engines {
             spawn_local(Arc::clone(membership).follow(|| Self::pool().ok()));
         }
         if self.membership.is_some() || matches!(self.location, Location::Directory(_)) {
-            spawn_local(Arc::clone(self).follow(configured, used));
+            spawn_local(Arc::clone(self).watch_endpoints(configured, used));
         }
     }
 
@@ -114,8 +113,8 @@ impl Engines {
 
     /// The calling worker's connections.
     pub(super) fn pool() -> Result<Pool, TicketSecretError> {
-        let nobody = || TicketSecretError::Unreachable("there is no engine yet".to_owned());
-        worker().map(|worker| worker.pool).ok_or_else(nobody)
+        let no_engine = || TicketSecretError::Unreachable("there is no engine yet".to_owned());
+        worker().map(|worker| worker.pool).ok_or_else(no_engine)
     }
 
     /// Returns the state of each engine, as the calling worker sees it.
@@ -131,11 +130,11 @@ impl Engines {
         self.stores.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Collects the engines' reports on one worker, for all.
+    /// Collects the engines' store reports. Only one worker at a time does this.
     async fn watch_stores(self: Arc<Self>) {
-        let _only_one = self.store_watcher.lock().await;
+        let _guard = self.store_watcher.lock().await;
         loop {
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
             let reports = worker().map(|worker| worker.pool.store_statuses()).unwrap_or_default();
             *self.stores.lock().unwrap_or_else(PoisonError::into_inner) =
                 reports.into_iter().map(|(engine, status)| (engine.to_string(), status)).collect();
@@ -157,42 +156,42 @@ impl Engines {
 
     /// Requests a signature. Inside a worker's fiber this suspends the fiber; elsewhere it blocks
     /// the thread.
-    pub(super) fn ask<T: Operation<Reply = Signature>>(
+    pub(super) fn sign<T: Operation<Reply = Signature>>(
         &self,
         request: &T,
     ) -> Result<Vec<u8>, Error> {
-        let Some(Connected { pool, .. }) = worker() else {
+        let Some(WorkerPool { pool, .. }) = worker() else {
             if handshake_fiber::in_fiber() {
                 return Err(Error::NoEngine {
                     engines: self.location.missing().into_iter().collect(),
                 });
             }
-            return self.ask_blocking(request);
+            return self.sign_blocking(request);
         };
         let call = pool.call_attributed(request, Instant::now() + self.timeout);
-        let Ok(reply) = handshake_fiber::wait(call) else { return self.ask_blocking(request) };
+        let Ok(reply) = handshake_fiber::wait(call) else { return self.sign_blocking(request) };
         let (signature, engine) = reply?;
         if let Some(handshake) = in_progress::current() {
-            handshake.signed(pool.engine_name(engine), None);
+            handshake.record_signer(pool.engine_name(engine), None);
         }
         Ok(signature.bytes)
     }
 
-    /// Requests the signature of a handshake like [`Engines::ask`]. Also tells the handshake how
-    /// long the engine took, if the engine reports that.
+    /// Like [`Engines::sign`], but also records the engine's own timing in the current handshake,
+    /// if the engine reports it.
     pub(super) fn sign_handshake(&self, request: &TlsSign<'_>) -> Result<Vec<u8>, Error> {
         let (Some(worker), Some(handshake)) = (worker(), in_progress::current()) else {
-            return self.ask(request);
+            return self.sign(request);
         };
         let reply =
-            handshake_fiber::wait(worker.signed_and_timed(request, Instant::now() + self.timeout));
-        let Ok(reply) = reply else { return self.ask_blocking(request) };
+            handshake_fiber::wait(worker.sign_timed(request, Instant::now() + self.timeout));
+        let Ok(reply) = reply else { return self.sign_blocking(request) };
         let (bytes, engine, time) = reply?;
-        handshake.signed(worker.pool.engine_name(engine), time);
+        handshake.record_signer(worker.pool.engine_name(engine), time);
         Ok(bytes)
     }
 
-    pub(super) fn ask_blocking<T: Operation<Reply = Signature>>(
+    pub(super) fn sign_blocking<T: Operation<Reply = Signature>>(
         &self,
         request: &T,
     ) -> Result<Vec<u8>, Error> {
@@ -201,8 +200,7 @@ impl Engines {
 
     /// Sends any request, and blocks until the reply.
     pub(super) fn call_blocking<T: Operation>(&self, request: &T) -> Result<T::Reply, Error> {
-        // A panic while it was locked left at worst a connection in the middle of a call, which
-        // `take` removed.
+        // Poisoning is harmless: the client is taken out during a call, so a panic drops it.
         let mut client = self.blocking.lock().unwrap_or_else(PoisonError::into_inner);
         let mut connected = match client.take() {
             Some(connected) => connected,
@@ -232,8 +230,8 @@ impl Engines {
         Ok(connected)
     }
 
-    /// Logs that a handshake was not signed, not more than once a second.
-    pub(super) fn complain(&self, site: &str, key: SpkiSha256, error: &Error) {
+    /// Counts a failed handshake signature, and logs it at most once per second.
+    pub(super) fn report_failure(&self, site: &str, key: SpkiSha256, error: &Error) {
         if let Error::Refused(_) = error {
             self.refusals.fetch_add(1, Relaxed);
             if let Some(worker) = worker() {
@@ -245,18 +243,18 @@ impl Engines {
         }
     }
 
-    fn connect(&self, endpoints: Vec<Endpoint>) -> Connected {
+    fn connect(&self, endpoints: Vec<Endpoint>) -> WorkerPool {
         let mut options = PoolOptions::new(endpoints);
         options.identity = Some(Arc::clone(&self.identity));
         options.client_name = concat!("hsm-proxy/", env!("CARGO_PKG_VERSION")).to_owned();
-        Connected {
+        WorkerPool {
             pool: Pool::start(options),
             timing_unsupported_until: Rc::default(),
             refused: Rc::default(),
         }
     }
 
-    /// The `configured` engines and those that were learned, the nearest first.
+    /// Returns the configured and the discovered engines, nearest first.
     fn with_members(&self, configured: &[Endpoint]) -> Vec<PoolEngine> {
         let near = |endpoint| PoolEngine { endpoint, distance: Distance::Near };
         match &self.membership {
@@ -265,7 +263,7 @@ impl Engines {
         }
     }
 
-    /// Makes these the calling worker's engines. Connections to those that stay go on.
+    /// Sets the calling worker's engines. Connections to engines that remain in the list stay open.
     fn use_engines(&self, engines: &[PoolEngine]) {
         if engines.is_empty() {
             return Self::stop_worker();
@@ -275,11 +273,15 @@ impl Engines {
         WORKER.set(Some(connected));
     }
 
-    /// Follows the sockets and the machines, for ever. A socket that has gone stays in the list,
-    /// since its engine is expected back.
-    async fn follow(self: Arc<Self>, mut configured: Vec<Endpoint>, mut used: Vec<PoolEngine>) {
+    /// Tracks the sockets and the cluster's machines. Never returns. A socket that disappears stays
+    /// in the list, since its engine is expected to restart.
+    async fn watch_endpoints(
+        self: Arc<Self>,
+        mut configured: Vec<Endpoint>,
+        mut used: Vec<PoolEngine>,
+    ) {
         loop {
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
             for found in self.location.endpoints() {
                 if !configured.contains(&found) {
                     configured.push(found);
@@ -294,10 +296,10 @@ impl Engines {
     }
 }
 
-impl Connected {
-    /// Returns a signature, the number of the engine that made it, and its time there. An engine of
-    /// an older version does not know the request for both, and is asked for the signature alone.
-    async fn signed_and_timed(
+impl WorkerPool {
+    /// Returns a signature, the index of the engine that made it, and that engine's timing. Falls
+    /// back to `TlsSign`, without timing, for older engines.
+    async fn sign_timed(
         &self,
         request: &TlsSign<'_>,
         deadline: Instant,
@@ -305,11 +307,11 @@ impl Connected {
         if self.timing_unsupported_until.get().is_none_or(|until| Instant::now() >= until) {
             match self.pool.call_attributed(&TlsSignTimed(*request), deadline).await {
                 Err(Error::Refused(refusal)) if refusal.code == RefusalCode::UnknownOperation => {
-                    self.timing_unsupported_until.set(Some(Instant::now() + TIMING_UNSUPPORTED));
+                    self.timing_unsupported_until.set(Some(Instant::now() + TIMING_RETRY_INTERVAL));
                 }
                 reply => {
                     let (signature, engine) = reply?;
-                    let time = EngineTime::of(&signature);
+                    let time = EngineTime::from_signature(&signature);
                     return Ok((signature.bytes, engine, Some(time)));
                 }
             }
@@ -320,7 +322,7 @@ impl Connected {
 }
 
 impl Location {
-    /// Returns the engines that are there now.
+    /// Returns the endpoints that currently exist.
     fn endpoints(&self) -> Vec<Endpoint> {
         match self {
             Self::Endpoints(endpoints) => endpoints.clone(),
@@ -336,24 +338,24 @@ impl Location {
             Self::Endpoints(_) => None,
             Self::Directory(directory) => Some(EngineFailure {
                 endpoint: Endpoint::from(directory.join("engine-*.sock")),
-                reason: why_no_socket(sockets_in(directory).err().as_ref()).to_owned(),
+                reason: no_socket_reason(sockets_in(directory).err().as_ref()).to_owned(),
             }),
         }
     }
 }
 
-/// What to do if the proxy's user may not open an engine's socket, or its directory.
-pub(crate) const NOT_FOR_ALL: &str = "access to the engine's socket is restricted: see \
+/// Advice for when the proxy's user may not open an engine's socket or its directory.
+pub(crate) const SOCKET_ACCESS_HINT: &str = "access to the engine's socket is restricted: see \
      socket-access in its configuration, and the groups of the proxy's user";
 
-fn why_no_socket(error: Option<&io::Error>) -> &'static str {
+fn no_socket_reason(error: Option<&io::Error>) -> &'static str {
     match error.map(io::Error::kind) {
-        Some(io::ErrorKind::PermissionDenied) => NOT_FOR_ALL,
+        Some(io::ErrorKind::PermissionDenied) => SOCKET_ACCESS_HINT,
         _ => "there is no such socket: is hsm-engine running?",
     }
 }
 
-fn worker() -> Option<Connected> {
+fn worker() -> Option<WorkerPool> {
     WORKER.with_borrow(Clone::clone)
 }
 

@@ -1,4 +1,4 @@
-//! The machines of the cluster, which one worker learns from the engines for all.
+//! Discovers the cluster's machines from the engines. One worker does this for all.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -11,28 +11,34 @@ mod file;
 
 pub(super) use file::MembersFile;
 
-/// How often the pool is asked for what engines have told.
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
+/// How often the pool is polled for new machine lists.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What the proxy knows of the cluster's machines, and how it reaches them.
+/// The known machines of the cluster, and the credentials to reach them.
 pub(super) struct Membership {
     access: RemoteAccess,
     zone: Option<ZoneName>,
     file: Option<Arc<MembersFile>>,
     known: Mutex<Members>,
-    /// Held by the worker that learns.
-    turn: tokio::sync::Mutex<()>,
+    /// Held by the worker that runs discovery.
+    discovery_lock: tokio::sync::Mutex<()>,
 }
 
 impl Membership {
-    /// Begins with the machines in the file.
+    /// Starts with the machines listed in `file`.
     pub(super) fn new(
         access: RemoteAccess,
         zone: Option<ZoneName>,
         file: Option<MembersFile>,
     ) -> Self {
         let known = Mutex::new(file.as_ref().map(MembersFile::members).unwrap_or_default());
-        Self { access, zone, file: file.map(Arc::new), known, turn: tokio::sync::Mutex::new(()) }
+        Self {
+            access,
+            zone,
+            file: file.map(Arc::new),
+            known,
+            discovery_lock: tokio::sync::Mutex::new(()),
+        }
     }
 
     /// The `configured` engines and those of the other machines, the nearest first.
@@ -41,14 +47,14 @@ impl Membership {
         engines.into_iter().map(|(endpoint, distance)| PoolEngine { endpoint, distance }).collect()
     }
 
-    /// Learns the machines and keeps the file up to date, for ever. It uses the calling worker's
-    /// `pool`, because a connection of its own would be another login in the audit log.
+    /// Runs discovery and keeps the file up to date. Never returns. It uses the calling worker's
+    /// `pool`, because a separate connection would add a login to the audit log.
     pub(super) async fn follow(self: Arc<Self>, pool: impl Fn() -> Option<Pool>) {
-        let _turn = self.turn.lock().await;
+        let _guard = self.discovery_lock.lock().await;
         let mut saved = self.known().clone();
         let mut failed_at: Option<Instant> = None;
         loop {
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
             let Some(members) = pool().and_then(|pool| self.learn(&pool)) else { continue };
             let Some(file) = self.file.as_ref().filter(|_| members != saved) else { continue };
             if failed_at.is_some_and(|at| at.elapsed() < Members::INTERVAL) {
@@ -72,7 +78,7 @@ impl Membership {
         }
     }
 
-    /// Returns the machines, if an engine has told them since the last call.
+    /// Returns the machines if an engine has reported them since the last call.
     fn learn(&self, pool: &Pool) -> Option<Members> {
         let lists = pool.machine_lists();
         if lists.is_empty() {
@@ -83,7 +89,7 @@ impl Membership {
         };
         let mut members = self.known().clone();
         let before = numbers(&members);
-        // The nearest engines are first in the pool, and have the last word.
+        // The nearest engines come first in the pool. Applying them last gives them precedence.
         for (from, list) in lists.iter().rev() {
             members.learn(from, list);
         }

@@ -20,25 +20,25 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ObjectStore for EngineCertificateKeys {
     fn list(&self, request: &ListObjects) -> Result<ObjectPage, Error> {
-        self.ask(request)
+        self.call(request)
     }
 
     fn create(&self, request: &CreateObject) -> Result<ObjectInfo, Error> {
-        self.ask(request)
+        self.call(request)
     }
 
     fn replace(&self, request: &ReplaceObject) -> Result<ObjectInfo, Error> {
-        self.ask(request)
+        self.call(request)
     }
 
     fn delete(&self, request: DeleteObject) -> Result<(), Error> {
-        self.ask(&request).map(drop)
+        self.call(&request).map(drop)
     }
 }
 
 impl SharedObjects for EngineCertificateKeys {
     fn revision(&self) -> Result<u64, Error> {
-        Ok(self.ask(&ClusterInfo)?.revision)
+        Ok(self.call(&ClusterInfo)?.revision)
     }
 
     fn look_up(

@@ -1,5 +1,5 @@
-//! Finds out whether the engines have a key, and for how long. These functions block, so they are
-//! never called on a worker's thread.
+//! Checks whether the engines have a key, and when it will be deleted. These functions block, so
+//! they must not be called on a worker thread.
 
 use std::collections::HashMap;
 
@@ -12,14 +12,14 @@ use rustls::pki_types::SubjectPublicKeyInfoDer;
 use time::OffsetDateTime;
 
 use super::engines::Engines;
-use super::{algorithm, bounded};
+use super::{algorithm, truncate_site};
 use crate::signing::keys::{KeyFate, spki_sha256};
 use crate::signing::proof::{certificate_verify, verify};
 use crate::signing::{End, ProofError};
 
-/// For this many keys, reading a page of the list of all keys is better than single requests, each
-/// of which is a record in the engines' audit log.
-const KEYS_FOR_A_PAGE: usize = 8;
+/// The number of keys for which listing one page is cheaper than separate lookups, each of which
+/// adds an audit record.
+const LOOKUPS_PER_PAGE: usize = 8;
 
 /// Has an engine sign a message like that of a TLS 1.3 handshake, and verifies the signature.
 pub(super) fn prove(
@@ -29,19 +29,21 @@ pub(super) fn prove(
     site: &str,
 ) -> Result<(), ProofError> {
     let unusable = |error: &dyn std::fmt::Display| ProofError::Refused(error.to_string().into());
-    let algorithm = algorithm::of(spki).map_err(|error| unusable(&error))?;
+    let algorithm = algorithm::from_spki(spki).map_err(|error| unusable(&error))?;
     let &scheme = algorithm.schemes().first().ok_or_else(|| unusable(&"it signs nothing"))?;
     let message = certificate_verify(end)?;
     let request =
-        TlsSign { key: spki_sha256(spki), scheme, site: bounded(site), message: &message };
-    let signature = engines.call_blocking(&request).map_err(|error| ProofError::of(end, &error))?;
+        TlsSign { key: spki_sha256(spki), scheme, site: truncate_site(site), message: &message };
+    let signature = engines
+        .call_blocking(&request)
+        .map_err(|error| ProofError::from_client_error(end, &error))?;
     verify(spki, scheme, &message, &signature.bytes)
 }
 
 /// Returns whether each of these keys still exists. Empty if no engine could be asked.
 pub(super) fn fates(engines: &Engines, keys: &[SpkiSha256]) -> Vec<KeyFate> {
     let fates = || -> Result<Vec<KeyFate>, Error> {
-        let listed = list(engines, keys.len().div_ceil(KEYS_FOR_A_PAGE) - 1)?;
+        let listed = list(engines, keys.len().div_ceil(LOOKUPS_PER_PAGE) - 1)?;
         // The list has only keys that this user owns, not those that others share with it.
         keys.iter()
             .map(|key| listed.get(key).map_or_else(|| find(engines, *key), |fate| Ok(*fate)))
@@ -55,7 +57,8 @@ pub(super) fn fates(engines: &Engines, keys: &[SpkiSha256]) -> Vec<KeyFate> {
 
 /// Lists the user's keys, up to this many pages.
 fn list(engines: &Engines, pages: usize) -> Result<HashMap<SpkiSha256, KeyFate>, Error> {
-    let (mut listed, mut after) = (HashMap::new(), None);
+    let mut listed = HashMap::new();
+    let mut after = None;
     for _ in 0..pages {
         let page = engines.call_blocking(&ListKeys { after, limit: MAX_PAGE })?;
         listed.extend(page.keys.iter().filter_map(|key| Some((key.spki_sha256?, fate(key)))));
@@ -76,12 +79,12 @@ fn find(engines: &Engines, key: SpkiSha256) -> Result<KeyFate, Error> {
 }
 
 fn fate(key: &KeyInfo) -> KeyFate {
-    // A key that is not enabled is listed without usages. The next proof tells why it can't sign.
+    // A disabled key is listed without usages. The next proof reports why it can't sign.
     if !key.attributes.has_any(Attributes::USAGES) {
         return KeyFate::Gone;
     }
-    let moment = |UnixMillis(millis)| {
+    let to_datetime = |UnixMillis(millis)| {
         OffsetDateTime::from_unix_timestamp_nanos(i128::from(millis) * 1_000_000).ok()
     };
-    KeyFate::Kept { retired_until: key.retired_until.and_then(moment) }
+    KeyFate::Kept { retired_until: key.retired_until.and_then(to_datetime) }
 }

@@ -1,7 +1,9 @@
+//! Chooses the signature scheme for a handshake.
+
 use keycore_wire::{KeyAlgorithm, SignatureScheme};
 
-/// Chooses the best scheme of this algorithm that the client offers: RSA-PSS goes before PKCS#1
-/// v1.5.
+/// Chooses the best scheme for this algorithm that the client offers. RSA-PSS is preferred over
+/// PKCS#1 v1.5.
 ///
 /// rustls has already removed what the protocol version does not allow (PKCS#1 v1.5 in TLS 1.3).
 pub(super) fn choose(

@@ -30,32 +30,35 @@ fn the_algorithm_is_read_from_the_public_key() {
         (&rcgen::PKCS_ED25519, KeyAlgorithm::Ed25519),
     ] {
         let key = rcgen::KeyPair::generate_for(kind).unwrap();
-        assert_eq!(algorithm::of(&spki(&key)), Ok(expected));
+        assert_eq!(algorithm::from_spki(&spki(&key)), Ok(expected));
     }
     let rsa = rcgen::KeyPair::generate_rsa_for(&rcgen::PKCS_RSA_SHA256, rcgen::RsaKeySize::_2048)
         .unwrap();
-    assert_eq!(algorithm::of(&spki(&rsa)), Ok(KeyAlgorithm::Rsa2048));
+    assert_eq!(algorithm::from_spki(&spki(&rsa)), Ok(KeyAlgorithm::Rsa2048));
 }
 
 #[test]
-fn public_keys_that_no_engine_has_are_refused() {
+fn malformed_and_unsupported_public_keys_are_rejected() {
     let nonsense = SubjectPublicKeyInfoDer::from(vec![0x30, 0x03, 0x02, 0x01, 0x00]);
-    assert_eq!(algorithm::of(&nonsense), Err(KeyError::Malformed));
+    assert_eq!(algorithm::from_spki(&nonsense), Err(KeyError::Malformed));
     let key = rcgen::KeyPair::generate().unwrap();
     let mut trailing = spki(&key).as_ref().to_vec();
     trailing.push(0);
-    assert_eq!(algorithm::of(&SubjectPublicKeyInfoDer::from(trailing)), Err(KeyError::Malformed));
+    assert_eq!(
+        algorithm::from_spki(&SubjectPublicKeyInfoDer::from(trailing)),
+        Err(KeyError::Malformed)
+    );
     // secp256k1 (1.3.132.0.10): its identifier is as long as that of P-256, but no engine has such
     // keys.
     let mut other =
         vec![0x30, 0x16, 0x30, 0x10, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];
     other.extend([0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x0a, 0x03, 0x02, 0x00, 0x04]);
-    let error = algorithm::of(&SubjectPublicKeyInfoDer::from(other)).unwrap_err();
+    let error = algorithm::from_spki(&SubjectPublicKeyInfoDer::from(other)).unwrap_err();
     assert!(error.to_string().contains("1.3.132.0.10"), "{error}");
 }
 
 #[test]
-fn pss_goes_before_pkcs1_and_only_what_is_offered_is_chosen() {
+fn prefers_pss_and_chooses_only_offered_schemes() {
     let offered = [SignatureScheme::RSA_PKCS1_SHA256, SignatureScheme::RSA_PSS_SHA384];
     let chosen = scheme::choose(KeyAlgorithm::Rsa2048, &offered);
     assert_eq!(chosen, Some(keycore_wire::SignatureScheme::RsaPssSha384));
@@ -66,7 +69,7 @@ fn pss_goes_before_pkcs1_and_only_what_is_offered_is_chosen() {
 }
 
 #[test]
-fn without_an_engine_and_outside_of_a_fiber_signing_fails_in_time_and_says_why() {
+fn blocking_signature_fails_without_an_engine() {
     let key = keys().key(&spki(&rcgen::KeyPair::generate().unwrap())).unwrap();
     let signer = key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]).unwrap();
     assert_eq!(signer.scheme(), SignatureScheme::ECDSA_NISTP256_SHA256);
@@ -76,7 +79,8 @@ fn without_an_engine_and_outside_of_a_fiber_signing_fails_in_time_and_says_why()
 
 #[test]
 fn keys_are_matched_with_certificates_by_their_public_keys() {
-    let (one, other) = (rcgen::KeyPair::generate().unwrap(), rcgen::KeyPair::generate().unwrap());
+    let one = rcgen::KeyPair::generate().unwrap();
+    let other = rcgen::KeyPair::generate().unwrap();
     let key = keys().key(&spki(&one)).unwrap();
     assert_eq!(key.public_key().unwrap(), spki(&one));
     assert_ne!(key.public_key().unwrap(), spki(&other));

@@ -21,16 +21,15 @@ use crate::signing::keys::{LoginState, TICKET_PERIOD, TicketSecret, TicketSecret
 /// How long one request may take. No handshake waits for it.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The secret is the key's authentication code of this text. So the key itself never leaves the
-/// engines.
-const CONTENT: &[u8] = b"hsm-proxy session tickets, version 1";
+/// The ticket secret is the HMAC of this text, so the key itself never leaves the engines.
+const DERIVATION_INPUT: &[u8] = b"hsm-proxy session tickets, version 1";
 
 const ALGORITHM: KeyAlgorithm = KeyAlgorithm::GenericSecret(32);
 
 /// The tolerated difference between the clocks of proxies and engines, in seconds.
 const MAX_CLOCK_SKEW: u64 = 5 * 60;
 
-/// How often a key is looked up while other proxies replace it at the same time.
+/// Maximum number of lookups of a key that other proxies are replacing concurrently.
 const MAX_ATTEMPTS: usize = 3;
 
 /// Returns the secret of a period; `None` if there is no trusted key for it and `make` is false.
@@ -44,10 +43,10 @@ pub(super) async fn secret(
         key,
         mechanism: SignMechanism::Hmac(Hash::Sha256),
         prehashed: false,
-        data: CONTENT,
+        data: DERIVATION_INPUT,
     };
-    let code = Zeroizing::new(pool.call(&request, deadline()).await?.bytes);
-    match <[u8; 32]>::try_from(&code[..]) {
+    let tag = Zeroizing::new(pool.call(&request, deadline()).await?.bytes);
+    match <[u8; 32]>::try_from(&tag[..]) {
         Ok(secret) => Ok(Some(TicketSecret::new(secret))),
         Err(_) => {
             Err(TicketSecretError::Refused("the engine's code is not of 32 bytes".to_owned()))
@@ -86,7 +85,7 @@ async fn trusted_key(
 ) -> Result<Option<KeyId>, TicketSecretError> {
     for _ in 0..MAX_ATTEMPTS {
         if let Some(key) = find(pool, period).await? {
-            let Some(reason) = distrust(&key, period) else { return Ok(Some(key.id)) };
+            let Some(reason) = distrust_reason(&key, period) else { return Ok(Some(key.id)) };
             delete(pool, &key).await.map_err(|error| match error {
                 TicketSecretError::Refused(refusal) => TicketSecretError::Refused(format!(
                     "the key {} (id:{}) is not trusted because {reason}, and can't be deleted: \
@@ -115,7 +114,7 @@ async fn trusted_key(
 }
 
 /// Returns why a key must not be used for this period, or `None` if it can be trusted.
-fn distrust(key: &KeyInfo, period: u64) -> Option<&'static str> {
+fn distrust_reason(key: &KeyInfo, period: u64) -> Option<&'static str> {
     const REQUIRED: Attributes =
         Attributes::of(&[Attribute::Sign, Attribute::Token, Attribute::Destroyable]);
     // Proxies generate a key one period ahead. The secret of an older key may have been requested
@@ -232,7 +231,7 @@ mod tests {
     fn a_ticket_key_is_trusted_up_to_one_period_and_five_minutes_in_advance() {
         let earlier = |seconds: u64| {
             let created_at = UnixMillis(generated().created_at.0 - seconds * 1000);
-            distrust(&KeyInfo { created_at, ..generated() }, PERIOD)
+            distrust_reason(&KeyInfo { created_at, ..generated() }, PERIOD)
         };
         assert_eq!((earlier(0), earlier(300)), (None, None));
         assert!(earlier(301).is_some());
@@ -251,7 +250,7 @@ mod tests {
             KeyInfo { predecessor: Some(KeyId([3; 16])), ..generated() },
         ];
         for key in without.iter().chain(&others) {
-            assert!(distrust(key, PERIOD).is_some(), "{key:?}");
+            assert!(distrust_reason(key, PERIOD).is_some(), "{key:?}");
         }
     }
 }

@@ -1,16 +1,16 @@
-//! Alerts that end a handshake before the server has said anything else.
+//! Alerts that abort a handshake before the server's first message.
 
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::error::HandshakeError;
 
-/// Fatal alerts of RFC 8446, section 6, that rustls does not send by itself, as plaintext records.
-/// Nothing is encrypted before the server's first message, and each of these alerts is the first.
+/// Fatal alerts (RFC 8446, section 6) that rustls does not send itself. They are plaintext records,
+/// because each is sent as the server's first message.
 pub(super) const MISSING_EXTENSION: [u8; 7] = alert(109);
 pub(super) const UNRECOGNIZED_NAME: [u8; 7] = alert(112);
 pub(super) const INTERNAL_ERROR: [u8; 7] = alert(80);
 
-/// The description in the alert to a client whose TLS is too old.
+/// The alert description for a client whose TLS version is too old.
 pub(super) const PROTOCOL_VERSION: u8 = 70;
 
 pub(super) const fn alert(description: u8) -> [u8; 7] {
@@ -22,7 +22,8 @@ pub(super) const fn description(alert: [u8; 7]) -> u8 {
     alert[6]
 }
 
-/// Ends the connection with an alert. The result is `error`, unless the client is gone already.
+/// Sends an alert and closes the connection. Returns `error`, unless the client has already
+/// disconnected.
 pub(super) async fn refuse<IO: AsyncWrite + Unpin>(
     io: &mut IO,
     alert: &[u8],

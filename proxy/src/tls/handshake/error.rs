@@ -1,3 +1,5 @@
+//! Handshake errors, and their categories in logs and metrics.
+
 use std::io;
 
 use rustls::{AlertDescription, InvalidMessage, PeerIncompatible};
@@ -13,19 +15,19 @@ pub(crate) enum HandshakeError {
     /// `timeouts.handshake` has passed.
     #[error("not finished within timeouts.handshake")]
     TimedOut,
-    /// The client hung up, or the network did.
+    /// The client disconnected, or the network failed.
     #[error("the client is gone: {0}")]
     Gone(io::Error),
-    /// A load balancer did not say which client the connection belongs to.
+    /// The PROXY protocol header is missing or invalid.
     #[error("{0}")]
     ProxyHeader(HeaderError),
-    /// The client asks for no name.
+    /// The client sent no SNI name.
     #[error("the client asks for no site (no SNI)")]
     NoName,
     /// The client asks for a name that no site has.
     #[error("there is no such site")]
     UnknownName,
-    /// The site's first certificate is still on order.
+    /// The site's first certificate is still being ordered.
     #[error("the site has no certificate yet")]
     NoCertificate,
     /// The site's certificate was looked up and can't be served.
@@ -42,7 +44,7 @@ pub(crate) enum HandshakeError {
     /// Client and proxy have no version or cipher suite in common, or the client speaks no TLS.
     #[error("{0}")]
     Tls(rustls::Error),
-    /// The client has broken a rule of QUIC.
+    /// The client violated the QUIC protocol.
     #[error("QUIC: {0}")]
     Quic(quinn_proto::TransportErrorCode),
     /// The client speaks HTTP without TLS.
@@ -59,7 +61,7 @@ pub(crate) enum HandshakeError {
 /// Returns the signer's message without the text that rustls puts around it.
 fn signer_error(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(rustls::Error::General(said)) => said.clone(),
+        Some(rustls::Error::General(message)) => message.clone(),
         _ => format!("no signature: {error}"),
     }
 }
@@ -74,8 +76,8 @@ impl From<HeaderError> for HandshakeError {
 }
 
 impl HandshakeError {
-    /// Converts an error that tokio-rustls reports, which is one of TLS or of the connection below.
-    pub(super) fn of(error: io::Error) -> Self {
+    /// Converts an error from tokio-rustls, which is either a TLS error or an I/O error.
+    pub(super) fn from_io(error: io::Error) -> Self {
         match error.downcast::<rustls::Error>() {
             Ok(tls) => Self::Tls(tls),
             Err(error) => Self::Gone(error),
@@ -94,7 +96,7 @@ impl HandshakeError {
             Self::SigningBudget => Category::SigningBudget,
             Self::NoSignature(_) => Category::NoSignature,
             Self::NoStack(_) => Category::NoStack,
-            Self::Tls(error) => Category::of(error),
+            Self::Tls(error) => Category::from_rustls(error),
             Self::Quic(_) => Category::BrokenTls,
             Self::PlainHttp => Category::NotTls,
             Self::OldVersion(_) => Category::Version,
@@ -148,7 +150,7 @@ labels! {
 impl Category {
     /// Whether the fault lies with the proxy or the engines, and not with the client or the
     /// network.
-    pub(super) fn is_ours(self) -> bool {
+    pub(super) fn is_server_fault(self) -> bool {
         matches!(
             self,
             Self::NoCertificate
@@ -159,11 +161,10 @@ impl Category {
         )
     }
 
-    fn of(error: &rustls::Error) -> Self {
+    fn from_rustls(error: &rustls::Error) -> Self {
         use rustls::Error;
         match error {
-            // No TLS record begins like this. It is HTTP that was sent to the wrong port, or a port
-            // scanner.
+            // Not a TLS record: HTTP sent to the wrong port, or a port scanner.
             Error::InvalidMessage(
                 InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion,
             ) => Self::NotTls,
@@ -204,11 +205,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_signature_is_told_once() {
-        let said = "no signature: the engine refused: no such key";
+    fn signer_message_is_not_wrapped_twice() {
+        let message = "no signature: the engine refused: no such key";
         let error =
-            io::Error::new(io::ErrorKind::InvalidData, rustls::Error::General(said.to_owned()));
-        assert_eq!(HandshakeError::NoSignature(error).to_string(), said);
+            io::Error::new(io::ErrorKind::InvalidData, rustls::Error::General(message.to_owned()));
+        assert_eq!(HandshakeError::NoSignature(error).to_string(), message);
         let error = HandshakeError::NoSignature(io::ErrorKind::TimedOut.into());
         assert_eq!(error.to_string(), "no signature: timed out");
     }

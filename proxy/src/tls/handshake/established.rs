@@ -1,4 +1,4 @@
-//! From a finished handshake to a connection that can be served.
+//! Turns a finished handshake into a connection that can be served.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -18,8 +18,7 @@ use crate::peers::connection::{Handshake, Protocol};
 
 /// A finished handshake.
 pub(crate) struct Established<IO> {
-    /// On the heap, since each future that it is moved through would otherwise keep room for a
-    /// copy.
+    /// Boxed, since each future that it is moved through would otherwise reserve space for a copy.
     pub(crate) stream: Box<TlsStream<Gate<IO>>>,
     pub(crate) sni: Option<Arc<str>>,
     pub(crate) protocol: Protocol,
@@ -27,8 +26,8 @@ pub(crate) struct Established<IO> {
     pub(crate) identity: Option<ClientIdentity>,
 }
 
-/// Returns the connection of a finished handshake. It ends here if the client is an authority that
-/// has seen the answer to its challenge, or if the client's certificate is no longer accepted.
+/// Returns the connection of a finished handshake. Closes it instead if it is a TLS-ALPN-01
+/// validation, or if the client's certificate is no longer valid.
 pub(super) async fn establish<IO>(
     mut stream: Box<TlsStream<Gate<IO>>>,
     sni: Option<Arc<str>>,
@@ -39,40 +38,39 @@ where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
     let (gate, connection) = stream.get_mut();
-    gate.handshake_is_over();
-    // The gate withholds the ticket, to send it with the next write. That write comes soon if a
-    // request came with the client's Finished, or if HTTP/2 begins with SETTINGS. Otherwise the
-    // ticket goes out now. A client whose kernel collects small writes (Nagle's algorithm) sends
-    // its request only when its Finished is acknowledged, which the kernel here would do 40 ms
-    // later.
+    gate.finish_handshake();
+    // The gate buffers the session ticket, to send it with the next write. That write comes soon if
+    // a request arrived with the client's Finished, or if HTTP/2 starts with SETTINGS. Otherwise
+    // the ticket is sent now: a client that uses Nagle's algorithm holds back its request until its
+    // Finished is acknowledged, and a delayed ACK would take 40 ms.
     if connection.wants_read() && protocol(connection) == Protocol::Http1 {
-        // What the socket does not take now is sent before the next write.
-        let _ = poll_fn(|cx| Poll::Ready(gate.poll_let_go(cx))).await;
+        // Bytes that the socket does not accept now are sent before the next write.
+        let _ = poll_fn(|cx| Poll::Ready(gate.poll_release(cx))).await;
     }
     if stream.get_ref().1.alpn_protocol() == Some(ACME_TLS) {
-        // The authority has seen the certificate, so it does not matter whether this arrives.
+        // The CA has seen the certificate, so a failed shutdown does not matter.
         let _ = stream.shutdown().await;
-        return Ok(Accepted::Authority);
+        return Ok(Accepted::AcmeValidation);
     }
     let connection = stream.get_ref().1;
     let is_resumed = connection.handshake_kind() == Some(HandshakeKind::Resumed);
     if let Some(clients) = clients.filter(|_| is_resumed) {
-        still_good(clients, connection.peer_certificates()).map_err(HandshakeError::Tls)?;
+        reverify_client(clients, connection.peer_certificates()).map_err(HandshakeError::Tls)?;
     }
     let identity = clients.map(|_| ClientIdentity::from_chain(connection.peer_certificates()));
-    let (protocol, handshake) = (protocol(connection), facts(connection, signed_by));
+    let protocol = protocol(connection);
+    let handshake = handshake_details(connection, signed_by);
     Ok(Accepted::Client(Box::new(Established { stream, sni, protocol, handshake, identity })))
 }
 
-/// Whether the client's certificate is still accepted. A resumed session takes it from its ticket,
-/// and rustls does not verify it again. Meanwhile it may have expired, and so may a revocation
-/// list.
-pub(super) fn still_good(
+/// Verifies the client certificate of a resumed session. rustls takes it from the ticket without
+/// verifying it again, but it or a revocation list may have expired since.
+pub(super) fn reverify_client(
     clients: &ClientCertificates,
     certificates: Option<&[CertificateDer<'_>]>,
 ) -> Result<(), rustls::Error> {
-    let Some([own, intermediates @ ..]) = certificates else { return Ok(()) };
-    clients.verifier().verify_client_cert(own, intermediates, UnixTime::now()).map(drop)
+    let Some([leaf, intermediates @ ..]) = certificates else { return Ok(()) };
+    clients.verifier().verify_client_cert(leaf, intermediates, UnixTime::now()).map(drop)
 }
 
 fn protocol(connection: &ServerConnection) -> Protocol {
@@ -82,7 +80,10 @@ fn protocol(connection: &ServerConnection) -> Protocol {
     }
 }
 
-pub(super) fn facts(connection: &CommonState, signed_by: Option<Arc<str>>) -> Handshake {
+pub(super) fn handshake_details(
+    connection: &CommonState,
+    signed_by: Option<Arc<str>>,
+) -> Handshake {
     let suite = connection.negotiated_cipher_suite().map(|suite| suite.suite());
     let group = connection.negotiated_key_exchange_group().map(SupportedKxGroup::name);
     Handshake {

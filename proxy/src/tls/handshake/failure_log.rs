@@ -1,13 +1,15 @@
+//! Rate-limited logging of failed handshakes.
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::error::{Category, HandshakeError};
 use crate::throttle::Throttle;
 
-/// How many lines of a category may come at once after a silence.
+/// Burst size of each category, in lines.
 const BURST: u64 = 50;
 
-/// The time between two lines in a flood. That makes some 20 MB in a day.
+/// The interval between lines once the burst is used up. That allows about 20 MB per day.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Writes a line for each failed handshake. Each category has its own throttle. So a port scan
@@ -21,7 +23,7 @@ impl FailureLog {
         Self { throttles: Category::ALL.map(|_| Throttle::bursts(BURST, PERIOD)) }
     }
 
-    /// Logs that the handshake with `client` failed, which had asked for the name `sni`.
+    /// Logs a failed handshake with `client`, which requested the name `sni`.
     pub(crate) fn failed(&self, client: SocketAddr, sni: Option<&str>, error: &HandshakeError) {
         let category = error.category();
         let Some(held_back) = self.throttles[category as usize].pass() else { return };
@@ -30,7 +32,7 @@ impl FailureLog {
         // The name is the only text in this line that a client chooses, and rustls accepts only DNS
         // names.
         let sni = sni.unwrap_or("-");
-        if category.is_ours() {
+        if category.is_server_fault() {
             tracing::warn!(category = name, %client, sni, %error, held_back, "handshake failed");
         } else {
             tracing::info!(category = name, %client, sni, %error, held_back, "handshake failed");

@@ -1,3 +1,5 @@
+//! A stream wrapper that controls the output of a handshake.
+
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,30 +10,30 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::slices::poll_write_slices;
 
-/// A connection that decides which bytes of a handshake reach the client, and when.
+/// Wraps a connection to control which handshake bytes reach the client, and when.
 ///
-/// * Once it is shut, it discards what is written, and nothing more can be read. This is for keys
-///   that can't sign: rustls has its ServerHello ready by then, and tokio-rustls sends it before it
-///   reports the error. After a ServerHello the client accepts only encrypted alerts, which nothing
-///   can make any more. So the ServerHello is discarded, and the client gets a plaintext alert as
+/// * Once closed, it discards writes and fails reads. This handles the case of a key that
+///   can't sign: rustls has its ServerHello ready by then, and tokio-rustls sends it before it
+///   reports the error. After a ServerHello the client accepts only encrypted alerts, which can no
+///   longer be produced. So the ServerHello is discarded, and the client gets a plaintext alert as
 ///   the server's first message.
-/// * It withholds the server's last message in a handshake of TLS 1.3, a ticket, until something
-///   else is written or [`Self::poll_let_go`] is called. That saves a system call if a response is
+/// * It withholds the server's last message in a TLS 1.3 handshake, a ticket, until something
+///   else is written or [`Self::poll_release`] is called. That saves a system call if a response is
 ///   written next.
 /// * Before the ClientHello is read, rustls writes nothing but alerts. The gate keeps the alert's
-///   description, so that the client can get an answer that says more exactly what is wrong.
-/// * It keeps the first bytes that are read until [`Self::take_first_bytes`] is called, since
-///   rustls does not show all of a ClientHello.
+///   description, so that the client can be sent a more specific response.
+/// * It records the first bytes that are read until [`Self::take_first_bytes`] is called, since
+///   rustls does not expose the whole ClientHello.
 pub(crate) struct Gate<IO> {
     io: IO,
-    shut: Arc<AtomicBool>,
+    closed: Arc<AtomicBool>,
     phase: Phase,
-    /// The bytes that were read in [`Phase::Hello`], and those that are withheld in the others.
-    kept: Vec<u8>,
+    /// The bytes read so far in [`Phase::Hello`], and the withheld output in later phases.
+    buffer: Vec<u8>,
     /// Whether something was read from the client since the last write.
-    client_spoke: bool,
+    read_since_write: bool,
     /// Whether the ClientHello is still being read.
-    reads_hello: bool,
+    is_reading_hello: bool,
     /// The description of the alert that rustls wrote while the ClientHello was read.
     alert: Option<u8>,
 }
@@ -39,66 +41,63 @@ pub(crate) struct Gate<IO> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Hello,
-    /// As before, but the first bytes are not kept any more: there were too many.
-    LongHello,
+    /// Like `Hello`, but the input exceeded the limit and is no longer recorded.
+    OversizedHello,
     /// From the server's first message on.
     Handshake,
-    Over,
+    Finished,
 }
 
-/// How many of the first bytes are kept. A ClientHello has about 2 KiB.
-const FIRST_BYTES: usize = 16 * 1024;
+/// Maximum number of initial bytes that are recorded. A ClientHello takes about 2 KiB.
+const MAX_RECORDED: usize = 16 * 1024;
 
-/// The first byte of a record that is encrypted as in TLS 1.3 (RFC 8446, section 5.2). In a
-/// handshake of TLS 1.2 there are none of this type.
+/// The content type of encrypted TLS 1.3 records (RFC 8446, section 5.2). It does not occur in a
+/// TLS 1.2 handshake.
 const APPLICATION_DATA: u8 = 23;
 
-/// How many bytes are withheld at most. A ticket contains the client's certificates, and a client
-/// may ask for several tickets.
-const WITHHELD: usize = 2048;
+/// Maximum number of withheld bytes. A ticket contains the client's certificates, and a client may
+/// request several tickets.
+const MAX_WITHHELD: usize = 2048;
 
-/// How many slices are written together with the withheld bytes. A response has fewer.
-const PIECES: usize = 16;
+/// Maximum number of slices in a write that includes the withheld bytes. A response has fewer.
+const MAX_SLICES: usize = 16;
 
 impl<IO> Gate<IO> {
-    pub(super) fn new(io: IO, shut: Arc<AtomicBool>) -> Self {
+    pub(super) fn new(io: IO, closed: Arc<AtomicBool>) -> Self {
         Self {
             io,
-            shut,
+            closed,
             phase: Phase::Hello,
-            kept: Vec::new(),
-            client_spoke: false,
-            reads_hello: true,
+            buffer: Vec::new(),
+            read_since_write: false,
+            is_reading_hello: true,
             alert: None,
         }
     }
 
-    /// To be called when the ClientHello was read. From then on, what is written reaches the
-    /// client.
-    pub(super) fn hello_is_read(&mut self) {
-        self.reads_hello = false;
+    /// Marks the ClientHello as read. From then on, writes reach the client.
+    pub(super) fn finish_hello(&mut self) {
+        self.is_reading_hello = false;
     }
 
-    /// Takes the description of the alert that rustls wrote because the client sent something else
-    /// than a ClientHello.
+    /// Takes the description of the alert that rustls wrote in response to an invalid ClientHello.
     pub(super) fn take_alert(&mut self) -> Option<u8> {
         self.alert.take()
     }
 
-    /// Takes the bytes that were read until now; empty if they were more than [`FIRST_BYTES`]. From
-    /// then on no bytes are kept.
+    /// Takes the bytes read so far, and stops recording. Empty if they exceeded [`MAX_RECORDED`].
     pub(super) fn take_first_bytes(&mut self) -> Vec<u8> {
-        let first = std::mem::take(&mut self.kept);
+        let first = std::mem::take(&mut self.buffer);
         self.phase = Phase::Handshake;
         first
     }
 
-    /// To be called when the handshake is over. Withheld bytes are then sent before the next write.
-    pub(super) fn handshake_is_over(&mut self) {
-        self.phase = Phase::Over;
+    /// Marks the handshake as finished. Withheld bytes are sent before the next write.
+    pub(super) fn finish_handshake(&mut self) {
+        self.phase = Phase::Finished;
     }
 
-    /// Returns the connection below, to which one can write directly.
+    /// Returns the underlying connection.
     pub(super) fn into_inner(self) -> IO {
         self.io
     }
@@ -107,63 +106,62 @@ impl<IO> Gate<IO> {
         &mut self.io
     }
 
-    fn is_shut(&self) -> bool {
-        self.shut.load(Relaxed)
+    fn is_closed(&self) -> bool {
+        self.closed.load(Relaxed)
     }
 
-    /// Whether these bytes are the server's answer to a client's Finished in TLS 1.3. That is
-    /// tickets, or an alert, which [`Self::poll_let_go`] sends when the handshake has failed.
-    /// Earlier messages are never taken for it: what the server sends before that begins with a
-    /// plaintext record, and rustls writes all that it has to send before it reads again.
-    fn is_last_word(&self, slices: &[IoSlice<'_>], length: usize) -> bool {
+    /// Whether these bytes are the server's response to the client's Finished in TLS 1.3: tickets,
+    /// or an alert, which [`Self::poll_release`] sends if the handshake fails. Earlier flights
+    /// never match, because they start with a plaintext record, and rustls writes all pending data
+    /// before it reads again.
+    fn is_final_flight(&self, slices: &[IoSlice<'_>], length: usize) -> bool {
         let first = slices.iter().find_map(|slice| slice.first());
         self.phase == Phase::Handshake
-            && self.client_spoke
+            && self.read_since_write
             && first == Some(&APPLICATION_DATA)
-            && self.kept.len() + length <= WITHHELD
+            && self.buffer.len() + length <= MAX_WITHHELD
     }
 
-    fn withholds(&self) -> bool {
-        !self.kept.is_empty() && matches!(self.phase, Phase::Handshake | Phase::Over)
+    fn has_withheld(&self) -> bool {
+        !self.buffer.is_empty() && matches!(self.phase, Phase::Handshake | Phase::Finished)
     }
 }
 
 impl<IO: AsyncWrite + Unpin> Gate<IO> {
-    /// Writes what was withheld, if the socket has room for it.
-    pub(super) fn poll_let_go(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.withholds() {
-            let wrote = ready!(Pin::new(&mut self.io).poll_write(cx, &self.kept))?;
-            self.let_go_of(wrote)?;
+    /// Writes the withheld bytes.
+    pub(super) fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.has_withheld() {
+            let written = ready!(Pin::new(&mut self.io).poll_write(cx, &self.buffer))?;
+            self.consume_withheld(written)?;
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Writes the withheld bytes and, in the same call, `slices` behind them. Returns how much of
-    /// `slices` was taken.
-    fn poll_write_behind(
+    /// Writes the withheld bytes followed by `slices`, in one call. Returns the number of bytes
+    /// written from `slices`.
+    fn poll_write_with_withheld(
         &mut self,
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut pieces = [IoSlice::new(&[]); PIECES];
-        let pieces_of_it = slices.len().min(PIECES - 1);
-        pieces[0] = IoSlice::new(&self.kept);
-        pieces[1..=pieces_of_it].copy_from_slice(&slices[..pieces_of_it]);
-        let wrote =
-            ready!(Pin::new(&mut self.io).poll_write_vectored(cx, &pieces[..=pieces_of_it]))?;
-        let withheld = self.kept.len();
-        self.let_go_of(wrote.min(withheld))?;
-        Poll::Ready(Ok(wrote.saturating_sub(withheld)))
+        let mut combined = [IoSlice::new(&[]); MAX_SLICES];
+        let count = slices.len().min(MAX_SLICES - 1);
+        combined[0] = IoSlice::new(&self.buffer);
+        combined[1..=count].copy_from_slice(&slices[..count]);
+        let written = ready!(Pin::new(&mut self.io).poll_write_vectored(cx, &combined[..=count]))?;
+        let withheld = self.buffer.len();
+        self.consume_withheld(written.min(withheld))?;
+        Poll::Ready(Ok(written.saturating_sub(withheld)))
     }
 
-    fn let_go_of(&mut self, wrote: usize) -> io::Result<()> {
-        if wrote == 0 {
+    fn consume_withheld(&mut self, written: usize) -> io::Result<()> {
+        if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
-        if wrote == self.kept.len() {
-            self.kept = Vec::new();
+        if written == self.buffer.len() {
+            self.buffer = Vec::new();
         } else {
-            self.kept.drain(..wrote);
+            self.buffer.drain(..written);
         }
         Ok(())
     }
@@ -173,21 +171,21 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Gate<IO> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.is_shut() {
-            // The next poll of the handshake ends it, before anything else is computed.
+        if self.is_closed() {
+            // This fails the handshake at its next poll, before any more work is done.
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        let before = buffer.filled().len();
-        let read = Pin::new(&mut self.io).poll_read(cx, buffer);
-        let new = &buffer.filled()[before..];
-        self.client_spoke |= !new.is_empty();
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.io).poll_read(cx, buf);
+        let new = &buf.filled()[before..];
+        self.read_since_write |= !new.is_empty();
         if self.phase == Phase::Hello {
-            self.kept.extend_from_slice(new);
-            if self.kept.len() > FIRST_BYTES {
-                self.phase = Phase::LongHello;
-                self.kept = Vec::new();
+            self.buffer.extend_from_slice(new);
+            if self.buffer.len() > MAX_RECORDED {
+                self.phase = Phase::OversizedHello;
+                self.buffer = Vec::new();
             }
         }
         read
@@ -208,26 +206,26 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Gate<IO> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.is_shut() {
+        if self.is_closed() {
             return Poll::Ready(Ok(slices.iter().map(|slice| slice.len()).sum()));
         }
         let length = slices.iter().map(|slice| slice.len()).sum();
-        if self.reads_hello {
+        if self.is_reading_hello {
             // The description is the last byte of an alert's record.
             let description = slices.iter().filter_map(|slice| slice.last()).next_back();
             self.alert = description.copied().or(self.alert);
             return Poll::Ready(Ok(length));
         }
-        if self.is_last_word(slices, length) {
-            self.kept.reserve_exact(length);
-            slices.iter().for_each(|slice| self.kept.extend_from_slice(slice));
+        if self.is_final_flight(slices, length) {
+            self.buffer.reserve_exact(length);
+            slices.iter().for_each(|slice| self.buffer.extend_from_slice(slice));
             return Poll::Ready(Ok(length));
         }
-        self.client_spoke = false;
-        while self.withholds() {
-            match ready!(self.poll_write_behind(cx, slices))? {
+        self.read_since_write = false;
+        while self.has_withheld() {
+            match ready!(self.poll_write_with_withheld(cx, slices))? {
                 0 => {}
-                wrote => return Poll::Ready(Ok(wrote)),
+                written => return Poll::Ready(Ok(written)),
             }
         }
         poll_write_slices(Pin::new(&mut self.io), cx, slices)
@@ -242,7 +240,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Gate<IO> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_let_go(cx))?;
+        ready!(self.poll_release(cx))?;
         Pin::new(&mut self.io).poll_shutdown(cx)
     }
 }

@@ -1,7 +1,8 @@
-//! The tickets in a ClientHello (RFC 8446, section 4.2.11; RFC 5077), which rustls does not show.
+//! Extracts the tickets from a ClientHello (RFC 8446, section 4.2.11; RFC 5077). rustls does not
+//! expose them.
 
-/// How many tickets are looked at. Browsers offer one.
-const MOST: usize = 8;
+/// Maximum number of tickets to examine. Browsers offer one.
+const MAX_TICKETS: usize = 8;
 
 /// Returns the first few tickets that the ClientHello in these TLS records offers. Empty if the
 /// bytes are malformed: then rustls refuses the client.
@@ -10,13 +11,12 @@ pub(super) fn offered_tickets(mut records: &[u8]) -> Vec<Vec<u8>> {
     while let Some(fragment) = record(&mut records) {
         message.extend_from_slice(fragment);
     }
-    in_message(&message).unwrap_or_default()
+    parse_client_hello(&message).unwrap_or_default()
 }
 
-/// Whether a session from a ticket belongs to the server of this name: rustls resumes no other.
-/// rustls puts the name first in a session. If that changes, handshakes with tickets wait like full
-/// ones, and nothing worse happens.
-pub(super) fn is_session_of(mut session: &[u8], name: Option<&str>) -> bool {
+/// Whether a decrypted session belongs to this server name; rustls resumes no other. This relies on
+/// rustls encoding the name first. If that changes, resumptions merely queue like full handshakes.
+pub(super) fn session_matches_name(mut session: &[u8], name: Option<&str>) -> bool {
     match take(&mut session, 1) {
         Some([0]) => name.is_none(),
         Some([1]) => {
@@ -34,7 +34,7 @@ fn record<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     (head[0] == HANDSHAKE).then(|| vector::<2>(bytes))?
 }
 
-fn in_message(mut message: &[u8]) -> Option<Vec<Vec<u8>>> {
+fn parse_client_hello(mut message: &[u8]) -> Option<Vec<Vec<u8>>> {
     const CLIENT_HELLO: u8 = 1;
     const VERSION_AND_RANDOM: usize = 2 + 32;
     const SESSION_TICKET: [u8; 2] = [0, 35];
@@ -45,8 +45,9 @@ fn in_message(mut message: &[u8]) -> Option<Vec<Vec<u8>>> {
     }
     let mut hello = vector::<3>(&mut message)?;
     take(&mut hello, VERSION_AND_RANDOM)?;
-    let (_session_id, _suites, _compression) =
-        (vector::<1>(&mut hello)?, vector::<2>(&mut hello)?, vector::<1>(&mut hello)?);
+    let _session_id = vector::<1>(&mut hello)?;
+    let _suites = vector::<2>(&mut hello)?;
+    let _compression = vector::<1>(&mut hello)?;
     let mut extensions = vector::<2>(&mut hello)?;
     let mut tickets = Vec::new();
     while !extensions.is_empty() {
@@ -56,7 +57,7 @@ fn in_message(mut message: &[u8]) -> Option<Vec<Vec<u8>>> {
             tickets.push(content.to_vec());
         } else if kind == PRE_SHARED_KEY {
             let mut identities = vector::<2>(&mut content)?;
-            while !identities.is_empty() && tickets.len() < MOST {
+            while !identities.is_empty() && tickets.len() < MAX_TICKETS {
                 tickets.push(vector::<2>(&mut identities)?.to_vec());
                 let _age = take(&mut identities, 4)?;
             }
@@ -71,7 +72,7 @@ fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
     Some(taken)
 }
 
-/// Returns the bytes after a length that has `LENGTH` bytes.
+/// Reads a TLS vector with a length prefix of `LENGTH` bytes.
 fn vector<'a, const LENGTH: usize>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length =
         take(bytes, LENGTH)?.iter().fold(0, |length, &byte| length << 8 | usize::from(byte));
@@ -103,9 +104,9 @@ mod tests {
         [&[1][..], &with_length(3, &body)].concat()
     }
 
-    fn records(message: &[u8], most: usize) -> Vec<u8> {
+    fn records(message: &[u8], max_len: usize) -> Vec<u8> {
         let record = |fragment: &[u8]| [&[22, 3, 1][..], &with_length(2, fragment)].concat();
-        message.chunks(most).flat_map(record).collect()
+        message.chunks(max_len).flat_map(record).collect()
     }
 
     #[test]
@@ -117,30 +118,30 @@ mod tests {
             extension(35, b"old"),
             extension(41, &[identities, with_length(2, &[9; 33])].concat()),
         ]);
-        for most in [1, 7, 100, 16384] {
-            let tickets = offered_tickets(&records(&hello, most));
-            assert_eq!(tickets, [&b"old"[..], b"first", b"second"], "{most}");
+        for max_len in [1, 7, 100, 16384] {
+            let tickets = offered_tickets(&records(&hello, max_len));
+            assert_eq!(tickets, [&b"old"[..], b"first", b"second"], "{max_len}");
         }
     }
 
     #[test]
-    fn whatever_is_cut_or_wrong_offers_nothing_and_does_no_harm() {
+    fn truncated_or_corrupted_hello_is_handled_safely() {
         let whole = records(&hello(&[extension(35, b"old")]), 100);
         for end in 0..whole.len() {
             assert!(offered_tickets(&whole[..end]).is_empty(), "{end}");
         }
-        for at in 0..whole.len() {
+        for index in 0..whole.len() {
             for byte in [0, 1, 41, 127, 255] {
-                let mut wrong = whole.clone();
-                wrong[at] = byte;
-                assert!(offered_tickets(&wrong).len() <= MOST);
+                let mut corrupted = whole.clone();
+                corrupted[index] = byte;
+                assert!(offered_tickets(&corrupted).len() <= MAX_TICKETS);
             }
         }
         assert!(offered_tickets(&records(&hello(&[extension(35, b"")]), 100)).is_empty());
         let identities = with_length(2, &[0, 1, b'x', 0, 0, 0, 0].repeat(500));
         assert_eq!(
             offered_tickets(&records(&hello(&[extension(41, &identities)]), 16384)).len(),
-            MOST
+            MAX_TICKETS
         );
     }
 }

@@ -1,4 +1,4 @@
-//! One handshake of QUIC (RFC 9001), with the sites, tickets and signing budget of those over TCP.
+//! QUIC handshakes (RFC 9001). They share sites, tickets and the signing budget with TCP.
 
 mod session;
 
@@ -14,32 +14,34 @@ use rustls::{AlertDescription, ServerConfig};
 use tokio::sync::oneshot;
 
 use super::alert::{INTERNAL_ERROR, UNRECOGNIZED_NAME, description};
-use super::established::still_good;
-use super::{HandshakeError, Handshaker, Known, Offer, names, unsigned, will_resume};
+use super::established::reverify_client;
+use super::{
+    HandshakeError, HandshakeInfo, Handshaker, Selection, server_names, signing_error, will_resume,
+};
 use crate::config::Limits;
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::Handshake;
 use crate::quic::{Attempt, Transport};
 use crate::signing::in_progress::InProgress;
 use crate::sites::Site;
-use crate::tls::{Carrier, Tls};
-use session::{Facts, Question, Starter};
+use crate::tls::{Tls, TransportKind};
+use session::{ConfigRequest, HandshakeData, SessionFactory};
 
-/// The TLS of a connection that may come, before its ClientHello.
+/// The TLS state of an incoming QUIC connection, before its ClientHello.
 pub(crate) struct QuicTls {
-    starter: Arc<Starter>,
-    question: oneshot::Receiver<Question>,
+    factory: Arc<SessionFactory>,
+    request: oneshot::Receiver<ConfigRequest>,
 }
 
 impl QuicTls {
     pub(crate) fn new(tls: &Tls) -> Self {
-        let (starter, question) = Starter::new(Arc::clone(&tls.quic_initial));
-        Self { starter, question }
+        let (factory, request) = SessionFactory::new(Arc::clone(&tls.quic_initial));
+        Self { factory, request }
     }
 
-    /// What the connection's endpoint needs.
+    /// Returns the crypto configuration to pass to quinn-proto.
     pub(crate) fn crypto(&self) -> Arc<dyn crypto::ServerConfig> {
-        Arc::clone(&self.starter) as _
+        Arc::clone(&self.factory) as _
     }
 }
 
@@ -68,38 +70,40 @@ impl Step {
 }
 
 /// A handshake whose site is known.
-struct Chosen<'a> {
+struct Admitted<'a> {
     site: &'a Site,
     progress: Rc<InProgress>,
 }
 
 impl Handshaker {
-    /// Makes the handshake for one of the sites of `tls`. Facts are stored in `known` as soon as
-    /// they are available. Dropping the future ends it at any point.
+    /// Performs the handshake for one of the sites of `tls`. Details are stored in `info` as soon
+    /// as they are available. Drop the future to cancel it.
     ///
-    /// It has a stack from its ClientHello to its signature, also while it waits for its turn: the
-    /// library can't be left in between. So the caller must limit how many run.
+    /// The handshake holds a stack from its ClientHello to its signature, even while it is queued,
+    /// because the call into quinn-proto can't return in between. So the caller must limit
+    /// concurrency.
     pub(crate) async fn accept_quic(
         &self,
         attempt: Attempt,
-        QuicTls { starter, mut question }: QuicTls,
+        QuicTls { factory, mut request }: QuicTls,
         (tls, limits): (&Tls, &Limits),
-        known: &mut Known,
+        info: &mut HandshakeInfo,
     ) -> Result<EstablishedQuic, HandshakeError> {
-        let (mut step, mut chosen) = (Step::First(attempt), None::<Chosen<'_>>);
+        let mut step = Step::First(attempt);
+        let mut admitted = None::<Admitted<'_>>;
         loop {
             let mut fiber =
                 Fiber::new(&self.stacks, async { step.run() }).map_err(HandshakeError::NoStack)?;
-            let mut stepped = None;
-            if chosen.is_none() {
+            let mut step_result = None;
+            if admitted.is_none() {
                 tokio::select! {
                     biased;
-                    done = &mut fiber => stepped = Some(done),
-                    Ok(question) = &mut question => {
-                        match self.answer(question, tls, limits, known).await {
-                            Ok(answered) => chosen = Some(answered),
+                    done = &mut fiber => step_result = Some(done),
+                    Ok(request) = &mut request => {
+                        match self.configure(request, tls, limits, info).await {
+                            Ok(answered) => admitted = Some(answered),
                             Err(error) => {
-                                // The rest of the step tells the client.
+                                // Finishing the step sends the alert to the client.
                                 drop(fiber.await);
                                 return Err(error);
                             }
@@ -107,70 +111,74 @@ impl Handshaker {
                     }
                 }
             }
-            let stepped = match (stepped, &chosen) {
-                (Some(stepped), _) => stepped,
-                (None, Some(Chosen { progress, .. })) => {
-                    // This waits only if the client had to choose another key exchange group.
-                    progress.enter_budget().await;
-                    let stepped = progress.scope(fiber).await;
-                    progress.leave_budget();
-                    stepped
+            let step_result = match (step_result, &admitted) {
+                (Some(step_result), _) => step_result,
+                (None, Some(Admitted { progress, .. })) => {
+                    // This waits only after a HelloRetryRequest.
+                    progress.acquire_slot().await;
+                    let step_result = progress.scope(fiber).await;
+                    progress.release_slot();
+                    step_result
                 }
                 (None, None) => fiber.await,
             };
-            let failed = |reason| failure(reason, &starter, chosen.as_ref());
-            let mut transport = stepped.map_err(failed)?;
-            let facts = transport.handshake().map_err(failed)?;
-            if let (Some(Ok(facts)), Some(chosen)) = (facts.map(Box::<dyn Any>::downcast), &chosen)
+            let failed = |reason| handshake_error(reason, &factory, admitted.as_ref());
+            let mut transport = step_result.map_err(failed)?;
+            let data = transport.handshake().map_err(failed)?;
+            if let (Some(Ok(data)), Some(admitted)) =
+                (data.map(Box::<dyn Any>::downcast), &admitted)
             {
-                return establish(transport, *facts, chosen);
+                return establish(transport, *data, admitted);
             }
             poll_fn(|cx| transport.poll_work(cx)).await;
             step = Step::Next(transport);
         }
     }
 
-    /// Tells a suspended session its configuration when it is its turn, or its alert.
-    async fn answer<'a>(
+    /// Answers a suspended session with its configuration once it is admitted, or with an alert.
+    async fn configure<'a>(
         &self,
-        Question { accepted, records, answer }: Question,
+        ConfigRequest { accepted, records, reply }: ConfigRequest,
         tls: &'a Tls,
         limits: &Limits,
-        known: &mut Known,
-    ) -> Result<Chosen<'a>, HandshakeError> {
+        info: &mut HandshakeInfo,
+    ) -> Result<Admitted<'a>, HandshakeError> {
         let hello = accepted.client_hello();
-        let (name, sni) = names(&hello);
-        known.sni.clone_from(&sni);
+        let (name, sni) = server_names(&hello);
+        info.sni.clone_from(&sni);
         let choose = async {
-            // Other servers get connections over TCP only.
+            // Passthrough works only over TCP.
             if sni.as_deref().is_some_and(|name| tls.sites.find_passthrough(name).is_some()) {
                 return Err((UNRECOGNIZED_NAME, HandshakeError::UnknownName));
             }
-            let offer = Offer::to(&hello, sni.as_deref(), tls, Carrier::Quic).await?;
-            let resumes = will_resume(&records, &offer.config, name.as_deref());
-            match self.take_turn(&offer, known, Arc::default(), resumes, limits).await {
-                Some(progress) => Ok((offer.config, Chosen { site: offer.site, progress })),
+            let selection =
+                Selection::new(&hello, sni.as_deref(), tls, TransportKind::Quic).await?;
+            let resumes = will_resume(&records, &selection.config, name.as_deref());
+            match self.admit(&selection, info, Arc::default(), resumes, limits).await {
+                Some(progress) => {
+                    Ok((selection.config, Admitted { site: selection.site, progress }))
+                }
                 None => Err((INTERNAL_ERROR, HandshakeError::SigningBudget)),
             }
         };
-        let (told, outcome): (Result<Arc<ServerConfig>, _>, _) = match choose.await {
-            Ok((config, chosen)) => (Ok(config), Ok(chosen)),
+        let (response, outcome): (Result<Arc<ServerConfig>, _>, _) = match choose.await {
+            Ok((config, admitted)) => (Ok(config), Ok(admitted)),
             Err((alert, error)) => (Err(AlertDescription::from(description(alert))), Err(error)),
         };
         // The session waits for this in the caller's fiber.
-        let _ = answer.send(told);
+        let _ = reply.send(response);
         outcome
     }
 }
 
 fn establish(
     transport: Box<Transport>,
-    Facts { handshake, certificates }: Facts,
-    Chosen { site, progress }: &Chosen<'_>,
+    HandshakeData { handshake, certificates }: HandshakeData,
+    Admitted { site, progress }: &Admitted<'_>,
 ) -> Result<EstablishedQuic, HandshakeError> {
     let clients = site.policy.client_certificates.as_ref();
     if let Some(clients) = clients.filter(|_| handshake.resumed) {
-        still_good(clients, certificates.as_deref()).map_err(HandshakeError::Tls)?;
+        reverify_client(clients, certificates.as_deref()).map_err(HandshakeError::Tls)?;
     }
     Ok(EstablishedQuic {
         transport,
@@ -179,17 +187,17 @@ fn establish(
     })
 }
 
-/// Says why a connection has ended during its handshake.
-fn failure(
+/// Returns the error for a connection that closed during its handshake.
+fn handshake_error(
     reason: ConnectionError,
-    starter: &Starter,
-    chosen: Option<&Chosen<'_>>,
+    factory: &SessionFactory,
+    admitted: Option<&Admitted<'_>>,
 ) -> HandshakeError {
-    /// The error codes that stand for alerts of TLS (RFC 9001, section 4.8).
+    /// The error codes that represent TLS alerts (RFC 9001, section 4.8).
     const ALERTS: std::ops::Range<u64> = 0x100..0x200;
-    match (starter.take_failure(), chosen, reason) {
-        (Some(error), Some(Chosen { site, progress }), _) if progress.is_unsigned() => {
-            unsigned(io::Error::other(error), progress, site)
+    match (factory.take_failure(), admitted, reason) {
+        (Some(error), Some(Admitted { site, progress }), _) if progress.has_signing_failed() => {
+            signing_error(io::Error::other(error), progress, site)
         }
         (Some(error), ..) => HandshakeError::Tls(error),
         (None, _, ConnectionError::TimedOut) => HandshakeError::TimedOut,
@@ -200,7 +208,7 @@ fn failure(
             HandshakeError::Tls(rustls::Error::AlertReceived(alert.into()))
         }
         (None, _, ConnectionError::TransportError(error)) => HandshakeError::Quic(error.code),
-        // The reason may have a text of the client's, which is kept out of the log.
+        // The reason may contain text from the client, which is kept out of the log.
         (None, ..) => HandshakeError::Gone(io::ErrorKind::ConnectionAborted.into()),
     }
 }

@@ -1,5 +1,4 @@
-//! Answers clients that get no handshake: those that speak plain HTTP, and those whose TLS is too
-//! old.
+//! Rejects clients that send no valid ClientHello, such as plain HTTP or obsolete TLS versions.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -13,26 +12,27 @@ use super::error::HandshakeError;
 use super::gate::Gate;
 use crate::http::respond::closing_response;
 
-/// How long the proxy goes on reading from a client in plain HTTP after the answer. If it closed
-/// the socket while the client still sends, the client would lose the answer.
-const LINGER: Duration = Duration::from_secs(1);
+/// How long to keep reading from a plain HTTP client after the response. Closing the socket while
+/// the client is still sending would make it lose the response.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many bytes are read and thrown away during that time.
-const MOST_IGNORED: u64 = 64 * 1024;
+/// Maximum number of bytes to read and discard during that time.
+const MAX_DISCARDED: u64 = 64 * 1024;
 
-/// How many bytes of a request's path are repeated in the answer.
-const MOST_REPEATED: usize = 200;
+/// Maximum length of a request path that is echoed in the response.
+const MAX_ECHOED_PATH: usize = 200;
 
-/// Tells a client why there is no handshake, in more detail than rustls does.
-pub(super) async fn turn_away<IO>(mut gate: Gate<IO>, error: HandshakeError) -> HandshakeError
+/// Sends the client a more specific rejection than rustls would.
+pub(super) async fn reject_client<IO>(mut gate: Gate<IO>, error: HandshakeError) -> HandshakeError
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
-    let (withheld, first_bytes) = (gate.take_alert(), gate.take_first_bytes());
+    let withheld = gate.take_alert();
+    let first_bytes = gate.take_first_bytes();
     let mut io = gate.into_inner();
     if is_http(&first_bytes) {
-        // A failed write is ignored: the connection is over anyway.
-        let _ = timeout(LINGER, answer_http(&mut io, &first_bytes)).await;
+        // A write error is ignored: the connection is being closed anyway.
+        let _ = timeout(LINGER_TIMEOUT, answer_http(&mut io, &first_bytes)).await;
         return HandshakeError::PlainHttp;
     }
     let (description, error) = match old_version(&first_bytes) {
@@ -59,18 +59,18 @@ where
 {
     let mut text =
         "400 Bad Request: this port speaks HTTPS, and this request came in plain HTTP.".to_owned();
-    if let Some(address) = https_address(request) {
+    if let Some(url) = https_url(request) {
         // Writing to a `String` does not fail.
-        let _ = write!(text, " Try {address}");
+        let _ = write!(text, " Try {url}");
     }
     text.push('\n');
     io.write_all(&closing_response(StatusCode::BAD_REQUEST, &text)).await?;
     io.shutdown().await?;
-    tokio::io::copy(&mut io.take(MOST_IGNORED), &mut tokio::io::sink()).await.map(drop)
+    tokio::io::copy(&mut io.take(MAX_DISCARDED), &mut tokio::io::sink()).await.map(drop)
 }
 
 /// Returns the HTTPS address for the request, if its host and path have only plain characters.
-fn https_address(request: &[u8]) -> Option<String> {
+fn https_url(request: &[u8]) -> Option<String> {
     let mut lines = std::str::from_utf8(request).ok()?.lines();
     let path = lines.next()?.split(' ').nth(1)?.split('?').next()?;
     let host = lines.take_while(|line| !line.is_empty()).find_map(|line| {
@@ -83,17 +83,17 @@ fn https_address(request: &[u8]) -> Option<String> {
         return None;
     }
     let is_plain =
-        path.starts_with('/') && path.len() <= MOST_REPEATED && path.bytes().all(is_path);
+        path.starts_with('/') && path.len() <= MAX_ECHOED_PATH && path.bytes().all(is_path);
     Some(format!("https://{host}{}", if is_plain { path } else { "/" }))
 }
 
 /// Returns the highest version that a ClientHello offers, if it is older than TLS 1.2. rustls does
-/// not report that: it fails earlier, because extensions of later versions are missing.
+/// not report this: it fails earlier, on the missing extensions of later versions.
 fn old_version(bytes: &[u8]) -> Option<&'static str> {
     let version = match bytes {
         // A record with a ClientHello (RFC 5246, sections 6.2.1 and 7.4.1.2).
         [22, 3, _, _, _, 1, _, _, _, major, minor, ..] => (major, minor),
-        // The form of SSL 2.0, in which some old clients ask for later versions, too (RFC 5246,
+        // The SSL 2.0 format, which some old clients also use to offer later versions (RFC 5246,
         // appendix E.2).
         [length, _, 1, major, minor, ..] if length & 0x80 != 0 => (major, minor),
         _ => return None,
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn http_is_known_by_its_first_line() {
+    fn http_is_detected_by_its_request_line() {
         for request in [
             "GET / HTTP/1.1\r\nHost: a\r\n\r\n",
             "POST /x HTTP/1.0\n",
@@ -133,8 +133,8 @@ mod tests {
     }
 
     #[test]
-    fn the_address_over_https_has_plain_characters_only() {
-        for (request, address) in [
+    fn suggested_url_contains_only_safe_characters() {
+        for (request, url) in [
             (
                 "GET /a/b?c=d HTTP/1.1\r\nX: y\r\nhost: localhost:8443\r\n\r\n",
                 Some("https://localhost:8443/a/b"),
@@ -144,12 +144,12 @@ mod tests {
             ("GET / HTTP/1.1\r\nHost: <script>\r\n\r\n", None),
             ("GET / HTTP/1.0\r\n\r\nHost: a\r\n", None),
         ] {
-            assert_eq!(https_address(request.as_bytes()).as_deref(), address, "{request}");
+            assert_eq!(https_url(request.as_bytes()).as_deref(), url, "{request}");
         }
     }
 
     #[test]
-    fn old_versions_are_told_from_what_is_no_tls() {
+    fn old_versions_are_distinguished_from_non_tls() {
         let record = |major, minor| [22, 3, 1, 0, 100, 1, 0, 0, 96, major, minor, 7, 7];
         assert_eq!(old_version(&record(3, 1)), Some("TLS 1.0"));
         assert_eq!(old_version(&record(3, 2)), Some("TLS 1.1"));

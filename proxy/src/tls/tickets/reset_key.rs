@@ -1,3 +1,5 @@
+//! The key for QUIC stateless reset tokens.
+
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
@@ -6,14 +8,14 @@ use sha2::{Digest, Sha256};
 
 use super::ring::Ring;
 
-/// Other machines have the same keys of tickets, and must not be able to end this one's connections
-/// for whoever sends them a copy of a packet (RFC 9000, section 21.11).
-static MACHINE: LazyLock<[u8; 32]> = LazyLock::new(|| {
+/// Binds the tokens to this host. Other hosts have the same ticket keys, and an attacker could
+/// otherwise obtain a reset by sending one of them a copy of a packet (RFC 9000, section 21.11).
+static HOST_CONTEXT: LazyLock<[u8; 32]> = LazyLock::new(|| {
     let name = rustix::system::uname();
     Sha256::digest([b"stateless resets of ", name.nodename().to_bytes()].concat()).into()
 });
 
-/// Makes the tokens with which a connection of QUIC can be ended without its state.
+/// Derives the stateless reset tokens of QUIC connections.
 pub(super) struct ResetKey {
     ring: Arc<Ring>,
     address: SocketAddr,
@@ -33,8 +35,8 @@ impl HmacKey for ResetKey {
         };
         let content = [&address.octets()[..], &self.address.port().to_be_bytes(), id].concat();
         match self.ring.current() {
-            Some(key) => token.copy_from_slice(key.derive(&MACHINE, &content).as_bytes()),
-            // Nobody can guess this token, and nobody can make it again.
+            Some(key) => token.copy_from_slice(key.derive(&HOST_CONTEXT, &content).as_bytes()),
+            // A random token can't be guessed, though it can't be reproduced either.
             None => drop(aws_lc_rs::rand::fill(token)),
         }
     }
@@ -43,7 +45,7 @@ impl HmacKey for ResetKey {
         32
     }
 
-    // The library only makes tokens.
+    // quinn-proto only creates tokens, and never verifies them.
     fn verify(&self, _: &[u8], _: &[u8]) -> Result<(), CryptoError> {
         Err(CryptoError)
     }

@@ -18,7 +18,7 @@ fn ticketer(context: u8) -> Ticketer {
 }
 
 #[test]
-fn a_ticket_is_good_with_another_proxy_of_the_same_keys() {
+fn ticket_is_valid_on_another_proxy_with_the_same_keys() {
     let ticket = ticketer(1).seal(&shared(&[10, 11], 10), SESSION).unwrap();
     assert_eq!(ticketer(1).open(&shared(&[10, 11], 10), &ticket).as_deref(), Some(SESSION));
     // Another proxy can open it, too, if its clock is behind or if it has just begun the next
@@ -33,32 +33,32 @@ fn a_ticket_is_good_with_another_proxy_of_the_same_keys() {
 }
 
 #[test]
-fn a_ticket_is_good_for_the_next_period_and_no_longer() {
+fn ticket_expires_after_the_next_period() {
     let mut ring = shared(&[10], 10);
     let ticket = ticketer(1).seal(&ring, SESSION).unwrap();
-    for (now, good) in [(11, true), (12, false)] {
+    for (now, is_valid) in [(11, true), (12, false)] {
         ring.insert(now, &TicketSecret::new([u8::try_from(now).unwrap(); 32]));
         ring.advance(now);
-        assert_eq!(ticketer(1).open(&ring, &ticket).is_some(), good, "in period {now}");
+        assert_eq!(ticketer(1).open(&ring, &ticket).is_some(), is_valid, "in period {now}");
     }
 }
 
 #[test]
-fn a_ticket_of_another_policy_key_or_content_is_none() {
+fn ticket_with_wrong_policy_key_or_content_is_rejected() {
     let ring = shared(&[10], 10);
     let ticket = ticketer(1).seal(&ring, SESSION).unwrap();
     assert_eq!(ticketer(2).open(&ring, &ticket), None, "another policy");
     assert_eq!(ticketer(1).open(&shared(&[11], 11), &ticket), None, "another key");
-    for at in 0..ticket.len() {
+    for index in 0..ticket.len() {
         let mut changed = ticket.clone();
-        changed[at] ^= 1;
-        assert_eq!(ticketer(1).open(&ring, &changed), None, "byte {at}");
-        assert_eq!(ticketer(1).open(&ring, &ticket[..at]), None, "the first {at} bytes");
+        changed[index] ^= 1;
+        assert_eq!(ticketer(1).open(&ring, &changed), None, "byte {index}");
+        assert_eq!(ticketer(1).open(&ring, &ticket[..index]), None, "the first {index} bytes");
     }
 }
 
 #[test]
-fn what_is_at_hand_goes_on_while_no_engine_gives_a_key() {
+fn old_key_stays_in_use_until_a_new_one_arrives() {
     let mut ring = shared(&[10], 10);
     let ticket = ticketer(1).seal(&ring, SESSION).unwrap();
     ring.advance(13);
@@ -74,21 +74,21 @@ fn what_is_at_hand_goes_on_while_no_engine_gives_a_key() {
 }
 
 #[test]
-fn own_keys_change_with_time_and_give_way_to_shared_ones() {
+fn local_keys_rotate_and_shared_keys_take_precedence() {
     let mut ring = Ring::default();
-    ring.make_own(10).unwrap();
-    let own = ticketer(1).seal(&ring, SESSION).unwrap();
+    ring.generate_local(10).unwrap();
+    let local = ticketer(1).seal(&ring, SESSION).unwrap();
     ring.insert(10, &TicketSecret::new([10; 32]));
     ring.advance(10);
     let ticket = ticketer(1).seal(&ring, SESSION).unwrap();
     assert!(ticketer(1).open(&shared(&[10], 10), &ticket).is_some(), "made with the shared key");
-    assert!(ticketer(1).open(&ring, &own).is_some(), "what was made before is still good");
-    ring.make_own(11).unwrap();
-    ring.make_own(12).unwrap();
-    assert!(ticketer(1).open(&ring, &own).is_none() && !ring.has(10, Origin::Own));
+    assert!(ticketer(1).open(&ring, &local).is_some(), "what was made before is still good");
+    ring.generate_local(11).unwrap();
+    ring.generate_local(12).unwrap();
+    assert!(ticketer(1).open(&ring, &local).is_none() && !ring.has(10, Origin::Local));
 }
 
-/// Engines that give keys, or don't.
+/// A key source whose ticket secrets come from a function.
 struct Source(fn(u64, bool) -> Result<Option<TicketSecret>, TicketSecretError>);
 
 impl KeySource for Source {
@@ -109,7 +109,7 @@ impl KeySource for Source {
 }
 
 #[tokio::test]
-async fn keys_of_three_periods_are_fetched_and_only_those_to_come_are_made() {
+async fn three_periods_are_fetched_but_past_keys_are_not_generated() {
     let keys = TicketKeys::new().unwrap();
     let source =
         Source(|period, make| Ok((make || period == 9).then(|| TicketSecret::new([7; 32]))));
@@ -122,7 +122,7 @@ async fn keys_of_three_periods_are_fetched_and_only_those_to_come_are_made() {
 }
 
 #[tokio::test]
-async fn whoever_gets_no_keys_has_his_own() {
+async fn local_key_is_used_without_shared_keys() {
     for (answer, settled) in [
         (Source(|_, _| Err(TicketSecretError::Refused("no".to_owned()))), true),
         (Source(|_, _| Err(TicketSecretError::NotOffered)), true),

@@ -1,3 +1,5 @@
+//! Encrypts and decrypts session tickets.
+
 use std::fmt;
 use std::sync::Arc;
 
@@ -8,20 +10,20 @@ use rustls::server::ProducesTickets;
 use super::ring::{Ring, TicketKey};
 use super::{PERIOD, TicketKeys};
 
-/// The length of the random salt in a ticket from which the ticket's key is derived, in bytes. With
-/// the nonce, a ticket has 28 random bytes. So proxies that share a key may make any number of
-/// tickets without using a key and nonce twice.
-const SALT: usize = 16;
+/// Length in bytes of the random salt from which a ticket's key is derived. With the nonce, a
+/// ticket has 28 random bytes, so proxies that share a key can issue any number of tickets without
+/// reusing a key and nonce.
+const SALT_LEN: usize = 16;
 
-/// Makes and opens tickets. A ticket is the name of its key, the salt, the nonce, and the session
-/// encrypted with AES-256-GCM.
+/// A ticket consists of the key name, the salt, the nonce, and the session encrypted with
+/// AES-256-GCM.
 pub(super) struct Ticketer {
     keys: Arc<TicketKeys>,
     context: [u8; 32],
 }
 
 impl Ticketer {
-    /// Makes and opens tickets that are good in this context only.
+    /// Creates a ticketer whose tickets are valid only in this context.
     pub(super) fn new(keys: Arc<TicketKeys>, context: [u8; 32]) -> Self {
         Self { keys, context }
     }
@@ -33,12 +35,12 @@ impl Ticketer {
 
     pub(super) fn seal(&self, ring: &Ring, session: &[u8]) -> Option<Vec<u8>> {
         let key = ring.current()?;
-        let mut random = [0; SALT + NONCE_LEN];
+        let mut random = [0; SALT_LEN + NONCE_LEN];
         default_provider().secure_random.fill(&mut random).ok()?;
-        let (salt, nonce) = random.split_at(SALT);
+        let (salt, nonce) = random.split_at(SALT_LEN);
         let cipher = self.cipher(key, salt)?;
         let mut ticket = Vec::with_capacity(
-            TicketKey::NAME + random.len() + session.len() + AES_256_GCM.tag_len(),
+            TicketKey::NAME_LEN + random.len() + session.len() + AES_256_GCM.tag_len(),
         );
         ticket.extend_from_slice(&key.name);
         ticket.extend_from_slice(&random);
@@ -50,8 +52,8 @@ impl Ticketer {
     }
 
     pub(super) fn open(&self, ring: &Ring, ticket: &[u8]) -> Option<Vec<u8>> {
-        let (name, rest) = ticket.split_at_checked(TicketKey::NAME)?;
-        let (salt, rest) = rest.split_at_checked(SALT)?;
+        let (name, rest) = ticket.split_at_checked(TicketKey::NAME_LEN)?;
+        let (salt, rest) = rest.split_at_checked(SALT_LEN)?;
         let (nonce, sealed) = rest.split_at_checked(NONCE_LEN)?;
         let key = ring.find(name)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;

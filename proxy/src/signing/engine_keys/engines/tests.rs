@@ -12,14 +12,14 @@ use tokio::time::timeout;
 use super::*;
 
 #[test]
-fn who_may_not_look_for_sockets_is_not_told_to_start_an_engine() {
-    let told = |kind: io::ErrorKind| why_no_socket(Some(&kind.into()));
-    assert!(told(io::ErrorKind::PermissionDenied).contains("socket-access"));
-    assert!(told(io::ErrorKind::NotFound).contains("is hsm-engine running?"));
+fn permission_error_suggests_socket_access() {
+    let reason = |kind: io::ErrorKind| no_socket_reason(Some(&kind.into()));
+    assert!(reason(io::ErrorKind::PermissionDenied).contains("socket-access"));
+    assert!(reason(io::ErrorKind::NotFound).contains("is hsm-engine running?"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn engines_may_come_after_the_proxy() {
+async fn engines_started_after_the_proxy_are_found() {
     let directory = tempfile::tempdir().unwrap();
     let identity =
         Identity::with_password("web".parse().unwrap(), Secret::new(b"password".to_vec()));
@@ -30,10 +30,12 @@ async fn engines_may_come_after_the_proxy() {
             engines.start_worker();
             let status = engines.status();
             assert!(status.len() == 1 && !status[0].up, "{status:?}");
-            let (asked, message) = (Arc::clone(&engines), [7; 32]);
+            let shared = Arc::clone(&engines);
+            let message = [7; 32];
             let signature = Fiber::new(&StackPool::new(1), async move {
-                let (key, scheme) = (SpkiSha256([1; 32]), SignatureScheme::EcdsaP256Sha256);
-                asked.ask(&TlsSign { key, scheme, site: "a.example", message: &message })
+                let key = SpkiSha256([1; 32]);
+                let scheme = SignatureScheme::EcdsaP256Sha256;
+                shared.sign(&TlsSign { key, scheme, site: "a.example", message: &message })
             });
             let error = signature.unwrap().await.unwrap_err().to_string();
             assert!(error.contains("is hsm-engine running?"), "{error}");
@@ -55,27 +57,28 @@ async fn engines_may_come_after_the_proxy() {
         .await;
 }
 
-/// An engine of this version, or of the one before. Its signature is the message itself.
+/// An engine with or without support for `TlsSignTimed`. Its signature is the message itself.
 struct FakeEngine {
-    tells: Cell<bool>,
+    supports_timing: Cell<bool>,
     timed: Cell<usize>,
     untimed: Cell<usize>,
 }
 
 impl FakeEngine {
     async fn serve(self: Rc<Self>, mut stream: UnixStream) {
-        let (mut received, mut chunk) = (Vec::new(), [0; 4096]);
+        let mut received = Vec::new();
+        let mut chunk = [0; 4096];
         while let Ok(count @ 1..) = stream.read(&mut chunk).await {
             received.extend_from_slice(&chunk[..count]);
             let mut replies = Vec::new();
-            while let Some((frame, took)) = frame::split(&received, MAX_FRAME).unwrap() {
+            while let Some((frame, consumed)) = frame::split(&received, MAX_FRAME).unwrap() {
                 let reply = self.answer(&Request::decode(frame.body).unwrap());
                 frame::append::<()>(&mut replies, frame.id, |out| {
                     Reply::encode(&reply, out);
                     Ok(())
                 })
                 .unwrap();
-                received.drain(..took);
+                received.drain(..consumed);
             }
             if stream.write_all(&replies).await.is_err() {
                 return;
@@ -84,7 +87,7 @@ impl FakeEngine {
     }
 
     fn answer(&self, request: &Request<'_>) -> Result<Reply, Refusal> {
-        let count = |of: &Cell<usize>| of.set(of.get() + 1);
+        let count = |counter: &Cell<usize>| counter.set(counter.get() + 1);
         match request {
             Request::Hello(_) => Ok(Reply::Hello(HelloReply {
                 version: VERSION,
@@ -95,7 +98,7 @@ impl FakeEngine {
             })),
             Request::TlsSignTimed(timed) => {
                 count(&self.timed);
-                match self.tells.get() {
+                match self.supports_timing.get() {
                     true => Ok(Reply::TimedSignature(TimedSignature {
                         bytes: timed.0.message.to_vec(),
                         queued_us: 20,
@@ -121,7 +124,7 @@ impl FakeEngine {
 }
 
 #[tokio::test]
-async fn an_engine_that_does_not_tell_its_times_is_asked_for_the_signature_alone_for_a_while() {
+async fn falls_back_to_untimed_signing_until_the_retry_interval_passes() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("engine-0.sock");
     let listener = UnixListener::bind(&path).unwrap();
@@ -132,8 +135,10 @@ async fn an_engine_that_does_not_tell_its_times_is_asked_for_the_signature_alone
         identity,
         Duration::from_secs(5),
     );
-    let (tells, timed, untimed) = (Cell::new(false), Cell::new(0), Cell::new(0));
-    let fake = Rc::new(FakeEngine { tells, timed, untimed });
+    let supports_timing = Cell::new(false);
+    let timed = Cell::new(0);
+    let untimed = Cell::new(0);
+    let fake = Rc::new(FakeEngine { supports_timing, timed, untimed });
     LocalSet::new()
         .run_until(async {
             let served = Rc::clone(&fake);
@@ -143,26 +148,27 @@ async fn an_engine_that_does_not_tell_its_times_is_asked_for_the_signature_alone
                 }
             });
             let worker = engines.connect(vec![path.into()]);
-            let (key, scheme) = (SpkiSha256([1; 32]), SignatureScheme::EcdsaP256Sha256);
+            let key = SpkiSha256([1; 32]);
+            let scheme = SignatureScheme::EcdsaP256Sha256;
             let sign = TlsSign { key, scheme, site: "a.example", message: &[7; 32] };
-            let asked = async || {
+            let request_signature = async || {
                 let deadline = Instant::now() + Duration::from_secs(20);
-                let (bytes, engine, time) = worker.signed_and_timed(&sign, deadline).await.unwrap();
+                let (bytes, engine, time) = worker.sign_timed(&sign, deadline).await.unwrap();
                 assert_eq!((bytes, engine), (vec![7; 32], 0));
                 (time, fake.timed.get(), fake.untimed.get())
             };
-            assert_eq!(asked().await, (None, 1, 1));
-            assert_eq!(asked().await, (None, 1, 2), "it is not asked each time");
-            // It is replaced by one of this version, and a minute passes.
-            fake.tells.set(true);
-            assert_eq!(asked().await, (None, 1, 3));
+            assert_eq!(request_signature().await, (None, 1, 1));
+            assert_eq!(request_signature().await, (None, 1, 2), "it is not asked each time");
+            // The engine is upgraded, and then the retry interval passes.
+            fake.supports_timing.set(true);
+            assert_eq!(request_signature().await, (None, 1, 3));
             worker.timing_unsupported_until.set(Some(Instant::now()));
             let time = EngineTime {
                 queued: Duration::from_micros(20),
                 computing: Duration::from_micros(300),
             };
-            assert_eq!(asked().await, (Some(time), 2, 3));
-            assert_eq!(asked().await, (Some(time), 3, 3));
+            assert_eq!(request_signature().await, (Some(time), 2, 3));
+            assert_eq!(request_signature().await, (Some(time), 3, 3));
         })
         .await;
 }

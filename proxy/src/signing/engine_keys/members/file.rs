@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::HsmSettings;
 
-/// Longest file, in bytes: room for the most engines with the longest names.
+/// Maximum file size in bytes, enough for the maximum number of engines with the longest names.
 const MAX_FILE: usize = 2 << 20;
 
 /// The file, and the configuration that it belongs to.
@@ -21,7 +21,7 @@ pub(in crate::signing::engine_keys) struct MembersFile {
 }
 
 impl MembersFile {
-    /// The file that `[hsm]` names, or else one in the state directory that systemd has made.
+    /// Returns the file configured in `[hsm]`, or else one in systemd's state directory.
     pub(in crate::signing::engine_keys) fn of(settings: &HsmSettings) -> Option<Self> {
         let path = settings.members_file.clone().or_else(|| {
             let directories = std::env::var_os("STATE_DIRECTORY")?;
@@ -35,7 +35,7 @@ impl MembersFile {
         &self.path
     }
 
-    /// The machines in the file. Nothing that is wrong with it keeps the proxy from starting.
+    /// Reads the machines. An unusable file yields an empty list, so that the proxy still starts.
     pub(super) fn members(&self) -> Members {
         match self.read() {
             Ok(Some(content)) if self.is_same_cluster(&content) => {
@@ -51,7 +51,7 @@ impl MembersFile {
         }
     }
 
-    /// Replaces the file in one step. Blocks until it is on the disk.
+    /// Replaces the file atomically. Blocks until its content is synced to disk.
     pub(super) fn write(&self, members: &Members) -> io::Result<()> {
         // A mistaken setting must not destroy another file.
         self.read()?;
@@ -90,7 +90,8 @@ impl MembersFile {
         }
     }
 
-    /// If all of `[hsm] engines` were replaced, they may be those of another cluster.
+    /// Whether the file belongs to the configured cluster. If all of `[hsm] engines` were replaced,
+    /// they may belong to another one.
     fn is_same_cluster(&self, content: &Content) -> bool {
         let learned = content.machines.iter().flat_map(|machine| &machine.addresses);
         let has_socket = self.configured.iter().any(|engine| !engine.starts_with("tcp://"));

@@ -10,13 +10,13 @@ const HELLO: &[u8] = b"\x16\x03\x03server's flight";
 const TICKET: &[u8] = b"\x17\x03\x03ticket";
 const RESPONSE: &[u8] = b"\x17\x03\x03response";
 
-/// A socket whose client sends `reads`. Each write is kept as it came. It accepts as many bytes as
-/// the next entry of `takes` says, or all if there is none.
+/// A mock socket that returns `reads` and records each write. A write accepts as many bytes as the
+/// next entry of `write_limits`, or all if there is none.
 #[derive(Default)]
 struct Socket {
     reads: VecDeque<&'static [u8]>,
     writes: Vec<Vec<u8>>,
-    takes: VecDeque<usize>,
+    write_limits: VecDeque<usize>,
     shut_down: bool,
 }
 
@@ -47,7 +47,7 @@ impl AsyncWrite for Socket {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut bytes = slices.iter().flat_map(|slice| slice.iter().copied()).collect::<Vec<_>>();
-        bytes.truncate(self.takes.pop_front().unwrap_or(usize::MAX));
+        bytes.truncate(self.write_limits.pop_front().unwrap_or(usize::MAX));
         if bytes.is_empty() && !slices.is_empty() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -72,12 +72,12 @@ impl AsyncWrite for Socket {
 }
 
 /// A gate that has read a ClientHello, and has written the server's flight.
-async fn answered() -> Gate<Socket> {
+async fn after_server_flight() -> Gate<Socket> {
     let socket = Socket { reads: [b"hello".as_slice(), b"finished"].into(), ..Socket::default() };
     let mut gate = Gate::new(socket, Arc::default());
     read(&mut gate, b"hello").await;
     assert_eq!(gate.take_first_bytes(), b"hello");
-    gate.hello_is_read();
+    gate.finish_hello();
     gate.write_all(HELLO).await.unwrap();
     gate
 }
@@ -89,13 +89,13 @@ async fn read(gate: &mut Gate<Socket>, expected: &[u8]) {
 }
 
 #[tokio::test]
-async fn a_ticket_leaves_with_the_first_response() {
-    let mut gate = answered().await;
+async fn ticket_is_sent_with_the_first_response() {
+    let mut gate = after_server_flight().await;
     read(&mut gate, b"finished").await;
     gate.write_all(TICKET).await.unwrap();
     gate.flush().await.unwrap();
-    assert_eq!(gate.io.writes, [HELLO], "nobody waits for a ticket");
-    gate.handshake_is_over();
+    assert_eq!(gate.io.writes, [HELLO], "a flush does not send the ticket");
+    gate.finish_handshake();
     gate.flush().await.unwrap();
     gate.write_all(RESPONSE).await.unwrap();
     gate.write_all(RESPONSE).await.unwrap();
@@ -103,21 +103,21 @@ async fn a_ticket_leaves_with_the_first_response() {
 }
 
 #[tokio::test]
-async fn no_byte_is_lost_or_doubled_however_little_the_socket_takes() {
+async fn short_writes_lose_and_duplicate_nothing() {
     for step in 1..=RESPONSE.len() {
-        let mut gate = answered().await;
+        let mut gate = after_server_flight().await;
         read(&mut gate, b"finished").await;
         gate.write_all(TICKET).await.unwrap();
-        gate.handshake_is_over();
-        // The socket accepts `step` bytes and none in turns.
-        gate.io.takes = (0..64).map(|turn| if turn % 2 == 0 { step } else { 0 }).collect();
+        gate.finish_handshake();
+        // The socket alternately accepts `step` bytes and none.
+        gate.io.write_limits = (0..64).map(|turn| if turn % 2 == 0 { step } else { 0 }).collect();
         let mut response = RESPONSE;
         while !response.is_empty() {
             let (first, second) = response.split_at(response.len() / 2);
             let slices = [IoSlice::new(first), IoSlice::new(second)];
-            let wrote = gate.write_vectored(&slices).await.unwrap();
-            assert!(wrote > 0, "a write of nothing is an error to who writes");
-            response = &response[wrote..];
+            let written = gate.write_vectored(&slices).await.unwrap();
+            assert!(written > 0, "callers treat a zero-length write as an error");
+            response = &response[written..];
         }
         assert_eq!(
             gate.io.writes.concat(),
@@ -128,29 +128,29 @@ async fn no_byte_is_lost_or_doubled_however_little_the_socket_takes() {
 }
 
 #[tokio::test]
-async fn what_is_more_than_a_ticket_goes_out_behind_it() {
-    let mut gate = answered().await;
+async fn large_writes_follow_the_withheld_ticket() {
+    let mut gate = after_server_flight().await;
     read(&mut gate, b"finished").await;
     gate.write_all(TICKET).await.unwrap();
-    let large = [TICKET, &[7; WITHHELD]].concat();
+    let large = [TICKET, &[7; MAX_WITHHELD]].concat();
     gate.write_all(&large).await.unwrap();
     assert_eq!(gate.io.writes, [HELLO, &[TICKET, large.as_slice()].concat()]);
 
     // A write may have any number of slices.
-    let mut gate = answered().await;
+    let mut gate = after_server_flight().await;
     read(&mut gate, b"finished").await;
     gate.write_all(TICKET).await.unwrap();
-    gate.handshake_is_over();
-    let bytes = (0..2 * PIECES as u8).collect::<Vec<_>>();
+    gate.finish_handshake();
+    let bytes = (0..2 * MAX_SLICES as u8).collect::<Vec<_>>();
     let pieces = bytes.chunks(1).map(IoSlice::new).collect::<Vec<_>>();
-    let wrote = gate.write_vectored(&pieces).await.unwrap();
-    assert_eq!(wrote, PIECES - 1);
-    assert_eq!(gate.write_vectored(&pieces[wrote..]).await.unwrap(), bytes.len() - wrote);
+    let written = gate.write_vectored(&pieces).await.unwrap();
+    assert_eq!(written, MAX_SLICES - 1);
+    assert_eq!(gate.write_vectored(&pieces[written..]).await.unwrap(), bytes.len() - written);
     assert_eq!(gate.io.writes.concat(), [HELLO, TICKET, bytes.as_slice()].concat());
 }
 
 #[tokio::test]
-async fn an_end_before_the_handshake_says_nothing() {
+async fn shutdown_before_the_handshake_writes_nothing() {
     let mut gate = Gate::new(
         Socket { reads: [b"hello".as_slice()].into(), ..Socket::default() },
         Arc::default(),
@@ -161,7 +161,7 @@ async fn an_end_before_the_handshake_says_nothing() {
 }
 
 #[tokio::test]
-async fn what_is_said_to_no_hello_is_left_to_others() {
+async fn alert_for_an_invalid_hello_is_captured() {
     let mut gate = Gate::new(
         Socket { reads: [b"GET / ".as_slice()].into(), ..Socket::default() },
         Arc::default(),
@@ -175,13 +175,13 @@ async fn what_is_said_to_no_hello_is_left_to_others() {
 
 #[tokio::test]
 async fn a_flight_is_never_withheld() {
-    // The flight goes on in a second write, and the client has sent nothing since the first.
-    let mut gate = answered().await;
+    // The flight continues in a second write, and the client has sent nothing since the first.
+    let mut gate = after_server_flight().await;
     gate.write_all(TICKET).await.unwrap();
     assert_eq!(gate.io.writes, [HELLO, TICKET]);
 
     // A handshake of TLS 1.2 ends with a plaintext record.
-    let mut gate = answered().await;
+    let mut gate = after_server_flight().await;
     read(&mut gate, b"finished").await;
     let end = b"\x14\x03\x03change cipher spec";
     gate.write_all(end).await.unwrap();
@@ -189,26 +189,26 @@ async fn a_flight_is_never_withheld() {
 }
 
 #[tokio::test]
-async fn what_is_withheld_goes_out_when_the_handshake_fails_or_the_connection_ends() {
-    let mut gate = answered().await;
+async fn withheld_bytes_are_sent_on_release_or_shutdown() {
+    let mut gate = after_server_flight().await;
     read(&mut gate, b"finished").await;
     gate.write_all(TICKET).await.unwrap();
-    poll_fn(|cx| gate.poll_let_go(cx)).await.unwrap();
+    poll_fn(|cx| gate.poll_release(cx)).await.unwrap();
     assert_eq!(gate.io.writes, [HELLO, TICKET]);
 
-    let mut gate = answered().await;
+    let mut gate = after_server_flight().await;
     read(&mut gate, b"finished").await;
     gate.write_all(TICKET).await.unwrap();
-    gate.handshake_is_over();
+    gate.finish_handshake();
     gate.shutdown().await.unwrap();
     assert_eq!(gate.io.writes, [HELLO, TICKET]);
     assert!(gate.io.shut_down);
 }
 
 #[tokio::test]
-async fn nothing_is_written_or_read_once_it_is_shut() {
-    let mut gate = answered().await;
-    gate.shut.store(true, Relaxed);
+async fn closed_gate_discards_writes_and_fails_reads() {
+    let mut gate = after_server_flight().await;
+    gate.closed.store(true, Relaxed);
     gate.write_all(HELLO).await.unwrap();
     assert_eq!(gate.io.writes, [HELLO]);
     assert_eq!(gate.read(&mut [0; 8]).await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);

@@ -1,4 +1,4 @@
-//! rustls as `quinn-proto` wants it, with a configuration that is chosen after the ClientHello.
+//! A `quinn-proto` crypto session that selects its rustls configuration after the ClientHello.
 
 use std::any::Any;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,42 +16,48 @@ use rustls::{AlertDescription, InvalidMessage, ServerConfig};
 use tokio::sync::oneshot;
 
 use crate::peers::connection::Handshake;
-use crate::tls::handshake::established::facts;
+use crate::tls::handshake::established::handshake_details;
 
-/// The longest ClientHello. One of a browser has about 2 KiB.
-const LONGEST_HELLO: usize = 32 * 1024;
+/// Maximum length of a ClientHello. A browser's takes about 2 KiB.
+const MAX_HELLO_LEN: usize = 32 * 1024;
 
-/// The most that a record of TLS holds (RFC 8446, section 5.1).
-const RECORD: usize = 16 * 1024;
+/// Maximum payload of a TLS record (RFC 8446, section 5.1).
+const MAX_RECORD_LEN: usize = 16 * 1024;
 
-/// What a session asks while its fiber is suspended: the configuration for this client.
-pub(super) struct Question {
+/// A session's request for its configuration. Its fiber is suspended until the reply.
+pub(super) struct ConfigRequest {
     pub(super) accepted: Accepted,
-    /// The ClientHello as it would come over TCP.
+    /// The ClientHello wrapped in TLS records, as it would arrive over TCP.
     pub(super) records: Vec<u8>,
-    pub(super) answer: oneshot::Sender<Result<Arc<ServerConfig>, AlertDescription>>,
+    pub(super) reply: oneshot::Sender<Result<Arc<ServerConfig>, AlertDescription>>,
 }
 
-/// What a finished handshake tells.
-pub(super) struct Facts {
+/// The results of a finished handshake.
+pub(super) struct HandshakeData {
     pub(super) handshake: Handshake,
     pub(super) certificates: Option<Vec<CertificateDer<'static>>>,
 }
 
-/// Starts the session of one connection, and keeps why that has failed.
-pub(super) struct Starter {
-    /// For the keys that follow from a connection's first id, which are the same for all sites.
+/// Starts the session of one connection, and stores its TLS error.
+pub(super) struct SessionFactory {
+    /// Derives the Initial keys from the connection ID. They don't depend on the site.
     initial: Arc<QuicServerConfig>,
-    asks: Mutex<Option<oneshot::Sender<Question>>>,
+    requests: Mutex<Option<oneshot::Sender<ConfigRequest>>>,
     failure: Mutex<Option<rustls::Error>>,
 }
 
-impl Starter {
-    pub(super) fn new(initial: Arc<QuicServerConfig>) -> (Arc<Self>, oneshot::Receiver<Question>) {
-        let (asks, question) = oneshot::channel();
+impl SessionFactory {
+    pub(super) fn new(
+        initial: Arc<QuicServerConfig>,
+    ) -> (Arc<Self>, oneshot::Receiver<ConfigRequest>) {
+        let (requests, request) = oneshot::channel();
         (
-            Arc::new(Self { initial, asks: Mutex::new(Some(asks)), failure: Mutex::default() }),
-            question,
+            Arc::new(Self {
+                initial,
+                requests: Mutex::new(Some(requests)),
+                failure: Mutex::default(),
+            }),
+            request,
         )
     }
 
@@ -59,18 +65,18 @@ impl Starter {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Keeps the error, and returns what the client is told of it.
+    /// Stores the error, and returns the transport error for the client.
     fn fail(&self, error: rustls::Error, alert: AlertDescription) -> TransportError {
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
-        told(alert)
+        alert_error(alert)
     }
 }
 
-fn told(alert: AlertDescription) -> TransportError {
+fn alert_error(alert: AlertDescription) -> TransportError {
     TransportErrorCode::crypto(alert.into()).into()
 }
 
-impl crypto::ServerConfig for Starter {
+impl crypto::ServerConfig for SessionFactory {
     fn initial_keys(&self, version: u32, id: &ConnectionId) -> Result<Keys, UnsupportedVersion> {
         self.initial.initial_keys(version, id)
     }
@@ -82,59 +88,65 @@ impl crypto::ServerConfig for Starter {
     fn start_session(
         self: Arc<Self>,
         _: u32,
-        ours: &TransportParameters,
+        local: &TransportParameters,
     ) -> Box<dyn crypto::Session> {
         let mut parameters = Vec::new();
-        ours.write(&mut parameters);
-        Box::new(Session { starter: self, parameters, hello: Vec::new(), tls: None, next: None })
+        local.write(&mut parameters);
+        Box::new(Session {
+            factory: self,
+            parameters,
+            hello: Vec::new(),
+            tls: None,
+            next_secrets: None,
+        })
     }
 }
 
 struct Session {
-    starter: Arc<Starter>,
-    /// The proxy's transport parameters and the ClientHello so far, until there is `tls`.
+    factory: Arc<SessionFactory>,
+    /// The proxy's transport parameters and the partial ClientHello, until `tls` is created.
     parameters: Vec<u8>,
     hello: Vec<u8>,
     tls: Option<ServerConnection>,
-    next: Option<Secrets>,
+    next_secrets: Option<Secrets>,
 }
 
 impl Session {
     /// Returns the configuration for the ClientHello, once that is complete.
     fn configuration(&mut self) -> Result<Option<Arc<ServerConfig>>, TransportError> {
-        let malformed = |error| self.starter.fail(error, AlertDescription::DecodeError);
+        let malformed = |error| self.factory.fail(error, AlertDescription::DecodeError);
         let [_, a, b, c, ref content @ ..] = self.hello[..] else { return Ok(None) };
         let length = u32::from_be_bytes([0, a, b, c]) as usize;
-        if length > LONGEST_HELLO {
+        if length > MAX_HELLO_LEN {
             return Err(malformed(InvalidMessage::HandshakePayloadTooLarge.into()));
         }
         if content.len() < length {
             return Ok(None);
         }
-        // rustls shows a ClientHello only if it comes in records.
+        // rustls's `Acceptor` parses a ClientHello only from TLS records.
         let mut records = Vec::with_capacity(length + 16);
-        for part in self.hello[..4 + length].chunks(RECORD) {
+        for part in self.hello[..4 + length].chunks(MAX_RECORD_LEN) {
             records.extend([22, 3, 1]);
             records.extend((part.len() as u16).to_be_bytes());
             records.extend_from_slice(part);
         }
-        let accepted = accepted(&records).map_err(malformed)?;
-        let (answer, answered) = oneshot::channel();
-        let asks = self.starter.asks.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(asks) = asks {
-            // If nobody listens, `answered` says so.
-            let _ = asks.send(Question { accepted, records, answer });
+        let accepted = parse_hello(&records).map_err(malformed)?;
+        let (reply, response) = oneshot::channel();
+        let requests = self.factory.requests.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(requests) = requests {
+            // If the receiver is gone, waiting on `response` fails.
+            let _ = requests.send(ConfigRequest { accepted, records, reply });
         } else {
-            drop(answer);
+            drop(reply);
         }
-        match handshake_fiber::wait(answered) {
-            Ok(Ok(answer)) => answer.map(Some).map_err(told),
-            _ => Err(told(AlertDescription::InternalError)),
+        match handshake_fiber::wait(response) {
+            Ok(Ok(reply)) => reply.map(Some).map_err(alert_error),
+            _ => Err(alert_error(AlertDescription::InternalError)),
         }
     }
 }
 
-fn accepted(mut records: &[u8]) -> Result<Accepted, rustls::Error> {
+fn parse_hello(mut records: &[u8]) -> Result<Accepted, rustls::Error> {
     let mut acceptor = Acceptor::default();
     while acceptor.read_tls(&mut records).is_ok_and(|read| read > 0) {
         if let Some(accepted) = acceptor.accept().map_err(|(error, _)| error)? {
@@ -154,25 +166,26 @@ impl crypto::Session for Session {
                 let Some(config) = self.configuration()? else { return Ok(false) };
                 let parameters = std::mem::take(&mut self.parameters);
                 let tls = ServerConnection::new(config, Version::V1, parameters)
-                    .map_err(|error| self.starter.fail(error, AlertDescription::InternalError))?;
+                    .map_err(|error| self.factory.fail(error, AlertDescription::InternalError))?;
                 hello = std::mem::take(&mut self.hello);
                 (self.tls.insert(tls), &hello[..])
             }
         };
         tls.read_hs(bytes).map(|()| false).map_err(|error| {
-            self.starter.fail(error, tls.alert().unwrap_or(AlertDescription::InternalError))
+            self.factory.fail(error, tls.alert().unwrap_or(AlertDescription::InternalError))
         })
     }
 
-    fn write_handshake(&mut self, to: &mut Vec<u8>) -> Option<Keys> {
-        let keys = match self.tls.as_mut()?.write_hs(to)? {
+    fn write_handshake(&mut self, buf: &mut Vec<u8>) -> Option<Keys> {
+        let keys = match self.tls.as_mut()?.write_hs(buf)? {
             KeyChange::Handshake { keys } => keys,
             KeyChange::OneRtt { keys, next } => {
-                self.next = Some(next);
+                self.next_secrets = Some(next);
                 keys
             }
         };
-        let (local, remote) = (keys.local, keys.remote);
+        let local = keys.local;
+        let remote = keys.remote;
         Some(Keys {
             header: KeyPair { local: Box::new(local.header), remote: Box::new(remote.header) },
             packet: KeyPair { local: Box::new(local.packet), remote: Box::new(remote.packet) },
@@ -180,12 +193,12 @@ impl crypto::Session for Session {
     }
 
     fn next_1rtt_keys(&mut self) -> Option<KeyPair<Box<dyn PacketKey>>> {
-        let keys = self.next.as_mut()?.next_packet_keys();
+        let keys = self.next_secrets.as_mut()?.next_packet_keys();
         Some(KeyPair { local: Box::new(keys.local), remote: Box::new(keys.remote) })
     }
 
     fn initial_keys(&self, id: &ConnectionId, _: Side) -> Keys {
-        crypto::ServerConfig::initial_keys(&*self.starter, 1, id)
+        crypto::ServerConfig::initial_keys(&*self.factory, 1, id)
             .expect("quinn-proto has version 1")
     }
 
@@ -194,8 +207,8 @@ impl crypto::Session for Session {
     }
 
     fn transport_parameters(&self) -> Result<Option<TransportParameters>, TransportError> {
-        let theirs = self.tls.as_ref().and_then(|tls| tls.quic_transport_parameters());
-        Ok(theirs
+        let remote = self.tls.as_ref().and_then(|tls| tls.quic_transport_parameters());
+        Ok(remote
             .map(|mut bytes| TransportParameters::read(Side::Server, &mut bytes))
             .transpose()?)
     }
@@ -203,7 +216,7 @@ impl crypto::Session for Session {
     fn handshake_data(&self) -> Option<Box<dyn Any>> {
         let tls = self.tls.as_ref()?;
         let certificates = tls.peer_certificates().map(<[_]>::to_vec);
-        Some(Box::new(Facts { handshake: facts(tls, None), certificates }))
+        Some(Box::new(HandshakeData { handshake: handshake_details(tls, None), certificates }))
     }
 
     fn peer_identity(&self) -> Option<Box<dyn Any>> {
