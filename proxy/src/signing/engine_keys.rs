@@ -157,6 +157,7 @@ impl EngineSigningKey {
     /// # Errors
     ///
     /// As [`Client::call`](keycore_client::blocking::Client::call).
+    #[deprecated(note = "use `SigningKey::choose_scheme`; its signer blocks outside of a worker")]
     pub fn sign_blocking(
         &self,
         scheme: keycore_wire::SignatureScheme,
