@@ -114,8 +114,14 @@ impl<'a> RemoteKey<'a> {
     }
 
     /// Whether the key is for TLS clients (usage `tls-client`).
-    pub fn is_of_a_client(&self) -> bool {
+    pub fn is_tls_client(&self) -> bool {
         self.info.attributes.has(Attribute::TlsClient)
+    }
+
+    /// The former name of [`Self::is_tls_client`].
+    #[deprecated(note = "renamed to `is_tls_client`")]
+    pub fn is_of_a_client(&self) -> bool {
+        self.is_tls_client()
     }
 
     /// Checks that the engine signs certificates with this key.

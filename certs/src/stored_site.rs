@@ -60,8 +60,14 @@ impl Renewal {
     pub const WEEK: u64 = 7 * 24 * 3600;
 
     /// The id of all sites that are due in the week with this number.
-    pub fn of_week(week: u64) -> GivenId {
+    pub fn week_id(week: u64) -> GivenId {
         format!("site-due:{week}").into_bytes().try_into().unwrap_or_default()
+    }
+
+    /// The former name of [`Self::week_id`].
+    #[deprecated(note = "renamed to `week_id`")]
+    pub fn of_week(week: u64) -> GivenId {
+        Self::week_id(week)
     }
 }
 
@@ -92,7 +98,7 @@ impl StoredSite {
     }
 
     /// Parses an object; `None` if it is not a valid site.
-    pub fn of(content: &ObjectContent) -> Option<Self> {
+    pub fn from_content(content: &ObjectContent) -> Option<Self> {
         let name = Self::name_in(&content.label)?.parse().ok()?;
         let mut chain = Vec::new();
         let mut rest = &content.value[..];
@@ -117,6 +123,12 @@ impl StoredSite {
         Some(Self { name, chain, renewal })
     }
 
+    /// The former name of [`Self::from_content`].
+    #[deprecated(note = "renamed to `from_content`")]
+    pub fn of(content: &ObjectContent) -> Option<Self> {
+        Self::from_content(content)
+    }
+
     /// Encodes the site as an object.
     ///
     /// # Errors
@@ -136,7 +148,7 @@ impl StoredSite {
         let week = self.renewal.as_ref().map(|renewal| renewal.due / Renewal::WEEK);
         let content = ObjectContent {
             class: ObjectClass::Data,
-            id: week.map(Renewal::of_week).unwrap_or_default(),
+            id: week.map(Renewal::week_id).unwrap_or_default(),
             label: Self::label(self.name.as_str()).ok_or(SiteTooLarge::Name)?,
             value: self.chain.concat(),
             attributes: attributes.filter_map(attribute).collect(),
@@ -196,12 +208,15 @@ mod tests {
             let content = site.content().unwrap();
             assert_eq!(content.label.as_str(), "site:a.example");
             assert_eq!(content.id.as_bytes(), id.as_bytes());
-            assert_eq!(StoredSite::of(&content).as_ref(), Some(site));
+            assert_eq!(StoredSite::from_content(&content).as_ref(), Some(site));
         }
         let mut truncated = given.content().unwrap();
         truncated.value.pop();
         assert_eq!(
-            (StoredSite::of(&truncated), StoredSite::of(&StoredSite::removal())),
+            (
+                StoredSite::from_content(&truncated),
+                StoredSite::from_content(&StoredSite::removal())
+            ),
             (None, None)
         );
         let long = StoredSite { chain: vec![given.chain[0].clone(); 100], ..given };

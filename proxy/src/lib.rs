@@ -63,9 +63,11 @@ pub use process::proxy::{Proxy, ProxyBuilder, RunError};
 pub use process::reload::Reloader;
 pub use shutdown::{Shutdown, ShutdownHandle};
 pub use signing::engine_keys::{EngineKeys, EngineSigningKey, SettingsError};
+#[allow(deprecated, reason = "a released name")]
+pub use signing::keys::Asked;
 pub use signing::keys::{
-    Asked, KeyError, KeyFate, KeySource, LoginState, SignerStatus, SigningCounts, TicketSecret,
-    TicketSecretError,
+    KeyError, KeyFate, KeySource, LoginState, SignerStatus, SigningCounts, TicketFuture,
+    TicketSecret, TicketSecretError,
 };
 pub use signing::{CertificateKeys, End, ProofError, SharedObjects};
 pub use sites::policy::TlsPolicy;

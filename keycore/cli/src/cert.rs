@@ -119,7 +119,7 @@ fn csr(
     subject: &Subject,
 ) -> Result<String, CliError> {
     let usage = |problem: &str| Err(CliError::Usage(problem.to_owned()));
-    match (key.is_of_a_client(), names.is_empty()) {
+    match (key.is_tls_client(), names.is_empty()) {
         (true, false) => usage(
             "this is the key of a TLS client, which has no --dns and no --ip: identify it with \
              --cn",

@@ -200,7 +200,7 @@ fn site_objects(engine: &UserClient, name: &DnsName) -> Result<Vec<ObjectInfo>, 
 }
 
 fn first_site(objects: &[ObjectInfo]) -> Option<StoredSite> {
-    objects.iter().find_map(|object| StoredSite::of(&object.content))
+    objects.iter().find_map(|object| StoredSite::from_content(&object.content))
 }
 
 fn only_site(objects: &[ObjectInfo]) -> Result<StoredSite, CliError> {
@@ -286,7 +286,8 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
                 duplicates.insert(name.to_owned());
             }
         }
-        let sites = page.objects.iter().filter_map(|object| StoredSite::of(&object.content));
+        let sites =
+            page.objects.iter().filter_map(|object| StoredSite::from_content(&object.content));
         entries.extend(sites.map(|site| (row(&site), view(&site))));
     })?;
     entries.sort_by(|a, b| a.0.cmp(&b.0));

@@ -28,8 +28,8 @@ use certificate_keys::EngineCertificateKeys;
 use engines::{Engines, Location};
 
 use crate::signing::keys::{
-    Asked, KeyError, KeyFate, KeySource, LoginState, SignerStatus, SigningCounts, TicketSecret,
-    spki_sha256,
+    KeyError, KeyFate, KeySource, LoginState, SignerStatus, SigningCounts, TicketFuture,
+    TicketSecret, spki_sha256,
 };
 use crate::signing::upstream_handshake::current_server;
 use crate::signing::{CertificateKeys, End, ProofError, SharedObjects, in_progress};
@@ -88,11 +88,11 @@ impl KeySource for EngineKeys {
         Engines::stop_worker();
     }
 
-    fn ticket_secret(&self, period: u64, make: bool) -> Asked<'_, Option<TicketSecret>> {
+    fn ticket_secret(&self, period: u64, make: bool) -> TicketFuture<'_, Option<TicketSecret>> {
         Box::pin(async move { tickets::secret(&Engines::pool()?, period, make).await })
     }
 
-    fn forget_ticket_secret(&self, period: u64) -> Asked<'_, ()> {
+    fn forget_ticket_secret(&self, period: u64) -> TicketFuture<'_, ()> {
         Box::pin(async move { tickets::forget(&Engines::pool()?, period).await })
     }
 

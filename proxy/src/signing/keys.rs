@@ -43,12 +43,12 @@ pub trait KeySource: Send + Sync {
     /// Returns the secret of the session tickets of a period, which is the same for all proxies
     /// with these keys. `None` if there is none yet and `make` is false. Called on a worker's
     /// thread, inside its `LocalSet`, after [`KeySource::start_worker`].
-    fn ticket_secret(&self, _period: u64, _make: bool) -> Asked<'_, Option<TicketSecret>> {
+    fn ticket_secret(&self, _period: u64, _make: bool) -> TicketFuture<'_, Option<TicketSecret>> {
         Box::pin(std::future::ready(Err(TicketSecretError::NotOffered)))
     }
 
     /// Destroys the secret of a period for all proxies. Called like [`KeySource::ticket_secret`].
-    fn forget_ticket_secret(&self, _period: u64) -> Asked<'_, ()> {
+    fn forget_ticket_secret(&self, _period: u64) -> TicketFuture<'_, ()> {
         Box::pin(std::future::ready(Err(TicketSecretError::NotOffered)))
     }
 
@@ -167,7 +167,11 @@ pub struct LoginState {
 }
 
 /// The future of a ticket secret request, which runs on a worker thread.
-pub type Asked<'a, T> = Pin<Box<dyn Future<Output = Result<T, TicketSecretError>> + 'a>>;
+pub type TicketFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, TicketSecretError>> + 'a>>;
+
+/// The former name of [`TicketFuture`].
+#[deprecated(note = "renamed to `TicketFuture`")]
+pub type Asked<'a, T> = TicketFuture<'a, T>;
 
 /// The secret that session tickets are encrypted with; wiped when dropped.
 pub type TicketSecret = Zeroizing<[u8; 32]>;

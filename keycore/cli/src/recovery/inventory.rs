@@ -218,7 +218,7 @@ impl Inventory<'_> {
         if !has_unique_label {
             finding.details.push("another object has the same label".to_owned());
         }
-        let Some(site) = StoredSite::of(content) else { return finding };
+        let Some(site) = StoredSite::from_content(content) else { return finding };
         // `site remove` takes effect on the proxies immediately, but it selects objects by label.
         let name = site.name.as_str();
         if has_unique_label && StoredSite::label(name).as_ref() == Some(&content.label) {

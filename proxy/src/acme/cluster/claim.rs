@@ -50,7 +50,7 @@ impl Claim {
 
     /// The site's certificates, and the state of their renewal.
     pub(in crate::acme) fn read(&self) -> Option<(Vec<Vec<u8>>, Renewal)> {
-        let site = StoredSite::of(&self.written().content)?;
+        let site = StoredSite::from_content(&self.written().content)?;
         Some((site.chain, site.renewal?))
     }
 
@@ -60,7 +60,7 @@ impl Claim {
         change: impl FnOnce(&mut Vec<Vec<u8>>, &mut Renewal),
     ) -> Result<(), AcmeError> {
         let mut written = self.written();
-        let mut site = StoredSite::of(&written.content).ok_or(AcmeError::ClaimLost)?;
+        let mut site = StoredSite::from_content(&written.content).ok_or(AcmeError::ClaimLost)?;
         change(&mut site.chain, site.renewal.as_mut().ok_or(AcmeError::ClaimLost)?);
         *written = self
             .objects

@@ -38,7 +38,7 @@ impl DueSites {
         let this_week = now / Renewal::WEEK;
         let mut record = |object: &ObjectInfo| {
             if let Some(StoredSite { name, renewal: Some(renewal), .. }) =
-                StoredSite::of(&object.content)
+                StoredSite::from_content(&object.content)
                 && renewal.due / Renewal::WEEK <= this_week
                 && hosts.iter().any(|host| includes(host, name.as_str()))
             {
@@ -53,7 +53,7 @@ impl DueSites {
         let oldest = this_week.saturating_sub(LOOKBACK_WEEKS);
         let first = listed.map_or(oldest, |week| oldest.max(week + 1));
         for week in listed.is_none().then_some(0).into_iter().chain(first..=this_week) {
-            objects.each_page(&ObjectsWanted::WithId(Renewal::of_week(week)), &mut |page| {
+            objects.each_page(&ObjectsWanted::WithId(Renewal::week_id(week)), &mut |page| {
                 *total = page.total;
                 page.objects.iter().for_each(&mut record);
             })?;

@@ -118,8 +118,12 @@ async fn load(
     previous: Option<Arc<LoadedCertificate>>,
 ) -> LookupResult<Arc<LoadedCertificate>> {
     let damaged = || unusable(format_args!("the object {} is not a site", content.label));
-    let certificates: Vec<_> =
-        StoredSite::of(content).ok_or_else(damaged)?.chain.into_iter().map(Into::into).collect();
+    let certificates: Vec<_> = StoredSite::from_content(content)
+        .ok_or_else(damaged)?
+        .chain
+        .into_iter()
+        .map(Into::into)
+        .collect();
     if certificates.is_empty() {
         return Ok(None);
     }

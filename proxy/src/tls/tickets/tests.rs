@@ -103,7 +103,7 @@ impl KeySource for Source {
         &self,
         period: u64,
         make: bool,
-    ) -> crate::signing::keys::Asked<'_, Option<TicketSecret>> {
+    ) -> crate::signing::keys::TicketFuture<'_, Option<TicketSecret>> {
         Box::pin(std::future::ready((self.0)(period, make)))
     }
 }
