@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use hsm_proxy::{Config, LogSettings};
 
-use super::support::{Client, Running, Signing, config, request};
-use super::upstream::{Answer, Upstream};
+use super::support::{Client, Signing, TestProxy, config, request};
+use super::upstream::{Behavior, Upstream};
 
 const A: &str = "a.example";
 
@@ -29,22 +29,22 @@ fn logging(to: &std::path::Path, query: bool) -> Config {
 }
 
 #[test]
-fn requests_are_written_down_without_their_secrets_and_a_reload_changes_how() {
+fn requests_are_logged_without_secrets_and_reload_applies_settings() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second] = ["first.log", "second.log"].map(|name| directory.path().join(name));
-    let proxy = Running::start(logging(&first, false), Signing::AtOnce);
+    let proxy = TestProxy::start(logging(&first, false), Signing::Immediate);
     let client = Client::new(&proxy);
-    let secretive = "Host: a.example\r\nAuthorization: Bearer hush\r\nCookie: id=hush\r\n\
+    let secret_headers = "Host: a.example\r\nAuthorization: Bearer hush\r\nCookie: id=hush\r\n\
                      Referer: https://b.example/?hush";
-    let ask = |target: &str| {
+    let send = |target: &str| {
         let mut connection = client.connect(A).unwrap();
         request(
             &mut connection,
-            &format!("GET {target} HTTP/1.1\r\n{secretive}\r\nConnection: close\r\n\r\n"),
+            &format!("GET {target} HTTP/1.1\r\n{secret_headers}\r\nConnection: close\r\n\r\n"),
         )
     };
-    assert!(ask("/page?token=hush").starts_with("HTTP/1.1 200"));
-    assert!(ask("/\"<script>").contains("HTTP/1.1 "));
+    assert!(send("/page?token=hush").starts_with("HTTP/1.1 200"));
+    assert!(send("/\"<script>").contains("HTTP/1.1 "));
     let written = lines(&first, 1);
     assert!(
         written[0].contains("\"site\":\"a.example\",\"method\":\"GET\",\"target\":\"/page\""),
@@ -63,21 +63,22 @@ fn requests_are_written_down_without_their_secrets_and_a_reload_changes_how() {
     let mut config = proxy.config();
     config.log = logging(&second, true).log;
     proxy.reload(&config).unwrap();
-    ask("/page?wanted");
+    send("/page?wanted");
     assert!(lines(&second, 1)[0].contains("\"target\":\"/page?wanted\""));
     proxy.wait_for_metric("hsm_proxy_access_log_lines_total{result=\"dropped\"} 0\n");
     proxy.wait_for_metric("hsm_proxy_requests_total{site=\"a.example\",status=\"2xx\"} ");
 }
 
 #[test]
-fn a_response_that_breaks_off_is_told_from_a_whole_one() {
+fn truncated_response_is_marked_in_the_log() {
     let directory = tempfile::tempdir().unwrap();
-    for (answer, reason) in [(Answer::Part, "closed"), (Answer::Pause, "stalled")] {
-        let (log, upstream) = (directory.path().join(reason), Upstream::start(answer));
+    for (answer, reason) in [(Behavior::Truncated, "closed"), (Behavior::Stalled, "stalled")] {
+        let log = directory.path().join(reason);
+        let upstream = Upstream::start(answer);
         let mut config = logging(&log, false);
         config.sites[0].to = upstream.url().parse().unwrap();
         config.timeouts.stall = Duration::from_millis(100);
-        let proxy = Running::start(config, Signing::AtOnce);
+        let proxy = TestProxy::start(config, Signing::Immediate);
         let mut connection = Client::new(&proxy).connect(A).unwrap();
         connection.stream().write_all(b"GET /a HTTP/1.1\r\nHost: a.example\r\n\r\n").unwrap();
         let mut answer = Vec::new();

@@ -5,22 +5,22 @@ use std::time::Duration;
 
 use rustls::HandshakeKind;
 
-use crate::support::{Client, Running, Signing, config, get};
+use crate::support::{Client, Signing, TestProxy, config, get};
 
 /// One worker, and a key that does not sign. Its site may have two signatures in progress and three
 /// waiting handshakes; one signature is reserved for other sites.
-fn flooded() -> Running {
+fn flooded() -> TestProxy {
     let mut config = config(&[&["slow.example", "also-slow.example"], &["a.example"]]);
     config.proxy.workers = 1;
     config.limits.signatures = 3;
     config.limits.signatures_per_site = 2;
     config.limits.signature_queue = 3;
     config.timeouts.handshake = Duration::from_secs(60);
-    Running::start(config, Signing::WhenReleased { site: "slow.example" })
+    TestProxy::start(config, Signing::WhenReleased { site: "slow.example" })
 }
 
 #[test]
-fn a_flood_at_one_site_is_bounded_and_another_site_does_not_notice() {
+fn flood_at_one_site_is_bounded_and_does_not_affect_others() {
     let proxy = flooded();
     let waiting: Vec<_> = (0..5).map(|_| proxy.connect_in_background("slow.example")).collect();
     proxy.wait_for_signatures(2);
@@ -28,7 +28,7 @@ fn a_flood_at_one_site_is_bounded_and_another_site_does_not_notice() {
 
     for _ in 0..20 {
         // The proxy sends an unencrypted alert first, because there was no key exchange.
-        let answer = Client::new(&proxy).hello_and_listen("also-slow.example");
+        let answer = Client::new(&proxy).hello_and_read("also-slow.example");
         assert_eq!(answer, [21, 3, 3, 0, 2, 2, 80]);
         let mut connection = Client::new(&proxy).connect("a.example").unwrap();
         assert!(get(&mut connection, "a.example").starts_with("HTTP/1.1 200"));
@@ -41,7 +41,7 @@ fn a_flood_at_one_site_is_bounded_and_another_site_does_not_notice() {
     ] {
         assert!(metrics.contains(line), "{line}{metrics}");
     }
-    assert_eq!(proxy.signatures(), 2 + 20, "nobody was signed for who had no place");
+    assert_eq!(proxy.signatures(), 2 + 20, "refused clients cost no signature");
 
     proxy.release();
     for client in waiting {
@@ -52,14 +52,14 @@ fn a_flood_at_one_site_is_bounded_and_another_site_does_not_notice() {
 }
 
 #[test]
-fn who_has_a_ticket_does_not_wait() {
+fn resumption_bypasses_the_queue() {
     let mut config = config(&[&["slow.example"], &["a.example"], &["b.example"]]);
     config.proxy.workers = 1;
     config.limits.signatures = 1;
     config.limits.signatures_per_site = 1;
     config.limits.signature_queue = 1;
     config.timeouts.handshake = Duration::from_secs(60);
-    let proxy = Running::start(config, Signing::WhenReleased { site: "slow.example" });
+    let proxy = TestProxy::start(config, Signing::WhenReleased { site: "slow.example" });
     let clients: Vec<_> = [&rustls::version::TLS13, &rustls::version::TLS12]
         .map(|version| {
             let client = Client::new(&proxy).versions(&[version]);
@@ -87,40 +87,41 @@ fn who_has_a_ticket_does_not_wait() {
 }
 
 #[test]
-fn a_client_that_must_choose_another_group_holds_no_place_meanwhile() {
+fn slot_is_released_during_a_hello_retry_request() {
     let mut config = config(&[&["a.example"]]);
     config.proxy.workers = 1;
     config.limits.signatures = 1;
     config.limits.signatures_per_site = 1;
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     // The proxy requests another key share, and this client does not answer.
-    let mut stuck = Client::new(&proxy).guessing_a_wrong_group().hello("a.example");
-    let mut asked = [0; 1];
-    stuck.read_exact(&mut asked).unwrap();
-    assert_eq!(asked, [22], "a HelloRetryRequest");
+    let mut stuck = Client::new(&proxy).with_unsupported_key_share().hello("a.example");
+    let mut record_type = [0; 1];
+    stuck.read_exact(&mut record_type).unwrap();
+    assert_eq!(record_type, [22], "a HelloRetryRequest");
     let mut connection = Client::new(&proxy).connect("a.example").unwrap();
     assert!(get(&mut connection, "a.example").starts_with("HTTP/1.1 200"));
     drop(stuck);
-    let mut connection = Client::new(&proxy).guessing_a_wrong_group().connect("a.example").unwrap();
+    let mut connection =
+        Client::new(&proxy).with_unsupported_key_share().connect("a.example").unwrap();
     assert!(get(&mut connection, "a.example").starts_with("HTTP/1.1 200"));
 }
 
 /// One worker that allows one signature at once, and a key that does not sign.
-fn with_one_place(queue: usize) -> Running {
+fn with_one_slot(queue: usize) -> TestProxy {
     let mut config = config(&[&["slow.example"], &["a.example"], &["b.example"]]);
     config.proxy.workers = 1;
     config.limits.signatures = 1;
     config.limits.signatures_per_site = 1;
     config.limits.signature_queue = queue;
     config.timeouts.handshake = Duration::from_secs(60);
-    Running::start(config, Signing::WhenReleased { site: "slow.example" })
+    TestProxy::start(config, Signing::WhenReleased { site: "slow.example" })
 }
 
 #[test]
-fn a_ticket_of_another_site_leads_past_nobody() {
+fn ticket_of_another_site_does_not_bypass_the_queue() {
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
-        let proxy = with_one_place(5);
-        let client = Client::new(&proxy).versions(&[version]).mixing_up_names();
+        let proxy = with_one_slot(5);
+        let client = Client::new(&proxy).versions(&[version]).sharing_tickets_between_names();
         get(&mut client.connect("a.example").unwrap(), "a.example"); // brings the ticket
         let slow = proxy.connect_in_background("slow.example");
         proxy.wait_for_signatures(2);
@@ -133,10 +134,10 @@ fn a_ticket_of_another_site_leads_past_nobody() {
 }
 
 #[test]
-fn who_is_refused_after_a_hello_retry_request_is_told_so() {
-    let proxy = with_one_place(0);
+fn refusal_after_a_hello_retry_request_sends_an_alert() {
+    let proxy = with_one_slot(0);
     let (mut tls, mut stream) =
-        Client::new(&proxy).guessing_a_wrong_group().before_its_second_flight("a.example");
+        Client::new(&proxy).with_unsupported_key_share().until_second_flight("a.example");
     let slow = proxy.connect_in_background("slow.example");
     proxy.wait_for_signatures(1);
     while tls.wants_write() {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use hsm_proxy::{CertificateSource, Config};
 
-use crate::support::{Client, Running, Signing, config, get};
+use crate::support::{Client, Signing, TestProxy, config, get};
 
 /// The first site makes the keys. The second site has its certificates in a directory.
 fn with_directory(hosts: &[&str], directory: &Path) -> Config {
@@ -17,11 +17,11 @@ fn with_directory(hosts: &[&str], directory: &Path) -> Config {
 #[test]
 fn each_name_has_the_certificate_of_its_file() {
     let directory = tempfile::tempdir().unwrap();
-    let proxy = Running::start(with_directory(&["*"], directory.path()), Signing::AtOnce);
+    let proxy = TestProxy::start(with_directory(&["*"], directory.path()), Signing::Immediate);
     let write = |file: &str, host: &str| {
-        let made = proxy.other_certificate("a.example", host);
-        std::fs::write(directory.path().join(file), made.pem()).unwrap();
-        made.der().to_vec()
+        let certificate = proxy.other_certificate("a.example", host);
+        std::fs::write(directory.path().join(file), certificate.pem()).unwrap();
+        certificate.der().to_vec()
     };
     let own = write("www.example.org.pem", "www.example.org");
     let wildcard = write("_.example.net.pem", "*.example.net");
@@ -39,7 +39,7 @@ fn each_name_has_the_certificate_of_its_file() {
         }
     }
     let named = Client::new(&proxy).connect("a.example").unwrap();
-    assert_eq!(named.certificate(), proxy.certificate("a.example"), "sites with a name go before");
+    assert_eq!(named.certificate(), proxy.certificate("a.example"), "named sites take precedence");
 
     // This covers the certificates that clients have asked for.
     proxy.wait_for_metric("hsm_proxy_certificate_expiry_timestamp_seconds{site=\"*\"} ");
@@ -55,12 +55,12 @@ fn each_name_has_the_certificate_of_its_file() {
 }
 
 #[test]
-fn a_connection_serves_the_name_of_its_handshake_only_and_resumes_for_it() {
+fn connection_serves_only_its_sni_name_and_resumes() {
     let directory = tempfile::tempdir().unwrap();
     let proxy =
-        Running::start(with_directory(&["*.example.net"], directory.path()), Signing::AtOnce);
-    let made = proxy.other_certificate("a.example", "*.example.net");
-    std::fs::write(directory.path().join("_.example.net.pem"), made.pem()).unwrap();
+        TestProxy::start(with_directory(&["*.example.net"], directory.path()), Signing::Immediate);
+    let certificate = proxy.other_certificate("a.example", "*.example.net");
+    std::fs::write(directory.path().join("_.example.net.pem"), certificate.pem()).unwrap();
     let client = Client::new(&proxy);
     let mut connection = client.connect("x.example.net").unwrap();
     let response = get(&mut connection, "y.example.net");
@@ -77,9 +77,9 @@ fn a_connection_serves_the_name_of_its_handshake_only_and_resumes_for_it() {
 }
 
 #[test]
-fn a_directory_that_is_not_there_is_refused_at_the_start() {
+fn missing_directory_fails_at_startup() {
     let config = with_directory(&["*"], Path::new("/nonexistent/certs"));
-    let error = Running::try_start(config, Signing::AtOnce).err().unwrap();
+    let error = TestProxy::try_start(config, Signing::Immediate).err().unwrap();
     assert!(error.is_configuration());
     let error = error.to_string();
     assert!(error.contains("site *") && error.contains("/nonexistent/certs"), "{error}");

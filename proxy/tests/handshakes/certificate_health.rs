@@ -1,26 +1,26 @@
-//! Certificates that clients could not use. They don't replace a good one, and logs, metrics and
-//! the status page report them.
+//! Unusable certificates don't replace a good one, and are reported in logs, metrics and the status
+//! page.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use hsm_proxy::Config;
 use serde_json::Value;
 
-use super::support::{Client, PATIENCE, Running, Signing, config};
+use super::support::{Client, Signing, TEST_TIMEOUT, TestProxy, config};
 
 const A: &str = "a.example";
 const B: &str = "b.example";
 
 const DAY: Duration = Duration::from_hours(24);
 
-fn json(proxy: &Running, path: &str) -> (bool, Value) {
+fn json(proxy: &TestProxy, path: &str) -> (bool, Value) {
     let response = proxy.admin(path);
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head.starts_with("HTTP/1.1 200"), serde_json::from_str(body).unwrap())
 }
 
 /// Whether new clients of the site get the renewed certificate instead of the first one.
-fn is_renewed(proxy: &Running, host: &str) -> bool {
+fn is_renewed(proxy: &TestProxy, host: &str) -> bool {
     let connection = Client::new(proxy).connect(host).unwrap();
     let served = connection.certificate();
     let renewed = served == proxy.certificate(&format!("{host} renewed"));
@@ -28,17 +28,17 @@ fn is_renewed(proxy: &Running, host: &str) -> bool {
     renewed
 }
 
-fn await_renewal(proxy: &Running, host: &str) {
+fn await_renewal(proxy: &TestProxy, host: &str) {
     let start = Instant::now();
     while !is_renewed(proxy, host) {
-        assert!(start.elapsed() < PATIENCE, "{}", proxy.admin("/readyz"));
-        std::thread::sleep(Duration::from_millis(50)); // it comes by itself
+        assert!(start.elapsed() < TEST_TIMEOUT, "{}", proxy.admin("/readyz"));
+        std::thread::sleep(Duration::from_millis(50)); // picked up without a reload
     }
 }
 
 #[test]
-fn a_certificate_whose_key_no_engine_has_is_held_back_until_the_key_comes() {
-    let mut proxy = Running::start(config(&[&[A], &[B]]), Signing::AtOnce);
+fn certificate_is_held_back_until_its_key_is_imported() {
+    let mut proxy = TestProxy::start(config(&[&[A], &[B]]), Signing::Immediate);
     let key = proxy.renew_with(A, SystemTime::now() + 90 * DAY, true);
     proxy.reload(&proxy.config()).unwrap();
     assert!(!is_renewed(&proxy, A));
@@ -59,8 +59,8 @@ fn a_certificate_whose_key_no_engine_has_is_held_back_until_the_key_comes() {
 }
 
 #[test]
-fn a_certificate_that_is_over_replaces_none_that_is_valid() {
-    let mut proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn expired_certificate_does_not_replace_a_valid_one() {
+    let mut proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     proxy.renew_with(A, SystemTime::now() - DAY, false);
     proxy.reload(&proxy.config()).unwrap();
     assert!(!is_renewed(&proxy, A));
@@ -72,8 +72,8 @@ fn a_certificate_that_is_over_replaces_none_that_is_valid() {
 }
 
 #[test]
-fn engines_that_can_not_be_asked_are_asked_later_and_hold_up_no_start() {
-    let mut proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn key_check_is_retried_when_engines_are_unreachable() {
+    let mut proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     proxy.reach_engines(false);
     proxy.renew_with(A, SystemTime::now() + 90 * DAY, false);
     proxy.reload(&proxy.config()).unwrap();
@@ -89,11 +89,11 @@ fn engines_that_can_not_be_asked_are_asked_later_and_hold_up_no_start() {
 }
 
 #[test]
-fn a_site_without_its_key_is_seen_everywhere_and_takes_no_other_out_of_service() {
-    let proxy = Running::start(config(&[&[A], &[B]]), Signing::AtOnce);
+fn missing_key_is_reported_and_affects_only_its_site() {
+    let proxy = TestProxy::start(config(&[&[A], &[B]]), Signing::Immediate);
     proxy.wait_for_metric("hsm_proxy_failing_sites 0\n");
     proxy.lose(&proxy.public_key(A));
-    // A client that rejects the certificate makes the proxy check it at once.
+    // A refused signature makes the proxy check the key at once.
     Client::new(&proxy).connect(A).map(drop).unwrap_err();
     proxy.wait_for_metric("hsm_proxy_failing_sites 1\n");
     let problem = format!("hsm_proxy_site_problem{{site=\"{A}\",problem=\"no-key\"}} 1\n");
@@ -119,8 +119,8 @@ fn a_site_without_its_key_is_seen_everywhere_and_takes_no_other_out_of_service()
 }
 
 #[test]
-fn a_key_that_is_deleted_before_its_certificate_ends_is_the_end_that_counts() {
-    let mut proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn key_deletion_before_expiry_is_reported_as_the_expiry() {
+    let mut proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     let key = proxy.renew_with(A, SystemTime::now() + 90 * DAY, false);
     let until = SystemTime::now() + 30 * DAY;
     proxy.retire(&key, until);
@@ -134,11 +134,11 @@ fn a_key_that_is_deleted_before_its_certificate_ends_is_the_end_that_counts() {
 }
 
 #[test]
-fn a_certificate_that_servers_are_shown_is_looked_after_as_well() {
-    let mut proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn upstream_client_certificate_is_monitored() {
+    let mut proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     let directory = tempfile::tempdir().unwrap();
-    let (shown, site) =
-        (directory.path().join("shown.pem"), proxy.config().sites[0].cert.files()[0].clone());
+    let shown = directory.path().join("shown.pem");
+    let site = proxy.config().sites[0].cert.files()[0].clone();
     std::fs::copy(&site, &shown).unwrap();
     let upstream = format!(
         "[[upstream]]\nname = \"inner\"\nservers = [\"https://127.0.0.1:1\"]\ntls-ca = {site:?}\n\

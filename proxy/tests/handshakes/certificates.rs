@@ -1,6 +1,6 @@
 //! Sites with several certificates.
 
-use crate::support::{Client, Running, Signing, config};
+use crate::support::{Client, Signing, TestProxy, config};
 
 fn with_certificates(kinds: &[&str]) -> hsm_proxy::Config {
     let mut config = config(&[&["a.example"]]);
@@ -11,7 +11,7 @@ fn with_certificates(kinds: &[&str]) -> hsm_proxy::Config {
 
 #[test]
 fn each_client_gets_the_certificate_that_it_can_verify() {
-    let proxy = Running::start(with_certificates(&["rsa", "p256", "p384"]), Signing::AtOnce);
+    let proxy = TestProxy::start(with_certificates(&["rsa", "p256", "p384"]), Signing::Immediate);
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         for (verifying, certificate) in [
             ("", "a.example p256"), // although RSA is named first
@@ -36,7 +36,7 @@ fn each_client_gets_the_certificate_that_it_can_verify() {
 
 #[test]
 fn a_client_that_can_verify_none_gets_the_right_alert() {
-    let proxy = Running::start(with_certificates(&["p256", "p384"]), Signing::AtOnce);
+    let proxy = TestProxy::start(with_certificates(&["p256", "p384"]), Signing::Immediate);
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let client = Client::new(&proxy).versions(&[version]).verifying("RSA");
         let error = client.connect("a.example").err().unwrap().to_string();
@@ -45,9 +45,10 @@ fn a_client_that_can_verify_none_gets_the_right_alert() {
 }
 
 #[test]
-fn a_certificate_that_nobody_would_get_is_refused() {
-    let error =
-        Running::try_start(with_certificates(&["p256", "p256"]), Signing::AtOnce).err().unwrap();
+fn certificate_that_is_never_selected_is_rejected() {
+    let error = TestProxy::try_start(with_certificates(&["p256", "p256"]), Signing::Immediate)
+        .err()
+        .unwrap();
     assert!(error.is_configuration());
     let error = error.to_string();
     assert!(error.contains("site a.example") && error.contains("0-1-p256.pem"), "{error}");

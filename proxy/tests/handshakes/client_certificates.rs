@@ -9,9 +9,9 @@ use hsm_proxy::{ClientAuth, Config};
 use rustls::HandshakeKind;
 use rustls::version::{TLS12, TLS13};
 
-use crate::support::{Client, ClientCa, Running, Signing, config, get};
+use crate::support::{Client, ClientCa, Signing, TestProxy, config, get};
 
-fn demanding(ca: &ClientCa, auth: ClientAuth, revoked: Vec<PathBuf>) -> Config {
+fn with_client_auth(ca: &ClientCa, auth: ClientAuth, revoked: Vec<PathBuf>) -> Config {
     let mut config = config(&[&["a.example"], &["open.example"]]);
     config.sites[0].client_auth = Some(auth);
     config.sites[0].client_ca = Some(ca.file());
@@ -20,20 +20,25 @@ fn demanding(ca: &ClientCa, auth: ClientAuth, revoked: Vec<PathBuf>) -> Config {
 }
 
 #[test]
-fn who_is_required_to_have_a_certificate_has_it_or_is_refused() {
-    let (ca, other) = (ClientCa::new(), ClientCa::new());
-    let proxy = Running::start(demanding(&ca, ClientAuth::Require, Vec::new()), Signing::AtOnce);
+fn required_client_certificate_is_enforced() {
+    let ca = ClientCa::new();
+    let other = ClientCa::new();
+    let proxy = TestProxy::start(
+        with_client_auth(&ca, ClientAuth::Require, Vec::new()),
+        Signing::Immediate,
+    );
     for version in [&TLS13, &TLS12] {
         let client = || Client::new(&proxy).versions(&[version]);
-        let mut connection = client().showing(&ca.issue("alice", 1)).connect("a.example").unwrap();
+        let mut connection =
+            client().with_certificate(&ca.issue("alice", 1)).connect("a.example").unwrap();
         let response = get(&mut connection, "a.example");
         assert!(response.contains("x-client-cert-subject: CN=alice"), "{response}");
         assert!(response.contains("x-client-cert-verified: SUCCESS"), "{response}");
-        for refused in [client(), client().showing(&other.issue("alice", 1))] {
+        for refused in [client(), client().with_certificate(&other.issue("alice", 1))] {
             // In TLS 1.3, the client's part of the handshake is over before the server has seen the
             // client's certificate.
             let refused =
-                refused.connect("a.example").and_then(|mut connection| connection.read_something());
+                refused.connect("a.example").and_then(|mut connection| connection.probe());
             // The client learns the reason.
             let Err(error) = refused else { panic!("{version:?}: a certificate is required") };
             assert!(error.to_string().contains("alert"), "{version:?}: {error}");
@@ -46,7 +51,7 @@ fn who_is_required_to_have_a_certificate_has_it_or_is_refused() {
 }
 
 #[test]
-fn a_certificate_that_is_its_own_authority_is_let_in_by_that_file() {
+fn pinned_self_signed_certificate_is_accepted() {
     let directory = tempfile::tempdir().unwrap();
     let key = Arc::new(rcgen::KeyPair::generate().unwrap());
     let mut parameters = rcgen::CertificateParams::new(Vec::new()).unwrap();
@@ -55,36 +60,42 @@ fn a_certificate_that_is_its_own_authority_is_let_in_by_that_file() {
     let certificate = parameters.self_signed(&*key).unwrap();
     let file = directory.path().join("carol.pem");
     std::fs::write(&file, certificate.pem()).unwrap();
-    let mut settings = demanding(&ClientCa::new(), ClientAuth::Require, Vec::new());
+    let mut settings = with_client_auth(&ClientCa::new(), ClientAuth::Require, Vec::new());
     settings.sites[0].client_ca = Some(file);
-    let proxy = Running::start(settings, Signing::AtOnce);
+    let proxy = TestProxy::start(settings, Signing::Immediate);
     for version in [&TLS13, &TLS12] {
         let client = Client::new(&proxy).versions(&[version]);
         let shown = (certificate.der().clone(), Arc::clone(&key));
-        let mut connection = client.showing(&shown).connect("a.example").unwrap();
+        let mut connection = client.with_certificate(&shown).connect("a.example").unwrap();
         let response = get(&mut connection, "a.example");
         assert!(response.contains("x-client-cert-verified: SUCCESS"), "{version:?}: {response}");
     }
 }
 
 #[test]
-fn who_is_only_asked_may_have_none() {
+fn requested_client_certificate_is_optional() {
     let ca = ClientCa::new();
-    let proxy = Running::start(demanding(&ca, ClientAuth::Request, Vec::new()), Signing::AtOnce);
+    let proxy = TestProxy::start(
+        with_client_auth(&ca, ClientAuth::Request, Vec::new()),
+        Signing::Immediate,
+    );
     let response = get(&mut Client::new(&proxy).connect("a.example").unwrap(), "a.example");
     assert!(response.contains("x-client-cert-verified: NONE"), "{response}");
     let mut connection =
-        Client::new(&proxy).showing(&ca.issue("bob", 2)).connect("a.example").unwrap();
+        Client::new(&proxy).with_certificate(&ca.issue("bob", 2)).connect("a.example").unwrap();
     assert!(get(&mut connection, "a.example").contains("x-client-cert-subject: CN=bob"));
 }
 
 #[test]
 fn a_revoked_certificate_is_refused() {
     let ca = ClientCa::new();
-    let proxy =
-        Running::start(demanding(&ca, ClientAuth::Require, vec![ca.revoke(&[7])]), Signing::AtOnce);
+    let proxy = TestProxy::start(
+        with_client_auth(&ca, ClientAuth::Require, vec![ca.revoke(&[7])]),
+        Signing::Immediate,
+    );
     let connect = |serial| {
-        let client = Client::new(&proxy).showing(&ca.issue("alice", serial)).versions(&[&TLS12]);
+        let client =
+            Client::new(&proxy).with_certificate(&ca.issue("alice", serial)).versions(&[&TLS12]);
         client.connect("a.example").map(drop)
     };
     connect(6).unwrap();
@@ -93,31 +104,36 @@ fn a_revoked_certificate_is_refused() {
 }
 
 #[test]
-fn a_request_gets_past_no_demand_on_the_connection_of_another_site() {
+fn connection_to_another_site_does_not_bypass_client_auth() {
     let ca = ClientCa::new();
-    let proxy = Running::start(demanding(&ca, ClientAuth::Require, Vec::new()), Signing::AtOnce);
+    let proxy = TestProxy::start(
+        with_client_auth(&ca, ClientAuth::Require, Vec::new()),
+        Signing::Immediate,
+    );
     let mut connection = Client::new(&proxy).connect("open.example").unwrap();
     let response = get(&mut connection, "a.example");
     assert!(response.starts_with("HTTP/1.1 421"), "{response}");
 }
 
 #[test]
-fn a_ticket_is_good_only_where_the_same_clients_are_let_in() {
-    let (ca, other) = (ClientCa::new(), ClientCa::new());
-    let configuration = demanding(&ca, ClientAuth::Require, Vec::new());
-    let proxy = Running::start(configuration, Signing::AtOnce);
+fn ticket_is_invalid_after_the_client_policy_changes() {
+    let ca = ClientCa::new();
+    let other = ClientCa::new();
+    let configuration = with_client_auth(&ca, ClientAuth::Require, Vec::new());
+    let proxy = TestProxy::start(configuration, Signing::Immediate);
     for version in [&TLS13, &TLS12] {
         let before = proxy.config();
-        let client = Client::new(&proxy).versions(&[version]).showing(&ca.issue("alice", 1));
+        let client =
+            Client::new(&proxy).versions(&[version]).with_certificate(&ca.issue("alice", 1));
         let resumed = |client: &Client| {
             let mut connection = client.connect("a.example").ok()?;
-            connection.read_something().ok()?; // brings the ticket, or the refusal
+            connection.probe().ok()?; // brings the ticket, or the refusal
             Some(connection.tls().handshake_kind() == Some(HandshakeKind::Resumed))
         };
         assert_eq!(resumed(&client), Some(false));
-        assert_eq!(resumed(&client), Some(true), "who was verified is still known");
-        // The keys are the same, but the authority is another one. So the ticket is not accepted,
-        // and neither is the certificate.
+        assert_eq!(resumed(&client), Some(true), "a verified client resumes");
+        // The ticket keys are the same, but the CA differs. So neither the ticket nor the
+        // certificate is accepted.
         let mut changed = before.clone();
         changed.sites[0].client_ca = Some(other.file());
         proxy.reload(&changed).unwrap();
@@ -140,16 +156,20 @@ fn a_ticket_is_good_only_where_the_same_clients_are_let_in() {
 }
 
 #[test]
-fn a_session_outlives_no_certificate() {
+fn session_does_not_outlive_the_client_certificate() {
     let ca = ClientCa::new();
-    let proxy = Running::start(demanding(&ca, ClientAuth::Require, Vec::new()), Signing::AtOnce);
+    let proxy = TestProxy::start(
+        with_client_auth(&ca, ClientAuth::Require, Vec::new()),
+        Signing::Immediate,
+    );
     for version in [&TLS13, &TLS12] {
         let soon = SystemTime::now() + Duration::from_secs(3);
-        let client =
-            Client::new(&proxy).versions(&[version]).showing(&ca.issue_until("alice", 1, soon));
+        let client = Client::new(&proxy)
+            .versions(&[version])
+            .with_certificate(&ca.issue_until("alice", 1, soon));
         let exchange = |client: &Client| {
             let mut connection = client.connect("a.example").ok()?;
-            connection.read_something().ok()?;
+            connection.probe().ok()?;
             Some(connection.tls().handshake_kind() == Some(HandshakeKind::Resumed))
         };
         assert_eq!(exchange(&client), Some(false));

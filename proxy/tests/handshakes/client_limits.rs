@@ -4,26 +4,29 @@ use std::io::Read;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::support::{Client, Running, Signing, config, get, request};
+use crate::support::{Client, Signing, TestProxy, config, get, request};
 
-fn is_closed_at_once(proxy: &Running) -> bool {
+fn is_closed_at_once(proxy: &TestProxy) -> bool {
     let mut stream = TcpStream::connect(proxy.address()).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     matches!(stream.read(&mut [0; 1]), Ok(0))
 }
 
 #[test]
-fn a_client_has_so_many_connections_and_no_more() {
+fn connections_per_ip_are_limited() {
     let mut config = config(&[&["a.example"]]);
     config.limits.connections_per_ip = 3;
-    let proxy = Running::start(config.clone(), Signing::AtOnce);
+    let proxy = TestProxy::start(config.clone(), Signing::Immediate);
     let client = Client::new(&proxy);
     let mut held: Vec<_> = (0..3).map(|_| client.connect("a.example").unwrap()).collect();
     for _ in 0..5 {
         assert!(is_closed_at_once(&proxy));
     }
     proxy.wait_for_metric("hsm_proxy_refused_connections_total{reason=\"connections-per-ip\"} 5\n");
-    assert!(get(&mut held[0], "a.example").starts_with("HTTP/1.1 200"), "those it has go on");
+    assert!(
+        get(&mut held[0], "a.example").starts_with("HTTP/1.1 200"),
+        "existing connections stay open"
+    );
     held.clear();
     proxy.wait_for_metric("hsm_proxy_connections 0\n");
     held.push(client.connect("a.example").unwrap());
@@ -35,10 +38,10 @@ fn a_client_has_so_many_connections_and_no_more() {
 }
 
 #[test]
-fn who_connects_too_often_is_turned_away() {
+fn new_connections_per_ip_are_rate_limited() {
     let mut config = config(&[&["a.example"]]);
     config.limits.new_connections_per_ip = Some("2/h".parse().unwrap());
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     for _ in 0..2 {
         Client::new(&proxy).connect("a.example").unwrap();
     }
@@ -49,11 +52,11 @@ fn who_connects_too_often_is_turned_away() {
 }
 
 #[test]
-fn who_asks_too_often_gets_429_on_any_worker_and_sites_have_a_rate_of_their_own() {
+fn request_rates_per_ip_and_per_site_apply_across_workers() {
     let mut config = config(&[&["a.example"], &["b.example"]]);
     config.limits.requests_per_ip = Some("5/h".parse().unwrap());
     config.sites[1].max_requests = Some("2/m".parse().unwrap());
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     let status = |name: &str| {
         let response = get(&mut Client::new(&proxy).connect(name).unwrap(), name);
         (response[9..12].to_owned(), response.to_lowercase())
@@ -79,19 +82,19 @@ fn who_asks_too_often_gets_429_on_any_worker_and_sites_have_a_rate_of_their_own(
 }
 
 #[test]
-fn plain_http_is_asked_no_more_often_and_a_reload_gives_no_new_rate() {
+fn rate_limits_cover_plain_http_and_survive_a_reload() {
     let mut config = config(&[&["a.example"], &["b.example"]]);
     config.limits.requests_per_ip = Some("3/h".parse().unwrap());
     config.sites[0].max_requests = Some("2/h".parse().unwrap());
     config.proxy.redirect_listen = vec![([127, 0, 0, 1], 0).into()];
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     let status = || {
         get(&mut Client::new(&proxy).connect("a.example").unwrap(), "a.example")[9..12].to_owned()
     };
     assert_eq!([status(), status()], ["200", "200"]);
-    let plain = |asks: usize| {
+    let plain = |requests: usize| {
         let mut stream = TcpStream::connect(proxy.plain.unwrap()).unwrap();
-        let kept = "GET / HTTP/1.1\r\nHost: b.example\r\n\r\n".repeat(asks - 1);
+        let kept = "GET / HTTP/1.1\r\nHost: b.example\r\n\r\n".repeat(requests - 1);
         let last = "GET / HTTP/1.1\r\nHost: b.example\r\nConnection: close\r\n\r\n";
         std::io::Write::write_all(&mut stream, (kept + last).as_bytes()).unwrap();
         let mut responses = String::new();

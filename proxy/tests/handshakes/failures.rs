@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::{Mutex, Once, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::support::{Client, Running, Signing, config};
+use crate::support::{Client, Signing, TestProxy, config};
 
 static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
@@ -22,8 +22,8 @@ impl Write for Log {
     }
 }
 
-/// The workers are threads of this process, so this reads the log of the whole process.
-fn read_log() {
+/// Captures the log of the whole process, since the workers are its threads.
+fn capture_log() {
     static START: Once = Once::new();
     START.call_once(|| tracing_subscriber::fmt().with_ansi(false).with_writer(|| Log).init());
 }
@@ -43,9 +43,9 @@ fn line_about(client: std::net::SocketAddr) -> String {
 }
 
 #[test]
-fn each_failed_handshake_is_told_with_its_client_name_and_category() {
-    read_log();
-    let proxy = Running::start(config(&[&["a.example"]]), Signing::AtOnce);
+fn failed_handshakes_are_logged_with_client_sni_and_category() {
+    capture_log();
+    let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
     let failing = |client: Client, name: &str| {
         let stream = TcpStream::connect(proxy.address()).unwrap();
         let from = stream.local_addr().unwrap();
@@ -62,17 +62,17 @@ fn each_failed_handshake_is_told_with_its_client_name_and_category() {
     assert!(line.contains("category=\"no-sni\"") && line.contains("sni=\"-\""), "{line}");
     let line = failing(Client::new(&proxy).alpn(&["spdy/1"]), "a.example");
     assert!(line.contains("category=\"alpn\"") && line.contains("sni=\"a.example\""), "{line}");
-    let line = failing(Client::new(&proxy).trusting_nobody(), "a.example");
+    let line = failing(Client::new(&proxy).with_untrusted_roots(), "a.example");
     assert!(
         line.contains("category=\"client-refused\"") && line.contains("sni=\"a.example\""),
         "{line}"
     );
 
-    let mut rude = TcpStream::connect(proxy.address()).unwrap();
-    rude.write_all(b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n").unwrap();
+    let mut plain_http = TcpStream::connect(proxy.address()).unwrap();
+    plain_http.write_all(b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n").unwrap();
     // The connection may be reset, because the client sent more than the proxy has read.
-    let _ = rude.read_to_end(&mut Vec::new());
-    let line = line_about(rude.local_addr().unwrap());
+    let _ = plain_http.read_to_end(&mut Vec::new());
+    let line = line_about(plain_http.local_addr().unwrap());
     assert!(line.contains("category=\"not-tls\""), "{line}");
 
     let silent = TcpStream::connect(proxy.address()).unwrap();
@@ -82,11 +82,11 @@ fn each_failed_handshake_is_told_with_its_client_name_and_category() {
 }
 
 #[test]
-fn what_is_the_engines_fault_is_a_warning_and_a_silent_client_times_out() {
-    read_log();
+fn signing_failure_is_a_warning_and_a_silent_client_times_out() {
+    capture_log();
     let mut config = config(&[&["a.example"]]);
     config.timeouts.handshake = Duration::from_millis(200);
-    let proxy = Running::start(config, Signing::Never);
+    let proxy = TestProxy::start(config, Signing::Never);
     let stream = TcpStream::connect(proxy.address()).unwrap();
     let from = stream.local_addr().unwrap();
     assert!(Client::new(&proxy).connect_over(stream, "a.example").is_err());

@@ -1,9 +1,9 @@
-//! HTTP/2 frame by frame, in ways that no library would send it.
+//! A raw HTTP/2 client, for frame sequences that no real client would send.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
-use crate::support::{Client, Connection, Running};
+use crate::support::{Client, Connection, TestProxy};
 
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
@@ -58,21 +58,21 @@ pub(crate) struct Frame {
 }
 
 /// A client that sends exactly the frames that the test gives it.
-pub(crate) struct Raw {
+pub(crate) struct RawClient {
     connection: Connection,
 }
 
 /// How a connection ended.
 #[derive(Debug, Default)]
-pub(crate) struct End {
+pub(crate) struct Closed {
     /// The code and text of the last `GOAWAY`.
     pub(crate) go_away: Option<(u32, String)>,
     pub(crate) frames: Vec<Frame>,
 }
 
-impl Raw {
+impl RawClient {
     /// Connects to `a.example`, with these settings.
-    pub(crate) fn connect(proxy: &Running, settings: &[u8]) -> Self {
+    pub(crate) fn connect(proxy: &TestProxy, settings: &[u8]) -> Self {
         let mut connection = Client::new(proxy).alpn(&["h2"]).connect("a.example").unwrap();
         connection.stream().sock.set_nodelay(true).unwrap();
         let mut raw = Self { connection };
@@ -92,7 +92,7 @@ impl Raw {
     }
 
     /// Reads until a frame of this kind arrives. Returns `false` if the connection ends before.
-    pub(crate) fn hears(&mut self, kind: u8) -> bool {
+    pub(crate) fn wait_for_frame(&mut self, kind: u8) -> bool {
         loop {
             match self.receive() {
                 Ok(frame) if frame.kind == kind => return true,
@@ -113,8 +113,8 @@ impl Raw {
     }
 
     /// Reads everything until the server closes.
-    pub(crate) fn end(mut self) -> End {
-        let mut end = End::default();
+    pub(crate) fn end(mut self) -> Closed {
+        let mut end = Closed::default();
         loop {
             match self.receive() {
                 Ok(frame) => {

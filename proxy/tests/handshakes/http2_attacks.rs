@@ -1,61 +1,62 @@
-//! Attacks by HTTP/2: floods of frames that are cheap to send, and streams that never end.
+//! HTTP/2 attacks: floods of frames that are cheap to send, and streams that never end.
 
 use std::time::{Duration, Instant};
 
 use crate::http2::{
-    CONTINUATION, DATA, END_HEADERS, END_STREAM, End, HEADERS, PING, PRIORITY, RST_STREAM, Raw,
-    SETTINGS, WINDOW_UPDATE, frame, get, head, post,
+    CONTINUATION, Closed, DATA, END_HEADERS, END_STREAM, HEADERS, PING, PRIORITY, RST_STREAM,
+    RawClient, SETTINGS, WINDOW_UPDATE, frame, get, head, post,
 };
-use crate::support::{self, Client, Running, Signing, config};
-use crate::upstream::{Answer, Upstream};
+use crate::support::{self, Client, Signing, TestProxy, config};
+use crate::upstream::{Behavior, Upstream};
 
 /// `ENHANCE_YOUR_CALM` and `PROTOCOL_ERROR` (RFC 9113, section 7).
-const CALM: u32 = 11;
+const ENHANCE_YOUR_CALM: u32 = 11;
 const PROTOCOL_ERROR: u32 = 1;
 
-/// The time limit for a flood. It usually takes only as long as the machine is busy with it.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// Timeout for a flood. It normally ends as soon as the proxy has processed enough frames.
+const TEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-fn start() -> Running {
-    Running::start(config(&[&["a.example"]]), Signing::AtOnce)
+fn start() -> TestProxy {
+    TestProxy::start(config(&[&["a.example"]]), Signing::Immediate)
 }
 
-fn is_served(proxy: &Running) {
+fn assert_served(proxy: &TestProxy) {
     let mut bystander = Client::new(proxy).connect("a.example").unwrap();
     assert!(support::get(&mut bystander, "a.example").starts_with("HTTP/1.1 200"));
 }
 
-/// Sends frames from `attack` until the proxy ends the connection for `kind`, while other clients
-/// are served.
-fn is_ended(kind: &str, attack: impl Fn(u32) -> Vec<u8>) -> End {
+/// Sends frames from `attack` until the proxy closes the connection for abuse of this `kind`.
+/// Checks that other clients are served meanwhile.
+fn assert_closed(kind: &str, attack: impl Fn(u32) -> Vec<u8>) -> Closed {
     let proxy = start();
-    let mut attacker = Raw::connect(&proxy, &[]);
-    let (mut number, begun) = (0, Instant::now());
+    let mut attacker = RawClient::connect(&proxy, &[]);
+    let mut number = 0;
+    let started = Instant::now();
     while attacker.send(&attack(number)).is_ok() {
         number += 1;
-        assert!(begun.elapsed() < PATIENCE, "{kind}: nothing ends it");
+        assert!(started.elapsed() < TEST_TIMEOUT, "{kind}: nothing ends it");
         if number.is_multiple_of(10_000) {
-            is_served(&proxy);
+            assert_served(&proxy);
         }
     }
-    is_served(&proxy);
+    assert_served(&proxy);
     proxy.wait_for_metric(&format!("hsm_proxy_http2_abuse_total{{kind=\"{kind}\"}} 1\n"));
     proxy.wait_for_metric("hsm_proxy_connections 0\n");
     attacker.end()
 }
 
-/// The same with so few frames that all of them fit into the sockets. Then the client can read why
-/// the connection is ended.
-fn is_told(kind: &str, text: &str, frames: u32, attack: impl Fn(u32) -> Vec<u8>) {
+/// Like [`assert_closed`], but with few enough frames to fit into the socket buffers, so that the
+/// client can read the GOAWAY.
+fn assert_goaway(kind: &str, text: &str, frames: u32, attack: impl Fn(u32) -> Vec<u8>) {
     let proxy = start();
-    let mut attacker = Raw::connect(&proxy, &[]);
+    let mut attacker = RawClient::connect(&proxy, &[]);
     let bytes: Vec<u8> = (0..frames).flat_map(attack).collect();
     attacker.send(&bytes).unwrap();
     let end = attacker.end();
-    assert_eq!(end.go_away, Some((CALM, text.to_owned())), "{kind}");
+    assert_eq!(end.go_away, Some((ENHANCE_YOUR_CALM, text.to_owned())), "{kind}");
     proxy.wait_for_metric(&format!("hsm_proxy_http2_abuse_total{{kind=\"{kind}\"}} 1\n"));
     proxy.wait_for_metric("hsm_proxy_connections 0\n");
-    is_served(&proxy);
+    assert_served(&proxy);
 }
 
 fn reset(stream: u32) -> Vec<u8> {
@@ -68,20 +69,22 @@ fn window(stream: u32, increment: u32) -> Vec<u8> {
 
 #[test]
 fn rapid_reset() {
-    is_told("resets", "too_many_resets", 100, |n| [get(2 * n + 1), reset(2 * n + 1)].concat());
+    assert_goaway("resets", "too_many_resets", 100, |n| {
+        [get(2 * n + 1), reset(2 * n + 1)].concat()
+    });
 }
 
-/// This includes requests within the limit, and requests that the library passes on although it is
-/// ending the connection.
+/// This includes requests within the limit, and requests that h2 still delivers while it closes the
+/// connection.
 #[test]
 fn a_request_that_is_reset_at_once_reaches_no_upstream() {
-    let upstream = Upstream::start(Answer::Never);
+    let upstream = Upstream::start(Behavior::Silent);
     let proxy = forwarding_to(&upstream);
     for requests in [30, 100] {
-        let mut attacker = Raw::connect(&proxy, &[]);
+        let mut attacker = RawClient::connect(&proxy, &[]);
         let frames = (0..requests).flat_map(|n| [get(2 * n + 1), reset(2 * n + 1)].concat());
         attacker.send(&[frames.collect(), frame(PING, 0, 0, &[0; 8])].concat()).unwrap();
-        attacker.hears(PING);
+        attacker.wait_for_frame(PING);
     }
     proxy.wait_for_metric("hsm_proxy_http2_abuse_total{kind=\"resets\"} 1\n");
     proxy.wait_for_metric("hsm_proxy_connections 0\n");
@@ -91,27 +94,27 @@ fn a_request_that_is_reset_at_once_reaches_no_upstream() {
 /// After a normal close, each connection would block one of this machine's ports for a minute.
 #[test]
 fn a_request_that_is_cancelled_resets_its_upstream_connection() {
-    let upstream = Upstream::start(Answer::Never);
+    let upstream = Upstream::start(Behavior::Silent);
     let proxy = forwarding_to(&upstream);
-    let mut client = Raw::connect(&proxy, &[]);
+    let mut client = RawClient::connect(&proxy, &[]);
     client.send(&(0..20).flat_map(|n| get(2 * n + 1)).collect::<Vec<_>>()).unwrap();
-    upstream.wait_for(|connections| connections.begun == 20);
+    upstream.wait_for(|connections| connections.started == 20);
     client.send(&(0..20).flat_map(|n| reset(2 * n + 1)).collect::<Vec<_>>()).unwrap();
     upstream.wait_for(|connections| connections.reset == 20);
 }
 
-/// The library counts only requests that it has not passed on yet. So this waits until it has.
+/// h2 counts resets only for requests that it has not delivered yet, so this waits for delivery.
 #[test]
 fn rapid_reset_of_requests_that_are_being_answered() {
-    let upstream = Upstream::start(Answer::Never);
+    let upstream = Upstream::start(Behavior::Silent);
     let proxy = forwarding_to(&upstream);
-    let mut attacker = Raw::connect(&proxy, &[]);
+    let mut attacker = RawClient::connect(&proxy, &[]);
     for n in (0..10_000).step_by(20) {
         let streams = (n..n + 20).map(|n| 2 * n + 1);
         let requests: Vec<u8> = streams.clone().flat_map(get).collect();
         // The response to a PING arrives after the frames before it were processed.
         let sent = attacker.send(&[requests, frame(PING, 0, 0, &[0; 8])].concat());
-        if sent.is_err() || !attacker.hears(PING) {
+        if sent.is_err() || !attacker.wait_for_frame(PING) {
             assert!(n >= 200, "{n} requests of a client that may cancel 200 at once");
             proxy.wait_for_metric("hsm_proxy_http2_abuse_total{kind=\"resets\"} 1\n");
             proxy.wait_for_metric("hsm_proxy_connections 0\n");
@@ -124,9 +127,9 @@ fn rapid_reset_of_requests_that_are_being_answered() {
 }
 
 #[test]
-fn a_client_may_cancel_what_it_wants_now_and_then() {
+fn occasional_cancellations_are_allowed() {
     let proxy = start();
-    let mut client = Raw::connect(&proxy, &[]);
+    let mut client = RawClient::connect(&proxy, &[]);
     for n in 0..1000 {
         client.send(&get(2 * n + 1)).unwrap();
         while client.receive().unwrap().kind != HEADERS {}
@@ -140,25 +143,25 @@ fn a_client_may_cancel_what_it_wants_now_and_then() {
 
 #[test]
 fn made_you_reset_by_windows_that_overflow() {
-    is_told("stream-errors", "too_many_internal_resets", 200, |n| {
+    assert_goaway("stream-errors", "too_many_internal_resets", 200, |n| {
         [get(2 * n + 1), window(2 * n + 1, 0x7fff_ffff)].concat()
     });
 }
 
 #[test]
-fn made_you_reset_by_data_behind_the_end() {
+fn made_you_reset_by_data_after_end_stream() {
     // This is a connection error, so it can happen only once.
     let proxy = start();
-    let mut attacker = Raw::connect(&proxy, &[]);
+    let mut attacker = RawClient::connect(&proxy, &[]);
     let bytes = (0..200).flat_map(|n| [get(2 * n + 1), frame(DATA, 0, 2 * n + 1, b"x")].concat());
     attacker.send(&bytes.collect::<Vec<_>>()).unwrap();
     assert_eq!(attacker.end().go_away, Some((PROTOCOL_ERROR, String::new())));
-    is_served(&proxy);
+    assert_served(&proxy);
 }
 
 #[test]
 fn made_you_reset_by_streams_that_depend_on_themselves() {
-    is_told("stream-errors", "too_many_internal_resets", 200, |n| {
+    assert_goaway("stream-errors", "too_many_internal_resets", 200, |n| {
         let priority = [&(2 * n + 1).to_be_bytes()[..], &[0]].concat();
         [post(2 * n + 1), frame(PRIORITY, 0, 2 * n + 1, &priority)].concat()
     });
@@ -167,23 +170,26 @@ fn made_you_reset_by_streams_that_depend_on_themselves() {
 #[test]
 fn more_streams_than_are_allowed() {
     // The limit is 128. Each further stream is refused with a reset.
-    let upstream = Upstream::start(Answer::Never);
+    let upstream = Upstream::start(Behavior::Silent);
     let proxy = forwarding_to(&upstream);
-    let mut attacker = Raw::connect(&proxy, &[]);
+    let mut attacker = RawClient::connect(&proxy, &[]);
     attacker.send(&(0..1000).flat_map(|n| get(2 * n + 1)).collect::<Vec<_>>()).unwrap();
-    assert_eq!(attacker.end().go_away, Some((CALM, "too_many_internal_resets".to_owned())));
+    assert_eq!(
+        attacker.end().go_away,
+        Some((ENHANCE_YOUR_CALM, "too_many_internal_resets".to_owned()))
+    );
     assert!(upstream.connections() <= 128, "{}", upstream.connections());
     proxy.wait_for_metric("hsm_proxy_http2_abuse_total{kind=\"stream-errors\"} 1\n");
 }
 
 #[test]
 fn a_flood_of_continuations() {
-    is_told("continuations", "too_many_continuations", 20, |n| match n {
+    assert_goaway("continuations", "too_many_continuations", 20, |n| match n {
         0 => frame(HEADERS, 0, 1, &head("GET", "a.example")),
         _ => frame(CONTINUATION, 0, 1, &[]),
     });
-    // The frames are as long as possible: each contains a single field.
-    let end = is_ended("continuations", |n| match n {
+    // The frames are as long as possible: each contains a single header.
+    let end = assert_closed("continuations", |n| match n {
         0 => frame(HEADERS, 0, 1, &head("GET", "a.example")),
         _ => {
             let value = vec![b'x'; 16_000];
@@ -194,19 +200,19 @@ fn a_flood_of_continuations() {
 }
 
 #[test]
-fn heads_that_are_bombs() {
-    // A field of 4,000 bytes is added to the dynamic table, and then referred to thousands of
-    // times, with one byte each.
+fn hpack_bomb() {
+    // A header of 4,000 bytes is added to the dynamic table, and then referenced thousands of
+    // times, at one byte each.
     let field = [&[0x40, 1, b'a', 0x7f, 0xa1, 0x1e], &[b'x'; 4000][..]].concat();
     let bomb = [head("GET", "a.example"), field, vec![0xbe; 12_000]].concat();
-    is_told("header-list", "header_list_way_too_large", 1, |_| {
+    assert_goaway("header-list", "header_list_way_too_large", 1, |_| {
         frame(HEADERS, END_STREAM | END_HEADERS, 1, &bomb)
     });
 }
 
 #[test]
 fn empty_data() {
-    is_told("small-data", "too_many_data_frames", 300, |n| match n {
+    assert_goaway("small-data", "too_many_data_frames", 300, |n| match n {
         0 => post(1),
         _ => frame(DATA, 0, 1, &[]),
     });
@@ -214,35 +220,35 @@ fn empty_data() {
 
 #[test]
 fn floods_of_pings() {
-    is_told("pings", "pings", 200, |_| frame(PING, 0, 0, &[0; 8]));
-    is_ended("pings", |_| frame(PING, 0, 0, &[0; 8]));
+    assert_goaway("pings", "pings", 200, |_| frame(PING, 0, 0, &[0; 8]));
+    assert_closed("pings", |_| frame(PING, 0, 0, &[0; 8]));
 }
 
 #[test]
 fn floods_of_settings() {
-    is_told("settings", "settings", 100, |_| frame(SETTINGS, 0, 0, &[]));
-    is_ended("settings", |n| {
+    assert_goaway("settings", "settings", 100, |_| frame(SETTINGS, 0, 0, &[]));
+    assert_closed("settings", |n| {
         frame(SETTINGS, 0, 0, &[&[0, 4], &(n + 1).to_be_bytes()[..]].concat())
     });
 }
 
 #[test]
 fn floods_of_window_updates() {
-    is_told("window-updates", "window-updates", 3000, |_| window(0, 1));
-    is_ended("window-updates", |_| window(0, 1).repeat(10));
+    assert_goaway("window-updates", "window-updates", 3000, |_| window(0, 1));
+    assert_closed("window-updates", |_| window(0, 1).repeat(10));
 }
 
 #[test]
 fn floods_of_priorities_and_unknown_frames() {
     let priority = frame(PRIORITY, 0, 7, &[0, 0, 0, 3, 1]);
-    is_told("idle-frames", "idle-frames", 2000, |_| priority.clone());
-    is_ended("idle-frames", |_| frame(0xbe, 0, 0, &[0; 8]).repeat(10));
+    assert_goaway("idle-frames", "idle-frames", 2000, |_| priority.clone());
+    assert_closed("idle-frames", |_| frame(0xbe, 0, 0, &[0; 8]).repeat(10));
 }
 
 #[test]
 fn a_flood_in_pieces_of_one_byte() {
     let proxy = start();
-    let mut attacker = Raw::connect(&proxy, &[]);
+    let mut attacker = RawClient::connect(&proxy, &[]);
     let flood = frame(PING, 0, 0, &[0; 8]).repeat(200);
     let _ = flood.chunks(1).try_for_each(|byte| attacker.send(byte));
     attacker.end();
@@ -250,10 +256,10 @@ fn a_flood_in_pieces_of_one_byte() {
 }
 
 #[test]
-fn streams_that_never_end_are_ended_while_pings_keep_the_connection_alive() {
-    let upstream = Upstream::start(Answer::Never);
+fn stalled_streams_time_out_despite_pings() {
+    let upstream = Upstream::start(Behavior::Silent);
     let proxy = forwarding_to(&upstream);
-    let mut client = Raw::connect(&proxy, &[]);
+    let mut client = RawClient::connect(&proxy, &[]);
     client.send(&(0..128).flat_map(|n| post(2 * n + 1)).collect::<Vec<_>>()).unwrap();
     let mut answered = 0;
     while answered < 128 {
@@ -267,13 +273,14 @@ fn streams_that_never_end_are_ended_while_pings_keep_the_connection_alive() {
 }
 
 #[test]
-fn a_client_with_a_window_of_zero_holds_nothing_for_long() {
-    let upstream = Upstream::start(Answer::Forever);
+fn streams_with_a_zero_window_time_out() {
+    let upstream = Upstream::start(Behavior::Endless);
     let proxy = forwarding_to(&upstream);
     // The client sets SETTINGS_INITIAL_WINDOW_SIZE to 0.
-    let mut client = Raw::connect(&proxy, &[0, 4, 0, 0, 0, 0]);
+    let mut client = RawClient::connect(&proxy, &[0, 4, 0, 0, 0, 0]);
     client.send(&(0..100).flat_map(|n| get(2 * n + 1)).collect::<Vec<_>>()).unwrap();
-    let (mut resets, mut bytes) = (0, 0);
+    let mut resets = 0;
+    let mut bytes = 0;
     while resets < 100 {
         let frame = client.receive().unwrap();
         match frame.kind {
@@ -293,18 +300,18 @@ fn a_client_with_a_window_of_zero_holds_nothing_for_long() {
 }
 
 /// A proxy with short timeouts.
-fn forwarding_to(upstream: &Upstream) -> Running {
+fn forwarding_to(upstream: &Upstream) -> TestProxy {
     let mut config = config(&[&["a.example"]]);
     config.sites[0].to = upstream.url().parse().unwrap();
     config.timeouts.stall = Duration::from_millis(300);
     config.timeouts.upstream_response = Duration::from_secs(10);
-    Running::start(config, Signing::AtOnce)
+    TestProxy::start(config, Signing::Immediate)
 }
 
 /// Sends this flood on five connections of the same client. The proxy ends each of them.
-fn floods_five_times(proxy: &Running, kind: &str, flood: &[u8]) {
+fn floods_five_times(proxy: &TestProxy, kind: &str, flood: &[u8]) {
     for number in 1..=5 {
-        let mut attacker = Raw::connect(proxy, &[]);
+        let mut attacker = RawClient::connect(proxy, &[]);
         attacker.send(flood).unwrap();
         attacker.end();
         proxy
@@ -313,10 +320,10 @@ fn floods_five_times(proxy: &Running, kind: &str, flood: &[u8]) {
 }
 
 #[test]
-fn who_floods_again_and_again_is_let_in_slowly() {
+fn repeated_floods_throttle_new_connections() {
     let proxy = start();
     floods_five_times(&proxy, "pings", &frame(PING, 0, 0, &[0; 8]).repeat(200));
-    is_served(&proxy);
+    assert_served(&proxy);
     let signatures = proxy.signatures();
     let connected =
         (0..1000).take_while(|_| Client::new(&proxy).connect("a.example").is_ok()).count();
@@ -327,11 +334,11 @@ fn who_floods_again_and_again_is_let_in_slowly() {
 
 /// Any page can make its visitors' browsers do this.
 #[test]
-fn cancelling_again_and_again_keeps_nobody_out() {
+fn repeated_cancellation_floods_do_not_block_the_client() {
     let proxy = start();
     let flood: Vec<u8> =
         (0..100).flat_map(|n| [get(2 * n + 1), reset(2 * n + 1)].concat()).collect();
     floods_five_times(&proxy, "resets", &flood);
-    (0..20).for_each(|_| is_served(&proxy));
+    (0..20).for_each(|_| assert_served(&proxy));
     proxy.wait_for_metric("hsm_proxy_refused_connections_total{reason=\"http2-abuse\"} 0\n");
 }

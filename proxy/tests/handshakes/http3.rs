@@ -11,8 +11,8 @@ use rustls::pki_types::CertificateDer;
 use tokio::task::JoinHandle;
 
 use crate::access_log::lines;
-use crate::support::{self, Client, ClientCa, PATIENCE, Running, Signing, get};
-use crate::upstream::{Answer, Upstream};
+use crate::support::{self, Client, ClientCa, Signing, TEST_TIMEOUT, TestProxy, get};
+use crate::upstream::{Behavior, Upstream};
 
 const A: &str = "a.example";
 const SLOW: &str = "slow.example";
@@ -25,29 +25,32 @@ fn config(sites: &[&[&str]]) -> Config {
     config
 }
 
-/// Runs clients on other threads, so that they go on while the test waits for the proxy.
+/// Runs clients on other threads, so that they make progress while the test blocks on the proxy.
 fn with_clients(test: impl Future<Output = ()>) {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let timely = async { tokio::time::timeout(2 * PATIENCE, test).await };
-    runtime.unwrap().block_on(timely).expect("the test ends in time");
+    let with_timeout = async { tokio::time::timeout(2 * TEST_TIMEOUT, test).await };
+    runtime.unwrap().block_on(with_timeout).expect("the test ends in time");
 }
 
 fn event(name: &str, count: usize) -> String {
     format!("hsm_proxy_quic_events_total{{event=\"{name}\"}} {count}\n")
 }
 
-fn in_background(proxy: &Running, name: &'static str) -> JoinHandle<Result<String, http3::Error>> {
+fn in_background(
+    proxy: &TestProxy,
+    name: &'static str,
+) -> JoinHandle<Result<String, http3::Error>> {
     let client = Client::new(proxy).over_quic();
     tokio::spawn(async move { client.connect(name).await?.get("/").await })
 }
 
 #[test]
-fn sites_certificates_tickets_and_the_log_are_those_of_tcp() {
+fn sites_certificates_tickets_and_log_work_as_over_tcp() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let mut config = config(&[&[A], &["*.b.example"]]);
     config.log.access = Some(log.path().to_owned());
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     with_clients(async {
         let client = Client::new(&proxy).over_quic();
         for (name, site) in [(A, A), ("x.b.example", "*.b.example")] {
@@ -75,42 +78,43 @@ fn sites_certificates_tickets_and_the_log_are_those_of_tcp() {
 }
 
 #[test]
-fn clients_of_tcp_are_told_of_it_only_where_it_is_served() {
-    let told = |config: Config| {
-        let proxy = Running::start(config, Signing::AtOnce);
+fn alt_svc_is_sent_only_if_http3_is_enabled() {
+    let alt_svc = |config: Config| {
+        let proxy = TestProxy::start(config, Signing::Immediate);
         let response = get(&mut Client::new(&proxy).connect(A).unwrap(), A);
         let value = response.lines().find_map(|line| line.strip_prefix("alt-svc: "));
         value.map(|value| value.replace(&format!(":{}\"", proxy.address().port()), ":OWN\""))
     };
-    assert_eq!(told(support::config(&[&[A]])), None);
+    assert_eq!(alt_svc(support::config(&[&[A]])), None);
     let mut config = config(&[&[A]]);
-    assert_eq!(told(config.clone()).unwrap(), r#"h3=":OWN"; ma=300"#);
+    assert_eq!(alt_svc(config.clone()).unwrap(), r#"h3=":OWN"; ma=300"#);
     config.proxy.http3_port = Some(443);
-    assert_eq!(told(config).unwrap(), r#"h3=":443"; ma=300"#);
+    assert_eq!(alt_svc(config).unwrap(), r#"h3=":443"; ma=300"#);
 }
 
 #[test]
 fn a_site_that_requires_a_certificate_does_so_over_quic() {
-    let (ca, mut config) = (ClientCa::new(), config(&[&[A], &["open.example"]]));
+    let ca = ClientCa::new();
+    let mut config = config(&[&[A], &["open.example"]]);
     config.sites[0].client_auth = Some(ClientAuth::Require);
     config.sites[0].client_ca = Some(ca.file());
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     with_clients(async {
-        let alice = Client::new(&proxy).showing(&ca.issue("alice", 1)).over_quic();
+        let alice = Client::new(&proxy).with_certificate(&ca.issue("alice", 1)).over_quic();
         let page = alice.connect(A).await.unwrap().get("/").await.unwrap();
         assert!(page.contains("x-client-cert-subject: CN=alice"), "{page}");
         assert!(in_background(&proxy, A).await.unwrap().is_err());
         let open = Client::new(&proxy).over_quic().connect("open.example").await.unwrap();
-        let around = open.ask(http::Request::get("https://a.example/")).await.unwrap();
-        assert_eq!(around.status(), 421);
+        let misdirected = open.ask(http::Request::get("https://a.example/")).await.unwrap();
+        assert_eq!(misdirected.status(), 421);
     });
 }
 
 #[test]
-fn signatures_that_are_awaited_delay_no_other_handshake_or_request() {
+fn pending_signatures_delay_no_other_handshake_or_request() {
     let mut config = config(&[&[SLOW], &[A]]);
     config.proxy.workers = 1;
-    let proxy = Running::start(config, Signing::WhenReleased { site: SLOW });
+    let proxy = TestProxy::start(config, Signing::WhenReleased { site: SLOW });
     with_clients(async {
         let slow: Vec<_> = (0..20).map(|_| in_background(&proxy, SLOW)).collect();
         proxy.wait_for_signatures(20);
@@ -128,7 +132,7 @@ fn signatures_that_are_awaited_delay_no_other_handshake_or_request() {
 
 #[test]
 fn a_key_that_fails_ends_the_handshake_with_internal_error() {
-    let proxy = Running::start(config(&[&[A]]), Signing::Never);
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Never);
     with_clients(async {
         let error = in_background(&proxy, A).await.unwrap().unwrap_err().to_string();
         assert!(error.ends_with("error 80"), "without a text: {error}");
@@ -138,10 +142,10 @@ fn a_key_that_fails_ends_the_handshake_with_internal_error() {
 }
 
 #[test]
-fn in_a_flood_clients_prove_their_addresses_and_then_are_refused() {
+fn handshake_flood_triggers_retry_and_then_refusal() {
     let mut config = config(&[&[SLOW]]);
     (config.proxy.workers, config.limits.quic_retry_above, config.limits.handshakes) = (1, 2, 6);
-    let proxy = Running::start(config, Signing::WhenReleased { site: SLOW });
+    let proxy = TestProxy::start(config, Signing::WhenReleased { site: SLOW });
     with_clients(async {
         let mut waiting = Vec::new();
         for count in 1..=6 {
@@ -163,7 +167,7 @@ fn in_a_flood_clients_prove_their_addresses_and_then_are_refused() {
 fn limits_for_a_client_count_both_transports() {
     let mut config = config(&[&[A]]);
     (config.proxy.workers, config.limits.connections_per_ip) = (1, 2);
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     let _tcp = Client::new(&proxy).connect(A).unwrap();
     with_clients(async {
         let second = Client::new(&proxy).over_quic().connect(A).await.unwrap();
@@ -177,10 +181,10 @@ fn limits_for_a_client_count_both_transports() {
 }
 
 #[test]
-fn connections_go_on_from_other_ports() {
+fn connections_survive_migration() {
     let mut config = config(&[&[A]]);
     config.proxy.workers = 4;
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     with_clients(async {
         for _ in 0..8 {
             let client = Client::new(&proxy).over_quic();
@@ -198,10 +202,11 @@ fn connections_go_on_from_other_ports() {
 }
 
 #[test]
-fn a_response_that_breaks_off_is_not_taken_for_whole() {
-    let (upstream, mut config) = (Upstream::start(Answer::Part), config(&[&[A]]));
+fn truncated_response_resets_the_stream() {
+    let upstream = Upstream::start(Behavior::Truncated);
+    let mut config = config(&[&[A]]);
     config.sites[0].to = upstream.url().parse().unwrap();
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     with_clients(async {
         let error = in_background(&proxy, A).await.unwrap().unwrap_err().to_string();
         assert!(error.contains("H3_INTERNAL_ERROR"), "{error}");
@@ -209,12 +214,13 @@ fn a_response_that_breaks_off_is_not_taken_for_whole() {
 }
 
 #[test]
-fn a_client_that_reads_nothing_slows_its_upstream_down_and_is_given_up() {
-    let (upstream, mut config) = (Upstream::start(Answer::Forever), config(&[&[A]]));
+fn client_that_never_reads_causes_backpressure_and_times_out() {
+    let upstream = Upstream::start(Behavior::Endless);
+    let mut config = config(&[&[A]]);
     config.sites[0].to = upstream.url().parse().unwrap();
     config.timeouts.stall = Duration::from_millis(300);
     config.timeouts.upstream_response = Duration::from_secs(2);
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     with_clients(async {
         let connection = Client::new(&proxy).over_quic().connect(A).await.unwrap();
         let mut stream = connection.begin(connection.request("GET", "/")).await.unwrap();
@@ -225,13 +231,13 @@ fn a_client_that_reads_nothing_slows_its_upstream_down_and_is_given_up() {
 }
 
 #[test]
-fn idle_connections_and_those_of_a_proxy_that_stops_are_closed_in_order() {
+fn idle_timeout_and_shutdown_close_connections_gracefully() {
     for stops in [false, true] {
         let mut config = config(&[&[A]]);
         if !stops {
             config.timeouts.idle = Duration::from_millis(300);
         }
-        let mut proxy = Running::start(config, Signing::AtOnce);
+        let mut proxy = TestProxy::start(config, Signing::Immediate);
         with_clients(async {
             let connection = Client::new(&proxy).over_quic().connect(A).await.unwrap();
             connection.get("/").await.unwrap();
@@ -244,10 +250,10 @@ fn idle_connections_and_those_of_a_proxy_that_stops_are_closed_in_order() {
 }
 
 #[test]
-fn a_udp_port_that_is_taken_is_named() {
+fn error_names_the_udp_port_in_use() {
     let mut config = config(&[&[A]]);
     let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     config.proxy.listen = vec![taken.local_addr().unwrap()];
-    let error = Running::try_start(config, Signing::AtOnce).err().unwrap().to_string();
+    let error = TestProxy::try_start(config, Signing::Immediate).err().unwrap().to_string();
     assert!(error.contains(&taken.local_addr().unwrap().to_string()), "{error}");
 }

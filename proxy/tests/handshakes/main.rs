@@ -1,5 +1,5 @@
-//! The proxy with keys in this process, which sign when the test allows it: sites, versions,
-//! limits, failures and the drain.
+//! Tests of the proxy with in-process keys, whose signing the test controls: sites, versions,
+//! limits, failures and draining.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -34,13 +34,13 @@ use std::time::{Duration, Instant};
 
 use hsm_proxy::Config;
 use rustls::{HandshakeKind, ProtocolVersion};
-use support::{Client, Running, Signing, config, get};
+use support::{Client, Signing, TestProxy, config, get};
 
 #[test]
 fn each_name_gets_its_own_certificate() {
-    let proxy = Running::start(
+    let proxy = TestProxy::start(
         config(&[&["a.example", "b.example"], &["*.b.example"], &["x.b.example"]]),
-        Signing::AtOnce,
+        Signing::Immediate,
     );
     for (name, certificate) in [
         ("a.example", "a.example"),
@@ -55,8 +55,8 @@ fn each_name_gets_its_own_certificate() {
 }
 
 #[test]
-fn names_of_no_site_are_refused_with_the_right_alert() {
-    let proxy = Running::start(config(&[&["a.example", "*.b.example"]]), Signing::AtOnce);
+fn unknown_names_are_refused_with_the_right_alert() {
+    let proxy = TestProxy::start(config(&[&["a.example", "*.b.example"]]), Signing::Immediate);
     for name in ["c.example", "x.y.b.example", "example"] {
         let error = Client::new(&proxy).connect(name).err().unwrap().to_string();
         assert!(error.contains("UnrecognisedName"), "{name}: {error}");
@@ -68,8 +68,8 @@ fn names_of_no_site_are_refused_with_the_right_alert() {
 }
 
 #[test]
-fn both_versions_and_both_protocols_are_spoken() {
-    let proxy = Running::start(config(&[&["a.example"]]), Signing::AtOnce);
+fn both_tls_versions_and_alpn_protocols_are_supported() {
+    let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
     for (version, expected, name) in [
         (&rustls::version::TLS13, ProtocolVersion::TLSv1_3, "TLSv1.3"),
         (&rustls::version::TLS12, ProtocolVersion::TLSv1_2, "TLSv1.2"),
@@ -92,8 +92,8 @@ fn both_versions_and_both_protocols_are_spoken() {
 }
 
 #[test]
-fn aes_128_is_taken_unless_the_client_is_better_at_chacha20() {
-    let proxy = Running::start(config(&[&["a.example"]]), Signing::AtOnce);
+fn aes_128_is_chosen_unless_the_client_prefers_chacha20() {
+    let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         for (preference, taken) in
             [("AES_256", "AES_128_GCM"), ("AES_128", "AES_128_GCM"), ("CHACHA20", "CHACHA20")]
@@ -111,7 +111,7 @@ fn aes_128_is_taken_unless_the_client_is_better_at_chacha20() {
 fn a_second_connection_resumes_on_any_worker_without_a_signature() {
     let mut config = config(&[&["a.example"]]);
     config.proxy.workers = 4;
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let client = Client::new(&proxy).versions(&[version]);
         let before = proxy.signatures();
@@ -130,7 +130,7 @@ fn a_second_connection_resumes_on_any_worker_without_a_signature() {
 
 #[test]
 fn no_early_data_is_offered() {
-    let proxy = Running::start(config(&[&["a.example"]]), Signing::AtOnce);
+    let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
     let client = Client::new(&proxy).versions(&[&rustls::version::TLS13]).with_early_data();
     for resumed in [false, true] {
         let mut connection = client.connect("a.example").unwrap();
@@ -141,10 +141,10 @@ fn no_early_data_is_offered() {
 }
 
 #[test]
-fn one_worker_goes_on_while_signatures_are_awaited() {
+fn worker_keeps_serving_while_signatures_are_pending() {
     let mut config = config(&[&["slow.example"], &["a.example"]]);
     config.proxy.workers = 1;
-    let proxy = Running::start(config, Signing::WhenReleased { site: "slow.example" });
+    let proxy = TestProxy::start(config, Signing::WhenReleased { site: "slow.example" });
     let slow: Vec<_> = (0..20).map(|_| proxy.connect_in_background("slow.example")).collect();
     proxy.wait_for_signatures(20);
     // Twenty handshakes wait inside `sign`. Meanwhile another site's handshakes succeed on the same
@@ -163,7 +163,7 @@ fn a_handshake_without_a_signature_times_out_and_leaves_nothing_behind() {
     config.proxy.workers = 1;
     config.limits.handshakes = 50;
     config.timeouts.handshake = Duration::from_millis(200);
-    let proxy = Running::start(config, Signing::WhenReleased { site: "slow.example" });
+    let proxy = TestProxy::start(config, Signing::WhenReleased { site: "slow.example" });
     for round in 1..=3 {
         let clients: Vec<_> =
             (0..50).map(|_| proxy.connect_in_background("slow.example")).collect();
@@ -181,10 +181,10 @@ fn a_handshake_without_a_signature_times_out_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn clients_that_do_not_finish_their_handshakes_hold_up_nobody() {
+fn unfinished_handshakes_do_not_block_other_clients() {
     let mut config = config(&[&["a.example"]]);
     config.limits.handshakes = 2;
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     let silent: Vec<_> = (0..20).map(|_| Client::new(&proxy).hello("a.example")).collect();
     let start = Instant::now();
     Client::new(&proxy).connect("a.example").unwrap();
@@ -193,12 +193,12 @@ fn clients_that_do_not_finish_their_handshakes_hold_up_nobody() {
 }
 
 #[test]
-fn clients_that_leave_in_the_middle_of_a_signature_hurt_nobody() {
+fn disconnects_during_signing_do_not_affect_other_clients() {
     let mut config = config(&[&["slow.example"], &["a.example"]]);
     config.proxy.workers = 1;
-    let proxy = Running::start(config, Signing::WhenReleased { site: "slow.example" });
+    let proxy = TestProxy::start(config, Signing::WhenReleased { site: "slow.example" });
     for _ in 0..20 {
-        Client::new(&proxy).hello_and_leave("slow.example");
+        Client::new(&proxy).hello_and_disconnect("slow.example");
     }
     proxy.wait_for_signatures(20);
     proxy.release();
@@ -208,7 +208,7 @@ fn clients_that_leave_in_the_middle_of_a_signature_hurt_nobody() {
 
 #[test]
 fn a_key_that_fails_ends_the_handshake_with_internal_error() {
-    let proxy = Running::start(config(&[&["a.example"]]), Signing::Never);
+    let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Never);
     let start = Instant::now();
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let error = Client::new(&proxy)
@@ -224,28 +224,28 @@ fn a_key_that_fails_ends_the_handshake_with_internal_error() {
 }
 
 #[test]
-fn the_alert_of_a_key_that_fails_is_all_that_the_client_gets() {
-    let proxy = Running::start(config(&[&["a.example"]]), Signing::Never);
+fn signing_failure_sends_only_an_alert() {
+    let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Never);
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
-        let answer = Client::new(&proxy).versions(&[version]).hello_and_listen("a.example");
+        let answer = Client::new(&proxy).versions(&[version]).hello_and_read("a.example");
         // After a ServerHello, OpenSSL accepts no unencrypted alert.
         assert_eq!(answer, [21, 3, 3, 0, 2, 2, 80], "a fatal internal_error and nothing else");
     }
 }
 
 #[test]
-fn clients_that_say_nothing_or_nonsense_are_sent_away() {
+fn silent_and_non_tls_clients_are_disconnected() {
     let mut config = config(&[&["a.example"]]);
     config.timeouts.handshake = Duration::from_millis(100);
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     let mut silent = TcpStream::connect(proxy.address()).unwrap();
     silent.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     assert_eq!(silent.read(&mut [0; 16]).unwrap(), 0, "hung up on");
-    let mut rude = TcpStream::connect(proxy.address()).unwrap();
-    std::io::Write::write_all(&mut rude, b"EHLO a.example\r\n").unwrap();
+    let mut non_tls = TcpStream::connect(proxy.address()).unwrap();
+    std::io::Write::write_all(&mut non_tls, b"EHLO a.example\r\n").unwrap();
     let mut answer = Vec::new();
     // The connection may be reset, because the client sent more than the proxy has read.
-    let _ = rude.read_to_end(&mut answer);
+    let _ = non_tls.read_to_end(&mut answer);
     assert_eq!(answer.first().copied().unwrap_or(21), 21, "an alert, or nothing");
     proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"timed-out\"} 1\n");
     proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"tls-error\"} 1\n");
@@ -256,7 +256,7 @@ fn the_limit_of_connections_makes_others_wait() {
     let mut config = config(&[&["a.example"]]);
     config.limits.connections = 2;
     config.proxy.workers = 1;
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     let first = Client::new(&proxy).connect("a.example").unwrap();
     let _second = Client::new(&proxy).connect("a.example").unwrap();
     let third = proxy.connect_in_background("a.example");
@@ -267,10 +267,10 @@ fn the_limit_of_connections_makes_others_wait() {
 }
 
 #[test]
-fn the_drain_waits_for_nobody_longer_than_it_may() {
+fn drain_respects_its_timeout() {
     let mut config = config(&[&["slow.example"], &["a.example"]]);
     config.timeouts.drain = Duration::from_millis(300);
-    let mut proxy = Running::start(config, Signing::WhenReleased { site: "slow.example" });
+    let mut proxy = TestProxy::start(config, Signing::WhenReleased { site: "slow.example" });
     let stuck = proxy.connect_in_background("slow.example");
     proxy.wait_for_signatures(1);
     let start = Instant::now();
@@ -284,7 +284,7 @@ fn the_drain_waits_for_nobody_longer_than_it_may() {
 fn clients_that_the_kernel_has_accepted_are_served_before_the_drain_ends() {
     let mut config = config(&[&["slow.example"], &["a.example"]]);
     config.proxy.workers = 1;
-    let mut proxy = Running::start(config, Signing::HoldingTheThread { site: "slow.example" });
+    let mut proxy = TestProxy::start(config, Signing::Blocking { site: "slow.example" });
     let slow = proxy.connect_in_background("slow.example");
     proxy.wait_for_signatures(1);
     // No worker accepts these connections now.
@@ -301,15 +301,15 @@ fn clients_that_the_kernel_has_accepted_are_served_before_the_drain_ends() {
 
 #[test]
 fn an_idle_proxy_stops_at_once() {
-    let mut proxy = Running::start(config(&[&["a.example"]]), Signing::AtOnce);
+    let mut proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
     let start = Instant::now();
     proxy.stop();
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
 }
 
 #[test]
-fn readiness_and_health_are_told() {
-    let proxy = Running::start(config(&[&["a.example"]]), Signing::AtOnce);
+fn readiness_and_health_are_reported() {
+    let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
     assert!(proxy.admin("/healthz").starts_with("HTTP/1.1 200"));
     let ready = proxy.admin("/readyz");
     assert!(ready.starts_with("HTTP/1.1 200") && ready.contains("\"ready\":true"), "{ready}");
@@ -317,17 +317,17 @@ fn readiness_and_health_are_told() {
 }
 
 #[test]
-fn a_port_that_is_taken_and_a_missing_certificate_are_named() {
+fn errors_name_the_port_in_use_and_the_missing_certificate() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut wanting = config(&[&["a.example"]]);
-    wanting.proxy.listen = vec![taken.local_addr().unwrap()];
-    let error = Running::try_start(wanting, Signing::AtOnce).err().unwrap();
+    let mut conflicting = config(&[&["a.example"]]);
+    conflicting.proxy.listen = vec![taken.local_addr().unwrap()];
+    let error = TestProxy::try_start(conflicting, Signing::Immediate).err().unwrap();
     assert!(error.to_string().contains(&taken.local_addr().unwrap().to_string()), "{error}");
     assert!(!error.is_configuration());
 
     let text =
         "[[site]]\nhost = \"a.example\"\ncert = \"/nonexistent.pem\"\nto = \"http://127.0.0.1:1\"";
-    let error = Running::bind_only(Config::parse(text).unwrap()).err().unwrap();
+    let error = TestProxy::bind_only(Config::parse(text).unwrap()).err().unwrap();
     assert!(error.to_string().contains("/nonexistent.pem"), "{error}");
     assert!(error.is_configuration());
 }

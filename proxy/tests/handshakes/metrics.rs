@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use super::support::{Client, Running, Signing, config, get};
+use super::support::{Client, Signing, TestProxy, config, get};
 
 const A: &str = "a.example";
 
@@ -16,8 +16,8 @@ fn documented() -> BTreeSet<String> {
 }
 
 #[test]
-fn the_text_is_as_its_format_wants_it_and_the_manual_has_each_metric() {
-    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn page_is_valid_prometheus_text_and_every_metric_is_documented() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     let client = Client::new(&proxy);
     for _ in 0..2 {
         get(&mut client.connect(A).unwrap(), A);
@@ -27,7 +27,8 @@ fn the_text_is_as_its_format_wants_it_and_the_manual_has_each_metric() {
     let (head, text) = page.split_once("\r\n\r\n").unwrap();
     assert!(head.to_lowercase().contains("content-type: text/plain; version=0.0.4"), "{head}");
 
-    let (mut families, mut samples) = (BTreeSet::new(), HashSet::new());
+    let mut families = BTreeSet::new();
+    let mut samples = HashSet::new();
     let mut family = (String::new(), String::new());
     for line in text.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
@@ -48,7 +49,7 @@ fn the_text_is_as_its_format_wants_it_and_the_manual_has_each_metric() {
             assert!(value.parse::<f64>().is_ok() && samples.insert(series.to_owned()), "{line}");
         }
     }
-    let of_engines = |name: &str| {
+    let is_engine_metric = |name: &str| {
         ["signatures", "signature_failures", "failovers", "hedges", "hedge_wins", "engine"]
             .iter()
             .any(|prefix| name.strip_prefix("hsm_proxy_").unwrap().starts_with(prefix))
@@ -57,7 +58,8 @@ fn the_text_is_as_its_format_wants_it_and_the_manual_has_each_metric() {
     let missing: Vec<_> = documented()
         .into_iter()
         .filter(|name| {
-            !families.contains(name) && (!of_engines(name) || name == "hsm_proxy_signature_seconds")
+            !families.contains(name)
+                && (!is_engine_metric(name) || name == "hsm_proxy_signature_seconds")
         })
         .collect();
     assert!(missing.is_empty(), "{missing:?} are in the manual only");

@@ -7,75 +7,75 @@ use std::sync::mpsc;
 use hsm_proxy::LogSettings;
 
 use super::access_log::lines;
-use super::support::{Client, PATIENCE, Running, Signing, config, get, request};
+use super::support::{Client, Signing, TEST_TIMEOUT, TestProxy, config, get, request};
 
 const A: &str = "a.example";
 
-/// A server that reads a request's head, and responds when the test tells it to.
+/// A server that reads a request's head, and hands the connection to the test.
 struct Server {
     address: SocketAddr,
-    asked: mpsc::Receiver<TcpStream>,
+    connections: mpsc::Receiver<TcpStream>,
 }
 
 impl Server {
     fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let (tell, asked) = mpsc::channel();
+        let (sender, connections) = mpsc::channel();
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
-                stream.set_read_timeout(Some(PATIENCE)).unwrap();
+                stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
                 let head = BufReader::new(&stream).lines().map_while(Result::ok);
                 if head.take_while(|line| !line.is_empty()).count() == 0
-                    || tell.send(stream).is_err()
+                    || sender.send(stream).is_err()
                 {
                     return;
                 }
             }
         });
-        Self { address, asked }
+        Self { address, connections }
     }
 
-    fn proxy(&self) -> Running {
+    fn proxy(&self) -> TestProxy {
         let mut config = config(&[&[A]]);
         config.sites[0].to = format!("http://{}", self.address).parse().unwrap();
-        Running::start(config, Signing::AtOnce)
+        TestProxy::start(config, Signing::Immediate)
     }
 }
 
 #[test]
-fn who_closes_only_his_direction_is_answered_and_who_is_gone_ends_his_request() {
+fn half_close_gets_a_response_and_disconnect_aborts_the_request() {
     let server = Server::start();
     let proxy = server.proxy();
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let client = Client::new(&proxy).versions(&[version]);
-        let ask = || {
+        let send = || {
             let mut connection = client.connect(A).unwrap();
             connection.stream().write_all(b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n").unwrap();
             connection.stream().conn.send_close_notify();
             connection.stream().flush().unwrap();
-            (connection, server.asked.recv_timeout(PATIENCE).unwrap())
+            (connection, server.connections.recv_timeout(TEST_TIMEOUT).unwrap())
         };
-        let (mut connection, mut asked) = ask();
-        // If the proxy gave up the request, it would close this connection now.
-        asked.set_read_timeout(Some(std::time::Duration::from_millis(200))).unwrap();
-        assert!(asked.read(&mut [0]).is_err(), "the request goes on");
-        asked
+        let (mut connection, mut upstream) = send();
+        // If the proxy aborted the request, it would close this connection now.
+        upstream.set_read_timeout(Some(std::time::Duration::from_millis(200))).unwrap();
+        assert!(upstream.read(&mut [0]).is_err(), "the request continues");
+        upstream
             .write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nhi")
             .unwrap();
         let mut answer = String::new();
         connection.stream().read_to_string(&mut answer).unwrap();
         assert!(answer.ends_with("\r\n\r\nhi"), "{answer}");
 
-        let (connection, mut asked) = ask();
+        let (connection, mut upstream) = send();
         drop(connection);
-        assert_eq!(asked.read(&mut [0]).unwrap_or(0), 0, "the request ends");
+        assert_eq!(upstream.read(&mut [0]).unwrap_or(0), 0, "the request ends");
     }
 }
 
 #[test]
-fn http_1_0_may_be_asked_for_by_its_name() {
-    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn http_1_0_can_be_negotiated_by_alpn() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     let mut connection = Client::new(&proxy).alpn(&["http/1.0"]).connect(A).unwrap();
     assert_eq!(connection.tls().alpn_protocol(), Some(&b"http/1.0"[..]));
     let answer = request(&mut connection, "GET / HTTP/1.0\r\nHost: a.example\r\n\r\n");
@@ -85,8 +85,8 @@ fn http_1_0_may_be_asked_for_by_its_name() {
 }
 
 #[test]
-fn plain_http_is_told_where_https_is() {
-    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn plain_http_gets_a_hint_to_use_https() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     for (request, hint) in [
         (
             "GET /page?q HTTP/1.1\r\nHost: a.example:8443\r\n\r\n".to_owned(),
@@ -111,8 +111,8 @@ fn plain_http_is_told_where_https_is() {
 }
 
 #[test]
-fn an_old_version_of_tls_is_refused_as_such() {
-    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn old_tls_version_gets_a_protocol_version_alert() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     // A ClientHello of TLS 1.0 with one cipher suite and no extension.
     let hello = [&[1, 0, 0, 41, 3, 1][..], &[7; 32], &[0, 0, 2, 0, 47, 1, 0]].concat();
     let mut client = TcpStream::connect(proxy.address()).unwrap();
@@ -123,14 +123,14 @@ fn an_old_version_of_tls_is_refused_as_such() {
 }
 
 #[test]
-fn requests_that_nobody_could_read_are_counted_and_written_down() {
+fn malformed_requests_are_counted_and_logged() {
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("access.log");
     let mut config = config(&[&[A]]);
     config.log = LogSettings { access: Some(log.clone()), ..LogSettings::default() };
-    let proxy = Running::start(config, Signing::AtOnce);
-    let ask = |text: &str| request(&mut Client::new(&proxy).connect(A).unwrap(), text);
-    let answer = ask("GET /page HTTP/1.1\r\nHost : a.example\r\n\r\n");
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    let send = |text: &str| request(&mut Client::new(&proxy).connect(A).unwrap(), text);
+    let answer = send("GET /page HTTP/1.1\r\nHost : a.example\r\n\r\n");
     assert!(
         answer.starts_with("HTTP/1.1 400 Bad Request") && answer.contains("header name"),
         "{answer}"
@@ -139,7 +139,7 @@ fn requests_that_nobody_could_read_are_counted_and_written_down() {
         "GET /long HTTP/1.1\r\nHost: a.example\r\nAuthorization: Negotiate {}\r\n\r\n",
         "0".repeat(70_000)
     );
-    let answer = ask(&long);
+    let answer = send(&long);
     assert!(
         answer.starts_with("HTTP/1.1 431 ") && answer.contains("limits.header-bytes"),
         "{answer}"

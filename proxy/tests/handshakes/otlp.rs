@@ -81,7 +81,8 @@ fn take<'a>(message: &mut &'a [u8], count: usize) -> &'a [u8] {
 
 /// Reads an `ExportTraceServiceRequest`: the attributes of the service, and the spans.
 pub(crate) fn request(body: &[u8]) -> (Vec<(String, String)>, Vec<Span>) {
-    let (mut resource, mut spans) = (Vec::new(), Vec::new());
+    let mut resource = Vec::new();
+    let mut spans = Vec::new();
     for (number, resource_spans) in fields(body) {
         assert_eq!(number, 1, "resource_spans");
         for (number, part) in fields(resource_spans.bytes()) {

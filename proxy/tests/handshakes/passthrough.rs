@@ -7,8 +7,8 @@ use std::time::Duration;
 use hsm_proxy::{Config, LogSettings, PassthroughSettings, ProxyProtocol};
 
 use crate::access_log::lines;
-use crate::http2::{END_HEADERS, END_STREAM, HEADERS, Raw, frame, head};
-use crate::support::{Client, Running, Signing, config, get};
+use crate::http2::{END_HEADERS, END_STREAM, HEADERS, RawClient, frame, head};
+use crate::support::{Client, Signing, TestProxy, config, get};
 
 const LEGACY: &str = "legacy.example";
 
@@ -31,23 +31,23 @@ fn listening() -> (TcpListener, SocketAddr) {
 }
 
 #[test]
-fn the_server_behind_makes_the_handshake_and_is_told_who_the_client_is() {
+fn upstream_terminates_tls_and_receives_the_client_address() {
     let directory = tempfile::tempdir().unwrap();
-    let [front_log, behind_log] = ["front", "behind"].map(|name| directory.path().join(name));
+    let [front_log, backend_log] = ["front", "behind"].map(|name| directory.path().join(name));
     let logging = |to: &std::path::Path| LogSettings {
         access: Some(to.to_owned()),
         ..LogSettings::default()
     };
     let trusted = vec!["127.0.0.0/8".parse().unwrap()];
 
-    let mut behind = config(&[&[LEGACY], &["x.db.example"]]);
-    behind.proxy.accept_proxy_protocol_from.clone_from(&trusted);
-    behind.log = logging(&behind_log);
-    let behind = Running::start(behind, Signing::AtOnce);
-    let mut front = passing_to(behind.address(), Some(ProxyProtocol::V2));
+    let mut backend = config(&[&[LEGACY], &["x.db.example"]]);
+    backend.proxy.accept_proxy_protocol_from.clone_from(&trusted);
+    backend.log = logging(&backend_log);
+    let backend = TestProxy::start(backend, Signing::Immediate);
+    let mut front = passing_to(backend.address(), Some(ProxyProtocol::V2));
     front.proxy.accept_proxy_protocol_from = trusted;
     front.log = logging(&front_log);
-    let front = Running::start(front, Signing::AtOnce);
+    let front = TestProxy::start(front, Signing::Immediate);
 
     let stream = || {
         let mut stream = TcpStream::connect(front.address()).unwrap();
@@ -56,9 +56,9 @@ fn the_server_behind_makes_the_handshake_and_is_told_who_the_client_is() {
     };
     for name in [LEGACY, "x.db.example"] {
         // The ClientHello is in one record, or in many.
-        for client in [Client::new(&behind), Client::new(&behind).in_small_records()] {
+        for client in [Client::new(&backend), Client::new(&backend).in_small_records()] {
             let mut connection = client.connect_over(stream(), name).unwrap();
-            assert_eq!(connection.certificate(), behind.certificate(name));
+            assert_eq!(connection.certificate(), backend.certificate(name));
             assert!(get(&mut connection, name).starts_with("HTTP/1.1 200"));
         }
     }
@@ -66,11 +66,11 @@ fn the_server_behind_makes_the_handshake_and_is_told_who_the_client_is() {
     assert_eq!(
         own.certificate(),
         front.certificate("own.db.example"),
-        "exact goes before wildcard"
+        "an exact name takes precedence over a wildcard"
     );
-    assert_eq!((front.signatures(), behind.signatures()), (1, 4));
+    assert_eq!((front.signatures(), backend.signatures()), (1, 4));
     front.wait_for_metric("hsm_proxy_passthrough_connections_total{result=\"ok\"} 4\n");
-    assert!(lines(&behind_log, 4).iter().all(|line| line.contains("\"client\":\"192.0.2.9\"")));
+    assert!(lines(&backend_log, 4).iter().all(|line| line.contains("\"client\":\"192.0.2.9\"")));
     let line = lines(&front_log, 4).remove(0);
     for part in
         ["\"client\":\"192.0.2.9\"", "\"passthrough\":\"legacy.example\"", "\"result\":\"ok\""]
@@ -80,9 +80,9 @@ fn the_server_behind_makes_the_handshake_and_is_told_who_the_client_is() {
 }
 
 #[test]
-fn who_closes_one_direction_still_gets_the_other() {
+fn half_close_keeps_the_other_direction_open() {
     let (listener, address) = listening();
-    let proxy = Running::start(passing_to(address, None), Signing::AtOnce);
+    let proxy = TestProxy::start(passing_to(address, None), Signing::Immediate);
     let server = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         let mut first = [0; 1];
@@ -105,12 +105,12 @@ fn who_closes_one_direction_still_gets_the_other() {
 }
 
 #[test]
-fn a_server_that_is_away_or_silent_holds_nobody() {
+fn unreachable_or_silent_upstream_closes_the_connection() {
     let (listener, address) = listening();
     let mut config = passing_to(address, None);
     config.timeouts.idle = Duration::from_millis(200);
-    let proxy = Running::start(config, Signing::AtOnce);
-    assert!(Client::new(&proxy).hello_and_listen(LEGACY).is_empty(), "silent");
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    assert!(Client::new(&proxy).hello_and_read(LEGACY).is_empty(), "silent");
     proxy.wait_for_metric("hsm_proxy_passthrough_connections_total{result=\"broken\"} 1\n");
     drop(listener);
     assert!(Client::new(&proxy).connect(LEGACY).is_err(), "away");
@@ -120,7 +120,7 @@ fn a_server_that_is_away_or_silent_holds_nobody() {
 
 /// Browsers use a connection for every name in its certificate.
 #[test]
-fn requests_for_a_name_that_is_passed_on_are_served_by_no_site_of_http1_and_http2() {
+fn requests_for_a_passthrough_name_get_421() {
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("access.log");
     let (_listener, address) = listening();
@@ -130,7 +130,7 @@ fn requests_for_a_name_that_is_passed_on_are_served_by_no_site_of_http1_and_http
     config.passthroughs[0].host.push("b.sites.example".parse().unwrap());
     config.tls.default_site = Some("default.other".parse().unwrap());
     config.log = LogSettings { access: Some(log.clone()), ..LogSettings::default() };
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     for (sni, host, status) in [
         ("c.sites.example", "c.sites.example", "200"),
         ("c.sites.example", "b.sites.example", "421"),
@@ -138,14 +138,14 @@ fn requests_for_a_name_that_is_passed_on_are_served_by_no_site_of_http1_and_http
         ("nobodys.other", LEGACY, "421"),
         ("nobodys.other", "x.db.example", "421"),
     ] {
-        let mut connection = Client::new(&proxy).trusting_anybody().connect(sni).unwrap();
+        let mut connection = Client::new(&proxy).without_verification().connect(sni).unwrap();
         let response = get(&mut connection, host);
         assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{sni} {host}: {response}");
     }
-    let mut client = Raw::connect(&proxy, &[]);
+    let mut client = RawClient::connect(&proxy, &[]);
     for (stream, host) in [(1, "a.example"), (3, "b.sites.example"), (5, "c.sites.example")] {
         client.send(&frame(HEADERS, END_STREAM | END_HEADERS, stream, &head("GET", host))).unwrap();
-        assert!(client.hears(HEADERS));
+        assert!(client.wait_for_frame(HEADERS));
     }
     let lines = lines(&log, 8);
     for (line, status) in lines[5..].iter().zip(["200", "421", "200"]) {
@@ -154,11 +154,11 @@ fn requests_for_a_name_that_is_passed_on_are_served_by_no_site_of_http1_and_http
 }
 
 #[test]
-fn a_passed_connection_ends_after_its_configuration() {
+fn passthrough_connection_is_closed_with_its_generation() {
     let (listener, address) = listening();
     let mut config = passing_to(address, None);
     config.timeouts.drain = Duration::from_millis(100);
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     let mut client = Client::new(&proxy).hello(LEGACY);
     let (mut server, _) = listener.accept().unwrap();
     assert_ne!(server.read(&mut [0; 4096]).unwrap(), 0);

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use hsm_proxy::StartError;
 
-use super::support::{Client, Connection, Running, Signing, config, get};
+use super::support::{Client, Connection, Signing, TestProxy, config, get};
 
 const A: &str = "a.example";
 const B: &str = "b.example";
 
 #[test]
-fn a_renewed_certificate_is_served_and_open_connections_and_tickets_go_on() {
-    let mut proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn renewed_certificate_is_served_and_connections_and_tickets_survive() {
+    let mut proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     let before = Client::new(&proxy);
     let mut open = before.connect(A).unwrap();
     get(&mut before.connect(A).unwrap(), A); // it has a ticket now
@@ -23,7 +23,7 @@ fn a_renewed_certificate_is_served_and_open_connections_and_tickets_go_on() {
     assert_eq!(proxy.reload(&proxy.config()).unwrap(), Vec::<&str>::new());
     let after = Client::new(&proxy).connect(A).unwrap();
     assert_eq!(after.certificate(), proxy.certificate(A), "the new one");
-    assert!(get(&mut open, A).contains("full"), "the open connection goes on");
+    assert!(get(&mut open, A).contains("full"), "the open connection keeps working");
     let signatures = proxy.signatures();
     assert!(get(&mut before.connect(A).unwrap(), A).contains("resumed"));
     assert_eq!(proxy.signatures(), signatures);
@@ -31,8 +31,8 @@ fn a_renewed_certificate_is_served_and_open_connections_and_tickets_go_on() {
 }
 
 #[test]
-fn a_certificate_that_is_broken_leaves_the_one_from_before_and_does_not_hold_up_another_site() {
-    let mut proxy = Running::start(config(&[&[A], &[B]]), Signing::AtOnce);
+fn broken_certificate_keeps_the_previous_one_and_other_sites_reload() {
+    let mut proxy = TestProxy::start(config(&[&[A], &[B]]), Signing::Immediate);
     let sites = proxy.config().sites;
     proxy.renew(B);
     std::fs::write(&sites[0].cert.files()[0], "-----BEGIN CERTIFICATE-----\nhalf").unwrap();
@@ -49,8 +49,8 @@ fn a_certificate_that_is_broken_leaves_the_one_from_before_and_does_not_hold_up_
 }
 
 #[test]
-fn a_configuration_that_can_not_be_served_changes_nothing() {
-    let proxy = Running::start(config(&[&[A], &[B]]), Signing::AtOnce);
+fn failed_reload_changes_nothing() {
+    let proxy = TestProxy::start(config(&[&[A], &[B]]), Signing::Immediate);
     let mut broken = proxy.config();
     broken.sites.remove(0);
     broken.sites.push(config(&[&["new.example"]]).sites.remove(0)); // without a certificate
@@ -73,8 +73,8 @@ fn a_configuration_that_can_not_be_served_changes_nothing() {
 }
 
 #[test]
-fn sites_timeouts_and_limits_are_those_of_the_new_configuration() {
-    let proxy = Running::start(config(&[&[A], &[B]]), Signing::AtOnce);
+fn reload_applies_sites_timeouts_and_limits() {
+    let proxy = TestProxy::start(config(&[&[A], &[B]]), Signing::Immediate);
     let mut changed = proxy.config();
     changed.sites.remove(1);
     changed.timeouts.handshake = Duration::from_millis(20);
@@ -94,8 +94,8 @@ fn sites_timeouts_and_limits_are_those_of_the_new_configuration() {
 }
 
 #[test]
-fn addresses_come_and_go() {
-    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn listen_addresses_can_be_added_and_removed() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     // This uses another loopback address, whose port can't be another program's ephemeral port.
     let second = SocketAddr::from(([127, 0, 0, 53], proxy.address().port()));
     let mut more = proxy.config();
@@ -107,18 +107,18 @@ fn addresses_come_and_go() {
     proxy.reload(&proxy.config()).unwrap();
     assert!(TcpStream::connect(second).is_err(), "it is still listened on");
     Client::new(&proxy).connect(A).unwrap();
-    assert!(get(&mut open, A).contains("200 OK"), "its connection goes on");
+    assert!(get(&mut open, A).contains("200 OK"), "its connection keeps working");
     proxy.reload(&more).unwrap();
     Client::new(&proxy).at(second).connect(A).unwrap();
 }
 
 #[test]
-fn old_configurations_live_as_long_as_their_connections_and_only_so_many() {
+fn old_generations_live_with_their_connections_up_to_a_limit() {
     let mut settings = config(&[&[A]]);
     settings.proxy.workers = 1;
-    let mut proxy = Running::start(settings, Signing::AtOnce);
+    let mut proxy = TestProxy::start(settings, Signing::Immediate);
     let client = Client::new(&proxy);
-    let is_served = |connection: &mut Connection| connection.read_something().is_ok();
+    let is_served = |connection: &mut Connection| connection.probe().is_ok();
     let mut connections = Vec::new();
     for idle in 0..12 {
         let mut connection = client.connect(A).unwrap();
@@ -134,7 +134,7 @@ fn old_configurations_live_as_long_as_their_connections_and_only_so_many() {
     proxy.wait_for_metric("hsm_proxy_connections 8\n");
     connections.drain(..4);
     for connection in &mut connections {
-        assert!(get(connection, A).contains("HTTP/1.1 200"), "younger ones go on");
+        assert!(get(connection, A).contains("HTTP/1.1 200"), "newer connections keep working");
     }
     proxy.wait_for_metric("hsm_proxy_generations 1\n");
     let _open = client.connect(A).unwrap();
@@ -144,15 +144,17 @@ fn old_configurations_live_as_long_as_their_connections_and_only_so_many() {
 }
 
 #[test]
-fn nobody_who_connects_during_reloads_is_turned_away() {
-    let mut proxy = Running::start(config(&[&[A], &[B]]), Signing::AtOnce);
-    let (done, served) = (AtomicBool::new(false), AtomicUsize::new(0));
+fn no_connection_is_refused_during_reloads() {
+    let mut proxy = TestProxy::start(config(&[&[A], &[B]]), Signing::Immediate);
+    let done = AtomicBool::new(false);
+    let served = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         // Stops the clients, also after a panic: the scope waits for them.
-        let _done = Done(&done);
+        let _done = SetOnDrop(&done);
         let clients = [A, B].map(|host| {
             let client = Client::new(&proxy);
-            let (done, served) = (&done, &served);
+            let done = &done;
+            let served = &served;
             scope.spawn(move || {
                 while !done.load(Relaxed) {
                     let response = get(&mut client.connect(host).unwrap(), host);
@@ -181,10 +183,10 @@ fn nobody_who_connects_during_reloads_is_turned_away() {
 }
 
 #[test]
-fn plain_http_is_sent_to_https_on_the_port_that_is_configured_now() {
+fn redirect_uses_the_reloaded_port() {
     let mut settings = config(&[&[A]]);
     settings.proxy.redirect_listen = vec![SocketAddr::from(([127, 0, 0, 1], 0))];
-    let proxy = Running::start(settings, Signing::AtOnce);
+    let proxy = TestProxy::start(settings, Signing::Immediate);
     let location = || {
         let mut stream = TcpStream::connect(proxy.plain.unwrap()).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
@@ -205,9 +207,9 @@ fn plain_http_is_sent_to_https_on_the_port_that_is_configured_now() {
     assert_eq!(location(), "https://a.example:8443/x");
 }
 
-struct Done<'a>(&'a AtomicBool);
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Done<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Relaxed);
     }

@@ -4,35 +4,36 @@
 use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
 
-use crate::http2::{Raw, get};
-use crate::support::{Client, Connection, Running, Signing, config};
-use crate::upstream::{Answer, Upstream};
+use crate::http2::{RawClient, get};
+use crate::support::{Client, Connection, Signing, TestProxy, config};
+use crate::upstream::{Behavior, Upstream};
 
 /// The time limit for each test.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// More than the capacity of all buffers on the way: those of the upstream's and the client's
 /// sockets, and of the proxy.
-const BUFFERED: u64 = 32 << 20;
+const MAX_BUFFERED: u64 = 32 << 20;
 
-fn start(upstream: &Upstream, change: impl FnOnce(&mut hsm_proxy::Timeouts)) -> Running {
+fn start(upstream: &Upstream, change: impl FnOnce(&mut hsm_proxy::Timeouts)) -> TestProxy {
     let mut config = config(&[&["a.example"]]);
     config.sites[0].to = upstream.url().parse().unwrap();
     change(&mut config.timeouts);
-    Running::start(config, Signing::AtOnce)
+    TestProxy::start(config, Signing::Immediate)
 }
 
-fn connect(proxy: &Running) -> Connection {
+fn connect(proxy: &TestProxy) -> Connection {
     Client::new(proxy).connect("a.example").unwrap()
 }
 
 /// Sends a byte now and then until the proxy gives up. Returns the proxy's response.
 fn trickle(connection: &mut Connection, begin: &str, byte: &[u8]) -> String {
-    let begun = Instant::now();
+    let started = Instant::now();
     connection.stream().sock.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
     connection.stream().write_all(begin.as_bytes()).unwrap();
-    let (mut answer, mut buffer) = (Vec::new(), [0; 1024]);
-    while begun.elapsed() < PATIENCE {
+    let mut answer = Vec::new();
+    let mut buffer = [0; 1024];
+    while started.elapsed() < TEST_TIMEOUT {
         match connection.stream().read(&mut buffer) {
             Ok(0) => return String::from_utf8(answer).unwrap(),
             Ok(count) => answer.extend(&buffer[..count]),
@@ -44,24 +45,24 @@ fn trickle(connection: &mut Connection, begin: &str, byte: &[u8]) -> String {
             Err(_) => return String::from_utf8(answer).unwrap(),
         }
     }
-    panic!("it may go on for ever");
+    panic!("the proxy never closed the connection");
 }
 
 #[test]
-fn a_head_that_trickles_is_given_up() {
-    let upstream = Upstream::start(Answer::Never);
+fn slow_request_head_times_out() {
+    let upstream = Upstream::start(Behavior::Silent);
     let proxy = start(&upstream, |timeouts| timeouts.header = Duration::from_millis(300));
-    let begun = Instant::now();
+    let started = Instant::now();
     let answer = trickle(&mut connect(&proxy), "GET / HTTP/1.1\r\nHost: a.example\r\nX: ", b"x");
     assert_eq!(answer, "");
-    assert!(begun.elapsed() >= Duration::from_millis(300));
+    assert!(started.elapsed() >= Duration::from_millis(300));
     proxy.wait_for_metric("hsm_proxy_connections 0\n");
     assert_eq!(upstream.connections(), 0);
 }
 
 #[test]
 fn a_body_that_stops_is_answered_with_408() {
-    let upstream = Upstream::start(Answer::Never);
+    let upstream = Upstream::start(Behavior::Silent);
     let proxy = start(&upstream, |timeouts| timeouts.stall = Duration::from_millis(300));
     let mut connection = connect(&proxy);
     let request = "POST / HTTP/1.1\r\nHost: a.example\r\nContent-Length: 10\r\n\r\nhalf";
@@ -71,8 +72,8 @@ fn a_body_that_stops_is_answered_with_408() {
 }
 
 #[test]
-fn an_upstream_that_is_silent_is_answered_for_with_504() {
-    let upstream = Upstream::start(Answer::Never);
+fn silent_upstream_causes_504() {
+    let upstream = Upstream::start(Behavior::Silent);
     let proxy =
         start(&upstream, |timeouts| timeouts.upstream_response = Duration::from_millis(300));
     let request = "GET / HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n";
@@ -80,39 +81,39 @@ fn an_upstream_that_is_silent_is_answered_for_with_504() {
     assert!(answer.starts_with("HTTP/1.1 504 "), "{answer}");
 }
 
-/// The proxy's own time limit is `GRACE`, five seconds, longer than the more exact timeouts.
-fn impatient(timeouts: &mut hsm_proxy::Timeouts) {
+/// Sets short timeouts. The proxy's fallback limit is five seconds longer than these.
+fn short_timeouts(timeouts: &mut hsm_proxy::Timeouts) {
     timeouts.stall = Duration::from_millis(300);
     timeouts.upstream_response = Duration::from_millis(300);
 }
 
 #[test]
-fn a_client_that_reads_nothing_is_ended_and_holds_little() {
-    let upstream = Upstream::start(Answer::Forever);
-    let proxy = start(&upstream, impatient);
+fn client_that_never_reads_is_closed_with_bounded_buffering() {
+    let upstream = Upstream::start(Behavior::Endless);
+    let proxy = start(&upstream, short_timeouts);
     let mut connection = connect(&proxy);
     connection.stream().write_all(b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n").unwrap();
     proxy.wait_for_metric("hsm_proxy_requests_total{site=\"a.example\",status=\"2xx\"} 1\n");
     proxy.wait_for_metric("hsm_proxy_connections 0\n");
-    assert!(upstream.sent() < BUFFERED, "{} bytes", upstream.sent());
+    assert!(upstream.sent() < MAX_BUFFERED, "{} bytes", upstream.sent());
 }
 
 #[test]
-fn a_client_of_http2_that_reads_nothing_is_ended_and_holds_little() {
-    let upstream = Upstream::start(Answer::Forever);
+fn http2_client_that_never_reads_is_closed_with_bounded_buffering() {
+    let upstream = Upstream::start(Behavior::Endless);
     // Either its streams are ended because they stall, or the connection, because the proxy's PING
     // gets no response within half of `idle`.
     let proxy = start(&upstream, |timeouts| {
-        impatient(timeouts);
+        short_timeouts(timeouts);
         timeouts.idle = Duration::from_secs(1);
     });
     // The client announces the largest flow control windows for the connection and for each stream.
-    let mut client = Raw::connect(&proxy, &[0, 4, 0x7f, 0xff, 0xff, 0xff]);
+    let mut client = RawClient::connect(&proxy, &[0, 4, 0x7f, 0xff, 0xff, 0xff]);
     let window =
         crate::http2::frame(crate::http2::WINDOW_UPDATE, 0, 0, &0x7fff_0000_u32.to_be_bytes());
     client.send(&window).unwrap();
     client.send(&(0..100).flat_map(|n| get(2 * n + 1)).collect::<Vec<_>>()).unwrap();
     proxy.wait_for_metric("hsm_proxy_connections 0\n");
     assert!(upstream.connections() > 0, "its requests were under way");
-    assert!(upstream.sent() < 100 * BUFFERED / 4, "{} bytes", upstream.sent());
+    assert!(upstream.sent() < 100 * MAX_BUFFERED / 4, "{} bytes", upstream.sent());
 }

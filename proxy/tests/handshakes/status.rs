@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::support::{Client, Running, Signing, config, get};
+use super::support::{Client, Signing, TestProxy, config, get};
 
 const A: &str = "a.example";
 
-fn report(proxy: &Running, query: &str) -> Value {
+fn report(proxy: &TestProxy, query: &str) -> Value {
     let response = proxy.admin(&format!("/status.json{query}"));
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
@@ -28,7 +28,7 @@ fn total(report: &Value, field: &str) -> u64 {
 }
 
 /// Waits until the sum of a field reaches `count`, and returns the report.
-fn wait_for(proxy: &Running, field: &str, count: u64) -> Value {
+fn wait_for(proxy: &TestProxy, field: &str, count: u64) -> Value {
     let start = Instant::now();
     loop {
         let report = report(proxy, "");
@@ -68,8 +68,8 @@ fn add_names(value: &Value, to: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn the_report_says_what_is_and_what_was_and_the_manual_has_each_field() {
-    let proxy = Running::start(config(&[&[A, "b.example"]]), Signing::AtOnce);
+fn report_has_state_and_history_and_every_field_is_documented() {
+    let proxy = TestProxy::start(config(&[&[A, "b.example"]]), Signing::Immediate);
     // Waits for the first sample, so that everything after it is counted.
     let start = Instant::now();
     while report(&proxy, "")["samples"].as_array().unwrap().is_empty() {
@@ -114,8 +114,8 @@ fn the_report_says_what_is_and_what_was_and_the_manual_has_each_field() {
 }
 
 #[test]
-fn a_page_that_comes_again_gets_only_what_is_new() {
-    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn since_returns_only_newer_samples() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     let start = Instant::now();
     let seen = loop {
         let report = report(&proxy, "");
@@ -139,8 +139,8 @@ fn a_page_that_comes_again_gets_only_what_is_new() {
 }
 
 #[test]
-fn the_page_is_whole_and_its_policy_allows_nothing_else() {
-    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn page_is_complete_and_has_a_strict_csp() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     for path in ["/", "/status"] {
         let page = proxy.admin(path);
         let (head, body) = page.split_once("\r\n\r\n").unwrap();
@@ -160,10 +160,10 @@ fn the_page_is_whole_and_its_policy_allows_nothing_else() {
 }
 
 #[test]
-fn pages_of_other_sites_read_nothing_by_names_of_theirs() {
+fn host_check_prevents_dns_rebinding() {
     let mut settings = config(&[&[A]]);
     settings.proxy.admin_hosts = vec!["proxy.internal".parse().unwrap()];
-    let proxy = Running::start(settings, Signing::AtOnce);
+    let proxy = TestProxy::start(settings, Signing::Immediate);
     for (host, status) in [
         ("127.0.0.1", 200),
         ("127.0.0.1:9443", 200),

@@ -1,4 +1,4 @@
-//! A proxy whose keys the test controls, and a client that checks every detail.
+//! A proxy whose keys the test controls, and a configurable TLS client.
 
 mod client;
 mod client_authority;
@@ -25,17 +25,17 @@ pub(crate) use self::keys::{PublicKey, Signing};
 use self::keys::{TestKeys, key_pair};
 
 /// The time limit for everything that a test waits for.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The upstream of sites that a handler of [`Running`] answers.
-const HANDLED: &str = "http://127.0.0.1:1";
+/// A placeholder upstream. Sites with this upstream are served by a handler of [`TestProxy`].
+const HANDLER_UPSTREAM: &str = "http://127.0.0.1:1";
 
 /// Returns a configuration with these sites. Their `cert` entries are kinds of keys (`p256`,
-/// `p384`, `rsa`), for which [`Running::start`] makes certificates.
+/// `p384`, `rsa`), for which [`TestProxy::start`] makes certificates.
 pub(crate) fn config(sites: &[&[&str]]) -> Config {
     let site = |hosts: &&[&str]| {
         let hosts = hosts.iter().map(|host| host.parse().unwrap()).collect();
-        SiteSettings::new(hosts, vec!["p256".into()], HANDLED.parse().unwrap())
+        SiteSettings::new(hosts, vec!["p256".into()], HANDLER_UPSTREAM.parse().unwrap())
     };
     Config {
         proxy: ProxySettings {
@@ -50,7 +50,7 @@ pub(crate) fn config(sites: &[&[&str]]) -> Config {
 }
 
 /// A proxy that runs on threads of this process.
-pub(crate) struct Running {
+pub(crate) struct TestProxy {
     address: SocketAddr,
     admin: SocketAddr,
     /// The address of the listener for plain HTTP, if there is one.
@@ -66,7 +66,7 @@ pub(crate) struct Running {
     _directory: tempfile::TempDir,
 }
 
-impl Running {
+impl TestProxy {
     pub(crate) fn start(config: Config, signing: Signing) -> Self {
         Self::try_start(config, signing).unwrap()
     }
@@ -74,22 +74,23 @@ impl Running {
     pub(crate) fn try_start(mut config: Config, signing: Signing) -> Result<Self, StartError> {
         let directory = tempfile::tempdir().unwrap();
         let keys = TestKeys::new();
-        let (mut certificates, mut pairs) = (HashMap::new(), HashMap::new());
-        for (at, site) in config.sites.iter_mut().enumerate() {
+        let mut certificates = HashMap::new();
+        let mut pairs = HashMap::new();
+        for (index, site) in config.sites.iter_mut().enumerate() {
             let hosts: Vec<String> = site.host.iter().map(ToString::to_string).collect();
             let hsm_proxy::CertificateSource::Files(files) = &mut site.cert else { continue };
             for (number, path) in files.iter_mut().enumerate() {
                 let kind = path.to_str().unwrap().to_owned();
                 let key = key_pair(&kind);
-                let made = rcgen::CertificateParams::new(hosts.clone())
+                let certificate = rcgen::CertificateParams::new(hosts.clone())
                     .unwrap()
                     .self_signed(&key)
                     .unwrap();
-                *path = directory.path().join(format!("{at}-{number}-{kind}.pem"));
-                std::fs::write(&path, made.pem()).unwrap();
+                *path = directory.path().join(format!("{index}-{number}-{kind}.pem"));
+                std::fs::write(&path, certificate.pem()).unwrap();
                 let name =
                     if number == 0 { hosts[0].clone() } else { format!("{} {kind}", hosts[0]) };
-                certificates.insert(name.clone(), CertificateDer::from(made.der().to_vec()));
+                certificates.insert(name.clone(), CertificateDer::from(certificate.der().to_vec()));
                 keys.add(&key, &hosts[0], signing);
                 pairs.insert(name, key);
             }
@@ -97,7 +98,8 @@ impl Running {
         let keys = Arc::new(keys);
         let source: Arc<dyn KeySource> = Arc::clone(&keys) as Arc<dyn KeySource>;
         let mut builder = Proxy::builder(config.clone(), source);
-        for site in config.sites.iter().filter(|site| site.to == HANDLED.parse().unwrap()) {
+        for site in config.sites.iter().filter(|site| site.to == HANDLER_UPSTREAM.parse().unwrap())
+        {
             let handler = Handler::new(|connection, _request| {
                 let handshake = &connection.handshake;
                 let kind = if handshake.resumed { "resumed" } else { "full" };
@@ -111,7 +113,8 @@ impl Running {
         }
         let proxy = builder.bind()?;
         let reloader = proxy.reloader();
-        let (address, admin) = (proxy.local_addresses()[0], proxy.admin_address().unwrap());
+        let address = proxy.local_addresses()[0];
+        let admin = proxy.admin_address().unwrap();
         let plain = proxy.local_addresses().get(1).copied();
         let (shutdown, requested) = Shutdown::new();
         let thread = Some(std::thread::spawn(move || proxy.run_until(&requested)));
@@ -164,8 +167,8 @@ impl Running {
         self.certificates.insert(host.to_owned(), CertificateDer::from(renewed.der().to_vec()));
     }
 
-    /// Replaces the site's certificate file by a certificate with these dates for a new key.
-    /// Returns the key, which signs unless [`Self::lose`] removes it.
+    /// Replaces the site's certificate with one for a new key that expires at `not_after`. Returns
+    /// the key, which is missing from the engines if `is_lost` is set.
     pub(crate) fn renew_with(
         &mut self,
         host: &str,
@@ -173,7 +176,7 @@ impl Running {
         is_lost: bool,
     ) -> PublicKey {
         let key = rcgen::KeyPair::generate().unwrap();
-        self.keys.add(&key, host, Signing::AtOnce);
+        self.keys.add(&key, host, Signing::Immediate);
         let spki = rcgen::PublicKeyData::subject_public_key_info(&key);
         if is_lost {
             self.lose(&spki);
@@ -216,18 +219,18 @@ impl Running {
 
     /// Returns how many signatures were requested.
     pub(crate) fn signatures(&self) -> usize {
-        *self.keys.asked.count.lock().unwrap()
+        *self.keys.sign_requests.count.lock().unwrap()
     }
 
     pub(crate) fn wait_for_signatures(&self, count: usize) {
-        let asked = self.keys.asked.count.lock().unwrap();
-        let (asked, waited) = self
+        let requested = self.keys.sign_requests.count.lock().unwrap();
+        let (requested, waited) = self
             .keys
-            .asked
+            .sign_requests
             .changed
-            .wait_timeout_while(asked, PATIENCE, |asked| *asked < count)
+            .wait_timeout_while(requested, TEST_TIMEOUT, |requested| *requested < count)
             .unwrap();
-        assert!(!waited.timed_out(), "{asked} signatures were asked for, not {count}");
+        assert!(!waited.timed_out(), "{requested} signatures were requested, not {count}");
     }
 
     pub(crate) fn release(&self) {
@@ -250,10 +253,10 @@ impl Running {
         self.admin_as("localhost", path)
     }
 
-    /// The same, with `host` in the request's `Host` field.
+    /// Like [`Self::admin`], with this `Host` header.
     pub(crate) fn admin_as(&self, host: &str, path: &str) -> String {
         let mut stream = TcpStream::connect(self.admin).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
@@ -267,7 +270,7 @@ impl Running {
     pub(crate) fn wait_for_metric(&self, line: &str) {
         let start = Instant::now();
         while !self.metrics().contains(line) {
-            assert!(start.elapsed() < PATIENCE, "no {line} in\n{}", self.metrics());
+            assert!(start.elapsed() < TEST_TIMEOUT, "no {line} in\n{}", self.metrics());
             std::thread::sleep(Duration::from_millis(5)); // counters can't be awaited
         }
     }
@@ -277,7 +280,7 @@ impl Running {
         self.shutdown.request();
     }
 
-    /// Drains the proxy, and waits for its end.
+    /// Drains the proxy, and waits for it to exit.
     pub(crate) fn stop(&mut self) {
         self.request_stop();
         if let Some(thread) = self.thread.take() {
@@ -286,7 +289,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for TestProxy {
     fn drop(&mut self) {
         self.shutdown.request();
         self.release();

@@ -4,13 +4,13 @@ use std::io::{Read, Write};
 
 use rustls::version::TLS13;
 
-use crate::support::{Client, Running, Signing, config};
+use crate::support::{Client, Signing, TestProxy, config};
 
-/// If the ticket came later, a client whose kernel collects small writes would delay its request
-/// until its Finished message is acknowledged.
+/// If the ticket came later, a client that uses Nagle's algorithm would delay its request until its
+/// Finished message is acknowledged.
 #[test]
-fn who_says_nothing_after_the_handshake_has_its_ticket_at_once() {
-    let proxy = Running::start(config(&[&["a.example"]]), Signing::AtOnce);
+fn idle_client_gets_its_ticket_immediately() {
+    let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
     let mut connection = Client::new(&proxy).versions(&[&TLS13]).connect("a.example").unwrap();
     let stream = connection.stream();
     while stream.conn.tls13_tickets_received() == 0 {
@@ -24,10 +24,10 @@ fn who_says_nothing_after_the_handshake_has_its_ticket_at_once() {
 }
 
 #[test]
-fn a_ticket_comes_with_the_response_to_a_request_that_came_with_the_finished() {
-    let proxy = Running::start(config(&[&["a.example"]]), Signing::AtOnce);
+fn ticket_accompanies_the_response_to_a_request_sent_with_finished() {
+    let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
     let client = Client::new(&proxy).versions(&[&TLS13]);
-    let (mut connection, mut socket) = client.before_its_second_flight("a.example");
+    let (mut connection, mut socket) = client.until_second_flight("a.example");
     assert!(!connection.is_handshaking(), "the server's flight is here");
     connection.writer().write_all(b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n").unwrap();
     let mut both = Vec::new();

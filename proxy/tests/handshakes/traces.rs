@@ -1,4 +1,4 @@
-//! What trace collectors and upstreams learn about requests.
+//! Trace export, and the trace context that upstreams receive.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use hsm_proxy::{Config, Share, TraceSettings, UpstreamSettings};
 
 use super::otlp::{self, Span};
-use super::support::{Client, Running, Signing, config, request};
+use super::support::{Client, Signing, TestProxy, config, request};
 
 const A: &str = "a.example";
 /// The numbers of span kinds in OTLP.
@@ -19,7 +19,7 @@ const SERVER: u64 = 2;
 const CLIENT: u64 = 3;
 const ERROR: u64 = 2;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 
@@ -27,14 +27,15 @@ const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\
 /// number of the request, beginning with 0.
 struct Server {
     address: SocketAddr,
-    asked: Receiver<(String, Vec<u8>)>,
+    received: Receiver<(String, Vec<u8>)>,
     stop: Arc<AtomicBool>,
 }
 
 impl Server {
     fn start(answer: impl Fn(usize) -> &'static str + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (address, (tell, asked)) = (listener.local_addr().unwrap(), mpsc::channel());
+        let address = listener.local_addr().unwrap();
+        let (sender, received) = mpsc::channel();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         std::thread::spawn(move || {
@@ -44,13 +45,13 @@ impl Server {
                     return;
                 }
                 if let Ok(request) = serve(stream, answer(number))
-                    && tell.send(request).is_err()
+                    && sender.send(request).is_err()
                 {
                     return;
                 }
             }
         });
-        Self { address, asked, stop }
+        Self { address, received, stop }
     }
 
     fn url(&self) -> String {
@@ -58,7 +59,7 @@ impl Server {
     }
 
     fn next(&self) -> (String, Vec<u8>) {
-        self.asked.recv_timeout(PATIENCE).expect("nobody asked")
+        self.received.recv_timeout(TEST_TIMEOUT).expect("no request arrived")
     }
 
     /// Returns the head of the next request.
@@ -85,8 +86,9 @@ impl Drop for Server {
 }
 
 fn serve(mut stream: TcpStream, answer: &str) -> std::io::Result<(String, Vec<u8>)> {
-    stream.set_read_timeout(Some(PATIENCE))?;
-    let (mut read, mut buffer) = (Vec::new(), [0; 4096]);
+    stream.set_read_timeout(Some(TEST_TIMEOUT))?;
+    let mut read = Vec::new();
+    let mut buffer = [0; 4096];
     loop {
         let count = stream.read(&mut buffer)?;
         if count == 0 {
@@ -118,7 +120,7 @@ fn spans_of(body: &[u8]) -> Vec<Span> {
 }
 
 /// Returns an attribute of a span; empty if it has none of this name.
-fn of<'a>(span: &'a Span, name: &str) -> &'a str {
+fn attribute<'a>(span: &'a Span, name: &str) -> &'a str {
     span.attributes.iter().find(|(found, _)| found == name).map_or("", |(_, value)| value)
 }
 
@@ -140,15 +142,15 @@ fn tracing_to(collector: &Server, sample: f64) -> TraceSettings {
 }
 
 /// A proxy whose site has these servers as its upstream.
-fn proxy_of(servers: &[String], traces: TraceSettings) -> Running {
+fn start_proxy(servers: &[String], traces: TraceSettings) -> TestProxy {
     let mut config = Config { traces, ..config(&[&[A]]) };
     let servers = servers.iter().map(|url| url.parse().unwrap()).collect();
     config.upstreams = vec![UpstreamSettings::new("web".parse().unwrap(), servers)];
     config.sites[0].to = "web".parse().unwrap();
-    Running::start(config, Signing::AtOnce)
+    TestProxy::start(config, Signing::Immediate)
 }
 
-fn ask(proxy: &Running, target: &str, more: &str) -> String {
+fn send_get(proxy: &TestProxy, target: &str, more: &str) -> String {
     let mut connection = Client::new(proxy).connect(A).unwrap();
     let head = format!(
         "GET {target} HTTP/1.1\r\nHost: {A}\r\nUser-Agent: a test\r\n{more}Connection: close\r\n\
@@ -157,21 +159,23 @@ fn ask(proxy: &Running, target: &str, more: &str) -> String {
     request(&mut connection, &head)
 }
 
-fn field<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
     head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
 }
 
 #[test]
-fn a_request_is_told_with_its_upstream_and_a_handshake_with_its_signature() {
-    let (collector, upstream) = (Server::start(|_| OK), Server::start(|_| OK));
-    let proxy = proxy_of(&[upstream.url()], tracing_to(&collector, 1.0));
-    assert!(ask(&proxy, "/page?token=hush", "").starts_with("HTTP/1.1 200"));
+fn request_and_handshake_spans_have_child_spans() {
+    let collector = Server::start(|_| OK);
+    let upstream = Server::start(|_| OK);
+    let proxy = start_proxy(&[upstream.url()], tracing_to(&collector, 1.0));
+    assert!(send_get(&proxy, "/page?token=hush", "").starts_with("HTTP/1.1 200"));
     let head = upstream.head();
     let spans = collector.spans(4);
-    let (served, asked) = (named(&spans, "GET"), named(&spans, "upstream"));
-    assert_eq!((served.kind, asked.kind), (SERVER, CLIENT));
-    assert_eq!((&served.trace_id, &served.span_id), (&asked.trace_id, &asked.parent_span_id));
-    assert!(served.parent_span_id.is_empty() && !has_failed(served) && !has_failed(asked));
+    let served = named(&spans, "GET");
+    let outgoing = named(&spans, "upstream");
+    assert_eq!((served.kind, outgoing.kind), (SERVER, CLIENT));
+    assert_eq!((&served.trace_id, &served.span_id), (&outgoing.trace_id, &outgoing.parent_span_id));
+    assert!(served.parent_span_id.is_empty() && !has_failed(served) && !has_failed(outgoing));
     for (name, value) in [
         ("http.request.method", "GET"),
         ("url.path", "/page"),
@@ -183,25 +187,26 @@ fn a_request_is_told_with_its_upstream_and_a_handshake_with_its_signature() {
         ("network.protocol.version", "1.1"),
         ("http.response.status_code", "200"),
     ] {
-        assert_eq!(of(served, name), value, "{name}");
+        assert_eq!(attribute(served, name), value, "{name}");
     }
-    assert_eq!(of(asked, "url.full"), format!("{}/page", upstream.url()));
+    assert_eq!(attribute(outgoing, "url.full"), format!("{}/page", upstream.url()));
     assert_eq!(
-        (of(asked, "server.address"), of(asked, "http.request.method")),
+        (attribute(outgoing, "server.address"), attribute(outgoing, "http.request.method")),
         ("127.0.0.1", "GET")
     );
-    assert_eq!(of(asked, "http.response.status_code"), "200");
-    let told = format!("00-{}-{}-01", hex(&asked.trace_id), hex(&asked.span_id));
-    assert_eq!(field(&head, "traceparent"), Some(&*told));
-    assert!(served.start_time_unix_nano <= asked.start_time_unix_nano);
-    assert!(asked.end_time_unix_nano <= served.end_time_unix_nano);
+    assert_eq!(attribute(outgoing, "http.response.status_code"), "200");
+    let traceparent = format!("00-{}-{}-01", hex(&outgoing.trace_id), hex(&outgoing.span_id));
+    assert_eq!(header(&head, "traceparent"), Some(&*traceparent));
+    assert!(served.start_time_unix_nano <= outgoing.start_time_unix_nano);
+    assert!(outgoing.end_time_unix_nano <= served.end_time_unix_nano);
 
-    let (handshake, sign) = (named(&spans, "TLS handshake"), named(&spans, "sign"));
+    let handshake = named(&spans, "TLS handshake");
+    let sign = named(&spans, "sign");
     assert_eq!((&handshake.trace_id, &handshake.span_id), (&sign.trace_id, &sign.parent_span_id));
     assert_ne!(handshake.trace_id, served.trace_id);
     assert_eq!(served.links, [(handshake.trace_id.clone(), handshake.span_id.clone())]);
     assert_eq!(
-        (of(handshake, "tls.protocol.version"), of(handshake, "tls.resumed")),
+        (attribute(handshake, "tls.protocol.version"), attribute(handshake, "tls.resumed")),
         ("1.3", "false")
     );
     assert!(handshake.start_time_unix_nano <= sign.start_time_unix_nano);
@@ -213,43 +218,46 @@ fn a_request_is_told_with_its_upstream_and_a_handshake_with_its_signature() {
     assert!(Client::new(&proxy).connect("unknown.example").is_err());
     let spans = collector.spans(1);
     assert!(has_failed(&spans[0]), "{spans:#?}");
-    assert_eq!(of(&spans[0], "error.type"), "unknown-site");
+    assert_eq!(attribute(&spans[0], "error.type"), "unknown-site");
 }
 
 #[test]
-fn a_clients_trace_is_continued_if_it_is_trusted_and_else_ends_here() {
-    let (trace, span) = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331");
+fn client_trace_is_continued_only_if_trusted() {
+    let trace = "0af7651916cd43dd8448eb211c80319c";
+    let span = "b7ad6b7169203331";
     let client =
         |flags: &str| format!("traceparent: 00-{trace}-{span}-{flags}\r\ntracestate: a=1\r\n");
-    let (collector, upstream) = (Server::start(|_| OK), Server::start(|_| OK));
+    let collector = Server::start(|_| OK);
+    let upstream = Server::start(|_| OK);
     let untrusting = tracing_to(&collector, 0.0);
-    let proxy = proxy_of(&[upstream.url()], untrusting.clone());
-    ask(&proxy, "/", &client("01"));
+    let proxy = start_proxy(&[upstream.url()], untrusting.clone());
+    send_get(&proxy, "/", &client("01"));
     let head = upstream.head();
-    let told = field(&head, "traceparent").unwrap();
-    assert!(told.ends_with("-00") && !told.contains(trace), "{told}");
-    assert_eq!(field(&head, "tracestate"), None);
+    let traceparent = header(&head, "traceparent").unwrap();
+    assert!(traceparent.ends_with("-00") && !traceparent.contains(trace), "{traceparent}");
+    assert_eq!(header(&head, "tracestate"), None);
 
     let mut config = proxy.config();
     config.traces = TraceSettings { trust_clients: true, ..untrusting };
     proxy.reload(&config).unwrap();
-    ask(&proxy, "/", &client("00"));
+    send_get(&proxy, "/", &client("00"));
     let head = upstream.head();
-    assert!(field(&head, "traceparent").unwrap().starts_with(&format!("00-{trace}-")), "{head}");
-    assert!(field(&head, "traceparent").unwrap().ends_with("-00"), "{head}");
+    assert!(header(&head, "traceparent").unwrap().starts_with(&format!("00-{trace}-")), "{head}");
+    assert!(header(&head, "traceparent").unwrap().ends_with("-00"), "{head}");
     // A client can't decide whether the handshake is traced.
-    ask(&proxy, "/", &client("01"));
+    send_get(&proxy, "/", &client("01"));
     let head = upstream.head();
-    assert_eq!(field(&head, "tracestate"), Some("a=1"));
+    assert_eq!(header(&head, "tracestate"), Some("a=1"));
     let spans = collector.spans(2);
-    let (served, asked) = (named(&spans, "GET"), named(&spans, "upstream"));
+    let served = named(&spans, "GET");
+    let outgoing = named(&spans, "upstream");
     assert_eq!(
         (hex(&served.trace_id), hex(&served.parent_span_id)),
         (trace.to_owned(), span.to_owned())
     );
     assert_eq!(
-        field(&head, "traceparent").unwrap(),
-        format!("00-{trace}-{}-01", hex(&asked.span_id))
+        header(&head, "traceparent").unwrap(),
+        format!("00-{trace}-{}-01", hex(&outgoing.span_id))
     );
     assert_eq!(served.trace_state, "a=1");
     assert!(served.links.is_empty());
@@ -257,42 +265,47 @@ fn a_clients_trace_is_continued_if_it_is_trusted_and_else_ends_here() {
     // Without traces, the proxy passes the client's trace headers on unchanged.
     config.traces = TraceSettings::default();
     proxy.reload(&config).unwrap();
-    ask(&proxy, "/", &client("01"));
+    send_get(&proxy, "/", &client("01"));
     let head = upstream.head();
-    assert_eq!(field(&head, "traceparent").unwrap(), format!("00-{trace}-{span}-01"));
-    assert!(collector.asked.try_recv().is_err());
+    assert_eq!(header(&head, "traceparent").unwrap(), format!("00-{trace}-{span}-01"));
+    assert!(collector.received.try_recv().is_err());
 }
 
 #[test]
-fn each_server_that_is_asked_has_a_span() {
-    let (collector, upstream) = (Server::start(|_| OK), Server::start(|_| OK));
+fn each_upstream_attempt_has_a_span() {
+    let collector = Server::start(|_| OK);
+    let upstream = Server::start(|_| OK);
     let gone = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).unwrap();
-    let proxy = proxy_of(&[format!("http://{gone}"), upstream.url()], tracing_to(&collector, 1.0));
+    let proxy =
+        start_proxy(&[format!("http://{gone}"), upstream.url()], tracing_to(&collector, 1.0));
     // The first server is chosen at random. So this repeats the request until the closed one comes
     // first.
     let mut retried = None;
     for _ in 0..40 {
-        assert!(ask(&proxy, "/", "").starts_with("HTTP/1.1 200"));
+        assert!(send_get(&proxy, "/", "").starts_with("HTTP/1.1 200"));
         let head = upstream.head();
         let mut spans = Vec::new();
         while !spans.iter().any(|span: &Span| span.name == "GET") {
             spans.extend(spans_of(&collector.next().1));
         }
-        let asked: Vec<_> = spans.into_iter().filter(|span| span.name == "upstream").collect();
-        let last = asked.iter().find(|span| !has_failed(span)).unwrap();
-        assert!(field(&head, "traceparent").unwrap().contains(&hex(&last.span_id)), "{head}");
-        if asked.len() == 2 {
-            retried = Some(asked);
+        let outgoing: Vec<_> = spans.into_iter().filter(|span| span.name == "upstream").collect();
+        let last = outgoing.iter().find(|span| !has_failed(span)).unwrap();
+        assert!(header(&head, "traceparent").unwrap().contains(&hex(&last.span_id)), "{head}");
+        if outgoing.len() == 2 {
+            retried = Some(outgoing);
             break;
         }
     }
-    let asked = retried.expect("the server that is gone was never asked");
-    let [failed, answered] =
-        [true, false].map(|failed| asked.iter().find(|span| has_failed(span) == failed).unwrap());
-    assert_eq!(of(failed, "error.type"), "502");
-    assert!(of(failed, "hsm_proxy.reason").contains("could not be reached"), "{failed:#?}");
+    let outgoing = retried.expect("the server that is gone was never asked");
+    let [failed, answered] = [true, false]
+        .map(|failed| outgoing.iter().find(|span| has_failed(span) == failed).unwrap());
+    assert_eq!(attribute(failed, "error.type"), "502");
+    assert!(attribute(failed, "hsm_proxy.reason").contains("could not be reached"), "{failed:#?}");
     assert_eq!(
-        (of(failed, "http.request.resend_count"), of(answered, "http.request.resend_count")),
+        (
+            attribute(failed, "http.request.resend_count"),
+            attribute(answered, "http.request.resend_count")
+        ),
         ("", "1")
     );
     assert_eq!(failed.parent_span_id, answered.parent_span_id);
@@ -301,11 +314,11 @@ fn each_server_that_is_asked_has_a_span() {
 
 /// A server may close an idle connection without any error. The trace still shows both attempts.
 #[test]
-fn a_request_that_goes_out_again_over_another_connection_has_a_span_for_each() {
+fn retry_on_a_new_connection_has_its_own_span() {
     let collector = Server::start(|_| OK);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let proxy = proxy_of(&[url], tracing_to(&collector, 1.0));
+    let proxy = start_proxy(&[url], tracing_to(&collector, 1.0));
     let upstream = std::thread::spawn(move || {
         let mut requests = Vec::new();
         for answers in [2, 1] {
@@ -333,35 +346,36 @@ fn a_request_that_goes_out_again_over_another_connection_has_a_span_for_each() {
     while spans.iter().filter(|span: &&Span| span.name == "GET").count() < 2 {
         spans.extend(spans_of(&collector.next().1));
     }
-    let asked: Vec<_> = spans.iter().filter(|span| span.name == "upstream").collect();
-    assert_eq!(asked.len(), 3);
-    for (span, request) in asked.iter().zip(&requests) {
-        assert!(field(request, "traceparent").unwrap().contains(&hex(&span.span_id)), "{request}");
+    let outgoing: Vec<_> = spans.iter().filter(|span| span.name == "upstream").collect();
+    assert_eq!(outgoing.len(), 3);
+    for (span, request) in outgoing.iter().zip(&requests) {
+        assert!(header(request, "traceparent").unwrap().contains(&hex(&span.span_id)), "{request}");
     }
-    assert_eq!(asked[1].parent_span_id, asked[2].parent_span_id);
-    assert!(has_failed(asked[1]) && !has_failed(asked[2]));
-    assert_eq!(of(asked[2], "http.request.resend_count"), "1");
+    assert_eq!(outgoing[1].parent_span_id, outgoing[2].parent_span_id);
+    assert!(has_failed(outgoing[1]) && !has_failed(outgoing[2]));
+    assert_eq!(attribute(outgoing[2], "http.request.resend_count"), "1");
 }
 
 #[test]
-fn a_handshake_that_gets_no_signature_tells_how_long_it_waited_for_one() {
+fn failed_signature_has_a_span() {
     let collector = Server::start(|_| OK);
     let config = Config { traces: tracing_to(&collector, 1.0), ..config(&[&[A]]) };
-    let proxy = Running::start(config, Signing::Never);
+    let proxy = TestProxy::start(config, Signing::Never);
     assert!(Client::new(&proxy).connect(A).is_err());
     let spans = collector.spans(2);
-    let (handshake, signature) = (named(&spans, "TLS handshake"), named(&spans, "sign"));
+    let handshake = named(&spans, "TLS handshake");
+    let signature = named(&spans, "sign");
     assert!(has_failed(handshake) && has_failed(signature));
     assert_eq!(signature.parent_span_id, handshake.span_id);
 }
 
-fn private(path: &std::path::Path, text: &str) {
+fn write_private(path: &std::path::Path, text: &str) {
     std::fs::write(path, text).unwrap();
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
 }
 
 #[test]
-fn what_the_collector_can_take_later_is_sent_again_and_what_it_never_takes_is_not() {
+fn export_is_retried_only_after_temporary_errors() {
     const BUSY: &str =
         "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 0\r\nContent-Length: 0\r\n\r\n";
     const NEVER: &str = "HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n";
@@ -376,34 +390,34 @@ fn what_the_collector_can_take_later_is_sent_again_and_what_it_never_takes_is_no
     });
     let directory = tempfile::tempdir().unwrap();
     let headers = directory.path().join("headers");
-    private(&headers, "# for the collector\n\nAuthorization: Bearer hush\n");
+    write_private(&headers, "# for the collector\n\nAuthorization: Bearer hush\n");
     let traces =
         TraceSettings { headers_file: Some(headers.clone()), ..tracing_to(&collector, 1.0) };
     let config = Config { traces: traces.clone(), ..config(&[&[A]]) };
-    let proxy = Running::start(config.clone(), Signing::AtOnce);
-    ask(&proxy, "/", "");
+    let proxy = TestProxy::start(config.clone(), Signing::Immediate);
+    send_get(&proxy, "/", "");
     let sent = [collector.next(), collector.next(), collector.next()];
     assert!(sent.iter().all(|(_, body)| *body == sent[0].1), "it is the same each time");
     assert!(sent[0].0.starts_with("POST /v1/traces HTTP/1.1\r\n"), "{}", sent[0].0);
     assert!(sent[0].0.contains("Bearer hush"), "{}", sent[0].0);
     assert_eq!(spans_of(&sent[2].1).len(), 3);
     proxy.wait_for_metric("hsm_proxy_spans_total{result=\"exported\"} 3\n");
-    ask(&proxy, "/", "");
+    send_get(&proxy, "/", "");
     collector.next();
     proxy.wait_for_metric("hsm_proxy_spans_total{result=\"failed\"} 3\n");
-    ask(&proxy, "/", "");
+    send_get(&proxy, "/", "");
     collector.next();
     proxy.wait_for_metric("hsm_proxy_spans_total{result=\"exported\"} 6\n");
 
     // The reload uses the new token. For an invalid line, it reports the line's number but not its
     // content.
-    private(&headers, "Authorization: Bearer another\n");
+    write_private(&headers, "Authorization: Bearer another\n");
     let mut changed = proxy.config();
     changed.traces = traces;
     proxy.reload(&changed).unwrap();
-    ask(&proxy, "/", "");
+    send_get(&proxy, "/", "");
     assert!(collector.next().0.contains("Bearer another"));
-    private(&headers, "fine: yes\nhush hush\n");
+    write_private(&headers, "fine: yes\nhush hush\n");
     let error = proxy.reload(&changed).unwrap_err().to_string();
     assert!(
         error.starts_with("[traces] headers-file: line 2 of ") && !error.contains("hush"),

@@ -5,19 +5,19 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex};
 
-use crate::support::PATIENCE;
+use crate::support::TEST_TIMEOUT;
 
 /// The response on each connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Answer {
+pub(crate) enum Behavior {
     /// None, although everything is read.
-    Never,
+    Silent,
     /// A response that never ends.
-    Forever,
-    /// A thousand bytes of a million, and then the end of the connection.
-    Part,
+    Endless,
+    /// The first thousand of a million bytes, after which the connection is closed.
+    Truncated,
     /// The same, but the connection stays open.
-    Pause,
+    Stalled,
 }
 
 /// A server that listens until it is dropped.
@@ -37,22 +37,23 @@ struct State {
 /// The number of connections so far.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Counts {
-    pub(crate) begun: usize,
+    pub(crate) started: usize,
     /// Connections that the proxy has reset.
     pub(crate) reset: usize,
 }
 
 impl Upstream {
-    pub(crate) fn start(answer: Answer) -> Self {
+    pub(crate) fn start(answer: Behavior) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (address, state) = (listener.local_addr().unwrap(), Arc::new(State::default()));
+        let address = listener.local_addr().unwrap();
+        let state = Arc::new(State::default());
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 if shared.stop.load(Relaxed) {
                     return;
                 }
-                shared.count(|counts| counts.begun += 1);
+                shared.count(|counts| counts.started += 1);
                 let shared = Arc::clone(&shared);
                 // An error means that the proxy has closed the connection.
                 std::thread::spawn(move || {
@@ -72,14 +73,16 @@ impl Upstream {
 
     /// Returns the number of connections so far.
     pub(crate) fn connections(&self) -> usize {
-        self.state.counts.lock().unwrap().begun
+        self.state.counts.lock().unwrap().started
     }
 
-    /// Waits until `is_so` returns true for the numbers of connections.
-    pub(crate) fn wait_for(&self, is_so: impl Fn(&Counts) -> bool) {
+    /// Waits until `condition` returns true for the numbers of connections.
+    pub(crate) fn wait_for(&self, condition: impl Fn(&Counts) -> bool) {
         let counts = self.state.counts.lock().unwrap();
-        let waited =
-            self.state.changed.wait_timeout_while(counts, PATIENCE, |counts| !is_so(counts));
+        let waited = self
+            .state
+            .changed
+            .wait_timeout_while(counts, TEST_TIMEOUT, |counts| !condition(counts));
         let (counts, waited) = waited.unwrap();
         assert!(!waited.timed_out(), "{counts:?}");
     }
@@ -104,21 +107,21 @@ impl Drop for Upstream {
     }
 }
 
-fn serve(mut stream: TcpStream, answer: Answer, state: &State) -> std::io::Result<()> {
+fn serve(mut stream: TcpStream, answer: Behavior, state: &State) -> std::io::Result<()> {
     let mut buffer = [0; 64 * 1024];
     match answer {
-        Answer::Never => {
+        Behavior::Silent => {
             while stream.read(&mut buffer)? > 0 {}
             Ok(())
         }
-        Answer::Part | Answer::Pause => {
+        Behavior::Truncated | Behavior::Stalled => {
             let _request = stream.read(&mut buffer)?;
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n")?;
             stream.write_all(&buffer[..1000])?;
-            while matches!(answer, Answer::Pause) && stream.read(&mut buffer)? > 0 {}
+            while matches!(answer, Behavior::Stalled) && stream.read(&mut buffer)? > 0 {}
             Ok(())
         }
-        Answer::Forever => {
+        Behavior::Endless => {
             let _request = stream.read(&mut buffer)?;
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000000000\r\n\r\n")?;
             loop {

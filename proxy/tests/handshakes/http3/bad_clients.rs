@@ -6,8 +6,8 @@ use hsm_bench_clients::http3::raw::{DATA, GET, HEADERS, POST, SETTINGS, announci
 use quinn::{ConnectionError, ReadError, ReadToEndError};
 
 use super::{A, config, event, in_background, with_clients};
-use crate::support::{Client, PATIENCE, Running, Signing};
-use crate::upstream::{Answer, Upstream};
+use crate::support::{Client, Signing, TEST_TIMEOUT, TestProxy};
+use crate::upstream::{Behavior, Upstream};
 
 pub(super) async fn closed_with(connection: &quinn::Connection) -> u64 {
     match connection.closed().await {
@@ -24,7 +24,7 @@ enum Outcome {
 }
 
 /// Sends these bytes as a request on a new connection.
-async fn outcome(proxy: &Running, bytes: &[u8]) -> Outcome {
+async fn outcome(proxy: &TestProxy, bytes: &[u8]) -> Outcome {
     let connection = Client::new(proxy).over_quic().handshake(A).await.unwrap();
     let (mut to, mut from) = connection.open_bi().await.unwrap();
     // The proxy may stop reading before the end.
@@ -38,10 +38,11 @@ async fn outcome(proxy: &Running, bytes: &[u8]) -> Outcome {
 }
 
 #[test]
-fn wrong_requests_end_their_stream_or_their_connection() {
-    let (upstream, mut config) = (Upstream::start(Answer::Never), config(&[&[A]]));
+fn invalid_requests_reset_the_stream_or_close_the_connection() {
+    let upstream = Upstream::start(Behavior::Silent);
+    let mut config = config(&[&[A]]);
     config.sites[0].to = upstream.url().parse().unwrap();
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     let with = |name, value| head(GET, A, &[(name, value)]);
     let malformed = Outcome::Reset(0x10e);
     let cases = [
@@ -64,9 +65,9 @@ fn wrong_requests_end_their_stream_or_their_connection() {
             assert_eq!(&outcome(&proxy, &bytes).await, expected, "{what}");
         }
         assert_eq!(upstream.connections(), 0);
-        // `:status: 400` is line 67 of the static table.
+        // `:status: 400` is entry 67 of the QPACK static table.
         let is_refused = |outcome| match outcome {
-            Outcome::Response(response) => has(&response, &[0, 0, 0xff, 4]),
+            Outcome::Response(response) => contains_bytes(&response, &[0, 0, 0xff, 4]),
             other => other == malformed,
         };
         assert!(is_refused(outcome(&proxy, &with("content-length", "18446744073709551716")).await));
@@ -78,26 +79,26 @@ fn wrong_requests_end_their_stream_or_their_connection() {
     });
 }
 
-fn has(bytes: &[u8], part: &[u8]) -> bool {
+fn contains_bytes(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
 }
 
 #[test]
 fn unknown_and_empty_frames_are_skipped_and_a_huge_head_is_not_read() {
-    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     with_clients(async {
         let unknown = frame(0x21, b"skip");
         let odd = [unknown.clone(), head(GET, A, &[]), frame(DATA, b""), unknown].concat();
         for (bytes, part) in [(odd, &b"full TLSv1.3"[..]), (announcing(HEADERS, 1 << 40), b"431")] {
             let Outcome::Response(response) = outcome(&proxy, &bytes).await else { panic!() };
-            assert!(has(&response, part), "{response:?}");
+            assert!(contains_bytes(&response, part), "{response:?}");
         }
     });
 }
 
 #[test]
-fn wrong_control_streams_end_the_connection() {
-    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn invalid_control_streams_close_the_connection() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     let control = |rest: &[u8]| [&[0], &*frame(SETTINGS, b""), rest].concat();
     let cases = [
         ("no settings", vec![[&[0], &*frame(7, &[0])].concat()], 0x10a),
@@ -124,7 +125,7 @@ fn wrong_control_streams_end_the_connection() {
 
 #[test]
 fn a_flood_of_resets_ends_the_connection() {
-    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     with_clients(async {
         let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
         for _ in 0..100_000 {
@@ -136,10 +137,11 @@ fn a_flood_of_resets_ends_the_connection() {
 }
 
 #[test]
-fn bodies_that_break_off_count_as_resets() {
-    let (upstream, mut config) = (Upstream::start(Answer::Never), config(&[&[A]]));
+fn aborted_request_bodies_count_as_resets() {
+    let upstream = Upstream::start(Behavior::Silent);
+    let mut config = config(&[&[A]]);
     (config.sites[0].to, config.limits.http2_resets) = (upstream.url().parse().unwrap(), 1);
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     with_clients(async {
         let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
         let mut streams = Vec::new();
@@ -148,19 +150,19 @@ fn bodies_that_break_off_count_as_resets() {
             to.write_all(&[head(POST, A, &[]), frame(DATA, b"x")].concat()).await.unwrap();
             streams.push((to, from));
         }
-        upstream.wait_for(|counts| counts.begun == 40);
+        upstream.wait_for(|counts| counts.started == 40);
         streams.iter_mut().for_each(|(to, _)| drop(to.reset(0x10c_u32.into())));
         assert_eq!(closed_with(&connection).await, 0x107, "H3_EXCESSIVE_LOAD");
     });
 }
 
 #[test]
-fn after_many_handshakes_that_fail_clients_prove_their_addresses() {
+fn many_failed_handshakes_trigger_retry() {
     let mut config = config(&[&[A]]);
     config.proxy.workers = 1;
-    let proxy = Running::start(config, Signing::AtOnce);
+    let proxy = TestProxy::start(config, Signing::Immediate);
     with_clients(async {
-        let client = Client::new(&proxy).trusting_nobody().over_quic();
+        let client = Client::new(&proxy).with_untrusted_roots().over_quic();
         for attempt in 0.. {
             assert!(attempt < 1000);
             assert!(client.handshake(A).await.is_err());
@@ -174,11 +176,11 @@ fn after_many_handshakes_that_fail_clients_prove_their_addresses() {
 }
 
 #[test]
-fn stray_datagrams_get_no_longer_answers_and_hurt_nobody() {
-    let proxy = Running::start(config(&[&[A]]), Signing::AtOnce);
+fn stray_datagrams_are_not_amplified() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.connect(proxy.address()).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let padded = |start: &[u8], length| {
         let mut datagram = start.to_vec();
         datagram.resize(length, 7);
@@ -193,7 +195,7 @@ fn stray_datagrams_get_no_longer_answers_and_hurt_nobody() {
     socket.send(&padded(&[0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8], 1200)).unwrap();
     let length = socket.recv(&mut answer).unwrap();
     assert_eq!((&answer[1..5], &answer[length - 4..length]), (&[0; 4][..], &[0, 0, 0, 1][..]));
-    // The id of a connection that the first socket once had.
+    // A connection ID with the prefix of the first socket, for a connection that does not exist.
     socket.send(&padded(&[0x40, 0x68, 0x73, 0, 0], 100)).unwrap();
     assert!(socket.recv(&mut answer).unwrap() < 100);
     proxy.wait_for_metric(&event("stateless-reset", 1));

@@ -1,4 +1,4 @@
-//! A TLS client that checks every detail, and can do what other clients don't.
+//! A configurable TLS client, which can also misbehave.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -15,7 +15,7 @@ use rustls::{
     SignatureScheme, StreamOwned, SupportedCipherSuite, SupportedProtocolVersion,
 };
 
-use super::{ClientCertificate, PATIENCE, Running};
+use super::{ClientCertificate, TEST_TIMEOUT, TestProxy};
 
 /// A client that trusts the proxy's certificates, and resumes its sessions.
 pub(crate) struct Client {
@@ -25,11 +25,11 @@ pub(crate) struct Client {
     alpn: Vec<Vec<u8>>,
     suites: Vec<SupportedCipherSuite>,
     verifying: &'static str,
-    trusts_anybody: bool,
-    guesses_wrong: bool,
-    shows: Option<ClientCertificate>,
+    skips_verification: bool,
+    unsupported_key_share: bool,
+    client_certificate: Option<ClientCertificate>,
     early_data: bool,
-    mixes_up_names: bool,
+    shares_tickets: bool,
     small_records: bool,
     /// Created for the first connection, because sessions can be resumed only with the same
     /// configuration.
@@ -37,7 +37,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(proxy: &Running) -> Self {
+    pub(crate) fn new(proxy: &TestProxy) -> Self {
         let mut roots = RootCertStore::empty();
         for certificate in proxy.certificates.values() {
             roots.add(certificate.clone()).unwrap();
@@ -49,11 +49,11 @@ impl Client {
             alpn: Vec::new(),
             suites: aws_lc_rs::ALL_CIPHER_SUITES.to_vec(),
             verifying: "",
-            trusts_anybody: false,
-            guesses_wrong: false,
-            shows: None,
+            skips_verification: false,
+            unsupported_key_share: false,
+            client_certificate: None,
             early_data: false,
-            mixes_up_names: false,
+            shares_tickets: false,
             small_records: false,
             config: OnceLock::new(),
         }
@@ -71,8 +71,8 @@ impl Client {
     }
 
     /// Sends this certificate if the server asks for one.
-    pub(crate) fn showing(self, certificate: &ClientCertificate) -> Self {
-        Self { shows: Some(certificate.clone()), ..self }
+    pub(crate) fn with_certificate(self, certificate: &ClientCertificate) -> Self {
+        Self { client_certificate: Some(certificate.clone()), ..self }
     }
 
     /// Sends handshake messages in records of 64 bytes.
@@ -81,8 +81,8 @@ impl Client {
     }
 
     /// Offers its last ticket to every server, whatever its name is.
-    pub(crate) fn mixing_up_names(self) -> Self {
-        Self { mixes_up_names: true, ..self }
+    pub(crate) fn sharing_tickets_between_names(self) -> Self {
+        Self { shares_tickets: true, ..self }
     }
 
     /// Sends its request before the end of the handshake if the server allows it.
@@ -96,17 +96,17 @@ impl Client {
     }
 
     /// Begins with a key share for a group that the proxy does not support.
-    pub(crate) fn guessing_a_wrong_group(self) -> Self {
-        Self { guesses_wrong: true, ..self }
+    pub(crate) fn with_unsupported_key_share(self) -> Self {
+        Self { unsupported_key_share: true, ..self }
     }
 
     /// Accepts every certificate.
-    pub(crate) fn trusting_anybody(self) -> Self {
-        Self { trusts_anybody: true, ..self }
+    pub(crate) fn without_verification(self) -> Self {
+        Self { skips_verification: true, ..self }
     }
 
     /// Rejects every certificate.
-    pub(crate) fn trusting_nobody(mut self) -> Self {
+    pub(crate) fn with_untrusted_roots(mut self) -> Self {
         let mut roots = RootCertStore::empty();
         let other = rcgen::generate_simple_self_signed(vec!["other".to_owned()]).unwrap();
         roots.add(other.cert.der().clone()).unwrap();
@@ -142,7 +142,7 @@ impl Client {
                 cipher_suites: self.suites.clone(),
                 ..aws_lc_rs::default_provider()
             };
-            if self.guesses_wrong {
+            if self.unsupported_key_share {
                 provider.kx_groups.insert(0, aws_lc_rs::kx_group::MLKEM768);
             }
             let verifies =
@@ -157,7 +157,7 @@ impl Client {
                 .with_protocol_versions(&self.versions)
                 .unwrap()
                 .with_root_certificates(Arc::clone(&self.roots));
-            let mut config = match &self.shows {
+            let mut config = match &self.client_certificate {
                 Some((certificate, key)) => {
                     let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
                     config.with_client_auth_cert(vec![certificate.clone()], key).unwrap()
@@ -167,11 +167,12 @@ impl Client {
             config.alpn_protocols.clone_from(&self.alpn);
             config.enable_early_data = self.early_data;
             config.max_fragment_size = self.small_records.then_some(64);
-            if self.mixes_up_names {
-                config.resumption = rustls::client::Resumption::store(Arc::new(OneName::default()));
+            if self.shares_tickets {
+                config.resumption =
+                    rustls::client::Resumption::store(Arc::new(SingleNameStore::default()));
             }
-            if self.trusts_anybody {
-                config.dangerous().set_certificate_verifier(Arc::new(Anybody(provider)));
+            if self.skips_verification {
+                config.dangerous().set_certificate_verifier(Arc::new(NoVerifier(provider)));
             }
             Arc::new(config)
         })
@@ -195,7 +196,7 @@ impl Client {
     /// Makes the handshake over an existing connection.
     pub(crate) fn connect_over(&self, mut stream: TcpStream, name: &str) -> io::Result<Connection> {
         let mut tls = self.tls(name);
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TEST_TIMEOUT))?;
         while tls.is_handshaking() {
             let (read, written) = tls.complete_io(&mut stream)?;
             if tls.is_handshaking() && read + written == 0 {
@@ -206,12 +207,12 @@ impl Client {
     }
 
     /// Sends the first message, and disconnects.
-    pub(crate) fn hello_and_leave(&self, name: &str) {
+    pub(crate) fn hello_and_disconnect(&self, name: &str) {
         drop(self.hello(name));
     }
 
     /// Sends the first message, and returns everything that the proxy sends until it closes.
-    pub(crate) fn hello_and_listen(&self, name: &str) -> Vec<u8> {
+    pub(crate) fn hello_and_read(&self, name: &str) -> Vec<u8> {
         let mut answer = Vec::new();
         self.hello(name).read_to_end(&mut answer).unwrap();
         answer
@@ -219,10 +220,10 @@ impl Client {
 
     /// Makes a handshake up to the server's first response, which may request another key share.
     /// The client does not answer it.
-    pub(crate) fn before_its_second_flight(&self, name: &str) -> (ClientConnection, TcpStream) {
+    pub(crate) fn until_second_flight(&self, name: &str) -> (ClientConnection, TcpStream) {
         let mut tls = self.tls(name);
         let mut stream = TcpStream::connect(self.address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         while tls.wants_write() {
             tls.write_tls(&mut stream).unwrap();
         }
@@ -236,7 +237,7 @@ impl Client {
     pub(crate) fn hello(&self, name: &str) -> TcpStream {
         let mut tls = self.tls(name);
         let mut stream = TcpStream::connect(self.address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         while tls.wants_write() {
             tls.write_tls(&mut stream).unwrap();
         }
@@ -245,9 +246,9 @@ impl Client {
 }
 
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct NoVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for NoVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -306,8 +307,8 @@ impl Connection {
         &self.stream.conn
     }
 
-    /// Reads until something arrives, such as the proxy's refusal.
-    pub(crate) fn read_something(&mut self) -> io::Result<()> {
+    /// Sends a request and reads one byte, which also processes any ticket or alert.
+    pub(crate) fn probe(&mut self) -> io::Result<()> {
         self.stream.write_all(b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n")?;
         self.stream.read(&mut [0; 1]).map(drop)
     }
@@ -333,9 +334,9 @@ pub(crate) fn request(connection: &mut Connection, request: &str) -> String {
 
 /// Stores the sessions of all servers under one name.
 #[derive(Debug)]
-struct OneName(rustls::client::ClientSessionMemoryCache, ServerName<'static>);
+struct SingleNameStore(rustls::client::ClientSessionMemoryCache, ServerName<'static>);
 
-impl Default for OneName {
+impl Default for SingleNameStore {
     fn default() -> Self {
         Self(
             rustls::client::ClientSessionMemoryCache::new(8),
@@ -344,7 +345,7 @@ impl Default for OneName {
     }
 }
 
-impl ClientSessionStore for OneName {
+impl ClientSessionStore for SingleNameStore {
     fn set_kx_hint(&self, _: ServerName<'static>, group: NamedGroup) {
         self.0.set_kx_hint(self.1.clone(), group);
     }

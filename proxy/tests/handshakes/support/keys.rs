@@ -1,4 +1,4 @@
-//! Keys of sites that sign, wait, fail or get lost, as the test needs it.
+//! Site keys that sign, wait, fail or disappear, as the test requires.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -13,18 +13,18 @@ use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 use tokio::sync::watch;
 
-use super::PATIENCE;
+use super::TEST_TIMEOUT;
 
 /// When keys sign.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Signing {
-    AtOnce,
-    /// The key of one site signs only after [`Running::release`].
+    Immediate,
+    /// The key of one site signs only after `TestProxy::release`.
     WhenReleased {
         site: &'static str,
     },
-    /// The key of one site holds its worker's thread until [`Running::release`].
-    HoldingTheThread {
+    /// The key of one site blocks its worker's thread until `TestProxy::release`.
+    Blocking {
         site: &'static str,
     },
     /// Every signature fails.
@@ -44,7 +44,7 @@ pub(super) fn key_pair(kind: &str) -> rcgen::KeyPair {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct SignCounter {
     pub(super) count: Mutex<usize>,
     pub(super) changed: Condvar,
 }
@@ -65,7 +65,7 @@ pub(super) struct Vault {
 pub(super) struct TestKeys {
     keys: Mutex<Vec<(SubjectPublicKeyInfoDer<'static>, Arc<TestKey>)>>,
     pub(super) vault: Arc<Vault>,
-    pub(super) asked: Arc<Asked>,
+    pub(super) sign_requests: Arc<SignCounter>,
     pub(super) released: watch::Sender<bool>,
 }
 
@@ -74,7 +74,7 @@ impl TestKeys {
         Self {
             keys: Mutex::default(),
             vault: Arc::default(),
-            asked: Arc::default(),
+            sign_requests: Arc::default(),
             released: watch::Sender::new(false),
         }
     }
@@ -85,11 +85,11 @@ impl TestKeys {
         let spki = key.public_key().unwrap().into_owned();
         let fails = matches!(signing, Signing::Never);
         let waits = matches!(signing, Signing::WhenReleased { site } if site == host);
-        let holds = matches!(signing, Signing::HoldingTheThread { site } if site == host);
-        let release = (waits || holds).then(|| self.released.subscribe());
-        let asked = Arc::clone(&self.asked);
+        let blocks = matches!(signing, Signing::Blocking { site } if site == host);
+        let release = (waits || blocks).then(|| self.released.subscribe());
+        let sign_requests = Arc::clone(&self.sign_requests);
         let vault = Arc::clone(&self.vault);
-        let key = Arc::new(TestKey { key, fails, holds, release, asked, vault });
+        let key = Arc::new(TestKey { key, fails, blocks, release, sign_requests, vault });
         self.keys.lock().unwrap().push((spki, key));
     }
 }
@@ -113,14 +113,15 @@ impl KeySource for TestKeys {
     }
 
     fn fates(&self, keys: &[SpkiSha256]) -> Vec<KeyFate> {
-        let is_it = |spki: &[u8], key: &SpkiSha256| {
+        let has_hash = |spki: &[u8], key: &SpkiSha256| {
             ::aws_lc_rs::digest::digest(&::aws_lc_rs::digest::SHA256, spki).as_ref() == key.0
         };
-        let (lost, retired) = (self.vault.lost.lock().unwrap(), self.vault.retired.lock().unwrap());
-        let fate = |key| match lost.iter().any(|spki| is_it(spki, key)) {
+        let lost = self.vault.lost.lock().unwrap();
+        let retired = self.vault.retired.lock().unwrap();
+        let fate = |key| match lost.iter().any(|spki| has_hash(spki, key)) {
             true => KeyFate::Gone,
             false => {
-                let until = retired.iter().find(|(spki, _)| is_it(spki, key));
+                let until = retired.iter().find(|(spki, _)| has_hash(spki, key));
                 KeyFate::Kept { retired_until: until.map(|(_, until)| (*until).into()) }
             }
         };
@@ -136,9 +137,9 @@ impl KeySource for TestKeys {
 struct TestKey {
     key: Arc<dyn SigningKey>,
     fails: bool,
-    holds: bool,
+    blocks: bool,
     release: Option<watch::Receiver<bool>>,
-    pub(super) asked: Arc<Asked>,
+    pub(super) sign_requests: Arc<SignCounter>,
     pub(super) vault: Arc<Vault>,
 }
 
@@ -164,8 +165,8 @@ struct TestSigner {
 
 impl Signer for TestSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
-        *self.key.asked.count.lock().unwrap() += 1;
-        self.key.asked.changed.notify_all();
+        *self.key.sign_requests.count.lock().unwrap() += 1;
+        self.key.sign_requests.changed.notify_all();
         if self.key.fails {
             return Err(rustls::Error::General("no key today".to_owned()));
         }
@@ -174,10 +175,10 @@ impl Signer for TestSigner {
             self.key.vault.refusals.fetch_add(1, Relaxed);
             return Err(rustls::Error::General("no such key".to_owned()));
         }
-        if let Some(release) = self.key.release.as_ref().filter(|_| self.key.holds) {
+        if let Some(release) = self.key.release.as_ref().filter(|_| self.key.blocks) {
             let start = Instant::now();
-            while !*release.borrow() && start.elapsed() < PATIENCE {
-                std::thread::sleep(Duration::from_millis(1)); // held is what the thread shall be
+            while !*release.borrow() && start.elapsed() < TEST_TIMEOUT {
+                std::thread::sleep(Duration::from_millis(1)); // deliberately blocks the worker
             }
         } else if let Some(mut release) = self.key.release.clone() {
             let released = handshake_fiber::wait(release.wait_for(|&released| released));
