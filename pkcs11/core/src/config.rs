@@ -11,8 +11,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::fault::{Fault, Result};
-use crate::log::{Destination, Level};
-use crate::system::{DEFAULT_LOG, remedy_if_world_writable};
+use crate::level::Level;
+use crate::system::{DEFAULT_LOG, Destination, remedy_if_world_writable};
 
 mod environment;
 mod mistake;

@@ -16,7 +16,7 @@ use cryptoki_sys::{
 use keycore_client::Error;
 use keycore_wire::{Refusal, RefusalCode};
 
-use crate::log::Level;
+use crate::level::Level;
 
 /// The result of a function.
 pub type Result<T> = core::result::Result<T, Fault>;

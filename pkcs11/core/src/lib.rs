@@ -4,6 +4,14 @@
 //! crate `hsm-pkcs11` reads and writes the callers' memory. `hsm-ksp`, the key storage provider of
 //! Windows, calls the same methods.
 //!
+//! The modules form layers. Each imports only those listed after it:
+//!
+//! * `module`: the PKCS#11 functions, and all requests to the engines
+//! * `state`: the slots, sessions, logins and connections behind the lock
+//! * `operations`: signatures, ciphers and digests in progress
+//! * `objects`: keys and other objects, their attributes, handles and cache
+//! * `mechanism`, `template`, `config`, `fault`, `log` and other basic types
+//!
 //! One lock guards all tables. It is held for changes of tables only, never while an engine is
 //! asked, and it is taken before a fork: so a child finds the tables whole.
 
@@ -11,34 +19,28 @@
 #![cfg_attr(windows, allow(clippy::useless_conversion, reason = "CK_ULONG has 32 bits there"))]
 #![cfg_attr(windows, allow(clippy::missing_const_for_thread_local, reason = "it is const already"))]
 
-mod batch;
 mod config;
-mod connections;
+mod ec_point;
 mod fault;
+mod level;
 mod log;
-mod login;
 mod mechanism;
-mod memory;
 mod module;
 mod objects;
 mod operations;
 mod output;
-mod remembered;
-mod sessions;
-mod slots;
+mod state;
 mod system;
 mod template;
-mod tie;
 
 pub use config::one_user::OneUser;
 pub use fault::{Fault, Result};
-pub use log::Level;
+pub use level::Level;
+pub use mechanism::table::MechanismInfo;
 pub use mechanism::{Mechanism, MessageParameter, Parameter};
-pub use module::Module;
+pub use module::{Module, SessionInfo, TokenInfo};
 pub use objects::AttributeAnswer;
 pub use operations::Purpose;
 pub use output::{Output, Room};
-pub use remembered::Remembered;
-pub use sessions::SessionInfo;
-pub use slots::{MechanismInfo, TokenInfo};
+pub use state::session::Remembered;
 pub use template::{Attribute, Template};

@@ -1,17 +1,13 @@
 //! The log: why functions failed. It never has a secret, and it says the same thing once.
 
-use std::borrow::Cow;
 use std::io::Write;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use serde::Deserialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::fault::Fault;
-use crate::module::Module;
-use crate::system::{DEFAULT_LOG, SYSTEM_LOG, open_log, to_standard_error, to_system_log};
+use crate::level::Level;
+use crate::system::{DEFAULT_LOG, Destination, open_log, to_standard_error, to_system_log};
 
 /// How long a line is not said again.
 const QUIET: Duration = Duration::from_mins(10);
@@ -25,74 +21,6 @@ const MOST_LINES: u32 = 256;
 
 /// Longest line, in bytes.
 const LONGEST: usize = 1000;
-
-/// Where the log goes.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "String")]
-pub(crate) enum Destination {
-    StandardError,
-    /// On Windows, the event log.
-    SystemLog,
-    File(PathBuf),
-}
-
-impl TryFrom<String> for Destination {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        match text.as_str() {
-            "stderr" => Ok(Self::StandardError),
-            SYSTEM_LOG => Ok(Self::SystemLog),
-            path if Path::new(path).is_absolute() => Ok(Self::File(text.into())),
-            _ => Err(format!(
-                "the log destination must be \"stderr\", {SYSTEM_LOG:?} or an absolute file path, \
-                 not {text:?}"
-            )),
-        }
-    }
-}
-
-/// What is logged: lines of this level and of those before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(try_from = "String")]
-pub enum Level {
-    /// Nothing.
-    Off,
-    /// The library can't work.
-    Error,
-    /// A call has failed.
-    Warn,
-    /// A call did something else than its caller may expect.
-    Info,
-    /// Failures that programs meet every day, and go on after.
-    Debug,
-}
-
-impl TryFrom<String> for Level {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        match keycore_files::log_filter(&text).map_err(|error| error.to_string())?.as_str() {
-            "off" => Ok(Self::Off),
-            "error" => Ok(Self::Error),
-            "warn" => Ok(Self::Warn),
-            "info" => Ok(Self::Info),
-            "debug" | "trace" => Ok(Self::Debug),
-            _ => Err(format!("{text:?} is not a log level: use off, error, warn, info or debug")),
-        }
-    }
-}
-
-impl Level {
-    fn word(self) -> &'static str {
-        match self {
-            Self::Off | Self::Error => "error",
-            Self::Warn => "warning",
-            Self::Info => "info",
-            Self::Debug => "debug",
-        }
-    }
-}
 
 /// The log of a process, with what it has said lately.
 pub(crate) struct Log {
@@ -130,7 +58,7 @@ impl Log {
     }
 
     /// Returns the line to write, unless it was said lately.
-    fn admit(&mut self, level: Level, text: String, now: Instant) -> Option<Line> {
+    pub(crate) fn admit(&mut self, level: Level, text: String, now: Instant) -> Option<Line> {
         if level > self.level {
             return None;
         }
@@ -175,7 +103,7 @@ impl Log {
 
 impl Line {
     /// Writes the line. If that fails, nobody can be told.
-    fn write(mut self, library: &str) {
+    pub(crate) fn write(mut self, library: &str) {
         self.text = self.text.replace(|c: char| c.is_control(), " ");
         let end = self.text.floor_char_boundary(LONGEST);
         self.text.truncate(end);
@@ -203,21 +131,6 @@ impl Line {
                 })
             }
         };
-    }
-}
-
-impl Module {
-    /// Notes why a function failed.
-    pub fn log(&self, function: &'static str, fault: &Fault) {
-        self.note(fault.level(), format!("{function}: {fault}"));
-    }
-
-    /// Notes what the user should know.
-    pub fn note(&self, level: Level, text: impl Into<Cow<'static, str>>) {
-        let text = text.into().into_owned();
-        if let Some(line) = self.with_log(|log| log.admit(level, text, Instant::now())) {
-            line.write(self.name);
-        }
     }
 }
 

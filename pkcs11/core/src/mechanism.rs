@@ -3,6 +3,7 @@
 use cryptoki_sys::{CK_MECHANISM_TYPE, CK_ULONG};
 
 mod keys;
+pub(crate) mod table;
 
 /// A mechanism with its parameter.
 #[derive(Debug, Clone, PartialEq, Eq)]

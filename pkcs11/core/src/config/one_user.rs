@@ -10,7 +10,8 @@ use serde::Deserialize;
 
 use super::{Config, SlotConfig, Way, invalid, load, missing, unreadable, value};
 use crate::fault::Result;
-use crate::log::{Destination, Level};
+use crate::level::Level;
+use crate::system::Destination;
 
 /// The ways in which a library with one user logs in.
 #[derive(Debug, PartialEq, Eq)]

@@ -6,10 +6,10 @@ use cryptoki_sys::{
 };
 use keycore_wire::{DeriveMechanism, Hash, WrapMechanism};
 
+use super::table::{self, Use, invalid_parameter};
 use super::{Mechanism, Parameter};
+use crate::ec_point::without_octet_string;
 use crate::fault::{Fault, Result};
-use crate::objects::public_key::without_octet_string;
-use crate::operations::table::{self, Use, invalid_parameter};
 
 impl Mechanism {
     /// Returns how `C_DeriveKey` derives with it.

@@ -23,10 +23,10 @@ use keycore_wire::{
     Attribute, AttributeTemplate, Attributes, KeyAlgorithm, ObjectClass, ObjectContent,
 };
 
+use crate::mechanism::table::allowed_mechanisms;
 use crate::objects::certificate::Certificate;
 use crate::objects::unique_id::{Half, UniqueId};
 use crate::objects::{AttributeAnswer, Key, Object, public_key};
-use crate::operations::table::allowed_mechanisms;
 use crate::template::Template;
 
 /// Objects that have an attribute, as a sum.
@@ -214,7 +214,7 @@ impl Object {
     }
 
     /// Whether it has all attributes of a template, with the same values.
-    pub(super) fn fits(&self, template: &Template) -> bool {
+    pub(crate) fn fits(&self, template: &Template) -> bool {
         template.attributes().iter().all(|wanted| {
             matches!(self.attribute(wanted.kind), AttributeAnswer::Value(value) if value == *wanted.value)
         })
@@ -252,17 +252,17 @@ impl Key {
 
 /// The number that engines store an attribute by.
 #[allow(clippy::useless_conversion, reason = "it has 32 bits on Windows")]
-pub(super) fn code_of(kind: CK_ATTRIBUTE_TYPE) -> u64 {
+pub(crate) fn code_of(kind: CK_ATTRIBUTE_TYPE) -> u64 {
     kind.into()
 }
 
 /// Whether keys have this attribute.
-pub(super) fn is_of_keys(kind: CK_ATTRIBUTE_TYPE) -> bool {
+pub(crate) fn is_of_keys(kind: CK_ATTRIBUTE_TYPE) -> bool {
     matches!(kind, CKA_CLASS | CKA_UNIQUE_ID) || KEYS.iter().any(|row| row.0 == kind)
 }
 
 /// Whether an attribute of an object of this class is not kept, because it is known anyway.
-pub(super) fn follows(class: ObjectClass, kind: CK_ATTRIBUTE_TYPE) -> bool {
+pub(crate) fn follows(class: ObjectClass, kind: CK_ATTRIBUTE_TYPE) -> bool {
     matches!(kind, CKA_CLASS | CKA_TOKEN | CKA_ID | CKA_LABEL | CKA_VALUE | CKA_CERTIFICATE_TYPE)
         || kind == CKA_TRUSTED
         || class == ObjectClass::Certificate && FROM_VALUE.contains(&kind)
@@ -270,7 +270,7 @@ pub(super) fn follows(class: ObjectClass, kind: CK_ATTRIBUTE_TYPE) -> bool {
 }
 
 /// Returns all attributes that an object of a session has.
-pub(super) fn of_session_object(content: &ObjectContent, id: UniqueId) -> Template {
+pub(crate) fn of_session_object(content: &ObjectContent, id: UniqueId) -> Template {
     let kinds = [CKA_CLASS, CKA_ID, CKA_LABEL, CKA_VALUE].iter();
     let kinds = kinds.chain(FROM_VALUE).copied().chain(OTHERS.iter().map(|row| row.0));
     let mut kinds: Vec<_> = kinds
@@ -336,7 +336,7 @@ fn of_certificate(der: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
 }
 
 /// The attributes of the engine that templates of wrapping keys can name.
-pub(super) const IN_TEMPLATES: &[(CK_ATTRIBUTE_TYPE, Attribute)] = &[
+pub(crate) const IN_TEMPLATES: &[(CK_ATTRIBUTE_TYPE, Attribute)] = &[
     (CKA_SIGN, Attribute::Sign),
     (CKA_VERIFY, Attribute::Verify),
     (CKA_ENCRYPT, Attribute::Encrypt),

@@ -4,16 +4,16 @@ use keycore_wire::der::{CONTEXT_0, INTEGER, NotDer, Reader, SEQUENCE};
 
 /// Parts of a certificate (RFC 5280, section 4.1), each with its tag and length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Certificate<'a> {
-    pub(super) serial: &'a [u8],
-    pub(super) issuer: &'a [u8],
-    pub(super) subject: &'a [u8],
-    pub(super) spki: &'a [u8],
+pub(crate) struct Certificate<'a> {
+    pub(crate) serial: &'a [u8],
+    pub(crate) issuer: &'a [u8],
+    pub(crate) subject: &'a [u8],
+    pub(crate) spki: &'a [u8],
 }
 
 impl<'a> Certificate<'a> {
     /// Reads a certificate in DER.
-    pub(super) fn read(der: &'a [u8]) -> Result<Self, NotDer> {
+    pub(crate) fn read(der: &'a [u8]) -> Result<Self, NotDer> {
         let mut outer = Reader::new(der);
         let mut certificate = Reader::new(outer.take(SEQUENCE)?);
         outer.end()?;

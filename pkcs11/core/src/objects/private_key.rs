@@ -16,15 +16,16 @@ use rsa::pkcs8::EncodePrivateKey;
 use rsa::{BigUint, RsaPrivateKey};
 use zeroize::Zeroizing;
 
+use crate::ec_point::without_octet_string;
 use crate::fault::{Fault, Result};
-use crate::objects::public_key::{is_ed25519, ml_dsa, without_octet_string};
+use crate::objects::public_key::{is_ed25519, ml_dsa};
 use crate::template::Template;
 
 /// Tag of the seed in a private key of ML-DSA (RFC 9881, section 6).
 const SEED: u8 = 0x80;
 
 /// Reads a secret key from a template.
-pub(super) fn secret(key_type: CK_KEY_TYPE, template: &Template) -> Result<PlainKey> {
+pub(crate) fn secret(key_type: CK_KEY_TYPE, template: &Template) -> Result<PlainKey> {
     let value = || template.required(CKA_VALUE).map(|value| Secret::new(value.to_vec()));
     match key_type {
         CKK_AES => Ok(PlainKey::Aes(value()?)),
@@ -34,7 +35,7 @@ pub(super) fn secret(key_type: CK_KEY_TYPE, template: &Template) -> Result<Plain
 }
 
 /// Whether a key of this type is a generic secret to the engine.
-pub(super) fn is_generic(key_type: CK_KEY_TYPE) -> bool {
+pub(crate) fn is_generic(key_type: CK_KEY_TYPE) -> bool {
     matches!(
         key_type,
         CKK_GENERIC_SECRET
@@ -47,7 +48,7 @@ pub(super) fn is_generic(key_type: CK_KEY_TYPE) -> bool {
 }
 
 /// Writes a private key of a template as PKCS#8 (RFC 5958).
-pub(super) fn pkcs8(key_type: CK_KEY_TYPE, template: &Template) -> Result<PlainKey> {
+pub(crate) fn pkcs8(key_type: CK_KEY_TYPE, template: &Template) -> Result<PlainKey> {
     let pkcs8 = match key_type {
         CKK_RSA => rsa(template)?,
         CKK_EC => ec(template)?,

@@ -11,7 +11,7 @@ use crate::objects::unique_id::UniqueId;
 use crate::template::Template;
 
 /// Returns the profiles. A token for authentication has certificates.
-pub(super) fn all(has_certificates: bool) -> impl Iterator<Item = UniqueId> {
+pub(crate) fn all(has_certificates: bool) -> impl Iterator<Item = UniqueId> {
     let authentication = has_certificates.then_some(CKP_AUTHENTICATION_TOKEN);
     let profiles = [CKP_BASELINE_PROVIDER, CKP_EXTENDED_PROVIDER].into_iter().chain(authentication);
     profiles.map(UniqueId::Profile)

@@ -11,14 +11,12 @@ use keycore_wire::der::{
     OBJECT_IDENTIFIER, OCTET_STRING, PublicKeyInfo, RSA_ENCRYPTION, Reader, SEQUENCE, element,
 };
 
+use crate::ec_point::without_octet_string;
 use crate::fault::{Fault, Result};
 use crate::template::Template;
 
 /// The curve's name as older programs write it: a PrintableString.
 const EDWARDS25519: &[u8] = b"\x13\x0cedwards25519";
-
-/// Lengths of a point or a seed of Ed25519, and of uncompressed points of P-256, P-384 and P-521.
-const RAW_LENGTHS: [usize; 4] = [32, 65, 97, 133];
 
 /// The parameter sets of ML-DSA.
 const ML_DSA: [(CK_ULONG, &[u8]); 3] =
@@ -52,7 +50,7 @@ pub(super) fn attribute(spki: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>>
 /// # Errors
 ///
 /// `CKR_TEMPLATE_INCOMPLETE`, `CKR_ATTRIBUTE_VALUE_INVALID`.
-pub(super) fn from_template(template: &Template) -> Result<Vec<u8>> {
+pub(crate) fn from_template(template: &Template) -> Result<Vec<u8>> {
     let info = |algorithm: &[u8], parameters: &[u8], bits: &[u8]| {
         let identifier = element(OBJECT_IDENTIFIER, &[algorithm]);
         let identifier = element(SEQUENCE, &[&identifier, parameters]);
@@ -102,23 +100,9 @@ pub(super) fn ml_dsa(set: Option<CK_ULONG>) -> Result<&'static [u8]> {
 }
 
 /// Whether the value of `CKA_EC_PARAMS` names Ed25519.
-pub(super) fn is_ed25519(parameters: &[u8]) -> bool {
+pub(crate) fn is_ed25519(parameters: &[u8]) -> bool {
     parameters == EDWARDS25519
         || Reader::new(parameters).take(OBJECT_IDENTIFIER).is_ok_and(|id| id == ED25519)
-}
-
-/// Returns a point, or a seed of Ed25519, without the OCTET STRING around it. Some programs write
-/// that, and others don't.
-pub(crate) fn without_octet_string(value: &[u8]) -> &[u8] {
-    // The first bytes of a raw value can look like a tag and a length, too.
-    if RAW_LENGTHS.contains(&value.len()) {
-        return value;
-    }
-    let mut reader = Reader::new(value);
-    match reader.take(OCTET_STRING) {
-        Ok(inner) if reader.is_empty() => inner,
-        _ => value,
-    }
 }
 
 fn key_type(algorithm: &[u8]) -> Option<CK_KEY_TYPE> {
@@ -204,17 +188,6 @@ mod tests {
         assert_eq!(attribute(&spki, CKA_MODULUS_BITS).unwrap(), 2048_u64.to_ne_bytes());
         assert_eq!(attribute(&spki, CKA_PUBLIC_EXPONENT).unwrap(), [1, 0, 1]);
         assert_eq!(attribute(&spki, CKA_EC_POINT), None);
-    }
-
-    #[test]
-    fn a_point_that_looks_like_an_octet_string_stays_whole() {
-        for length in RAW_LENGTHS {
-            let mut raw = vec![0x55; length];
-            raw[0] = OCTET_STRING;
-            raw[1] = u8::try_from(length - 2).unwrap();
-            assert_eq!(without_octet_string(&raw), raw);
-            assert_eq!(without_octet_string(&element(OCTET_STRING, &[&raw])), raw);
-        }
     }
 
     #[test]

@@ -21,14 +21,14 @@ const NOT_SECOND_HAND: Attributes = WRAP.with(DERIVE);
 
 /// The usages that templates name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Asked {
-    pub(super) on: Attributes,
-    pub(super) off: Attributes,
+pub(crate) struct Asked {
+    pub(crate) on: Attributes,
+    pub(crate) off: Attributes,
 }
 
 impl Asked {
     /// Reads the templates of a private key and its public key, or that of a secret key.
-    pub(super) fn of(templates: &[&Template]) -> Result<Self> {
+    pub(crate) fn of(templates: &[&Template]) -> Result<Self> {
         let usages =
             [CKA_SIGN, CKA_VERIFY, CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
         let mut asked = Self::default();
@@ -55,7 +55,7 @@ impl Asked {
     ///
     /// `CKR_TEMPLATE_INCONSISTENT` if no key of this type can be used so, or, with `strict`, if it
     /// can't be used for all of it.
-    pub(super) fn candidates(
+    pub(crate) fn candidates(
         self,
         key_type: CK_KEY_TYPE,
         is_second_hand: bool,

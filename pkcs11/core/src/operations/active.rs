@@ -11,7 +11,7 @@ pub(crate) struct Active {
     places: [Place; Purpose::ALL.len()],
     last_ticket: u64,
     /// The initialization vector that the engine made for the last encryption.
-    pub(super) made_iv: Option<Vec<u8>>,
+    pub(crate) made_iv: Option<Vec<u8>>,
 }
 
 #[derive(Default)]

@@ -19,8 +19,8 @@ use super::engine::Engine;
 use super::gcm::{Gcm, NONCE, TAG};
 use super::public_key::PublicKey;
 use super::signature::signature_len;
-use super::table::{self, Use, invalid_parameter};
 use crate::fault::{Fault, Result};
+use crate::mechanism::table::{self, Use, invalid_parameter};
 use crate::mechanism::{Mechanism, Parameter};
 use crate::objects::Object;
 
@@ -124,7 +124,7 @@ impl Cipher {
 
     /// Like [`new`](Self::new), but AES-GCM encrypts with the IV in `mechanism`. The caller must
     /// have applied the slot's `gcm-iv` setting.
-    pub(super) fn with_given_iv(
+    pub(crate) fn with_given_iv(
         direction: Direction,
         mechanism: &Mechanism,
         key: &Object,

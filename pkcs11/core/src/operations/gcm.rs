@@ -12,11 +12,11 @@ use ghash::universal_hash::UniversalHash;
 use keycore_wire::MAX_CRYPTO_INPUT;
 use zeroize::Zeroizing;
 
-use super::table::invalid_parameter;
 use crate::fault::{Fault, Result};
+use crate::mechanism::table::invalid_parameter;
 
 /// Length of the standard IV, in bytes.
-pub(super) const NONCE: usize = 12;
+pub(crate) const NONCE: usize = 12;
 
 /// Length of a full tag, in bytes.
 pub(super) const TAG: usize = 16;

@@ -10,8 +10,8 @@ use super::cipher::{Cipher, Direction, TAG_BITS};
 use super::engine::Engine;
 use super::gcm::{NONCE, TAG};
 use super::signature::{Signing, Verifying};
-use super::table::invalid_parameter;
 use crate::fault::{Fault, Result};
+use crate::mechanism::table::invalid_parameter;
 use crate::mechanism::{Mechanism, MessageParameter, Parameter};
 use crate::objects::Object;
 use crate::output::{Output, Room};
@@ -84,7 +84,7 @@ impl Messages {
     }
 
     /// Encrypts a message with the IV in `parameter`, and stores the tag there.
-    pub(super) fn encrypt_with_given_iv(
+    pub(crate) fn encrypt_with_given_iv(
         &self,
         engine: &impl Engine,
         parameter: &mut MessageParameter,

@@ -16,9 +16,9 @@ use keycore_wire::{
 use super::data::Data;
 use super::engine::Engine;
 use super::public_key::{PublicKey, curve_number, digest_info, own_hash};
-use super::table::{self, Input, Use, invalid_parameter};
 use super::tls::{self, TlsSigner};
 use crate::fault::{Fault, Result};
+use crate::mechanism::table::{self, Input, Use, invalid_parameter};
 use crate::mechanism::{Mechanism, Parameter};
 use crate::objects::Object;
 

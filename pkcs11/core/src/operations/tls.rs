@@ -6,12 +6,13 @@
 use cryptoki_sys::CKR_KEY_FUNCTION_NOT_PERMITTED;
 use keycore_wire::der::{INTEGER, Reader, SEQUENCE};
 use keycore_wire::{
-    Hash, KeyAlgorithm, KeyId, KeyInfo, MAX_TLS_MESSAGE, Sign, SignMechanism, Signature,
-    SignatureScheme, SpkiSha256, TlsSign,
+    KeyId, KeyInfo, MAX_TLS_MESSAGE, Sign, SignMechanism, Signature, SignatureScheme, SpkiSha256,
+    TlsSign,
 };
 
 use super::engine::Engine;
 use crate::fault::{Fault, Result};
+use crate::mechanism::table::tls_scheme;
 
 /// A TLS-bound key, with the signature scheme that fits the mechanism.
 #[derive(Clone, Copy)]
@@ -28,7 +29,7 @@ impl TlsSigner {
     ///
     /// `CKR_KEY_FUNCTION_NOT_PERMITTED` if TLS has no such signatures by this key.
     pub(crate) fn new(key: &KeyInfo, mechanism: SignMechanism) -> Result<Self> {
-        match (scheme(mechanism, key.algorithm), key.spki_sha256) {
+        match (tls_scheme(mechanism, key.algorithm), key.spki_sha256) {
             (Some(scheme), Some(spki)) => Ok(Self { key: key.id, spki, scheme }),
             _ => Err(not_permitted(format!(
                 "the key {} signs only TLS handshakes, and TLS does not use {mechanism} with it",
@@ -57,19 +58,6 @@ pub(crate) fn needs_the_message(key: &KeyInfo) -> Fault {
          a key with the attribute sign",
         key.label
     ))
-}
-
-/// The signature scheme of TLS in which keys of this algorithm sign by a mechanism. In TLS 1.2 and
-/// in certification requests, ECDSA has any hash on any curve: OpenSSL signs both with SHA-256 by
-/// keys on P-384.
-pub(crate) fn scheme(mechanism: SignMechanism, key: KeyAlgorithm) -> Option<SignatureScheme> {
-    match mechanism {
-        SignMechanism::Ecdsa(..) if !key.is_ec() => None,
-        SignMechanism::Ecdsa(Hash::Sha256, _) => Some(SignatureScheme::EcdsaP256Sha256),
-        SignMechanism::Ecdsa(Hash::Sha384, _) => Some(SignatureScheme::EcdsaP384Sha384),
-        SignMechanism::Ecdsa(Hash::Sha512, _) => Some(SignatureScheme::EcdsaP521Sha512),
-        other => key.schemes().iter().find(|scheme| scheme.mechanism() == other).copied(),
-    }
 }
 
 /// Whether it is a CertificationRequestInfo (RFC 2986, section 4.1): a sequence that begins with

@@ -6,7 +6,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
-use crate::log::{Destination, Level};
+use crate::level::Level;
+use crate::system::Destination;
 
 /// What settings call the system's log.
 pub(crate) const SYSTEM_LOG: &str = "syslog";

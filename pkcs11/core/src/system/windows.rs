@@ -6,7 +6,8 @@ use std::path::Path;
 
 use keycore_windows::{Right, Severity, broad_group_with, report_event};
 
-use crate::log::{Destination, Level};
+use crate::level::Level;
+use crate::system::Destination;
 
 /// What settings call the system's log.
 pub(crate) const SYSTEM_LOG: &str = "eventlog";

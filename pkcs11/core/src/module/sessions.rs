@@ -8,22 +8,8 @@ use cryptoki_sys::{
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
-use crate::objects::Search;
 use crate::operations::Active;
-use crate::remembered::Remembered;
-
-/// One session.
-pub(crate) struct Session {
-    pub(crate) slot: CK_SLOT_ID,
-    /// Whether it may create, change and delete objects of the token.
-    pub(crate) may_write: bool,
-    /// The search between `C_FindObjectsInit` and `C_FindObjectsFinal`.
-    pub(crate) search: Option<Search>,
-    /// Operations that have begun.
-    pub(crate) active: Active,
-    /// What the functions with pointers remember between two calls.
-    pub(crate) remembered: Remembered,
-}
+use crate::state::session::{Remembered, Session};
 
 /// `CK_SESSION_INFO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,5 +105,18 @@ impl Module {
             let flags = CKF_SERIAL_SESSION | if may_write { CKF_RW_SESSION } else { 0 };
             Ok(SessionInfo { slot, state, flags })
         })
+    }
+
+    /// Reads and changes what is remembered of a session.
+    ///
+    /// # Errors
+    ///
+    /// `CKR_SESSION_HANDLE_INVALID`.
+    pub fn remember<T>(
+        &self,
+        session: CK_SESSION_HANDLE,
+        change: impl FnOnce(&mut Remembered) -> T,
+    ) -> Result<T> {
+        self.with(|library| Ok(change(&mut library.session(session)?.remembered)))
     }
 }

@@ -16,10 +16,11 @@ use keycore_wire::{
 use crate::fault::{Fault, Result};
 use crate::mechanism::Mechanism;
 use crate::module::Module;
-use crate::objects::generation::secret;
-use crate::objects::new_key::NewKey;
+use crate::module::objects::Found;
+use crate::module::objects::generation::secret;
+use crate::module::objects::new_key::NewKey;
 use crate::objects::private_key::is_generic;
-use crate::objects::{Found, Key, Object};
+use crate::objects::{Key, Object};
 use crate::template::Template;
 
 impl Module {

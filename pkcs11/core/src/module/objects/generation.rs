@@ -15,7 +15,7 @@ use keycore_wire::{GenerateKey, KeyAlgorithm, MAX_GENERIC_SECRET};
 use crate::fault::{Fault, Result};
 use crate::mechanism::Mechanism;
 use crate::module::Module;
-use crate::objects::new_key::NewKey;
+use crate::module::objects::new_key::NewKey;
 use crate::objects::public_key::is_ed25519;
 use crate::template::Template;
 

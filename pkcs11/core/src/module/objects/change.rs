@@ -1,5 +1,7 @@
 //! `C_SetAttributeValue`.
 
+use std::sync::Arc;
+
 use cryptoki_sys::{
     CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKA_CLASS, CKA_END_DATE, CKA_ID, CKA_LABEL,
     CKA_MODIFIABLE, CKA_SENSITIVE, CKA_START_DATE, CKA_SUBJECT, CKA_TOKEN, CKA_TRUSTED, CKA_VALUE,
@@ -11,14 +13,14 @@ use keycore_wire::{
     ObjectClass, ObjectContent, ObjectInfo, ObjectsWanted, RefusalCode, ReplaceObject,
     SetAttribute, SetGivenNames,
 };
-use std::sync::Arc;
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
+use crate::module::objects::Found;
+use crate::module::objects::new_key::given_names;
 use crate::objects::attributes::{IN_TEMPLATES, code_of, follows, is_of_keys};
-use crate::objects::new_key::given_names;
 use crate::objects::unique_id::UniqueId;
-use crate::objects::{AttributeAnswer, Found, Key, Object, SessionObject};
+use crate::objects::{AttributeAnswer, Key, Object, SessionObject};
 use crate::template::{Attribute, Template};
 
 /// How often an object is read again because somebody else has changed it meanwhile.

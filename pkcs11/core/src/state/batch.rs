@@ -8,14 +8,8 @@ use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 use std::time::Instant;
 
-use cryptoki_sys::{CK_SLOT_ID, CKR_DEVICE_ERROR};
-use keycore_client::Error;
 use keycore_client::blocking::SmallRequest;
-use keycore_wire::{Operation, ReplyError, decode_reply};
 use zeroize::Zeroizing;
-
-use crate::fault::{Fault, Result};
-use crate::module::Module;
 
 /// Most requests that are sent together. An engine takes at least 64 of a connection.
 const MOST: usize = 32;
@@ -29,12 +23,12 @@ pub(crate) struct Batching {
 
 /// A request of a thread that waits.
 pub(crate) struct Waiting {
-    request: SmallRequest,
+    pub(crate) request: SmallRequest,
     thread: Thread,
     outcome: OnceLock<Outcome>,
 }
 
-enum Outcome {
+pub(crate) enum Outcome {
     /// The body of the engine's answer.
     Answered(Zeroizing<Vec<u8>>),
     /// It is this thread's turn to ask an engine, for the others, too.
@@ -44,13 +38,13 @@ enum Outcome {
 }
 
 impl Waiting {
-    fn finish(&self, outcome: Outcome) {
+    pub(crate) fn finish(&self, outcome: Outcome) {
         if self.outcome.set(outcome).is_ok() {
             self.thread.unpark();
         }
     }
 
-    fn wait(&self, deadline: Instant) -> Option<&Outcome> {
+    pub(crate) fn wait(&self, deadline: Instant) -> Option<&Outcome> {
         loop {
             if let Some(outcome) = self.outcome.get() {
                 return Some(outcome);
@@ -65,7 +59,7 @@ impl Waiting {
 }
 
 /// What a thread does with its request.
-enum Joined {
+pub(crate) enum Joined {
     /// It asks an engine.
     Lead(SmallRequest),
     /// It waits for a thread that asks.
@@ -73,7 +67,7 @@ enum Joined {
 }
 
 impl Batching {
-    fn join(&mut self, request: SmallRequest, engines: usize) -> Joined {
+    pub(crate) fn join(&mut self, request: SmallRequest, engines: usize) -> Joined {
         if self.asking < engines {
             self.asking += 1;
             return Joined::Lead(request);
@@ -85,13 +79,13 @@ impl Batching {
     }
 
     /// Takes requests that wait, for a thread that is about to ask.
-    fn take(&mut self) -> Batch {
+    pub(crate) fn take(&mut self) -> Batch {
         let count = self.waiting.len().min(MOST - 1);
         Batch(self.waiting.drain(..count).collect())
     }
 
     /// A thread has asked. The first one that waits goes on.
-    fn leave(&mut self) {
+    pub(crate) fn leave(&mut self) {
         match self.waiting.pop_front() {
             Some(next) => next.finish(Outcome::Lead),
             None => self.asking = self.asking.saturating_sub(1),
@@ -99,7 +93,7 @@ impl Batching {
     }
 
     /// A thread does not wait any longer.
-    fn withdraw(&mut self, call: &Arc<Waiting>) {
+    pub(crate) fn withdraw(&mut self, call: &Arc<Waiting>) {
         self.waiting.retain(|other| !Arc::ptr_eq(other, call));
         if matches!(call.outcome.get(), Some(Outcome::Lead)) {
             self.leave();
@@ -121,95 +115,11 @@ impl Drop for Batching {
 }
 
 /// Requests that a thread sends with its own. Those without an answer are left to their threads.
-struct Batch(Vec<Arc<Waiting>>);
+pub(crate) struct Batch(pub(crate) Vec<Arc<Waiting>>);
 
 impl Drop for Batch {
     fn drop(&mut self) {
         self.0.iter().for_each(|call| call.finish(Outcome::Alone));
-    }
-}
-
-/// The turn of a thread that asks. It passes to another one when this is dropped.
-struct Turn<'a> {
-    module: &'a Module,
-    slot: CK_SLOT_ID,
-}
-
-impl Drop for Turn<'_> {
-    fn drop(&mut self) {
-        let _ = self.module.with(|library| {
-            library.slot(self.slot)?.batching.leave();
-            Ok(())
-        });
-    }
-}
-
-impl Module {
-    /// Sends a request as the user who is logged in at this slot, together with those of other
-    /// threads if there are some.
-    pub(crate) fn call<T: Operation>(&self, slot: CK_SLOT_ID, operation: &T) -> Result<T::Reply> {
-        let Some(request) = SmallRequest::of(operation) else {
-            return self.call_alone(slot, operation);
-        };
-        let deadline = self.deadline()?;
-        let joined = self.with(|library| {
-            let engines = library.found.as_ref().map_or(1, |found| found.engines.nearest());
-            Ok(library.slot(slot)?.batching.join(request, engines.max(1)))
-        })?;
-        let reply = match &joined {
-            Joined::Lead(request) => {
-                self.lead(slot, request, deadline)?.map(|body| decode_reply::<T>(&body))
-            }
-            Joined::Wait(call) => match call.wait(deadline) {
-                Some(Outcome::Answered(body)) => Some(decode_reply::<T>(body)),
-                Some(Outcome::Lead) => {
-                    self.lead(slot, &call.request, deadline)?.map(|body| decode_reply::<T>(&body))
-                }
-                Some(Outcome::Alone) => None,
-                None => {
-                    self.with(|library| {
-                        library.slot(slot)?.batching.withdraw(call);
-                        Ok(())
-                    })?;
-                    return Err(Fault::new(CKR_DEVICE_ERROR, "no engine has answered in time"));
-                }
-            },
-        };
-        match reply {
-            Some(Ok(reply)) => Ok(reply),
-            Some(Err(ReplyError::Refused(refusal))) if !refusal.code.is_worth_retrying() => {
-                Err(Error::Refused(refusal).into())
-            }
-            // Another engine may answer, or a new login is due.
-            _ => self.call_alone(slot, operation),
-        }
-    }
-
-    /// Asks an engine, also for threads that wait. Returns the body of the answer to `request`.
-    fn lead(
-        &self,
-        slot: CK_SLOT_ID,
-        request: &SmallRequest,
-        deadline: Instant,
-    ) -> Result<Option<Zeroizing<Vec<u8>>>> {
-        let _turn = Turn { module: self, slot };
-        let mut connection = self.connection(slot, deadline)?;
-        let batch = self.with(|library| Ok(library.slot(slot)?.batching.take()))?;
-        let others = batch.0.iter().map(|call| &call.request);
-        let requests: Vec<_> = core::iter::once(request).chain(others).collect();
-        let mut own = None;
-        connection.client.call_together(&requests, deadline, |at, body| match at.checked_sub(1) {
-            None => own = Some(body),
-            Some(at) => {
-                if let Some(call) = batch.0.get(at) {
-                    call.finish(Outcome::Answered(body));
-                }
-            }
-        });
-        if own.is_some() {
-            self.give_back(slot, connection);
-        }
-        Ok(own)
     }
 }
 

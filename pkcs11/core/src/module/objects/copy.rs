@@ -1,20 +1,21 @@
 //! `C_CopyObject`. Of keys, it makes one of a session permanent: so keytool stores keys.
 
+use std::sync::Arc;
+
 use cryptoki_sys::{
     CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKA_CLASS, CKA_COPYABLE, CKA_ENCRYPT, CKA_ID, CKA_LABEL,
     CKA_PUBLIC_KEY_INFO, CKA_TOKEN, CKA_UNIQUE_ID, CKA_VERIFY, CKO_PUBLIC_KEY,
     CKR_ACTION_PROHIBITED,
 };
 use keycore_wire::{KeepKey, RefusalCode};
-use std::sync::Arc;
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
+use crate::module::objects::Found;
+use crate::module::objects::new_key::{given_names, own_label, readable_name};
 use crate::objects::attributes::of_session_object;
-use crate::objects::known::Remote;
-use crate::objects::new_key::{given_names, own_label, readable_name};
 use crate::objects::unique_id::UniqueId;
-use crate::objects::{Found, Key, Object};
+use crate::objects::{Key, Object};
 use crate::template::Template;
 
 impl Module {

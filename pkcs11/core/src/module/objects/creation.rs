@@ -1,5 +1,7 @@
 //! `C_CreateObject`: certificates, data and public keys, and keys that a program imports.
 
+use std::sync::Arc;
+
 use aws_lc_rs::digest::{SHA256, digest};
 use cryptoki_sys::{
     CK_OBJECT_CLASS, CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CK_SLOT_ID, CKA_CERTIFICATE_TYPE,
@@ -11,13 +13,12 @@ use keycore_wire::{
     CreateObject, FindKey, GivenId, IdempotencyKey, ImportKey, KeySelector, KeysWanted,
     ListNamedKeys, MAX_OBJECT, ObjectAttribute, ObjectClass, ObjectContent, SpkiSha256,
 };
-use std::sync::Arc;
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
+use crate::module::objects::new_key::{NewKey, given_names, random};
 use crate::objects::attributes::{code_of, follows, of_session_object};
 use crate::objects::certificate::Certificate;
-use crate::objects::new_key::{NewKey, given_names, random};
 use crate::objects::unique_id::UniqueId;
 use crate::objects::{SessionObject, private_key, public_key};
 use crate::template::Template;

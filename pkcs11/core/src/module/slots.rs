@@ -1,69 +1,16 @@
 //! Slots: one for each user that the settings name. Each always has a token.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use cryptoki_sys::{
     CK_FLAGS, CK_MECHANISM_TYPE, CK_SESSION_HANDLE, CK_SLOT_ID, CK_ULONG, CKF_LOGIN_REQUIRED,
     CKF_PROTECTED_AUTHENTICATION_PATH, CKF_RNG, CKF_TOKEN_INITIALIZED, CKF_USER_PIN_INITIALIZED,
     CKR_FUNCTION_NOT_SUPPORTED,
 };
 
-use crate::batch::Batching;
-use crate::config::{Config, GcmIv, SlotConfig};
-use crate::connections::Connection;
 use crate::fault::{Fault, Result};
-use crate::login::Login;
+use crate::mechanism::table::{self, MechanismInfo};
 use crate::module::Module;
-use crate::objects::Known;
-use crate::tie::Tie;
-
-/// One slot with its token.
-pub(crate) struct Slot {
-    label: String,
-    serial: String,
-    pub(crate) login: Login,
-    /// Connections that nobody uses at the moment.
-    pub(crate) idle: Vec<Connection>,
-    /// Threads that ask engines, and requests that wait for them.
-    pub(crate) batching: Batching,
-    /// What the session on the engines ends with.
-    pub(crate) tie: Tie,
-    /// What is known of the user's objects.
-    pub(crate) known: Known,
-    /// Whether programs find the keys that other users share with this one.
-    pub(crate) has_shared_keys: bool,
-    pub(crate) gcm_iv: GcmIv,
-}
-
-impl Slot {
-    /// Returns the slots that the settings describe, numbered in their order.
-    pub(crate) fn of(config: &Config) -> BTreeMap<CK_SLOT_ID, Self> {
-        (0..).zip(config.slots.iter().map(Self::new)).collect()
-    }
-
-    fn new(config: &SlotConfig) -> Self {
-        Self {
-            label: config.label.clone(),
-            serial: serial(config),
-            login: Login::new(config),
-            idle: Vec::new(),
-            batching: Batching::default(),
-            tie: Tie::default(),
-            known: Known::default(),
-            has_shared_keys: config.shared_keys,
-            gcm_iv: config.gcm_iv,
-        }
-    }
-}
-
-/// A number for the token that is the same in every process, and known without an engine.
-fn serial(config: &SlotConfig) -> String {
-    let user = config.user.as_ref().map_or("", |user| user.as_str());
-    let hash = digest(&SHA256, format!("{user}\n{}", config.label).as_bytes());
-    hash.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
-}
 
 /// What `C_GetTokenInfo` and `C_GetSlotInfo` say that is not the same for all slots.
 #[derive(Debug, Clone)]
@@ -78,17 +25,6 @@ pub struct TokenInfo {
     pub sessions: (CK_ULONG, CK_ULONG),
     /// What the slot is called: the engines that it leads to. At most 64 bytes.
     pub slot: String,
-}
-
-/// `CK_MECHANISM_INFO`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MechanismInfo {
-    /// Smallest key: bits, or bytes for AES and generic secrets.
-    pub smallest: CK_ULONG,
-    /// Largest key.
-    pub largest: CK_ULONG,
-    /// `CKF_…` of the mechanism.
-    pub flags: CK_FLAGS,
 }
 
 impl Module {
@@ -138,7 +74,7 @@ impl Module {
     /// `CKR_SLOT_ID_INVALID`.
     pub fn mechanisms(&self, slot: CK_SLOT_ID) -> Result<Vec<CK_MECHANISM_TYPE>> {
         self.with(|library| library.slot(slot).map(drop))?;
-        Ok(crate::operations::mechanisms())
+        Ok(table::mechanisms())
     }
 
     /// `C_GetMechanismInfo`.
@@ -152,7 +88,7 @@ impl Module {
         kind: CK_MECHANISM_TYPE,
     ) -> Result<MechanismInfo> {
         self.with(|library| library.slot(slot).map(drop))?;
-        crate::operations::mechanism_info(kind)
+        table::mechanism_info(kind)
     }
 
     /// `C_InitToken`.

@@ -21,15 +21,24 @@ use cryptoki_sys::{
     CKM_SHA512_RSA_PKCS, CKM_SHA512_RSA_PKCS_PSS, CKM_SP800_108_COUNTER_KDF, CKR_MECHANISM_INVALID,
     CKR_MECHANISM_PARAM_INVALID,
 };
-use keycore_wire::Hash::{Sha1, Sha224, Sha256, Sha384, Sha512};
+use keycore_wire::Hash::{self, Sha1, Sha224, Sha256, Sha384, Sha512};
 use keycore_wire::{
-    Attribute, Attributes, CipherMechanism, DeriveMechanism, EcdsaEncoding, Hash, KeyAlgorithm,
-    KeyClass, KeyInfo, MAX_GENERIC_SECRET, SignMechanism, WrapMechanism,
+    Attribute, Attributes, CipherMechanism, DeriveMechanism, EcdsaEncoding, KeyAlgorithm, KeyClass,
+    KeyInfo, MAX_GENERIC_SECRET, SignMechanism, SignatureScheme, WrapMechanism,
 };
 
-use super::tls;
 use crate::fault::{Fault, Result};
-use crate::slots::MechanismInfo;
+
+/// `CK_MECHANISM_INFO`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MechanismInfo {
+    /// Smallest key: bits, or bytes for AES and generic secrets.
+    pub smallest: CK_ULONG,
+    /// Largest key.
+    pub largest: CK_ULONG,
+    /// `CKF_…` of the mechanism.
+    pub flags: CK_FLAGS,
+}
 
 /// One mechanism.
 struct Row {
@@ -278,7 +287,7 @@ impl Use {
             Self::Sign(mechanism, Input::Message | Input::Whole)
                 if attributes.has_any(Attributes::TLS_BOUND) =>
             {
-                tls::scheme(mechanism, algorithm).is_some()
+                tls_scheme(mechanism, algorithm).is_some()
             }
             Self::Sign(mechanism, _) => {
                 attributes.has_any(Attributes::SIGN) && mechanism.is_of(algorithm)
@@ -349,6 +358,19 @@ fn size(algorithm: KeyAlgorithm) -> CK_ULONG {
         KeyAlgorithm::Aes192 => 24,
         KeyAlgorithm::Aes256 => 32,
         KeyAlgorithm::GenericSecret(length) => length.into(),
+    }
+}
+
+/// The signature scheme of TLS in which keys of this algorithm sign by a mechanism. In TLS 1.2 and
+/// in certification requests, ECDSA has any hash on any curve: OpenSSL signs both with SHA-256 by
+/// keys on P-384.
+pub(crate) fn tls_scheme(mechanism: SignMechanism, key: KeyAlgorithm) -> Option<SignatureScheme> {
+    match mechanism {
+        SignMechanism::Ecdsa(..) if !key.is_ec() => None,
+        SignMechanism::Ecdsa(Sha256, _) => Some(SignatureScheme::EcdsaP256Sha256),
+        SignMechanism::Ecdsa(Sha384, _) => Some(SignatureScheme::EcdsaP384Sha384),
+        SignMechanism::Ecdsa(Sha512, _) => Some(SignatureScheme::EcdsaP521Sha512),
+        other => key.schemes().iter().find(|scheme| scheme.mechanism() == other).copied(),
     }
 }
 

@@ -5,15 +5,15 @@
 
 use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKR_GENERAL_ERROR};
 
-use super::cipher::{Cipher, Direction};
-use super::gcm::NONCE;
-use super::table::invalid_parameter;
-use super::{Operation, Purpose};
 use crate::config::GcmIv;
 use crate::fault::{Fault, Result};
-use crate::log::Level;
+use crate::level::Level;
+use crate::mechanism::table::invalid_parameter;
 use crate::mechanism::{Mechanism, Parameter};
 use crate::module::Module;
+use crate::operations::cipher::{Cipher, Direction};
+use crate::operations::gcm::NONCE;
+use crate::operations::{Operation, Purpose};
 
 const USE_CALLER: &str = "set gcm-iv = \"caller\" in the [[slot]] of pkcs11.toml, and pass a new \
                           random IV for each message";

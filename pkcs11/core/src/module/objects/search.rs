@@ -11,16 +11,14 @@ use cryptoki_sys::{
 use keycore_wire::{KeyInfo, ObjectClass, ObjectInfo};
 
 use crate::fault::{Fault, Result};
-use crate::module::{Library, Module};
-use crate::objects::known::Remote;
+use crate::module::Module;
+use crate::module::objects::remote::Remote;
 use crate::objects::list::Which;
 use crate::objects::unique_id::UniqueId;
 use crate::objects::{Key, Object, profiles};
+use crate::state::Library;
+use crate::state::session::Search;
 use crate::template::Template;
-
-/// A search that has begun: what is left to be fetched. It does not change when objects do, but
-/// those that are deleted are left out.
-pub(crate) struct Search(std::vec::IntoIter<UniqueId>);
 
 impl Module {
     /// `C_FindObjectsInit`.

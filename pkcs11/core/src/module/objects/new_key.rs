@@ -1,5 +1,7 @@
 //! Properties of a new key: what the template says, as far as the engine has it.
 
+use std::sync::Arc;
+
 use aws_lc_rs::rand;
 use cryptoki_sys::{
     CK_ATTRIBUTE_TYPE, CK_KEY_TYPE, CK_MECHANISM_TYPE, CK_OBJECT_CLASS, CK_OBJECT_HANDLE,
@@ -16,17 +18,16 @@ use keycore_wire::{
     IdempotencyKey, KeyClass, KeyInfo, KeyLabel, KeySelector, KeyTemplate, PublicKey, RefusalCode,
     SetGivenNames,
 };
-use std::sync::Arc;
 
 use crate::config::Templates;
 use crate::fault::{Fault, Result};
-use crate::log::Level;
+use crate::level::Level;
+use crate::mechanism::table::allowed_mechanisms;
 use crate::module::Module;
 use crate::objects::Key;
 use crate::objects::attributes::{IN_TEMPLATES, is_of_keys};
 use crate::objects::unique_id::{Half, UniqueId};
 use crate::objects::usages::Asked;
-use crate::operations::table::allowed_mechanisms;
 use crate::template::Template;
 
 /// Keys with one of these usages are sensitive and never extractable.

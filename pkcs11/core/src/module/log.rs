@@ -1,0 +1,23 @@
+//! Logging through the [`Module`].
+
+use std::borrow::Cow;
+use std::time::Instant;
+
+use crate::fault::Fault;
+use crate::level::Level;
+use crate::module::Module;
+
+impl Module {
+    /// Notes why a function failed.
+    pub fn log(&self, function: &'static str, fault: &Fault) {
+        self.note(fault.level(), format!("{function}: {fault}"));
+    }
+
+    /// Notes what the user should know.
+    pub fn note(&self, level: Level, text: impl Into<Cow<'static, str>>) {
+        let text = text.into().into_owned();
+        if let Some(line) = self.with_log(|log| log.admit(level, text, Instant::now())) {
+            line.write(self.name);
+        }
+    }
+}
