@@ -10,8 +10,36 @@ use cryptoki_sys::{
 };
 use hsm_pkcs11_core::{Fault, Result};
 
+use crate::arguments::{Buffer, In, Out, Text};
+use crate::export::exported;
+use crate::functions::{
+    ciphers, digests, keys, library, messages, objects, random, sessions, signatures, slots,
+};
+
 /// The name of all interfaces that PKCS#11 defines.
 const NAME: &CStr = c"PKCS 11";
+
+exported! {
+    /// Returns the functions of PKCS#11 2.40.
+    fn C_GetFunctionList(functions: Out<*mut CK_FUNCTION_LIST>) {
+        functions.fill(|| Ok(oldest()))
+    }
+
+    /// Returns the functions of all versions.
+    fn C_GetInterfaceList(list[count]: Buffer<CK_INTERFACE>) {
+        list.list(all())
+    }
+
+    /// Returns the functions of one version.
+    fn C_GetInterface(
+        name: Text,
+        version: In<CK_VERSION>,
+        interface: Out<*mut CK_INTERFACE>,
+        flags: CK_FLAGS,
+    ) {
+        interface.fill(|| find(name.read(), version.read(), flags))
+    }
+}
 
 /// Makes the lists. Each has the functions of the one before, and more.
 macro_rules! lists {
@@ -22,25 +50,26 @@ macro_rules! lists {
     ) => {
         static $first: CK_FUNCTION_LIST = CK_FUNCTION_LIST {
             version: CK_VERSION { major: 2, minor: 40 },
-            $($($name: Some(crate::functions::$module::$name),)*)*
+            $($($name: Some($module::$name),)*)*
         };
         static $second: CK_FUNCTION_LIST_3_0 = CK_FUNCTION_LIST_3_0 {
             version: CK_VERSION { major: 3, minor: 0 },
-            $($($name: Some(crate::functions::$module::$name),)*)*
-            $($($name_2: Some(crate::functions::$module_2::$name_2),)*)*
+            $($($name: Some($module::$name),)*)*
+            $($($name_2: Some($module_2::$name_2),)*)*
         };
         static $third: CK_FUNCTION_LIST_3_2 = CK_FUNCTION_LIST_3_2 {
             version: CK_VERSION { major: 3, minor: 2 },
-            $($($name: Some(crate::functions::$module::$name),)*)*
-            $($($name_2: Some(crate::functions::$module_2::$name_2),)*)*
-            $($($name_3: Some(crate::functions::$module_3::$name_3),)*)*
+            $($($name: Some($module::$name),)*)*
+            $($($name_2: Some($module_2::$name_2),)*)*
+            $($($name_3: Some($module_3::$name_3),)*)*
         };
     };
 }
 
 lists! {
     VERSION_2_40 {
-        library: C_Initialize C_Finalize C_GetInfo C_GetFunctionList;
+        library: C_Initialize C_Finalize C_GetInfo;
+        self: C_GetFunctionList;
         slots: C_GetSlotList C_GetSlotInfo C_GetTokenInfo C_GetMechanismList C_GetMechanismInfo
             C_InitToken C_WaitForSlotEvent;
         sessions: C_InitPIN C_SetPIN C_OpenSession C_CloseSession C_CloseAllSessions
@@ -58,7 +87,7 @@ lists! {
         random: C_SeedRandom C_GenerateRandom;
     }
     VERSION_3_0 {
-        library: C_GetInterfaceList C_GetInterface;
+        self: C_GetInterfaceList C_GetInterface;
         sessions: C_LoginUser C_SessionCancel;
         messages: C_MessageEncryptInit C_EncryptMessage C_EncryptMessageBegin C_EncryptMessageNext
             C_MessageEncryptFinal C_MessageDecryptInit C_DecryptMessage C_DecryptMessageBegin
@@ -95,12 +124,12 @@ const fn interface(functions: *const CK_VERSION) -> CK_INTERFACE {
 }
 
 /// All interfaces.
-pub(crate) fn all() -> &'static [CK_INTERFACE] {
+fn all() -> &'static [CK_INTERFACE] {
     &INTERFACES.0
 }
 
 /// The functions of PKCS#11 2.40. The caller must not write to them.
-pub(crate) fn oldest() -> *mut CK_FUNCTION_LIST {
+fn oldest() -> *mut CK_FUNCTION_LIST {
     (&raw const VERSION_2_40).cast_mut()
 }
 
@@ -110,7 +139,7 @@ pub(crate) fn oldest() -> *mut CK_FUNCTION_LIST {
 ///
 /// `CKR_ARGUMENTS_BAD`. After `CKR_FUNCTION_NOT_SUPPORTED`, OpenSSL's provider would not ask for
 /// another version.
-pub(crate) fn find(
+fn find(
     name: Option<&[u8]>,
     version: Option<CK_VERSION>,
     flags: CK_FLAGS,

@@ -2,11 +2,11 @@
 
 use core::ffi::c_void;
 
-use cryptoki_sys::{CK_FLAGS, CK_FUNCTION_LIST, CK_INFO, CK_INTERFACE, CK_VERSION};
+use cryptoki_sys::{CK_INFO, CK_VERSION};
 
-use crate::arguments::{Buffer, In, Initialization, Out, Text};
+use crate::arguments::{In, Initialization, Out};
 use crate::export::exported;
-use crate::{MODULE, bindings, fork, interfaces, rights};
+use crate::{MODULE, bindings, fork, rights};
 
 /// Who has made the library and the tokens.
 pub(super) const MANUFACTURER: &str = "hsm-proxy";
@@ -56,26 +56,6 @@ exported! {
                 libraryVersion: version(),
             })
         })
-    }
-
-    /// Returns the functions of PKCS#11 2.40.
-    fn C_GetFunctionList(functions: Out<*mut CK_FUNCTION_LIST>) {
-        functions.fill(|| Ok(interfaces::oldest()))
-    }
-
-    /// Returns the functions of all versions.
-    fn C_GetInterfaceList(list[count]: Buffer<CK_INTERFACE>) {
-        list.list(interfaces::all())
-    }
-
-    /// Returns the functions of one version.
-    fn C_GetInterface(
-        name: Text,
-        version: In<CK_VERSION>,
-        interface: Out<*mut CK_INTERFACE>,
-        flags: CK_FLAGS,
-    ) {
-        interface.fill(|| interfaces::find(name.read(), version.read(), flags))
     }
 }
 
