@@ -2,7 +2,8 @@
 //! kept between them but the mechanism and the key.
 
 use cryptoki_sys::{
-    CK_ULONG, CKG_GENERATE, CKG_GENERATE_RANDOM, CKM_AES_GCM, CKR_MECHANISM_INVALID,
+    CK_ULONG, CKG_GENERATE, CKG_GENERATE_RANDOM, CKG_NO_GENERATE, CKM_AES_GCM,
+    CKR_MECHANISM_INVALID,
 };
 
 use super::Purpose;
@@ -72,15 +73,7 @@ impl Messages {
                  ulIvFixedBits to 0",
             ));
         }
-        if room.is_none_or(|room| room < data.len()) {
-            return Ok(Output::Needs(data.len()));
-        }
-        let cipher = self.cipher(Direction::Encrypt, additional)?;
-        let made = cipher.end(engine, Some(data))?;
-        let (ciphertext, tag) = made.bytes.split_at(made.bytes.len().saturating_sub(TAG));
-        parameter.iv = made.iv.unwrap_or_default();
-        parameter.tag = tag.to_vec();
-        Ok(Output::Bytes(ciphertext.to_vec()))
+        seal(self.cipher(Direction::Encrypt, additional)?, engine, parameter, data, room)
     }
 
     /// Encrypts a message with the IV in `parameter`, and stores the tag there.
@@ -93,13 +86,7 @@ impl Messages {
         room: Room,
     ) -> Result<Output> {
         let cipher = self.cipher_with(Direction::Encrypt, parameter, additional)?;
-        if room.is_none_or(|room| room < data.len()) {
-            return Ok(Output::Needs(data.len()));
-        }
-        let made = cipher.end(engine, Some(data))?;
-        let (ciphertext, tag) = made.bytes.split_at(data.len());
-        parameter.tag = tag.to_vec();
-        Ok(Output::Bytes(ciphertext.to_vec()))
+        seal(cipher, engine, parameter, data, room)
     }
 
     /// Decrypts a message.
@@ -150,4 +137,25 @@ impl Messages {
             Parameter::Gcm { iv: message.iv.clone(), additional: additional.to_vec(), tag_bits };
         Cipher::with_given_iv(direction, &Mechanism { kind: CKM_AES_GCM, parameter }, &self.key)
     }
+}
+
+/// Encrypts `data` if the result fits. Stores the tag and any generated IV in `parameter`.
+fn seal(
+    cipher: Cipher,
+    engine: &impl Engine,
+    parameter: &mut MessageParameter,
+    data: &[u8],
+    room: Room,
+) -> Result<Output> {
+    if room.is_none_or(|room| room < data.len()) {
+        return Ok(Output::Needs(data.len()));
+    }
+    let made = cipher.end(engine, Some(data))?;
+    let tag_start = made.bytes.len().saturating_sub(parameter.tag.len());
+    let (ciphertext, tag) = made.bytes.split_at(tag_start);
+    if parameter.generator != CKG_NO_GENERATE {
+        parameter.iv = made.iv.unwrap_or_default();
+    }
+    parameter.tag = tag.to_vec();
+    Ok(Output::Bytes(ciphertext.to_vec()))
 }
