@@ -1,8 +1,8 @@
-//! Links the library so that nothing in it depends on when the host unloads it or ends.
+//! Links the library so that it stays usable after `dlclose` and while the host exits.
 
 fn main() {
-    // It stays in memory after `dlclose`: threads of the host may still be inside, or end later and
-    // then run the destructors of their thread-local values.
+    // Never unload: host threads may still be running library code, or run its thread-local
+    // destructors when they exit.
     println!("cargo::rustc-cdylib-link-arg=-Wl,-z,nodelete");
     let script = std::env::var("CARGO_MANIFEST_DIR").expect("cargo's") + "/no-destructors.ld";
     println!("cargo::rustc-cdylib-link-arg=-Wl,-T,{script}");

@@ -1,4 +1,4 @@
-//! Settings: `/etc/hsm/pkcs11.toml`, the environment, and what works without either.
+//! Configuration from `/etc/hsm/pkcs11.toml` and the environment, with defaults for both.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ mod value;
 
 use environment::Environment;
 
-/// The file with the settings, unless the caller or a variable names another one.
+/// The configuration file, unless the caller or `$HSM_PKCS11_CONFIG` names another.
 const DEFAULT_FILE: &str = "/etc/hsm/pkcs11.toml";
 
 /// Size limit of a settings file, in bytes.
@@ -32,11 +32,11 @@ const MAX_FILE: usize = 1 << 20;
 #[derive(Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct Config {
-    /// Sockets of engines, directories of sockets, `tcp://host:port`. The default is as that of
-    /// `hsm`: `$HSM_ENGINES`, or `/run/hsm-engine`.
+    /// Engine sockets, directories of sockets, or `tcp://host:port`. As for `hsm`, the default is
+    /// `$HSM_ENGINES`, or else `/run/hsm-engine`.
     #[serde(deserialize_with = "value::engines")]
     pub(crate) engines: Vec<EngineAddress>,
-    /// For engines at `tcp://`, in PEM. The defaults are `$HSM_TLS_CA`, `$HSM_TLS_CERTIFICATE` and
+    /// PEM files for `tcp://` engines. The defaults are `$HSM_TLS_CA`, `$HSM_TLS_CERTIFICATE` and
     /// `$HSM_TLS_KEY`.
     tls_ca: Option<PathBuf>,
     tls_certificate: Option<PathBuf>,
@@ -45,27 +45,27 @@ pub(crate) struct Config {
     /// the host in each address.
     #[serde(deserialize_with = "value::tls_name")]
     pub(crate) tls_name: Option<TlsName>,
-    /// How long one call may take, from 100 ms to 10 minutes.
+    /// Timeout of one call, from 100 ms to 10 minutes.
     #[serde(deserialize_with = "value::timeout")]
     pub(crate) timeout: Duration,
-    /// Where failures are logged: `"stderr"`, `"syslog"` or a file. `$HSM_PKCS11_LOG` wins.
+    /// The log destination: `"stderr"`, `"syslog"` or a file. `$HSM_PKCS11_LOG` overrides it.
     pub(crate) log: Destination,
     /// `"off"`, `"error"`, `"warn"`, `"info"` or `"debug"`.
     pub(crate) log_level: Level,
-    /// What becomes of a new key that is to have several purposes.
-    pub(crate) templates: Templates,
-    /// One for each token. The default is a single one, whose PIN is `user:password`.
+    /// How to handle a template that requests several purposes for a new key.
+    pub(crate) templates: TemplatePolicy,
+    /// One entry per token. The default is a single token whose PIN is `user:password`.
     #[serde(rename = "slot")]
     pub(crate) slots: Vec<SlotConfig>,
 }
 
-/// What becomes of a new key that is to have several purposes.
+/// How to handle a template that requests several purposes for a new key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Templates {
-    /// It gets the most important one.
+pub(crate) enum TemplatePolicy {
+    /// The key gets only the most important purpose.
     Narrow,
-    /// It is refused.
+    /// The template is refused.
     Strict,
 }
 
@@ -73,16 +73,16 @@ pub(crate) enum Templates {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct SlotConfig {
-    /// The token's label, by which programs find it: 1 to 32 bytes.
+    /// The token label, by which applications find the token: 1 to 32 bytes.
     #[serde(deserialize_with = "value::label")]
     pub(crate) label: String,
-    /// The user whose keys it has. Without one, the PIN is `user:password`.
+    /// The user who owns the keys. If it is unset, the PIN is `user:password`.
     pub(crate) user: Option<UserName>,
-    /// How it logs in.
-    pub(crate) login: Way,
+    /// The login method.
+    pub(crate) login: LoginMethod,
     /// For `login = "file"`.
     pub(crate) password_file: Option<PathBuf>,
-    /// Whether programs find the keys that other users share with this one.
+    /// Whether searches return keys that other users share with this user.
     pub(crate) shared_keys: bool,
     /// The source of the IV of an AES-GCM encryption.
     pub(crate) gcm_iv: GcmIv,
@@ -103,12 +103,12 @@ pub(crate) enum GcmIv {
 /// How a slot logs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Way {
-    /// The program gives a PIN, which is the password.
+pub(crate) enum LoginMethod {
+    /// The application passes the password as the PIN.
     Pin,
-    /// By the uid of the process.
+    /// The engine authenticates the uid of the process.
     Peer,
-    /// With the password in a file.
+    /// The password is read from a file.
     File,
 }
 
@@ -123,7 +123,7 @@ impl Default for Config {
             timeout: Duration::from_secs(10),
             log: DEFAULT_LOG,
             log_level: Level::Warn,
-            templates: Templates::Narrow,
+            templates: TemplatePolicy::Narrow,
             slots: Vec::new(),
         }
     }
@@ -134,7 +134,7 @@ impl Default for SlotConfig {
         Self {
             label: "hsm".to_owned(),
             user: None,
-            login: Way::Pin,
+            login: LoginMethod::Pin,
             password_file: None,
             shared_keys: true,
             gcm_iv: GcmIv::Auto,
@@ -143,9 +143,9 @@ impl Default for SlotConfig {
 }
 
 impl Config {
-    /// Reads the settings. `reserved` are those that the caller gave to `C_Initialize`.
+    /// Reads the configuration. `reserved` is the text that the caller passed to `C_Initialize`.
     pub(crate) fn read(reserved: Option<&str>, trusts_environment: bool) -> Result<Self> {
-        Self::read_in(&Environment::of_this_process(trusts_environment), reserved)
+        Self::read_in(&Environment::from_process(trusts_environment), reserved)
     }
 
     /// The PEM files for engines at `tcp://`.
@@ -175,7 +175,7 @@ impl Config {
         Ok(Some(config))
     }
 
-    /// Checks what no single key tells.
+    /// Checks the rules that involve several keys.
     fn check(&self) -> core::result::Result<(), String> {
         for (at, slot) in self.slots.iter().enumerate() {
             let label = &slot.label;
@@ -191,9 +191,13 @@ impl Config {
                 ));
             }
             let lacks = match (slot.login, &slot.user, &slot.password_file) {
-                (Way::File, _, None) => "password-file = \"…\", the file with its password",
-                (Way::Peer | Way::File, None, _) => "user = \"…\", the user to log in as",
-                (Way::Pin | Way::Peer, _, Some(_)) => "login = \"file\", to use its password-file",
+                (LoginMethod::File, _, None) => "password-file = \"…\", the file with its password",
+                (LoginMethod::Peer | LoginMethod::File, None, _) => {
+                    "user = \"…\", the user to log in as"
+                }
+                (LoginMethod::Pin | LoginMethod::Peer, _, Some(_)) => {
+                    "login = \"file\", to use its password-file"
+                }
                 _ => continue,
             };
             return Err(format!("the slot {label:?} lacks {lacks}"));
@@ -201,7 +205,7 @@ impl Config {
         Ok(())
     }
 
-    /// Fills in what the environment says.
+    /// Applies the environment variables and the remaining defaults.
     fn complete(&mut self, environment: &Environment) -> Result<()> {
         if self.slots.is_empty() {
             self.slots.push(SlotConfig::default());
@@ -229,14 +233,14 @@ impl Config {
                 .into_owned()
                 .try_into()
                 .map_err(|error| invalid(format!("$HSM_PKCS11_LOG: {error}")))?;
-            // Whoever sets it wants to read something.
+            // A user who sets the variable expects output, even if the file turns logging off.
             self.log_level = self.log_level.max(Level::Warn);
         }
         Ok(())
     }
 }
 
-/// Reads a file of settings in any encoding that editors use. Returns `None` if there is none.
+/// Reads a configuration file in any common text encoding. Returns `None` if it does not exist.
 fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     let file = match keycore_files::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -293,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn without_settings_there_is_one_slot_and_the_engines_of_this_machine() {
+    fn defaults_are_one_slot_and_local_engines() {
         let config = read("", &[]).unwrap();
         assert_eq!(config.slots, [SlotConfig::default()]);
         assert_eq!(config.engines, [EngineAddress::Unix(SOCKET_DIRECTORY.into())]);
@@ -301,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn all_keys_are_read_however_the_file_was_saved() {
+    fn all_keys_are_read_with_or_without_bom_and_crlf() {
         let text = r#"
             engines = ["/run/hsm-engine", "tcp://hsm.example:2224"]
             tls-ca = "ca.pem"
@@ -331,9 +335,12 @@ mod tests {
         assert_eq!((config.timeout, config.log_level), (Duration::from_secs(2), Level::Info));
         assert_eq!(
             (config.log.clone(), config.templates),
-            (Destination::SystemLog, Templates::Strict)
+            (Destination::SystemLog, TemplatePolicy::Strict)
         );
-        assert_eq!((config.slots[0].login, config.slots[1].login), (Way::Peer, Way::File));
+        assert_eq!(
+            (config.slots[0].login, config.slots[1].login),
+            (LoginMethod::Peer, LoginMethod::File)
+        );
         assert!(config.slots[0].shared_keys && !config.slots[1].shared_keys);
         assert_eq!((config.slots[0].gcm_iv, config.slots[1].gcm_iv), (GcmIv::Auto, GcmIv::Caller));
         let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
@@ -341,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_say_what_the_file_does_not() {
+    fn environment_variables_complete_the_file() {
         let variables = [
             ("HSM_ENGINES", "/a:/b"),
             ("HSM_TLS_CA", "ca"),
@@ -361,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_file_line_and_what_to_write() {
+    fn errors_name_the_file_line_and_fix() {
         for (text, expected) in [
             (
                 "\ntimeuot = \"1s\"",
@@ -389,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_named_has_to_be_there() {
+    fn an_explicitly_named_file_must_exist() {
         let named = Config::read_in(&Environment::with(&[]), Some("config=/nonexistent/p.toml"));
         let reason = named.unwrap_err().reason;
         assert!(reason.contains("/nonexistent/p.toml: "), "{reason}");
@@ -415,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_everybody_may_change_are_refused() {
+    fn a_world_writable_file_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("pkcs11.toml");
         std::fs::write(&path, "log = \"syslog\"").unwrap();

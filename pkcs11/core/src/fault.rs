@@ -1,4 +1,4 @@
-//! Why a function fails: the code that PKCS#11 has for it, and the reason for the log.
+//! The error type: a PKCS#11 return code, and a reason for the log.
 
 use core::fmt;
 use std::borrow::Cow;
@@ -18,32 +18,32 @@ use keycore_wire::{Refusal, RefusalCode};
 
 use crate::level::Level;
 
-/// The result of a function.
+/// The result of a PKCS#11 function.
 pub type Result<T> = core::result::Result<T, Fault>;
 
-/// A function failed.
+/// The error of a PKCS#11 function.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// What the caller gets: one of `CKR_…`.
+    /// The `CKR_…` code that the caller receives.
     pub code: CK_RV,
-    /// What the log says.
+    /// The message for the log.
     pub reason: Cow<'static, str>,
-    /// Why an engine refused, if one did.
+    /// The engine's refusal code, if an engine refused the request.
     pub refusal: Option<RefusalCode>,
 }
 
 impl Fault {
-    /// Makes a fault.
+    /// Creates an error.
     pub fn new(code: CK_RV, reason: impl Into<Cow<'static, str>>) -> Self {
         Self { code, reason: reason.into(), refusal: None }
     }
 
-    /// A function that this token does not have.
+    /// Creates the error for a function that this token does not support.
     pub fn unsupported(what: &'static str) -> Self {
         Self::new(CKR_FUNCTION_NOT_SUPPORTED, format!("{what} is not supported"))
     }
 
-    /// What the log makes of it. Programs meet some failures every day, and ask on.
+    /// Returns the log level. Routine errors are logged at debug level.
     pub fn level(&self) -> Level {
         match self.code {
             CKR_ATTRIBUTE_SENSITIVE
@@ -60,7 +60,7 @@ impl Fault {
         }
     }
 
-    /// Arguments that PKCS#11 does not allow.
+    /// Creates the error for invalid arguments.
     pub fn arguments(reason: &'static str) -> Self {
         Self::new(CKR_ARGUMENTS_BAD, reason)
     }
@@ -73,9 +73,9 @@ impl fmt::Display for Fault {
 }
 
 impl From<Error> for Fault {
-    /// Hosts throw the token away after `CKR_DEVICE_REMOVED`, `CKR_TOKEN_NOT_PRESENT` and
-    /// `CKR_SESSION_HANDLE_INVALID`. An engine that can't be reached is none of these: it comes
-    /// back, and everything goes on.
+    /// Applications discard the token after `CKR_DEVICE_REMOVED`, `CKR_TOKEN_NOT_PRESENT` and
+    /// `CKR_SESSION_HANDLE_INVALID`. An unreachable engine maps to none of these, so that the
+    /// application recovers when the engine does.
     fn from(error: Error) -> Self {
         let code = match &error {
             Error::Refused(refusal) | Error::Login(refusal) => code_of(refusal),
@@ -90,7 +90,7 @@ impl From<Error> for Fault {
     }
 }
 
-/// The code for an engine's refusal.
+/// Maps an engine's refusal to a PKCS#11 return code.
 fn code_of(refusal: &Refusal) -> CK_RV {
     match refusal.code {
         RefusalCode::NotLoggedIn | RefusalCode::SessionEnded => CKR_USER_NOT_LOGGED_IN,

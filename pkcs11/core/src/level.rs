@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// What is logged: lines of this level and of those before it.
+/// A log level. Each level includes the more severe ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 pub enum Level {
@@ -12,9 +12,9 @@ pub enum Level {
     Error,
     /// A call has failed.
     Warn,
-    /// A call did something else than its caller may expect.
+    /// A call behaved differently than its caller may expect.
     Info,
-    /// Failures that programs meet every day, and go on after.
+    /// Routine errors, which applications handle.
     Debug,
 }
 
@@ -34,7 +34,7 @@ impl TryFrom<String> for Level {
 }
 
 impl Level {
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Off | Self::Error => "error",
             Self::Warn => "warning",

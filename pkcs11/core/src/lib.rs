@@ -1,8 +1,8 @@
-//! What a PKCS#11 token does, without pointers: the safe half of `libhsm_pkcs11.so`.
+//! The token logic of the PKCS#11 library: the safe half of `libhsm_pkcs11.so`.
 //!
-//! Each method of [`Module`] is one function of PKCS#11, with safe types instead of pointers. The
-//! crate `hsm-pkcs11` reads and writes the callers' memory. `hsm-ksp`, the key storage provider of
-//! Windows, calls the same methods.
+//! Each method of [`Module`] is one PKCS#11 function, with safe types instead of pointers. The
+//! crate `hsm-pkcs11` reads and writes the callers' memory. `hsm-ksp`, the Windows key storage
+//! provider, calls the same methods.
 //!
 //! The modules form layers. Each imports only those listed after it:
 //!
@@ -12,8 +12,8 @@
 //! * `objects`: keys and other objects, their attributes, handles and cache
 //! * `mechanism`, `template`, `config`, `fault`, `log` and other basic types
 //!
-//! One lock guards all tables. It is held for changes of tables only, never while an engine is
-//! asked, and it is taken before a fork: so a child finds the tables whole.
+//! One lock guards all state. It is never held during a call to an engine. It is acquired before a
+//! fork, so that the child sees consistent state.
 
 #![deny(missing_docs)]
 #![cfg_attr(windows, allow(clippy::useless_conversion, reason = "CK_ULONG has 32 bits there"))]
@@ -41,6 +41,8 @@ pub use mechanism::{Mechanism, MessageParameter, Parameter};
 pub use module::{Module, SessionInfo, TokenInfo};
 pub use objects::AttributeAnswer;
 pub use operations::Purpose;
-pub use output::{Output, Room};
+#[allow(deprecated, reason = "released name")]
+pub use output::Room;
+pub use output::{BufferLen, Output};
 pub use state::session::Remembered;
 pub use template::{Attribute, Template};

@@ -1,4 +1,4 @@
-//! The log: why functions failed. It never has a secret, and it says the same thing once.
+//! The error log. It never contains secrets, and suppresses repeated messages.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -9,36 +9,36 @@ use time::format_description::well_known::Rfc3339;
 use crate::level::Level;
 use crate::system::{DEFAULT_LOG, Destination, open_log, to_standard_error, to_system_log};
 
-/// How long a line is not said again.
-const QUIET: Duration = Duration::from_mins(10);
+/// How long a repeated message is suppressed. It is also the window of the rate limit.
+const WINDOW: Duration = Duration::from_mins(10);
 
-/// Most different lines that are remembered.
-const MOST_REMEMBERED: usize = 64;
+/// Maximum number of distinct messages that are tracked.
+const MAX_RECENT: usize = 64;
 
-/// Most lines in [`QUIET`]. Texts with a time or a handle in them are all different, and clients of the
-/// host can cause failures. At the level debug there is no limit.
-const MOST_LINES: u32 = 256;
+/// Maximum number of lines per [`WINDOW`], except at debug level. Suppressing repeats is not
+/// enough: messages with a time or a handle all differ, and remote clients can cause errors.
+const MAX_LINES: u32 = 256;
 
-/// Longest line, in bytes.
-const LONGEST: usize = 1000;
+/// Maximum length of a message, in bytes.
+const MAX_MESSAGE_LEN: usize = 1000;
 
-/// The log of a process, with what it has said lately.
+/// The log of a process, with its recent messages.
 pub(crate) struct Log {
     destination: Destination,
     level: Level,
-    said: Vec<Said>,
-    /// Since when lines are counted, and how many there were.
-    counted: Option<(Instant, u32)>,
+    recent: Vec<RecentMessage>,
+    /// The start of the current window, and the number of lines in it.
+    window: Option<(Instant, u32)>,
 }
 
-struct Said {
+struct RecentMessage {
     text: String,
     at: Instant,
-    /// How often it was to be said since.
-    again: u64,
+    /// How often it was suppressed since.
+    suppressed: u64,
 }
 
-/// A line that is to be written, without the lock of the tables.
+/// A line to write after the state lock is released.
 pub(crate) struct Line {
     destination: Destination,
     level: Level,
@@ -46,10 +46,11 @@ pub(crate) struct Line {
 }
 
 impl Log {
-    /// The log before any settings were read.
+    /// Creates the log that is used until the configuration is read.
     pub(crate) const fn new() -> Self {
-        let (destination, level) = (DEFAULT_LOG, Level::Warn);
-        Self { destination, level, said: Vec::new(), counted: None }
+        let destination = DEFAULT_LOG;
+        let level = Level::Warn;
+        Self { destination, level, recent: Vec::new(), window: None }
     }
 
     pub(crate) fn configure(&mut self, destination: &Destination, level: Level) {
@@ -57,31 +58,32 @@ impl Log {
         self.level = level;
     }
 
-    /// Returns the line to write, unless it was said lately.
+    /// Returns the line to write, unless it is filtered, repeated or over the rate limit.
     pub(crate) fn admit(&mut self, level: Level, text: String, now: Instant) -> Option<Line> {
         if level > self.level {
             return None;
         }
         let mut line = text.clone();
-        if let Some(at) = self.said.iter().position(|said| said.text == text) {
-            let said = &mut self.said[at];
-            if now.duration_since(said.at) < QUIET {
-                said.again += 1;
+        if let Some(at) = self.recent.iter().position(|recent| recent.text == text) {
+            let recent = &mut self.recent[at];
+            if now.duration_since(recent.at) < WINDOW {
+                recent.suppressed += 1;
                 return None;
             }
-            let minutes = now.duration_since(said.at).as_secs() / 60;
-            if said.again > 0 {
-                line += &format!(" (and {} times in the last {minutes} minutes)", said.again);
+            let minutes = now.duration_since(recent.at).as_secs() / 60;
+            if recent.suppressed > 0 {
+                line +=
+                    &format!(" (and {} times in the last {minutes} minutes)", recent.suppressed);
             }
-            self.said.remove(at);
-        } else if self.said.len() == MOST_REMEMBERED {
-            self.said.remove(0);
+            self.recent.remove(at);
+        } else if self.recent.len() == MAX_RECENT {
+            self.recent.remove(0);
         }
-        self.said.push(Said { text, at: now, again: 0 });
+        self.recent.push(RecentMessage { text, at: now, suppressed: 0 });
         match self.count(now) {
-            more if more > MOST_LINES && self.level < Level::Debug => return None,
-            MOST_LINES if self.level < Level::Debug => {
-                let minutes = QUIET.as_secs() / 60;
+            more if more > MAX_LINES && self.level < Level::Debug => return None,
+            MAX_LINES if self.level < Level::Debug => {
+                let minutes = WINDOW.as_secs() / 60;
                 line += &format!(
                     " (the last line for up to {minutes} minutes, because there are so many; \
                      log-level = \"debug\" has all)"
@@ -92,23 +94,24 @@ impl Log {
         Some(Line { destination: self.destination.clone(), level, text: line })
     }
 
-    /// Counts a line. Returns how many there are with it, of late.
+    /// Counts a line. Returns the number of lines in the current window, including this one.
     fn count(&mut self, now: Instant) -> u32 {
-        let recent = self.counted.filter(|(since, _)| now.duration_since(*since) < QUIET);
-        let (since, lines) = recent.unwrap_or((now, 0));
-        self.counted = Some((since, lines.saturating_add(1)));
+        let current = self.window.filter(|(since, _)| now.duration_since(*since) < WINDOW);
+        let (since, lines) = current.unwrap_or((now, 0));
+        self.window = Some((since, lines.saturating_add(1)));
         lines.saturating_add(1)
     }
 }
 
 impl Line {
-    /// Writes the line. If that fails, nobody can be told.
+    /// Writes the line. Errors are ignored, because there is nowhere to report them.
     pub(crate) fn write(mut self, library: &str) {
         self.text = self.text.replace(|c: char| c.is_control(), " ");
-        let end = self.text.floor_char_boundary(LONGEST);
+        let end = self.text.floor_char_boundary(MAX_MESSAGE_LEN);
         self.text.truncate(end);
         let process = std::process::id();
-        let (level, text) = (self.level.word(), &self.text);
+        let level = self.level.name();
+        let text = &self.text;
         let _ = match &self.destination {
             Destination::StandardError => {
                 to_standard_error(&format!("{library}[{process}]: {level}: {text}\n"))
@@ -118,10 +121,11 @@ impl Line {
                 let now = OffsetDateTime::now_utc();
                 let now = now.replace_nanosecond(0).unwrap_or(now).format(&Rfc3339);
                 let line = format!("{} [{process}] {level}: {text}\n", now.unwrap_or_default());
-                // Opened each time, which is rare: so it can be rotated, and no child inherits it.
+                // Logging is rare, so reopen the file each time. It can then be rotated, and no
+                // child inherits it.
                 let file = open_log(path);
                 file.and_then(|mut file| file.write_all(line.as_bytes())).or_else(|error| {
-                    // A lost reason costs its reader more than a line in the wrong place.
+                    // Fall back to the default destination instead of losing the message.
                     let line =
                         format!("{} (can't write {}: {error})\n", line.trim_end(), path.display());
                     match DEFAULT_LOG {
@@ -139,41 +143,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_is_said_once_and_counted() {
-        let (mut log, now) = (Log::new(), Instant::now());
-        let mut say = |text: &str, after| {
+    fn repeated_messages_are_suppressed_and_counted() {
+        let mut log = Log::new();
+        let now = Instant::now();
+        let mut admit_text = |text: &str, after| {
             log.admit(Level::Warn, text.to_owned(), now + after).map(|line| line.text)
         };
-        assert_eq!(say("a", Duration::ZERO).unwrap(), "a");
+        assert_eq!(admit_text("a", Duration::ZERO).unwrap(), "a");
         for _ in 0..1000 {
-            assert_eq!(say("a", Duration::from_secs(1)), None);
+            assert_eq!(admit_text("a", Duration::from_secs(1)), None);
         }
-        assert_eq!(say("b", Duration::from_secs(1)).unwrap(), "b");
-        assert_eq!(say("a", QUIET).unwrap(), "a (and 1000 times in the last 10 minutes)");
-        for other in 0..2 * MOST_REMEMBERED {
-            say(&other.to_string(), QUIET).unwrap();
+        assert_eq!(admit_text("b", Duration::from_secs(1)).unwrap(), "b");
+        assert_eq!(admit_text("a", WINDOW).unwrap(), "a (and 1000 times in the last 10 minutes)");
+        for other in 0..2 * MAX_RECENT {
+            admit_text(&other.to_string(), WINDOW).unwrap();
         }
-        assert_eq!(log.said.len(), MOST_REMEMBERED);
+        assert_eq!(log.recent.len(), MAX_RECENT);
     }
 
     #[test]
-    fn lines_that_all_differ_do_not_fill_the_disk() {
-        let (mut log, now) = (Log::new(), Instant::now());
+    fn distinct_messages_are_rate_limited() {
+        let mut log = Log::new();
+        let now = Instant::now();
         let mut lines = |level, at| {
             log.configure(&Destination::SystemLog, level);
             let texts = (0..1000).map(|number| format!("no answer within {number} ms"));
             texts.filter_map(|text| log.admit(Level::Warn, text, at)).collect::<Vec<_>>()
         };
         let written = lines(Level::Warn, now);
-        assert_eq!(written.len(), MOST_LINES as usize);
+        assert_eq!(written.len(), MAX_LINES as usize);
         assert!(written.last().unwrap().text.contains("the last line for up to 10 minutes"));
-        assert_eq!(lines(Level::Warn, now + QUIET / 2).len(), 0);
-        assert_eq!(lines(Level::Warn, now + QUIET).len(), MOST_LINES as usize);
-        assert_eq!(lines(Level::Debug, now + 2 * QUIET).len(), 1000);
+        assert_eq!(lines(Level::Warn, now + WINDOW / 2).len(), 0);
+        assert_eq!(lines(Level::Warn, now + WINDOW).len(), MAX_LINES as usize);
+        assert_eq!(lines(Level::Debug, now + 2 * WINDOW).len(), 1000);
     }
 
     #[test]
-    fn what_is_below_the_level_is_left_out() {
+    fn messages_are_filtered_by_level() {
         let mut log = Log::new();
         assert!(log.admit(Level::Info, "a".to_owned(), Instant::now()).is_none());
         log.configure(&Destination::SystemLog, Level::Debug);
@@ -186,7 +192,7 @@ mod tests {
     fn a_file_gets_whole_lines() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
-        for text in ["one\ntwo", &"é".repeat(LONGEST)] {
+        for text in ["one\ntwo", &"é".repeat(MAX_MESSAGE_LEN)] {
             let destination = Destination::File(path.clone());
             Line { destination, level: Level::Warn, text: text.to_owned() }.write("test");
         }

@@ -1,4 +1,4 @@
-//! A mechanism as the caller asks for it, without pointers.
+//! Mechanisms and their parameters, copied from the caller's structures.
 
 use cryptoki_sys::{CK_MECHANISM_TYPE, CK_ULONG};
 
@@ -19,9 +19,9 @@ pub struct Mechanism {
 pub enum Parameter {
     /// None, or one of length 0.
     None,
-    /// An initialization vector, or whatever else is plain bytes.
+    /// An initialization vector, or any other unstructured parameter.
     Bytes(Vec<u8>),
-    /// A single number: the length of `…_GENERAL` authentication codes, for example.
+    /// A single number, such as the length of a `…_GENERAL` MAC.
     Number(CK_ULONG),
     /// `CK_RSA_PKCS_PSS_PARAMS`.
     Pss {
@@ -43,16 +43,16 @@ pub enum Parameter {
     },
     /// `CK_AES_CTR_PARAMS`.
     Counter {
-        /// Number of bits that count.
+        /// Width of the counter, in bits.
         bits: CK_ULONG,
-        /// The first block.
+        /// The initial counter block.
         block: [u8; 16],
     },
     /// `CK_GCM_PARAMS`.
     Gcm {
         /// The initialization vector.
         iv: Vec<u8>,
-        /// Additional data.
+        /// Additional authenticated data.
         additional: Vec<u8>,
         /// Length of the tag, in bits.
         tag_bits: CK_ULONG,
@@ -61,9 +61,9 @@ pub enum Parameter {
     Ecdh {
         /// The key derivation function, as `CKD_…`.
         derivation: CK_ULONG,
-        /// Data that both sides have.
+        /// Shared data for the key derivation function.
         shared: Vec<u8>,
-        /// The other side's public key: a point, raw or as an OCTET STRING in DER.
+        /// The peer's public key: a point, either raw or in a DER OCTET STRING.
         public: Vec<u8>,
     },
     /// `CK_HKDF_PARAMS`.
@@ -83,7 +83,7 @@ pub enum Parameter {
     CounterKdf {
         /// The pseudorandom function, as `CKM_…`.
         function: CK_MECHANISM_TYPE,
-        /// What follows the counter.
+        /// The fixed input data, which follows the counter.
         fixed_input: Vec<u8>,
     },
     /// `CK_SIGN_ADDITIONAL_CONTEXT` and `CK_EDDSA_PARAMS`.
@@ -93,7 +93,7 @@ pub enum Parameter {
         /// The context.
         context: Vec<u8>,
     },
-    /// Bytes that are no parameter of this mechanism.
+    /// A parameter that is invalid for this mechanism.
     Unreadable,
 }
 
@@ -103,9 +103,9 @@ pub enum Parameter {
 pub struct MessageParameter {
     /// The initialization vector.
     pub iv: Vec<u8>,
-    /// Bits of it that the caller fixes.
+    /// Number of leading IV bits that the caller has fixed.
     pub fixed_bits: CK_ULONG,
-    /// Who makes the rest of it, as `CKG_…`.
+    /// The generator of the remaining bits, as `CKG_…`.
     pub generator: CK_ULONG,
     /// The tag.
     pub tag: Vec<u8>,

@@ -1,4 +1,4 @@
-//! The tables behind all functions, and the lock that guards them.
+//! [`Module`], its lock, initialization and fork handling. Submodules add the other functions.
 
 use core::ffi::c_int;
 use std::cell::RefCell;
@@ -19,9 +19,9 @@ use crate::log::Log;
 use crate::module::login::end_sessions;
 use crate::objects::Handles;
 use crate::operations::SavedStates;
-use crate::state::pin_cache::Memory;
+use crate::state::pin_cache::PinCache;
 use crate::state::slot::Slot;
-use crate::state::{Library, Settings, Tables};
+use crate::state::{Library, Settings, State};
 
 mod batch;
 mod connections;
@@ -38,16 +38,16 @@ pub use sessions::SessionInfo;
 pub use slots::TokenInfo;
 
 thread_local! {
-    /// The lock of the tables, while this thread forks.
-    static HELD: RefCell<Option<MutexGuard<'static, Tables>>> = const { RefCell::new(None) };
+    /// The state lock, held while this thread forks.
+    static FORK_GUARD: RefCell<Option<MutexGuard<'static, State>>> = const { RefCell::new(None) };
 }
 
-/// The library as one process has it: what all its threads share.
+/// The library's state in one process, shared by all threads.
 pub struct Module {
-    /// What the log calls the library.
+    /// The library's name in the log.
     pub(crate) name: &'static str,
-    tables: Mutex<Tables>,
-    /// Whether this process was forked since the tables were used: the connections are the parent's.
+    state: Mutex<State>,
+    /// Whether the process has forked since the last lock. If so, the connections are the parent's.
     is_forked: AtomicBool,
     descriptors: OnceLock<Arc<OpenDescriptors>>,
 }
@@ -59,21 +59,21 @@ impl Default for Module {
 }
 
 impl Module {
-    /// Makes a module that is not initialized.
+    /// Creates an uninitialized module.
     pub const fn new() -> Self {
         Self::named("hsm-pkcs11")
     }
 
-    /// The same for a library that has another name in its log.
+    /// Like [`Self::new`], but with another name in the log.
     pub const fn named(name: &'static str) -> Self {
         Self {
             name,
-            tables: Mutex::new(Tables {
+            state: Mutex::new(State {
                 library: None,
-                memory: Memory::new(),
+                pin_cache: PinCache::new(),
                 inherited: None,
                 log: Log::new(),
-                of_the_parent: Vec::new(),
+                leaked_after_fork: Vec::new(),
             }),
             is_forked: AtomicBool::new(false),
             descriptors: OnceLock::new(),
@@ -81,66 +81,71 @@ impl Module {
     }
 
     /// `C_Initialize`. `reserved` is the text that OpenSSL's provider and NSS pass in `pReserved`.
-    /// Variables count only if whoever has started the program may be trusted with its rights.
+    /// Environment variables are ignored unless `trusts_environment` is set.
     ///
     /// # Errors
     ///
     /// `CKR_CRYPTOKI_ALREADY_INITIALIZED`, except for the first call in a forked child.
     pub fn initialize(&self, reserved: Option<&str>, trusts_environment: bool) -> Result<()> {
         let inherited = {
-            let mut tables = self.lock();
-            if let Some(library) = &mut tables.library {
+            let mut state = self.lock();
+            if let Some(library) = &mut state.library {
                 return if core::mem::take(&mut library.is_inherited) {
                     Ok(())
                 } else {
                     Err(already_initialized())
                 };
             }
-            tables.inherited.clone().filter(|parents| parents.reserved.as_deref() == reserved)
+            state.inherited.clone().filter(|inherited| inherited.reserved.as_deref() == reserved)
         };
         let is_new = inherited.is_none();
         let settings = match inherited {
-            Some(parents) => parents,
+            Some(settings) => settings,
             None => Settings {
                 reserved: reserved.map(str::to_owned),
                 config: Arc::new(Config::read(reserved, trusts_environment)?),
-                found: None,
+                discovery: None,
             },
         };
         self.start(settings, is_new)
     }
 
-    /// Initializes a library with one user from its file, whatever the environment says.
+    /// Initializes a single-user library from its configuration file, ignoring the environment.
     ///
     /// # Errors
     ///
-    /// `CKR_GENERAL_ERROR` for a mistake in the file, `CKR_CRYPTOKI_ALREADY_INITIALIZED`.
+    /// `CKR_GENERAL_ERROR` for an invalid file, `CKR_CRYPTOKI_ALREADY_INITIALIZED`.
     pub fn initialize_for_one_user(&self, file: &Path) -> Result<OneUser> {
         let (config, logins) = one_user::read(file)?;
-        self.start(Settings { reserved: None, config: Arc::new(config), found: None }, true)?;
+        self.start(Settings { reserved: None, config: Arc::new(config), discovery: None }, true)?;
         Ok(logins)
     }
 
-    /// Makes the tables. Settings that are not new are a parent's, whose log goes on.
-    fn start(&self, Settings { reserved, config, found }: Settings, is_new: bool) -> Result<()> {
-        let slots = Slot::of(&config);
-        let mut tables = self.lock();
-        if tables.library.is_some() {
+    /// Creates the [`Library`]. With inherited settings (`!is_new`), keeps the parent's log as it
+    /// is.
+    fn start(
+        &self,
+        Settings { reserved, config, discovery }: Settings,
+        is_new: bool,
+    ) -> Result<()> {
+        let slots = Slot::from_config(&config);
+        let mut state = self.lock();
+        if state.library.is_some() {
             return Err(already_initialized());
         }
         if is_new {
-            tables.log.configure(&config.log, config.log_level);
+            state.log.configure(&config.log, config.log_level);
         }
-        let memory = core::mem::replace(&mut tables.memory, Memory::new());
-        tables.library = Some(Library {
+        let pin_cache = core::mem::replace(&mut state.pin_cache, PinCache::new());
+        state.library = Some(Library {
             reserved,
             config,
-            found,
+            discovery,
             slots,
             sessions: HashMap::new(),
             last_session: 0,
             handles: Handles::default(),
-            memory,
+            pin_cache,
             saved_states: SavedStates::default(),
             is_inherited: false,
             process: None,
@@ -148,56 +153,56 @@ impl Module {
         Ok(())
     }
 
-    /// `C_Finalize`. Ends the sessions that this process has begun, which takes 200 ms at most.
+    /// `C_Finalize`. Spends at most 200 ms on ending the engine sessions that this process started.
     ///
     /// # Errors
     ///
     /// `CKR_CRYPTOKI_NOT_INITIALIZED`.
     pub fn finalize(&self) -> Result<()> {
         let (library, own) = {
-            let mut tables = self.lock();
-            let mut library = tables.library.take().ok_or_else(not_initialized)?;
+            let mut state = self.lock();
+            let mut library = state.library.take().ok_or_else(not_initialized)?;
             let own = library.take_own_sessions();
-            tables.memory = core::mem::replace(&mut library.memory, Memory::new());
+            state.pin_cache = core::mem::replace(&mut library.pin_cache, PinCache::new());
             (library, own)
         };
-        if let Some(found) = &library.found {
-            end_sessions(&found.engines, own);
+        if let Some(discovery) = &library.discovery {
+            end_sessions(&discovery.engines, own);
         }
         drop(library);
         Ok(())
     }
 
-    /// Takes the lock, so that the tables are whole in the child. `pthread_atfork` calls this before
-    /// a fork.
+    /// Acquires the lock, so that the child sees consistent state. `pthread_atfork` calls this
+    /// before a fork.
     pub fn before_fork(&'static self) {
-        let guard = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
-        // A thread that is about to end has no thread-local values any more. It forks without the
-        // lock, then.
-        let _ = HELD.try_with(|held| held.replace(Some(guard)));
+        let guard = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        // An exiting thread has no thread-local storage left, so it forks without the lock.
+        let _ = FORK_GUARD.try_with(|held| held.replace(Some(guard)));
     }
 
-    /// The descriptors of the parent's connections, also of those that other threads were using.
-    /// `pthread_atfork` closes them in the child, by number, before [`Module::after_fork`]: later
-    /// the numbers may be those of the child's own files. Nothing else closes them.
+    /// Returns the descriptors of the parent's connections, including those in use by other
+    /// threads. The `pthread_atfork` handler must close them in the child before
+    /// [`Module::after_fork`], because the child may reuse the numbers later. Nothing else closes
+    /// them.
     pub fn take_inherited_descriptors(&self) -> impl Iterator<Item = c_int> {
         self.descriptors.get().into_iter().flat_map(|descriptors| descriptors.take())
     }
 
-    /// Returns the lock. `pthread_atfork` calls this after a fork, in the parent and in the child.
+    /// Releases the lock. `pthread_atfork` calls this after a fork, in the parent and in the child.
     pub fn after_fork(&'static self, in_child: bool) {
         if in_child {
             self.is_forked.store(true, Ordering::Relaxed);
         }
-        drop(HELD.try_with(RefCell::take).ok().flatten());
+        drop(FORK_GUARD.try_with(RefCell::take).ok().flatten());
     }
 
-    /// Runs with the tables locked: no engine may be asked meanwhile.
+    /// Runs `run` under the lock. It must not send requests to an engine.
     pub(crate) fn with<T>(&self, run: impl FnOnce(&mut Library) -> Result<T>) -> Result<T> {
         run(self.lock().library.as_mut().ok_or_else(not_initialized)?)
     }
 
-    /// Returns the slot that a session is of.
+    /// Returns the slot of a session.
     pub(crate) fn slot_of(&self, session: CK_SESSION_HANDLE) -> Result<CK_SLOT_ID> {
         self.with(|library| Ok(library.session(session)?.slot))
     }
@@ -207,20 +212,20 @@ impl Module {
         run(&mut self.lock().log)
     }
 
-    /// Where connections note their descriptors.
+    /// Returns the registry of the connections' descriptors.
     pub(crate) fn descriptors(&self) -> Arc<OpenDescriptors> {
-        // With the lock, so that no fork comes in between: the child would wait for ever for the
-        // thread that is making them.
+        // Hold the lock to exclude forks. A child forked during `get_or_init` would wait forever
+        // for the initializing thread.
         let _no_fork = self.lock();
         Arc::clone(self.descriptors.get_or_init(Arc::default))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Tables> {
-        let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+    fn lock(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if self.is_forked.swap(false, Ordering::Relaxed) {
-            tables.become_a_childs();
+            state.reset_after_fork();
         }
-        tables
+        state
     }
 }
 

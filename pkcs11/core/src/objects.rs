@@ -1,17 +1,17 @@
-//! Objects: keys of the engine, what is stored beside them, and what only this process has.
+//! PKCS#11 objects: engine keys, other objects in the engines' store, and session objects.
 
 use std::sync::Arc;
 
 use cryptoki_sys::CKA_PRIVATE;
 use keycore_wire::{Attribute, Attributes, KeyClass, KeyInfo, NamedKey, ObjectInfo};
 
-use crate::objects::unique_id::{Half, UniqueId};
+use crate::objects::unique_id::{KeyPart, UniqueId};
 use crate::template::Template;
 
 pub(crate) mod attributes;
+mod cache;
 pub(crate) mod certificate;
 mod handles;
-mod known;
 pub(crate) mod list;
 pub(crate) mod private_key;
 pub(crate) mod profiles;
@@ -21,10 +21,10 @@ pub(crate) mod sample_key;
 pub(crate) mod unique_id;
 pub(crate) mod usages;
 
+pub(crate) use cache::ObjectCache;
 pub(crate) use handles::Handles;
-pub(crate) use known::Known;
 
-/// What a handle stands for.
+/// The object behind a handle.
 #[derive(Clone)]
 pub(crate) enum Object {
     /// The private half of a key pair.
@@ -35,12 +35,11 @@ pub(crate) enum Object {
     SecretKey(Arc<Key>),
     /// A certificate, data, or a public key without a private one, in the engines' store.
     Stored(Arc<ObjectInfo>),
-    /// An object of a session that needs no engine: a certificate, data, or a public key to verify
-    /// and encrypt with.
-    OfSession(Arc<SessionObject>),
+    /// A session object that exists only in this process: a certificate, data, or a public key.
+    Session(Arc<SessionObject>),
 }
 
-/// A key of the engine, with what programs ask for.
+/// An engine key, with the attributes that applications read.
 pub(crate) struct Key {
     pub(crate) info: KeyInfo,
     /// `CKA_ID`.
@@ -51,7 +50,7 @@ pub(crate) struct Key {
     pub(crate) spki: Vec<u8>,
 }
 
-/// An object that only this process has.
+/// An object that exists only in this process.
 pub(crate) struct SessionObject {
     /// All its attributes.
     pub(crate) attributes: Template,
@@ -59,24 +58,24 @@ pub(crate) struct SessionObject {
     pub(crate) spki: Vec<u8>,
 }
 
-/// The answer for one attribute.
+/// The result of reading one attribute.
 #[derive(Clone, PartialEq, Eq)]
 pub enum AttributeAnswer {
     /// Its value.
     Value(Vec<u8>),
-    /// The object has it, and nobody may read it.
+    /// The attribute exists, but can't be read.
     Sensitive,
     /// The object has no such attribute.
     Unknown,
 }
 
 impl Key {
-    /// Returns its attributes. Engines don't tell all of them about another user's key.
+    /// Returns the attributes, adding those that engines omit for another user's key.
     pub(crate) fn attributes(&self) -> Attributes {
         const OF_SHARED_KEYS: Attributes =
             Attributes::of(&[Attribute::Private, Attribute::Sensitive, Attribute::Token]);
-        let known = self.info.attributes;
-        if self.is_shared() { known.with(OF_SHARED_KEYS) } else { known }
+        let reported = self.info.attributes;
+        if self.is_shared() { reported.with(OF_SHARED_KEYS) } else { reported }
     }
 
     /// Returns the PKCS#11 objects of this key: two for a key pair, one for a secret key.
@@ -84,20 +83,20 @@ impl Key {
         let id = self.info.id;
         match self.info.algorithm.class() {
             KeyClass::KeyPair => {
-                vec![UniqueId::Key(id, Half::Private), UniqueId::Key(id, Half::Public)]
+                vec![UniqueId::Key(id, KeyPart::Private), UniqueId::Key(id, KeyPart::Public)]
             }
-            KeyClass::SecretKey => vec![UniqueId::Key(id, Half::Secret)],
+            KeyClass::SecretKey => vec![UniqueId::Key(id, KeyPart::Secret)],
         }
     }
 
-    /// Whether it is another user's. Each user's own keys are private.
+    /// Whether another user owns the key. Engines report `Private` only for the user's own keys.
     pub(crate) fn is_shared(&self) -> bool {
         !self.info.attributes.has(Attribute::Private)
     }
 }
 
 impl Object {
-    /// Whether only a user who is logged in sees it.
+    /// Whether the object is visible only after login.
     pub(crate) fn is_private(&self) -> bool {
         self.is(CKA_PRIVATE)
     }

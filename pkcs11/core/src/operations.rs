@@ -1,7 +1,7 @@
-//! Operations: signatures, ciphers and digests, in one call or in parts.
+//! Single-part and multi-part operations: signatures, ciphers and digests.
 //!
-//! A result that does not fit in the caller's buffer is kept, so that asking for its length does
-//! not use the key twice.
+//! A length query never uses the key twice. A decryption whose result does not fit the caller's
+//! buffer keeps that result for the next call.
 
 use cryptoki_sys::{
     CK_FLAGS, CKF_DECRYPT, CKF_DIGEST, CKF_ENCRYPT, CKF_MESSAGE_DECRYPT, CKF_MESSAGE_ENCRYPT,
@@ -10,14 +10,14 @@ use cryptoki_sys::{
 };
 use zeroize::Zeroizing;
 
-use self::cipher::{Cipher, Direction, Length, Made};
+use self::cipher::{Cipher, CipherOutput, Direction, Length};
 use self::data::Data;
 use self::engine::Engine;
 use self::messages::Messages;
 use self::signature::{Signing, Verifying};
 use crate::fault::{Fault, Result};
 use crate::mechanism::Mechanism;
-use crate::mechanism::table::{self, Use};
+use crate::mechanism::table::{self, Capability};
 use crate::objects::Object;
 
 pub(crate) mod active;
@@ -33,25 +33,25 @@ mod signature;
 mod tests;
 mod tls;
 
-pub(crate) use active::Active;
+pub(crate) use active::ActiveOperations;
 pub(crate) use saved::SavedStates;
 
-/// One operation that has begun.
+/// An active operation.
 pub(crate) enum Operation {
     Digest(Data),
     Sign(Signing),
     Verify(Verifying),
     Cipher(Cipher),
-    /// A decryption that is done. The caller had no room for the result, and will ask again.
+    /// A finished decryption whose result did not fit the caller's buffer.
     Decrypted {
-        /// The ciphertext, if it came in one piece.
+        /// The ciphertext of a single-part decryption.
         whole: Option<Vec<u8>>,
         result: Zeroizing<Vec<u8>>,
     },
     Messages(Messages),
 }
 
-/// What an operation does.
+/// The type of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Purpose {
     /// `C_Encrypt…`
@@ -75,7 +75,7 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// All of them, in the order of the enumeration.
+    /// All variants, in declaration order.
     pub(crate) const ALL: [Self; 9] = [
         Self::Encrypt,
         Self::Decrypt,
@@ -88,7 +88,7 @@ impl Purpose {
         Self::MessageVerify,
     ];
 
-    /// What `C_SessionCancel` calls it.
+    /// Returns the corresponding flag of `C_SessionCancel`.
     pub fn flag(self) -> CK_FLAGS {
         match self {
             Self::Encrypt => CKF_ENCRYPT,
@@ -120,8 +120,8 @@ impl Operation {
     }
 
     pub(crate) fn digest(mechanism: &Mechanism) -> Result<Self> {
-        match table::uses(mechanism.kind)? {
-            [Use::Digest(hash)] => Ok(Self::Digest(Data::hashed(*hash))),
+        match table::capabilities(mechanism.kind)? {
+            [Capability::Digest(hash)] => Ok(Self::Digest(Data::hashed(*hash))),
             _ => {
                 let reason =
                     format!("the mechanism {:#x} is not a digest mechanism", mechanism.kind);
@@ -130,39 +130,43 @@ impl Operation {
         }
     }
 
-    /// Length of what the next part gives.
-    pub(crate) fn length_of_part(&self, part: &[u8]) -> usize {
+    /// Returns the length of the output that `part` produces.
+    pub(crate) fn update_len(&self, part: &[u8]) -> usize {
         match self {
-            Self::Cipher(cipher) => cipher.length_of_part(part.len()),
+            Self::Cipher(cipher) => cipher.update_len(part.len()),
             _ => 0,
         }
     }
 
-    /// Length of the result of `whole`, or of the parts if there is none.
+    /// Returns the length of the final output, for the single-part input `whole` if there is one.
     pub(crate) fn length(&self, whole: Option<&[u8]>) -> Result<Length> {
         match self {
             Self::Digest(data) => Ok(Length::Exactly(data.digest_len())),
             Self::Sign(signing) => Ok(Length::Exactly(signing.length())),
-            Self::Cipher(cipher) => cipher.length_of_end(whole),
+            Self::Cipher(cipher) => cipher.final_len(whole),
             Self::Decrypted { result, .. } => Ok(Length::Exactly(result.len())),
-            Self::Verify(_) | Self::Messages(_) => Err(not_this_way()),
+            Self::Verify(_) | Self::Messages(_) => Err(wrong_function()),
         }
     }
 
-    /// Takes a part of the data, and returns what it gives.
+    /// Processes one part of the input, and returns its output.
     pub(crate) fn add(&mut self, engine: &impl Engine, part: &[u8]) -> Result<Vec<u8>> {
         match self {
             Self::Digest(data) => data.add(part)?,
             Self::Sign(signing) => signing.add(part)?,
             Self::Verify(verifying) => verifying.add(part)?,
             Self::Cipher(cipher) => return Ok(core::mem::take(&mut *cipher.add(engine, part)?)),
-            Self::Decrypted { .. } | Self::Messages(_) => return Err(not_this_way()),
+            Self::Decrypted { .. } | Self::Messages(_) => return Err(wrong_function()),
         }
         Ok(Vec::new())
     }
 
-    /// Makes the result of `whole`, or of the parts if there is none.
-    pub(crate) fn complete(self, engine: &impl Engine, whole: Option<&[u8]>) -> Result<Made> {
+    /// Finishes the operation, with the single-part input `whole` if there is one.
+    pub(crate) fn complete(
+        self,
+        engine: &impl Engine,
+        whole: Option<&[u8]>,
+    ) -> Result<CipherOutput> {
         let bytes = match self {
             Self::Digest(data) => data.complete(whole)?.to_vec().into(),
             Self::Sign(signing) => signing.sign(engine, whole)?.into(),
@@ -172,9 +176,9 @@ impl Operation {
                 let reason = "the ciphertext differs from the one whose result is pending";
                 return Err(Fault::new(CKR_ENCRYPTED_DATA_INVALID, reason));
             }
-            Self::Verify(_) | Self::Messages(_) => return Err(not_this_way()),
+            Self::Verify(_) | Self::Messages(_) => return Err(wrong_function()),
         };
-        Ok(Made { bytes, iv: None })
+        Ok(CipherOutput { bytes, iv: None })
     }
 
     /// Returns a copy, if the operation can be saved.
@@ -188,7 +192,7 @@ impl Operation {
     }
 }
 
-pub(crate) fn not_this_way() -> Fault {
+pub(crate) fn wrong_function() -> Fault {
     Fault::new(
         CKR_OPERATION_NOT_INITIALIZED,
         "this function does not apply to the active operation",

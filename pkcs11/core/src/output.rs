@@ -1,25 +1,29 @@
-//! Results that the caller has room for, or not.
+//! The PKCS#11 convention for output buffers and length queries.
 
-/// Number of bytes that the caller has room for. `None`: the caller only asks for the length.
-pub type Room = Option<usize>;
+/// The length of the caller's output buffer in bytes, or `None` for a length query.
+pub type BufferLen = Option<usize>;
 
-/// What a function returns that fills a buffer.
+/// The former name of [`BufferLen`].
+#[deprecated(note = "renamed to `BufferLen`")]
+pub type Room = BufferLen;
+
+/// The result of a function that fills a buffer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// The result. It fits.
+    /// The output, which fits the buffer.
     Bytes(Vec<u8>),
-    /// The caller only asked for the length, or has no room. The operation goes on, and the
-    /// function can be called again with this much room.
+    /// The required buffer length, after a length query or if the buffer is too small. The
+    /// operation stays active, so the caller can repeat the call.
     Needs(usize),
 }
 
 impl Output {
-    /// Returns `bytes` if they fit.
+    /// Returns `bytes` if they fit, and otherwise their length.
     ///
-    /// Only for results that can be made again, or are kept until they were fetched.
-    pub fn fitting(bytes: Vec<u8>, room: Room) -> Self {
-        match room {
-            Some(room) if room >= bytes.len() => Self::Bytes(bytes),
+    /// Use this only for output that can be recomputed, or that is kept until it is fetched.
+    pub fn fitting(bytes: Vec<u8>, buffer_len: BufferLen) -> Self {
+        match buffer_len {
+            Some(buffer_len) if buffer_len >= bytes.len() => Self::Bytes(bytes),
             _ => Self::Needs(bytes.len()),
         }
     }

@@ -15,8 +15,8 @@ use crate::log::Log;
 use crate::objects::Handles;
 use crate::operations::SavedStates;
 use crate::state::connection::Connection;
-use crate::state::discovery::Found;
-use crate::state::pin_cache::Memory;
+use crate::state::discovery::Discovery;
+use crate::state::pin_cache::PinCache;
 use crate::state::session::Session;
 use crate::state::slot::Slot;
 
@@ -29,71 +29,70 @@ pub(crate) mod session;
 pub(crate) mod slot;
 pub(crate) mod tie;
 
-/// Everything that the lock guards.
-pub(crate) struct Tables {
+/// All data that the lock guards.
+pub(crate) struct State {
     /// `None` before `C_Initialize` and after `C_Finalize`.
     pub(crate) library: Option<Library>,
-    /// What `C_Finalize` leaves.
-    pub(crate) memory: Memory,
-    /// What a parent has read, for a forked process that initializes the library anew.
+    /// The PIN cache while the library is not initialized.
+    pub(crate) pin_cache: PinCache,
+    /// The parent's settings, for a forked process that initializes the library again.
     pub(crate) inherited: Option<Settings>,
     pub(crate) log: Log,
-    /// What a forked process has inherited and must not touch, so it is never dropped: connections
-    /// whose descriptors are closed, and identities whose lock another thread may have had.
-    pub(crate) of_the_parent: Vec<(Vec<Connection>, Option<Arc<Identity>>)>,
+    /// Inherited values that a forked process must neither use nor drop: connections whose
+    /// descriptors are closed, and identities whose lock another thread may have held.
+    pub(crate) leaked_after_fork: Vec<(Vec<Connection>, Option<Arc<Identity>>)>,
 }
 
-/// What `C_Initialize` reads, and what it was told. The workers of a web server can't read it again:
-/// they are no longer root, have no environment, or see other directories.
+/// The argument of `C_Initialize`, and what was loaded from it. A web server's workers can't load
+/// it again: they have dropped root, cleared the environment, or see other directories.
 #[derive(Clone)]
 pub(crate) struct Settings {
     pub(crate) reserved: Option<String>,
     pub(crate) config: Arc<Config>,
-    pub(crate) found: Option<Found>,
+    pub(crate) discovery: Option<Discovery>,
 }
 
-/// The tables of an initialized library.
+/// The state of an initialized library.
 pub(crate) struct Library {
     pub(crate) reserved: Option<String>,
     pub(crate) config: Arc<Config>,
-    /// The engines, once one was needed.
-    pub(crate) found: Option<Found>,
+    /// The known engines. `None` until the first connection.
+    pub(crate) discovery: Option<Discovery>,
     pub(crate) slots: BTreeMap<CK_SLOT_ID, Slot>,
     pub(crate) sessions: HashMap<CK_SESSION_HANDLE, Session>,
     pub(crate) last_session: CK_SESSION_HANDLE,
     pub(crate) handles: Handles,
-    pub(crate) memory: Memory,
+    pub(crate) pin_cache: PinCache,
     pub(crate) saved_states: SavedStates,
-    /// Whether a parent has initialized it. The child may do so again, once.
+    /// Whether the parent process initialized it. If so, the child may call `C_Initialize` once.
     pub(crate) is_inherited: bool,
-    /// What the engines know this process by, once it has keys of a session.
+    /// The id of this process on the engines. `None` until it creates a session key.
     pub(crate) process: Option<ClientProcess>,
 }
 
-impl Tables {
-    /// Leaves to the parent what is the parent's: its connections, its sessions on the engines, and
-    /// what its other threads were doing.
-    pub(crate) fn become_a_childs(&mut self) {
-        self.memory.become_a_childs();
+impl State {
+    /// Gives up the parent's connections, engine sessions and the calls of its other threads.
+    pub(crate) fn reset_after_fork(&mut self) {
+        self.pin_cache.reset_after_fork();
         let Some(library) = &mut self.library else { return };
-        library.memory.become_a_childs();
+        library.pin_cache.reset_after_fork();
         library.is_inherited = true;
         library.process = None;
         self.inherited = Some(Settings {
             reserved: library.reserved.clone(),
             config: Arc::clone(&library.config),
-            found: library.found.clone(),
+            discovery: library.discovery.clone(),
         });
         for slot in library.slots.values_mut() {
-            slot.known.become_a_childs();
-            slot.batching.become_a_childs();
-            let identity = slot.login.become_a_childs();
+            slot.cache.reset_after_fork();
+            slot.batch_queue.reset_after_fork();
+            let identity = slot.login.reset_after_fork();
             let mut connections = core::mem::take(&mut slot.idle);
-            connections.extend(slot.tie.become_a_childs());
-            self.of_the_parent.push((connections, identity));
+            connections.extend(slot.tie.reset_after_fork());
+            self.leaked_after_fork.push((connections, identity));
         }
         for session in library.sessions.values_mut() {
-            session.active.become_a_childs();
+            session.active.reset_after_fork();
         }
     }
 }

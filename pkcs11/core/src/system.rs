@@ -1,4 +1,4 @@
-//! What differs between Unix and Windows: the system's log, users, and who may change a file.
+//! Platform-specific code: log destinations, user ids and file permissions.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,7 @@ pub(crate) use this::{
     uid,
 };
 
-/// Where the log goes.
+/// A log destination.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(crate) enum Destination {

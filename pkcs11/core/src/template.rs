@@ -1,4 +1,4 @@
-//! Attributes that a caller gives: of a new object, of a search, of a change.
+//! Templates: the attributes that a caller passes to create, find or change an object.
 
 use cryptoki_sys::{
     CK_ATTRIBUTE_TYPE, CK_ULONG, CKA_DECAPSULATE_TEMPLATE, CKA_DERIVE_TEMPLATE,
@@ -23,7 +23,7 @@ pub struct Attribute {
 pub struct Template(Vec<Attribute>);
 
 impl Template {
-    /// Makes a template.
+    /// Creates a template.
     pub fn new(attributes: Vec<Attribute>) -> Self {
         Self(attributes)
     }
@@ -47,7 +47,7 @@ impl Template {
         self.with(kind, number.to_ne_bytes().to_vec())
     }
 
-    /// Adds an attribute in the place of one that is there already.
+    /// Adds an attribute, replacing any of the same type.
     #[must_use]
     pub fn replacing(self, kind: CK_ATTRIBUTE_TYPE, value: Vec<u8>) -> Self {
         self.without(kind).with(kind, value)
@@ -60,17 +60,17 @@ impl Template {
         self
     }
 
-    /// All of them.
+    /// Returns all attributes.
     pub fn attributes(&self) -> &[Attribute] {
         &self.0
     }
 
-    /// The value of an attribute, if it is there.
+    /// Returns the value of an attribute, if it is present.
     pub fn bytes(&self, kind: CK_ATTRIBUTE_TYPE) -> Option<&[u8]> {
         self.0.iter().find(|attribute| attribute.kind == kind).map(|found| &found.value[..])
     }
 
-    /// The value of an attribute that must be there.
+    /// Returns the value of a required attribute.
     ///
     /// # Errors
     ///
@@ -82,7 +82,7 @@ impl Template {
         })
     }
 
-    /// The value of an attribute that is `CK_TRUE` or `CK_FALSE`.
+    /// Returns the value of a boolean attribute.
     ///
     /// # Errors
     ///
@@ -95,7 +95,7 @@ impl Template {
         }
     }
 
-    /// The value of an attribute that is a number.
+    /// Returns the value of a numeric attribute.
     ///
     /// # Errors
     ///
@@ -106,7 +106,7 @@ impl Template {
         Ok(Some(CK_ULONG::from_ne_bytes(bytes)))
     }
 
-    /// The value of an attribute that must be there, and is a number.
+    /// Returns the value of a required numeric attribute.
     ///
     /// # Errors
     ///
@@ -129,7 +129,7 @@ impl Template {
         )
     }
 
-    /// Writes the attributes one after the other: kind, length and value of each.
+    /// Serializes the attributes, each as type, length and value.
     pub fn to_bytes(&self) -> Vec<u8> {
         let each = self.0.iter().flat_map(|Attribute { kind, value }| {
             let length = value.len() as CK_ULONG;
@@ -138,7 +138,7 @@ impl Template {
         each.collect()
     }
 
-    /// Reads what [`to_bytes`](Self::to_bytes) has written.
+    /// Parses the output of [`to_bytes`](Self::to_bytes).
     ///
     /// # Errors
     ///
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_inside_of_another_goes_both_ways() {
+    fn a_nested_template_round_trips() {
         let inner = Template::default().with_flag(CKA_SIGN, true).with(CKA_LABEL, b"key".to_vec());
         let bytes = inner.to_bytes();
         assert!(Template::from_bytes(&bytes).unwrap() == inner);

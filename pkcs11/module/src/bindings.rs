@@ -4,7 +4,7 @@
 //! from a C program that follows CloudHSM's convention, so the library looks at the shared objects
 //! in the process.
 
-#![allow(unsafe_code, reason = "only the dynamic loader knows")]
+#![allow(unsafe_code, reason = "calls dl_iterate_phdr")]
 
 use core::ffi::{CStr, c_int, c_void};
 use core::sync::atomic::{AtomicUsize, Ordering};

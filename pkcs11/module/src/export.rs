@@ -1,4 +1,4 @@
-//! The one wrapper around all functions: C comes in, a code goes out.
+//! The wrapper around every exported function, which converts arguments, errors and panics.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -7,11 +7,11 @@ use hsm_pkcs11_core::{Fault, Result};
 
 use crate::MODULE;
 
-/// Exports functions of PKCS#11.
+/// Exports PKCS#11 functions.
 ///
-/// `data[length]: Bytes` are two arguments of C, a pointer and the number of elements that it leads
-/// to. The type says what the function may do with them. [`crate::interfaces`] compares the
-/// arguments with those of PKCS#11's header.
+/// `data[length]: Bytes` declares two C arguments: a pointer and an element count. The type
+/// determines what the function may do with them. [`crate::interfaces`] checks the signatures
+/// against the PKCS#11 header.
 macro_rules! exported {
     ($(
         $(#[$attribute:meta])*
@@ -24,26 +24,26 @@ macro_rules! exported {
             $argument: <$type as $crate::arguments::Argument>::First,
             $( $length: <$type as $crate::arguments::Argument>::Second, )?
         )*) -> cryptoki_sys::CK_RV {
-            // SAFETY: the caller keeps to PKCS#11, which says of each argument what its type here
-            // says.
+            // SAFETY: the caller follows PKCS#11, which guarantees for each argument what its type
+            // here requires.
             $( let $argument = unsafe {
-                <$type as $crate::arguments::Argument>::received($argument, ($($length)?))
+                <$type as $crate::arguments::Argument>::from_raw($argument, ($($length)?))
             }; )*
-            $crate::export::answer(stringify!($name), move || $body)
+            $crate::export::guard(stringify!($name), move || $body)
         }
     )* };
 }
 pub(crate) use exported;
 
-/// Functions that are called before `C_Initialize`. All others fail with
-/// `CKR_CRYPTOKI_NOT_INITIALIZED` then, whatever else is wrong.
+/// The functions that may be called before `C_Initialize`. All others then fail with
+/// `CKR_CRYPTOKI_NOT_INITIALIZED`, which takes precedence over other errors.
 const WITHOUT_INITIALIZATION: [&str; 4] =
     ["C_Initialize", "C_GetFunctionList", "C_GetInterfaceList", "C_GetInterface"];
 
-/// Runs a function. Returns its code, and tells the log why it failed.
+/// Runs a function, logs its error, and returns its code.
 ///
-/// A panic must not reach the host, which it would end.
-pub(crate) fn answer<T>(function: &'static str, run: impl FnOnce() -> Result<T>) -> CK_RV {
+/// Catches panics, which would abort the host process.
+pub(crate) fn guard<T>(function: &'static str, run: impl FnOnce() -> Result<T>) -> CK_RV {
     let fault = match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(_)) => return CKR_OK,
         Ok(Err(fault)) => fault,
@@ -69,14 +69,14 @@ mod tests {
     #[test]
     fn a_panic_becomes_a_code() {
         let panics = || -> Result<()> { panic!("expected") };
-        assert_eq!(answer("C_Initialize", panics), CKR_GENERAL_ERROR);
-        assert_eq!(answer("C_Initialize", || Ok(())), CKR_OK);
+        assert_eq!(guard("C_Initialize", panics), CKR_GENERAL_ERROR);
+        assert_eq!(guard("C_Initialize", || Ok(())), CKR_OK);
     }
 
     #[test]
-    fn other_faults_count_only_after_the_initialization() {
+    fn not_initialized_takes_precedence_over_other_errors() {
         let fails = || -> Result<()> { Err(Fault::arguments("expected")) };
-        assert_eq!(answer("C_GetInterface", fails), CKR_ARGUMENTS_BAD);
-        assert_eq!(answer("C_Sign", fails), CKR_CRYPTOKI_NOT_INITIALIZED);
+        assert_eq!(guard("C_GetInterface", fails), CKR_ARGUMENTS_BAD);
+        assert_eq!(guard("C_Sign", fails), CKR_CRYPTOKI_NOT_INITIALIZED);
     }
 }

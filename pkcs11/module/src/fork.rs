@@ -1,6 +1,6 @@
-//! Keeps the tables whole in forked processes.
+//! Fork handlers, which keep the library's state consistent in child processes.
 
-#![allow(unsafe_code, reason = "the C library calls functions around a fork")]
+#![allow(unsafe_code, reason = "calls pthread_atfork and close")]
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -9,17 +9,17 @@ use hsm_pkcs11_core::{Fault, Result};
 
 use crate::MODULE;
 
-/// Makes every later fork of this process wait until the tables are whole.
-pub(crate) fn guard() -> Result<()> {
-    static IS_GUARDED: AtomicBool = AtomicBool::new(false);
-    if IS_GUARDED.swap(true, Ordering::Relaxed) {
+/// Registers the fork handlers, once per process.
+pub(crate) fn register_handlers() -> Result<()> {
+    static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
+    if IS_REGISTERED.swap(true, Ordering::Relaxed) {
         return Ok(());
     }
-    // SAFETY: the functions stay where they are, because the library is never unloaded. In the
-    // child they only release a lock that the same thread has taken.
+    // SAFETY: the handlers stay valid, because the library is never unloaded. In the child they
+    // only close descriptors and release a lock that the same thread acquired.
     let refused = unsafe { libc::pthread_atfork(Some(before), Some(in_parent), Some(in_child)) };
     if refused != 0 {
-        IS_GUARDED.store(false, Ordering::Relaxed);
+        IS_REGISTERED.store(false, Ordering::Relaxed);
         return Err(Fault::new(CKR_HOST_MEMORY, "out of memory while registering fork handlers"));
     }
     Ok(())
@@ -35,8 +35,8 @@ extern "C" fn in_parent() {
 
 extern "C" fn in_child() {
     for descriptor in MODULE.take_inherited_descriptors() {
-        // SAFETY: nothing in this process owns it. What did is on the stacks of the parent's other
-        // threads, or is never dropped.
+        // SAFETY: nothing in this process will use or close the descriptor. Its owner is on the
+        // stack of another thread of the parent, or is never dropped.
         unsafe { libc::close(descriptor) };
     }
     MODULE.after_fork(true);

@@ -1,4 +1,4 @@
-//! The functions of PKCS#11, by subject.
+//! The PKCS#11 functions by subject, and the helpers that they share.
 
 pub(crate) mod ciphers;
 pub(crate) mod digests;
@@ -17,7 +17,7 @@ use hsm_pkcs11_core::{Purpose, Result};
 use crate::MODULE;
 use crate::arguments::{Buffer, Bytes, MechanismArgument};
 
-/// Begins an operation, or ends it if there is no mechanism.
+/// Begins an operation, or cancels it if the mechanism is NULL.
 fn begin(
     session: CK_SESSION_HANDLE,
     purpose: Purpose,
@@ -30,50 +30,53 @@ fn begin(
     }
 }
 
-/// The whole operation in one call. Returns whether the caller has the result, and not only its
-/// length.
+/// Runs a single-part operation. Returns whether it wrote the result, and not only its length.
 fn process(
     session: CK_SESSION_HANDLE,
     purpose: Purpose,
     data: &Bytes,
     result: &Buffer<u8>,
 ) -> Result<bool> {
-    ending(session, purpose, || {
-        result.fill(|room| MODULE.process(session, purpose, data.read()?, room))
+    cancel_on_bad_arguments(session, purpose, || {
+        result.fill(|buffer_len| MODULE.process(session, purpose, data.read()?, buffer_len))
     })
 }
 
-/// One part of the data, with a result.
+/// Processes one part that produces output.
 fn update(
     session: CK_SESSION_HANDLE,
     purpose: Purpose,
     part: &Bytes,
     result: &Buffer<u8>,
 ) -> Result<bool> {
-    ending(session, purpose, || {
-        result.fill(|room| MODULE.update(session, purpose, part.read()?, room))
+    cancel_on_bad_arguments(session, purpose, || {
+        result.fill(|buffer_len| MODULE.update(session, purpose, part.read()?, buffer_len))
     })
 }
 
-/// One part of the data, without a result.
-fn absorb(session: CK_SESSION_HANDLE, purpose: Purpose, part: &Bytes) -> Result<()> {
-    ending(session, purpose, || MODULE.update(session, purpose, part.read()?, Some(0)).map(drop))
+/// Processes one part that produces no output.
+fn update_without_output(session: CK_SESSION_HANDLE, purpose: Purpose, part: &Bytes) -> Result<()> {
+    cancel_on_bad_arguments(session, purpose, || {
+        MODULE.update(session, purpose, part.read()?, Some(0)).map(drop)
+    })
 }
 
-/// The end of an operation in parts.
+/// Finishes a multi-part operation.
 fn finish(session: CK_SESSION_HANDLE, purpose: Purpose, result: &Buffer<u8>) -> Result<bool> {
-    ending(session, purpose, || result.fill(|room| MODULE.finish(session, purpose, room)))
+    cancel_on_bad_arguments(session, purpose, || {
+        result.fill(|buffer_len| MODULE.finish(session, purpose, buffer_len))
+    })
 }
 
-/// Ends the operation if the arguments were wrong, as every other failure does.
-fn ending<T>(
+/// Cancels the operation if `run` reports invalid arguments. Other errors already end it.
+fn cancel_on_bad_arguments<T>(
     session: CK_SESSION_HANDLE,
     purpose: Purpose,
     run: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     run().inspect_err(|fault| {
         if fault.code == CKR_ARGUMENTS_BAD {
-            // It fails if there is no operation.
+            // Keep the original error if cancelling fails.
             let _ = MODULE.cancel(session, purpose.flag());
         }
     })

@@ -1,4 +1,4 @@
-//! The lists of functions, which callers fetch before anything else.
+//! The function lists, and the functions with which callers fetch them.
 
 #![allow(unsafe_code, reason = "the interfaces contain pointers, and all threads share them")]
 
@@ -20,17 +20,17 @@ use crate::functions::{
 const NAME: &CStr = c"PKCS 11";
 
 exported! {
-    /// Returns the functions of PKCS#11 2.40.
+    /// Returns the PKCS#11 2.40 function list.
     fn C_GetFunctionList(functions: Out<*mut CK_FUNCTION_LIST>) {
-        functions.fill(|| Ok(oldest()))
+        functions.fill(|| Ok(legacy_list()))
     }
 
-    /// Returns the functions of all versions.
+    /// Returns the interfaces of all versions.
     fn C_GetInterfaceList(list[count]: Buffer<CK_INTERFACE>) {
         list.list(all())
     }
 
-    /// Returns the functions of one version.
+    /// Returns the interface of one version.
     fn C_GetInterface(
         name: Text,
         version: In<CK_VERSION>,
@@ -41,7 +41,7 @@ exported! {
     }
 }
 
-/// Makes the lists. Each has the functions of the one before, and more.
+/// Defines the function lists. Each version extends the previous one.
 macro_rules! lists {
     (
         $first:ident { $($module:ident: $($name:ident)*;)* }
@@ -105,10 +105,10 @@ lists! {
 
 struct Interfaces([CK_INTERFACE; 3]);
 
-// SAFETY: the pointers lead to constants.
+// SAFETY: the pointers refer to immutable statics.
 unsafe impl Sync for Interfaces {}
 
-/// The newest comes first: a caller that does not say which one it wants gets this.
+/// Newest first, because that is the default for a caller that specifies no version.
 static INTERFACES: Interfaces = Interfaces([
     interface((&raw const VERSION_3_2).cast()),
     interface((&raw const VERSION_3_0).cast()),
@@ -128,8 +128,8 @@ fn all() -> &'static [CK_INTERFACE] {
     &INTERFACES.0
 }
 
-/// The functions of PKCS#11 2.40. The caller must not write to them.
-fn oldest() -> *mut CK_FUNCTION_LIST {
+/// Returns the PKCS#11 2.40 function list. The caller must not write to it.
+fn legacy_list() -> *mut CK_FUNCTION_LIST {
     (&raw const VERSION_2_40).cast_mut()
 }
 
@@ -161,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    /// The version at the beginning of the functions that a caller gets.
+    /// Returns the version of the interface that `find` selects.
     fn found(
         name: Option<&str>,
         version: Option<(u8, u8)>,
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_is_a_bad_argument() {
+    fn an_unknown_interface_is_a_bad_argument() {
         for version in [(3, 1), (4, 0), (2, 20)] {
             assert_eq!(found(None, Some(version), 0), Err(CKR_ARGUMENTS_BAD));
         }

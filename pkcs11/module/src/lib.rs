@@ -1,13 +1,13 @@
 //! `libhsm_pkcs11.so`: the functions of PKCS#11 2.40, 3.0 and 3.2.
 //!
-//! This crate reads and writes the callers' memory; what the functions do is in `hsm-pkcs11-core`.
+//! This crate reads and writes the callers' memory; the token logic is in `hsm-pkcs11-core`.
 //!
-//! * `export`: the one wrapper around all functions
+//! * `export`: the wrapper around every exported function
 //! * `functions`: the functions, by subject; they contain no `unsafe`
-//! * `arguments`: what the pointers of callers lead to
-//! * `interfaces`: the lists of functions that callers fetch first
+//! * `arguments`: typed access to the callers' pointers
+//! * `interfaces`: the function lists that callers fetch first
 //! * `bindings`: detects language bindings that would lose a generated AES-GCM IV
-//! * `fork`: keeps the tables whole in forked processes
+//! * `fork`: keeps the state consistent in child processes
 
 mod arguments;
 mod bindings;
@@ -15,9 +15,9 @@ mod export;
 mod fork;
 mod functions;
 mod interfaces;
-mod rights;
+mod privileges;
 
 use hsm_pkcs11_core::Module;
 
-/// What all threads of the process share.
+/// The state that all threads of the process share.
 static MODULE: Module = Module::new();

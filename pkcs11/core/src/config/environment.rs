@@ -1,4 +1,4 @@
-//! Environment variables, unless somebody else may have set them.
+//! Environment variables, which a privileged process ignores.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -6,17 +6,17 @@ use std::path::PathBuf;
 /// Returns the value of a variable.
 type Lookup = dyn Fn(&str) -> Option<OsString>;
 
-/// Environment variables.
+/// A source of environment variables.
 pub(super) struct Environment(Box<Lookup>);
 
 impl Environment {
-    /// Those of this process. A program that runs with more rights than its caller (set-uid, for
-    /// example) doesn't trust them: the caller could name a log file, or an engine of its own.
-    pub(super) fn of_this_process(are_trusted: bool) -> Self {
+    /// Returns the variables of this process, or none if they are untrusted. The caller of a
+    /// set-uid program, for example, could otherwise choose the log file or the engine.
+    pub(super) fn from_process(are_trusted: bool) -> Self {
         Self(if are_trusted { Box::new(|name| std::env::var_os(name)) } else { Box::new(|_| None) })
     }
 
-    /// These alone.
+    /// Returns an environment with only these variables.
     #[cfg(test)]
     pub(super) fn with(variables: &[(&'static str, &str)]) -> Self {
         let variables: Vec<_> =
@@ -26,12 +26,12 @@ impl Environment {
         }))
     }
 
-    /// The value of a variable that is not empty.
+    /// Returns the value of a variable, unless it is unset or empty.
     pub(super) fn variable(&self, name: &str) -> Option<OsString> {
         (self.0)(name).filter(|value| !value.is_empty())
     }
 
-    /// The value as a path.
+    /// Like [`Self::variable`], but returns a path.
     pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
         self.variable(name).map(PathBuf::from)
     }
@@ -42,9 +42,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_count_if_the_caller_is_trusted() {
+    fn variables_are_ignored_unless_trusted() {
         let path = || std::env::var_os("PATH").map(PathBuf::from);
-        assert_eq!(Environment::of_this_process(true).path("PATH"), path());
-        assert_eq!(Environment::of_this_process(false).path("PATH"), None);
+        assert_eq!(Environment::from_process(true).path("PATH"), path());
+        assert_eq!(Environment::from_process(false).path("PATH"), None);
     }
 }

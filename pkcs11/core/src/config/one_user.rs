@@ -1,4 +1,4 @@
-//! Settings of a library that has one user and no slots: the key storage provider of Windows.
+//! Configuration of a single-user library without slots: the Windows key storage provider.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,23 +8,23 @@ use keycore_client::{EngineAddress, TlsName};
 use keycore_wire::UserName;
 use serde::Deserialize;
 
-use super::{Config, SlotConfig, Way, invalid, load, missing, unreadable, value};
+use super::{Config, LoginMethod, SlotConfig, invalid, load, missing, unreadable, value};
 use crate::fault::Result;
 use crate::level::Level;
 use crate::system::Destination;
 
-/// The ways in which a library with one user logs in.
+/// The login methods of a single-user library.
 #[derive(Debug, PartialEq, Eq)]
 pub struct OneUser {
-    /// The slot that takes a user's name and PIN.
+    /// The slot that logs in with a user name and PIN.
     pub by_pin: CK_SLOT_ID,
-    /// The slot that logs in by itself, and its password file, if the settings name a user.
+    /// The slot that logs in automatically, and its password file, if a user is configured.
     pub by_file: Option<(CK_SLOT_ID, PathBuf)>,
-    /// The key of the client certificate, which both need.
+    /// The private key of the client certificate, which both slots need.
     pub tls_key: PathBuf,
 }
 
-/// The keys of its file. Those of [`Config`] mean the same here.
+/// The configuration file. Keys that [`Config`] also has mean the same here.
 #[derive(Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 struct Settings {
@@ -58,14 +58,15 @@ impl Default for Settings {
             log_level,
             user: None,
             password_file: None,
-            // Programs open a key, or else make it. Another user could share one of that name.
+            // Applications open a key by name, and create it if it is missing. Another user could
+            // share a key of that name first.
             shared_keys: false,
         }
     }
 }
 
 impl Settings {
-    /// Checks what no single key tells.
+    /// Checks the rules that involve several keys.
     fn check(&self) -> core::result::Result<(), String> {
         if let Some(local) = self.engines.iter().find(|it| matches!(it, EngineAddress::Unix(_))) {
             return Err(format!(
@@ -73,7 +74,7 @@ impl Settings {
                 local.to_string()
             ));
         }
-        let lacking = [
+        let required = [
             (self.engines.is_empty(), "engines = [\"tcp://name:port\"]"),
             (self.tls_ca.is_none(), "tls-ca = '…', the file with the cluster's trust anchor"),
             (self.tls_certificate.is_none(), "tls-certificate = '…', this machine's certificate"),
@@ -84,7 +85,7 @@ impl Settings {
                 "user = \"…\" for `password-file`",
             ),
         ];
-        if let Some((_, line)) = lacking.iter().find(|(is_lacking, _)| *is_lacking) {
+        if let Some((_, line)) = required.iter().find(|(is_missing, _)| *is_missing) {
             return Err(format!("add {line}"));
         }
         // In "C:\temp\new", TOML reads a tab and a newline.
@@ -97,13 +98,14 @@ impl Settings {
     }
 }
 
-/// Reads the file. Relative paths begin at its directory.
+/// Reads the file. Relative paths are resolved against its directory.
 pub(crate) fn read(path: &Path) -> Result<(Config, OneUser)> {
     let given: Settings = load(path)?.ok_or_else(|| unreadable(path, &missing()))?;
     given.check().map_err(|what| invalid(format!("{}: {what}", path.display())))?;
-    let beside = |file: Option<PathBuf>| Some(path.parent()?.join(file?));
+    let resolve = |file: Option<PathBuf>| Some(path.parent()?.join(file?));
     let by_pin = SlotConfig { shared_keys: given.shared_keys, ..SlotConfig::default() };
-    let (tls_key, password_file) = (beside(given.tls_key), beside(given.password_file));
+    let tls_key = resolve(given.tls_key);
+    let password_file = resolve(given.password_file);
     let logins = OneUser {
         by_pin: 0,
         by_file: password_file.clone().map(|file| (1, file)),
@@ -111,14 +113,14 @@ pub(crate) fn read(path: &Path) -> Result<(Config, OneUser)> {
     };
     let by_file = password_file.map(|file| SlotConfig {
         user: given.user,
-        login: Way::File,
+        login: LoginMethod::File,
         password_file: Some(file),
         ..by_pin.clone()
     });
     let config = Config {
         engines: given.engines,
-        tls_ca: beside(given.tls_ca),
-        tls_certificate: beside(given.tls_certificate),
+        tls_ca: resolve(given.tls_ca),
+        tls_certificate: resolve(given.tls_certificate),
         tls_key,
         tls_name: given.tls_name,
         timeout: given.timeout,
@@ -134,7 +136,7 @@ pub(crate) fn read(path: &Path) -> Result<(Config, OneUser)> {
 mod tests {
     use super::*;
 
-    const LEAST: &str = "engines = ['tcp://hsm.example']\ntls-ca = 'ca.pem'\n\
+    const MINIMAL: &str = "engines = ['tcp://hsm.example']\ntls-ca = 'ca.pem'\n\
                          tls-certificate = '/a/machine.pem'\ntls-key = 'machine.key'\n";
 
     fn read_bytes(directory: &Path, content: &[u8]) -> Result<Config> {
@@ -144,38 +146,41 @@ mod tests {
     }
 
     #[test]
-    fn files_are_beside_the_settings_however_notepad_has_saved_them() {
+    fn relative_paths_and_notepad_encodings_are_supported() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        let text = format!("{LEAST}user = 'ca'\npassword-file = 'password'\nshared-keys = true");
+        let text = format!("{MINIMAL}user = 'ca'\npassword-file = 'password'\nshared-keys = true");
         let config = read_bytes(directory, text.as_bytes()).unwrap();
         assert_eq!(config.tls_ca, Some(directory.join("ca.pem")));
         assert_eq!(config.tls_certificate, Some("/a/machine.pem".into()));
         assert_eq!(config.slots[1].password_file, Some(directory.join("password")));
         let slots: Vec<_> = config.slots.iter().map(|it| (it.login, it.shared_keys)).collect();
-        assert_eq!(slots, [(Way::Pin, true), (Way::File, true)]);
+        assert_eq!(slots, [(LoginMethod::Pin, true), (LoginMethod::File, true)]);
 
         let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
         let wide: Vec<_> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for saved in [windows.as_bytes(), &wide] {
             assert_eq!(read_bytes(directory, saved).unwrap(), config);
         }
-        let least = read_bytes(directory, LEAST.as_bytes()).unwrap();
-        assert_eq!(least.slots, [SlotConfig { shared_keys: false, ..SlotConfig::default() }]);
+        let minimal = read_bytes(directory, MINIMAL.as_bytes()).unwrap();
+        assert_eq!(minimal.slots, [SlotConfig { shared_keys: false, ..SlotConfig::default() }]);
     }
 
     #[test]
-    fn a_mistake_is_named_with_what_to_write() {
+    fn errors_suggest_a_fix() {
         let directory = tempfile::tempdir().unwrap();
         for (text, expected) in [
             (String::new(), "ksp.toml: add engines = [\"tcp://name:port\"]"),
-            (LEAST.replace("tcp://", ""), "`engines` has \"hsm.example\": write \"tcp://"),
-            (LEAST.replace("tls-key", "#"), "add tls-key"),
-            (format!("{LEAST}user = 'ca'"), "add password-file"),
-            (format!("{LEAST}password-file = 'a'"), "add user"),
-            (format!("{LEAST}pasword-file = 'a'"), "line 5: unknown key `pasword-file`; did you"),
-            (LEAST.replace("'ca.pem'", r#""C:\Program Files\ca.pem""#), "line 2: put a path with"),
-            (LEAST.replace("'ca.pem'", r#""C:\temp\new.pem""#), "in single quotes"),
+            (MINIMAL.replace("tcp://", ""), "`engines` has \"hsm.example\": write \"tcp://"),
+            (MINIMAL.replace("tls-key", "#"), "add tls-key"),
+            (format!("{MINIMAL}user = 'ca'"), "add password-file"),
+            (format!("{MINIMAL}password-file = 'a'"), "add user"),
+            (format!("{MINIMAL}pasword-file = 'a'"), "line 5: unknown key `pasword-file`; did you"),
+            (
+                MINIMAL.replace("'ca.pem'", r#""C:\Program Files\ca.pem""#),
+                "line 2: put a path with",
+            ),
+            (MINIMAL.replace("'ca.pem'", r#""C:\temp\new.pem""#), "in single quotes"),
         ] {
             let reason = read_bytes(directory.path(), text.as_bytes()).unwrap_err().reason;
             assert!(reason.contains(expected), "{reason}");

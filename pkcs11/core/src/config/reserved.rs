@@ -1,7 +1,7 @@
 //! The text that some programs pass to `C_Initialize` in `pReserved`.
 
-/// Returns the file that `config=FILE` names. The text has words of the form `name=value`, with
-/// quotes around a value that has blanks in it. NSS passes words of its own, which are ignored.
+/// Returns the file named by `config=FILE`. The text consists of `name=value` pairs, and values
+/// with spaces are quoted. Other pairs, such as those that NSS passes, are ignored.
 pub(super) fn config_file(reserved: &str) -> Option<&str> {
     let mut rest = reserved.trim_start();
     while !rest.is_empty() {
@@ -12,14 +12,14 @@ pub(super) fn config_file(reserved: &str) -> Option<&str> {
             continue;
         };
         let quoted = value.chars().next().filter(|first| matches!(first, '"' | '\''));
-        let (value, behind) = match quoted {
+        let (value, remainder) = match quoted {
             Some(quote) => value[1..].split_once(quote).unwrap_or((&value[1..], "")),
             None => value.split_at(value.find(char::is_whitespace).unwrap_or(value.len())),
         };
         if word == "config" && !value.is_empty() {
             return Some(value);
         }
-        rest = behind.trim_start();
+        rest = remainder.trim_start();
     }
     None
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use keycore_client::{AddressError, EngineAddress, TlsName};
 use serde::de::{Deserialize, Deserializer, Error};
 
-/// Longest label of a token, in bytes (`CK_TOKEN_INFO.label`).
-const LONGEST_LABEL: usize = 32;
+/// Maximum length of a token label, in bytes (`CK_TOKEN_INFO.label`).
+const MAX_LABEL_LEN: usize = 32;
 
-/// Addresses of engines.
+/// Parses engine addresses.
 pub(super) fn engines<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<EngineAddress>, D::Error> {
@@ -17,25 +17,25 @@ pub(super) fn engines<'de, D: Deserializer<'de>>(
     parsed.map_err(D::Error::custom)
 }
 
-/// The name that a certificate is for.
+/// Parses the expected name of a server certificate.
 pub(super) fn tls_name<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<TlsName>, D::Error> {
     String::deserialize(deserializer)?.parse().map(Some).map_err(D::Error::custom)
 }
 
-/// How long a call may take.
+/// Parses the timeout of a call.
 pub(super) fn timeout<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     let bounds = Duration::from_millis(100)..=Duration::from_mins(10);
     keycore_files::duration(&String::deserialize(deserializer)?, bounds).map_err(D::Error::custom)
 }
 
-/// The label of a token.
+/// Parses a token label.
 pub(super) fn label<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let label = String::deserialize(deserializer)?;
-    // Programs don't see blanks at its end: the field is filled up with them.
+    // The field is padded with spaces, so applications would not see trailing ones.
     let is_label = !label.is_empty()
-        && label.len() <= LONGEST_LABEL
+        && label.len() <= MAX_LABEL_LEN
         && label.trim_end() == label
         && !label.contains(char::is_control);
     if is_label {

@@ -1,4 +1,4 @@
-//! Mechanisms that make a key from another one, as the engine has them.
+//! Converts key derivation and key wrapping mechanisms to those of the engine.
 
 use cryptoki_sys::{
     CKD_NULL, CKD_SHA1_KDF, CKD_SHA224_KDF, CKD_SHA256_KDF, CKD_SHA384_KDF, CKD_SHA512_KDF,
@@ -6,26 +6,27 @@ use cryptoki_sys::{
 };
 use keycore_wire::{DeriveMechanism, Hash, WrapMechanism};
 
-use super::table::{self, Use, invalid_parameter};
+use super::table::{self, Capability, invalid_parameter};
 use super::{Mechanism, Parameter};
-use crate::ec_point::without_octet_string;
+use crate::ec_point::strip_octet_string;
 use crate::fault::{Fault, Result};
 
 impl Mechanism {
-    /// Returns how `C_DeriveKey` derives with it.
+    /// Returns the engine's mechanism for `C_DeriveKey`.
     ///
     /// # Errors
     ///
     /// `CKR_MECHANISM_INVALID`, `CKR_MECHANISM_PARAM_INVALID`.
     pub(crate) fn derivation(&self) -> Result<DeriveMechanism<'_>> {
-        let derives = table::uses(self.kind)?.iter().find_map(|a_use| match a_use {
-            Use::Derive(derives) => Some(derives),
-            _ => None,
-        });
+        let derives =
+            table::capabilities(self.kind)?.iter().find_map(|capability| match capability {
+                Capability::Derive(derives) => Some(derives),
+                _ => None,
+            });
         let derives = derives.ok_or_else(|| self.does_not("derive keys"))?;
         match (derives, &self.parameter) {
             (DeriveMechanism::Ecdh { .. }, Parameter::Ecdh { derivation, shared, public }) => {
-                let peer = without_octet_string(public);
+                let peer = strip_octet_string(public);
                 let hash = match *derivation {
                     CKD_NULL if shared.is_empty() => return Ok(DeriveMechanism::Ecdh { peer }),
                     CKD_SHA1_KDF => Hash::Sha1,
@@ -59,16 +60,17 @@ impl Mechanism {
         }
     }
 
-    /// Returns how `C_WrapKey` and `C_UnwrapKey` wrap with it.
+    /// Returns the engine's mechanism for `C_WrapKey` and `C_UnwrapKey`.
     ///
     /// # Errors
     ///
     /// `CKR_MECHANISM_INVALID`, `CKR_MECHANISM_PARAM_INVALID`.
     pub(crate) fn wrapping(&self) -> Result<WrapMechanism> {
-        let wraps = table::uses(self.kind)?.iter().find_map(|a_use| match a_use {
-            Use::Wrap(wraps) => Some(*wraps),
-            _ => None,
-        });
+        let wraps =
+            table::capabilities(self.kind)?.iter().find_map(|capability| match capability {
+                Capability::Wrap(wraps) => Some(*wraps),
+                _ => None,
+            });
         let without_label = |label: &[u8]| {
             if label.is_empty() {
                 Ok(())

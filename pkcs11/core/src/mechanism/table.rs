@@ -1,4 +1,4 @@
-//! The one table of mechanisms: what the token lists, what each does, and with which keys.
+//! The table of supported mechanisms, with the capabilities and key types of each.
 
 use std::borrow::Cow;
 
@@ -45,16 +45,16 @@ struct Row {
     kind: CK_MECHANISM_TYPE,
     #[cfg_attr(not(test), expect(dead_code, reason = "a test compares it with the documentation"))]
     name: &'static str,
-    keys: Keys,
-    uses: &'static [Use],
+    keys: KeyTypes,
+    capabilities: &'static [Capability],
 }
 
-/// Something that a mechanism does, as the engine calls it. A hash, a message or additional data
-/// in it is replaced by that of the parameter, where the mechanism has one.
+/// A capability of a mechanism, in the engine's terms. Hashes and byte strings in it are
+/// placeholders if the mechanism's parameter supplies them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Use {
+pub(crate) enum Capability {
     Digest(Hash),
-    /// Signs and verifies, or makes and verifies authentication codes.
+    /// Creates and verifies signatures or MACs.
     Sign(SignMechanism, Input),
     /// Encrypts and decrypts.
     Encrypt(CipherMechanism<'static>),
@@ -65,22 +65,22 @@ pub(crate) enum Use {
     GenerateKeyPair,
 }
 
-/// What a signature mechanism is given.
+/// The input of a signature mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Input {
-    /// A message of which only the digest is signed.
+    /// A message, which is hashed locally.
     Message,
-    /// A digest that the caller made.
+    /// A digest that the caller has computed.
     Digest,
-    /// What the engine needs whole: a message, or a DigestInfo.
+    /// A message or a DigestInfo, which is sent to the engine unchanged.
     Whole,
-    /// The same. The code is shortened to the length that the parameter says.
-    Shortened,
+    /// Like `Whole`, but the MAC is truncated to the length in the parameter.
+    Truncated,
 }
 
 /// The keys that a mechanism works with.
 #[derive(Clone, Copy)]
-enum Keys {
+enum KeyTypes {
     None,
     Rsa,
     Ec,
@@ -93,8 +93,8 @@ enum Keys {
 }
 
 macro_rules! row {
-    ($kind:ident, $keys:expr, $uses:expr) => {
-        Row { kind: $kind, name: stringify!($kind), keys: $keys, uses: $uses }
+    ($kind:ident, $keys:expr, $capabilities:expr) => {
+        Row { kind: $kind, name: stringify!($kind), keys: $keys, capabilities: $capabilities }
     };
 }
 
@@ -102,75 +102,75 @@ const fn ecdsa(hash: Hash) -> SignMechanism {
     SignMechanism::Ecdsa(hash, EcdsaEncoding::Fixed)
 }
 
-// CKM_RSA_X_509 is missing: the engine has no RSA without padding. So are RSA signatures with SHA-1
-// and SHA-224, which it does not make.
+// CKM_RSA_X_509 is missing because the engine has no unpadded RSA. Nor does the engine create RSA
+// signatures with SHA-1 or SHA-224.
 #[rustfmt::skip]
 static TABLE: &[Row] = &[
-    row!(CKM_RSA_PKCS_KEY_PAIR_GEN, Keys::Rsa, &[Use::GenerateKeyPair]),
-    row!(CKM_RSA_PKCS, Keys::Rsa, &[
-        Use::Sign(SignMechanism::RsaPkcs1DigestInfo, Input::Whole),
-        Use::Encrypt(CipherMechanism::RsaPkcs1),
+    row!(CKM_RSA_PKCS_KEY_PAIR_GEN, KeyTypes::Rsa, &[Capability::GenerateKeyPair]),
+    row!(CKM_RSA_PKCS, KeyTypes::Rsa, &[
+        Capability::Sign(SignMechanism::RsaPkcs1DigestInfo, Input::Whole),
+        Capability::Encrypt(CipherMechanism::RsaPkcs1),
     ]),
-    row!(CKM_SHA256_RSA_PKCS, Keys::Rsa, &[Use::Sign(SignMechanism::RsaPkcs1(Sha256), Input::Message)]),
-    row!(CKM_SHA384_RSA_PKCS, Keys::Rsa, &[Use::Sign(SignMechanism::RsaPkcs1(Sha384), Input::Message)]),
-    row!(CKM_SHA512_RSA_PKCS, Keys::Rsa, &[Use::Sign(SignMechanism::RsaPkcs1(Sha512), Input::Message)]),
-    row!(CKM_RSA_PKCS_PSS, Keys::Rsa, &[Use::Sign(SignMechanism::RsaPss(Sha256), Input::Digest)]),
-    row!(CKM_SHA256_RSA_PKCS_PSS, Keys::Rsa, &[Use::Sign(SignMechanism::RsaPss(Sha256), Input::Message)]),
-    row!(CKM_SHA384_RSA_PKCS_PSS, Keys::Rsa, &[Use::Sign(SignMechanism::RsaPss(Sha384), Input::Message)]),
-    row!(CKM_SHA512_RSA_PKCS_PSS, Keys::Rsa, &[Use::Sign(SignMechanism::RsaPss(Sha512), Input::Message)]),
-    row!(CKM_RSA_PKCS_OAEP, Keys::Rsa, &[
-        Use::Encrypt(CipherMechanism::RsaOaep { hash: Sha256, label: &[] }),
-        Use::Wrap(WrapMechanism::RsaOaep(Sha256)),
+    row!(CKM_SHA256_RSA_PKCS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPkcs1(Sha256), Input::Message)]),
+    row!(CKM_SHA384_RSA_PKCS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPkcs1(Sha384), Input::Message)]),
+    row!(CKM_SHA512_RSA_PKCS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPkcs1(Sha512), Input::Message)]),
+    row!(CKM_RSA_PKCS_PSS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPss(Sha256), Input::Digest)]),
+    row!(CKM_SHA256_RSA_PKCS_PSS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPss(Sha256), Input::Message)]),
+    row!(CKM_SHA384_RSA_PKCS_PSS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPss(Sha384), Input::Message)]),
+    row!(CKM_SHA512_RSA_PKCS_PSS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPss(Sha512), Input::Message)]),
+    row!(CKM_RSA_PKCS_OAEP, KeyTypes::Rsa, &[
+        Capability::Encrypt(CipherMechanism::RsaOaep { hash: Sha256, label: &[] }),
+        Capability::Wrap(WrapMechanism::RsaOaep(Sha256)),
     ]),
-    row!(CKM_RSA_AES_KEY_WRAP, Keys::Rsa, &[Use::Wrap(WrapMechanism::RsaAes(Sha256))]),
+    row!(CKM_RSA_AES_KEY_WRAP, KeyTypes::Rsa, &[Capability::Wrap(WrapMechanism::RsaAes(Sha256))]),
 
-    row!(CKM_EC_KEY_PAIR_GEN, Keys::Ec, &[Use::GenerateKeyPair]),
-    row!(CKM_ECDSA, Keys::Ec, &[Use::Sign(ecdsa(Sha256), Input::Digest)]),
-    row!(CKM_ECDSA_SHA1, Keys::Ec, &[Use::Sign(ecdsa(Sha1), Input::Message)]),
-    row!(CKM_ECDSA_SHA224, Keys::Ec, &[Use::Sign(ecdsa(Sha224), Input::Message)]),
-    row!(CKM_ECDSA_SHA256, Keys::Ec, &[Use::Sign(ecdsa(Sha256), Input::Message)]),
-    row!(CKM_ECDSA_SHA384, Keys::Ec, &[Use::Sign(ecdsa(Sha384), Input::Message)]),
-    row!(CKM_ECDSA_SHA512, Keys::Ec, &[Use::Sign(ecdsa(Sha512), Input::Message)]),
-    // All curves here have the cofactor 1, so both are the same.
-    row!(CKM_ECDH1_DERIVE, Keys::Ec, &[Use::Derive(DeriveMechanism::Ecdh { peer: &[] })]),
-    row!(CKM_ECDH1_COFACTOR_DERIVE, Keys::Ec, &[Use::Derive(DeriveMechanism::Ecdh { peer: &[] })]),
-    row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, Keys::Ed25519, &[Use::GenerateKeyPair]),
-    row!(CKM_EDDSA, Keys::Ed25519, &[Use::Sign(SignMechanism::Ed25519, Input::Whole)]),
-    row!(CKM_ML_DSA_KEY_PAIR_GEN, Keys::MlDsa, &[Use::GenerateKeyPair]),
-    row!(CKM_ML_DSA, Keys::MlDsa, &[Use::Sign(SignMechanism::MlDsa, Input::Whole)]),
+    row!(CKM_EC_KEY_PAIR_GEN, KeyTypes::Ec, &[Capability::GenerateKeyPair]),
+    row!(CKM_ECDSA, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha256), Input::Digest)]),
+    row!(CKM_ECDSA_SHA1, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha1), Input::Message)]),
+    row!(CKM_ECDSA_SHA224, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha224), Input::Message)]),
+    row!(CKM_ECDSA_SHA256, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha256), Input::Message)]),
+    row!(CKM_ECDSA_SHA384, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha384), Input::Message)]),
+    row!(CKM_ECDSA_SHA512, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha512), Input::Message)]),
+    // All supported curves have cofactor 1, so these two are equivalent.
+    row!(CKM_ECDH1_DERIVE, KeyTypes::Ec, &[Capability::Derive(DeriveMechanism::Ecdh { peer: &[] })]),
+    row!(CKM_ECDH1_COFACTOR_DERIVE, KeyTypes::Ec, &[Capability::Derive(DeriveMechanism::Ecdh { peer: &[] })]),
+    row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, KeyTypes::Ed25519, &[Capability::GenerateKeyPair]),
+    row!(CKM_EDDSA, KeyTypes::Ed25519, &[Capability::Sign(SignMechanism::Ed25519, Input::Whole)]),
+    row!(CKM_ML_DSA_KEY_PAIR_GEN, KeyTypes::MlDsa, &[Capability::GenerateKeyPair]),
+    row!(CKM_ML_DSA, KeyTypes::MlDsa, &[Capability::Sign(SignMechanism::MlDsa, Input::Whole)]),
 
-    row!(CKM_AES_KEY_GEN, Keys::Aes, &[Use::GenerateKey]),
-    row!(CKM_AES_GCM, Keys::Aes, &[Use::Encrypt(CipherMechanism::AesGcm { aad: &[] })]),
-    row!(CKM_AES_CBC_PAD, Keys::Aes, &[Use::Encrypt(CipherMechanism::AesCbcPad)]),
-    row!(CKM_AES_CBC, Keys::Aes, &[Use::Encrypt(CipherMechanism::AesCbc)]),
-    row!(CKM_AES_CTR, Keys::Aes, &[Use::Encrypt(CipherMechanism::AesCtr)]),
-    row!(CKM_AES_ECB, Keys::Aes, &[Use::Encrypt(CipherMechanism::AesEcb)]),
-    row!(CKM_AES_CMAC, Keys::Aes, &[Use::Sign(SignMechanism::AesCmac, Input::Whole)]),
-    row!(CKM_AES_CMAC_GENERAL, Keys::Aes, &[Use::Sign(SignMechanism::AesCmac, Input::Shortened)]),
-    row!(CKM_AES_KEY_WRAP, Keys::Aes, &[Use::Wrap(WrapMechanism::AesKw)]),
-    row!(CKM_AES_KEY_WRAP_KWP, Keys::Aes, &[Use::Wrap(WrapMechanism::AesKwp)]),
-    // PKCS#11 2.40 gave RFC 5649 this number.
-    row!(CKM_AES_KEY_WRAP_PAD, Keys::Aes, &[Use::Wrap(WrapMechanism::AesKwp)]),
+    row!(CKM_AES_KEY_GEN, KeyTypes::Aes, &[Capability::GenerateKey]),
+    row!(CKM_AES_GCM, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesGcm { aad: &[] })]),
+    row!(CKM_AES_CBC_PAD, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesCbcPad)]),
+    row!(CKM_AES_CBC, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesCbc)]),
+    row!(CKM_AES_CTR, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesCtr)]),
+    row!(CKM_AES_ECB, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesEcb)]),
+    row!(CKM_AES_CMAC, KeyTypes::Aes, &[Capability::Sign(SignMechanism::AesCmac, Input::Whole)]),
+    row!(CKM_AES_CMAC_GENERAL, KeyTypes::Aes, &[Capability::Sign(SignMechanism::AesCmac, Input::Truncated)]),
+    row!(CKM_AES_KEY_WRAP, KeyTypes::Aes, &[Capability::Wrap(WrapMechanism::AesKw)]),
+    row!(CKM_AES_KEY_WRAP_KWP, KeyTypes::Aes, &[Capability::Wrap(WrapMechanism::AesKwp)]),
+    // PKCS#11 2.40 used this constant for RFC 5649.
+    row!(CKM_AES_KEY_WRAP_PAD, KeyTypes::Aes, &[Capability::Wrap(WrapMechanism::AesKwp)]),
 
-    row!(CKM_GENERIC_SECRET_KEY_GEN, Keys::Generic, &[Use::GenerateKey]),
-    row!(CKM_SHA_1_HMAC, Keys::Generic, &[Use::Sign(SignMechanism::Hmac(Sha1), Input::Whole)]),
-    row!(CKM_SHA224_HMAC, Keys::Generic, &[Use::Sign(SignMechanism::Hmac(Sha224), Input::Whole)]),
-    row!(CKM_SHA256_HMAC, Keys::Generic, &[Use::Sign(SignMechanism::Hmac(Sha256), Input::Whole)]),
-    row!(CKM_SHA384_HMAC, Keys::Generic, &[Use::Sign(SignMechanism::Hmac(Sha384), Input::Whole)]),
-    row!(CKM_SHA512_HMAC, Keys::Generic, &[Use::Sign(SignMechanism::Hmac(Sha512), Input::Whole)]),
-    row!(CKM_SHA_1_HMAC_GENERAL, Keys::Generic, &[Use::Sign(SignMechanism::Hmac(Sha1), Input::Shortened)]),
-    row!(CKM_SHA224_HMAC_GENERAL, Keys::Generic, &[Use::Sign(SignMechanism::Hmac(Sha224), Input::Shortened)]),
-    row!(CKM_SHA256_HMAC_GENERAL, Keys::Generic, &[Use::Sign(SignMechanism::Hmac(Sha256), Input::Shortened)]),
-    row!(CKM_SHA384_HMAC_GENERAL, Keys::Generic, &[Use::Sign(SignMechanism::Hmac(Sha384), Input::Shortened)]),
-    row!(CKM_SHA512_HMAC_GENERAL, Keys::Generic, &[Use::Sign(SignMechanism::Hmac(Sha512), Input::Shortened)]),
-    row!(CKM_HKDF_DERIVE, Keys::Secret, &[Use::Derive(DeriveMechanism::Hkdf { hash: Sha256, salt: &[], info: &[] })]),
-    row!(CKM_SP800_108_COUNTER_KDF, Keys::Secret, &[Use::Derive(DeriveMechanism::CounterKdf { hash: Sha256, fixed_input: &[] })]),
+    row!(CKM_GENERIC_SECRET_KEY_GEN, KeyTypes::Generic, &[Capability::GenerateKey]),
+    row!(CKM_SHA_1_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha1), Input::Whole)]),
+    row!(CKM_SHA224_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha224), Input::Whole)]),
+    row!(CKM_SHA256_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha256), Input::Whole)]),
+    row!(CKM_SHA384_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha384), Input::Whole)]),
+    row!(CKM_SHA512_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha512), Input::Whole)]),
+    row!(CKM_SHA_1_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha1), Input::Truncated)]),
+    row!(CKM_SHA224_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha224), Input::Truncated)]),
+    row!(CKM_SHA256_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha256), Input::Truncated)]),
+    row!(CKM_SHA384_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha384), Input::Truncated)]),
+    row!(CKM_SHA512_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha512), Input::Truncated)]),
+    row!(CKM_HKDF_DERIVE, KeyTypes::Secret, &[Capability::Derive(DeriveMechanism::Hkdf { hash: Sha256, salt: &[], info: &[] })]),
+    row!(CKM_SP800_108_COUNTER_KDF, KeyTypes::Secret, &[Capability::Derive(DeriveMechanism::CounterKdf { hash: Sha256, fixed_input: &[] })]),
 
-    row!(CKM_SHA_1, Keys::None, &[Use::Digest(Sha1)]),
-    row!(CKM_SHA224, Keys::None, &[Use::Digest(Sha224)]),
-    row!(CKM_SHA256, Keys::None, &[Use::Digest(Sha256)]),
-    row!(CKM_SHA384, Keys::None, &[Use::Digest(Sha384)]),
-    row!(CKM_SHA512, Keys::None, &[Use::Digest(Sha512)]),
+    row!(CKM_SHA_1, KeyTypes::None, &[Capability::Digest(Sha1)]),
+    row!(CKM_SHA224, KeyTypes::None, &[Capability::Digest(Sha224)]),
+    row!(CKM_SHA256, KeyTypes::None, &[Capability::Digest(Sha256)]),
+    row!(CKM_SHA384, KeyTypes::None, &[Capability::Digest(Sha384)]),
+    row!(CKM_SHA512, KeyTypes::None, &[Capability::Digest(Sha512)]),
 ];
 
 /// All mechanisms, as `CKM_…`.
@@ -178,7 +178,7 @@ pub(crate) fn mechanisms() -> Vec<CK_MECHANISM_TYPE> {
     TABLE.iter().map(|row| row.kind).collect()
 }
 
-/// What a mechanism does, and with which keys.
+/// Returns the key sizes and flags of a mechanism.
 ///
 /// # Errors
 ///
@@ -186,41 +186,46 @@ pub(crate) fn mechanisms() -> Vec<CK_MECHANISM_TYPE> {
 pub(crate) fn mechanism_info(kind: CK_MECHANISM_TYPE) -> Result<MechanismInfo> {
     let row = find(kind)?;
     let (smallest, largest) = row.keys.sizes();
-    // PKCS#11 counts here in bits, but in bytes where such a key is used.
+    // PKCS#11 gives this size in bits for generation, but in bytes for the key's use.
     let unit = if kind == CKM_GENERIC_SECRET_KEY_GEN { 8 } else { 1 };
-    let flags = row.uses.iter().fold(row.keys.flags(), |flags, a_use| flags | a_use.flags());
+    let flags = row
+        .capabilities
+        .iter()
+        .fold(row.keys.flags(), |flags, capability| flags | capability.flags());
     Ok(MechanismInfo { smallest: smallest * unit, largest: largest * unit, flags })
 }
 
-/// What a mechanism does.
+/// Returns the capabilities of a mechanism.
 ///
 /// # Errors
 ///
 /// `CKR_MECHANISM_INVALID`.
-pub(crate) fn uses(kind: CK_MECHANISM_TYPE) -> Result<&'static [Use]> {
-    find(kind).map(|row| row.uses)
+pub(crate) fn capabilities(kind: CK_MECHANISM_TYPE) -> Result<&'static [Capability]> {
+    find(kind).map(|row| row.capabilities)
 }
 
 /// `CKA_ALLOWED_MECHANISMS`: all mechanisms that a key may be used with.
 pub(crate) fn allowed_mechanisms(key: &KeyInfo) -> Vec<CK_MECHANISM_TYPE> {
-    let is_allowed = |row: &&Row| row.uses.iter().any(|a_use| a_use.is_allowed(key));
+    let is_allowed =
+        |row: &&Row| row.capabilities.iter().any(|capability| capability.is_allowed(key));
     TABLE.iter().filter(is_allowed).map(|row| row.kind).collect()
 }
 
-/// The hash function that a parameter names as `CKM_…`.
+/// Returns the hash for a `CKM_…` constant in a parameter.
 ///
 /// # Errors
 ///
 /// `CKR_MECHANISM_PARAM_INVALID`.
 pub(crate) fn hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
-    let hashes = uses(kind).unwrap_or_default().iter().find_map(|a_use| match a_use {
-        Use::Digest(hash) => Some(*hash),
-        _ => None,
-    });
+    let hashes =
+        capabilities(kind).unwrap_or_default().iter().find_map(|capability| match capability {
+            Capability::Digest(hash) => Some(*hash),
+            _ => None,
+        });
     hashes.ok_or_else(|| invalid_parameter("the hash must be SHA-1 or SHA-2"))
 }
 
-/// The hash function of a parameter whose mask generation function must have the same.
+/// Like [`hash`], but also checks that the mask generation function uses the same hash.
 ///
 /// # Errors
 ///
@@ -243,14 +248,14 @@ pub(crate) fn hash_with_mask(kind: CK_MECHANISM_TYPE, mask: CK_ULONG) -> Result<
     }
 }
 
-/// The hash function of a pseudorandom function that a parameter names, such as `CKM_SHA256_HMAC`.
+/// Returns the hash of a pseudorandom function such as `CKM_SHA256_HMAC`.
 ///
 /// # Errors
 ///
 /// `CKR_MECHANISM_PARAM_INVALID`.
 pub(crate) fn hmac_hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
-    match uses(kind) {
-        Ok([Use::Sign(SignMechanism::Hmac(hash), Input::Whole)]) => Ok(*hash),
+    match capabilities(kind) {
+        Ok([Capability::Sign(SignMechanism::Hmac(hash), Input::Whole)]) => Ok(*hash),
         _ => Err(invalid_parameter("the pseudorandom function must be HMAC with SHA-2")),
     }
 }
@@ -265,7 +270,7 @@ fn find(kind: CK_MECHANISM_TYPE) -> Result<&'static Row> {
     })
 }
 
-impl Use {
+impl Capability {
     fn flags(self) -> CK_FLAGS {
         match self {
             Self::Digest(_) => CKF_DIGEST,
@@ -282,7 +287,8 @@ impl Use {
     }
 
     fn is_allowed(self, key: &KeyInfo) -> bool {
-        let (attributes, algorithm) = (key.attributes, key.algorithm);
+        let attributes = key.attributes;
+        let algorithm = key.algorithm;
         match self {
             Self::Sign(mechanism, Input::Message | Input::Whole)
                 if attributes.has_any(Attributes::TLS_BOUND) =>
@@ -309,7 +315,7 @@ impl Use {
     }
 }
 
-impl Keys {
+impl KeyTypes {
     fn has(self, algorithm: KeyAlgorithm) -> bool {
         match self {
             Self::None => false,
@@ -323,7 +329,7 @@ impl Keys {
         }
     }
 
-    /// The smallest and the largest key, in the unit that PKCS#11 has for them.
+    /// Returns the minimum and maximum key size, in the unit that PKCS#11 specifies.
     fn sizes(self) -> (CK_ULONG, CK_ULONG) {
         let sizes = || KeyAlgorithm::all().filter(|key| self.has(*key)).map(size);
         match self {
@@ -361,9 +367,8 @@ fn size(algorithm: KeyAlgorithm) -> CK_ULONG {
     }
 }
 
-/// The signature scheme of TLS in which keys of this algorithm sign by a mechanism. In TLS 1.2 and
-/// in certification requests, ECDSA has any hash on any curve: OpenSSL signs both with SHA-256 by
-/// keys on P-384.
+/// Returns the TLS signature scheme for a mechanism and key algorithm. In TLS 1.2 and in CSRs,
+/// ECDSA may use any hash on any curve: OpenSSL signs both with SHA-256 on P-384.
 pub(crate) fn tls_scheme(mechanism: SignMechanism, key: KeyAlgorithm) -> Option<SignatureScheme> {
     match mechanism {
         SignMechanism::Ecdsa(..) if !key.is_ec() => None,
@@ -380,23 +385,23 @@ mod tests {
 
     use super::*;
 
-    fn all_uses() -> impl Iterator<Item = Use> {
-        TABLE.iter().flat_map(|row| row.uses).copied()
+    fn all_capabilities() -> impl Iterator<Item = Capability> {
+        TABLE.iter().flat_map(|row| row.capabilities).copied()
     }
 
     fn some_key(has: impl Fn(KeyAlgorithm) -> bool) -> bool {
         KeyAlgorithm::all().any(has)
     }
 
-    /// The engine's mechanisms, compared by their names without the hash of a parameter.
+    /// Compares mechanisms by name, ignoring hashes that come from a parameter.
     #[test]
-    fn the_table_has_what_the_engine_does() {
+    fn the_table_matches_the_engine_mechanisms() {
         let signs = |mechanism: &SignMechanism| some_key(|key| mechanism.is_of(key));
         let engine: BTreeSet<_> =
             SignMechanism::all().filter(signs).map(|it| it.to_string()).collect();
-        let table: BTreeSet<_> = all_uses()
-            .filter_map(|a_use| match a_use {
-                Use::Sign(mechanism, _) => Some(mechanism.to_string()),
+        let table: BTreeSet<_> = all_capabilities()
+            .filter_map(|capability| match capability {
+                Capability::Sign(mechanism, _) => Some(mechanism.to_string()),
                 _ => None,
             })
             .collect();
@@ -408,10 +413,10 @@ mod tests {
         };
         let encrypts = |mechanism: &CipherMechanism<'_>| some_key(|key| mechanism.is_of(key));
         let wraps = |mechanism: &WrapMechanism| {
-            // PKCS#11 has no place for the nonce that the engine makes.
+            // PKCS#11 has no way to return the nonce that the engine generates.
             some_key(|key| mechanism.is_of(key)) && *mechanism != WrapMechanism::AesGcm
         };
-        // The parameter of CKM_ECDH1_DERIVE chooses the function after ECDH.
+        // The parameter of CKM_ECDH1_DERIVE selects the KDF.
         let derives = |mechanism: &DeriveMechanism<'_>| {
             some_key(|key| mechanism.is_of(key))
                 && !matches!(mechanism, DeriveMechanism::EcdhX963 { .. })
@@ -424,13 +429,15 @@ mod tests {
             .chain(Hash::ALL.map(|hash| format!("digest {}", hash.digest_len())))
             .map(without_hash)
             .collect();
-        let table: BTreeSet<_> = all_uses()
-            .filter_map(|a_use| match a_use {
-                Use::Encrypt(it) => Some(format!("encrypt {it}")),
-                Use::Wrap(it) => Some(format!("wrap {it}")),
-                Use::Derive(it) => Some(format!("derive {it}")),
-                Use::Digest(hash) => Some(format!("digest {}", hash.digest_len())),
-                Use::Sign(..) | Use::GenerateKey | Use::GenerateKeyPair => None,
+        let table: BTreeSet<_> = all_capabilities()
+            .filter_map(|capability| match capability {
+                Capability::Encrypt(it) => Some(format!("encrypt {it}")),
+                Capability::Wrap(it) => Some(format!("wrap {it}")),
+                Capability::Derive(it) => Some(format!("derive {it}")),
+                Capability::Digest(hash) => Some(format!("digest {}", hash.digest_len())),
+                Capability::Sign(..) | Capability::GenerateKey | Capability::GenerateKeyPair => {
+                    None
+                }
             })
             .map(without_hash)
             .collect();

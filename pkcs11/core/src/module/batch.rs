@@ -10,48 +10,48 @@ use zeroize::Zeroizing;
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
-use crate::state::batch::{Joined, Outcome};
+use crate::state::batch::{Outcome, Role};
 
-/// The turn of a thread that asks. It passes to another one when this is dropped.
-struct Turn<'a> {
+/// A leader's turn, which passes to a waiting thread on drop.
+struct LeaderGuard<'a> {
     module: &'a Module,
     slot: CK_SLOT_ID,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for LeaderGuard<'_> {
     fn drop(&mut self) {
         let _ = self.module.with(|library| {
-            library.slot(self.slot)?.batching.leave();
+            library.slot(self.slot)?.batch_queue.leave();
             Ok(())
         });
     }
 }
 
 impl Module {
-    /// Sends a request as the user who is logged in at this slot, together with those of other
-    /// threads if there are some.
+    /// Sends a request as the slot's logged-in user, batched with concurrent requests if any.
     pub(crate) fn call<T: Operation>(&self, slot: CK_SLOT_ID, operation: &T) -> Result<T::Reply> {
         let Some(request) = SmallRequest::of(operation) else {
-            return self.call_alone(slot, operation);
+            return self.call_unbatched(slot, operation);
         };
         let deadline = self.deadline()?;
         let joined = self.with(|library| {
-            let engines = library.found.as_ref().map_or(1, |found| found.engines.nearest());
-            Ok(library.slot(slot)?.batching.join(request, engines.max(1)))
+            let engines =
+                library.discovery.as_ref().map_or(1, |discovery| discovery.engines.nearest());
+            Ok(library.slot(slot)?.batch_queue.join(request, engines.max(1)))
         })?;
         let reply = match &joined {
-            Joined::Lead(request) => {
+            Role::Lead(request) => {
                 self.lead(slot, request, deadline)?.map(|body| decode_reply::<T>(&body))
             }
-            Joined::Wait(call) => match call.wait(deadline) {
-                Some(Outcome::Answered(body)) => Some(decode_reply::<T>(body)),
+            Role::Follow(call) => match call.wait(deadline) {
+                Some(Outcome::Reply(body)) => Some(decode_reply::<T>(body)),
                 Some(Outcome::Lead) => {
                     self.lead(slot, &call.request, deadline)?.map(|body| decode_reply::<T>(&body))
                 }
-                Some(Outcome::Alone) => None,
+                Some(Outcome::SendAlone) => None,
                 None => {
                     self.with(|library| {
-                        library.slot(slot)?.batching.withdraw(call);
+                        library.slot(slot)?.batch_queue.withdraw(call);
                         Ok(())
                     })?;
                     return Err(Fault::new(CKR_DEVICE_ERROR, "no engine has answered in time"));
@@ -63,21 +63,21 @@ impl Module {
             Some(Err(ReplyError::Refused(refusal))) if !refusal.code.is_worth_retrying() => {
                 Err(Error::Refused(refusal).into())
             }
-            // Another engine may answer, or a new login is due.
-            _ => self.call_alone(slot, operation),
+            // Retry: another engine may reply, or the login may need to be renewed.
+            _ => self.call_unbatched(slot, operation),
         }
     }
 
-    /// Asks an engine, also for threads that wait. Returns the body of the answer to `request`.
+    /// Sends `request` with the queued requests. Returns the body of the reply to `request`.
     fn lead(
         &self,
         slot: CK_SLOT_ID,
         request: &SmallRequest,
         deadline: Instant,
     ) -> Result<Option<Zeroizing<Vec<u8>>>> {
-        let _turn = Turn { module: self, slot };
+        let _turn = LeaderGuard { module: self, slot };
         let mut connection = self.connection(slot, deadline)?;
-        let batch = self.with(|library| Ok(library.slot(slot)?.batching.take()))?;
+        let batch = self.with(|library| Ok(library.slot(slot)?.batch_queue.take()))?;
         let others = batch.0.iter().map(|call| &call.request);
         let requests: Vec<_> = core::iter::once(request).chain(others).collect();
         let mut own = None;
@@ -85,12 +85,12 @@ impl Module {
             None => own = Some(body),
             Some(at) => {
                 if let Some(call) = batch.0.get(at) {
-                    call.finish(Outcome::Answered(body));
+                    call.finish(Outcome::Reply(body));
                 }
             }
         });
         if own.is_some() {
-            self.give_back(slot, connection);
+            self.release_connection(slot, connection);
         }
         Ok(own)
     }

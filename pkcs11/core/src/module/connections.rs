@@ -1,5 +1,5 @@
-//! Connections to the engines: at most one for each call in progress. Those that nobody uses are
-//! kept for a while.
+//! The connection pool of a slot. Each call in progress has at most one connection, and idle
+//! connections are reused.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,20 +13,20 @@ use crate::module::Module;
 use crate::state::connection::Connection;
 
 impl Module {
-    /// Sends a request on a connection of its own.
-    pub(crate) fn call_alone<T: Operation>(
+    /// Sends a single request, without batching.
+    pub(crate) fn call_unbatched<T: Operation>(
         &self,
         slot: CK_SLOT_ID,
         operation: &T,
     ) -> Result<T::Reply> {
         let deadline = self.deadline()?;
         let mut connection = self.connection(slot, deadline)?;
-        let answer = connection.client.call_until(operation, deadline);
-        match answer {
+        let reply = connection.client.call_until(operation, deadline);
+        match reply {
             Ok(_) | Err(Error::Refused(_) | Error::TooLarge { .. }) => {
-                self.note_renewal(slot, &mut connection);
-                self.give_back(slot, connection);
-                Ok(answer?)
+                self.record_relogin(slot, &mut connection);
+                self.release_connection(slot, connection);
+                Ok(reply?)
             }
             Err(Error::Login(refusal)) => {
                 Err(self.login_was_refused(slot, connection.login, refusal))
@@ -36,49 +36,51 @@ impl Module {
         }
     }
 
-    /// The client may have logged in anew during a call, perhaps with a new password. Processes that
-    /// are forked later go on with that.
-    fn note_renewal(&self, slot: CK_SLOT_ID, connection: &mut Connection) {
+    /// Records that the client logged in again during a call, possibly with a new password, so that
+    /// processes forked later use the new session.
+    fn record_relogin(&self, slot: CK_SLOT_ID, connection: &mut Connection) {
         let Ok((identity, login)) = self.identity(slot) else { return };
         let session = identity.session_serial();
         if login == connection.login && session != connection.session {
             connection.session = session;
-            self.note_session(slot, login, &identity);
+            self.record_session(slot, login, &identity);
         }
     }
 
-    /// When a call that begins now has to be answered.
+    /// Returns the deadline of a call that starts now.
     pub(crate) fn deadline(&self) -> Result<Instant> {
         self.with(|library| Ok(Instant::now() + library.config.timeout))
     }
 
     pub(crate) fn connection(&self, slot: CK_SLOT_ID, deadline: Instant) -> Result<Connection> {
         let now = Instant::now();
-        let (kept, old, lost_tie, asks) = self.with(|library| {
-            let old = library.take_old_connections(now);
-            let asks = library.found.as_ref().is_none_or(|found| found.is_due(now));
-            let engines = library.found.as_ref().map(|found| Arc::clone(&found.engines));
+        let (pooled, stale, lost_tie, is_poll_due) = self.with(|library| {
+            let stale = library.take_stale_connections(now);
+            let is_poll_due =
+                library.discovery.as_ref().is_none_or(|discovery| discovery.is_due(now));
+            let engines =
+                library.discovery.as_ref().map(|discovery| Arc::clone(&discovery.engines));
             let slot = library.slot(slot)?;
             let lost_tie = if slot.login.is_logged_in() { slot.tie.take_lost() } else { None };
-            let mut kept = slot.idle.pop();
-            if let (Some(kept), Some(engines)) = (&mut kept, engines) {
-                kept.client.fail_over_to(&engines);
+            let mut pooled = slot.idle.pop();
+            if let (Some(pooled), Some(engines)) = (&mut pooled, engines) {
+                pooled.client.fail_over_to(&engines);
             }
-            Ok((kept, old, lost_tie, asks))
+            Ok((pooled, stale, lost_tie, is_poll_due))
         })?;
-        drop(old);
+        drop(stale);
         if let Some(lost) = lost_tie {
-            // If it fails, this call may succeed all the same, and the next one tries again.
+            // On failure this call may still succeed, and the next call retries.
             let _ = self.replace_tie(slot, lost, false, deadline);
         }
-        let mut connection = kept.map_or_else(|| self.connect(slot, deadline), Ok)?;
-        if asks {
-            match self.learn_machines(&mut connection.client, deadline) {
+        let mut connection = pooled.map_or_else(|| self.connect(slot, deadline), Ok)?;
+        if is_poll_due {
+            match self.poll_machines(&mut connection.client, deadline) {
                 Err(Error::Login(refusal)) => {
                     return Err(self.login_was_refused(slot, connection.login, refusal));
                 }
-                // The program's own request may succeed without the list.
-                _ => self.note_renewal(slot, &mut connection),
+                // The application's request may succeed without the machine list.
+                _ => self.record_relogin(slot, &mut connection),
             }
         }
         Ok(connection)
@@ -89,7 +91,7 @@ impl Module {
         let (identity, login) = self.identity(slot)?;
         match self.engines()?.connect(Some(&identity), deadline) {
             Ok(client) => {
-                self.note_session(slot, login, &identity);
+                self.record_session(slot, login, &identity);
                 Ok(Connection::new(client, login, identity.session_serial()))
             }
             Err(Error::Login(refusal)) => Err(self.login_was_refused(slot, login, refusal)),
@@ -97,14 +99,15 @@ impl Module {
         }
     }
 
-    pub(crate) fn give_back(&self, slot: CK_SLOT_ID, mut connection: Connection) {
+    pub(crate) fn release_connection(&self, slot: CK_SLOT_ID, mut connection: Connection) {
         connection.last_used = Instant::now();
         let mut connection = Some(connection);
-        // The library may have been finalized meanwhile, or the user logged out. Then the
-        // connection ends here.
+        // If the library was finalized or the user logged out meanwhile, the connection is closed
+        // instead.
         let _ = self.with(|library| {
             let slot = library.slot(slot)?;
-            let same_login = |connection: &mut Connection| connection.login == slot.login.number();
+            let same_login =
+                |connection: &mut Connection| connection.login == slot.login.generation();
             slot.idle.extend(connection.take_if(same_login));
             Ok(())
         });

@@ -9,62 +9,67 @@ use keycore_wire::{ListMachines, RefusalCode};
 
 use crate::fault::Result;
 use crate::module::Module;
-use crate::state::discovery::{Found, Place};
+use crate::state::discovery::{Discovery, EngineSources};
 
-/// How long engines of an older version are not asked for the machines: they log each refusal.
-const UNSUPPORTED: Duration = Duration::from_hours(1);
+/// Poll interval for older engines that lack `ListMachines`. They log each refusal.
+const UNSUPPORTED_POLL_INTERVAL: Duration = Duration::from_hours(1);
 
 impl Module {
-    /// The engines. Looks for them again each time, because they may be started after the program.
-    /// This takes microseconds, and only a new connection needs it.
+    /// Returns the engines. Checks for new sockets each time, because an engine may start after the
+    /// application. That takes microseconds, and happens only for new connections.
     pub(crate) fn engines(&self) -> Result<Arc<Engines>> {
-        let (config, found) =
-            self.with(|library| Ok((Arc::clone(&library.config), library.found.clone())))?;
-        let place = Place::of(&config);
-        if let Some(found) = found.as_ref().filter(|it| place.as_ref().ok() == Some(&it.place)) {
-            return Ok(Arc::clone(&found.engines));
+        let (config, discovery) =
+            self.with(|library| Ok((Arc::clone(&library.config), library.discovery.clone())))?;
+        let sources = EngineSources::from_config(&config);
+        if let Some(discovery) =
+            discovery.as_ref().filter(|it| sources.as_ref().ok() == Some(&it.sources))
+        {
+            return Ok(Arc::clone(&discovery.engines));
         }
-        let looked =
-            place.and_then(|place| Found::at(place, &config, found.as_ref(), self.descriptors()));
-        match (looked, found) {
-            (Ok(looked), _) => {
-                self.with(|library| Ok(Arc::clone(&library.found.insert(looked).engines)))
+        let reloaded = sources.and_then(|sources| {
+            Discovery::new(sources, &config, discovery.as_ref(), self.descriptors())
+        });
+        match (reloaded, discovery) {
+            (Ok(reloaded), _) => {
+                self.with(|library| Ok(Arc::clone(&library.discovery.insert(reloaded).engines)))
             }
-            // A file is being written, for example.
-            (Err(_), Some(found)) => Ok(found.engines),
+            // Keep the previous engines: a TLS file may be half written, for example.
+            (Err(_), Some(discovery)) => Ok(discovery.engines),
             (Err(fault), None) => Err(fault),
         }
     }
 
-    /// Asks for the machines of the cluster, unless another thread does. The library has no thread
-    /// of its own, so this is part of a call of the program.
-    pub(super) fn learn_machines(
+    /// Fetches the cluster's machine list, unless another thread is doing so. The library has no
+    /// background thread, so this runs during one of the application's calls.
+    pub(super) fn poll_machines(
         &self,
         client: &mut Client,
         deadline: Instant,
     ) -> core::result::Result<(), Error> {
         let now = Instant::now();
-        let turn =
-            self.with_found(|found| found.is_due(now).then(|| found.due = now + Members::INTERVAL));
-        if turn.flatten().is_none() {
+        let claimed = self.with_discovery(|discovery| {
+            discovery.is_due(now).then(|| discovery.next_poll = now + Members::INTERVAL)
+        });
+        if claimed.flatten().is_none() {
             return Ok(());
         }
         let descriptors = self.descriptors();
         match client.call_until(&ListMachines, deadline) {
-            Ok(list) => self.with_found(|found| found.learn(client.endpoint(), &list, descriptors)),
-            Err(Error::Refused(refusal)) if refusal.code == RefusalCode::UnknownOperation => {
-                self.with_found(|found| found.due = now + UNSUPPORTED)
-            }
+            Ok(list) => self.with_discovery(|discovery| {
+                discovery.update(client.endpoint(), &list, descriptors);
+            }),
+            Err(Error::Refused(refusal)) if refusal.code == RefusalCode::UnknownOperation => self
+                .with_discovery(|discovery| discovery.next_poll = now + UNSUPPORTED_POLL_INTERVAL),
             Err(error) => return Err(error),
         };
-        if let Some(engines) = self.with_found(|found| Arc::clone(&found.engines)) {
+        if let Some(engines) = self.with_discovery(|discovery| Arc::clone(&discovery.engines)) {
             client.fail_over_to(&engines);
         }
         Ok(())
     }
 
-    /// `None` if the library was finalized meanwhile.
-    fn with_found<T>(&self, change: impl FnOnce(&mut Found) -> T) -> Option<T> {
-        self.with(|library| Ok(library.found.as_mut().map(change))).ok().flatten()
+    /// Runs `change` under the lock. Returns `None` if the library was finalized meanwhile.
+    fn with_discovery<T>(&self, change: impl FnOnce(&mut Discovery) -> T) -> Option<T> {
+        self.with(|library| Ok(library.discovery.as_mut().map(change))).ok().flatten()
     }
 }

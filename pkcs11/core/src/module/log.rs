@@ -8,12 +8,12 @@ use crate::level::Level;
 use crate::module::Module;
 
 impl Module {
-    /// Notes why a function failed.
+    /// Logs the error of a function.
     pub fn log(&self, function: &'static str, fault: &Fault) {
         self.note(fault.level(), format!("{function}: {fault}"));
     }
 
-    /// Notes what the user should know.
+    /// Logs a message.
     pub fn note(&self, level: Level, text: impl Into<Cow<'static, str>>) {
         let text = text.into().into_owned();
         if let Some(line) = self.with_log(|log| log.admit(level, text, Instant::now())) {

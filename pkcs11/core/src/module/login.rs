@@ -1,4 +1,4 @@
-//! Who is logged in at a slot.
+//! Login, logout and PIN changes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,29 +12,29 @@ use keycore_client::blocking::Engines;
 use keycore_client::{Error, Identity};
 use keycore_wire::{Logout, Refusal, RefusalCode, UserChangePassword, UserName};
 
-use crate::config::Way;
+use crate::config::LoginMethod;
 use crate::fault::{Fault, Result};
 use crate::level::Level;
 use crate::module::Module;
 use crate::state::connection::Connection;
-use crate::state::login::{Attempt, Begun, Entry, not_logged_in, refused_before};
-use crate::state::pin_cache::KeptSession;
+use crate::state::login::{LoggedInUser, LoginAttempt, LoginStep, not_logged_in, refused_before};
+use crate::state::pin_cache::EngineSession;
 use crate::state::session::Session;
 use crate::system;
 
-/// How long to wait before looking again whether another thread has logged in.
-pub(crate) const POLL: Duration = Duration::from_millis(5);
+/// How often a thread checks whether another thread has finished logging in.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Most time that the end of sessions may take.
-const LOGOUT: Duration = Duration::from_millis(200);
+/// Total timeout for ending engine sessions.
+const LOGOUT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// For a process with another uid than its parent.
-const INSTEAD_OF_PEER: &str = "Where a server's workers run as another user than the server, the slot \
-                               needs login = \"file\" in pkcs11.toml";
+/// Advice for a process whose uid differs from its parent's.
+const PEER_LOGIN_ADVICE: &str = "Where a server's workers run as another user than the server, \
+                               the slot needs login = \"file\" in pkcs11.toml";
 
 impl Module {
-    /// `C_Login`, and `C_LoginUser` if there is a `name`. Without a PIN, the module logs in by
-    /// itself.
+    /// `C_Login`, or `C_LoginUser` if there is a `name`. A slot with automatic login ignores the
+    /// PIN.
     ///
     /// # Errors
     ///
@@ -62,37 +62,39 @@ impl Module {
         let deadline = self.deadline()?;
         let attempt = loop {
             match self.with(|library| library.begin_login(slot, pin, name))? {
-                Begun::Done => return Ok(()),
-                Begun::Ask(attempt) => break attempt,
-                Begun::Wait if Instant::now() < deadline => std::thread::sleep(POLL),
-                Begun::Wait => {
+                LoginStep::Done => return Ok(()),
+                LoginStep::Send(attempt) => break attempt,
+                LoginStep::Wait if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
+                LoginStep::Wait => {
                     let reason = "another thread is logging in and has received no response";
                     return Err(Fault::new(CKR_DEVICE_ERROR, reason));
                 }
             }
         };
-        let Attempt { user, password, proof, kept } = attempt;
+        let LoginAttempt { user, password, pin_digest, cached } = attempt;
         let identity = Identity::with_password(user.clone(), password.duplicate());
-        if let Some(kept) = kept {
-            kept.resume_as(&identity);
+        if let Some(cached) = cached {
+            cached.resume_as(&identity);
         }
         let client = self
             .engines()
             .and_then(|engines| engines.connect(Some(&identity), deadline).map_err(Fault::from));
-        let (session, serial) = (KeptSession::of(&identity), identity.session_serial());
+        let session = EngineSession::from_identity(&identity);
+        let serial = identity.session_serial();
         self.with(|library| {
             let login = &mut library.slot(slot)?.login;
-            login.is_asking = false;
+            login.is_pending = false;
             match client {
                 Ok(client) => {
-                    login.number += 1;
+                    login.generation += 1;
                     login.refused = None;
                     let name = user.clone();
-                    let (password, identity) = (Some((password, proof)), Some(identity));
-                    login.entry = Some(Entry { user, password, identity, session });
-                    let connection = Connection::new(client, login.number, serial);
+                    let password = Some((password, pin_digest));
+                    let identity = Some(identity);
+                    login.current = Some(LoggedInUser { user, password, identity, session });
+                    let connection = Connection::new(client, login.generation, serial);
                     library.slot(slot)?.idle.push(connection);
-                    library.forget_objects_of_others(slot, &name);
+                    library.forget_other_users_objects(slot, &name);
                     Ok(())
                 }
                 Err(fault) => {
@@ -102,7 +104,7 @@ impl Module {
                     }
                     if fault.code == CKR_PIN_INCORRECT {
                         login.refused = Some((RefusalCode::BadCredentials, now));
-                        library.memory.refuse(proof);
+                        library.pin_cache.refuse(pin_digest);
                     }
                     Err(fault)
                 }
@@ -120,7 +122,7 @@ impl Module {
         if !self.with(|library| Ok(library.slot(slot)?.login.is_automatic()))? {
             self.end_private_objects_of(slot);
         }
-        let (left, idle, found) = self.with(|library| {
+        let (ended, idle, discovery) = self.with(|library| {
             let slot = library.session(session)?.slot;
             let slot = library.slot(slot)?;
             if slot.login.is_automatic() {
@@ -129,14 +131,14 @@ impl Module {
             if !slot.login.is_logged_in() {
                 return Err(not_logged_in());
             }
-            let left = slot.login.leave();
+            let ended = slot.login.log_out();
             let mut unused = core::mem::take(&mut slot.idle);
             unused.extend(slot.tie.take());
-            Ok((left, unused, library.found.clone()))
+            Ok((ended, unused, library.discovery.clone()))
         })?;
         drop(idle);
-        if let (Some((_, session)), Some(found)) = (left, found) {
-            end_sessions(&found.engines, [session]);
+        if let (Some((_, session)), Some(discovery)) = (ended, discovery) {
+            end_sessions(&discovery.engines, [session]);
         }
         Ok(())
     }
@@ -169,99 +171,103 @@ impl Module {
     }
 
     fn change_password(&self, slot: CK_SLOT_ID, old: &[u8], new: &[u8]) -> Result<()> {
-        let (current, new, old_proof, new_proof) = self.with(|library| {
+        let (current, new, old_digest, new_digest) = self.with(|library| {
             let login = &library.slot(slot)?.login;
             let user = login.user().ok_or_else(not_logged_in)?.clone();
-            let (old, new) = (login.password_in(old), login.password_in(new));
-            let old_proof = library.memory.proof(&user, old.expose())?;
-            if library.memory.is_refused(&old_proof) {
+            let old = login.strip_user_prefix(old);
+            let new = login.strip_user_prefix(new);
+            let old_digest = library.pin_cache.pin_digest(&user, old.expose())?;
+            if library.pin_cache.is_refused(&old_digest) {
                 return Err(refused_before());
             }
-            let new_proof = library.memory.proof(&user, new.expose())?;
-            Ok((old, new, old_proof, new_proof))
+            let new_digest = library.pin_cache.pin_digest(&user, new.expose())?;
+            Ok((old, new, old_digest, new_digest))
         })?;
         let request =
             UserChangePassword { name: None, current: Some(current), new: new.duplicate() };
         let changed = self.call(slot, &request);
         let old_connections = self.with(|library| {
             if changed.as_ref().is_err_and(|fault| fault.code == CKR_PIN_INCORRECT) {
-                library.memory.refuse(old_proof);
+                library.pin_cache.refuse(old_digest);
             }
             let slot = library.slot(slot)?;
             if changed.is_err() {
                 return Ok(Vec::new());
             }
-            slot.login.password_changed(new, new_proof);
+            slot.login.password_changed(new, new_digest);
             Ok(core::mem::take(&mut slot.idle))
         });
         drop(old_connections);
         changed.map(drop)
     }
 
-    /// What new connections of a slot log in with, and the number of the login.
+    /// Returns the identity for new connections of a slot, and the login generation.
     pub(crate) fn identity(&self, slot: CK_SLOT_ID) -> Result<(Arc<Identity>, u64)> {
-        let (recipe, session, number) = self.with(|library| {
+        let (identity_source, session, generation) = self.with(|library| {
             let login = &mut library.slot(slot)?.login;
-            let recipe = login.recipe()?;
-            let session = login.entry.as_ref().and_then(|entry| entry.session.as_ref());
-            let (session, number) = (session.map(KeptSession::duplicate), login.number);
-            Ok((recipe.with_password_from(&library.memory), session, number))
+            let identity_source = login.identity_source()?;
+            let session = login.current.as_ref().and_then(|current| current.session.as_ref());
+            let session = session.map(EngineSession::duplicate);
+            let generation = login.generation;
+            Ok((identity_source.with_password_from(&library.pin_cache), session, generation))
         })?;
-        let made = recipe.make(session)?;
+        let built = identity_source.build(session)?;
         self.with(|library| {
             let login = &mut library.slot(slot)?.login;
-            let entry = login.entry.as_mut().filter(|_| login.number == number);
-            // Another thread may have made one meanwhile.
-            let identity = entry.ok_or_else(not_logged_in)?.identity.get_or_insert(made);
-            Ok((Arc::clone(identity), number))
+            let current = login.current.as_mut().filter(|_| login.generation == generation);
+            // Another thread may have built one meanwhile.
+            let identity = current.ok_or_else(not_logged_in)?.identity.get_or_insert(built);
+            Ok((Arc::clone(identity), generation))
         })
     }
 
-    /// Logs in for a session of this process alone, if the present one is the parent's. Returns
-    /// whether it is this process's now: a process that has changed its uid can't log in by it.
+    /// Starts a separate engine session if the current one is the parent's. Returns whether this
+    /// process now has its own. Peer login fails, for example, after a change of uid.
     pub(crate) fn leave_inherited_session(
         &self,
         slot: CK_SLOT_ID,
         deadline: Instant,
     ) -> Result<bool> {
-        let (inherited, number) = self.identity(slot)?;
+        let (inherited, generation) = self.identity(slot)?;
         if inherited.is_own_session() || inherited.token().is_none() {
             return Ok(true);
         }
-        let recipe = self.with(|library| {
-            let recipe = library.slot(slot)?.login.recipe_anew()?;
-            Ok(recipe.with_password_from(&library.memory))
+        let identity_source = self.with(|library| {
+            let identity_source = library.slot(slot)?.login.new_identity_source()?;
+            Ok(identity_source.with_password_from(&library.pin_cache))
         })?;
-        let identity = recipe.make(None)?;
+        let identity = identity_source.build(None)?;
         let client = match self.engines()?.connect(Some(&identity), deadline) {
             Ok(client) => client,
             Err(Error::Login(refusal)) => {
                 if identity.password().is_some() {
-                    self.login_was_refused(slot, number, refusal);
+                    self.login_was_refused(slot, generation, refusal);
                 }
                 return Ok(false);
             }
             Err(error) => return Err(error.into()),
         };
-        let (session, serial) = (KeptSession::of(&identity), identity.session_serial());
-        let of_parent = self.with(|library| {
+        let session = EngineSession::from_identity(&identity);
+        let serial = identity.session_serial();
+        let parent_connections = self.with(|library| {
             let slot = library.slot(slot)?;
-            let entry = slot.login.entry.as_mut().filter(|_| slot.login.number == number);
-            let entry = entry.ok_or_else(not_logged_in)?;
-            entry.identity = Some(identity);
-            entry.session = session;
-            slot.login.number += 1;
-            let connection = Connection::new(client, slot.login.number, serial);
+            let current =
+                slot.login.current.as_mut().filter(|_| slot.login.generation == generation);
+            let current = current.ok_or_else(not_logged_in)?;
+            current.identity = Some(identity);
+            current.session = session;
+            slot.login.generation += 1;
+            let connection = Connection::new(client, slot.login.generation, serial);
             Ok(core::mem::replace(&mut slot.idle, vec![connection]))
         })?;
-        drop(of_parent);
+        drop(parent_connections);
         Ok(true)
     }
 
-    /// A connection has logged in: its session, and the password that a file had, are also those of
-    /// forked processes.
-    pub(crate) fn note_session(&self, slot: CK_SLOT_ID, number: u64, identity: &Identity) {
-        let (session, password) = (KeptSession::of(identity), identity.password());
+    /// Records the session and the file password of a successful login, for forked processes.
+    pub(crate) fn record_session(&self, slot: CK_SLOT_ID, generation: u64, identity: &Identity) {
+        let session = EngineSession::from_identity(identity);
+        let password = identity.password();
         let is_own = identity.is_own_session();
         let uid = system::uid();
         let other_uid = self.with(|library| {
@@ -270,12 +276,14 @@ impl Module {
             if is_own {
                 login.uid = uid;
             }
-            let other_uid = login.uid.filter(|_| login.way == Way::Peer && login.uid != uid);
-            if let Some(entry) = login.entry.as_mut().filter(|_| login.number == number) {
-                entry.session = session;
+            let other_uid =
+                login.uid.filter(|_| login.method == LoginMethod::Peer && login.uid != uid);
+            if let Some(current) = login.current.as_mut().filter(|_| login.generation == generation)
+            {
+                current.session = session;
             }
             if let (Some(file), Some(password)) = (login.password_file.clone(), password) {
-                library.memory.keep_password(file, password);
+                library.pin_cache.keep_password(file, password);
             }
             Ok(other_uid)
         });
@@ -283,37 +291,37 @@ impl Module {
             let text = format!(
                 "this process has the uid {uid}, but its parent logged in with the uid \
                  {other_uid}: the parent's session remains in use until it expires, and then the \
-                 keys become unusable. {INSTEAD_OF_PEER}"
+                 keys become unusable. {PEER_LOGIN_ADVICE}"
             );
             self.note(Level::Warn, text);
         }
     }
 
-    /// An engine does not log the user in any more: the password was changed, for example. Whoever
-    /// gave the PIN has to give another one. Returns why the call fails.
+    /// Handles a login that an engine has refused, for example after a password change. A wrong PIN
+    /// logs the user out, so the application must pass a new one. Returns the call's error.
     pub(crate) fn login_was_refused(
         &self,
         slot: CK_SLOT_ID,
-        number: u64,
+        generation: u64,
         refusal: Refusal,
     ) -> Fault {
-        // Somebody who is locked, for example, may be unlocked again.
+        // Other refusals may be temporary: a locked user can be unlocked.
         let is_wrong = refusal.code == RefusalCode::BadCredentials;
-        let way = self.with(|library| {
+        let method = self.with(|library| {
             let login = &mut library.slot(slot)?.login;
-            let way = login.way;
+            let method = login.method;
             login.refused = Some((refusal.code, Instant::now()));
-            if is_wrong && login.number == number && !login.is_automatic() {
-                let proof = login.proof();
-                login.leave();
-                if let Some(proof) = proof {
-                    library.memory.refuse(proof);
+            if is_wrong && login.generation == generation && !login.is_automatic() {
+                let pin_digest = login.pin_digest();
+                login.log_out();
+                if let Some(pin_digest) = pin_digest {
+                    library.pin_cache.refuse(pin_digest);
                 }
             }
-            Ok(way)
+            Ok(method)
         });
         let mut fault = Fault::from(Error::Login(refusal));
-        let whose = self.with(|library| {
+        let context = self.with(|library| {
             let login = &library.slot(slot)?.login;
             let user = login.user().map_or("somebody", UserName::as_str);
             let file = login.password_file.as_ref();
@@ -322,28 +330,29 @@ impl Module {
                 None => format!("user {user}"),
             })
         });
-        if let Ok(whose) = whose {
-            fault.reason = format!("{fault} ({whose})").into();
+        if let Ok(context) = context {
+            fault.reason = format!("{fault} ({context})").into();
         }
         if is_wrong
-            && way == Ok(Way::Peer)
+            && method == Ok(LoginMethod::Peer)
             && let Some(uid) = system::uid()
         {
             fault.reason =
-                format!("{fault}. This process has the uid {uid}. {INSTEAD_OF_PEER}").into();
+                format!("{fault}. This process has the uid {uid}. {PEER_LOGIN_ADVICE}").into();
         }
         fault
     }
 }
 
-/// Ends sessions on the engines. What takes too long is left to expire.
+/// Ends the engine sessions that this process started. After the timeout, the rest just expire.
 pub(crate) fn end_sessions(
     engines: &Arc<Engines>,
-    sessions: impl IntoIterator<Item = KeptSession>,
+    sessions: impl IntoIterator<Item = EngineSession>,
 ) {
-    let deadline = Instant::now() + LOGOUT;
+    let deadline = Instant::now() + LOGOUT_TIMEOUT;
     for session in sessions.into_iter().filter(|session| session.is_own) {
-        // Not by the identity that has the password: that would log in again if the session is over.
+        // Use only the token: an identity with the password would log in again if the session has
+        // expired.
         let identity = Identity::with_token(session.token);
         if let Ok(mut client) = engines.connect(Some(&identity), deadline) {
             let _ = client.call_until(&Logout, deadline);

@@ -9,9 +9,9 @@ use keycore_wire::{Attributes, DeleteKey, DeleteObject, KeyId, Operation, Refusa
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
-use crate::objects::list::Which;
-use crate::objects::unique_id::{Half, UniqueId};
-use crate::objects::{AttributeAnswer, Key, Known, Object};
+use crate::objects::list::Filter;
+use crate::objects::unique_id::{KeyPart, UniqueId};
+use crate::objects::{AttributeAnswer, Key, Object, ObjectCache};
 use crate::state::Library;
 
 mod change;
@@ -25,38 +25,43 @@ mod wrapping;
 
 pub(super) use new_key::random;
 
-/// An object with what a change of it needs.
-struct Found {
+/// An object with its slot and id.
+struct ResolvedObject {
     slot: CK_SLOT_ID,
     id: UniqueId,
     object: Object,
 }
 
 impl Library {
-    /// Returns the object that a handle stands for.
-    fn find(&mut self, session: CK_SESSION_HANDLE, handle: CK_OBJECT_HANDLE) -> Result<Found> {
+    /// Resolves a handle.
+    fn find(
+        &mut self,
+        session: CK_SESSION_HANDLE,
+        handle: CK_OBJECT_HANDLE,
+    ) -> Result<ResolvedObject> {
         let unknown = || {
             let reason = format!("object {handle} does not exist, or no longer exists");
             Fault::new(CKR_OBJECT_HANDLE_INVALID, reason)
         };
         let slot = self.session(session)?.slot;
         let id = self.handles.object(slot, handle).ok_or_else(unknown)?;
-        let of = self.slot(slot)?;
-        let object = of.known.object(id).ok_or_else(unknown)?;
-        if object.is_private() && !of.login.is_logged_in() {
+        let slot_state = self.slot(slot)?;
+        let object = slot_state.cache.object(id).ok_or_else(unknown)?;
+        if object.is_private() && !slot_state.login.is_logged_in() {
             let reason = "private objects require a logged-in user";
             return Err(Fault::new(CKR_USER_NOT_LOGGED_IN, reason));
         }
-        Ok(Found { slot, id, object })
+        Ok(ResolvedObject { slot, id, object })
     }
 
-    /// Returns the object that a handle stands for, if this session may change it.
-    fn find_to_change(
+    /// Resolves a handle, and checks that the session and the attribute `permission` allow a
+    /// change.
+    fn find_for_update(
         &mut self,
         session: CK_SESSION_HANDLE,
         handle: CK_OBJECT_HANDLE,
         permission: CK_ATTRIBUTE_TYPE,
-    ) -> Result<Found> {
+    ) -> Result<ResolvedObject> {
         let found = self.find(session, handle)?;
         self.check_may_write(session, found.object.is(CKA_TOKEN))?;
         if !found.object.is(permission) {
@@ -66,7 +71,7 @@ impl Library {
         Ok(found)
     }
 
-    /// Refuses changes of the token's objects by sessions that only read.
+    /// Refuses changes to token objects in a read-only session.
     fn check_may_write(&mut self, session: CK_SESSION_HANDLE, token: bool) -> Result<()> {
         if token && !self.session(session)?.may_write {
             let reason = "the session was opened without CKF_RW_SESSION";
@@ -75,20 +80,19 @@ impl Library {
         Ok(())
     }
 
-    /// Forgets the objects of a slot if they are those of another user than the one who has logged in
-    /// now.
-    pub(crate) fn forget_objects_of_others(&mut self, slot: CK_SLOT_ID, user: &UserName) {
-        let Some(known) = self.slots.get_mut(&slot).map(|slot| &mut slot.known) else { return };
-        if known.user.as_ref().is_some_and(|before| before != user) {
-            *known = Known::default();
+    /// Clears a slot's object cache and handles if they belong to a user other than `user`.
+    pub(crate) fn forget_other_users_objects(&mut self, slot: CK_SLOT_ID, user: &UserName) {
+        let Some(cache) = self.slots.get_mut(&slot).map(|slot| &mut slot.cache) else { return };
+        if cache.user.as_ref().is_some_and(|before| before != user) {
+            *cache = ObjectCache::default();
             self.handles.forget_all(slot);
         }
-        known.user = Some(user.clone());
+        cache.user = Some(user.clone());
     }
 }
 
 impl Module {
-    /// Returns what a handle stands for.
+    /// Returns the object behind a handle.
     pub(crate) fn object(
         &self,
         session: CK_SESSION_HANDLE,
@@ -97,32 +101,36 @@ impl Module {
         self.with(|library| Ok(library.find(session, handle)?.object))
     }
 
-    /// Returns what a handle stands for, to be used as a key.
-    pub(crate) fn object_to_use(
+    /// Returns the object behind a handle, for use as a key.
+    pub(crate) fn object_for_use(
         &self,
         session: CK_SESSION_HANDLE,
         handle: CK_OBJECT_HANDLE,
     ) -> Result<Object> {
-        Ok(self.find_to_use(session, handle)?.object)
+        Ok(self.find_for_use(session, handle)?.object)
     }
 
-    /// Reads a key without usages again: it may have been disabled when it was found, and programs
-    /// keep their handles.
-    fn find_to_use(&self, session: CK_SESSION_HANDLE, handle: CK_OBJECT_HANDLE) -> Result<Found> {
+    /// Resolves a handle, and refetches a key that has no usages. The key may have been disabled
+    /// when it was found, and applications keep their handles.
+    fn find_for_use(
+        &self,
+        session: CK_SESSION_HANDLE,
+        handle: CK_OBJECT_HANDLE,
+    ) -> Result<ResolvedObject> {
         let find = || self.with(|library| library.find(session, handle));
         let found = find()?;
         if let Object::PrivateKey(key) | Object::PublicKey(key) | Object::SecretKey(key) =
             &found.object
             && !key.info.attributes.has_any(Attributes::USAGES)
             && let Ok(id) = key.id.clone().try_into()
-            && self.look_up::<Key>(found.slot, &Which::WithId(id)).is_ok()
+            && self.look_up::<Key>(found.slot, &Filter::WithId(id)).is_ok()
         {
             return find();
         }
         Ok(found)
     }
 
-    /// `C_GetAttributeValue`: an answer for each of `kinds`, in their order.
+    /// `C_GetAttributeValue`: one result for each of `kinds`, in order.
     ///
     /// # Errors
     ///
@@ -137,7 +145,7 @@ impl Module {
         Ok(kinds.iter().map(|kind| object.attribute(*kind)).collect())
     }
 
-    /// `C_GetObjectSize`: the length of what is public of it.
+    /// `C_GetObjectSize`: the length of the public key, secret key or stored content.
     ///
     /// # Errors
     ///
@@ -151,15 +159,15 @@ impl Module {
             Object::PrivateKey(key) | Object::PublicKey(key) => key.spki.len(),
             Object::SecretKey(key) => key.info.algorithm.secret_len().unwrap_or_default(),
             Object::Stored(object) => object.content.length(),
-            Object::OfSession(object) => object.attributes.to_bytes().len(),
+            Object::Session(object) => object.attributes.to_bytes().len(),
         };
         Ok(size as CK_ULONG)
     }
 
     /// `C_DestroyObject`.
     ///
-    /// The private key takes its public key with it. A public key alone is only hidden from this
-    /// process: it can't be taken from its private key.
+    /// Destroying a private key also destroys its public key. A public key can't be deleted
+    /// separately, so it is only hidden from this process.
     ///
     /// # Errors
     ///
@@ -174,27 +182,27 @@ impl Module {
             if library.handles.forget_detached(object) {
                 return Ok(None);
             }
-            library.find_to_change(session, object, CKA_DESTROYABLE).map(Some)
+            library.find_for_update(session, object, CKA_DESTROYABLE).map(Some)
         })?;
-        let Some(Found { slot, id, .. }) = found else { return Ok(()) };
+        let Some(ResolvedObject { slot, id, .. }) = found else { return Ok(()) };
         match id {
-            UniqueId::Key(key, Half::Private | Half::Secret) => {
+            UniqueId::Key(key, KeyPart::Private | KeyPart::Secret) => {
                 self.delete(slot, &DeleteKey { key })?;
             }
             UniqueId::Stored(object) => self.delete(slot, &DeleteObject { object })?,
-            UniqueId::Key(_, Half::Public) | UniqueId::OfSession(_) | UniqueId::Profile(_) => {}
+            UniqueId::Key(_, KeyPart::Public) | UniqueId::Session(_) | UniqueId::Profile(_) => {}
         }
         self.with(|library| {
-            let known = &mut library.slot(slot)?.known;
+            let cache = &mut library.slot(slot)?.cache;
             match id {
-                UniqueId::Key(key, Half::Public) => known.hide(key),
+                UniqueId::Key(key, KeyPart::Public) => cache.hide(key),
                 UniqueId::Key(key, _) => {
-                    known.keep(key);
-                    known.keys.remove(key);
-                    library.handles.detach(slot, UniqueId::Key(key, Half::Public));
+                    cache.forget_session_key(key);
+                    cache.keys.remove(key);
+                    library.handles.detach(slot, UniqueId::Key(key, KeyPart::Public));
                 }
-                UniqueId::Stored(object) => drop(known.stored.remove(object)),
-                UniqueId::OfSession(number) => known.remove_of_session(number),
+                UniqueId::Stored(object) => drop(cache.stored.remove(object)),
+                UniqueId::Session(number) => cache.remove_session_object(number),
                 UniqueId::Profile(_) => {}
             }
             library.handles.forget(slot, id);
@@ -202,25 +210,25 @@ impl Module {
         })
     }
 
-    /// Ends the objects of sessions that were closed.
+    /// Destroys the objects of closed sessions.
     pub(crate) fn end_objects_of(&self, slot: CK_SLOT_ID, sessions: &[CK_SESSION_HANDLE]) {
-        self.end_objects(slot, |known| known.end(sessions));
+        self.end_objects(slot, |cache| cache.end_sessions(sessions));
     }
 
-    /// Ends the private objects of all sessions of a slot, before its user logs out.
+    /// Destroys the private session objects of a slot, before its user logs out.
     pub(crate) fn end_private_objects_of(&self, slot: CK_SLOT_ID) {
-        self.end_objects(slot, Known::end_private);
+        self.end_objects(slot, ObjectCache::end_private);
     }
 
-    /// Forgets objects, and deletes those that the engine has. An engine that can't be reached
-    /// deletes them itself when the login ends.
+    /// Forgets session objects, and deletes the session keys among them on the engines. If that
+    /// fails, the engines delete them when the login ends.
     fn end_objects(
         &self,
         slot: CK_SLOT_ID,
-        end: impl FnOnce(&mut Known) -> (Vec<UniqueId>, Vec<KeyId>),
+        end: impl FnOnce(&mut ObjectCache) -> (Vec<UniqueId>, Vec<KeyId>),
     ) {
         let keys = self.with(|library| {
-            let (objects, keys) = end(&mut library.slot(slot)?.known);
+            let (objects, keys) = end(&mut library.slot(slot)?.cache);
             for id in objects {
                 library.handles.forget(slot, id);
             }
@@ -233,7 +241,7 @@ impl Module {
         }
     }
 
-    /// Deletes a key or an object of the engine. It may be gone already.
+    /// Deletes a key or a stored object. Succeeds if it no longer exists.
     fn delete<T: Operation>(&self, slot: CK_SLOT_ID, operation: &T) -> Result<()> {
         match self.call(slot, operation) {
             Err(fault) if fault.refusal != Some(RefusalCode::NotFound) => Err(fault),

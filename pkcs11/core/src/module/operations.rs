@@ -14,14 +14,14 @@ use crate::operations::active::Ticket;
 use crate::operations::cipher::Length;
 use crate::operations::engine::Engine;
 use crate::operations::messages::Messages;
-use crate::operations::saved::STATE;
-use crate::operations::{Operation, Purpose, not_this_way};
-use crate::output::{Output, Room};
+use crate::operations::saved::STATE_ID_LEN;
+use crate::operations::{Operation, Purpose, wrong_function};
+use crate::output::{BufferLen, Output};
 
 mod iv_policy;
 
 impl Module {
-    /// `C_EncryptInit`, `C_SignInit` and so on. A digest has no key.
+    /// `C_EncryptInit`, `C_SignInit` and so on. `key` is ignored for a digest.
     ///
     /// An AES-GCM encryption requires a zero IV, and [`Module::made_iv`] returns the engine's
     /// afterwards. [`Module::begin_encryption`] determines the IV up front instead.
@@ -44,8 +44,8 @@ impl Module {
         self.with(|library| library.session(session)?.active.begin(purpose, operation))
     }
 
-    /// `C_SessionCancel`: ends the operations that `flags` name, as `CKF_ENCRYPT` and so on. An
-    /// `…Init` without a mechanism does the same for its own sort.
+    /// `C_SessionCancel`: cancels the operations in `flags`, such as `CKF_ENCRYPT`. An `…Init`
+    /// function without a mechanism does the same for its own operation.
     ///
     /// # Errors
     ///
@@ -65,19 +65,19 @@ impl Module {
         })
     }
 
-    /// `C_Encrypt`, `C_Decrypt`, `C_Digest` and `C_Sign`: the whole operation in one call.
+    /// `C_Encrypt`, `C_Decrypt`, `C_Digest` and `C_Sign`: a single-part operation.
     ///
     /// # Errors
     ///
-    /// `CKR_OPERATION_NOT_INITIALIZED`, and what the engine refuses. Every error ends the operation.
+    /// `CKR_OPERATION_NOT_INITIALIZED`, and the engine's refusals. Every error ends the operation.
     pub fn process(
         &self,
         session: CK_SESSION_HANDLE,
         purpose: Purpose,
         data: &[u8],
-        room: Room,
+        buffer_len: BufferLen,
     ) -> Result<Output> {
-        self.complete(session, purpose, Some(data), room)
+        self.complete(session, purpose, Some(data), buffer_len)
     }
 
     /// `C_EncryptUpdate`, `C_DecryptUpdate`, `C_DigestUpdate`, `C_SignUpdate` and `C_VerifyUpdate`.
@@ -85,45 +85,45 @@ impl Module {
     ///
     /// # Errors
     ///
-    /// As [`Module::process`].
+    /// The same as for [`Module::process`].
     pub fn update(
         &self,
         session: CK_SESSION_HANDLE,
         purpose: Purpose,
         part: &[u8],
-        room: Room,
+        buffer_len: BufferLen,
     ) -> Result<Output> {
-        // Only ciphers return something, and so only they can be asked for a length.
+        // Only ciphers produce output for a part, so only they support length queries.
         let is_cipher = matches!(purpose, Purpose::Encrypt | Purpose::Decrypt);
-        let lent = self.with(|library| {
+        let checked_out = self.with(|library| {
             let session = library.session(session)?;
-            let length = session.active.find(purpose)?.length_of_part(part);
-            if is_cipher && room.is_none_or(|room| room < length) {
+            let length = session.active.find(purpose)?.update_len(part);
+            if is_cipher && buffer_len.is_none_or(|buffer_len| buffer_len < length) {
                 return Ok(Err(length));
             }
-            Ok(Ok((session.slot, session.active.lend(purpose)?)))
+            Ok(Ok((session.slot, session.active.check_out(purpose)?)))
         })?;
-        let (slot, (mut operation, ticket)) = match lent {
-            Ok(lent) => lent,
+        let (slot, (mut operation, ticket)) = match checked_out {
+            Ok(checked_out) => checked_out,
             Err(length) => return Ok(Output::Needs(length)),
         };
-        let made = operation.add(&EnginesOf { module: self, slot }, part);
-        self.bring_back(session, purpose, ticket, made.is_ok().then_some(operation));
-        made.map(Output::Bytes)
+        let output = operation.add(&SlotEngines { module: self, slot }, part);
+        self.check_in(session, purpose, ticket, output.is_ok().then_some(operation));
+        output.map(Output::Bytes)
     }
 
     /// `C_EncryptFinal`, `C_DecryptFinal`, `C_DigestFinal` and `C_SignFinal`.
     ///
     /// # Errors
     ///
-    /// As [`Module::process`].
+    /// The same as for [`Module::process`].
     pub fn finish(
         &self,
         session: CK_SESSION_HANDLE,
         purpose: Purpose,
-        room: Room,
+        buffer_len: BufferLen,
     ) -> Result<Output> {
-        self.complete(session, purpose, None, room)
+        self.complete(session, purpose, None, buffer_len)
     }
 
     /// `C_Verify`, and `C_VerifyFinal` if there is no `data`.
@@ -144,14 +144,14 @@ impl Module {
         })?;
         match taken {
             (slot, Some(Operation::Verify(verifying))) => {
-                verifying.verify(&EnginesOf { module: self, slot }, data, signature)
+                verifying.verify(&SlotEngines { module: self, slot }, data, signature)
             }
             _ => Err(Fault::arguments("the active operation is not a verification")),
         }
     }
 
-    /// The initialization vector that the engine has made for the encryption that ended last in this
-    /// session, for the caller's `CK_GCM_PARAMS`.
+    /// Returns the IV that the engine generated for the session's last encryption, for the caller's
+    /// `CK_GCM_PARAMS`.
     ///
     /// # Errors
     ///
@@ -164,7 +164,7 @@ impl Module {
     ///
     /// # Errors
     ///
-    /// As [`Module::process`], but an error does not end the operation.
+    /// The same as for [`Module::process`], but an error does not end the operation.
     pub fn process_message(
         &self,
         session: CK_SESSION_HANDLE,
@@ -172,16 +172,16 @@ impl Module {
         parameter: &mut MessageParameter,
         additional: &[u8],
         data: &[u8],
-        room: Room,
+        buffer_len: BufferLen,
     ) -> Result<Output> {
         let (engine, messages) = self.messages(session, purpose)?;
         if purpose != Purpose::MessageEncrypt {
-            messages.decrypt(&engine, parameter, additional, data, room)
+            messages.decrypt(&engine, parameter, additional, data, buffer_len)
         } else if parameter.generator == CKG_NO_GENERATE {
             iv_policy::check_callers_iv(self.gcm_iv(session)?, &parameter.iv)?;
-            messages.encrypt_with_given_iv(&engine, parameter, additional, data, room)
+            messages.encrypt_with_given_iv(&engine, parameter, additional, data, buffer_len)
         } else {
-            messages.encrypt(&engine, parameter, additional, data, room)
+            messages.encrypt(&engine, parameter, additional, data, buffer_len)
         }
     }
 
@@ -189,15 +189,15 @@ impl Module {
     ///
     /// # Errors
     ///
-    /// As [`Module::process`], but an error does not end the operation.
+    /// The same as for [`Module::process`], but an error does not end the operation.
     pub fn sign_message(
         &self,
         session: CK_SESSION_HANDLE,
         data: &[u8],
-        room: Room,
+        buffer_len: BufferLen,
     ) -> Result<Output> {
         let (engine, messages) = self.messages(session, Purpose::MessageSign)?;
-        messages.sign(&engine, data, room)
+        messages.sign(&engine, data, buffer_len)
     }
 
     /// `C_VerifyMessage`.
@@ -215,16 +215,20 @@ impl Module {
         messages.verify(&engine, data, signature)
     }
 
-    /// `C_GetOperationState`: bytes that only this process can read.
+    /// `C_GetOperationState`. The result is valid only in this process.
     ///
     /// # Errors
     ///
     /// `CKR_OPERATION_NOT_INITIALIZED`, `CKR_STATE_UNSAVEABLE`.
-    pub fn operation_state(&self, session: CK_SESSION_HANDLE, room: Room) -> Result<Output> {
+    pub fn operation_state(
+        &self,
+        session: CK_SESSION_HANDLE,
+        buffer_len: BufferLen,
+    ) -> Result<Output> {
         self.with(|library| {
             let operations = library.session(session)?.active.copies()?;
-            if room.is_none_or(|room| room < STATE) {
-                return Ok(Output::Needs(STATE));
+            if buffer_len.is_none_or(|buffer_len| buffer_len < STATE_ID_LEN) {
+                return Ok(Output::Needs(STATE_ID_LEN));
             }
             library.saved_states.save(operations).map(Output::Bytes)
         })
@@ -246,7 +250,7 @@ impl Module {
         })
     }
 
-    /// `C_GenerateRandom`: random bytes of the engine.
+    /// `C_GenerateRandom`: fetches random bytes from an engine.
     ///
     /// # Errors
     ///
@@ -262,112 +266,112 @@ impl Module {
         Ok(bytes)
     }
 
-    /// Ends an operation with the data `whole`, or with the parts if there is none.
+    /// Finishes an operation, with the single-part input `whole` if there is one.
     fn complete(
         &self,
         session: CK_SESSION_HANDLE,
         purpose: Purpose,
         whole: Option<&[u8]>,
-        room: Room,
+        buffer_len: BufferLen,
     ) -> Result<Output> {
         let taken = self.with(|library| {
             let session = library.session(session)?;
             let length = session.active.find(purpose)?.length(whole).inspect_err(|_| {
                 session.active.end(purpose);
             })?;
-            let (longest, is_sure) = match length {
+            let (max_len, is_exact) = match length {
                 Length::Exactly(length) => (length, true),
                 Length::AtMost(length) => (length, false),
             };
-            match room {
-                Some(room) if room >= longest => {
+            match buffer_len {
+                Some(buffer_len) if buffer_len >= max_len => {
                     let operation = session.active.end(purpose);
-                    Ok(operation.map(|operation| (session.slot, operation, None)).ok_or(longest))
+                    Ok(operation.map(|operation| (session.slot, operation, None)).ok_or(max_len))
                 }
-                Some(_) if !is_sure => {
-                    let (operation, ticket) = session.active.lend(purpose)?;
+                Some(_) if !is_exact => {
+                    let (operation, ticket) = session.active.check_out(purpose)?;
                     Ok(Ok((session.slot, operation, Some(ticket))))
                 }
-                _ => Ok(Err(longest)),
+                _ => Ok(Err(max_len)),
             }
         })?;
         let (slot, operation, ticket) = match taken {
             Ok(taken) => taken,
             Err(length) => return Ok(Output::Needs(length)),
         };
-        let made = operation.complete(&EnginesOf { module: self, slot }, whole);
-        let mut made = match (made, ticket) {
-            (made, None) => made?,
-            (Ok(made), Some(ticket)) if Some(made.bytes.len()) > room => {
-                let length = made.bytes.len();
+        let output = operation.complete(&SlotEngines { module: self, slot }, whole);
+        let mut output = match (output, ticket) {
+            (output, None) => output?,
+            (Ok(output), Some(ticket)) if Some(output.bytes.len()) > buffer_len => {
+                let length = output.bytes.len();
                 let whole = whole.map(<[u8]>::to_vec);
-                let waiting = Operation::Decrypted { whole, result: made.bytes };
-                self.bring_back(session, purpose, ticket, Some(waiting));
+                let waiting = Operation::Decrypted { whole, result: output.bytes };
+                self.check_in(session, purpose, ticket, Some(waiting));
                 return Ok(Output::Needs(length));
             }
-            (made, Some(ticket)) => {
-                self.bring_back(session, purpose, ticket, None);
-                made?
+            (output, Some(ticket)) => {
+                self.check_in(session, purpose, ticket, None);
+                output?
             }
         };
-        if made.iv.is_some() {
+        if output.iv.is_some() {
             self.with(|library| {
-                library.session(session)?.active.made_iv = made.iv.take();
+                library.session(session)?.active.made_iv = output.iv.take();
                 Ok(())
             })?;
         }
-        Ok(Output::Bytes(core::mem::take(&mut made.bytes)))
+        Ok(Output::Bytes(core::mem::take(&mut output.bytes)))
     }
 
     /// Returns the key of an operation.
     fn key(&self, session: CK_SESSION_HANDLE, key: CK_OBJECT_HANDLE) -> Result<Object> {
-        self.object_to_use(session, key).map_err(|fault| match fault.code {
+        self.object_for_use(session, key).map_err(|fault| match fault.code {
             CKR_OBJECT_HANDLE_INVALID => Fault { code: CKR_KEY_HANDLE_INVALID, ..fault },
             _ => fault,
         })
     }
 
-    /// Returns what the messages of an operation have in common.
+    /// Returns the engines and the state of an active message operation.
     fn messages(
         &self,
         session: CK_SESSION_HANDLE,
         purpose: Purpose,
-    ) -> Result<(EnginesOf<'_>, Messages)> {
+    ) -> Result<(SlotEngines<'_>, Messages)> {
         self.with(|library| {
             let session = library.session(session)?;
             match session.active.find(purpose)? {
                 Operation::Messages(messages) => {
-                    Ok((EnginesOf { module: self, slot: session.slot }, messages.clone()))
+                    Ok((SlotEngines { module: self, slot: session.slot }, messages.clone()))
                 }
-                _ => Err(not_this_way()),
+                _ => Err(wrong_function()),
             }
         })
     }
 
-    /// Puts an operation back, or ends it if there is none.
-    fn bring_back(
+    /// Checks an operation back in, or ends it if `operation` is `None`.
+    fn check_in(
         &self,
         session: CK_SESSION_HANDLE,
         purpose: Purpose,
         ticket: Ticket,
         operation: Option<Operation>,
     ) {
-        // The session may have been closed meanwhile: then the operation ends here.
+        // If the session was closed meanwhile, the operation is dropped.
         let _ = self.with(|library| {
-            library.session(session)?.active.bring_back(purpose, ticket, operation);
+            library.session(session)?.active.check_in(purpose, ticket, operation);
             Ok(())
         });
     }
 }
 
-/// The engines of a slot, as the user who is logged in there.
-struct EnginesOf<'a> {
+/// The engines of a slot, called as its logged-in user.
+struct SlotEngines<'a> {
     module: &'a Module,
     slot: CK_SLOT_ID,
 }
 
-impl Engine for EnginesOf<'_> {
-    fn ask<T: keycore_wire::Operation>(&self, request: &T) -> Result<T::Reply> {
+impl Engine for SlotEngines<'_> {
+    fn call<T: keycore_wire::Operation>(&self, request: &T) -> Result<T::Reply> {
         self.module.call(self.slot, request)
     }
 }

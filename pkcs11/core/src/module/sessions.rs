@@ -1,4 +1,4 @@
-//! Sessions of PKCS#11. They exist in this process only, and cost the engines nothing.
+//! The session management functions. PKCS#11 sessions are local, and use no engine resources.
 
 use cryptoki_sys::{
     CK_FLAGS, CK_SESSION_HANDLE, CK_SLOT_ID, CK_STATE, CKF_RW_SESSION, CKF_SERIAL_SESSION,
@@ -8,7 +8,7 @@ use cryptoki_sys::{
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
-use crate::operations::Active;
+use crate::operations::ActiveOperations;
 use crate::state::session::{Remembered, Session};
 
 /// `CK_SESSION_INFO`.
@@ -41,7 +41,7 @@ impl Module {
                 slot,
                 may_write,
                 search: None,
-                active: Active::default(),
+                active: ActiveOperations::default(),
                 remembered: Remembered::default(),
             };
             library.sessions.insert(library.last_session, session);
@@ -61,7 +61,7 @@ impl Module {
             let closed = library.sessions.remove(&session);
             Ok((closed, library.log_out_if_unused(slot)))
         })?;
-        // What they hold is wiped and closed without the lock.
+        // Zeroize the sessions and close the connections outside the lock.
         drop(closed);
         Ok(())
     }
@@ -107,7 +107,7 @@ impl Module {
         })
     }
 
-    /// Reads and changes what is remembered of a session.
+    /// Runs `change` on the [`Remembered`] data of a session.
     ///
     /// # Errors
     ///

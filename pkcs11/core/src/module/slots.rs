@@ -1,4 +1,4 @@
-//! Slots: one for each user that the settings name. Each always has a token.
+//! The slot and token management functions. Each configured slot always has a token.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::fault::{Fault, Result};
 use crate::mechanism::table::{self, MechanismInfo};
 use crate::module::Module;
 
-/// What `C_GetTokenInfo` and `C_GetSlotInfo` say that is not the same for all slots.
+/// The fields of `C_GetTokenInfo` and `C_GetSlotInfo` that differ between slots.
 #[derive(Debug, Clone)]
 pub struct TokenInfo {
     /// At most 32 bytes.
@@ -21,14 +21,15 @@ pub struct TokenInfo {
     pub serial: String,
     /// `CKF_…` of the token.
     pub flags: CK_FLAGS,
-    /// Open sessions, and those of them that may write.
+    /// The number of open sessions, and of read/write sessions among them.
     pub sessions: (CK_ULONG, CK_ULONG),
-    /// What the slot is called: the engines that it leads to. At most 64 bytes.
+    /// The slot description, which lists the engine addresses. At most 64 bytes.
     pub slot: String,
 }
 
 impl Module {
-    /// `C_GetSlotList`. Never asks an engine, so that a program starts while the engines are down.
+    /// `C_GetSlotList`. Sends no request, so that an application can start while the engines are
+    /// down.
     ///
     /// # Errors
     ///
@@ -45,7 +46,8 @@ impl Module {
     pub fn token_info(&self, slot: CK_SLOT_ID) -> Result<TokenInfo> {
         self.with(|library| {
             let of_slot = library.sessions.values().filter(|session| session.slot == slot);
-            let (mut open, mut writing) = (0, 0);
+            let mut open = 0;
+            let mut writing = 0;
             for session in of_slot {
                 open += 1;
                 writing += CK_ULONG::from(session.may_write);
@@ -62,7 +64,8 @@ impl Module {
             if slot.login.is_automatic() {
                 flags |= CKF_PROTECTED_AUTHENTICATION_PATH;
             }
-            let (label, serial) = (slot.label.clone(), slot.serial.clone());
+            let label = slot.label.clone();
+            let serial = slot.serial.clone();
             Ok(TokenInfo { label, serial, flags, sessions: (open, writing), slot: engines })
         })
     }
@@ -95,8 +98,8 @@ impl Module {
     ///
     /// # Errors
     ///
-    /// `CKR_FUNCTION_NOT_SUPPORTED` always: the cluster's admins make users, and `pkcs11.toml` makes
-    /// tokens of them.
+    /// Always `CKR_FUNCTION_NOT_SUPPORTED`: admins create users, and `pkcs11.toml` maps them to
+    /// tokens.
     pub fn init_token(&self, slot: CK_SLOT_ID) -> Result<()> {
         self.with(|library| library.slot(slot).map(drop))?;
         let reason = "this token has no security officer, and is ready for use: create another \

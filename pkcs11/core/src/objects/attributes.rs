@@ -1,4 +1,4 @@
-//! What `C_GetAttributeValue` answers: one table for keys, one for everything else.
+//! Attribute values for `C_GetAttributeValue`: one table for keys, and one for other objects.
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use cryptoki_sys::{
@@ -25,61 +25,61 @@ use keycore_wire::{
 
 use crate::mechanism::table::allowed_mechanisms;
 use crate::objects::certificate::Certificate;
-use crate::objects::unique_id::{Half, UniqueId};
+use crate::objects::unique_id::{KeyPart, UniqueId};
 use crate::objects::{AttributeAnswer, Key, Object, public_key};
 use crate::template::Template;
 
-/// Objects that have an attribute, as a sum.
-type Halves = u8;
-const PRIVATE: Halves = 1;
-const PUBLIC: Halves = 2;
-const SECRET: Halves = 4;
-const PAIR: Halves = PRIVATE + PUBLIC;
-const HIDDEN: Halves = PRIVATE + SECRET;
-const ANY: Halves = PAIR + SECRET;
+/// A bit set of the key classes that have an attribute.
+type KeyClasses = u8;
+const PRIVATE: KeyClasses = 1;
+const PUBLIC: KeyClasses = 2;
+const SECRET: KeyClasses = 4;
+const PAIR: KeyClasses = PRIVATE + PUBLIC;
+const NON_PUBLIC: KeyClasses = PRIVATE + SECRET;
+const ANY: KeyClasses = PAIR + SECRET;
 
 /// Where the value of a key's attribute comes from.
 enum Source {
     /// The same for all keys.
     Always(bool),
-    /// Whether the key has one of these attributes of the engine.
+    /// Whether the key has any of these engine attributes.
     Has(Attributes),
-    /// There is no value.
+    /// The value is empty.
     Empty,
-    /// It follows from the public key, if keys of this type have it.
+    /// Taken from the public key, if the key type has the attribute.
     PublicKey,
-    /// It is made from what is known of the key, if keys of this type have it.
-    Made(fn(&Key) -> Option<Vec<u8>>),
-    /// Nobody may read it. Keys of this type have it if the function says so.
+    /// Computed from the key. The function returns `None` if the key lacks the attribute.
+    Computed(fn(&Key) -> Option<Vec<u8>>),
+    /// Unreadable. The function returns whether the key type has the attribute.
     Secret(fn(KeyAlgorithm) -> bool),
 }
 
-use Source::{Always, Empty, Has, Made, PublicKey, Secret};
+use Source::{Always, Computed, Empty, Has, PublicKey, Secret};
 
 const fn has(attribute: Attribute) -> Source {
     Has(Attributes::of(&[attribute]))
 }
 
-/// Keys that sign: some only TLS handshakes, which whole messages are recognized by.
+/// Usages that set `CKA_SIGN`. TLS-bound keys are included, though they sign only handshakes.
 const SIGNS: Attributes = Attributes::of(&[Attribute::Sign]).with(Attributes::TLS_BOUND);
 const VERIFIES: Attributes = SIGNS.with(Attributes::SIGN);
 
 /// The attributes of keys.
 #[rustfmt::skip]
-const KEYS: &[(CK_ATTRIBUTE_TYPE, Halves, Source)] = &[
+const KEYS: &[(CK_ATTRIBUTE_TYPE, KeyClasses, Source)] = &[
     (CKA_KEY_TYPE,            PAIR,    PublicKey),
-    (CKA_KEY_TYPE,            SECRET,  Made(|key| number(secret_type(key.info.algorithm)))),
-    (CKA_ID,                  ANY,     Made(|key| Some(key.id.clone()))),
-    (CKA_LABEL,               ANY,     Made(|key| Some(key.label.clone().into_bytes()))),
+    (CKA_KEY_TYPE,            SECRET,  Computed(|key| number(secret_type(key.info.algorithm)))),
+    (CKA_ID,                  ANY,     Computed(|key| Some(key.id.clone()))),
+    (CKA_LABEL,               ANY,     Computed(|key| Some(key.label.clone().into_bytes()))),
     (CKA_TOKEN,               ANY,     has(Attribute::Token)),
-    (CKA_PRIVATE,             HIDDEN,  Always(true)),
+    (CKA_PRIVATE,             NON_PUBLIC,  Always(true)),
     (CKA_PRIVATE,             PUBLIC,  Always(false)),
     (CKA_MODIFIABLE,          ANY,     has(Attribute::Modifiable)),
     (CKA_DESTROYABLE,         ANY,     has(Attribute::Destroyable)),
-    (CKA_COPYABLE,            ANY,     Made(|key| flag(!key.attributes().has(Attribute::Token)))),
+    (CKA_COPYABLE,            ANY,     Computed(|key| flag(!key.attributes().has(Attribute::Token)))),
     (CKA_LOCAL,               ANY,     has(Attribute::Local)),
-    (CKA_KEY_GEN_MECHANISM,   ANY,     Made(|key| number(generated_by(key)))),
-    (CKA_ALLOWED_MECHANISMS,  ANY,     Made(|key| Some(mechanisms(key)))),
+    (CKA_KEY_GEN_MECHANISM,   ANY,     Computed(|key| number(generated_by(key)))),
+    (CKA_ALLOWED_MECHANISMS,  ANY,     Computed(|key| Some(mechanisms(key)))),
     (CKA_START_DATE,          ANY,     Empty),
     (CKA_END_DATE,            ANY,     Empty),
     (CKA_SUBJECT,             PAIR,    Empty),
@@ -91,25 +91,25 @@ const KEYS: &[(CK_ATTRIBUTE_TYPE, Halves, Source)] = &[
     (CKA_VERIFY,              SECRET,  has(Attribute::Verify)),
     (CKA_VERIFY_RECOVER,      PUBLIC,  Always(false)),
     (CKA_ENCRYPT,             PUBLIC + SECRET,  has(Attribute::Encrypt)),
-    (CKA_DECRYPT,             HIDDEN,  has(Attribute::Decrypt)),
+    (CKA_DECRYPT,             NON_PUBLIC,  has(Attribute::Decrypt)),
     (CKA_WRAP,                PUBLIC + SECRET,  has(Attribute::Wrap)),
-    (CKA_UNWRAP,              HIDDEN,  has(Attribute::Unwrap)),
-    (CKA_DERIVE,              HIDDEN,  has(Attribute::Derive)),
+    (CKA_UNWRAP,              NON_PUBLIC,  has(Attribute::Unwrap)),
+    (CKA_DERIVE,              NON_PUBLIC,  has(Attribute::Derive)),
     (CKA_DERIVE,              PUBLIC,  Always(false)),
     (CKA_ENCAPSULATE,         PUBLIC,  Always(false)),
     (CKA_DECAPSULATE,         PRIVATE, Always(false)),
 
-    // The engine's attribute only limits who can wrap the key. Nobody ever reads its value.
-    (CKA_SENSITIVE,           HIDDEN,  Always(true)),
-    (CKA_ALWAYS_SENSITIVE,    HIDDEN,  has(Attribute::AlwaysSensitive)),
-    (CKA_EXTRACTABLE,         HIDDEN,  has(Attribute::Extractable)),
-    (CKA_NEVER_EXTRACTABLE,   HIDDEN,  has(Attribute::NeverExtractable)),
-    (CKA_ALWAYS_AUTHENTICATE, HIDDEN,  Always(false)),
+    // The engine's `Sensitive` only restricts wrapping. No key's value is ever readable.
+    (CKA_SENSITIVE,           NON_PUBLIC,  Always(true)),
+    (CKA_ALWAYS_SENSITIVE,    NON_PUBLIC,  has(Attribute::AlwaysSensitive)),
+    (CKA_EXTRACTABLE,         NON_PUBLIC,  has(Attribute::Extractable)),
+    (CKA_NEVER_EXTRACTABLE,   NON_PUBLIC,  has(Attribute::NeverExtractable)),
+    (CKA_ALWAYS_AUTHENTICATE, NON_PUBLIC,  Always(false)),
     (CKA_TRUSTED,             PUBLIC + SECRET,  has(Attribute::Trusted)),
-    (CKA_WRAP_WITH_TRUSTED,   HIDDEN,  has(Attribute::WrapWithTrusted)),
-    (CKA_WRAP_TEMPLATE,       PUBLIC + SECRET,  Made(|key| Some(nested(key.info.wrap_template)))),
-    (CKA_UNWRAP_TEMPLATE,     HIDDEN,  Made(|key| Some(nested(key.info.unwrap_template)))),
-    (CKA_DERIVE_TEMPLATE,     HIDDEN,  Empty),
+    (CKA_WRAP_WITH_TRUSTED,   NON_PUBLIC,  has(Attribute::WrapWithTrusted)),
+    (CKA_WRAP_TEMPLATE,       PUBLIC + SECRET,  Computed(|key| Some(nested(key.info.wrap_template)))),
+    (CKA_UNWRAP_TEMPLATE,     NON_PUBLIC,  Computed(|key| Some(nested(key.info.unwrap_template)))),
+    (CKA_DERIVE_TEMPLATE,     NON_PUBLIC,  Empty),
 
     (CKA_PUBLIC_KEY_INFO,     PAIR,    PublicKey),
     (CKA_MODULUS,             PAIR,    PublicKey),
@@ -120,8 +120,8 @@ const KEYS: &[(CK_ATTRIBUTE_TYPE, Halves, Source)] = &[
     (CKA_PARAMETER_SET,       PAIR,    PublicKey),
     (CKA_VALUE,               PUBLIC,  PublicKey),
 
-    (CKA_VALUE_LEN,           SECRET,  Made(|key| number(key.info.algorithm.secret_len()? as CK_ULONG))),
-    (CKA_CHECK_VALUE,         SECRET,  Made(|key| (!key.is_shared()).then(|| key.info.check_value.to_vec()))),
+    (CKA_VALUE_LEN,           SECRET,  Computed(|key| number(key.info.algorithm.secret_len()? as CK_ULONG))),
+    (CKA_CHECK_VALUE,         SECRET,  Computed(|key| (!key.is_shared()).then(|| key.info.check_value.to_vec()))),
 
     (CKA_VALUE,               PRIVATE, Secret(|algorithm| !algorithm.is_rsa())),
     (CKA_VALUE,               SECRET,  Secret(|_| true)),
@@ -134,14 +134,14 @@ const KEYS: &[(CK_ATTRIBUTE_TYPE, Halves, Source)] = &[
     (CKA_COEFFICIENT,         PRIVATE, Secret(KeyAlgorithm::is_rsa)),
 ];
 
-/// Where the value of another object's attribute comes from, if its creator gave none.
+/// The default value of an attribute that the object's creator did not set.
 enum Fallback {
     Flag(bool),
     Number(CK_ULONG),
     Nothing,
 }
 
-/// The attributes of certificates, data and public keys that don't follow from their value.
+/// The attributes of certificates, data and public keys that are not derived from their value.
 #[rustfmt::skip]
 const OTHERS: &[(CK_ATTRIBUTE_TYPE, &[ObjectClass], Fallback)] = {
     use ObjectClass::{Certificate, Data, PublicKey};
@@ -175,7 +175,7 @@ const OTHERS: &[(CK_ATTRIBUTE_TYPE, &[ObjectClass], Fallback)] = {
     ]
 };
 
-/// Attributes that follow from the value of a certificate or a public key.
+/// The attributes that are derived from the value of a certificate or a public key.
 const FROM_VALUE: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_SUBJECT,
     CKA_ISSUER,
@@ -192,52 +192,53 @@ const FROM_VALUE: &[CK_ATTRIBUTE_TYPE] = &[
 ];
 
 impl Object {
-    /// Answers for one attribute.
+    /// Reads one attribute.
     pub(crate) fn attribute(&self, kind: CK_ATTRIBUTE_TYPE) -> AttributeAnswer {
         let found = match self {
-            Self::PrivateKey(key) => return key.attribute(Half::Private, kind),
-            Self::PublicKey(key) => return key.attribute(Half::Public, kind),
-            Self::SecretKey(key) => return key.attribute(Half::Secret, kind),
+            Self::PrivateKey(key) => return key.attribute(KeyPart::Private, kind),
+            Self::PublicKey(key) => return key.attribute(KeyPart::Public, kind),
+            Self::SecretKey(key) => return key.attribute(KeyPart::Secret, kind),
             Self::Stored(object) => match kind {
                 CKA_TOKEN => flag(true),
                 CKA_UNIQUE_ID => Some(UniqueId::Stored(object.id).to_string().into_bytes()),
-                _ => of_content(&object.content, kind),
+                _ => content_attribute(&object.content, kind),
             },
-            Self::OfSession(object) => object.attributes.bytes(kind).map(<[u8]>::to_vec),
+            Self::Session(object) => object.attributes.bytes(kind).map(<[u8]>::to_vec),
         };
         found.map_or(AttributeAnswer::Unknown, AttributeAnswer::Value)
     }
 
-    /// Whether an attribute is on.
+    /// Whether a boolean attribute is true.
     pub(crate) fn is(&self, kind: CK_ATTRIBUTE_TYPE) -> bool {
         matches!(self.attribute(kind), AttributeAnswer::Value(value) if value == [1])
     }
 
-    /// Whether it has all attributes of a template, with the same values.
-    pub(crate) fn fits(&self, template: &Template) -> bool {
+    /// Whether the object has all attributes of `template`, with the same values.
+    pub(crate) fn matches(&self, template: &Template) -> bool {
         template.attributes().iter().all(|wanted| {
-            matches!(self.attribute(wanted.kind), AttributeAnswer::Value(value) if value == *wanted.value)
+            let actual = self.attribute(wanted.kind);
+            matches!(actual, AttributeAnswer::Value(value) if value == *wanted.value)
         })
     }
 }
 
 impl Key {
-    fn attribute(&self, half: Half, kind: CK_ATTRIBUTE_TYPE) -> AttributeAnswer {
-        let (class, halves) = match half {
-            Half::Private => (CKO_PRIVATE_KEY, PRIVATE),
-            Half::Public => (CKO_PUBLIC_KEY, PUBLIC),
-            Half::Secret => (CKO_SECRET_KEY, SECRET),
+    fn attribute(&self, part: KeyPart, kind: CK_ATTRIBUTE_TYPE) -> AttributeAnswer {
+        let (class, classes) = match part {
+            KeyPart::Private => (CKO_PRIVATE_KEY, PRIVATE),
+            KeyPart::Public => (CKO_PUBLIC_KEY, PUBLIC),
+            KeyPart::Secret => (CKO_SECRET_KEY, SECRET),
         };
         let value = match kind {
             CKA_CLASS => number(class),
-            CKA_UNIQUE_ID => Some(UniqueId::Key(self.info.id, half).to_string().into_bytes()),
-            _ => match KEYS.iter().find(|row| row.0 == kind && row.1 & halves != 0) {
+            CKA_UNIQUE_ID => Some(UniqueId::Key(self.info.id, part).to_string().into_bytes()),
+            _ => match KEYS.iter().find(|row| row.0 == kind && row.1 & classes != 0) {
                 Some((_, _, source)) => match source {
                     Always(on) => flag(*on),
                     Has(attributes) => flag(self.attributes().has_any(*attributes)),
                     Empty => Some(Vec::new()),
                     PublicKey => public_key::attribute(&self.spki, kind),
-                    Made(make) => make(self),
+                    Computed(make) => make(self),
                     Secret(has_it) if has_it(self.info.algorithm) => {
                         return AttributeAnswer::Sensitive;
                     }
@@ -250,27 +251,27 @@ impl Key {
     }
 }
 
-/// The number that engines store an attribute by.
+/// Returns the code under which engines store an attribute.
 #[allow(clippy::useless_conversion, reason = "it has 32 bits on Windows")]
 pub(crate) fn code_of(kind: CK_ATTRIBUTE_TYPE) -> u64 {
     kind.into()
 }
 
 /// Whether keys have this attribute.
-pub(crate) fn is_of_keys(kind: CK_ATTRIBUTE_TYPE) -> bool {
+pub(crate) fn is_key_attribute(kind: CK_ATTRIBUTE_TYPE) -> bool {
     matches!(kind, CKA_CLASS | CKA_UNIQUE_ID) || KEYS.iter().any(|row| row.0 == kind)
 }
 
-/// Whether an attribute of an object of this class is not kept, because it is known anyway.
-pub(crate) fn follows(class: ObjectClass, kind: CK_ATTRIBUTE_TYPE) -> bool {
+/// Whether objects of this class have the attribute implicitly, so that it is not stored.
+pub(crate) fn is_implicit(class: ObjectClass, kind: CK_ATTRIBUTE_TYPE) -> bool {
     matches!(kind, CKA_CLASS | CKA_TOKEN | CKA_ID | CKA_LABEL | CKA_VALUE | CKA_CERTIFICATE_TYPE)
         || kind == CKA_TRUSTED
         || class == ObjectClass::Certificate && FROM_VALUE.contains(&kind)
         || class == ObjectClass::PublicKey && FROM_VALUE.contains(&kind) && kind != CKA_SUBJECT
 }
 
-/// Returns all attributes that an object of a session has.
-pub(crate) fn of_session_object(content: &ObjectContent, id: UniqueId) -> Template {
+/// Returns all attributes of a session object.
+pub(crate) fn session_object_attributes(content: &ObjectContent, id: UniqueId) -> Template {
     let kinds = [CKA_CLASS, CKA_ID, CKA_LABEL, CKA_VALUE].iter();
     let kinds = kinds.chain(FROM_VALUE).copied().chain(OTHERS.iter().map(|row| row.0));
     let mut kinds: Vec<_> = kinds
@@ -281,29 +282,29 @@ pub(crate) fn of_session_object(content: &ObjectContent, id: UniqueId) -> Templa
     let known = Template::default()
         .with_flag(CKA_TOKEN, false)
         .with(CKA_UNIQUE_ID, id.to_string().into_bytes());
-    kinds.into_iter().fold(known, |all, kind| match of_content(content, kind) {
+    kinds.into_iter().fold(known, |all, kind| match content_attribute(content, kind) {
         Some(value) => all.with(kind, value),
         None => all,
     })
 }
 
 /// Returns an attribute of a certificate, of data or of a public key.
-fn of_content(content: &ObjectContent, kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
+fn content_attribute(content: &ObjectContent, kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
     let known = match (content.class, kind) {
         (ObjectClass::Certificate, CKA_CLASS) => number(CKO_CERTIFICATE),
         (ObjectClass::Data, CKA_CLASS) => number(CKO_DATA),
         (ObjectClass::PublicKey, CKA_CLASS) => number(CKO_PUBLIC_KEY),
-        // Data has no id of its own.
+        // Data objects have `CKA_ID` only if it was set.
         (ObjectClass::Data, CKA_ID) if content.id.as_bytes().is_empty() => None,
         (_, CKA_ID) => Some(content.id.as_bytes().to_vec()),
         (_, CKA_LABEL) => Some(content.label.as_str().as_bytes().to_vec()),
         (ObjectClass::Certificate | ObjectClass::Data, CKA_VALUE) => Some(content.value.clone()),
         (ObjectClass::PublicKey, _) => public_key::attribute(&content.value, kind),
-        (ObjectClass::Certificate, _) => of_certificate(&content.value, kind),
+        (ObjectClass::Certificate, _) => certificate_attribute(&content.value, kind),
         (ObjectClass::Data, _) => None,
     };
     let given = || {
-        // No user can say that an object of its own is trusted.
+        // Users can't mark their own objects as trusted.
         let of_kind = |attribute: &&keycore_wire::ObjectAttribute| {
             attribute.code == code_of(kind) && kind != CKA_TRUSTED
         };
@@ -320,7 +321,7 @@ fn of_content(content: &ObjectContent, kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8
     known.or_else(given).or_else(default)
 }
 
-fn of_certificate(der: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
+fn certificate_attribute(der: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
     if kind == CKA_CHECK_VALUE {
         return Some(digest(&SHA1_FOR_LEGACY_USE_ONLY, der).as_ref()[..3].to_vec());
     }
@@ -335,8 +336,8 @@ fn of_certificate(der: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
     Some(part.to_vec())
 }
 
-/// The attributes of the engine that templates of wrapping keys can name.
-pub(crate) const IN_TEMPLATES: &[(CK_ATTRIBUTE_TYPE, Attribute)] = &[
+/// The engine attributes that wrap and unwrap templates can contain.
+pub(crate) const TEMPLATE_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, Attribute)] = &[
     (CKA_SIGN, Attribute::Sign),
     (CKA_VERIFY, Attribute::Verify),
     (CKA_ENCRYPT, Attribute::Encrypt),
@@ -357,18 +358,19 @@ pub(crate) const IN_TEMPLATES: &[(CK_ATTRIBUTE_TYPE, Attribute)] = &[
     (CKA_LOCAL, Attribute::Local),
 ];
 
-/// Writes what a wrapping key demands as a template.
+/// Encodes a wrapping key's constraints as a nested template.
 fn nested(template: Option<AttributeTemplate>) -> Vec<u8> {
     let AttributeTemplate { on, off } = template.unwrap_or_default();
-    let named =
-        IN_TEMPLATES.iter().filter(|(_, attribute)| on.has(*attribute) || off.has(*attribute));
+    let named = TEMPLATE_ATTRIBUTES
+        .iter()
+        .filter(|(_, attribute)| on.has(*attribute) || off.has(*attribute));
     let all = named.fold(Template::default(), |all, (kind, attribute)| {
         all.with_flag(*kind, on.has(*attribute))
     });
     all.to_bytes()
 }
 
-/// Returns the mechanisms that a key works with, one number after the other.
+/// Encodes `CKA_ALLOWED_MECHANISMS`.
 fn mechanisms(key: &Key) -> Vec<u8> {
     allowed_mechanisms(&key.info).into_iter().flat_map(CK_MECHANISM_TYPE::to_ne_bytes).collect()
 }
@@ -377,7 +379,7 @@ fn secret_type(algorithm: KeyAlgorithm) -> CK_ULONG {
     if algorithm.is_aes() { CKK_AES } else { CKK_GENERIC_SECRET }
 }
 
-/// Returns the mechanism that a key was generated by.
+/// Returns `CKA_KEY_GEN_MECHANISM`.
 fn generated_by(key: &Key) -> CK_MECHANISM_TYPE {
     if !key.attributes().has(Attribute::Local) {
         return CK_UNAVAILABLE_INFORMATION;

@@ -1,4 +1,4 @@
-//! The parts of an X.509 certificate that PKCS#11 has as attributes.
+//! Extracts the fields of an X.509 certificate that are PKCS#11 attributes.
 
 use keycore_wire::der::{CONTEXT_0, INTEGER, NotDer, Reader, SEQUENCE};
 

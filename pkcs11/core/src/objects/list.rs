@@ -1,5 +1,4 @@
-//! One list of a user, as this process knows it: the keys, or the stored objects. It has indexes,
-//! and learns from the engine what has changed.
+//! An indexed, incrementally refreshed cache of a user's keys or stored objects.
 
 use core::hash::Hash;
 use std::collections::{BTreeMap, HashMap};
@@ -8,18 +7,18 @@ use std::time::{Duration, Instant};
 
 use keycore_wire::{GivenId, GivenLabel};
 
-/// How long a list is taken as it is, without asking what has changed.
-const FRESH: Duration = Duration::from_millis(100);
+/// How long a list is used without querying for changes.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Most own changes that are remembered while answers of engines may be under way.
-const MOST_CHANGES: usize = 4096;
+/// Maximum number of local changes that are tracked for queries in flight.
+const MAX_TRACKED_CHANGES: usize = 4096;
 
 /// An entry of a list.
-pub(crate) trait Listed {
-    /// What identifies it. Engines never use it again.
+pub(crate) trait ListEntry {
+    /// The type of the unique id. Engines never reuse an id.
     type Id: Copy + Ord + Hash;
 
-    /// What identifies it.
+    /// Returns the unique id.
     fn id(&self) -> Self::Id;
 
     /// `CKA_ID`.
@@ -28,180 +27,181 @@ pub(crate) trait Listed {
     /// `CKA_LABEL`.
     fn given_label(&self) -> &str;
 
-    /// Whether the engine lists it. It doesn't list keys of sessions.
+    /// Whether engines list this entry. They don't list session keys.
     fn is_permanent(&self) -> bool;
 }
 
-/// Which entries are asked for.
+/// Selects the entries of a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Which {
-    /// All.
+pub(crate) enum Filter {
+    /// All entries.
     All,
-    /// Those that have changed after this revision.
+    /// Entries that have changed after this revision.
     ChangedSince(u64),
-    /// Those with this id.
+    /// Entries with this id.
     WithId(GivenId),
-    /// Those with this label.
+    /// Entries with this label.
     WithLabel(GivenLabel),
 }
 
-/// What an engine is asked.
+/// A list query to an engine.
 #[derive(Debug, Clone)]
-pub(crate) struct Question {
-    pub(crate) which: Which,
-    /// When it is asked.
-    asked: Instant,
-    /// Number of own changes before.
+pub(crate) struct Query {
+    pub(crate) filter: Filter,
+    /// When the query started.
+    started: Instant,
+    /// The number of local changes at that time.
     changes: u64,
 }
 
-/// What an engine answers.
-pub(crate) struct Answer<T> {
+/// The result of a [`Query`].
+pub(crate) struct QueryResult<T> {
     pub(crate) entries: Vec<T>,
-    /// The revision of the store at the beginning.
+    /// The store revision of the first page.
     pub(crate) revision: u64,
-    /// Number of entries that the whole list has.
+    /// The number of entries in the unfiltered list.
     pub(crate) total: u64,
 }
 
-/// The entries that are known.
-pub(crate) struct List<T: Listed> {
+/// The cached entries, indexed by `CKA_ID` and `CKA_LABEL`.
+pub(crate) struct CachedList<T: ListEntry> {
     entries: BTreeMap<T::Id, Arc<T>>,
     by_id: HashMap<Box<[u8]>, Vec<T::Id>>,
     by_label: HashMap<Box<str>, Vec<T::Id>>,
-    /// Number of entries that engines list.
+    /// The number of cached entries that engines list.
     permanent: u64,
-    /// Set when all entries are known.
-    whole: Option<Whole>,
+    /// Set while the cache has all entries.
+    snapshot: Option<Snapshot>,
     /// Number of changes that this process has made.
     changes: u64,
-    /// Entries that this process has changed, made or deleted, with the number of that change: an
-    /// answer to an earlier question does not undo it.
+    /// The latest local change to each entry, by number. The result of an earlier query must not
+    /// undo it.
     changed: HashMap<T::Id, u64>,
 }
 
-/// Up to when all entries are known.
+/// The revision and time at which the cache had all entries.
 #[derive(Clone, Copy)]
-struct Whole {
+struct Snapshot {
     revision: u64,
-    asked: Instant,
+    started: Instant,
 }
 
-impl<T: Listed> Default for List<T> {
+impl<T: ListEntry> Default for CachedList<T> {
     fn default() -> Self {
         Self {
             entries: BTreeMap::new(),
             by_id: HashMap::new(),
             by_label: HashMap::new(),
             permanent: 0,
-            whole: None,
+            snapshot: None,
             changes: 0,
             changed: HashMap::new(),
         }
     }
 }
 
-impl<T: Listed> List<T> {
+impl<T: ListEntry> CachedList<T> {
     /// Returns one entry.
-    pub(crate) fn one(&self, id: T::Id) -> Option<&Arc<T>> {
+    pub(crate) fn get(&self, id: T::Id) -> Option<&Arc<T>> {
         self.entries.get(&id)
     }
 
-    /// Returns all known entries.
+    /// Returns all cached entries.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<T>> {
         self.entries.values()
     }
 
-    /// Returns the known entries that `which` names.
-    pub(crate) fn some(&self, which: &Which) -> Vec<Arc<T>> {
-        let ids = match which {
-            Which::WithId(id) => self.by_id.get(id.as_bytes()),
-            Which::WithLabel(label) => self.by_label.get(label.as_str()),
-            Which::All | Which::ChangedSince(_) => return self.all().cloned().collect(),
+    /// Returns the cached entries that match `filter`.
+    pub(crate) fn matching(&self, filter: &Filter) -> Vec<Arc<T>> {
+        let ids = match filter {
+            Filter::WithId(id) => self.by_id.get(id.as_bytes()),
+            Filter::WithLabel(label) => self.by_label.get(label.as_str()),
+            Filter::All | Filter::ChangedSince(_) => return self.all().cloned().collect(),
         };
         let entries = ids.into_iter().flatten().filter_map(|id| self.entries.get(id));
         entries.cloned().collect()
     }
 
-    /// Whether all entries are known.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.whole.is_some()
+    /// Whether the cache has all entries.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.snapshot.is_some()
     }
 
-    /// Adds or replaces an entry that this process has made or changed.
+    /// Adds or replaces an entry that this process has created or changed.
     pub(crate) fn set(&mut self, entry: Arc<T>) {
-        self.note(entry.id());
+        self.record_change(entry.id());
         self.put(entry);
     }
 
-    /// Removes an entry that is gone. Returns it if it was known.
+    /// Removes a deleted entry, and returns it if it was cached.
     pub(crate) fn remove(&mut self, id: T::Id) -> Option<Arc<T>> {
-        self.note(id);
+        self.record_change(id);
         self.take(id)
     }
 
-    /// Returns what to ask so that all entries are known as they are; `None` if they were a moment
-    /// ago, unless it must be `now`.
-    pub(crate) fn question(&mut self, at: Instant, now: bool) -> Option<Question> {
-        let which = match &mut self.whole {
-            None => Which::All,
-            Some(whole) if now || at.saturating_duration_since(whole.asked) >= FRESH => {
-                // Other threads needn't ask the same.
-                whole.asked = at;
-                Which::ChangedSince(whole.revision)
+    /// Returns the query that brings the cache up to date. Returns `None` if the cache was
+    /// refreshed recently, unless `force` is set.
+    pub(crate) fn refresh_query(&mut self, at: Instant, force: bool) -> Option<Query> {
+        let filter = match &mut self.snapshot {
+            None => Filter::All,
+            Some(snapshot)
+                if force || at.saturating_duration_since(snapshot.started) >= REFRESH_INTERVAL =>
+            {
+                // Keep other threads from sending the same query.
+                snapshot.started = at;
+                Filter::ChangedSince(snapshot.revision)
             }
             Some(_) => return None,
         };
-        Some(self.ask(at, which))
+        Some(self.query(at, filter))
     }
 
-    /// Returns a question for some entries.
-    pub(crate) fn ask(&self, asked: Instant, which: Which) -> Question {
-        Question { which, asked, changes: self.changes }
+    /// Returns a query with this filter.
+    pub(crate) fn query(&self, started: Instant, filter: Filter) -> Query {
+        Query { filter, started, changes: self.changes }
     }
 
-    /// Takes in an answer. Returns the entries that are gone.
+    /// Applies the result of a query. Returns the entries that were deleted.
     ///
-    /// If the answer shows only that some are gone, but not which ones, the next question is for
-    /// all.
-    pub(crate) fn learn(&mut self, question: &Question, answer: Answer<T>) -> Vec<Arc<T>> {
-        let Answer { entries, revision, total } = answer;
-        let mut gone = Vec::new();
-        if question.which == Which::All {
-            let listed: std::collections::HashSet<_> = entries.iter().map(Listed::id).collect();
-            let missing = self.entries.values().filter(|known| {
-                known.is_permanent()
-                    && !listed.contains(&known.id())
-                    && !self.is_changed_since(question, known.id())
+    /// If only the total shows that entries were deleted, the next query lists all entries.
+    pub(crate) fn apply(&mut self, query: &Query, result: QueryResult<T>) -> Vec<Arc<T>> {
+        let QueryResult { entries, revision, total } = result;
+        let mut deleted = Vec::new();
+        if query.filter == Filter::All {
+            let listed: std::collections::HashSet<_> = entries.iter().map(ListEntry::id).collect();
+            let missing = self.entries.values().filter(|entry| {
+                entry.is_permanent()
+                    && !listed.contains(&entry.id())
+                    && !self.is_changed_since(query, entry.id())
             });
-            let missing: Vec<_> = missing.map(|known| known.id()).collect();
-            gone.extend(missing.into_iter().filter_map(|id| self.take(id)));
+            let missing: Vec<_> = missing.map(|entry| entry.id()).collect();
+            deleted.extend(missing.into_iter().filter_map(|id| self.take(id)));
         }
         for entry in entries {
-            if !self.is_changed_since(question, entry.id()) {
+            if !self.is_changed_since(query, entry.id()) {
                 self.put(Arc::new(entry));
             }
         }
-        let whole = Whole { revision, asked: question.asked };
-        match question.which {
-            Which::All => self.whole = Some(whole),
-            Which::ChangedSince(_) => {
-                // With an own change in between, the numbers can differ for that reason alone.
-                let is_comparable = self.changes == question.changes;
-                let is_whole = !is_comparable || self.permanent == total;
-                self.whole = is_whole.then_some(whole);
+        let snapshot = Snapshot { revision, started: query.started };
+        match query.filter {
+            Filter::All => self.snapshot = Some(snapshot),
+            Filter::ChangedSince(_) => {
+                // A concurrent local change is enough to make the totals differ.
+                let is_comparable = self.changes == query.changes;
+                let is_complete = !is_comparable || self.permanent == total;
+                self.snapshot = is_complete.then_some(snapshot);
             }
-            Which::WithId(_) | Which::WithLabel(_) => {}
+            Filter::WithId(_) | Filter::WithLabel(_) => {}
         }
-        gone
+        deleted
     }
 
-    fn is_changed_since(&self, question: &Question, id: T::Id) -> bool {
-        self.changed.get(&id).is_some_and(|change| *change > question.changes)
+    fn is_changed_since(&self, query: &Query, id: T::Id) -> bool {
+        self.changed.get(&id).is_some_and(|change| *change > query.changes)
     }
 
-    fn note(&mut self, id: T::Id) {
-        if self.changed.len() >= MOST_CHANGES {
+    fn record_change(&mut self, id: T::Id) {
+        if self.changed.len() >= MAX_TRACKED_CHANGES {
             self.changed.clear();
         }
         self.changes += 1;
@@ -243,7 +243,7 @@ mod tests {
     #[derive(Debug, Clone, PartialEq, Eq)]
     struct Entry(u8, &'static str);
 
-    impl Listed for Entry {
+    impl ListEntry for Entry {
         type Id = u8;
 
         fn id(&self) -> u8 {
@@ -263,60 +263,63 @@ mod tests {
         }
     }
 
-    fn labeled(list: &List<Entry>, label: &str) -> Vec<u8> {
-        let which = Which::WithLabel(label.to_owned().try_into().unwrap());
-        list.some(&which).iter().map(|entry| entry.0).collect()
+    fn labeled(list: &CachedList<Entry>, label: &str) -> Vec<u8> {
+        let filter = Filter::WithLabel(label.to_owned().try_into().unwrap());
+        list.matching(&filter).iter().map(|entry| entry.0).collect()
     }
 
-    fn answer(entries: &[Entry], revision: u64, total: u64) -> Answer<Entry> {
-        Answer { entries: entries.to_vec(), revision, total }
+    fn result(entries: &[Entry], revision: u64, total: u64) -> QueryResult<Entry> {
+        QueryResult { entries: entries.to_vec(), revision, total }
     }
 
     #[test]
-    fn it_asks_for_all_then_for_changes_and_not_too_often() {
-        let (mut list, start) = (List::default(), Instant::now());
-        let question = list.question(start, false).unwrap();
-        assert_eq!(question.which, Which::All);
-        list.learn(&question, answer(&[Entry(1, "a"), Entry(2, "a")], 7, 2));
-        assert!(list.question(start + FRESH / 2, false).is_none());
-        assert!(list.question(start + FRESH / 2, true).is_some());
-        let question = list.question(start + 2 * FRESH, false).unwrap();
-        assert_eq!(question.which, Which::ChangedSince(7));
-        list.learn(&question, answer(&[Entry(2, "b")], 9, 2));
+    fn refreshes_are_incremental_and_rate_limited() {
+        let mut list = CachedList::default();
+        let start = Instant::now();
+        let query = list.refresh_query(start, false).unwrap();
+        assert_eq!(query.filter, Filter::All);
+        list.apply(&query, result(&[Entry(1, "a"), Entry(2, "a")], 7, 2));
+        assert!(list.refresh_query(start + REFRESH_INTERVAL / 2, false).is_none());
+        assert!(list.refresh_query(start + REFRESH_INTERVAL / 2, true).is_some());
+        let query = list.refresh_query(start + 2 * REFRESH_INTERVAL, false).unwrap();
+        assert_eq!(query.filter, Filter::ChangedSince(7));
+        list.apply(&query, result(&[Entry(2, "b")], 9, 2));
         assert_eq!((labeled(&list, "a"), labeled(&list, "b")), (vec![1], vec![2]));
-        let question = list.question(start + 4 * FRESH, false).unwrap();
-        assert_eq!(question.which, Which::ChangedSince(9));
+        let query = list.refresh_query(start + 4 * REFRESH_INTERVAL, false).unwrap();
+        assert_eq!(query.filter, Filter::ChangedSince(9));
     }
 
     #[test]
-    fn it_asks_for_all_again_when_others_have_deleted_some() {
-        let (mut list, start) = (List::default(), Instant::now());
-        let question = list.question(start, false).unwrap();
-        list.learn(&question, answer(&[Entry(1, "a"), Entry(2, "b")], 1, 2));
+    fn a_remote_deletion_causes_a_full_refresh() {
+        let mut list = CachedList::default();
+        let start = Instant::now();
+        let query = list.refresh_query(start, false).unwrap();
+        list.apply(&query, result(&[Entry(1, "a"), Entry(2, "b")], 1, 2));
         list.set(Arc::new(Entry(100, "of a session")));
-        let question = list.question(start, true).unwrap();
-        assert!(list.learn(&question, answer(&[Entry(3, "c")], 5, 2)).is_empty());
-        assert!(!list.is_whole());
-        let question = list.question(start, false).unwrap();
-        let gone = list.learn(&question, answer(&[Entry(2, "b"), Entry(3, "c")], 5, 2));
-        assert_eq!(gone, [Arc::new(Entry(1, "a"))]);
-        assert!(list.is_whole() && list.one(100).is_some());
+        let query = list.refresh_query(start, true).unwrap();
+        assert!(list.apply(&query, result(&[Entry(3, "c")], 5, 2)).is_empty());
+        assert!(!list.is_complete());
+        let query = list.refresh_query(start, false).unwrap();
+        let deleted = list.apply(&query, result(&[Entry(2, "b"), Entry(3, "c")], 5, 2));
+        assert_eq!(deleted, [Arc::new(Entry(1, "a"))]);
+        assert!(list.is_complete() && list.get(100).is_some());
     }
 
     #[test]
-    fn an_answer_does_not_undo_what_was_done_meanwhile() {
-        let (mut list, start) = (List::default(), Instant::now());
-        let question = list.question(start, false).unwrap();
+    fn a_stale_result_does_not_undo_local_changes() {
+        let mut list = CachedList::default();
+        let start = Instant::now();
+        let query = list.refresh_query(start, false).unwrap();
         list.set(Arc::new(Entry(1, "new")));
         list.set(Arc::new(Entry(2, "made")));
         list.remove(3);
-        list.learn(&question, answer(&[Entry(1, "old"), Entry(3, "deleted")], 1, 2));
+        list.apply(&query, result(&[Entry(1, "old"), Entry(3, "deleted")], 1, 2));
         assert_eq!((labeled(&list, "new"), labeled(&list, "made")), (vec![1], vec![2]));
-        assert!(list.one(3).is_none());
-        // The next answer counts.
-        let question = list.question(start, true).unwrap();
-        list.learn(&question, answer(&[Entry(1, "newer")], 2, 2));
+        assert!(list.get(3).is_none());
+        // The result of a later query applies.
+        let query = list.refresh_query(start, true).unwrap();
+        list.apply(&query, result(&[Entry(1, "newer")], 2, 2));
         assert_eq!(labeled(&list, "newer"), [1]);
-        assert!(list.is_whole());
+        assert!(list.is_complete());
     }
 }

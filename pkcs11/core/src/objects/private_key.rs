@@ -1,4 +1,4 @@
-//! Keys that a program imports: from their components to what the engine reads.
+//! Converts the components of an imported key to the engine's import formats.
 
 use cryptoki_sys::{
     CK_KEY_TYPE, CKA_EC_PARAMS, CKA_MODULUS, CKA_PARAMETER_SET, CKA_PRIME_1, CKA_PRIME_2,
@@ -16,12 +16,12 @@ use rsa::pkcs8::EncodePrivateKey;
 use rsa::{BigUint, RsaPrivateKey};
 use zeroize::Zeroizing;
 
-use crate::ec_point::without_octet_string;
+use crate::ec_point::strip_octet_string;
 use crate::fault::{Fault, Result};
 use crate::objects::public_key::{is_ed25519, ml_dsa};
 use crate::template::Template;
 
-/// Tag of the seed in a private key of ML-DSA (RFC 9881, section 6).
+/// Tag of the seed in an ML-DSA private key (RFC 9881, section 6).
 const SEED: u8 = 0x80;
 
 /// Reads a secret key from a template.
@@ -34,7 +34,7 @@ pub(crate) fn secret(key_type: CK_KEY_TYPE, template: &Template) -> Result<Plain
     }
 }
 
-/// Whether a key of this type is a generic secret to the engine.
+/// Whether the engine stores this key type as a generic secret.
 pub(crate) fn is_generic(key_type: CK_KEY_TYPE) -> bool {
     matches!(
         key_type,
@@ -47,7 +47,7 @@ pub(crate) fn is_generic(key_type: CK_KEY_TYPE) -> bool {
     )
 }
 
-/// Writes a private key of a template as PKCS#8 (RFC 5958).
+/// Encodes the private key in a template as PKCS#8 (RFC 5958).
 pub(crate) fn pkcs8(key_type: CK_KEY_TYPE, template: &Template) -> Result<PlainKey> {
     let pkcs8 = match key_type {
         CKK_RSA => rsa(template)?,
@@ -57,14 +57,14 @@ pub(crate) fn pkcs8(key_type: CK_KEY_TYPE, template: &Template) -> Result<PlainK
                 let reason = "Ed25519 is the only supported Edwards curve";
                 return Err(Fault::new(CKR_CURVE_NOT_SUPPORTED, reason));
             }
-            let seed = without_octet_string(template.required(CKA_VALUE)?);
-            private_key_info(ED25519, &[], &wiped(OCTET_STRING, &[seed]))
+            let seed = strip_octet_string(template.required(CKA_VALUE)?);
+            private_key_info(ED25519, &[], &secret_element(OCTET_STRING, &[seed]))
         }
         CKK_ML_DSA => {
             let algorithm = ml_dsa(template.number(CKA_PARAMETER_SET)?)?;
             let key = match template.bytes(CKA_SEED) {
-                Some(seed) if !seed.is_empty() => wiped(SEED, &[seed]),
-                _ => wiped(OCTET_STRING, &[template.required(CKA_VALUE)?]),
+                Some(seed) if !seed.is_empty() => secret_element(SEED, &[seed]),
+                _ => secret_element(OCTET_STRING, &[template.required(CKA_VALUE)?]),
             };
             private_key_info(algorithm, &[], &key)
         }
@@ -73,7 +73,7 @@ pub(crate) fn pkcs8(key_type: CK_KEY_TYPE, template: &Template) -> Result<PlainK
     Ok(PlainKey::Pkcs8(Secret::from(pkcs8)))
 }
 
-/// Completes an RSA key. Its primes and the other numbers may be missing.
+/// Encodes an RSA key. Recovers the primes and CRT values if they are missing.
 fn rsa(template: &Template) -> Result<Zeroizing<Vec<u8>>> {
     let number = |kind| template.required(kind).map(BigUint::from_bytes_be);
     let exponent = template.bytes(CKA_PUBLIC_EXPONENT).filter(|exponent| !exponent.is_empty());
@@ -106,20 +106,23 @@ fn ec(template: &Template) -> Result<Zeroizing<Vec<u8>>> {
     let number = &number[number.iter().take_while(|byte| **byte == 0).count()..];
     let zeros =
         vec![0; length.checked_sub(number.len()).ok_or_else(|| invalid("the number is too long"))?];
-    // ECPrivateKey (RFC 5915), without what follows from the number.
-    let number = wiped(OCTET_STRING, &[&zeros, number]);
-    let key = wiped(SEQUENCE, &[&element(INTEGER, &[&[1]]), &number]);
+    // ECPrivateKey (RFC 5915), without the optional parameters and public key.
+    let number = secret_element(OCTET_STRING, &[&zeros, number]);
+    let key = secret_element(SEQUENCE, &[&element(INTEGER, &[&[1]]), &number]);
     Ok(private_key_info(EC_PUBLIC_KEY, &element(OBJECT_IDENTIFIER, &[curve]), &key))
 }
 
 fn private_key_info(algorithm: &[u8], parameters: &[u8], key: &[u8]) -> Zeroizing<Vec<u8>> {
     let algorithm = element(SEQUENCE, &[&element(OBJECT_IDENTIFIER, &[algorithm]), parameters]);
-    wiped(SEQUENCE, &[&element(INTEGER, &[&[0]]), &algorithm, &wiped(OCTET_STRING, &[key])])
+    secret_element(
+        SEQUENCE,
+        &[&element(INTEGER, &[&[0]]), &algorithm, &secret_element(OCTET_STRING, &[key])],
+    )
 }
 
-/// Writes an element that holds a secret. It has its whole length from the beginning, because a
-/// vector that grows leaves copies behind.
-fn wiped(tag: u8, parts: &[&[u8]]) -> Zeroizing<Vec<u8>> {
+/// Encodes a DER element that holds a secret. Allocates the full length up front, because
+/// reallocation would leave copies behind.
+fn secret_element(tag: u8, parts: &[&[u8]]) -> Zeroizing<Vec<u8>> {
     let length = parts.iter().map(|part| part.len()).sum::<usize>();
     let header = header(tag, length);
     let mut element = Zeroizing::new(Vec::with_capacity(header.len() + length));
@@ -154,18 +157,18 @@ mod tests {
     }
 
     #[test]
-    fn an_rsa_key_is_completed_from_what_is_there() {
+    fn missing_rsa_components_are_recovered() {
         let key = RsaPrivateKey::new(&mut rsa::rand_core::OsRng, 2048).unwrap();
         let number = |number: &BigUint| number.to_bytes_be();
-        let least = Template::default()
+        let minimal = Template::default()
             .with(CKA_MODULUS, number(key.n()))
             .with(CKA_PRIVATE_EXPONENT, number(key.d()));
-        let all = least
+        let all = minimal
             .clone()
             .with(CKA_PUBLIC_EXPONENT, vec![1, 0, 1])
             .with(CKA_PRIME_1, number(&key.primes()[0]))
             .with(CKA_PRIME_2, number(&key.primes()[1]));
-        for template in [&least, &all] {
+        for template in [&minimal, &all] {
             let imported = pkcs8(CKK_RSA, template).unwrap();
             let pair = RsaKeyPair::from_pkcs8(bytes(&imported)).unwrap();
             assert_eq!(pair.public_modulus_len(), 256);

@@ -1,4 +1,4 @@
-//! Profile objects: which parts of PKCS#11 the token has.
+//! Profile objects, which advertise the PKCS#11 profiles that the token implements.
 
 use cryptoki_sys::{
     CK_PROFILE_ID, CKA_CLASS, CKA_COPYABLE, CKA_DESTROYABLE, CKA_LABEL, CKA_MODIFIABLE,
@@ -10,7 +10,7 @@ use crate::objects::SessionObject;
 use crate::objects::unique_id::UniqueId;
 use crate::template::Template;
 
-/// Returns the profiles. A token for authentication has certificates.
+/// Returns the profiles. The authentication token profile requires certificates.
 pub(crate) fn all(has_certificates: bool) -> impl Iterator<Item = UniqueId> {
     let authentication = has_certificates.then_some(CKP_AUTHENTICATION_TOKEN);
     let profiles = [CKP_BASELINE_PROVIDER, CKP_EXTENDED_PROVIDER].into_iter().chain(authentication);

@@ -1,4 +1,4 @@
-//! What PKCS#11 says of a public key, and how it is written as SubjectPublicKeyInfo.
+//! Converts between public key attributes and SubjectPublicKeyInfo.
 
 use cryptoki_sys::{
     CK_ATTRIBUTE_TYPE, CK_KEY_TYPE, CK_ULONG, CKA_EC_PARAMS, CKA_EC_POINT, CKA_KEY_TYPE,
@@ -11,19 +11,18 @@ use keycore_wire::der::{
     OBJECT_IDENTIFIER, OCTET_STRING, PublicKeyInfo, RSA_ENCRYPTION, Reader, SEQUENCE, element,
 };
 
-use crate::ec_point::without_octet_string;
+use crate::ec_point::strip_octet_string;
 use crate::fault::{Fault, Result};
 use crate::template::Template;
 
-/// The curve's name as older programs write it: a PrintableString.
+/// The curve name as a PrintableString, which older applications pass.
 const EDWARDS25519: &[u8] = b"\x13\x0cedwards25519";
 
 /// The parameter sets of ML-DSA.
 const ML_DSA: [(CK_ULONG, &[u8]); 3] =
     [(CKP_ML_DSA_44, ML_DSA_44), (CKP_ML_DSA_65, ML_DSA_65), (CKP_ML_DSA_87, ML_DSA_87)];
 
-/// Returns an attribute that follows from a SubjectPublicKeyInfo; `None` if keys of this type don't
-/// have it.
+/// Derives an attribute from a SubjectPublicKeyInfo. Returns `None` if the key type lacks it.
 pub(super) fn attribute(spki: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
     let key = PublicKeyInfo::read(spki).ok()?;
     let key_type = key_type(key.algorithm)?;
@@ -45,7 +44,7 @@ pub(super) fn attribute(spki: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>>
     }
 }
 
-/// Writes the public key of a template as SubjectPublicKeyInfo.
+/// Encodes the public key in a template as SubjectPublicKeyInfo.
 ///
 /// # Errors
 ///
@@ -74,13 +73,13 @@ pub(crate) fn from_template(template: &Template) -> Result<Vec<u8>> {
             if Reader::new(curve).take(OBJECT_IDENTIFIER).is_err() {
                 return Err(invalid("CKA_EC_PARAMS is not a named curve"));
             }
-            Ok(info(EC_PUBLIC_KEY, curve, without_octet_string(template.required(CKA_EC_POINT)?)))
+            Ok(info(EC_PUBLIC_KEY, curve, strip_octet_string(template.required(CKA_EC_POINT)?)))
         }
         CKK_EC_EDWARDS => {
             if !is_ed25519(template.required(CKA_EC_PARAMS)?) {
                 return Err(invalid("Ed25519 is the only supported Edwards curve"));
             }
-            match without_octet_string(template.required(CKA_EC_POINT)?) {
+            match strip_octet_string(template.required(CKA_EC_POINT)?) {
                 key if key.len() == 32 => Ok(info(ED25519, &[], key)),
                 _ => Err(invalid("an Ed25519 public key must be 32 bytes")),
             }
@@ -93,7 +92,7 @@ pub(crate) fn from_template(template: &Template) -> Result<Vec<u8>> {
     }
 }
 
-/// Returns the object identifier of a parameter set of ML-DSA.
+/// Returns the object identifier of an ML-DSA parameter set.
 pub(super) fn ml_dsa(set: Option<CK_ULONG>) -> Result<&'static [u8]> {
     let found = ML_DSA.iter().find(|(number, _)| Some(*number) == set).map(|(_, id)| *id);
     found.ok_or_else(|| invalid("CKA_PARAMETER_SET is not an ML-DSA parameter set"))
@@ -119,11 +118,12 @@ fn key_type(algorithm: &[u8]) -> Option<CK_KEY_TYPE> {
 /// leading zeros.
 fn rsa_numbers(key: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut numbers = Reader::new(Reader::new(key).take(SEQUENCE).ok()?);
-    let (modulus, exponent) = (numbers.take(INTEGER).ok()?, numbers.take(INTEGER).ok()?);
+    let modulus = numbers.take(INTEGER).ok()?;
+    let exponent = numbers.take(INTEGER).ok()?;
     Some((without_zeros(modulus), without_zeros(exponent)))
 }
 
-/// Writes a positive number that is given big-endian.
+/// Encodes an unsigned big-endian number as a DER INTEGER.
 fn integer(number: &[u8]) -> Vec<u8> {
     let number = without_zeros(number);
     let sign: &[u8] = if number.first().is_none_or(|first| *first >= 0x80) { &[0] } else { &[] };
@@ -164,7 +164,7 @@ mod tests {
         key.as_der().unwrap().as_ref().to_vec()
     }
 
-    /// aws-lc writes the keys that are taken apart and put together again.
+    /// Splits keys that aws-lc has encoded into attributes, and reassembles them.
     #[test]
     fn components_make_the_same_public_key() {
         let rsa = RsaKeyPair::generate(KeySize::Rsa2048).unwrap();

@@ -2,7 +2,7 @@
 
 use keycore_wire::{Attributes, KeyAlgorithm, KeyId, KeyInfo, UnixMillis, UserId};
 
-/// Returns what an engine tells about a key. Each test changes what it looks at.
+/// Returns sample key metadata. Tests override the fields that they check.
 pub(crate) fn key_info(algorithm: KeyAlgorithm, attributes: Attributes) -> KeyInfo {
     KeyInfo {
         id: KeyId([7; 16]),

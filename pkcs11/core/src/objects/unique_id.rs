@@ -1,26 +1,26 @@
-//! What identifies an object besides its handle: `CKA_UNIQUE_ID`.
+//! `CKA_UNIQUE_ID`, which identifies an object independently of its handle.
 
 use core::fmt;
 
 use cryptoki_sys::CK_PROFILE_ID;
 use keycore_wire::{KeyId, ObjectId};
 
-/// An object of a slot. Those that engines have are called the same in every process.
+/// The id of an object in a slot. Objects on the engines have the same id in every process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum UniqueId {
-    /// A key of the engine, or half of it.
-    Key(KeyId, Half),
+    /// A secret key, or one half of a key pair.
+    Key(KeyId, KeyPart),
     /// A certificate, data or a public key in the engines' store.
     Stored(ObjectId),
-    /// An object that only this process has, by its number.
-    OfSession(u64),
-    /// What the token says of itself.
+    /// A session object, by its number.
+    Session(u64),
+    /// A profile object.
     Profile(CK_PROFILE_ID),
 }
 
-/// A key pair is two objects of PKCS#11.
+/// The class of a key object. PKCS#11 represents a key pair as two objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Half {
+pub(crate) enum KeyPart {
     /// The private key.
     Private,
     /// The public key.
@@ -32,11 +32,11 @@ pub(crate) enum Half {
 impl fmt::Display for UniqueId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Key(id, Half::Private) => write!(f, "{id}-private"),
-            Self::Key(id, Half::Public) => write!(f, "{id}-public"),
-            Self::Key(id, Half::Secret) => write!(f, "{id}"),
+            Self::Key(id, KeyPart::Private) => write!(f, "{id}-private"),
+            Self::Key(id, KeyPart::Public) => write!(f, "{id}-public"),
+            Self::Key(id, KeyPart::Secret) => write!(f, "{id}"),
             Self::Stored(id) => write!(f, "{id}-object"),
-            Self::OfSession(number) => write!(f, "session-{number}"),
+            Self::Session(number) => write!(f, "session-{number}"),
             Self::Profile(profile) => write!(f, "profile-{profile}"),
         }
     }

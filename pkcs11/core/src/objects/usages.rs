@@ -1,5 +1,5 @@
-//! What a new key is used for. Programs ask for keys that do everything; the engine gives each key
-//! one purpose.
+//! Chooses the usages of a new key. Applications often request all usages, but the engine gives
+//! each key one purpose.
 
 use cryptoki_sys::{
     CK_KEY_TYPE, CKA_DECRYPT, CKA_DERIVE, CKA_ENCRYPT, CKA_SIGN, CKA_UNWRAP, CKA_VERIFY, CKA_WRAP,
@@ -8,7 +8,7 @@ use cryptoki_sys::{
 use keycore_wire::{Attribute, Attributes};
 
 use crate::fault::{Fault, Result};
-use crate::objects::attributes::IN_TEMPLATES;
+use crate::objects::attributes::TEMPLATE_ATTRIBUTES;
 use crate::template::Template;
 
 const SIGN: Attributes = Attributes::SIGN;
@@ -16,54 +16,56 @@ const ENCRYPT: Attributes = Attributes::ENCRYPT;
 const WRAP: Attributes = Attributes::WRAP;
 const DERIVE: Attributes = Attributes::DERIVE;
 
-/// Usages that keys don't have which were unwrapped or derived.
-const NOT_SECOND_HAND: Attributes = WRAP.with(DERIVE);
+/// Usages that unwrapped and derived keys can't have.
+const NOT_UNWRAPPED_OR_DERIVED: Attributes = WRAP.with(DERIVE);
 
-/// The usages that templates name.
+/// The usages that templates turn on or off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Asked {
+pub(crate) struct RequestedUsages {
     pub(crate) on: Attributes,
     pub(crate) off: Attributes,
 }
 
-impl Asked {
+impl RequestedUsages {
     /// Reads the templates of a private key and its public key, or that of a secret key.
-    pub(crate) fn of(templates: &[&Template]) -> Result<Self> {
+    pub(crate) fn from_templates(templates: &[&Template]) -> Result<Self> {
         let usages =
             [CKA_SIGN, CKA_VERIFY, CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
-        let mut asked = Self::default();
-        for (kind, usage) in IN_TEMPLATES.iter().filter(|(kind, _)| usages.contains(kind)) {
+        let mut requested = Self::default();
+        for (kind, usage) in TEMPLATE_ATTRIBUTES.iter().filter(|(kind, _)| usages.contains(kind)) {
             for template in templates {
                 match template.flag(*kind)? {
-                    Some(true) => asked.on = asked.on.set(*usage, true),
-                    Some(false) => asked.off = asked.off.set(*usage, true),
+                    Some(true) => requested.on = requested.on.set(*usage, true),
+                    Some(false) => requested.off = requested.off.set(*usage, true),
                     None => {}
                 }
             }
         }
-        // A private key's template can say that it derives, and its public key's that it doesn't.
-        asked.off = asked.off.without(asked.on);
-        Ok(asked)
+        // If the two templates of a pair disagree, as on CKA_DERIVE, on takes precedence.
+        requested.off = requested.off.without(requested.on);
+        Ok(requested)
     }
 
-    /// Returns the usages to try, best first. The engine decides.
+    /// Returns the usage sets to offer to the engine, best first.
     ///
-    /// A key that signs also verifies, and so on, unless the template says otherwise. Without any
-    /// usage in the template, the key gets its type's usual one.
+    /// Usages come in pairs, such as sign and verify, unless the template turns one off. If the
+    /// template has no usage, the key gets the default for its type.
     ///
     /// # Errors
     ///
-    /// `CKR_TEMPLATE_INCONSISTENT` if no key of this type can be used so, or, with `strict`, if it
-    /// can't be used for all of it.
+    /// `CKR_TEMPLATE_INCONSISTENT` if the key type supports none of the requested usages or, with
+    /// `strict`, not all of them.
     pub(crate) fn candidates(
         self,
         key_type: CK_KEY_TYPE,
-        is_second_hand: bool,
+        is_unwrapped_or_derived: bool,
         strict: bool,
     ) -> Result<Vec<Attributes>> {
         let purposes = purposes(key_type).iter();
         let purposes: Vec<_> = purposes
-            .filter(|purpose| !is_second_hand || !purpose.has_any(NOT_SECOND_HAND))
+            .filter(|purpose| {
+                !is_unwrapped_or_derived || !purpose.has_any(NOT_UNWRAPPED_OR_DERIVED)
+            })
             .collect();
         // pkcs11-tool asks for generic secrets that encrypt.
         let is_generic =
@@ -73,32 +75,33 @@ impl Asked {
             let usual = purposes.iter().map(|purpose| purpose.without(self.off));
             return Ok(vec![usual.into_iter().find(|left| !left.is_empty()).unwrap_or_default()]);
         }
-        let halves = [SIGN, ENCRYPT, WRAP, DERIVE].into_iter();
-        let whole = halves.filter(|purpose| on.has_any(*purpose));
-        let asked = whole.fold(Attributes::NONE, Attributes::with).without(self.off);
-        if purposes.iter().any(|purpose| purpose.has_all(asked)) {
-            return Ok(vec![asked]);
+        let pairs = [SIGN, ENCRYPT, WRAP, DERIVE].into_iter();
+        let requested_pairs = pairs.filter(|purpose| on.has_any(*purpose));
+        let requested = requested_pairs.fold(Attributes::NONE, Attributes::with).without(self.off);
+        if purposes.iter().any(|purpose| purpose.has_all(requested)) {
+            return Ok(vec![requested]);
         }
         // An operator can allow RSA keys that do both.
-        let both = asked.and(SIGN.with(ENCRYPT));
+        let both = requested.and(SIGN.with(ENCRYPT));
         let is_for_both = key_type == CKK_RSA
-            && !is_second_hand
+            && !is_unwrapped_or_derived
             && both.has(Attribute::Sign)
             && both.has(Attribute::Decrypt);
-        let one = purposes.iter().map(|purpose| asked.and(**purpose)).find(|left| !left.is_empty());
+        let one =
+            purposes.iter().map(|purpose| requested.and(**purpose)).find(|left| !left.is_empty());
         match one {
-            Some(_) if strict && is_for_both && both == asked => Ok(vec![both]),
+            Some(_) if strict && is_for_both && both == requested => Ok(vec![both]),
             Some(one) if !strict && is_for_both => Ok(vec![both, one]),
             Some(one) if !strict => Ok(vec![one]),
             _ => {
-                let reason = format!("keys of this type can't be used for {asked}");
+                let reason = format!("keys of this type can't be used for {requested}");
                 Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason))
             }
         }
     }
 }
 
-/// Returns the purposes that a key of this type can have, the usual one first.
+/// Returns the purposes that a key type supports, the default first.
 fn purposes(key_type: CK_KEY_TYPE) -> &'static [Attributes] {
     match key_type {
         CKK_RSA => &[SIGN, ENCRYPT, WRAP],
@@ -125,12 +128,12 @@ mod tests {
         });
         let templates: Vec<_> = templates.collect();
         let templates: Vec<_> = templates.iter().collect();
-        let asked = Asked::of(&templates).unwrap();
-        let candidates = asked.candidates(key_type, false, strict).ok()?;
+        let requested = RequestedUsages::from_templates(&templates).unwrap();
+        let candidates = requested.candidates(key_type, false, strict).ok()?;
         Some(candidates.iter().map(ToString::to_string).collect())
     }
 
-    /// What programs send: keytool, libp11, pkcs11-tool, python-pkcs11.
+    /// The templates are those of keytool, libp11, pkcs11-tool and python-pkcs11.
     #[test]
     fn templates_of_real_programs_get_a_purpose() {
         for (key_type, templates, narrow, strict) in [
@@ -161,16 +164,19 @@ mod tests {
             assert_eq!(candidates(key_type, templates, false), expected);
             assert_eq!(candidates(key_type, templates, true), expected.filter(|_| strict));
         }
-        // Some engines allow it, so it is no contradiction.
+        // An engine may allow both, so even strict mode tries it.
         let both = &[&[(CKA_SIGN, true), (CKA_DECRYPT, true)][..]];
         let expected = vec!["sign,verify,encrypt,decrypt".to_owned()];
         assert_eq!(candidates(CKK_RSA, both, true), Some(expected));
     }
 
     #[test]
-    fn what_no_key_of_the_type_can_do_is_refused() {
+    fn usages_that_the_key_type_lacks_are_refused() {
         assert_eq!(candidates(CKK_EC_EDWARDS, &[&[(CKA_DERIVE, true)]], false), None);
-        let asked = Asked { on: DERIVE, off: Attributes::NONE };
-        assert!(asked.candidates(CKK_AES, true, false).is_err(), "a derived key derives nothing");
+        let requested = RequestedUsages { on: DERIVE, off: Attributes::NONE };
+        assert!(
+            requested.candidates(CKK_AES, true, false).is_err(),
+            "a derived key derives nothing"
+        );
     }
 }

@@ -1,113 +1,112 @@
-//! The operations of a session that have begun.
+//! The active operations of a session.
 
 use cryptoki_sys::{CKR_OPERATION_ACTIVE, CKR_OPERATION_NOT_INITIALIZED, CKR_STATE_UNSAVEABLE};
 
 use super::{Operation, Purpose};
 use crate::fault::{Fault, Result};
 
-/// The operations of a session that have begun: at most one of each sort.
+/// The active operations of a session, at most one per [`Purpose`].
 #[derive(Default)]
-pub(crate) struct Active {
-    places: [Place; Purpose::ALL.len()],
+pub(crate) struct ActiveOperations {
+    entries: [Entry; Purpose::ALL.len()],
     last_ticket: u64,
-    /// The initialization vector that the engine made for the last encryption.
+    /// The IV that the engine generated for the last encryption.
     pub(crate) made_iv: Option<Vec<u8>>,
 }
 
 #[derive(Default)]
-enum Place {
+enum Entry {
     #[default]
     Empty,
-    Here(Operation),
-    /// From a saved state, and not used since. OpenSSL's provider restores a copy for each signature
-    /// and forgets it, so it gives way to a new operation.
+    Idle(Operation),
+    /// Restored from a saved state and not used since. A new operation may replace it, because
+    /// OpenSSL's provider restores a copy for each signature and then abandons it.
     Restored(Operation),
-    /// A thread has it, and brings it back with this ticket.
-    Away(Ticket),
+    /// A thread is using it outside the lock, and checks it in with this ticket.
+    CheckedOut(Ticket),
 }
 
-/// What an operation is brought back with. If the operation was cancelled meanwhile, the ticket is
-/// no longer valid.
+/// Identifies a check-out. Cancelling the operation invalidates the ticket.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ticket(u64);
 
-impl Active {
+impl ActiveOperations {
     /// Begins an operation.
     ///
     /// # Errors
     ///
     /// `CKR_OPERATION_ACTIVE`.
     pub(crate) fn begin(&mut self, purpose: Purpose, operation: Operation) -> Result<()> {
-        match self.place(purpose) {
-            place @ (Place::Empty | Place::Restored(_)) => {
-                *place = Place::Here(operation);
+        match self.entry(purpose) {
+            entry @ (Entry::Empty | Entry::Restored(_)) => {
+                *entry = Entry::Idle(operation);
                 Ok(())
             }
-            Place::Here(_) | Place::Away(_) => {
+            Entry::Idle(_) | Entry::CheckedOut(_) => {
                 let reason = "an operation of this type is already active";
                 Err(Fault::new(CKR_OPERATION_ACTIVE, reason))
             }
         }
     }
 
-    /// Puts an operation from a saved state in the place of any other.
+    /// Restores a saved operation, replacing any active one.
     pub(crate) fn restore(&mut self, purpose: Purpose, operation: Operation) {
-        *self.place(purpose) = Place::Restored(operation);
+        *self.entry(purpose) = Entry::Restored(operation);
     }
 
-    /// Returns an operation.
+    /// Returns an active operation.
     ///
     /// # Errors
     ///
-    /// `CKR_OPERATION_NOT_INITIALIZED`; `CKR_OPERATION_ACTIVE` if another thread has it.
+    /// `CKR_OPERATION_NOT_INITIALIZED`, or `CKR_OPERATION_ACTIVE` if it is checked out.
     pub(crate) fn find(&mut self, purpose: Purpose) -> Result<&mut Operation> {
-        match self.place_in_use(purpose) {
-            Place::Here(operation) | Place::Restored(operation) => Ok(operation),
-            Place::Empty => Err(not_begun()),
-            Place::Away(_) => Err(busy()),
+        match self.entry_in_use(purpose) {
+            Entry::Idle(operation) | Entry::Restored(operation) => Ok(operation),
+            Entry::Empty => Err(not_active()),
+            Entry::CheckedOut(_) => Err(busy()),
         }
     }
 
-    /// Ends an operation. A thread that has it can't bring it back.
+    /// Ends an operation. If it is checked out, it can't be checked in again.
     pub(crate) fn end(&mut self, purpose: Purpose) -> Option<Operation> {
-        match core::mem::take(self.place(purpose)) {
-            Place::Here(operation) | Place::Restored(operation) => Some(operation),
-            Place::Empty | Place::Away(_) => None,
+        match core::mem::take(self.entry(purpose)) {
+            Entry::Idle(operation) | Entry::Restored(operation) => Some(operation),
+            Entry::Empty | Entry::CheckedOut(_) => None,
         }
     }
 
-    /// Lends an operation to a thread.
+    /// Checks an operation out, for use outside the lock.
     ///
     /// # Errors
     ///
-    /// As [`find`](Self::find).
-    pub(crate) fn lend(&mut self, purpose: Purpose) -> Result<(Operation, Ticket)> {
+    /// As for [`find`](Self::find).
+    pub(crate) fn check_out(&mut self, purpose: Purpose) -> Result<(Operation, Ticket)> {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        let place = self.place(purpose);
-        match core::mem::replace(place, Place::Away(ticket)) {
-            Place::Here(operation) | Place::Restored(operation) => Ok((operation, ticket)),
-            Place::Empty => {
-                *place = Place::Empty;
-                Err(not_begun())
+        let entry = self.entry(purpose);
+        match core::mem::replace(entry, Entry::CheckedOut(ticket)) {
+            Entry::Idle(operation) | Entry::Restored(operation) => Ok((operation, ticket)),
+            Entry::Empty => {
+                *entry = Entry::Empty;
+                Err(not_active())
             }
-            away @ Place::Away(_) => {
-                *place = away;
+            checked_out @ Entry::CheckedOut(_) => {
+                *entry = checked_out;
                 Err(busy())
             }
         }
     }
 
-    /// Takes an operation back, or ends it if there is none.
-    pub(crate) fn bring_back(
+    /// Checks an operation back in, or ends it if `operation` is `None`.
+    pub(crate) fn check_in(
         &mut self,
         purpose: Purpose,
         ticket: Ticket,
         operation: Option<Operation>,
     ) {
-        let place = self.place(purpose);
-        if matches!(place, Place::Away(expected) if *expected == ticket) {
-            *place = operation.map_or(Place::Empty, Place::Here);
+        let entry = self.entry(purpose);
+        if matches!(entry, Entry::CheckedOut(expected) if *expected == ticket) {
+            *entry = operation.map_or(Entry::Empty, Entry::Idle);
         }
     }
 
@@ -118,11 +117,11 @@ impl Active {
     /// `CKR_OPERATION_NOT_INITIALIZED` if there are none; `CKR_STATE_UNSAVEABLE`.
     pub(crate) fn copies(&self) -> Result<Vec<(Purpose, Operation)>> {
         let mut copies = Vec::new();
-        for (purpose, place) in Purpose::ALL.into_iter().zip(&self.places) {
-            match place {
-                Place::Empty => {}
-                Place::Away(_) => return Err(busy()),
-                Place::Here(operation) | Place::Restored(operation) => {
+        for (purpose, entry) in Purpose::ALL.into_iter().zip(&self.entries) {
+            match entry {
+                Entry::Empty => {}
+                Entry::CheckedOut(_) => return Err(busy()),
+                Entry::Idle(operation) | Entry::Restored(operation) => {
                     let copy = operation.copy().ok_or_else(|| {
                         let reason = "only digests and signatures can be saved";
                         Fault::new(CKR_STATE_UNSAVEABLE, reason)
@@ -131,40 +130,40 @@ impl Active {
                 }
             }
         }
-        if copies.is_empty() { Err(not_begun()) } else { Ok(copies) }
+        if copies.is_empty() { Err(not_active()) } else { Ok(copies) }
     }
 
-    /// Ends what other threads were doing when this process was forked: they are the parent's.
-    /// So is an AES-GCM encryption: if both processes finished it, they would use its IV twice.
-    pub(crate) fn become_a_childs(&mut self) {
-        for place in &mut self.places {
-            let is_parents = match place {
-                Place::Here(Operation::Cipher(cipher)) => cipher.holds_nonce(),
-                Place::Away(_) => true,
+    /// Ends the operations that the parent's other threads had checked out. Also ends an AES-GCM
+    /// encryption, which would reuse its IV if both processes finished it.
+    pub(crate) fn reset_after_fork(&mut self) {
+        for entry in &mut self.entries {
+            let belongs_to_parent = match entry {
+                Entry::Idle(Operation::Cipher(cipher)) => cipher.holds_nonce(),
+                Entry::CheckedOut(_) => true,
                 _ => false,
             };
-            if is_parents {
-                *place = Place::Empty;
+            if belongs_to_parent {
+                *entry = Entry::Empty;
             }
         }
     }
 
-    /// The place of an operation that is used from now on.
-    fn place_in_use(&mut self, purpose: Purpose) -> &mut Place {
-        let place = self.place(purpose);
-        *place = match core::mem::take(place) {
-            Place::Restored(operation) => Place::Here(operation),
+    /// Returns the entry for `purpose`, and marks a restored operation as used.
+    fn entry_in_use(&mut self, purpose: Purpose) -> &mut Entry {
+        let entry = self.entry(purpose);
+        *entry = match core::mem::take(entry) {
+            Entry::Restored(operation) => Entry::Idle(operation),
             other => other,
         };
-        place
+        entry
     }
 
-    fn place(&mut self, purpose: Purpose) -> &mut Place {
-        &mut self.places[purpose as usize]
+    fn entry(&mut self, purpose: Purpose) -> &mut Entry {
+        &mut self.entries[purpose as usize]
     }
 }
 
-fn not_begun() -> Fault {
+fn not_active() -> Fault {
     Fault::new(CKR_OPERATION_NOT_INITIALIZED, "no operation of this type is active")
 }
 
@@ -184,36 +183,36 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_that_a_thread_has_is_busy_until_it_is_brought_back() {
-        let mut active = Active::default();
+    fn a_checked_out_operation_is_busy_until_checked_in() {
+        let mut active = ActiveOperations::default();
         let code = |result: Result<_>| result.err().unwrap().code;
         assert_eq!(code(active.find(Purpose::Digest).map(drop)), CKR_OPERATION_NOT_INITIALIZED);
         active.begin(Purpose::Digest, digest()).unwrap();
         assert_eq!(code(active.begin(Purpose::Digest, digest())), CKR_OPERATION_ACTIVE);
-        let (operation, ticket) = active.lend(Purpose::Digest).unwrap();
+        let (operation, ticket) = active.check_out(Purpose::Digest).unwrap();
         assert_eq!(code(active.find(Purpose::Digest).map(drop)), CKR_OPERATION_ACTIVE);
-        assert_eq!(code(active.lend(Purpose::Digest).map(drop)), CKR_OPERATION_ACTIVE);
-        active.bring_back(Purpose::Digest, ticket, Some(operation));
+        assert_eq!(code(active.check_out(Purpose::Digest).map(drop)), CKR_OPERATION_ACTIVE);
+        active.check_in(Purpose::Digest, ticket, Some(operation));
         assert!(active.find(Purpose::Digest).is_ok());
     }
 
     #[test]
-    fn a_cancelled_operation_does_not_come_back() {
-        let mut active = Active::default();
+    fn a_cancelled_operation_cannot_be_checked_in() {
+        let mut active = ActiveOperations::default();
         active.begin(Purpose::Digest, digest()).unwrap();
-        let (operation, ticket) = active.lend(Purpose::Digest).unwrap();
+        let (operation, ticket) = active.check_out(Purpose::Digest).unwrap();
         active.end(Purpose::Digest);
         active.begin(Purpose::Digest, digest()).unwrap();
-        let (_, newer) = active.lend(Purpose::Digest).unwrap();
-        active.bring_back(Purpose::Digest, ticket, Some(operation));
+        let (_, newer) = active.check_out(Purpose::Digest).unwrap();
+        active.check_in(Purpose::Digest, ticket, Some(operation));
         assert!(active.find(Purpose::Digest).is_err(), "the newer one is away");
-        active.bring_back(Purpose::Digest, newer, None);
+        active.check_in(Purpose::Digest, newer, None);
         assert!(active.begin(Purpose::Digest, digest()).is_ok());
     }
 
     #[test]
-    fn a_restored_operation_gives_way_until_it_is_used() {
-        let mut active = Active::default();
+    fn a_restored_operation_is_replaceable_until_used() {
+        let mut active = ActiveOperations::default();
         for _ in 0..2 {
             active.restore(Purpose::Digest, digest());
         }
@@ -225,12 +224,12 @@ mod tests {
     }
 
     #[test]
-    fn a_child_finds_no_operation_of_the_parents_threads() {
-        let mut active = Active::default();
+    fn a_fork_ends_checked_out_operations() {
+        let mut active = ActiveOperations::default();
         active.begin(Purpose::Digest, digest()).unwrap();
         active.begin(Purpose::Sign, digest()).unwrap();
-        active.lend(Purpose::Digest).unwrap();
-        active.become_a_childs();
+        active.check_out(Purpose::Digest).unwrap();
+        active.reset_after_fork();
         assert!(active.begin(Purpose::Digest, digest()).is_ok());
         assert!(active.find(Purpose::Sign).is_ok());
     }

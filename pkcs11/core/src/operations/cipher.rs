@@ -1,8 +1,8 @@
-//! Encryption and decryption, at once or in parts.
+//! Single-part and multi-part encryption and decryption.
 //!
-//! AES-CBC, AES-CTR and AES-ECB go on for ever: each part goes to an engine as soon as it has whole
-//! blocks, in requests of at most 64 KiB that continue each other. Everything else is collected, and
-//! goes in one request.
+//! AES-CBC, AES-CTR and AES-ECB stream any amount of data: complete blocks go to an engine
+//! immediately, in chained requests of at most 64 KiB. Other mechanisms buffer their input and send
+//! it at the end.
 
 use cryptoki_sys::{
     CK_ULONG, CKR_DATA_LEN_RANGE, CKR_ENCRYPTED_DATA_LEN_RANGE, CKR_KEY_FUNCTION_NOT_PERMITTED,
@@ -14,13 +14,13 @@ use keycore_wire::{
 };
 use zeroize::Zeroizing;
 
-use super::data::{Collected, check_length, in_parts};
+use super::data::{SecretBuffer, check_length, multi_part_active};
 use super::engine::Engine;
 use super::gcm::{Gcm, NONCE, TAG};
 use super::public_key::PublicKey;
 use super::signature::signature_len;
 use crate::fault::{Fault, Result};
-use crate::mechanism::table::{self, Use, invalid_parameter};
+use crate::mechanism::table::{self, Capability, invalid_parameter};
 use crate::mechanism::{Mechanism, Parameter};
 use crate::objects::Object;
 
@@ -30,21 +30,21 @@ const BLOCK: usize = 16;
 /// Length of a full AES-GCM tag, in bits.
 pub(super) const TAG_BITS: CK_ULONG = 128;
 
-/// Longest data of one request, in bytes: whole blocks, with room for the one that CTR repeats.
-const LONGEST_REQUEST: usize = MAX_CRYPTO_INPUT - BLOCK;
+/// Maximum data per request, in bytes. It leaves space for the partial block that CTR resends.
+const MAX_REQUEST_LEN: usize = MAX_CRYPTO_INPUT - BLOCK;
 
-/// Longest additional data or label, in bytes: it fits in a request beside the data.
-const LONGEST_ADDITIONAL: usize = 32 * 1024;
+/// Maximum length of the AAD or OAEP label, in bytes, so that it fits in a request with the data.
+const MAX_AAD_LEN: usize = 32 * 1024;
 
 /// An encryption or a decryption.
 pub(crate) struct Cipher {
     direction: Direction,
     key: CipherKey,
     mode: Mode,
-    /// Whether parts have come.
+    /// Whether a part has been added.
     has_begun: bool,
-    /// What waits for the rest of its block, or for the end.
-    waiting: Collected,
+    /// Input that is buffered until its block is complete, or until the end.
+    buffered: SecretBuffer,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,9 +54,9 @@ pub(crate) enum Direction {
 }
 
 enum CipherKey {
-    /// A key of the engine. RSA ciphertexts are as long as its modulus.
-    Engines { id: KeyId, modulus: usize },
-    /// A public key, which encrypts here.
+    /// An engine key. `modulus` is the length of an RSA ciphertext.
+    Remote { id: KeyId, modulus: usize },
+    /// A public key, which encrypts locally.
     Public { key: PublicKey, modulus: usize },
 }
 
@@ -70,40 +70,41 @@ enum Mode {
         counter: u128,
         /// Blocks until the counter overflows.
         blocks_left: u128,
-        /// Bytes of the current block that were used.
+        /// Bytes of the current keystream block that are already used.
         used: usize,
     },
     /// The engine's AES-GCM.
     Gcm {
-        /// Empty if the engine makes it.
+        /// Empty if the engine generates it.
         nonce: Vec<u8>,
         additional: Vec<u8>,
     },
-    /// AES-GCM with parameters that the engine's does not support.
+    /// AES-GCM over the engine's AES-CTR, for a given IV or a nonstandard IV or tag length.
     GcmOverCtr(Gcm),
-    /// OAEP with this hash, or the padding of PKCS#1 v1.5.
+    /// OAEP with this hash, or PKCS#1 v1.5 padding for `None`.
     Rsa {
         hash: Option<Hash>,
         label: Vec<u8>,
     },
 }
 
-/// The length of a result that is not there yet.
+/// The predicted length of an output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Length {
     Exactly(usize),
-    /// The padding tells how much shorter it is.
+    /// The exact length depends on the padding.
     AtMost(usize),
 }
 
-/// A result, with the initialization vector if the engine made it.
-pub(crate) struct Made {
+/// An output, with the IV if the engine generated one.
+pub(crate) struct CipherOutput {
     pub(crate) bytes: Zeroizing<Vec<u8>>,
     pub(crate) iv: Option<Vec<u8>>,
 }
 
 impl Cipher {
-    /// Begins. An AES-GCM encryption requires a zero IV, and returns the engine's at its end.
+    /// Starts a cipher. An AES-GCM encryption requires a zero IV, and returns the engine's IV when
+    /// it finishes.
     ///
     /// # Errors
     ///
@@ -129,10 +130,11 @@ impl Cipher {
         mechanism: &Mechanism,
         key: &Object,
     ) -> Result<Self> {
-        let ciphers = table::uses(mechanism.kind)?.iter().find_map(|a_use| match a_use {
-            Use::Encrypt(mechanism) => Some(*mechanism),
-            _ => None,
-        });
+        let ciphers =
+            table::capabilities(mechanism.kind)?.iter().find_map(|capability| match capability {
+                Capability::Encrypt(mechanism) => Some(*mechanism),
+                _ => None,
+            });
         let cipher = ciphers.ok_or_else(|| {
             let reason = format!("the mechanism {:#x} does not encrypt", mechanism.kind);
             Fault::new(CKR_MECHANISM_INVALID, reason)
@@ -143,7 +145,7 @@ impl Cipher {
             _ => cipher,
         };
         let key = CipherKey::new(direction, cipher, key)?;
-        Ok(Self { direction, key, mode, has_begun: false, waiting: Collected::default() })
+        Ok(Self { direction, key, mode, has_begun: false, buffered: SecretBuffer::default() })
     }
 
     /// Whether this is an AES-GCM encryption whose IV is already fixed, and so must run only once.
@@ -151,27 +153,27 @@ impl Cipher {
         self.direction == Direction::Encrypt && matches!(self.mode, Mode::GcmOverCtr(_))
     }
 
-    /// Length of what the next part gives.
-    pub(crate) fn length_of_part(&self, part: usize) -> usize {
-        let there = self.waiting.len() + part;
+    /// Returns the length of the output for a part of this length.
+    pub(crate) fn update_len(&self, part: usize) -> usize {
+        let total = self.buffered.len() + part;
         match (&self.mode, self.direction) {
             (Mode::Ctr { .. }, _) => part,
-            // The last block has the padding.
+            // Hold back the last block, which has the padding.
             (Mode::Cbc { is_padded: true, .. }, Direction::Decrypt) => {
-                there.saturating_sub(1) / BLOCK * BLOCK
+                total.saturating_sub(1) / BLOCK * BLOCK
             }
-            (Mode::Ecb | Mode::Cbc { .. }, _) => there / BLOCK * BLOCK,
+            (Mode::Ecb | Mode::Cbc { .. }, _) => total / BLOCK * BLOCK,
             (Mode::Gcm { .. } | Mode::GcmOverCtr(_) | Mode::Rsa { .. }, _) => 0,
         }
     }
 
-    /// Length of what the end gives: of `whole`, or of what waits if there is none.
+    /// Returns the length of the final output, for the single-part input `whole` if there is one.
     ///
     /// # Errors
     ///
     /// `CKR_DATA_LEN_RANGE`, `CKR_ENCRYPTED_DATA_LEN_RANGE`.
-    pub(crate) fn length_of_end(&self, whole: Option<&[u8]>) -> Result<Length> {
-        let there = self.waiting.len() + whole.map_or(0, <[u8]>::len);
+    pub(crate) fn final_len(&self, whole: Option<&[u8]>) -> Result<Length> {
+        let total = self.buffered.len() + whole.map_or(0, <[u8]>::len);
         let wrong = || match self.direction {
             Direction::Encrypt => {
                 Fault::new(CKR_DATA_LEN_RANGE, "this mechanism requires a multiple of 16 bytes")
@@ -181,90 +183,94 @@ impl Cipher {
             }
         };
         match (&self.mode, self.direction) {
-            (Mode::Ctr { .. }, _) => Ok(Length::Exactly(there)),
+            (Mode::Ctr { .. }, _) => Ok(Length::Exactly(total)),
             (Mode::Cbc { is_padded: true, .. }, Direction::Encrypt) => {
-                Ok(Length::Exactly((there / BLOCK + 1) * BLOCK))
+                Ok(Length::Exactly((total / BLOCK + 1) * BLOCK))
             }
             (Mode::Cbc { is_padded: true, .. }, Direction::Decrypt)
-                if there > 0 && there.is_multiple_of(BLOCK) =>
+                if total > 0 && total.is_multiple_of(BLOCK) =>
             {
-                Ok(Length::AtMost(there - 1))
+                Ok(Length::AtMost(total - 1))
             }
-            (Mode::Ecb | Mode::Cbc { is_padded: false, .. }, _) if there.is_multiple_of(BLOCK) => {
-                Ok(Length::Exactly(there))
+            (Mode::Ecb | Mode::Cbc { is_padded: false, .. }, _) if total.is_multiple_of(BLOCK) => {
+                Ok(Length::Exactly(total))
             }
             (Mode::Gcm { .. } | Mode::GcmOverCtr(_), Direction::Encrypt) => {
-                Ok(Length::Exactly(there + self.tag_len()))
+                Ok(Length::Exactly(total + self.tag_len()))
             }
             (Mode::Gcm { .. } | Mode::GcmOverCtr(_), Direction::Decrypt) => {
-                there.checked_sub(self.tag_len()).map(Length::Exactly).ok_or_else(wrong)
+                total.checked_sub(self.tag_len()).map(Length::Exactly).ok_or_else(wrong)
             }
             (Mode::Rsa { .. }, Direction::Encrypt) => Ok(Length::Exactly(self.key.modulus())),
-            (Mode::Rsa { .. }, Direction::Decrypt) if there == self.key.modulus() => {
-                Ok(Length::AtMost(there))
+            (Mode::Rsa { .. }, Direction::Decrypt) if total == self.key.modulus() => {
+                Ok(Length::AtMost(total))
             }
             _ => Err(wrong()),
         }
     }
 
-    /// Takes a part, and returns what it gives.
+    /// Processes one part of the input, and returns its output.
     pub(crate) fn add(&mut self, engine: &impl Engine, part: &[u8]) -> Result<Zeroizing<Vec<u8>>> {
         self.has_begun = true;
-        if self.is_at_once() {
-            self.waiting.add(part, self.most())?;
+        if self.is_buffered() {
+            self.buffered.add(part, self.max_input_len())?;
             return Ok(Zeroizing::default());
         }
-        let length = self.length_of_part(part.len());
-        self.go_on(engine, part, length, false)
+        let length = self.update_len(part.len());
+        self.stream(engine, part, length, false)
     }
 
-    /// Ends with `whole`, or with what waits if there is none.
-    pub(crate) fn end(mut self, engine: &impl Engine, whole: Option<&[u8]>) -> Result<Made> {
+    /// Finishes the cipher, with the single-part input `whole` if there is one.
+    pub(crate) fn end(
+        mut self,
+        engine: &impl Engine,
+        whole: Option<&[u8]>,
+    ) -> Result<CipherOutput> {
         if self.has_begun && whole.is_some() {
-            return Err(in_parts());
+            return Err(multi_part_active());
         }
-        if self.is_at_once() {
-            let waiting = core::mem::take(&mut self.waiting);
-            return self.at_once(engine, whole.unwrap_or(&waiting));
+        if self.is_buffered() {
+            let buffered = core::mem::take(&mut self.buffered);
+            return self.process_buffered(engine, whole.unwrap_or(&buffered));
         }
         let whole = whole.unwrap_or_default();
-        let length = self.waiting.len() + whole.len();
-        Ok(Made { bytes: self.go_on(engine, whole, length, true)?, iv: None })
+        let length = self.buffered.len() + whole.len();
+        Ok(CipherOutput { bytes: self.stream(engine, whole, length, true)?, iv: None })
     }
 
-    /// Sends the first `length` bytes of what waits and `part`. The rest waits: less than a block,
-    /// or one that may have the padding.
-    fn go_on(
+    /// Sends the first `length` bytes of the buffered input plus `part`. Buffers the rest: a
+    /// partial block, or a block that may have the padding.
+    fn stream(
         &mut self,
         engine: &impl Engine,
         part: &[u8],
         length: usize,
         is_end: bool,
     ) -> Result<Zeroizing<Vec<u8>>> {
-        let waiting = core::mem::take(&mut self.waiting);
+        let buffered = core::mem::take(&mut self.buffered);
         let joined;
-        let data = if waiting.is_empty() {
+        let data = if buffered.is_empty() {
             part
         } else {
-            joined = Zeroizing::new([&*waiting, part].concat());
+            joined = Zeroizing::new([&*buffered, part].concat());
             &joined
         };
-        let (mut now, later) = data.split_at(length);
-        self.waiting.add(later, BLOCK)?;
+        let (mut ready, remainder) = data.split_at(length);
+        self.buffered.add(remainder, BLOCK)?;
         let mut out = Zeroizing::new(Vec::with_capacity(length + BLOCK));
-        while now.len() > LONGEST_REQUEST {
-            let (first, rest) = now.split_at(LONGEST_REQUEST);
+        while ready.len() > MAX_REQUEST_LEN {
+            let (first, rest) = ready.split_at(MAX_REQUEST_LEN);
             self.send(engine, first, false, &mut out)?;
-            now = rest;
+            ready = rest;
         }
         let is_padded = matches!(self.mode, Mode::Cbc { is_padded: true, .. });
-        if !now.is_empty() || is_end && is_padded {
-            self.send(engine, now, is_end, &mut out)?;
+        if !ready.is_empty() || is_end && is_padded {
+            self.send(engine, ready, is_end, &mut out)?;
         }
         Ok(out)
     }
 
-    /// Sends one request of a mode that goes on, and notes where the next one begins.
+    /// Sends one request of a streaming mode, and advances the IV or counter.
     fn send(
         &mut self,
         engine: &impl Engine,
@@ -272,7 +278,8 @@ impl Cipher {
         is_end: bool,
         out: &mut Zeroizing<Vec<u8>>,
     ) -> Result<()> {
-        let (direction, key) = (self.direction, self.key.engines()?);
+        let direction = self.direction;
+        let key = self.key.engine_id()?;
         let before = out.len();
         match &mut self.mode {
             Mode::Cbc { iv, is_padded } => {
@@ -281,7 +288,7 @@ impl Cipher {
                 } else {
                     CipherMechanism::AesCbc
                 };
-                ask(engine, direction, key, mechanism, iv, data, out)?;
+                call_engine(engine, direction, key, mechanism, iv, data, out)?;
                 let ciphertext = match direction {
                     Direction::Encrypt => &out[before..],
                     Direction::Decrypt => data,
@@ -291,8 +298,8 @@ impl Cipher {
                 }
             }
             Mode::Ctr { counter, blocks_left, used } => {
-                // The bytes of the block that were used are sent as zeros, and their result is left
-                // out.
+                // To resume within a block, prefix zeros for the used bytes and discard their
+                // output.
                 let first = *used;
                 let length = first + data.len();
                 if length.div_ceil(BLOCK) as u128 > *blocks_left {
@@ -300,12 +307,12 @@ impl Cipher {
                 }
                 let iv = counter.to_be_bytes();
                 if first == 0 {
-                    ask(engine, direction, key, CipherMechanism::AesCtr, &iv, data, out)?;
+                    call_engine(engine, direction, key, CipherMechanism::AesCtr, &iv, data, out)?;
                 } else {
                     let data = Zeroizing::new([&[0; BLOCK][..first], data].concat());
                     let mut whole = Zeroizing::new(Vec::with_capacity(length));
                     let mechanism = CipherMechanism::AesCtr;
-                    ask(engine, direction, key, mechanism, &iv, &data, &mut whole)?;
+                    call_engine(engine, direction, key, mechanism, &iv, &data, &mut whole)?;
                     out.extend_from_slice(whole.get(first..).unwrap_or_default());
                 }
                 let blocks = (length / BLOCK) as u128;
@@ -314,15 +321,15 @@ impl Cipher {
                 *used = length % BLOCK;
             }
             Mode::Ecb | Mode::Gcm { .. } | Mode::GcmOverCtr(_) | Mode::Rsa { .. } => {
-                ask(engine, direction, key, CipherMechanism::AesEcb, &[], data, out)?;
+                call_engine(engine, direction, key, CipherMechanism::AesEcb, &[], data, out)?;
             }
         }
         Ok(())
     }
 
-    /// Sends the only request of a mechanism that needs all data.
-    fn at_once(&self, engine: &impl Engine, data: &[u8]) -> Result<Made> {
-        check_length(data.len(), self.most())?;
+    /// Processes the complete input of a non-streaming mechanism.
+    fn process_buffered(&self, engine: &impl Engine, data: &[u8]) -> Result<CipherOutput> {
+        check_length(data.len(), self.max_input_len())?;
         let (mechanism, iv, additional) = match &self.mode {
             Mode::GcmOverCtr(gcm) => return self.gcm_over_ctr(engine, gcm, data),
             Mode::Gcm { nonce, additional } => {
@@ -333,31 +340,32 @@ impl Cipher {
             }
             _ => (CipherMechanism::RsaPkcs1, &[][..], 0),
         };
-        check_length(additional, LONGEST_ADDITIONAL)?;
+        check_length(additional, MAX_AAD_LEN)?;
         if let CipherKey::Public { key, .. } = &self.key {
-            return Ok(Made { bytes: key.encrypt(mechanism, data)?.into(), iv: None });
+            return Ok(CipherOutput { bytes: key.encrypt(mechanism, data)?.into(), iv: None });
         }
         let mut bytes = Zeroizing::new(Vec::with_capacity(data.len() + TAG));
-        let key = self.key.engines()?;
-        let made = ask(engine, self.direction, key, mechanism, iv, data, &mut bytes)?;
-        Ok(Made { bytes, iv: made.filter(|iv| !iv.is_empty()) })
+        let key = self.key.engine_id()?;
+        let output = call_engine(engine, self.direction, key, mechanism, iv, data, &mut bytes)?;
+        Ok(CipherOutput { bytes, iv: output.filter(|iv| !iv.is_empty()) })
     }
 
-    fn gcm_over_ctr(&self, engine: &impl Engine, gcm: &Gcm, data: &[u8]) -> Result<Made> {
-        check_length(gcm.aad.len(), LONGEST_ADDITIONAL)?;
-        let key = self.key.engines()?;
+    fn gcm_over_ctr(&self, engine: &impl Engine, gcm: &Gcm, data: &[u8]) -> Result<CipherOutput> {
+        check_length(gcm.aad.len(), MAX_AAD_LEN)?;
+        let key = self.key.engine_id()?;
         // CTR is its own inverse. The direction selects the usage that the key must have.
         let ctr = |counter: &[u8; BLOCK], data: &[u8], out: &mut Vec<u8>| {
-            ask(engine, self.direction, key, CipherMechanism::AesCtr, counter, data, out).map(drop)
+            call_engine(engine, self.direction, key, CipherMechanism::AesCtr, counter, data, out)
+                .map(drop)
         };
         let bytes = match self.direction {
             Direction::Encrypt => gcm.seal(&ctr, data)?,
             Direction::Decrypt => gcm.open(&ctr, data)?,
         };
-        Ok(Made { bytes, iv: None })
+        Ok(CipherOutput { bytes, iv: None })
     }
 
-    fn is_at_once(&self) -> bool {
+    fn is_buffered(&self) -> bool {
         matches!(self.mode, Mode::Gcm { .. } | Mode::GcmOverCtr(_) | Mode::Rsa { .. })
     }
 
@@ -368,8 +376,8 @@ impl Cipher {
         }
     }
 
-    /// Most data that an engine takes at once.
-    fn most(&self) -> usize {
+    /// Returns the maximum input length of a non-streaming mechanism.
+    fn max_input_len(&self) -> usize {
         match self.direction {
             Direction::Encrypt => MAX_CRYPTO_INPUT,
             Direction::Decrypt => MAX_CRYPTO_INPUT + self.tag_len(),
@@ -396,7 +404,7 @@ impl Mode {
                     bits.ok_or_else(|| invalid_parameter("the counter must have 1 to 128 bits"))?;
                 let counter = u128::from_be_bytes(*block);
                 let highest = u128::MAX >> (128 - bits);
-                // A counter that is the whole block begins anywhere and goes round.
+                // A 128-bit counter may start anywhere and wrap around.
                 let blocks_left = match bits {
                     128 => u128::MAX,
                     _ => highest - (counter & highest) + 1,
@@ -430,7 +438,7 @@ impl CipherKey {
                 (key, Attribute::Decrypt)
             }
             (key, Direction::Encrypt) => {
-                let key = PublicKey::of(key)?;
+                let key = PublicKey::from_object(key)?;
                 check_type(mechanism, key.algorithm())?;
                 key.check_encrypts(mechanism)?;
                 return Ok(Self::Public { modulus: key.modulus_len()?.unwrap_or(0), key });
@@ -450,18 +458,18 @@ impl CipherKey {
             return Err(Fault::new(CKR_KEY_FUNCTION_NOT_PERMITTED, reason));
         }
         let modulus = signature_len(SignMechanism::RsaPkcs1DigestInfo, key.info.algorithm);
-        Ok(Self::Engines { id: key.info.id, modulus })
+        Ok(Self::Remote { id: key.info.id, modulus })
     }
 
     fn modulus(&self) -> usize {
         match self {
-            Self::Engines { modulus, .. } | Self::Public { modulus, .. } => *modulus,
+            Self::Remote { modulus, .. } | Self::Public { modulus, .. } => *modulus,
         }
     }
 
-    fn engines(&self) -> Result<KeyId> {
+    fn engine_id(&self) -> Result<KeyId> {
         match self {
-            Self::Engines { id, .. } => Ok(*id),
+            Self::Remote { id, .. } => Ok(*id),
             Self::Public { .. } => Err(Fault::new(
                 CKR_KEY_TYPE_INCONSISTENT,
                 "public key encryption requires an RSA key",
@@ -480,8 +488,8 @@ fn check_type(mechanism: CipherMechanism<'_>, key: KeyAlgorithm) -> Result<()> {
     Err(Fault::new(code, reason))
 }
 
-/// Sends one request, and appends the result. Returns the initialization vector of an encryption.
-fn ask(
+/// Sends one request, and appends its output to `out`. Returns the IV of an encryption.
+fn call_engine(
     engine: &impl Engine,
     direction: Direction,
     key: KeyId,
@@ -492,12 +500,12 @@ fn ask(
 ) -> Result<Option<Vec<u8>>> {
     match direction {
         Direction::Encrypt => {
-            let Ciphertext { iv, bytes } = engine.ask(&Encrypt { key, mechanism, iv, data })?;
+            let Ciphertext { iv, bytes } = engine.call(&Encrypt { key, mechanism, iv, data })?;
             out.extend_from_slice(&bytes);
             Ok(Some(iv))
         }
         Direction::Decrypt => {
-            let plaintext = engine.ask(&Decrypt { key, mechanism, iv, data })?;
+            let plaintext = engine.call(&Decrypt { key, mechanism, iv, data })?;
             out.extend_from_slice(plaintext.bytes.expose());
             Ok(None)
         }

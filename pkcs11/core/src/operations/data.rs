@@ -1,4 +1,4 @@
-//! The data of a digest or a signature, which comes in one piece or in parts.
+//! The single-part or multi-part input of a digest or a signature.
 
 use core::ops::Deref;
 
@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use crate::fault::{Fault, Result};
 
-/// What was given so far.
+/// The input so far.
 #[derive(Clone)]
 pub(crate) struct Data {
     /// The hash function, if only the digest is needed.
@@ -21,23 +21,23 @@ pub(crate) struct Data {
 enum Parts {
     None,
     Hashed(digest::Context),
-    Whole(Collected),
+    Whole(SecretBuffer),
 }
 
-/// All data, or its digest.
-pub(crate) enum Complete<'a> {
+/// The complete input, or its digest.
+pub(crate) enum CompleteData<'a> {
     Digest(digest::Digest),
     Given(&'a [u8]),
-    Collected(Collected),
+    Buffered(SecretBuffer),
 }
 
 impl Data {
-    /// Data that is hashed as it comes, and can be of any length.
+    /// Creates an input that is hashed incrementally, and can have any length.
     pub(crate) fn hashed(hash: Hash) -> Self {
         Self { hash: Some(hash), parts: Parts::None }
     }
 
-    /// Data that the engine needs whole. It can be as long as a request.
+    /// Creates an input that is buffered for the engine, and must fit in one request.
     pub(crate) fn whole() -> Self {
         Self { hash: None, parts: Parts::None }
     }
@@ -56,64 +56,64 @@ impl Data {
         if let Parts::None = self.parts {
             self.parts = match self.hash {
                 Some(hash) => Parts::Hashed(digest::Context::new(algorithm(hash))),
-                None => Parts::Whole(Collected::default()),
+                None => Parts::Whole(SecretBuffer::default()),
             };
         }
         match &mut self.parts {
             Parts::None => {}
             Parts::Hashed(context) => context.update(part),
-            Parts::Whole(collected) => collected.add(part, MAX_CRYPTO_INPUT)?,
+            Parts::Whole(buffer) => buffer.add(part, MAX_CRYPTO_INPUT)?,
         }
         Ok(())
     }
 
-    /// Returns what was given: `whole`, or the parts if there is none.
+    /// Returns the single-part input `whole`, or else the added parts.
     ///
     /// # Errors
     ///
     /// `CKR_DATA_LEN_RANGE`; `CKR_OPERATION_NOT_INITIALIZED` if there are both.
-    pub(crate) fn complete(self, whole: Option<&[u8]>) -> Result<Complete<'_>> {
+    pub(crate) fn complete(self, whole: Option<&[u8]>) -> Result<CompleteData<'_>> {
         match (self.parts, self.hash, whole) {
             (Parts::None, Some(hash), whole) => {
-                Ok(Complete::Digest(digest::digest(algorithm(hash), whole.unwrap_or_default())))
+                Ok(CompleteData::Digest(digest::digest(algorithm(hash), whole.unwrap_or_default())))
             }
             (Parts::None, None, whole) => {
                 let whole = whole.unwrap_or_default();
                 check_length(whole.len(), MAX_CRYPTO_INPUT)?;
-                Ok(Complete::Given(whole))
+                Ok(CompleteData::Given(whole))
             }
-            (Parts::Hashed(context), _, None) => Ok(Complete::Digest(context.finish())),
-            (Parts::Whole(collected), _, None) => Ok(Complete::Collected(collected)),
-            (Parts::Hashed(_) | Parts::Whole(_), _, Some(_)) => Err(in_parts()),
+            (Parts::Hashed(context), _, None) => Ok(CompleteData::Digest(context.finish())),
+            (Parts::Whole(buffer), _, None) => Ok(CompleteData::Buffered(buffer)),
+            (Parts::Hashed(_) | Parts::Whole(_), _, Some(_)) => Err(multi_part_active()),
         }
     }
 }
 
-impl Deref for Complete<'_> {
+impl Deref for CompleteData<'_> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
         match self {
             Self::Digest(digest) => digest.as_ref(),
             Self::Given(bytes) => bytes,
-            Self::Collected(collected) => collected,
+            Self::Buffered(buffer) => buffer,
         }
     }
 }
 
-/// Bytes that are wiped, also where the buffer was before it grew.
+/// A buffer that is zeroized on drop and on reallocation.
 #[derive(Clone, Default)]
-pub(crate) struct Collected(Zeroizing<Vec<u8>>);
+pub(crate) struct SecretBuffer(Zeroizing<Vec<u8>>);
 
-impl Collected {
-    /// Adds a part, until there are `most` bytes.
+impl SecretBuffer {
+    /// Appends `part`, up to a total of `max` bytes.
     ///
     /// # Errors
     ///
     /// `CKR_DATA_LEN_RANGE`.
-    pub(crate) fn add(&mut self, part: &[u8], most: usize) -> Result<()> {
+    pub(crate) fn add(&mut self, part: &[u8], max: usize) -> Result<()> {
         let length = self.0.len() + part.len();
-        check_length(length, most)?;
+        check_length(length, max)?;
         if length > self.0.capacity() {
             let mut larger = Zeroizing::new(Vec::with_capacity(length.next_power_of_two()));
             larger.extend_from_slice(&self.0);
@@ -124,7 +124,7 @@ impl Collected {
     }
 }
 
-impl Deref for Collected {
+impl Deref for SecretBuffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -132,23 +132,23 @@ impl Deref for Collected {
     }
 }
 
-/// Refuses data that is longer than `most` bytes, which an engine takes at once.
+/// Refuses input that is longer than `max` bytes, the limit of one request.
 ///
 /// # Errors
 ///
 /// `CKR_DATA_LEN_RANGE`.
-pub(crate) fn check_length(length: usize, most: usize) -> Result<()> {
-    if length <= most {
+pub(crate) fn check_length(length: usize, max: usize) -> Result<()> {
+    if length <= max {
         return Ok(());
     }
     let reason = format!(
-        "this mechanism needs all data at once, and an engine accepts at most {most} bytes; sign \
+        "this mechanism needs all data at once, and an engine accepts at most {max} bytes; sign \
          a digest, or encrypt with CKM_AES_CTR or CKM_AES_CBC"
     );
     Err(Fault::new(CKR_DATA_LEN_RANGE, reason))
 }
 
-/// The hash function in aws-lc-rs.
+/// Returns the aws-lc-rs algorithm for a hash.
 pub(crate) fn algorithm(hash: Hash) -> &'static digest::Algorithm {
     match hash {
         Hash::Sha1 => &digest::SHA1_FOR_LEGACY_USE_ONLY,
@@ -159,8 +159,8 @@ pub(crate) fn algorithm(hash: Hash) -> &'static digest::Algorithm {
     }
 }
 
-/// Refuses a call for the whole data after some of it came in parts.
-pub(crate) fn in_parts() -> Fault {
+/// Returns the error for a single-part call during a multi-part operation.
+pub(crate) fn multi_part_active() -> Fault {
     let reason = "a multi-part operation must be finished with its …Final function";
     Fault::new(CKR_OPERATION_NOT_INITIALIZED, reason)
 }

@@ -1,15 +1,15 @@
-//! The engines as operations see them.
+//! The interface through which operations reach an engine.
 
 use keycore_wire::Operation;
 
 use crate::fault::Result;
 
-/// Whoever answers requests.
+/// A receiver of engine requests. Tests substitute a fake.
 pub(crate) trait Engine {
     /// Sends a request, and waits for the reply.
     ///
     /// # Errors
     ///
-    /// What the engine refuses, and `CKR_DEVICE_ERROR` if there is none.
-    fn ask<T: Operation>(&self, request: &T) -> Result<T::Reply>;
+    /// The engine's refusals, and `CKR_DEVICE_ERROR` if no engine is reachable.
+    fn call<T: Operation>(&self, request: &T) -> Result<T::Reply>;
 }

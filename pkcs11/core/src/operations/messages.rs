@@ -1,5 +1,5 @@
-//! Operations on many messages with one key (PKCS#11 3.0). Each message stands alone, so nothing is
-//! kept between them but the mechanism and the key.
+//! Message-based operations (PKCS#11 3.0). Messages are independent of each other, so the only
+//! state is the mechanism and the key.
 
 use cryptoki_sys::{
     CK_ULONG, CKG_GENERATE, CKG_GENERATE_RANDOM, CKG_NO_GENERATE, CKM_AES_GCM,
@@ -15,9 +15,9 @@ use crate::fault::{Fault, Result};
 use crate::mechanism::table::invalid_parameter;
 use crate::mechanism::{Mechanism, MessageParameter, Parameter};
 use crate::objects::Object;
-use crate::output::{Output, Room};
+use crate::output::{BufferLen, Output};
 
-/// What all messages have in common.
+/// The mechanism and key of a message-based operation.
 #[derive(Clone)]
 pub(crate) struct Messages {
     mechanism: Mechanism,
@@ -25,11 +25,11 @@ pub(crate) struct Messages {
 }
 
 impl Messages {
-    /// Begins. What can be refused before the first message is refused here.
+    /// Starts the operation, and validates the mechanism and the key before the first message.
     ///
     /// # Errors
     ///
-    /// As those of the operations on one message.
+    /// The same as for the corresponding single-part operation.
     pub(crate) fn new(purpose: Purpose, mechanism: &Mechanism, key: &Object) -> Result<Self> {
         let messages = Self { mechanism: mechanism.clone(), key: key.clone() };
         match purpose {
@@ -53,15 +53,15 @@ impl Messages {
         Ok(messages)
     }
 
-    /// Encrypts a message. The engine makes the initialization vector, which `parameter` gets with
-    /// the tag.
+    /// Encrypts a message with an IV that the engine generates. Stores the IV and the tag in
+    /// `parameter`.
     pub(crate) fn encrypt(
         &self,
         engine: &impl Engine,
         parameter: &mut MessageParameter,
         additional: &[u8],
         data: &[u8],
-        room: Room,
+        buffer_len: BufferLen,
     ) -> Result<Output> {
         if parameter.iv.len() != NONCE || parameter.tag.len() != TAG {
             return Err(invalid_parameter("a generated AES-GCM IV has 12 bytes, its tag 128 bits"));
@@ -73,7 +73,7 @@ impl Messages {
                  ulIvFixedBits to 0",
             ));
         }
-        seal(self.cipher(Direction::Encrypt, additional)?, engine, parameter, data, room)
+        seal(self.cipher(Direction::Encrypt, additional)?, engine, parameter, data, buffer_len)
     }
 
     /// Encrypts a message with the IV in `parameter`, and stores the tag there.
@@ -83,10 +83,10 @@ impl Messages {
         parameter: &mut MessageParameter,
         additional: &[u8],
         data: &[u8],
-        room: Room,
+        buffer_len: BufferLen,
     ) -> Result<Output> {
         let cipher = self.cipher_with(Direction::Encrypt, parameter, additional)?;
-        seal(cipher, engine, parameter, data, room)
+        seal(cipher, engine, parameter, data, buffer_len)
     }
 
     /// Decrypts a message.
@@ -96,20 +96,25 @@ impl Messages {
         parameter: &MessageParameter,
         additional: &[u8],
         data: &[u8],
-        room: Room,
+        buffer_len: BufferLen,
     ) -> Result<Output> {
         let cipher = self.cipher_with(Direction::Decrypt, parameter, additional)?;
-        if room.is_none_or(|room| room < data.len()) {
+        if buffer_len.is_none_or(|buffer_len| buffer_len < data.len()) {
             return Ok(Output::Needs(data.len()));
         }
-        let made = cipher.end(engine, Some(&[data, &parameter.tag].concat()))?;
-        Ok(Output::Bytes(made.bytes.to_vec()))
+        let output = cipher.end(engine, Some(&[data, &parameter.tag].concat()))?;
+        Ok(Output::Bytes(output.bytes.to_vec()))
     }
 
     /// Signs a message.
-    pub(crate) fn sign(&self, engine: &impl Engine, data: &[u8], room: Room) -> Result<Output> {
+    pub(crate) fn sign(
+        &self,
+        engine: &impl Engine,
+        data: &[u8],
+        buffer_len: BufferLen,
+    ) -> Result<Output> {
         let signing = Signing::new(&self.mechanism, &self.key)?;
-        if room.is_none_or(|room| room < signing.length()) {
+        if buffer_len.is_none_or(|buffer_len| buffer_len < signing.length()) {
             return Ok(Output::Needs(signing.length()));
         }
         signing.sign(engine, Some(data)).map(Output::Bytes)
@@ -145,16 +150,16 @@ fn seal(
     engine: &impl Engine,
     parameter: &mut MessageParameter,
     data: &[u8],
-    room: Room,
+    buffer_len: BufferLen,
 ) -> Result<Output> {
-    if room.is_none_or(|room| room < data.len()) {
+    if buffer_len.is_none_or(|buffer_len| buffer_len < data.len()) {
         return Ok(Output::Needs(data.len()));
     }
-    let made = cipher.end(engine, Some(data))?;
-    let tag_start = made.bytes.len().saturating_sub(parameter.tag.len());
-    let (ciphertext, tag) = made.bytes.split_at(tag_start);
+    let output = cipher.end(engine, Some(data))?;
+    let tag_start = output.bytes.len().saturating_sub(parameter.tag.len());
+    let (ciphertext, tag) = output.bytes.split_at(tag_start);
     if parameter.generator != CKG_NO_GENERATE {
-        parameter.iv = made.iv.unwrap_or_default();
+        parameter.iv = output.iv.unwrap_or_default();
     }
     parameter.tag = tag.to_vec();
     Ok(Output::Bytes(ciphertext.to_vec()))

@@ -1,4 +1,4 @@
-//! What needs only a public key: verification and encryption, here, without an engine.
+//! Verification and encryption with a public key, which run locally without an engine.
 
 use aws_lc_rs::digest::Digest;
 use aws_lc_rs::rsa::{
@@ -24,21 +24,21 @@ use super::signature::wrong_signature;
 use crate::fault::{Fault, Result};
 use crate::objects::Object;
 
-/// A public key: the public half of an engine's key, or an object of its own.
+/// A public key: the public half of an engine key, or a separate object.
 #[derive(Clone)]
 pub(crate) struct PublicKey {
     object: Object,
-    /// For RSA the size does not count: an object can have any.
+    /// For RSA, ignore the size in this value: a separate object can have any size.
     algorithm: KeyAlgorithm,
 }
 
 impl PublicKey {
-    /// Takes the key of an object.
+    /// Extracts the public key of an object.
     ///
     /// # Errors
     ///
-    /// `CKR_KEY_TYPE_INCONSISTENT` if it is no public key, or one of an unknown type.
-    pub(crate) fn of(object: &Object) -> Result<Self> {
+    /// `CKR_KEY_TYPE_INCONSISTENT` if the object is not a public key of a supported type.
+    pub(crate) fn from_object(object: &Object) -> Result<Self> {
         let object = object.clone();
         let inconsistent = |reason| Fault::new(CKR_KEY_TYPE_INCONSISTENT, reason);
         let algorithm = match &object {
@@ -53,7 +53,7 @@ impl PublicKey {
         Ok(Self { object, algorithm })
     }
 
-    /// Type and, except for RSA, size.
+    /// Returns the algorithm. The size is not meaningful for RSA.
     pub(crate) fn algorithm(&self) -> KeyAlgorithm {
         self.algorithm
     }
@@ -85,28 +85,28 @@ impl PublicKey {
         data: &[u8],
         signature: &[u8],
     ) -> Result<()> {
-        let by = |algorithm| UnparsedPublicKey::new(algorithm, self.spki());
+        let verifier = |algorithm| UnparsedPublicKey::new(algorithm, self.spki());
         let verified = match mechanism {
             SignMechanism::RsaPkcs1(hash) => {
-                by(pkcs1(hash)?).verify_digest(&digest(hash, data)?, signature)
+                verifier(pkcs1(hash)?).verify_digest(&digest(hash, data)?, signature)
             }
             SignMechanism::RsaPkcs1DigestInfo => {
                 let (hash, data) = digest_info(data)?;
-                by(pkcs1(hash)?).verify_digest(&digest(hash, data)?, signature)
+                verifier(pkcs1(hash)?).verify_digest(&digest(hash, data)?, signature)
             }
             SignMechanism::RsaPss(hash) => {
-                by(pss(hash)?).verify_digest(&digest(hash, data)?, signature)
+                verifier(pss(hash)?).verify_digest(&digest(hash, data)?, signature)
             }
             SignMechanism::Ecdsa(..) => {
-                let number = curve_number(self.algorithm, data);
-                let digest = digest(own_hash(self.algorithm), &number)?;
-                by(ecdsa(self.algorithm)).verify_digest(&digest, signature)
+                let number = fit_digest_to_curve(self.algorithm, data);
+                let digest = digest(curve_hash(self.algorithm), &number)?;
+                verifier(ecdsa(self.algorithm)).verify_digest(&digest, signature)
             }
-            _ if prehashed => return Err(not_offered("this mechanism requires the message")),
-            SignMechanism::Ed25519 => by(&signature::ED25519).verify(data, signature),
-            SignMechanism::MlDsa => by(ml_dsa(self.algorithm)).verify(data, signature),
+            _ if prehashed => return Err(unsupported("this mechanism requires the message")),
+            SignMechanism::Ed25519 => verifier(&signature::ED25519).verify(data, signature),
+            SignMechanism::MlDsa => verifier(ml_dsa(self.algorithm)).verify(data, signature),
             SignMechanism::Hmac(_) | SignMechanism::AesCmac => {
-                return Err(not_offered("a public key can't be used for a MAC"));
+                return Err(unsupported("a public key can't be used for a MAC"));
             }
         };
         verified.map_err(|_| wrong_signature())
@@ -127,7 +127,7 @@ impl PublicKey {
         }
     }
 
-    /// Encrypts by RSA.
+    /// Encrypts with RSA.
     ///
     /// # Errors
     ///
@@ -143,7 +143,7 @@ impl PublicKey {
                     Hash::Sha256 => &OAEP_SHA256_MGF1SHA256,
                     Hash::Sha384 => &OAEP_SHA384_MGF1SHA384,
                     Hash::Sha512 => &OAEP_SHA512_MGF1SHA512,
-                    Hash::Sha224 => return Err(not_offered("RSA-OAEP has no SHA-224")),
+                    Hash::Sha224 => return Err(unsupported("RSA-OAEP has no SHA-224")),
                 };
                 let key = OaepPublicEncryptingKey::new(key).map_err(invalid)?;
                 key.encrypt(algorithm, data, &mut out, Some(label)).map(|out| out.len())
@@ -164,12 +164,12 @@ impl PublicKey {
         PublicEncryptingKey::from_der(self.spki()).map_err(|_| not_rsa())
     }
 
-    /// Checks what the key is for. A session's key is for everything that its template does not
-    /// exclude.
+    /// Checks the key's usage. A session object allows every usage that its template does not turn
+    /// off.
     fn check(&self, flag: cryptoki_sys::CK_ATTRIBUTE_TYPE, any_of: Attributes) -> Result<()> {
         let is_permitted = match &self.object {
             Object::PublicKey(key) => key.info.attributes.has_any(any_of),
-            Object::OfSession(object) => object.attributes.flag(flag)? != Some(false),
+            Object::Session(object) => object.attributes.flag(flag)? != Some(false),
             _ => true,
         };
         if is_permitted {
@@ -181,8 +181,8 @@ impl PublicKey {
     }
 }
 
-/// The hash whose digests aws-lc signs on this key's curve.
-pub(crate) fn own_hash(key: KeyAlgorithm) -> Hash {
+/// Returns the hash that aws-lc pairs with this key's curve.
+pub(crate) fn curve_hash(key: KeyAlgorithm) -> Hash {
     match key {
         KeyAlgorithm::P384 => Hash::Sha384,
         KeyAlgorithm::P521 => Hash::Sha512,
@@ -190,11 +190,11 @@ pub(crate) fn own_hash(key: KeyAlgorithm) -> Hash {
     }
 }
 
-/// Brings a digest to the length of the curve's own hash. ECDSA uses the leftmost bits, as many as
-/// the order has, as a number (FIPS 186-5, section 6.4.1). So neither zeros in front nor bits that
-/// are cut off at the end change the signature.
-pub(crate) fn curve_number(key: KeyAlgorithm, digest: &[u8]) -> Vec<u8> {
-    let length = own_hash(key).digest_len();
+/// Pads or truncates a digest to the length of [`curve_hash`]. ECDSA reads the leftmost bits, up to
+/// the size of the group order, as an integer (FIPS 186-5, section 6.4.1). So neither leading zeros
+/// nor truncation changes the signature.
+pub(crate) fn fit_digest_to_curve(key: KeyAlgorithm, digest: &[u8]) -> Vec<u8> {
+    let length = curve_hash(key).digest_len();
     let mut number = vec![0; length.saturating_sub(digest.len())];
     number.extend_from_slice(&digest[..digest.len().min(length)]);
     number
@@ -203,7 +203,7 @@ pub(crate) fn curve_number(key: KeyAlgorithm, digest: &[u8]) -> Vec<u8> {
 fn spki_of(object: &Object) -> &[u8] {
     match object {
         Object::PublicKey(key) => &key.spki,
-        Object::OfSession(object) => &object.spki,
+        Object::Session(object) => &object.spki,
         Object::Stored(object) if object.content.class == ObjectClass::PublicKey => {
             &object.content.value
         }
@@ -264,7 +264,7 @@ fn pkcs1(hash: Hash) -> Result<&'static dyn VerificationAlgorithm> {
         Hash::Sha256 => Ok(&signature::RSA_PKCS1_2048_8192_SHA256),
         Hash::Sha384 => Ok(&signature::RSA_PKCS1_2048_8192_SHA384),
         Hash::Sha512 => Ok(&signature::RSA_PKCS1_2048_8192_SHA512),
-        Hash::Sha224 => Err(not_offered("RSA has no SHA-224")),
+        Hash::Sha224 => Err(unsupported("RSA has no SHA-224")),
     }
 }
 
@@ -273,7 +273,7 @@ fn pss(hash: Hash) -> Result<&'static dyn VerificationAlgorithm> {
         Hash::Sha256 => Ok(&signature::RSA_PSS_2048_8192_SHA256),
         Hash::Sha384 => Ok(&signature::RSA_PSS_2048_8192_SHA384),
         Hash::Sha512 => Ok(&signature::RSA_PSS_2048_8192_SHA512),
-        Hash::Sha1 | Hash::Sha224 => Err(not_offered("RSASSA-PSS has SHA-256 to SHA-512")),
+        Hash::Sha1 | Hash::Sha224 => Err(unsupported("RSASSA-PSS has SHA-256 to SHA-512")),
     }
 }
 
@@ -294,7 +294,7 @@ fn ml_dsa(key: KeyAlgorithm) -> &'static dyn VerificationAlgorithm {
     }
 }
 
-fn not_offered(reason: &'static str) -> Fault {
+fn unsupported(reason: &'static str) -> Fault {
     Fault::new(CKR_MECHANISM_PARAM_INVALID, reason)
 }
 

@@ -1,7 +1,7 @@
-//! Saved states of operations. OpenSSL saves one whenever it copies the context of a signature.
+//! Saved operation states. OpenSSL saves one whenever it copies a signature context.
 //!
-//! The caller gets a random number, and the state stays here: the context of a hash function can't
-//! be written down, and what is not in the caller's hands can't be forged.
+//! The state stays in this process, and the caller gets a random id. A hash context can't be
+//! serialized, and this way the caller can't forge a state.
 
 use std::collections::VecDeque;
 
@@ -11,32 +11,32 @@ use cryptoki_sys::{CKR_DEVICE_ERROR, CKR_SAVED_STATE_INVALID};
 use super::{Operation, Purpose};
 use crate::fault::{Fault, Result};
 
-/// Length of what the caller gets, in bytes.
-pub(crate) const STATE: usize = 32;
+/// Length of a state id, in bytes.
+pub(crate) const STATE_ID_LEN: usize = 32;
 
-/// Most states that are kept. Callers use a state at once, so the oldest ones are dropped.
-const MOST: usize = 256;
+/// Maximum number of states. Callers restore a state right away, so the oldest can be evicted.
+const MAX_STATES: usize = 256;
 
 /// The latest states.
 #[derive(Default)]
 pub(crate) struct SavedStates(VecDeque<SavedState>);
 
 struct SavedState {
-    name: [u8; STATE],
+    id: [u8; STATE_ID_LEN],
     operations: Vec<(Purpose, Operation)>,
 }
 
 impl SavedStates {
-    /// Keeps a state, and returns what it is found by.
+    /// Stores a state, and returns its id.
     pub(crate) fn save(&mut self, operations: Vec<(Purpose, Operation)>) -> Result<Vec<u8>> {
-        let mut name = [0; STATE];
-        rand::fill(&mut name)
+        let mut id = [0; STATE_ID_LEN];
+        rand::fill(&mut id)
             .map_err(|_| Fault::new(CKR_DEVICE_ERROR, "the random number generator has failed"))?;
-        if self.0.len() == MOST {
+        if self.0.len() == MAX_STATES {
             self.0.pop_front();
         }
-        self.0.push_back(SavedState { name, operations });
-        Ok(name.to_vec())
+        self.0.push_back(SavedState { id, operations });
+        Ok(id.to_vec())
     }
 
     /// Returns a copy of a state.
@@ -44,9 +44,9 @@ impl SavedStates {
     /// # Errors
     ///
     /// `CKR_SAVED_STATE_INVALID`.
-    pub(crate) fn find(&self, name: &[u8]) -> Result<Vec<(Purpose, Operation)>> {
-        // The latest ones come first: mostly it is the last.
-        let found = self.0.iter().rev().find(|saved| saved.name == name).ok_or_else(|| {
+    pub(crate) fn find(&self, id: &[u8]) -> Result<Vec<(Purpose, Operation)>> {
+        // Search backwards, because it is usually the newest.
+        let found = self.0.iter().rev().find(|saved| saved.id == id).ok_or_else(|| {
             let reason = "this state was saved by another process, or too long ago";
             Fault::new(CKR_SAVED_STATE_INVALID, reason)
         })?;

@@ -1,4 +1,4 @@
-//! Signatures and authentication codes: how they are made and verified.
+//! Creates and verifies signatures and MACs.
 
 use std::borrow::Cow;
 
@@ -15,15 +15,15 @@ use keycore_wire::{
 
 use super::data::Data;
 use super::engine::Engine;
-use super::public_key::{PublicKey, curve_number, digest_info, own_hash};
+use super::public_key::{PublicKey, curve_hash, digest_info, fit_digest_to_curve};
 use super::tls::{self, TlsSigner};
 use crate::fault::{Fault, Result};
-use crate::mechanism::table::{self, Input, Use, invalid_parameter};
+use crate::mechanism::table::{self, Capability, Input, invalid_parameter};
 use crate::mechanism::{Mechanism, Parameter};
 use crate::objects::Object;
 
-/// Longest digest, in bytes.
-const LONGEST_DIGEST: usize = 64;
+/// Maximum digest length, in bytes.
+const MAX_DIGEST_LEN: usize = 64;
 
 /// A signature mechanism with its parameter, for keys of one algorithm.
 #[derive(Clone, Copy)]
@@ -33,11 +33,11 @@ struct Scheme {
     input: Input,
     /// Length of a signature, in bytes.
     length: usize,
-    /// Whether the salt of RSASSA-PSS is as long as the hash. The engine makes no others.
-    has_usual_salt: bool,
+    /// Whether the RSASSA-PSS salt is as long as the hash. The engine signs with no other length.
+    has_default_salt_len: bool,
 }
 
-/// A signature or an authentication code that is being made.
+/// A signature or MAC in progress.
 #[derive(Clone)]
 pub(crate) struct Signing {
     signer: SigningKey,
@@ -63,8 +63,8 @@ impl Signing {
             return Err(Fault::new(CKR_KEY_TYPE_INCONSISTENT, "only private and secret keys sign"));
         };
         let info = &key.info;
-        let scheme = Scheme::of(mechanism, info.algorithm)?;
-        if !scheme.has_usual_salt {
+        let scheme = Scheme::new(mechanism, info.algorithm)?;
+        if !scheme.has_default_salt_len {
             return Err(invalid_parameter("the salt length must equal the hash length"));
         }
         if info.attributes.has(Attribute::Sign) {
@@ -81,7 +81,7 @@ impl Signing {
                 let signer = SigningKey::TlsBound(TlsSigner::new(info, scheme.mechanism)?);
                 Ok(Self { signer, scheme, data: Data::whole() })
             }
-            _ => Err(tls::needs_the_message(info)),
+            _ => Err(tls::message_required(info)),
         }
     }
 
@@ -95,15 +95,15 @@ impl Signing {
         self.data.add(part)
     }
 
-    /// Signs `whole`, or the parts if there is none.
+    /// Signs the single-part input `whole`, or else the added parts.
     pub(crate) fn sign(self, engine: &impl Engine, whole: Option<&[u8]>) -> Result<Vec<u8>> {
         let data = self.data.complete(whole)?;
         match self.signer {
-            SigningKey::Any(key) => self.scheme.make(engine, key, &data),
+            SigningKey::Any(key) => self.scheme.sign(engine, key, &data),
             SigningKey::TlsBound(signer) => {
                 let signature = signer.sign(engine, &data)?;
                 match self.scheme.mechanism {
-                    SignMechanism::Ecdsa(..) => fixed(&signature, self.scheme.length / 2),
+                    SignMechanism::Ecdsa(..) => der_to_fixed(&signature, self.scheme.length / 2),
                     _ => Ok(signature),
                 }
             }
@@ -111,7 +111,7 @@ impl Signing {
     }
 }
 
-/// A signature or an authentication code that is being verified.
+/// A verification in progress.
 #[derive(Clone)]
 pub(crate) struct Verifying {
     verifier: Verifier,
@@ -127,24 +127,24 @@ enum Verifier {
 }
 
 impl Verifying {
-    /// Begins to verify.
+    /// Begins a verification.
     ///
     /// # Errors
     ///
-    /// As [`Signing::new`].
+    /// As for [`Signing::new`].
     pub(crate) fn new(mechanism: &Mechanism, key: &Object) -> Result<Self> {
         let (verifier, scheme) = match key {
             Object::SecretKey(key) if key.info.attributes.has(Attribute::Verify) => {
-                (Verifier::Secret(key.info.id), Scheme::of(mechanism, key.info.algorithm)?)
+                (Verifier::Secret(key.info.id), Scheme::new(mechanism, key.info.algorithm)?)
             }
             Object::SecretKey(key) => {
                 let reason = format!("the key {} lacks the attribute verify", key.info.label);
                 return Err(not_permitted(reason));
             }
             other => {
-                let key = PublicKey::of(other)?;
+                let key = PublicKey::from_object(other)?;
                 key.check_verifies()?;
-                let scheme = Scheme::of(mechanism, key.algorithm())?;
+                let scheme = Scheme::new(mechanism, key.algorithm())?;
                 let length = key.modulus_len()?.unwrap_or(scheme.length);
                 (Verifier::Public(key), Scheme { length, ..scheme })
             }
@@ -157,7 +157,7 @@ impl Verifying {
         self.data.add(part)
     }
 
-    /// Verifies the signature of `whole`, or of the parts if there is none.
+    /// Verifies the signature of the single-part input `whole`, or else of the added parts.
     ///
     /// # Errors
     ///
@@ -175,38 +175,39 @@ impl Verifying {
             return Err(Fault::new(CKR_SIGNATURE_LEN_RANGE, reason));
         }
         let signer = match &verifier {
-            Verifier::Public(key) if scheme.has_usual_salt => {
+            Verifier::Public(key) if scheme.has_default_salt_len => {
                 let (mechanism, prehashed, data) = scheme.prepare(&data)?;
                 return key.verify(mechanism, prehashed, &data, signature);
             }
-            Verifier::Secret(key) if scheme.input == Input::Shortened => {
-                // The engine verifies whole codes only.
-                let code = scheme.make(engine, *key, &data)?;
+            Verifier::Secret(key) if scheme.input == Input::Truncated => {
+                // The engine verifies only full-length MACs.
+                let code = scheme.sign(engine, *key, &data)?;
                 return constant_time::verify_slices_are_equal(&code, signature)
                     .map_err(|_| wrong_signature());
             }
-            // aws-lc-rs verifies only the usual salt, the engine any.
+            // aws-lc-rs verifies only the default salt length, but the engine verifies any.
             Verifier::Public(key) => Signer::PublicKey(key.spki()),
             Verifier::Secret(key) => Signer::Key(*key),
         };
         let (mechanism, prehashed, data) = scheme.prepare(&data)?;
-        engine.ask(&VerifyData { signer, mechanism, prehashed, data: &data, signature })?;
+        engine.call(&VerifyData { signer, mechanism, prehashed, data: &data, signature })?;
         Ok(())
     }
 }
 
 impl Scheme {
-    fn of(mechanism: &Mechanism, key: KeyAlgorithm) -> Result<Self> {
-        let signs = table::uses(mechanism.kind)?.iter().find_map(|a_use| match a_use {
-            Use::Sign(signs, input) => Some((*signs, *input)),
-            _ => None,
-        });
+    fn new(mechanism: &Mechanism, key: KeyAlgorithm) -> Result<Self> {
+        let signs =
+            table::capabilities(mechanism.kind)?.iter().find_map(|capability| match capability {
+                Capability::Sign(signs, input) => Some((*signs, *input)),
+                _ => None,
+            });
         let (signs, input) = signs.ok_or_else(|| {
             let reason = format!("the mechanism {:#x} does not sign", mechanism.kind);
             Fault::new(CKR_MECHANISM_INVALID, reason)
         })?;
         let length = signature_len(signs, key);
-        let mut scheme = Self { key, mechanism: signs, input, length, has_usual_salt: true };
+        let mut scheme = Self { key, mechanism: signs, input, length, has_default_salt_len: true };
         match (signs, input, &mechanism.parameter) {
             (SignMechanism::RsaPss(own), _, Parameter::Pss { hash, mask, salt }) => {
                 let hash = table::hash_with_mask(*hash, *mask)?;
@@ -216,15 +217,15 @@ impl Scheme {
                     ));
                 }
                 scheme.mechanism = SignMechanism::RsaPss(hash);
-                scheme.has_usual_salt = usize::try_from(*salt) == Ok(hash.digest_len());
+                scheme.has_default_salt_len = usize::try_from(*salt) == Ok(hash.digest_len());
             }
             (SignMechanism::RsaPss(_), ..) => {
                 return Err(invalid_parameter("RSASSA-PSS has a CK_RSA_PKCS_PSS_PARAMS"));
             }
-            (_, Input::Shortened, Parameter::Number(length)) => {
-                scheme.length = shortened(*length, scheme.length)?;
+            (_, Input::Truncated, Parameter::Number(length)) => {
+                scheme.length = truncated_len(*length, scheme.length)?;
             }
-            (_, Input::Shortened, _) => {
+            (_, Input::Truncated, _) => {
                 return Err(invalid_parameter("the MAC length is missing"));
             }
             (_, _, Parameter::None) => {}
@@ -262,8 +263,8 @@ impl Scheme {
         }
     }
 
-    /// Signs by a key that signs anything.
-    fn make(self, engine: &impl Engine, key: KeyId, data: &[u8]) -> Result<Vec<u8>> {
+    /// Signs with a key that is not TLS-bound.
+    fn sign(self, engine: &impl Engine, key: KeyId, data: &[u8]) -> Result<Vec<u8>> {
         if self.mechanism == SignMechanism::RsaPkcs1DigestInfo
             && !SignMechanism::RsaPkcs1(digest_info(data)?.0).is_of(self.key)
         {
@@ -271,12 +272,12 @@ impl Scheme {
             return Err(Fault::new(CKR_DATA_INVALID, reason));
         }
         let (mechanism, prehashed, data) = self.prepare(data)?;
-        let mut made = engine.ask(&SignData { key, mechanism, prehashed, data: &data })?.bytes;
-        made.truncate(self.length);
-        Ok(made)
+        let mut output = engine.call(&SignData { key, mechanism, prehashed, data: &data })?.bytes;
+        output.truncate(self.length);
+        Ok(output)
     }
 
-    /// Returns what the engine is asked to sign: the mechanism, whether the data is a digest, and
+    /// Returns the fields of the engine request: the mechanism, whether the data is a digest, and
     /// the data.
     fn prepare(self, data: &[u8]) -> Result<(SignMechanism, bool, Cow<'_, [u8]>)> {
         match (self.input, self.mechanism) {
@@ -290,17 +291,17 @@ impl Scheme {
             (Input::Digest | Input::Message, mechanism) => {
                 Ok((mechanism, true, Cow::Borrowed(data)))
             }
-            (Input::Whole | Input::Shortened, mechanism) => {
+            (Input::Whole | Input::Truncated, mechanism) => {
                 Ok((mechanism, false, Cow::Borrowed(data)))
             }
         }
     }
 }
 
-/// Finds a hash whose digests have the length of `data`. CKM_ECDSA also takes other lengths: these
-/// are brought to that of the curve's own hash.
+/// Finds a hash whose digest length is that of `data`. `CKM_ECDSA` also accepts other lengths,
+/// which are adjusted to the curve's hash.
 fn raw_ecdsa(key: KeyAlgorithm, data: &[u8]) -> Result<(Hash, Cow<'_, [u8]>)> {
-    if data.is_empty() || data.len() > LONGEST_DIGEST {
+    if data.is_empty() || data.len() > MAX_DIGEST_LEN {
         return Err(wrong_length(
             "CKM_ECDSA signs a digest of 1 to 64 bytes; for a message, use CKM_ECDSA_SHA256",
         ));
@@ -308,10 +309,10 @@ fn raw_ecdsa(key: KeyAlgorithm, data: &[u8]) -> Result<(Hash, Cow<'_, [u8]>)> {
     if let Some(hash) = Hash::ALL.into_iter().find(|hash| hash.digest_len() == data.len()) {
         return Ok((hash, Cow::Borrowed(data)));
     }
-    Ok((own_hash(key), Cow::Owned(curve_number(key, data))))
+    Ok((curve_hash(key), Cow::Owned(fit_digest_to_curve(key, data))))
 }
 
-/// Length of a signature in the encoding of PKCS#11, in bytes.
+/// Returns the length of a signature in its PKCS#11 encoding, in bytes.
 pub(super) fn signature_len(mechanism: SignMechanism, key: KeyAlgorithm) -> usize {
     match (mechanism, key) {
         (SignMechanism::Hmac(hash), _) => hash.digest_len(),
@@ -325,7 +326,7 @@ pub(super) fn signature_len(mechanism: SignMechanism, key: KeyAlgorithm) -> usiz
         (_, KeyAlgorithm::MlDsa44) => 2420,
         (_, KeyAlgorithm::MlDsa65) => 3309,
         (_, KeyAlgorithm::MlDsa87) => 4627,
-        // No other mechanism signs with these.
+        // These keys only compute MACs, which are handled above.
         (
             _,
             KeyAlgorithm::Aes128
@@ -336,8 +337,8 @@ pub(super) fn signature_len(mechanism: SignMechanism, key: KeyAlgorithm) -> usiz
     }
 }
 
-/// Checks the length that a caller wants of an authentication code.
-fn shortened(wanted: CK_ULONG, whole: usize) -> Result<usize> {
+/// Validates the requested length of a truncated MAC.
+fn truncated_len(wanted: CK_ULONG, whole: usize) -> Result<usize> {
     usize::try_from(wanted)
         .ok()
         .filter(|wanted| (1..=whole).contains(wanted))
@@ -345,7 +346,7 @@ fn shortened(wanted: CK_ULONG, whole: usize) -> Result<usize> {
 }
 
 /// Converts an ECDSA signature from DER to r and s of `length` bytes each.
-fn fixed(der: &[u8], length: usize) -> Result<Vec<u8>> {
+fn der_to_fixed(der: &[u8], length: usize) -> Result<Vec<u8>> {
     ecdsa_numbers(der, length).map_err(|NotDer| {
         Fault::new(CKR_DEVICE_ERROR, "the engine's signature is not a DER-encoded ECDSA signature")
     })

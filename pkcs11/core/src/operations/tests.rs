@@ -1,4 +1,4 @@
-//! Operations against keys of aws-lc-rs.
+//! Tests of operations, against a fake engine.
 
 use std::sync::{Arc, LazyLock};
 
@@ -20,9 +20,9 @@ use self::fake_engine::{FakeEngine, NONCE, sha256};
 use super::cipher::{Cipher, Direction, Length};
 use super::data::Data;
 use super::messages::Messages;
-use super::saved::STATE;
+use super::saved::STATE_ID_LEN;
 use super::signature::{Signing, Verifying};
-use super::{Active, Operation, Purpose, SavedStates};
+use super::{ActiveOperations, Operation, Purpose, SavedStates};
 use crate::fault::Result;
 use crate::mechanism::{Mechanism, MessageParameter, Parameter};
 use crate::module::Module;
@@ -49,14 +49,16 @@ fn pss(kind: u64, salt: u64) -> Mechanism {
     Mechanism { kind, parameter }
 }
 
-/// Cuts that a small generator chooses, always the same.
-fn cuts(data: &[u8], seed: u64) -> Vec<&[u8]> {
-    let (mut rest, mut state, mut parts) = (data, seed * 2 + 1, Vec::new());
+/// Splits `data` into parts of pseudorandom lengths that depend only on `seed`.
+fn split_randomly(data: &[u8], seed: u64) -> Vec<&[u8]> {
+    let mut rest = data;
+    let mut state = seed * 2 + 1;
+    let mut parts = Vec::new();
     while !rest.is_empty() {
         state =
             state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let most = [1, 16, 40, 70_000][usize::try_from(seed % 4).unwrap()];
-        let length = usize::try_from(state >> 33).unwrap() % (most + 1);
+        let max = [1, 16, 40, 70_000][usize::try_from(seed % 4).unwrap()];
+        let length = usize::try_from(state >> 33).unwrap() % (max + 1);
         let (part, after) = rest.split_at(length.min(rest.len()));
         parts.push(part);
         rest = after;
@@ -93,7 +95,7 @@ fn code<T>(result: Result<T>) -> u64 {
 }
 
 #[test]
-fn what_is_signed_in_parts_verifies_in_one_call_and_the_other_way_round() {
+fn single_part_and_multi_part_signatures_are_interchangeable() {
     let digest = sha256(b"digest");
     let info = b"\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20";
     let info = [info, digest.as_ref()].concat();
@@ -121,7 +123,7 @@ fn what_is_signed_in_parts_verifies_in_one_call_and_the_other_way_round() {
             let key = engine.object(algorithm, Attributes::SIGN);
             let at_once = Signing::new(&mechanism, &key).unwrap().sign(engine, Some(data)).unwrap();
             for seed in 0..8 {
-                let parts = cuts(data, seed);
+                let parts = split_randomly(data, seed);
                 let in_parts = sign(engine, &key, &mechanism, &parts).unwrap();
                 let verify = || Verifying::new(&mechanism, &verifier(&key)).unwrap();
                 assert_eq!(verify().verify(engine, Some(data), &in_parts), Ok(()), "{mechanism:?}");
@@ -148,7 +150,7 @@ fn hex(text: &str) -> Vec<u8> {
         .collect()
 }
 
-/// RFC 6979, appendix A.2.5, and RFC 8032, section 7.1, test 3: by public keys of a session.
+/// RFC 6979, appendix A.2.5, and RFC 8032, section 7.1, test 3, with session public keys.
 #[test]
 fn known_signatures_verify() {
     let p256 = "3059301306072a8648ce3d020106082a8648ce3d03010703420004\
@@ -189,7 +191,7 @@ fn known_signatures_verify() {
     with_engine(|engine| {
         for (spki, kind, message, signature) in cases {
             let key = SessionObject { attributes: Template::default(), spki: hex(spki) };
-            let key = Object::OfSession(Arc::new(key));
+            let key = Object::Session(Arc::new(key));
             let verifying = Verifying::new(&plain(kind), &key).unwrap();
             let verified = verifying.verify(engine, Some(message), &hex(signature));
             assert_eq!(verified, Ok(()), "{kind:#x}");
@@ -203,15 +205,15 @@ fn public_keys_verify_without_an_engine() {
         let key = engine.object(KeyAlgorithm::P256, Attributes::SIGN);
         let mechanism = plain(CKM_ECDSA_SHA256);
         let signature = sign(engine, &key, &mechanism, &[b"message"]).unwrap();
-        engine.asked.borrow_mut().clear();
+        engine.requests.borrow_mut().clear();
         let verifying = Verifying::new(&mechanism, &verifier(&key)).unwrap();
         verifying.verify(engine, Some(b"message"), &signature).unwrap();
-        assert!(engine.asked.borrow().is_empty());
-        // Another salt than the usual one is left to the engine.
+        assert!(engine.requests.borrow().is_empty());
+        // Only the engine verifies other salt lengths.
         let key = verifier(&engine.object(KeyAlgorithm::Rsa2048, Attributes::SIGN));
         let verifying = Verifying::new(&pss(CKM_RSA_PKCS_PSS, 20), &key).unwrap();
         verifying.verify(engine, Some(&[1; 48]), &[0; 256]).unwrap();
-        assert_eq!(*engine.asked.borrow(), ["VerifyData"]);
+        assert_eq!(*engine.requests.borrow(), ["VerifyData"]);
     });
 }
 
@@ -223,9 +225,9 @@ fn a_tls_key_signs_whole_messages_only() {
         let key = engine.object(KeyAlgorithm::P256, Attributes::TLS_SERVER);
         let mechanism = plain(CKM_ECDSA_SHA256);
         for (message, operation) in [(&[b' '; 130][..], "TlsSign"), (&request, "Sign")] {
-            engine.asked.borrow_mut().clear();
-            let signature = sign(engine, &key, &mechanism, &cuts(message, 1)).unwrap();
-            assert_eq!(*engine.asked.borrow(), [operation]);
+            engine.requests.borrow_mut().clear();
+            let signature = sign(engine, &key, &mechanism, &split_randomly(message, 1)).unwrap();
+            assert_eq!(*engine.requests.borrow(), [operation]);
             let verifying = Verifying::new(&mechanism, &verifier(&key)).unwrap();
             assert_eq!(verifying.verify(engine, Some(message), &signature), Ok(()));
         }
@@ -246,7 +248,8 @@ fn wrong_keys_parameters_and_lengths_are_refused() {
         let signing = |algorithm, attributes, mechanism: Mechanism| {
             code(Signing::new(&mechanism, &engine.object(algorithm, attributes)))
         };
-        let (p256, rsa) = (KeyAlgorithm::P256, KeyAlgorithm::Rsa2048);
+        let p256 = KeyAlgorithm::P256;
+        let rsa = KeyAlgorithm::Rsa2048;
         for (expected, found) in [
             (CKR_MECHANISM_INVALID, signing(p256, Attributes::SIGN, plain(0x8000_0001))),
             (CKR_MECHANISM_INVALID, signing(p256, Attributes::SIGN, plain(CKM_SHA256))),
@@ -280,26 +283,26 @@ fn a_digest_is_the_same_in_parts() {
     let message: Vec<u8> = (0..=255).cycle().take(100_000).collect();
     for seed in 0..8 {
         let mut data = Data::hashed(keycore_wire::Hash::Sha256);
-        for part in cuts(&message, seed) {
+        for part in split_randomly(&message, seed) {
             data.add(part).unwrap();
         }
         assert_eq!(*data.complete(None).unwrap(), *sha256(&message).as_ref());
     }
 }
 
-/// Runs an operation in parts. Returns what the parts and the end gave.
+/// Runs a multi-part operation, and returns its concatenated output.
 fn run(engine: &FakeEngine, mut operation: Operation, parts: &[&[u8]]) -> Result<Vec<u8>> {
     let mut out = Vec::new();
     for part in parts {
-        let length = operation.length_of_part(part);
-        let made = operation.add(engine, part)?;
-        assert_eq!(made.len(), length, "the length was known before");
-        out.extend(made);
+        let length = operation.update_len(part);
+        let output = operation.add(engine, part)?;
+        assert_eq!(output.len(), length, "the length was known before");
+        out.extend(output);
     }
     let length = operation.length(None)?;
-    let made = operation.complete(engine, None)?;
-    check(length, made.bytes.len());
-    out.extend_from_slice(&made.bytes);
+    let output = operation.complete(engine, None)?;
+    check(length, output.bytes.len());
+    out.extend_from_slice(&output.bytes);
     Ok(out)
 }
 
@@ -322,7 +325,7 @@ fn gcm(iv: &[u8]) -> Mechanism {
 }
 
 #[test]
-fn a_cipher_gives_the_same_in_parts_as_at_once() {
+fn single_part_and_multi_part_ciphers_agree() {
     let counter = Parameter::Counter { bits: 128, block: [0xff; 16] };
     let block = Parameter::Bytes(vec![5; 16]);
     let cases = [
@@ -334,7 +337,7 @@ fn a_cipher_gives_the_same_in_parts_as_at_once() {
     let data: Vec<u8> = (0..=255).cycle().take(200_000).collect();
     with_engine(|engine| {
         for (mechanism, step) in cases {
-            // The lengths around a request's longest are those that could go wrong.
+            // Include the boundary cases around the maximum request length.
             for length in [0, 1, 15, 16, 17, 64, 100, 65_519, 65_520, 65_521, 65_536, 199_984] {
                 let data = &data[..length / step * step];
                 let begin = |purpose| cipher(engine, purpose, &mechanism).unwrap();
@@ -343,15 +346,17 @@ fn a_cipher_gives_the_same_in_parts_as_at_once() {
                 let whole = encryption.complete(engine, Some(data)).unwrap().bytes;
                 check(expected, whole.len());
                 let decryption = begin(Purpose::Decrypt);
-                let back = decryption.complete(engine, Some(&whole)).unwrap().bytes;
-                assert_eq!(*back, data, "{mechanism:?}, {length} bytes");
+                let decrypted = decryption.complete(engine, Some(&whole)).unwrap().bytes;
+                assert_eq!(*decrypted, data, "{mechanism:?}, {length} bytes");
                 for seed in 0..4 {
                     if length > 1000 && seed < 3 {
                         continue;
                     }
-                    let parts = run(engine, begin(Purpose::Encrypt), &cuts(data, seed)).unwrap();
+                    let parts =
+                        run(engine, begin(Purpose::Encrypt), &split_randomly(data, seed)).unwrap();
                     assert!(parts == *whole, "{mechanism:?}, {length} bytes, seed {seed}");
-                    let parts = run(engine, begin(Purpose::Decrypt), &cuts(&whole, seed)).unwrap();
+                    let parts = run(engine, begin(Purpose::Decrypt), &split_randomly(&whole, seed))
+                        .unwrap();
                     assert!(parts == data, "{mechanism:?}, {length} bytes, seed {seed}");
                 }
             }
@@ -360,28 +365,34 @@ fn a_cipher_gives_the_same_in_parts_as_at_once() {
 }
 
 #[test]
-fn gcm_has_the_engines_nonce() {
+fn gcm_uses_the_nonce_from_the_engine() {
     with_engine(|engine| {
         let message = [3; 1000];
         let encryption = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
-        let made = encryption.complete(engine, Some(&message)).unwrap();
-        assert_eq!(made.iv.as_deref(), Some(&NONCE[..]));
-        let ciphertext = made.bytes;
+        let output = encryption.complete(engine, Some(&message)).unwrap();
+        assert_eq!(output.iv.as_deref(), Some(&NONCE[..]));
+        let ciphertext = output.bytes;
         for seed in 0..4 {
             let encryption = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
-            assert_eq!(run(engine, encryption, &cuts(&message, seed)).unwrap(), *ciphertext);
+            assert_eq!(
+                run(engine, encryption, &split_randomly(&message, seed)).unwrap(),
+                *ciphertext
+            );
             let decryption = cipher(engine, Purpose::Decrypt, &gcm(&NONCE)).unwrap();
-            assert_eq!(run(engine, decryption, &cuts(&ciphertext, seed)).unwrap(), message);
+            assert_eq!(
+                run(engine, decryption, &split_randomly(&ciphertext, seed)).unwrap(),
+                message
+            );
         }
         let callers = cipher(engine, Purpose::Encrypt, &gcm(&NONCE));
         assert_eq!(code(callers), CKR_MECHANISM_PARAM_INVALID);
-        let longest = vec![0; 64 * 1024];
+        let max_len = vec![0; 64 * 1024];
         let encryption = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
-        let ciphertext = run(engine, encryption, &[&longest]).unwrap();
+        let ciphertext = run(engine, encryption, &[&max_len]).unwrap();
         let decryption = cipher(engine, Purpose::Decrypt, &gcm(&NONCE)).unwrap();
-        assert!(run(engine, decryption, &[&ciphertext]).unwrap() == longest);
+        assert!(run(engine, decryption, &[&ciphertext]).unwrap() == max_len);
         let encryption = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
-        assert_eq!(code(run(engine, encryption, &[&longest, &[0]])), CKR_DATA_LEN_RANGE);
+        assert_eq!(code(run(engine, encryption, &[&max_len, &[0]])), CKR_DATA_LEN_RANGE);
     });
 }
 
@@ -394,7 +405,8 @@ fn gcm_with_a_given_iv_matches_the_engines() {
             let message = vec![3; length];
             let engines = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
             let expected = run(engine, engines, &[&message]).unwrap();
-            let found = run(engine, Operation::Cipher(given()), &cuts(&message, 3)).unwrap();
+            let found =
+                run(engine, Operation::Cipher(given()), &split_randomly(&message, 3)).unwrap();
             assert!(found == expected, "{length} bytes");
         }
         let too_long = given().end(engine, Some(&vec![0; 65_537]));
@@ -409,15 +421,15 @@ fn a_public_key_encrypts_without_an_engine() {
     let mechanism = Mechanism { kind: CKM_RSA_PKCS_OAEP, parameter };
     with_engine(|engine| {
         let private = engine.object(KeyAlgorithm::Rsa2048, Attributes::ENCRYPT);
-        engine.asked.borrow_mut().clear();
+        engine.requests.borrow_mut().clear();
         let encryption = Operation::new(Purpose::Encrypt, &mechanism, &verifier(&private)).unwrap();
         let ciphertext = run(engine, encryption, &[b"mess", b"age"]).unwrap();
-        assert!(engine.asked.borrow().is_empty());
+        assert!(engine.requests.borrow().is_empty());
         let decryption = Operation::new(Purpose::Decrypt, &mechanism, &private).unwrap();
         assert_eq!(decryption.length(Some(&ciphertext)), Ok(Length::AtMost(256)));
         let plaintext = decryption.complete(engine, Some(&ciphertext)).unwrap().bytes;
         assert_eq!(*plaintext, b"message");
-        // Without pkcs1-decrypt, nobody could decrypt it.
+        // Without pkcs1-decrypt, the result could never be decrypted.
         let pkcs1 = Operation::new(Purpose::Encrypt, &plain(CKM_RSA_PKCS), &verifier(&private));
         assert_eq!(code(pkcs1), CKR_KEY_FUNCTION_NOT_PERMITTED);
     });
@@ -458,12 +470,12 @@ fn messages_carry_their_own_nonce_and_tag() {
             tag: vec![0; 16],
         };
         let encryption = messages(Purpose::MessageEncrypt);
-        engine.asked.borrow_mut().clear();
+        engine.requests.borrow_mut().clear();
         let asked = encryption.encrypt(engine, &mut parameter, b"aad", b"text", None);
         assert_eq!(asked, Ok(Output::Needs(4)));
-        assert!(engine.asked.borrow().is_empty(), "a question about the length uses no key");
-        let made = encryption.encrypt(engine, &mut parameter, b"aad", b"text", Some(4));
-        let Ok(Output::Bytes(ciphertext)) = made else { panic!("{made:?}") };
+        assert!(engine.requests.borrow().is_empty(), "a question about the length uses no key");
+        let output = encryption.encrypt(engine, &mut parameter, b"aad", b"text", Some(4));
+        let Ok(Output::Bytes(ciphertext)) = output else { panic!("{output:?}") };
         assert_eq!((ciphertext.len(), &parameter.iv[..]), (4, &NONCE[..]));
         let decryption = messages(Purpose::MessageDecrypt);
         let decrypt = |additional: &[u8]| {
@@ -478,12 +490,12 @@ fn messages_carry_their_own_nonce_and_tag() {
 }
 
 #[test]
-fn a_saved_state_goes_on_twice() {
+fn a_saved_state_can_be_restored_twice() {
     with_engine(|engine| {
         let key = engine.object(KeyAlgorithm::GenericSecret(32), Attributes::SIGN);
         let mut signing = Operation::new(Purpose::Sign, &plain(CKM_SHA256_HMAC), &key).unwrap();
         signing.add(engine, b"first ").unwrap();
-        let mut active = Active::default();
+        let mut active = ActiveOperations::default();
         active.begin(Purpose::Sign, signing).unwrap();
         let mut saved = SavedStates::default();
         let name = saved.save(active.copies().unwrap()).unwrap();
@@ -501,7 +513,7 @@ fn a_saved_state_goes_on_twice() {
     });
 }
 
-/// A module with a session. Its engines do not exist: what works here needs none.
+/// Returns a module with an open session and no reachable engine.
 fn module() -> (Module, u64) {
     let directory = tempfile::tempdir().unwrap();
     let settings = directory.path().join("pkcs11.toml");
@@ -513,15 +525,15 @@ fn module() -> (Module, u64) {
 }
 
 #[test]
-fn questions_about_the_length_do_not_end_a_digest() {
+fn length_queries_do_not_end_a_digest() {
     let (module, session) = module();
     let expected = sha256(b"message").as_ref().to_vec();
     let begin = || module.begin(session, Purpose::Digest, &plain(CKM_SHA256), None);
     begin().unwrap();
     assert_eq!(code(begin()), CKR_OPERATION_ACTIVE);
-    let digest = |room| module.process(session, Purpose::Digest, b"message", room);
-    for room in [None, Some(0), Some(31)] {
-        assert_eq!(digest(room), Ok(Output::Needs(32)));
+    let digest = |buffer_len| module.process(session, Purpose::Digest, b"message", buffer_len);
+    for buffer_len in [None, Some(0), Some(31)] {
+        assert_eq!(digest(buffer_len), Ok(Output::Needs(32)));
     }
     assert_eq!(digest(Some(32)), Ok(Output::Bytes(expected.clone())));
     assert_eq!(code(digest(Some(32))), CKR_OPERATION_NOT_INITIALIZED);
@@ -555,8 +567,8 @@ fn a_state_moves_to_another_session() {
     assert_eq!(code(module.operation_state(session, None)), CKR_OPERATION_NOT_INITIALIZED);
     module.begin(session, Purpose::Digest, &plain(CKM_SHA256), None).unwrap();
     module.update(session, Purpose::Digest, b"mess", None).unwrap();
-    assert_eq!(module.operation_state(session, None), Ok(Output::Needs(STATE)));
-    let state = module.operation_state(session, Some(STATE));
+    assert_eq!(module.operation_state(session, None), Ok(Output::Needs(STATE_ID_LEN)));
+    let state = module.operation_state(session, Some(STATE_ID_LEN));
     let Ok(Output::Bytes(state)) = state else { panic!("{state:?}") };
     let other = module.open_session(module.slots().unwrap()[0], CKF_SERIAL_SESSION).unwrap();
     module.set_operation_state(other, &state).unwrap();

@@ -1,7 +1,7 @@
-//! Signatures by keys that sign only handshakes of TLS and their own certification request.
+//! Signatures with TLS-bound keys, which sign only TLS handshakes and their own CSR.
 //!
-//! An engine wants the whole message, and checks it. OpenSSL's provider and Java hand it over, if
-//! the mechanism hashes. What a program has hashed itself, no engine can check.
+//! The engine needs the complete message in order to check it. OpenSSL's provider and Java pass the
+//! message if the mechanism includes a hash. An engine can't check a precomputed digest.
 
 use cryptoki_sys::CKR_KEY_FUNCTION_NOT_PERMITTED;
 use keycore_wire::der::{INTEGER, Reader, SEQUENCE};
@@ -14,7 +14,7 @@ use super::engine::Engine;
 use crate::fault::{Fault, Result};
 use crate::mechanism::table::tls_scheme;
 
-/// A TLS-bound key, with the signature scheme that fits the mechanism.
+/// A TLS-bound key, with the signature scheme that matches the mechanism.
 #[derive(Clone, Copy)]
 pub(crate) struct TlsSigner {
     key: KeyId,
@@ -23,11 +23,11 @@ pub(crate) struct TlsSigner {
 }
 
 impl TlsSigner {
-    /// Finds the scheme.
+    /// Selects the signature scheme.
     ///
     /// # Errors
     ///
-    /// `CKR_KEY_FUNCTION_NOT_PERMITTED` if TLS has no such signatures by this key.
+    /// `CKR_KEY_FUNCTION_NOT_PERMITTED` if TLS has no scheme for this mechanism and key.
     pub(crate) fn new(key: &KeyInfo, mechanism: SignMechanism) -> Result<Self> {
         match (tls_scheme(mechanism, key.algorithm), key.spki_sha256) {
             (Some(scheme), Some(spki)) => Ok(Self { key: key.id, spki, scheme }),
@@ -41,16 +41,16 @@ impl TlsSigner {
     /// Signs a message. An ECDSA signature is in DER.
     pub(crate) fn sign(&self, engine: &impl Engine, message: &[u8]) -> Result<Vec<u8>> {
         let Signature { bytes } = if is_request(message) || message.len() > MAX_TLS_MESSAGE {
-            engine.ask(&Sign { key: self.key, scheme: self.scheme, message })?
+            engine.call(&Sign { key: self.key, scheme: self.scheme, message })?
         } else {
-            engine.ask(&TlsSign { key: self.spki, scheme: self.scheme, site: "", message })?
+            engine.call(&TlsSign { key: self.spki, scheme: self.scheme, site: "", message })?
         };
         Ok(bytes)
     }
 }
 
-/// Refuses a mechanism whose input is no message.
-pub(crate) fn needs_the_message(key: &KeyInfo) -> Fault {
+/// Returns the error for a mechanism whose input is a digest.
+pub(crate) fn message_required(key: &KeyInfo) -> Fault {
     not_permitted(format!(
         "the key {} signs only TLS handshakes, and an engine must see the whole message: \
          configure the application to use a mechanism that hashes, such as CKM_ECDSA_SHA256 or \
@@ -60,8 +60,8 @@ pub(crate) fn needs_the_message(key: &KeyInfo) -> Fault {
     ))
 }
 
-/// Whether it is a CertificationRequestInfo (RFC 2986, section 4.1): a sequence that begins with
-/// the version 0. The messages of handshakes begin with spaces or with random bytes.
+/// Whether `message` is a CertificationRequestInfo (RFC 2986, section 4.1): a SEQUENCE that starts
+/// with version 0. Handshake messages start with spaces or with random bytes.
 fn is_request(message: &[u8]) -> bool {
     let read = || {
         let mut outer = Reader::new(message);

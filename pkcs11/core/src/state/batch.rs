@@ -1,7 +1,7 @@
-//! Requests of threads that sign at the same time, sent together.
+//! Batches the requests of threads that sign concurrently.
 //!
-//! As many threads ask engines as there are engines. Others wait, and the next thread that asks sends
-//! their requests with its own. With one thread nothing waits.
+//! At most one thread per engine, a leader, has a call in flight. Other threads queue their
+//! requests, and the next leader sends those with its own. A single thread never waits.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
@@ -11,33 +11,33 @@ use std::time::Instant;
 use keycore_client::blocking::SmallRequest;
 use zeroize::Zeroizing;
 
-/// Most requests that are sent together. An engine takes at least 64 of a connection.
-const MOST: usize = 32;
+/// Maximum number of requests in a batch. An engine accepts at least 64 per connection.
+const MAX_BATCH_LEN: usize = 32;
 
-/// The threads of a slot that ask engines, and the requests that wait for them.
+/// The number of leaders of a slot, and the requests that wait for one.
 #[derive(Default)]
-pub(crate) struct Batching {
-    asking: usize,
-    waiting: VecDeque<Arc<Waiting>>,
+pub(crate) struct BatchQueue {
+    leaders: usize,
+    waiting: VecDeque<Arc<QueuedRequest>>,
 }
 
-/// A request of a thread that waits.
-pub(crate) struct Waiting {
+/// The request of a waiting thread.
+pub(crate) struct QueuedRequest {
     pub(crate) request: SmallRequest,
     thread: Thread,
     outcome: OnceLock<Outcome>,
 }
 
 pub(crate) enum Outcome {
-    /// The body of the engine's answer.
-    Answered(Zeroizing<Vec<u8>>),
-    /// It is this thread's turn to ask an engine, for the others, too.
+    /// The body of the engine's reply.
+    Reply(Zeroizing<Vec<u8>>),
+    /// This thread is now a leader, and sends the next batch.
     Lead,
-    /// The engine did not answer: this thread sends its request by itself.
-    Alone,
+    /// The batch got no reply, so this thread must send its request itself.
+    SendAlone,
 }
 
-impl Waiting {
+impl QueuedRequest {
     pub(crate) fn finish(&self, outcome: Outcome) {
         if self.outcome.set(outcome).is_ok() {
             self.thread.unpark();
@@ -58,68 +58,69 @@ impl Waiting {
     }
 }
 
-/// What a thread does with its request.
-pub(crate) enum Joined {
-    /// It asks an engine.
+/// The role of a thread that has a request to send.
+pub(crate) enum Role {
+    /// It sends a batch.
     Lead(SmallRequest),
-    /// It waits for a thread that asks.
-    Wait(Arc<Waiting>),
+    /// It waits for a leader.
+    Follow(Arc<QueuedRequest>),
 }
 
-impl Batching {
-    pub(crate) fn join(&mut self, request: SmallRequest, engines: usize) -> Joined {
-        if self.asking < engines {
-            self.asking += 1;
-            return Joined::Lead(request);
+impl BatchQueue {
+    pub(crate) fn join(&mut self, request: SmallRequest, engines: usize) -> Role {
+        if self.leaders < engines {
+            self.leaders += 1;
+            return Role::Lead(request);
         }
-        let (thread, outcome) = (std::thread::current(), OnceLock::new());
-        let call = Arc::new(Waiting { request, thread, outcome });
+        let thread = std::thread::current();
+        let outcome = OnceLock::new();
+        let call = Arc::new(QueuedRequest { request, thread, outcome });
         self.waiting.push_back(Arc::clone(&call));
-        Joined::Wait(call)
+        Role::Follow(call)
     }
 
-    /// Takes requests that wait, for a thread that is about to ask.
+    /// Dequeues requests for a leader to send with its own.
     pub(crate) fn take(&mut self) -> Batch {
-        let count = self.waiting.len().min(MOST - 1);
+        let count = self.waiting.len().min(MAX_BATCH_LEN - 1);
         Batch(self.waiting.drain(..count).collect())
     }
 
-    /// A thread has asked. The first one that waits goes on.
+    /// Ends a leader's turn, and promotes the first waiting thread.
     pub(crate) fn leave(&mut self) {
         match self.waiting.pop_front() {
             Some(next) => next.finish(Outcome::Lead),
-            None => self.asking = self.asking.saturating_sub(1),
+            None => self.leaders = self.leaders.saturating_sub(1),
         }
     }
 
-    /// A thread does not wait any longer.
-    pub(crate) fn withdraw(&mut self, call: &Arc<Waiting>) {
+    /// Removes the request of a thread that has timed out, and passes on its turn if it had one.
+    pub(crate) fn withdraw(&mut self, call: &Arc<QueuedRequest>) {
         self.waiting.retain(|other| !Arc::ptr_eq(other, call));
         if matches!(call.outcome.get(), Some(Outcome::Lead)) {
             self.leave();
         }
     }
 
-    /// In a forked process: the threads that ask and wait are the parent's.
-    pub(crate) fn become_a_childs(&mut self) {
-        self.asking = 0;
+    /// Forgets the leaders and waiting threads, which exist only in the parent.
+    pub(crate) fn reset_after_fork(&mut self) {
+        self.leaders = 0;
         self.waiting.clear();
     }
 }
 
-impl Drop for Batching {
-    /// The library is finalized: whoever waits finds that out by itself.
+impl Drop for BatchQueue {
+    /// Wakes the waiting threads, which then find that the library is finalized.
     fn drop(&mut self) {
-        self.waiting.drain(..).for_each(|call| call.finish(Outcome::Alone));
+        self.waiting.drain(..).for_each(|call| call.finish(Outcome::SendAlone));
     }
 }
 
-/// Requests that a thread sends with its own. Those without an answer are left to their threads.
-pub(crate) struct Batch(pub(crate) Vec<Arc<Waiting>>);
+/// Requests that a leader sends with its own. On drop, wakes the threads that got no reply.
+pub(crate) struct Batch(pub(crate) Vec<Arc<QueuedRequest>>);
 
 impl Drop for Batch {
     fn drop(&mut self) {
-        self.0.iter().for_each(|call| call.finish(Outcome::Alone));
+        self.0.iter().for_each(|call| call.finish(Outcome::SendAlone));
     }
 }
 
@@ -134,32 +135,32 @@ mod tests {
     }
 
     #[test]
-    fn as_many_threads_ask_as_there_are_engines_and_others_follow() {
-        let mut batching = Batching::default();
-        let mut join = || batching.join(request(), 2);
-        assert!(matches!((join(), join()), (Joined::Lead(_), Joined::Lead(_))));
-        let (Joined::Wait(first), Joined::Wait(second)) = (join(), join()) else { panic!() };
-        batching.leave();
+    fn there_is_one_leader_per_engine() {
+        let mut batch_queue = BatchQueue::default();
+        let mut join = || batch_queue.join(request(), 2);
+        assert!(matches!((join(), join()), (Role::Lead(_), Role::Lead(_))));
+        let (Role::Follow(first), Role::Follow(second)) = (join(), join()) else { panic!() };
+        batch_queue.leave();
         assert!(matches!(first.outcome.get(), Some(Outcome::Lead)));
-        drop(batching.take());
-        assert!(matches!(second.outcome.get(), Some(Outcome::Alone)), "nobody answered it");
-        batching.leave();
-        batching.leave();
-        assert_eq!(batching.asking, 0);
+        drop(batch_queue.take());
+        assert!(matches!(second.outcome.get(), Some(Outcome::SendAlone)), "nobody answered it");
+        batch_queue.leave();
+        batch_queue.leave();
+        assert_eq!(batch_queue.leaders, 0);
     }
 
     #[test]
-    fn a_turn_is_not_lost_with_a_thread_that_gives_up() {
-        let mut batching = Batching::default();
-        assert!(matches!(batching.join(request(), 1), Joined::Lead(_)));
-        let (Joined::Wait(first), Joined::Wait(second)) =
-            (batching.join(request(), 1), batching.join(request(), 1))
+    fn a_thread_that_times_out_passes_on_its_turn() {
+        let mut batch_queue = BatchQueue::default();
+        assert!(matches!(batch_queue.join(request(), 1), Role::Lead(_)));
+        let (Role::Follow(first), Role::Follow(second)) =
+            (batch_queue.join(request(), 1), batch_queue.join(request(), 1))
         else {
             panic!()
         };
         assert!(first.wait(Instant::now()).is_none());
-        batching.leave();
-        batching.withdraw(&first);
+        batch_queue.leave();
+        batch_queue.withdraw(&first);
         assert!(matches!(second.outcome.get(), Some(Outcome::Lead)));
     }
 }

@@ -6,41 +6,42 @@ use keycore_client::blocking::Client;
 
 use crate::state::Library;
 
-/// How long an unused connection is kept.
-const KEPT: Duration = Duration::from_secs(30);
+/// How long an idle connection stays in the pool.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a connection is used. So an engine that comes back gets its part of the work again.
-const USED: Duration = Duration::from_secs(60);
+/// Maximum age of a pooled connection, so that a restarted engine gets its share of the load.
+const MAX_AGE: Duration = Duration::from_secs(60);
 
 /// A connection, logged in as the user of a slot.
 pub(crate) struct Connection {
     pub(crate) client: Client,
-    made: Instant,
+    created: Instant,
     pub(crate) last_used: Instant,
-    /// The login that it belongs to: see `Login::number`.
+    /// The `Login::generation` that the connection belongs to.
     pub(crate) login: u64,
-    /// The session that it has logged in to: see `Identity::session_serial`.
+    /// The engine session that it uses; see `Identity::session_serial`.
     pub(crate) session: Option<u64>,
 }
 
 impl Connection {
     pub(crate) fn new(client: Client, login: u64, session: Option<u64>) -> Self {
         let now = Instant::now();
-        Self { client, made: now, last_used: now, login, session }
+        Self { client, created: now, last_used: now, login, session }
     }
 
-    fn is_good(&self, now: Instant) -> bool {
-        now.duration_since(self.last_used) < KEPT
-            && now.duration_since(self.made) < USED
+    fn is_reusable(&self, now: Instant) -> bool {
+        now.duration_since(self.last_used) < IDLE_TIMEOUT
+            && now.duration_since(self.created) < MAX_AGE
             && !self.client.has_failed()
     }
 }
 
 impl Library {
-    /// Takes all connections that were unused for too long, whose engine has failed, or that have
-    /// been used for long enough.
-    pub(crate) fn take_old_connections(&mut self, now: Instant) -> Vec<Connection> {
+    /// Removes and returns the pooled connections that are idle for too long, are too old, or lead
+    /// to a failed engine.
+    pub(crate) fn take_stale_connections(&mut self, now: Instant) -> Vec<Connection> {
         let idle = self.slots.values_mut().map(|slot| &mut slot.idle);
-        idle.flat_map(|idle| idle.extract_if(.., |connection| !connection.is_good(now))).collect()
+        idle.flat_map(|idle| idle.extract_if(.., |connection| !connection.is_reusable(now)))
+            .collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Where the engines are: those of the settings, and those of the cluster's other machines.
+//! The known engines: the configured ones, and those on the cluster's other machines.
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -11,81 +11,82 @@ use keycore_wire::MachineList;
 use crate::config::Config;
 use crate::fault::{Fault, Result};
 
-/// Where the engines are, and what is known of each.
+/// The addresses and health of the known engines.
 #[derive(Clone)]
-pub(crate) struct Found {
-    pub(crate) place: Place,
+pub(crate) struct Discovery {
+    pub(crate) sources: EngineSources,
     configured: Vec<Endpoint>,
-    /// `None` without a certificate for other machines.
+    /// `None` if there is no client certificate for other machines.
     access: Option<RemoteAccess>,
     members: Members,
-    /// When to ask for the machines.
-    pub(crate) due: Instant,
+    /// When to fetch the machine list next.
+    pub(crate) next_poll: Instant,
     pub(crate) engines: Arc<Engines>,
 }
 
-impl Found {
-    /// Reads the files of TLS, and keeps the machines that were learned `before`.
-    pub(crate) fn at(
-        place: Place,
+impl Discovery {
+    /// Loads the TLS files, and keeps the machines that `previous` has discovered.
+    pub(crate) fn new(
+        sources: EngineSources,
         config: &Config,
-        before: Option<&Self>,
+        previous: Option<&Self>,
         descriptors: Arc<OpenDescriptors>,
     ) -> Result<Self> {
-        let (files, name) = (config.tls_files(), config.tls_name.as_ref());
+        let files = config.tls_files();
+        let name = config.tls_name.as_ref();
         let configured = files
-            .endpoints_certified_for(name, place.addresses.clone())
+            .endpoints_certified_for(name, sources.addresses.clone())
             .map_err(|error| Fault::new(CKR_GENERAL_ERROR, error.to_string()))?;
         // Local engines need no files, and a forked worker may not be allowed to read them.
-        let access = files.access(name).ok().or_else(|| before?.access.clone());
-        let members = before.map(|before| before.members.clone()).unwrap_or_default();
+        let access = files.access(name).ok().or_else(|| previous?.access.clone());
+        let members = previous.map(|previous| previous.members.clone()).unwrap_or_default();
         let engines = match &access {
             Some(access) => {
                 Engines::at_distances(members.engines(&configured, access, None), descriptors)
             }
             None => Engines::new(configured.clone(), descriptors),
         };
-        Ok(Self { place, configured, access, members, due: Instant::now(), engines })
+        Ok(Self { sources, configured, access, members, next_poll: Instant::now(), engines })
     }
 
-    /// Whether it is time to ask for the machines.
+    /// Whether it is time to fetch the machine list.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.access.is_some() && self.due <= now
+        self.access.is_some() && self.next_poll <= now
     }
 
-    pub(crate) fn learn(
+    pub(crate) fn update(
         &mut self,
         from: &Endpoint,
         list: &MachineList,
         descriptors: Arc<OpenDescriptors>,
     ) {
         let Some(access) = &self.access else { return };
-        let before = self.members.engines(&self.configured, access, None);
+        let previous = self.members.engines(&self.configured, access, None);
         self.members.learn(from, list);
         let engines = self.members.engines(&self.configured, access, None);
-        // The old ones know which engines have failed.
-        if engines != before {
+        // Keep the existing value if possible, because it tracks which engines have failed.
+        if engines != previous {
             self.engines = Engines::at_distances(engines, descriptors);
         }
     }
 }
 
-/// Everything that may change while the process runs: sockets, and certificates that are renewed.
+/// The inputs that may change while the process runs: engine sockets and renewed TLS files.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct EngineSources {
     addresses: Vec<EngineAddress>,
-    files_of: [Option<SystemTime>; 3],
+    tls_mtimes: [Option<SystemTime>; 3],
 }
 
-impl Place {
-    pub(crate) fn of(config: &Config) -> Result<Self> {
+impl EngineSources {
+    pub(crate) fn from_config(config: &Config) -> Result<Self> {
         let addresses = with_directories(config.engines.clone()).map_err(|none| {
             let advice = "start hsm-engine, or name its socket in the settings or in $HSM_ENGINES";
             Fault::new(CKR_DEVICE_ERROR, format!("{none}: {advice}"))
         })?;
         let TlsFiles { ca, certificate, key } = config.tls_files();
         let changed = |path: std::path::PathBuf| path.metadata().ok()?.modified().ok();
-        let files_of = [ca, certificate, key].map(|path| path.and_then(changed));
-        Ok(Self { addresses, files_of })
+        let tls_mtimes = [ca, certificate, key].map(|path| path.and_then(changed));
+        Ok(Self { addresses, tls_mtimes })
     }
 }

@@ -11,180 +11,181 @@ use cryptoki_sys::{
 use keycore_client::{Identity, KnownPassword};
 use keycore_wire::{RefusalCode, Secret, UserName};
 
-use crate::config::{SlotConfig, Way};
+use crate::config::{LoginMethod, SlotConfig};
 use crate::fault::{Fault, Result};
 use crate::state::Library;
 use crate::state::connection::Connection;
-use crate::state::pin_cache::{KeptSession, Memory, Proof};
+use crate::state::pin_cache::{EngineSession, PinCache, PinDigest};
 
-/// How long a token says that its PIN was refused. Some programs don't log in while it says so,
-/// although an admin may have unlocked the user.
-const REFUSED: Duration = Duration::from_mins(1);
+/// How long the token flags report a refused PIN. Some applications don't log in while the flags
+/// are set, although an admin may have unlocked the user.
+const REFUSED_FLAG_TTL: Duration = Duration::from_mins(1);
 
-/// Who is logged in at a slot, and how.
+/// The login method and current user of a slot.
 pub(crate) struct Login {
     user: Option<UserName>,
-    pub(crate) way: Way,
+    pub(crate) method: LoginMethod,
     pub(crate) password_file: Option<PathBuf>,
-    pub(crate) entry: Option<Entry>,
-    /// Counts the logins. Connections of an earlier one are not used any more.
-    pub(crate) number: u64,
-    /// Whether a thread asks an engine about a PIN. Others wait, so that a wrong one is sent once.
-    pub(crate) is_asking: bool,
+    pub(crate) current: Option<LoggedInUser>,
+    /// Changes with each login and logout. Connections of an earlier generation are not reused.
+    pub(crate) generation: u64,
+    /// Whether a thread is sending a PIN to an engine. Other threads wait, so that a wrong PIN is
+    /// sent only once.
+    pub(crate) is_pending: bool,
     pub(crate) refused: Option<(RefusalCode, Instant)>,
-    /// The uid that the engines have let in. Workers of a web server may have another one.
+    /// The uid that the engines authenticated. A web server's workers may run with another.
     pub(crate) uid: Option<u32>,
 }
 
-/// Somebody who is logged in.
-pub(crate) struct Entry {
+/// The credentials of the logged-in user.
+pub(crate) struct LoggedInUser {
     pub(crate) user: UserName,
-    /// The PIN that was given, to log in again when the session ends; none for a slot that logs in
-    /// by itself.
-    pub(crate) password: Option<(Secret, Proof)>,
-    /// What the connections log in with. A forked process makes one of its own.
+    /// The PIN, kept to log in again when the session expires. `None` for automatic login.
+    pub(crate) password: Option<(Secret, PinDigest)>,
+    /// The identity that connections log in with. A forked process creates its own.
     pub(crate) identity: Option<Arc<Identity>>,
-    /// The session on the engines, for forked processes and later logins with the same PIN.
-    pub(crate) session: Option<KeptSession>,
+    /// The engine session, for forked processes and for later logins with the same PIN.
+    pub(crate) session: Option<EngineSession>,
 }
 
-/// What an identity is made of, which may take the reading of a file.
-pub(crate) enum Recipe {
+/// The inputs for an [`Identity`]. Building it may read a file, so that happens outside the lock.
+pub(crate) enum IdentitySource {
     Ready(Arc<Identity>),
     Password(UserName, Secret),
     Peer(UserName),
-    /// With the password that the file had at the last login.
+    /// A password file, and the password that it held at the last login.
     File(UserName, PathBuf, Option<KnownPassword>),
 }
 
-/// A login that an engine has to be asked about.
-pub(crate) struct Attempt {
+/// A login to send to an engine.
+pub(crate) struct LoginAttempt {
     pub(crate) user: UserName,
     pub(crate) password: Secret,
-    pub(crate) proof: Proof,
-    pub(crate) kept: Option<KeptSession>,
+    pub(crate) pin_digest: PinDigest,
+    pub(crate) cached: Option<EngineSession>,
 }
 
-pub(crate) enum Begun {
-    /// The slot logs in by itself.
+pub(crate) enum LoginStep {
+    /// The slot logs in automatically.
     Done,
     /// Another thread is logging in.
     Wait,
-    Ask(Attempt),
+    Send(LoginAttempt),
 }
 
 impl Login {
     pub(crate) fn new(config: &SlotConfig) -> Self {
         Self {
             user: config.user.clone(),
-            way: config.login,
+            method: config.login,
             password_file: config.password_file.clone(),
-            entry: None,
-            number: 0,
-            is_asking: false,
+            current: None,
+            generation: 0,
+            is_pending: false,
             refused: None,
             uid: None,
         }
     }
 
-    /// Whether it needs no PIN.
+    /// Whether the slot logs in without a PIN.
     pub(crate) fn is_automatic(&self) -> bool {
-        self.way != Way::Pin
+        self.method != LoginMethod::Pin
     }
 
-    /// Whether programs see private objects: after `C_Login`, and always at a slot that logs in by
-    /// itself.
+    /// Whether private objects are visible: after `C_Login`, and always with automatic login.
     pub(crate) fn is_logged_in(&self) -> bool {
-        self.is_automatic() || self.entry.is_some()
+        self.is_automatic() || self.current.is_some()
     }
 
-    /// The user who is logged in, or will be.
+    /// Returns the logged-in user, or else the configured one.
     pub(crate) fn user(&self) -> Option<&UserName> {
-        self.entry.as_ref().map(|entry| &entry.user).or(self.user.as_ref())
+        self.current.as_ref().map(|current| &current.user).or(self.user.as_ref())
     }
 
-    /// Changes with each login.
-    pub(crate) fn number(&self) -> u64 {
-        self.number
+    /// Returns a number that changes with each login and logout.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation
     }
 
-    /// What the flags of the token say of its PIN.
+    /// Returns the token flags that describe the state of the PIN.
     pub(crate) fn flags(&self, now: Instant) -> CK_FLAGS {
         match self.refused {
-            Some((_, at)) if now.duration_since(at) >= REFUSED => 0,
+            Some((_, at)) if now.duration_since(at) >= REFUSED_FLAG_TTL => 0,
             Some((RefusalCode::AccountLocked, _)) => CKF_USER_PIN_LOCKED,
             Some(_) => CKF_USER_PIN_COUNT_LOW,
             None => 0,
         }
     }
 
-    /// Leaves the parent's identity to the parent. Another thread may have had its lock.
-    pub(crate) fn become_a_childs(&mut self) -> Option<Arc<Identity>> {
-        self.is_asking = false;
-        let entry = self.entry.as_mut()?;
-        if let Some(session) = &mut entry.session {
+    /// Removes and returns the parent's identity, whose lock another thread may have held.
+    pub(crate) fn reset_after_fork(&mut self) -> Option<Arc<Identity>> {
+        self.is_pending = false;
+        let current = self.current.as_mut()?;
+        if let Some(session) = &mut current.session {
             session.is_own = false;
         }
-        entry.identity.take()
+        current.identity.take()
     }
 
-    /// What new connections log in with. The password that a file had is left out.
-    pub(crate) fn recipe(&mut self) -> Result<Recipe> {
-        if self.entry.is_none()
+    /// Returns the source of the identity for new connections, without a cached file password.
+    pub(crate) fn identity_source(&mut self) -> Result<IdentitySource> {
+        if self.current.is_none()
             && self.is_automatic()
             && let Some(user) = self.user.clone()
         {
-            self.number += 1;
-            self.entry = Some(Entry { user, password: None, identity: None, session: None });
+            self.generation += 1;
+            self.current =
+                Some(LoggedInUser { user, password: None, identity: None, session: None });
         }
-        match self.entry.as_ref().and_then(|entry| entry.identity.as_ref()) {
-            Some(identity) => Ok(Recipe::Ready(Arc::clone(identity))),
-            None => self.recipe_anew(),
+        match self.current.as_ref().and_then(|current| current.identity.as_ref()) {
+            Some(identity) => Ok(IdentitySource::Ready(Arc::clone(identity))),
+            None => self.new_identity_source(),
         }
     }
 
-    /// The same for another identity than the one that there is.
-    pub(crate) fn recipe_anew(&self) -> Result<Recipe> {
-        let entry = self.entry.as_ref().ok_or_else(not_logged_in)?;
-        let user = entry.user.clone();
-        Ok(match (&entry.password, &self.password_file) {
-            (Some((password, _)), _) => Recipe::Password(user, password.duplicate()),
-            (None, Some(path)) => Recipe::File(user, path.clone(), None),
-            (None, None) => Recipe::Peer(user),
+    /// Like [`Self::identity_source`], but ignores the existing identity.
+    pub(crate) fn new_identity_source(&self) -> Result<IdentitySource> {
+        let current = self.current.as_ref().ok_or_else(not_logged_in)?;
+        let user = current.user.clone();
+        Ok(match (&current.password, &self.password_file) {
+            (Some((password, _)), _) => IdentitySource::Password(user, password.duplicate()),
+            (None, Some(path)) => IdentitySource::File(user, path.clone(), None),
+            (None, None) => IdentitySource::Peer(user),
         })
     }
 
-    pub(crate) fn proof(&self) -> Option<Proof> {
-        self.entry.as_ref()?.password.as_ref().map(|(_, proof)| *proof)
+    pub(crate) fn pin_digest(&self) -> Option<PinDigest> {
+        self.current.as_ref()?.password.as_ref().map(|(_, pin_digest)| *pin_digest)
     }
 
-    /// Ends the login here. Returns the session that is left on the engines.
-    pub(crate) fn leave(&mut self) -> Option<(Option<Proof>, KeptSession)> {
-        let proof = self.proof();
-        let entry = self.entry.take()?;
-        self.number += 1;
-        Some((proof, entry.session?))
+    /// Logs out locally. Returns the engine session, which is still open.
+    pub(crate) fn log_out(&mut self) -> Option<(Option<PinDigest>, EngineSession)> {
+        let pin_digest = self.pin_digest();
+        let current = self.current.take()?;
+        self.generation += 1;
+        Some((pin_digest, current.session?))
     }
 
-    /// The password in a PIN of the user who is logged in.
-    pub(crate) fn password_in(&self, pin: &[u8]) -> Secret {
-        let user = self.entry.as_ref().filter(|_| self.user.is_none()).map(|entry| &entry.user);
+    /// Strips the optional `user:` prefix from a PIN of the logged-in user.
+    pub(crate) fn strip_user_prefix(&self, pin: &[u8]) -> Secret {
+        let user =
+            self.current.as_ref().filter(|_| self.user.is_none()).map(|current| &current.user);
         let password = user
             .and_then(|user| pin.strip_prefix(user.as_str().as_bytes())?.strip_prefix(b":"))
             .unwrap_or(pin);
         Secret::new(password.to_vec())
     }
 
-    /// The session goes on, and later connections log in with the new password.
-    pub(crate) fn password_changed(&mut self, password: Secret, proof: Proof) {
-        if let Some(entry) = &mut self.entry {
-            entry.password = Some((password, proof));
-            entry.identity = None;
-            self.number += 1;
+    /// Keeps the session, and makes later connections log in with the new password.
+    pub(crate) fn password_changed(&mut self, password: Secret, pin_digest: PinDigest) {
+        if let Some(current) = &mut self.current {
+            current.password = Some((password, pin_digest));
+            current.identity = None;
+            self.generation += 1;
         }
     }
 
-    /// Returns user and password of a PIN.
+    /// Returns the user and the password that a PIN stands for.
     fn credentials(&self, pin: &[u8], name: Option<&str>) -> Result<(UserName, Secret)> {
         let wrong = |reason: String| Fault::new(CKR_PIN_INCORRECT, reason);
         let named = |name: &str| {
@@ -205,22 +206,22 @@ impl Login {
     }
 }
 
-impl Recipe {
-    /// Adds the password that its file had at the last login.
-    pub(crate) fn with_password_from(mut self, memory: &Memory) -> Self {
-        if let Self::File(_, path, kept) = &mut self {
-            *kept = memory.password(path);
+impl IdentitySource {
+    /// Adds the cached content of the password file.
+    pub(crate) fn with_password_from(mut self, pin_cache: &PinCache) -> Self {
+        if let Self::File(_, path, cached) = &mut self {
+            *cached = pin_cache.password(path);
         }
         self
     }
 
-    /// Makes the identity, which begins with the session that is known.
-    pub(crate) fn make(self, session: Option<KeptSession>) -> Result<Arc<Identity>> {
+    /// Builds the identity, which resumes `session` if there is one.
+    pub(crate) fn build(self, session: Option<EngineSession>) -> Result<Arc<Identity>> {
         let identity = match self {
             Self::Ready(identity) => return Ok(identity),
             Self::Password(user, password) => Identity::with_password(user, password),
             Self::Peer(user) => Identity::of_this_process(user),
-            Self::File(user, path, kept) => Identity::from_inherited_file(user, &path, kept)
+            Self::File(user, path, cached) => Identity::from_inherited_file(user, &path, cached)
                 .map_err(|error| Fault::new(CKR_GENERAL_ERROR, error.to_string()))?,
         };
         if let Some(session) = session {
@@ -236,30 +237,30 @@ impl Library {
         slot: CK_SLOT_ID,
         pin: Option<&[u8]>,
         name: Option<&str>,
-    ) -> Result<Begun> {
+    ) -> Result<LoginStep> {
         let login = &mut self.slot(slot)?.login;
         if login.is_automatic() {
-            return Ok(Begun::Done);
+            return Ok(LoginStep::Done);
         }
-        if login.is_asking {
-            return Ok(Begun::Wait);
+        if login.is_pending {
+            return Ok(LoginStep::Wait);
         }
-        if login.entry.is_some() {
+        if login.current.is_some() {
             return Err(Fault::new(CKR_USER_ALREADY_LOGGED_IN, "the user is logged in"));
         }
         let pin = pin.ok_or_else(|| Fault::arguments("this token needs a PIN"))?;
         let (user, password) = login.credentials(pin, name)?;
-        let proof = self.memory.proof(&user, password.expose())?;
-        if self.memory.is_refused(&proof) {
+        let pin_digest = self.pin_cache.pin_digest(&user, password.expose())?;
+        if self.pin_cache.is_refused(&pin_digest) {
             return Err(refused_before());
         }
-        let kept = self.memory.take_session(&proof);
-        self.slot(slot)?.login.is_asking = true;
-        Ok(Begun::Ask(Attempt { user, password, proof, kept }))
+        let cached = self.pin_cache.take_session(&pin_digest);
+        self.slot(slot)?.login.is_pending = true;
+        Ok(LoginStep::Send(LoginAttempt { user, password, pin_digest, cached }))
     }
 
-    /// Logs the user out who has closed the last session, as PKCS#11 demands. The session on the
-    /// engines stays for the next login with the same PIN, which then takes no password hash.
+    /// Logs the user out if the slot has no sessions left, as PKCS#11 requires. The engine session
+    /// is cached for the next login with the same PIN, which then needs no password hashing.
     pub(crate) fn log_out_if_unused(&mut self, slot: CK_SLOT_ID) -> Vec<Connection> {
         if self.sessions.values().any(|session| session.slot == slot) {
             return Vec::new();
@@ -268,23 +269,25 @@ impl Library {
         if slot.login.is_automatic() {
             return Vec::new();
         }
-        if let Some((Some(proof), session)) = slot.login.leave() {
-            self.memory.keep_session(proof, session);
+        if let Some((Some(pin_digest), session)) = slot.login.log_out() {
+            self.pin_cache.keep_session(pin_digest, session);
         }
         core::mem::take(&mut slot.idle)
     }
 
-    /// Takes the sessions that this process has begun, to end them.
-    pub(crate) fn take_own_sessions(&mut self) -> Vec<KeptSession> {
+    /// Removes and returns the engine sessions that this process started.
+    pub(crate) fn take_own_sessions(&mut self) -> Vec<EngineSession> {
         let mut own = Vec::new();
         for slot in self.slots.values_mut() {
-            match slot.login.leave() {
+            match slot.login.log_out() {
                 Some((_, session)) if session.is_own => own.push(session),
-                Some((Some(proof), session)) => self.memory.keep_session(proof, session),
+                Some((Some(pin_digest), session)) => {
+                    self.pin_cache.keep_session(pin_digest, session);
+                }
                 _ => {}
             }
         }
-        own.extend(self.memory.take_own_sessions());
+        own.extend(self.pin_cache.take_own_sessions());
         own
     }
 }

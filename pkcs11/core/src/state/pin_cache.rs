@@ -1,5 +1,4 @@
-//! What a process remembers of PINs: which were refused, which have a session already, and what the
-//! password files had.
+//! A per-process cache of refused PINs, reusable engine sessions and password file contents.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -12,34 +11,34 @@ use keycore_wire::{SessionToken, UserName};
 
 use crate::fault::{Fault, Result};
 
-/// Most refused PINs that are remembered, and most sessions.
-const MOST: usize = 64;
+/// Maximum number of refused PINs, and of cached sessions.
+const MAX_ENTRIES: usize = 64;
 
-/// Outlives `C_Finalize`: a forked process that initializes the library anew has the same PINs.
-pub(crate) struct Memory {
-    /// Made at the first login.
+/// The cache. It outlives `C_Finalize`, so that a forked process can reinitialize and reuse it.
+pub(crate) struct PinCache {
+    /// The key of all [`PinDigest`]s, generated at the first login.
     key: Option<hmac::Key>,
-    refused: VecDeque<Proof>,
-    sessions: VecDeque<(Proof, KeptSession)>,
-    /// Passwords as their files had them at the last login. The workers of a web server can't read
-    /// the files, because they are no longer root.
+    refused: VecDeque<PinDigest>,
+    sessions: VecDeque<(PinDigest, EngineSession)>,
+    /// The content of each password file at the last login. A web server's workers can't read the
+    /// files after dropping root.
     passwords: BTreeMap<PathBuf, KnownPassword>,
 }
 
-/// Stands for a user and a PIN: a hash with a key that only this process has.
+/// An HMAC of a user name and a PIN, under a per-process key.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Proof([u8; 32]);
+pub(crate) struct PinDigest([u8; 32]);
 
-/// A session on the engines.
-pub(crate) struct KeptSession {
+/// A login session on the engines.
+pub(crate) struct EngineSession {
     pub(crate) token: SessionToken,
-    /// Whether this process has begun it. Only then it ends it.
+    /// Whether this process started the session, and so is responsible for ending it.
     pub(crate) is_own: bool,
 }
 
-impl KeptSession {
-    /// The session of an identity, if it has one.
-    pub(crate) fn of(identity: &Identity) -> Option<Self> {
+impl EngineSession {
+    /// Returns the session of an identity, if it has one.
+    pub(crate) fn from_identity(identity: &Identity) -> Option<Self> {
         Some(Self { token: identity.token()?, is_own: identity.is_own_session() })
     }
 
@@ -47,7 +46,7 @@ impl KeptSession {
         Self { token: SessionToken(self.token.0.duplicate()), is_own: self.is_own }
     }
 
-    /// Has an identity begin with this session.
+    /// Makes `identity` resume this session.
     pub(crate) fn resume_as(self, identity: &Identity) {
         identity.resume(self.token);
         if self.is_own {
@@ -56,7 +55,7 @@ impl KeptSession {
     }
 }
 
-impl Memory {
+impl PinCache {
     pub(crate) const fn new() -> Self {
         Self {
             key: None,
@@ -66,8 +65,8 @@ impl Memory {
         }
     }
 
-    /// What a PIN is remembered by.
-    pub(crate) fn proof(&mut self, user: &UserName, password: &[u8]) -> Result<Proof> {
+    /// Computes the cache key of a user and a PIN.
+    pub(crate) fn pin_digest(&mut self, user: &UserName, password: &[u8]) -> Result<PinDigest> {
         let failed = |_| Fault::new(CKR_DEVICE_ERROR, "no random numbers");
         let key = match &mut self.key {
             Some(key) => key,
@@ -77,64 +76,64 @@ impl Memory {
         };
         let mut context = hmac::Context::with_key(key);
         context.update(user.as_str().as_bytes());
-        // No user's name has a zero byte.
+        // User names contain no zero byte, so the separator is unambiguous.
         context.update(&[0]);
         context.update(password);
-        let mut proof = [0; 32];
-        proof.copy_from_slice(context.sign().as_ref());
-        Ok(Proof(proof))
+        let mut pin_digest = [0; 32];
+        pin_digest.copy_from_slice(context.sign().as_ref());
+        Ok(PinDigest(pin_digest))
     }
 
-    /// The engines have refused this PIN.
-    pub(crate) fn refuse(&mut self, proof: Proof) {
-        push(&mut self.refused, proof);
+    /// Records that the engines have refused this PIN.
+    pub(crate) fn refuse(&mut self, pin_digest: PinDigest) {
+        push_bounded(&mut self.refused, pin_digest);
     }
 
-    pub(crate) fn is_refused(&self, proof: &Proof) -> bool {
-        self.refused.contains(proof)
+    pub(crate) fn is_refused(&self, pin_digest: &PinDigest) -> bool {
+        self.refused.contains(pin_digest)
     }
 
-    /// Keeps the session of a user who has logged out here, for the next login with this PIN.
-    pub(crate) fn keep_session(&mut self, proof: Proof, session: KeptSession) {
-        self.sessions.retain(|(other, _)| *other != proof);
-        push(&mut self.sessions, (proof, session));
+    /// Caches the session of a locally logged-out user, for the next login with this PIN.
+    pub(crate) fn keep_session(&mut self, pin_digest: PinDigest, session: EngineSession) {
+        self.sessions.retain(|(other, _)| *other != pin_digest);
+        push_bounded(&mut self.sessions, (pin_digest, session));
     }
 
-    /// Takes the session that began with this PIN.
-    pub(crate) fn take_session(&mut self, proof: &Proof) -> Option<KeptSession> {
-        let at = self.sessions.iter().position(|(other, _)| other == proof)?;
+    /// Removes and returns the session that was started with this PIN.
+    pub(crate) fn take_session(&mut self, pin_digest: &PinDigest) -> Option<EngineSession> {
+        let at = self.sessions.iter().position(|(other, _)| other == pin_digest)?;
         self.sessions.remove(at).map(|(_, session)| session)
     }
 
-    /// Takes the sessions that this process has begun.
-    pub(crate) fn take_own_sessions(&mut self) -> Vec<KeptSession> {
+    /// Removes and returns the sessions that this process started.
+    pub(crate) fn take_own_sessions(&mut self) -> Vec<EngineSession> {
         let (own, others) =
-            core::mem::take(&mut self.sessions).into_iter().partition(|(_, kept)| kept.is_own);
+            core::mem::take(&mut self.sessions).into_iter().partition(|(_, cached)| cached.is_own);
         self.sessions = others;
         VecDeque::into_iter(own).map(|(_, session)| session).collect()
     }
 
-    /// Keeps the password that a file has.
+    /// Caches the content of a password file.
     pub(crate) fn keep_password(&mut self, file: PathBuf, password: KnownPassword) {
         self.passwords.insert(file, password);
     }
 
-    /// The password that a file had at the last login.
+    /// Returns the content of a password file at the last login.
     pub(crate) fn password(&self, file: &Path) -> Option<KnownPassword> {
         self.passwords.get(file).map(KnownPassword::duplicate)
     }
 
-    /// Leaves the sessions to the parent, which ends them.
-    pub(crate) fn become_a_childs(&mut self) {
+    /// Marks all sessions as the parent's, so that this process does not end them.
+    pub(crate) fn reset_after_fork(&mut self) {
         for (_, session) in &mut self.sessions {
             session.is_own = false;
         }
     }
 }
 
-/// Adds an entry, in the place of the oldest if there are too many.
-fn push<T>(entries: &mut VecDeque<T>, entry: T) {
-    if entries.len() == MOST {
+/// Appends an entry, and evicts the oldest if the queue is full.
+fn push_bounded<T>(entries: &mut VecDeque<T>, entry: T) {
+    if entries.len() == MAX_ENTRIES {
         entries.pop_front();
     }
     entries.push_back(entry);
@@ -147,35 +146,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pin_is_remembered_with_its_user_and_not_for_ever() {
-        let mut memory = Memory::new();
+    fn refused_pins_are_per_user_and_evicted() {
+        let mut pin_cache = PinCache::new();
         let [web, mail] = ["web", "mail"].map(|user| user.parse::<UserName>().unwrap());
-        let proof = memory.proof(&web, b"secret").unwrap();
-        memory.refuse(proof);
+        let pin_digest = pin_cache.pin_digest(&web, b"secret").unwrap();
+        pin_cache.refuse(pin_digest);
         for (user, password, is_refused) in
             [(&web, b"secret", true), (&mail, b"secret", false), (&web, b"Secret", false)]
         {
-            let proof = memory.proof(user, password).unwrap();
-            assert_eq!(memory.is_refused(&proof), is_refused);
+            let pin_digest = pin_cache.pin_digest(user, password).unwrap();
+            assert_eq!(pin_cache.is_refused(&pin_digest), is_refused);
         }
-        for other in 0..MOST {
-            let other = memory.proof(&mail, &other.to_ne_bytes()).unwrap();
-            memory.refuse(other);
+        for other in 0..MAX_ENTRIES {
+            let other = pin_cache.pin_digest(&mail, &other.to_ne_bytes()).unwrap();
+            pin_cache.refuse(other);
         }
-        assert!(!memory.is_refused(&proof));
+        assert!(!pin_cache.is_refused(&pin_digest));
     }
 
     #[test]
     fn a_child_ends_no_session_of_its_parent() {
-        let mut memory = Memory::new();
+        let mut pin_cache = PinCache::new();
         let user = "web".parse().unwrap();
-        let proof = memory.proof(&user, b"secret").unwrap();
-        let kept = || KeptSession { token: SessionToken(Secret::new(vec![1])), is_own: true };
-        memory.keep_session(proof, kept());
-        assert_eq!(memory.take_own_sessions().len(), 1);
-        memory.keep_session(proof, kept());
-        memory.become_a_childs();
-        assert!(memory.take_own_sessions().is_empty());
-        assert!(memory.take_session(&proof).is_some() && memory.take_session(&proof).is_none());
+        let pin_digest = pin_cache.pin_digest(&user, b"secret").unwrap();
+        let cached = || EngineSession { token: SessionToken(Secret::new(vec![1])), is_own: true };
+        pin_cache.keep_session(pin_digest, cached());
+        assert_eq!(pin_cache.take_own_sessions().len(), 1);
+        pin_cache.keep_session(pin_digest, cached());
+        pin_cache.reset_after_fork();
+        assert!(pin_cache.take_own_sessions().is_empty());
+        assert!(
+            pin_cache.take_session(&pin_digest).is_some()
+                && pin_cache.take_session(&pin_digest).is_none()
+        );
     }
 }

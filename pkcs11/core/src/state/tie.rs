@@ -1,31 +1,32 @@
-//! Sessions on the engines that end with this process, so that their keys don't stay when it is
+//! Ties an engine session to this process, so that its session keys are deleted if the process is
 //! killed.
 //!
-//! An engine ends a session a minute after the connection that it is tied to (`EndWithConnection`).
-//! So a process that makes keys of a session keeps one connection for nothing else. When an engine
-//! ends, and this connection with it, the next call ties the session to another one.
+//! An engine ends a session one minute after the connection that it is tied to closes
+//! (`EndWithConnection`). A process that creates session keys therefore keeps a dedicated
+//! connection. If an engine exits and takes that connection down, the next call reties the session.
 
 use crate::state::connection::Connection;
 
-/// What the session of a slot ends with.
+/// Whether a slot's engine session is tied to a connection of this process.
 #[derive(Default)]
-pub(crate) enum Tie {
-    /// This process has made no key of the session, or can't have a session of its own.
+pub(crate) enum SessionTie {
+    /// This process has created no session key, or the session's limit of ties is reached.
     #[default]
     None,
-    /// The parent has made keys of the session. The next call ties it to this process, too, so that
-    /// it doesn't end with the parent.
+    /// The parent has created session keys. The next call ties the session to this process too, so
+    /// that it outlives the parent.
     Inherited,
-    /// A thread is tying it. The newest connection of a process counts, so only one may do this.
+    /// A thread is tying the session. Only one may, because engines track only the newest
+    /// connection of a process.
     InProgress,
-    /// The connection that the session ends with.
+    /// The session ends when this connection closes.
     Tied(Box<Connection>),
-    /// The session is the parent's, and this process can't begin another one: its keys stay until
-    /// it expires. With the number of the login.
+    /// The session is the parent's, and this process can't start its own, so session keys remain
+    /// until it expires. Holds the login generation.
     Impossible(u64),
 }
 
-impl Tie {
+impl SessionTie {
     /// Takes the connection, to close it.
     pub(crate) fn take(&mut self) -> Option<Connection> {
         match core::mem::take(self) {
@@ -34,20 +35,20 @@ impl Tie {
         }
     }
 
-    /// Returns the parent's connection, which the child must not touch.
-    pub(crate) fn become_a_childs(&mut self) -> Option<Connection> {
-        let before = core::mem::take(self);
-        if matches!(before, Self::Inherited | Self::InProgress | Self::Tied(_)) {
+    /// Removes and returns the parent's connection, which the child must not use.
+    pub(crate) fn reset_after_fork(&mut self) -> Option<Connection> {
+        let previous = core::mem::take(self);
+        if matches!(previous, Self::Inherited | Self::InProgress | Self::Tied(_)) {
             *self = Self::Inherited;
         }
-        match before {
+        match previous {
             Self::Tied(tied) => Some(*tied),
             _ => None,
         }
     }
 
-    /// Takes a tie whose connection was lost: the session has to be tied again. Without keys of the
-    /// session, this costs nothing.
+    /// Takes the tie if it is inherited or its connection is lost, so that the caller can renew it.
+    /// This is cheap if there are no session keys.
     pub(crate) fn take_lost(&mut self) -> Option<Self> {
         let is_lost = match self {
             Self::Inherited => true,

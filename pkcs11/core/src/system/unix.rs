@@ -9,15 +9,15 @@ use std::path::Path;
 use crate::level::Level;
 use crate::system::Destination;
 
-/// What settings call the system's log.
+/// The name of the system log in the configuration.
 pub(crate) const SYSTEM_LOG: &str = "syslog";
 
 pub(crate) const DEFAULT_LOG: Destination = Destination::StandardError;
 
-/// The socket of the system's log, see syslog(3).
+/// The socket of the system log; see syslog(3).
 const SYSLOG: &str = "/dev/log";
 
-/// Sends a line to the system's log. If that is overloaded, the line is lost.
+/// Sends a line to the system log. The line is dropped if the log is overloaded.
 pub(crate) fn to_system_log(library: &str, level: Level, text: &str) -> io::Result<()> {
     // The severity (RFC 5424, section 6.2.1), with the facility "user".
     let priority = 8 + match level {
@@ -32,7 +32,7 @@ pub(crate) fn to_system_log(library: &str, level: Level, text: &str) -> io::Resu
     socket.send_to(line.as_bytes(), SYSLOG).map(drop)
 }
 
-/// Writes without the lock of standard error, which another thread may have had at a fork.
+/// Writes without the lock on standard error, which another thread may have held during a fork.
 pub(crate) fn to_standard_error(line: &str) -> io::Result<()> {
     Ok(rustix::io::write(io::stderr(), line.as_bytes()).map(drop)?)
 }
@@ -43,15 +43,15 @@ pub(crate) fn open_log(path: &Path) -> io::Result<File> {
     File::options().append(true).create(true).mode(0o600).custom_flags(flags).open(path)
 }
 
-/// The uid that engines on this machine know this process by.
+/// Returns the uid by which local engines authenticate this process.
 pub(crate) fn uid() -> Option<u32> {
     Some(rustix::process::geteuid().as_raw())
 }
 
-/// If every user may write to the file, returns what to do about it.
+/// If the file is world-writable, returns the command that fixes that.
 pub(crate) fn remedy_if_world_writable(file: &File, path: &Path) -> io::Result<Option<String>> {
     let metadata = file.metadata()?;
-    // Everybody writes to /dev/null, which stands for no settings.
+    // /dev/null is world-writable, but valid as an empty configuration.
     let is_open = metadata.is_file() && metadata.mode() & 0o002 != 0;
     Ok(is_open.then(|| format!("chmod o-w {}", path.display())))
 }

@@ -9,7 +9,7 @@ use keycore_windows::{Right, Severity, broad_group_with, report_event};
 use crate::level::Level;
 use crate::system::Destination;
 
-/// What settings call the system's log.
+/// The name of the system log in the configuration.
 pub(crate) const SYSTEM_LOG: &str = "eventlog";
 
 /// Services have no standard error.
@@ -33,12 +33,12 @@ pub(crate) fn open_log(path: &Path) -> io::Result<File> {
     File::options().append(true).create(true).open(path)
 }
 
-/// No engine runs on Windows, so none knows a process by its user.
+/// Returns `None`: no engine runs on Windows, so there is no peer authentication.
 pub(crate) fn uid() -> Option<u32> {
     None
 }
 
-/// If every user may write to the file, returns what to do about it.
+/// If the file is world-writable, returns the command that fixes that.
 pub(crate) fn remedy_if_world_writable(file: &File, path: &Path) -> io::Result<Option<String>> {
     let group = broad_group_with(Right::Write, file)?;
     Ok(group.map(|group| {

@@ -1,22 +1,22 @@
-//! A caller that passes whatever is possible, from memory that the test owns.
+//! A test caller that passes arbitrary valid and invalid arguments.
 
 use core::ptr::null_mut;
 
 use cryptoki_sys::CK_ULONG;
 
-/// Numbers that look random, and the memory that they choose from.
+/// A pseudorandom generator, and the memory that its arguments point into.
 pub(super) struct Caller {
     state: u64,
     memory: Vec<u8>,
-    /// What was given away, so that it lives as long as the caller.
+    /// The allocations of `place`, which must outlive their use.
     given: Vec<Box<[u8]>>,
 }
 
-/// Bytes as a caller passes them.
-pub(super) struct Given {
+/// A pointer and a length, as a caller passes them.
+pub(super) struct RawBytes {
     pub(super) at: *mut u8,
     pub(super) length: CK_ULONG,
-    /// What is there; `None` if they must be refused.
+    /// The expected bytes, or `None` if the argument must be refused.
     pub(super) value: Option<Vec<u8>>,
 }
 
@@ -40,34 +40,34 @@ impl Caller {
         usize::try_from(self.number() % limit as u64).unwrap()
     }
 
-    /// Bytes at any address; sometimes none, sometimes with a length that can't be true.
-    pub(super) fn bytes(&mut self) -> Given {
+    /// Returns bytes at a random address, sometimes with NULL or an implausible length.
+    pub(super) fn bytes(&mut self) -> RawBytes {
         let from = self.below(self.memory.len());
         let length = self.below(self.memory.len() - from + 1).min(self.below(64));
         let at = self.memory.as_mut_ptr().wrapping_add(from);
         let value = self.memory[from..from + length].to_vec();
-        let absurd = [u64::MAX, 1 << 63, 1 << 40, (1 << 20) + 1][self.below(4)];
+        let implausible = [u64::MAX, 1 << 63, 1 << 40, (1 << 20) + 1][self.below(4)];
         match self.below(16) {
-            0 => Given { at: null_mut(), length: 0, value: Some(Vec::new()) },
-            1 => Given { at: null_mut(), length: 1 + length as CK_ULONG, value: None },
-            2 => Given { at, length: absurd, value: None },
-            _ => Given { at, length: length as CK_ULONG, value: Some(value) },
+            0 => RawBytes { at: null_mut(), length: 0, value: Some(Vec::new()) },
+            1 => RawBytes { at: null_mut(), length: 1 + length as CK_ULONG, value: None },
+            2 => RawBytes { at, length: implausible, value: None },
+            _ => RawBytes { at, length: length as CK_ULONG, value: Some(value) },
         }
     }
 
-    /// Puts structures at an address that is mostly not aligned.
+    /// Copies structures to a random, usually unaligned, address.
     pub(super) fn place<T: Copy>(&mut self, structures: &[T]) -> *mut T {
         let shift = self.below(8);
         let size = size_of_val(structures);
         let mut bytes = vec![0; shift + size].into_boxed_slice();
         let at = bytes.as_mut_ptr().wrapping_add(shift);
-        // SAFETY: `bytes` has just been made with room for them.
+        // SAFETY: `bytes` was just allocated with enough space.
         unsafe { structures.as_ptr().cast::<u8>().copy_to_nonoverlapping(at, size) };
         self.given.push(bytes);
         at.cast()
     }
 
-    /// Frees what was placed.
+    /// Frees the allocations of `place`.
     pub(super) fn forget(&mut self) {
         self.given.clear();
     }

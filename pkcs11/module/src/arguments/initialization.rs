@@ -1,4 +1,4 @@
-//! What `C_Initialize` is called with.
+//! The argument of `C_Initialize`.
 
 use core::ffi::{CStr, c_void};
 
@@ -14,16 +14,16 @@ impl Argument for Initialization {
     type First = *mut c_void;
     type Second = ();
 
-    unsafe fn received(first: *mut c_void, (): ()) -> Self {
+    unsafe fn from_raw(first: *mut c_void, (): ()) -> Self {
         Self(In(first.cast()))
     }
 }
 
 impl Initialization {
-    /// Checks how the caller wants threads to be locked out, and returns the text in `pReserved`.
+    /// Checks the caller's locking requirements, and returns the text in `pReserved`.
     ///
-    /// The library has locks of its own, which are the system's. A caller that has other ones and
-    /// forbids these is refused.
+    /// The library uses OS locks. It refuses a caller that supplies mutex callbacks without also
+    /// allowing OS locks.
     pub(crate) fn read(&self) -> Result<Option<&str>> {
         let Some(arguments) = self.0.read() else { return Ok(None) };
         let functions = [
@@ -44,7 +44,8 @@ impl Initialization {
         if arguments.pReserved.is_null() {
             return Ok(None);
         }
-        // SAFETY: callers that pass something here pass text: OpenSSL's provider, NSS, p11-kit.
+        // SAFETY: the callers that set this field (OpenSSL's provider, NSS, p11-kit) pass C
+        // strings.
         let text = unsafe { CStr::from_ptr(arguments.pReserved.cast()) };
         text.to_str().map(Some).map_err(|_| not_text())
     }
@@ -75,12 +76,12 @@ mod tests {
 
     fn read(mut arguments: CK_C_INITIALIZE_ARGS) -> core::result::Result<Option<String>, CK_RV> {
         // SAFETY: a structure of this test.
-        let argument = unsafe { Initialization::received((&raw mut arguments).cast(), ()) };
+        let argument = unsafe { Initialization::from_raw((&raw mut arguments).cast(), ()) };
         argument.read().map(|text| text.map(str::to_owned)).map_err(|fault| fault.code)
     }
 
     #[test]
-    fn locks_are_the_systems() {
+    fn mutex_callbacks_require_os_locking() {
         let functions = CK_C_INITIALIZE_ARGS {
             CreateMutex: Some(create),
             DestroyMutex: Some(other),
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_text() {
+    fn the_reserved_field_must_be_utf8() {
         let with = |text: &CStr| CK_C_INITIALIZE_ARGS {
             pReserved: text.as_ptr().cast_mut().cast(),
             ..NOTHING

@@ -1,4 +1,4 @@
-//! Mechanisms, and the structures that are their parameters.
+//! Reads `CK_MECHANISM` and its parameter structures.
 
 use core::ffi::c_void;
 
@@ -23,8 +23,8 @@ use hsm_pkcs11_core::{Fault, Mechanism, Parameter, Result};
 
 use super::{Argument, In, copy, null};
 
-/// Longest text that a parameter leads to. The engines take up to 64 KiB.
-const LONGEST: usize = 1 << 20;
+/// Maximum length of a byte string in a parameter. The engines accept up to 64 KiB.
+const MAX_LEN: usize = 1 << 20;
 
 /// A mechanism with its parameter, or NULL.
 pub(crate) struct MechanismArgument(In<CK_MECHANISM>);
@@ -33,22 +33,22 @@ impl Argument for MechanismArgument {
     type First = *mut CK_MECHANISM;
     type Second = ();
 
-    unsafe fn received(first: *mut CK_MECHANISM, (): ()) -> Self {
+    unsafe fn from_raw(first: *mut CK_MECHANISM, (): ()) -> Self {
         Self(In(first))
     }
 }
 
 impl MechanismArgument {
-    /// The mechanism, or `None` for NULL, which ends an operation.
+    /// Returns the mechanism, or `None` for NULL, which cancels an operation.
     pub(crate) fn optional(&self) -> Option<Mechanism> {
         self.0.read().map(|given| {
-            // SAFETY: as `Argument::received`.
+            // SAFETY: guaranteed by the caller of `from_raw`.
             let parameter = unsafe { parameter(&given) };
             Mechanism { kind: given.mechanism, parameter }
         })
     }
 
-    /// The mechanism of a function that needs one.
+    /// Returns the mechanism, and refuses NULL.
     pub(crate) fn read(&self) -> Result<Mechanism> {
         self.optional().ok_or_else(null)
     }
@@ -56,7 +56,7 @@ impl MechanismArgument {
     /// Overwrites the IV in `CK_GCM_PARAMS` with a generated one of the same length.
     pub(crate) fn write_iv(&self, iv: &[u8]) -> Result<()> {
         let invalid = |reason| Fault::new(CKR_MECHANISM_PARAM_INVALID, reason);
-        // SAFETY: as `Argument::received`.
+        // SAFETY: guaranteed by the caller of `from_raw`.
         let buffer = match self.0.read().and_then(|given| unsafe { gcm(&given) }) {
             Some((buffer, Parameter::Gcm { iv: old, .. })) if old.len() == iv.len() => buffer,
             _ => return Err(invalid("CK_GCM_PARAMS changed during the call")),
@@ -82,7 +82,8 @@ impl MechanismArgument {
 /// The `length` bytes at `buffer` may be overwritten. `length` is at most 256, up to which
 /// getrandom(2) writes less than requested only at a fault.
 unsafe fn probe_writable(buffer: *mut u8, length: usize) -> bool {
-    // SAFETY: as this function's. glibc's wrapper may use the vDSO, which would not catch a fault.
+    // SAFETY: guaranteed by this function's contract. glibc's wrapper may use the vDSO, which would
+    // not catch a fault.
     let written =
         unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, libc::GRND_NONBLOCK) };
     match usize::try_from(written) {
@@ -91,16 +92,16 @@ unsafe fn probe_writable(buffer: *mut u8, length: usize) -> bool {
     }
 }
 
-/// Reads the parameter that this mechanism has.
+/// Reads the parameter of a mechanism.
 ///
 /// # Safety
 ///
-/// `given` comes from a caller who keeps to PKCS#11: so do all functions here.
+/// `given` comes from a caller that follows PKCS#11. The helpers below require the same.
 unsafe fn parameter(given: &CK_MECHANISM) -> Parameter {
     if given.ulParameterLen == 0 {
         return Parameter::None;
     }
-    // SAFETY: as this function's.
+    // SAFETY: guaranteed by this function's contract.
     let parameter = unsafe {
         match given.mechanism {
             CKM_RSA_PKCS_PSS
@@ -140,30 +141,30 @@ unsafe fn parameter(given: &CK_MECHANISM) -> Parameter {
 }
 
 unsafe fn pss(given: &CK_MECHANISM) -> Option<Parameter> {
-    // SAFETY: as `parameter`.
+    // SAFETY: as for `parameter`.
     let given: CK_RSA_PKCS_PSS_PARAMS = unsafe { structure(given) }?;
     Some(Parameter::Pss { hash: given.hashAlg, mask: given.mgf, salt: given.sLen })
 }
 
 unsafe fn oaep(given: &CK_RSA_PKCS_OAEP_PARAMS) -> Option<Parameter> {
-    // SAFETY: as `parameter`. `source` can only say that the label is there; some callers leave it
-    // 0 if there is none.
+    // SAFETY: as for `parameter`. `source` is ignored: it has only one valid value, and some
+    // callers leave it 0 if there is no label.
     let label = unsafe { bytes(given.pSourceData.cast(), given.ulSourceDataLen) }?;
     Some(Parameter::Oaep { hash: given.hashAlg, mask: given.mgf, label })
 }
 
-/// `CKM_RSA_AES_KEY_WRAP`: the engine chooses the size of the AES key in between, which its reader
-/// finds out by itself.
+/// `CKM_RSA_AES_KEY_WRAP`. The engine chooses the size of the temporary AES key, and the recipient
+/// can infer it.
 unsafe fn oaep_with_aes(given: &CK_MECHANISM) -> Option<Parameter> {
-    // SAFETY: as `parameter`.
+    // SAFETY: as for `parameter`.
     let given: CK_RSA_AES_KEY_WRAP_PARAMS = unsafe { structure(given) }?;
     matches!(given.ulAESKeyBits, 128 | 192 | 256).then_some(())?;
-    // SAFETY: as `parameter`.
+    // SAFETY: as for `parameter`.
     unsafe { oaep(&In(given.pOAEPParams.cast_const()).read()?) }
 }
 
 unsafe fn counter(given: &CK_MECHANISM) -> Option<Parameter> {
-    // SAFETY: as `parameter`.
+    // SAFETY: as for `parameter`.
     let given: CK_AES_CTR_PARAMS = unsafe { structure(given) }?;
     Some(Parameter::Counter { bits: given.ulCounterBits, block: given.cb })
 }
@@ -179,9 +180,9 @@ struct OldGcmParams {
     tag_bits: CK_ULONG,
 }
 
-/// Also returns where the initialization vector is.
+/// Also returns the address of the IV.
 unsafe fn gcm(given: &CK_MECHANISM) -> Option<(*mut CK_BYTE, Parameter)> {
-    // SAFETY: as `parameter`.
+    // SAFETY: as for `parameter`.
     unsafe {
         let given = structure(given).or_else(|| {
             let old: OldGcmParams = structure(given)?;
@@ -201,7 +202,7 @@ unsafe fn gcm(given: &CK_MECHANISM) -> Option<(*mut CK_BYTE, Parameter)> {
 }
 
 unsafe fn ecdh(given: &CK_MECHANISM) -> Option<Parameter> {
-    // SAFETY: as `parameter`.
+    // SAFETY: as for `parameter`.
     unsafe {
         let given: CK_ECDH1_DERIVE_PARAMS = structure(given)?;
         let shared = bytes(given.pSharedData, given.ulSharedDataLen)?;
@@ -211,7 +212,7 @@ unsafe fn ecdh(given: &CK_MECHANISM) -> Option<Parameter> {
 }
 
 unsafe fn hkdf(given: &CK_MECHANISM) -> Option<Parameter> {
-    // SAFETY: as `parameter`.
+    // SAFETY: as for `parameter`.
     unsafe {
         let given: CK_HKDF_PARAMS = structure(given)?;
         let salt = match given.ulSaltType {
@@ -229,15 +230,14 @@ unsafe fn hkdf(given: &CK_MECHANISM) -> Option<Parameter> {
     }
 }
 
-/// A counter of 32 bits, the highest byte first, before any number of texts. Other forms of the
-/// standard are not offered.
+/// Supports only a big-endian 32-bit counter, followed by any number of byte arrays.
 unsafe fn counter_kdf(given: &CK_MECHANISM) -> Option<Parameter> {
-    const MOST_PARTS: CK_ULONG = 64;
-    // SAFETY: as `parameter`.
+    const MAX_PARTS: CK_ULONG = 64;
+    // SAFETY: as for `parameter`.
     unsafe {
         let given: CK_SP800_108_KDF_PARAMS = structure(given)?;
         let count = given.ulNumberOfDataParams;
-        if given.ulAdditionalDerivedKeys != 0 || !(1..=MOST_PARTS).contains(&count) {
+        if given.ulAdditionalDerivedKeys != 0 || !(1..=MAX_PARTS).contains(&count) {
             return None;
         }
         let part = |at: CK_ULONG| -> Option<CK_PRF_DATA_PARAM> {
@@ -259,7 +259,7 @@ unsafe fn counter_kdf(given: &CK_MECHANISM) -> Option<Parameter> {
 }
 
 unsafe fn eddsa(given: &CK_MECHANISM) -> Option<Parameter> {
-    // SAFETY: as `parameter`.
+    // SAFETY: as for `parameter`.
     unsafe {
         let given: CK_EDDSA_PARAMS = structure(given)?;
         let context = bytes(given.pContextData, given.ulContextDataLen)?;
@@ -268,7 +268,7 @@ unsafe fn eddsa(given: &CK_MECHANISM) -> Option<Parameter> {
 }
 
 unsafe fn context(given: &CK_MECHANISM, hashed: bool) -> Option<Parameter> {
-    // SAFETY: as `parameter`.
+    // SAFETY: as for `parameter`.
     unsafe {
         let given: CK_SIGN_ADDITIONAL_CONTEXT = structure(given)?;
         // The engines' signatures are randomized.
@@ -278,31 +278,32 @@ unsafe fn context(given: &CK_MECHANISM, hashed: bool) -> Option<Parameter> {
     }
 }
 
-/// Reads a parameter that is a structure, if it is as long as that.
+/// Reads a parameter structure, if the parameter has exactly its size.
 ///
 /// # Safety
 ///
-/// As [`parameter`]; and any bytes are a `T`.
+/// As for [`parameter`]. Every bit pattern must be a valid `T`.
 unsafe fn structure<T: Copy>(given: &CK_MECHANISM) -> Option<T> {
-    // SAFETY: as this function's.
+    // SAFETY: guaranteed by this function's contract.
     unsafe { exact(given.pParameter, given.ulParameterLen) }
 }
 
-/// The same for a structure that another one leads to.
+/// Like [`structure`], but for a structure that another one points to.
 unsafe fn exact<T: Copy>(at: *const c_void, length: CK_ULONG) -> Option<T> {
     (length == size_of::<T>() as CK_ULONG).then(|| In(at.cast()).read()).flatten()
 }
 
-/// Copies text from the caller's memory. `None` if it has a length, and is NULL or absurdly long.
+/// Copies bytes from the caller. Returns `None` if they are too long, or NULL with a nonzero
+/// length.
 ///
 /// # Safety
 ///
-/// As [`parameter`].
+/// As for [`parameter`].
 unsafe fn bytes(at: *const u8, length: CK_ULONG) -> Option<Vec<u8>> {
     match usize::try_from(length).ok()? {
         0 => Some(Vec::new()),
-        length if length <= LONGEST && !at.is_null() => {
-            // SAFETY: the caller has said that it is as long.
+        length if length <= MAX_LEN && !at.is_null() => {
+            // SAFETY: the caller guarantees the length.
             Some(unsafe { core::slice::from_raw_parts(at, length) }.to_vec())
         }
         _ => None,

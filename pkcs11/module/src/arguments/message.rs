@@ -1,4 +1,4 @@
-//! The parameter of one message, which both sides fill in.
+//! The per-message parameter, which is both input and output.
 
 use core::ffi::c_void;
 
@@ -7,8 +7,8 @@ use hsm_pkcs11_core::{Fault, MessageParameter, Result};
 
 use super::{Argument, In, copy};
 
-/// Longest initialization vector and tag that are read: longer ones exist in no mechanism.
-const LONGEST: CK_ULONG = 256;
+/// Maximum length of an IV or a tag, in bytes. No mechanism has longer ones.
+const MAX_LEN: CK_ULONG = 256;
 
 /// `CK_GCM_MESSAGE_PARAMS`, or nothing.
 pub(crate) struct MessageArgument(*mut c_void, CK_ULONG);
@@ -17,18 +17,19 @@ impl Argument for MessageArgument {
     type First = *mut c_void;
     type Second = CK_ULONG;
 
-    unsafe fn received(first: *mut c_void, second: CK_ULONG) -> Self {
+    unsafe fn from_raw(first: *mut c_void, second: CK_ULONG) -> Self {
         Self(first, second)
     }
 }
 
 impl MessageArgument {
-    /// Reads it.
+    /// Copies the parameter from the caller.
     pub(crate) fn read(&self) -> Result<MessageParameter> {
         let given = self.structure()?;
         let bytes = |at: *const u8, length: usize| match length {
             0 => Vec::new(),
-            // SAFETY: as `Argument::received`, and `structure` has checked the lengths.
+            // SAFETY: guaranteed by the caller of `from_raw`, and `structure` has checked the
+            // lengths.
             _ => unsafe { core::slice::from_raw_parts(at, length) }.to_vec(),
         };
         Ok(MessageParameter {
@@ -47,7 +48,7 @@ impl MessageArgument {
         if !fits {
             return Err(unreadable());
         }
-        // SAFETY: as `Argument::received`, and the lengths are the caller's.
+        // SAFETY: guaranteed by the caller of `from_raw`, and the lengths are the caller's.
         unsafe {
             if made.generator != CKG_NO_GENERATE {
                 copy(&made.iv, given.pIv);
@@ -57,7 +58,7 @@ impl MessageArgument {
         Ok(())
     }
 
-    /// Refuses a parameter: signatures of messages have none.
+    /// Refuses a parameter, because message signatures have none.
     pub(crate) fn must_be_empty(&self) -> Result<()> {
         if self.1 == 0 { Ok(()) } else { Err(unreadable()) }
     }
@@ -70,8 +71,8 @@ impl MessageArgument {
             .read()
             .filter(|given| {
                 let tag = tag_length(given);
-                given.ulIvLen <= LONGEST
-                    && tag <= LONGEST
+                given.ulIvLen <= MAX_LEN
+                    && tag <= MAX_LEN
                     && (given.ulIvLen == 0 || !given.pIv.is_null())
                     && (tag == 0 || !given.pTag.is_null())
             })

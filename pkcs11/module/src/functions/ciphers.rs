@@ -19,24 +19,28 @@ exported! {
         let cancel = || MODULE.cancel(session, Purpose::Encrypt.flag());
         let Some(given) = mechanism.optional() else { return cancel() };
         match MODULE.begin_encryption(session, &given, key, copying_binding)? {
-            // Without its IV, nobody could decrypt the result.
+            // Cancel on failure: without its IV, the result could never be decrypted.
             Some(iv) => mechanism.write_iv(&iv).or_else(|fault| cancel().and(Err(fault))),
             None => Ok(()),
         }
     }
 
     /// Encrypts.
-    fn C_Encrypt(session: CK_SESSION_HANDLE, data[length]: Bytes, result[room]: Buffer<u8>) {
+    fn C_Encrypt(session: CK_SESSION_HANDLE, data[length]: Bytes, result[buffer_len]: Buffer<u8>) {
         process(session, Purpose::Encrypt, &data, &result)
     }
 
     /// Encrypts one part.
-    fn C_EncryptUpdate(session: CK_SESSION_HANDLE, part[length]: Bytes, result[room]: Buffer<u8>) {
+    fn C_EncryptUpdate(
+        session: CK_SESSION_HANDLE,
+        part[length]: Bytes,
+        result[buffer_len]: Buffer<u8>,
+    ) {
         update(session, Purpose::Encrypt, &part, &result)
     }
 
-    /// Ends an encryption in parts.
-    fn C_EncryptFinal(session: CK_SESSION_HANDLE, result[room]: Buffer<u8>) {
+    /// Finishes a multi-part encryption.
+    fn C_EncryptFinal(session: CK_SESSION_HANDLE, result[buffer_len]: Buffer<u8>) {
         finish(session, Purpose::Encrypt, &result)
     }
 
@@ -50,17 +54,21 @@ exported! {
     }
 
     /// Decrypts.
-    fn C_Decrypt(session: CK_SESSION_HANDLE, data[length]: Bytes, result[room]: Buffer<u8>) {
+    fn C_Decrypt(session: CK_SESSION_HANDLE, data[length]: Bytes, result[buffer_len]: Buffer<u8>) {
         process(session, Purpose::Decrypt, &data, &result)
     }
 
     /// Decrypts one part.
-    fn C_DecryptUpdate(session: CK_SESSION_HANDLE, part[length]: Bytes, result[room]: Buffer<u8>) {
+    fn C_DecryptUpdate(
+        session: CK_SESSION_HANDLE,
+        part[length]: Bytes,
+        result[buffer_len]: Buffer<u8>,
+    ) {
         update(session, Purpose::Decrypt, &part, &result)
     }
 
-    /// Ends a decryption in parts.
-    fn C_DecryptFinal(session: CK_SESSION_HANDLE, result[room]: Buffer<u8>) {
+    /// Finishes a multi-part decryption.
+    fn C_DecryptFinal(session: CK_SESSION_HANDLE, result[buffer_len]: Buffer<u8>) {
         finish(session, Purpose::Decrypt, &result)
     }
 }

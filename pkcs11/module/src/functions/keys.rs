@@ -1,4 +1,4 @@
-//! Keys: made, wrapped, unwrapped and derived.
+//! Key generation, wrapping, unwrapping and derivation.
 
 use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE};
 use hsm_pkcs11_core::{Fault, Output};
@@ -8,7 +8,7 @@ use crate::arguments::{Attributes, Buffer, Bytes, MechanismArgument, Out};
 use crate::export::exported;
 
 exported! {
-    /// Makes a secret key.
+    /// Generates a secret key.
     fn C_GenerateKey(
         session: CK_SESSION_HANDLE,
         mechanism: MechanismArgument,
@@ -18,7 +18,7 @@ exported! {
         key.fill(|| MODULE.generate_key(session, &mechanism.read()?, &template.template()?))
     }
 
-    /// Makes a pair of keys.
+    /// Generates a key pair.
     fn C_GenerateKeyPair(
         session: CK_SESSION_HANDLE,
         mechanism: MechanismArgument,
@@ -48,9 +48,9 @@ exported! {
         key: CK_OBJECT_HANDLE,
         wrapped[length]: Buffer<u8>,
     ) {
-        wrapped.fill(|room| {
+        wrapped.fill(|buffer_len| {
             let bytes = MODULE.wrap_key(session, &mechanism.read()?, wrapping, key)?;
-            Ok(Output::fitting(bytes, room))
+            Ok(Output::fitting(bytes, buffer_len))
         })
     }
 
@@ -64,13 +64,13 @@ exported! {
         key: Out<CK_OBJECT_HANDLE>,
     ) {
         key.fill(|| {
-            let (mechanism, template) = (mechanism.read()?, template.template()?);
+            let mechanism = mechanism.read()?;
+            let template = template.template()?;
             MODULE.unwrap_key(session, &mechanism, unwrapping, wrapped.read()?, &template)
         })
     }
 
-    /// Derives a key. Mechanisms that make several keys say where these go in their parameter, and
-    /// are not offered.
+    /// Derives a key. Mechanisms that derive several keys are not supported.
     fn C_DeriveKey(
         session: CK_SESSION_HANDLE,
         mechanism: MechanismArgument,
@@ -81,7 +81,7 @@ exported! {
         key.fill(|| MODULE.derive_key(session, &mechanism.read()?, base, &template.template()?))
     }
 
-    /// Keys are not encapsulated.
+    /// Not supported.
     fn C_EncapsulateKey(
         _session: CK_SESSION_HANDLE,
         _mechanism: MechanismArgument,
@@ -93,7 +93,7 @@ exported! {
         Err::<(), _>(Fault::unsupported("C_EncapsulateKey"))
     }
 
-    /// Keys are not encapsulated.
+    /// Not supported.
     fn C_DecapsulateKey(
         _session: CK_SESSION_HANDLE,
         _mechanism: MechanismArgument,
@@ -105,7 +105,7 @@ exported! {
         Err::<(), _>(Fault::unsupported("C_DecapsulateKey"))
     }
 
-    /// Keys are wrapped without additional data.
+    /// Not supported.
     fn C_WrapKeyAuthenticated(
         _session: CK_SESSION_HANDLE,
         _mechanism: MechanismArgument,
@@ -117,7 +117,7 @@ exported! {
         Err::<(), _>(Fault::unsupported("C_WrapKeyAuthenticated"))
     }
 
-    /// Keys are wrapped without additional data.
+    /// Not supported.
     fn C_UnwrapKeyAuthenticated(
         _session: CK_SESSION_HANDLE,
         _mechanism: MechanismArgument,

@@ -1,4 +1,4 @@
-//! The library itself.
+//! The general-purpose functions: initialization, finalization and library information.
 
 use core::ffi::c_void;
 
@@ -6,12 +6,12 @@ use cryptoki_sys::{CK_INFO, CK_VERSION};
 
 use crate::arguments::{In, Initialization, Out};
 use crate::export::exported;
-use crate::{MODULE, bindings, fork, rights};
+use crate::{MODULE, bindings, fork, privileges};
 
-/// Who has made the library and the tokens.
+/// The manufacturer of the library and its tokens.
 pub(super) const MANUFACTURER: &str = "hsm-proxy";
 
-/// The version of this program.
+/// Returns the version of this library.
 pub(super) fn version() -> CK_VERSION {
     let part = |text: &str| text.parse().unwrap_or_default();
     CK_VERSION {
@@ -20,7 +20,7 @@ pub(super) fn version() -> CK_VERSION {
     }
 }
 
-/// Text as PKCS#11 has it: padded with spaces, and cut between two characters if it is too long.
+/// Pads `text` with spaces, as PKCS#11 requires, or truncates it at a character boundary.
 pub(super) fn padded<const LENGTH: usize>(text: &str) -> [u8; LENGTH] {
     let mut bytes = [b' '; LENGTH];
     let text = &text.as_bytes()[..text.floor_char_boundary(LENGTH)];
@@ -29,15 +29,15 @@ pub(super) fn padded<const LENGTH: usize>(text: &str) -> [u8; LENGTH] {
 }
 
 exported! {
-    /// Begins the use of the library. Settings may be in the arguments' `pReserved`.
+    /// Initializes the library. `pReserved` may name the configuration file.
     fn C_Initialize(arguments: Initialization) {
         let settings = arguments.read()?;
-        fork::guard()?;
+        fork::register_handlers()?;
         bindings::clear_cache();
-        MODULE.initialize(settings, !rights::has_more_than_caller())
+        MODULE.initialize(settings, !privileges::is_elevated())
     }
 
-    /// Ends the use of the library.
+    /// Finalizes the library.
     fn C_Finalize(reserved: In<c_void>) {
         reserved.must_be_null()?;
         MODULE.finalize()
@@ -46,7 +46,7 @@ exported! {
     /// Describes the library.
     fn C_GetInfo(info: Out<CK_INFO>) {
         info.fill(|| {
-            // It only exists between `C_Initialize` and `C_Finalize`.
+            // Fail if the library is not initialized.
             MODULE.slots()?;
             Ok(CK_INFO {
                 cryptokiVersion: CK_VERSION { major: 3, minor: 2 },

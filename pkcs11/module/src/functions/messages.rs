@@ -1,4 +1,4 @@
-//! Operations on many messages with one key. Each message is passed as a whole.
+//! Message-based operations. Multi-part messages are not supported.
 
 use cryptoki_sys::{CK_FLAGS, CK_OBJECT_HANDLE, CK_SESSION_HANDLE};
 use hsm_pkcs11_core::{Fault, Purpose, Result};
@@ -18,41 +18,42 @@ exported! {
         begin(session, Purpose::MessageEncrypt, &mechanism, Some(key))
     }
 
-    /// Encrypts a message. The caller finds initialization vector and tag in the parameter.
+    /// Encrypts a message, and writes the IV and the tag to the parameter.
     fn C_EncryptMessage(
         session: CK_SESSION_HANDLE,
         parameter[parameter_length]: MessageArgument,
         additional[additional_length]: Bytes,
         data[length]: Bytes,
-        result[room]: Buffer<u8>,
+        result[buffer_len]: Buffer<u8>,
     ) {
         let mut made = parameter.read()?;
-        let is_done = result.fill(|room| {
-            let (additional, data) = (additional.read()?, data.read()?);
+        let is_done = result.fill(|buffer_len| {
+            let additional = additional.read()?;
+            let data = data.read()?;
             let purpose = Purpose::MessageEncrypt;
-            MODULE.process_message(session, purpose, &mut made, additional, data, room)
+            MODULE.process_message(session, purpose, &mut made, additional, data, buffer_len)
         })?;
         if is_done { parameter.write(&made) } else { Ok(()) }
     }
 
-    /// Messages are passed as a whole.
+    /// Not supported.
     fn C_EncryptMessageBegin(
         _session: CK_SESSION_HANDLE,
         _parameter[parameter_length]: MessageArgument,
         _additional[additional_length]: Bytes,
     ) {
-        no_parts()
+        multi_part_unsupported()
     }
 
-    /// Messages are passed as a whole.
+    /// Not supported.
     fn C_EncryptMessageNext(
         _session: CK_SESSION_HANDLE,
         _parameter[parameter_length]: MessageArgument,
         _part[length]: Bytes,
-        _result[room]: Buffer<u8>,
+        _result[buffer_len]: Buffer<u8>,
         _flags: CK_FLAGS,
     ) {
-        no_parts()
+        multi_part_unsupported()
     }
 
     /// Ends the encryption of messages.
@@ -75,34 +76,35 @@ exported! {
         parameter[parameter_length]: MessageArgument,
         additional[additional_length]: Bytes,
         data[length]: Bytes,
-        result[room]: Buffer<u8>,
+        result[buffer_len]: Buffer<u8>,
     ) {
         let mut given = parameter.read()?;
-        result.fill(|room| {
-            let (additional, data) = (additional.read()?, data.read()?);
+        result.fill(|buffer_len| {
+            let additional = additional.read()?;
+            let data = data.read()?;
             let purpose = Purpose::MessageDecrypt;
-            MODULE.process_message(session, purpose, &mut given, additional, data, room)
+            MODULE.process_message(session, purpose, &mut given, additional, data, buffer_len)
         })
     }
 
-    /// Messages are passed as a whole.
+    /// Not supported.
     fn C_DecryptMessageBegin(
         _session: CK_SESSION_HANDLE,
         _parameter[parameter_length]: MessageArgument,
         _additional[additional_length]: Bytes,
     ) {
-        no_parts()
+        multi_part_unsupported()
     }
 
-    /// Messages are passed as a whole.
+    /// Not supported.
     fn C_DecryptMessageNext(
         _session: CK_SESSION_HANDLE,
         _parameter[parameter_length]: MessageArgument,
         _part[length]: Bytes,
-        _result[room]: Buffer<u8>,
+        _result[buffer_len]: Buffer<u8>,
         _flags: CK_FLAGS,
     ) {
-        no_parts()
+        multi_part_unsupported()
     }
 
     /// Ends the decryption of messages.
@@ -124,31 +126,31 @@ exported! {
         session: CK_SESSION_HANDLE,
         parameter[parameter_length]: MessageArgument,
         data[length]: Bytes,
-        signature[room]: Buffer<u8>,
+        signature[buffer_len]: Buffer<u8>,
     ) {
         parameter.must_be_empty()?;
-        signature.fill(|room| MODULE.sign_message(session, data.read()?, room))
+        signature.fill(|buffer_len| MODULE.sign_message(session, data.read()?, buffer_len))
     }
 
-    /// Messages are passed as a whole.
+    /// Not supported.
     fn C_SignMessageBegin(
         _session: CK_SESSION_HANDLE,
         _parameter[parameter_length]: MessageArgument,
     ) {
-        no_parts()
+        multi_part_unsupported()
     }
 
-    /// Messages are passed as a whole.
+    /// Not supported.
     fn C_SignMessageNext(
         _session: CK_SESSION_HANDLE,
         _parameter[parameter_length]: MessageArgument,
         _part[length]: Bytes,
-        _signature[room]: Buffer<u8>,
+        _signature[buffer_len]: Buffer<u8>,
     ) {
-        no_parts()
+        multi_part_unsupported()
     }
 
-    /// Ends the signatures of messages.
+    /// Ends the signing of messages.
     fn C_MessageSignFinal(session: CK_SESSION_HANDLE) {
         MODULE.cancel(session, Purpose::MessageSign.flag())
     }
@@ -173,22 +175,22 @@ exported! {
         MODULE.verify_message(session, data.read()?, signature.read()?)
     }
 
-    /// Messages are passed as a whole.
+    /// Not supported.
     fn C_VerifyMessageBegin(
         _session: CK_SESSION_HANDLE,
         _parameter[parameter_length]: MessageArgument,
     ) {
-        no_parts()
+        multi_part_unsupported()
     }
 
-    /// Messages are passed as a whole.
+    /// Not supported.
     fn C_VerifyMessageNext(
         _session: CK_SESSION_HANDLE,
         _parameter[parameter_length]: MessageArgument,
         _part[length]: Bytes,
         _signature[size]: Bytes,
     ) {
-        no_parts()
+        multi_part_unsupported()
     }
 
     /// Ends the verification of messages.
@@ -197,6 +199,6 @@ exported! {
     }
 }
 
-fn no_parts() -> Result<()> {
+fn multi_part_unsupported() -> Result<()> {
     Err(Fault::unsupported("a message in parts"))
 }

@@ -1,9 +1,9 @@
-//! Objects: their attributes, and how they are found.
+//! Object management and searches.
 
 use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CK_ULONG};
 
 use crate::MODULE;
-use crate::arguments::{Attributes, Out, Space};
+use crate::arguments::{Attributes, Out, OutSlice};
 use crate::export::exported;
 
 exported! {
@@ -31,7 +31,7 @@ exported! {
         MODULE.destroy_object(session, object)
     }
 
-    /// Says how large an object is.
+    /// Returns the size of an object.
     fn C_GetObjectSize(
         session: CK_SESSION_HANDLE,
         object: CK_OBJECT_HANDLE,
@@ -46,7 +46,7 @@ exported! {
         object: CK_OBJECT_HANDLE,
         template[count]: Attributes,
     ) {
-        template.answer(&MODULE.attributes(session, object, &template.kinds()?)?)
+        template.write_answers(&MODULE.attributes(session, object, &template.kinds()?)?)
     }
 
     /// Changes attributes.
@@ -63,10 +63,10 @@ exported! {
         MODULE.find_init(session, &template.template()?)
     }
 
-    /// Returns further objects.
+    /// Returns the next results of a search.
     fn C_FindObjects(
         session: CK_SESSION_HANDLE,
-        objects[most]: Space<CK_OBJECT_HANDLE>,
+        objects[max_count]: OutSlice<CK_OBJECT_HANDLE>,
         count: Out<CK_ULONG>,
     ) {
         count.fill(|| {

@@ -5,14 +5,14 @@ use hsm_pkcs11_core::Fault;
 use zeroize::Zeroizing;
 
 use crate::MODULE;
-use crate::arguments::{Bytes, Space};
+use crate::arguments::{Bytes, OutSlice};
 use crate::export::exported;
 
-/// Number of bytes that are held in memory at a time.
-const PART: usize = 1 << 16;
+/// Maximum number of random bytes that are held in memory at once.
+const CHUNK_LEN: usize = 1 << 16;
 
 exported! {
-    /// The engines need no seed.
+    /// Not supported: the engines need no seed.
     fn C_SeedRandom(session: CK_SESSION_HANDLE, _seed[length]: Bytes) {
         MODULE.session_info(session)?;
         let reason = "the engines do not support seeding the random number generator";
@@ -20,13 +20,13 @@ exported! {
     }
 
     /// Returns random bytes.
-    fn C_GenerateRandom(session: CK_SESSION_HANDLE, bytes[length]: Space<u8>) {
+    fn C_GenerateRandom(session: CK_SESSION_HANDLE, bytes[length]: OutSlice<u8>) {
         let length = bytes.len()?;
         if length == 0 {
             return MODULE.session_info(session).map(drop);
         }
-        for at in (0..length).step_by(PART) {
-            let part = PART.min(length - at);
+        for at in (0..length).step_by(CHUNK_LEN) {
+            let part = CHUNK_LEN.min(length - at);
             let random = Zeroizing::new(MODULE.random(session, part)?);
             if random.len() != part {
                 return Err(Fault::new(CKR_GENERAL_ERROR, "too few random bytes"));

@@ -1,4 +1,4 @@
-//! Sessions, and who is logged in.
+//! Session management and login.
 
 use core::ffi::c_void;
 
@@ -50,10 +50,10 @@ exported! {
 
     /// Saves the state of an operation.
     fn C_GetOperationState(session: CK_SESSION_HANDLE, state[length]: Buffer<u8>) {
-        state.fill(|room| MODULE.operation_state(session, room))
+        state.fill(|buffer_len| MODULE.operation_state(session, buffer_len))
     }
 
-    /// Goes on with a saved operation. The state names its keys itself.
+    /// Restores a saved operation. The state already includes its keys.
     fn C_SetOperationState(
         session: CK_SESSION_HANDLE,
         state[length]: Bytes,
@@ -63,7 +63,7 @@ exported! {
         MODULE.set_operation_state(session, state.read()?)
     }
 
-    /// Ends operations.
+    /// Cancels operations.
     fn C_SessionCancel(session: CK_SESSION_HANDLE, operations: CK_FLAGS) {
         MODULE.cancel(session, operations)
     }
@@ -73,7 +73,7 @@ exported! {
         MODULE.login(session, user, pin.optional()?, None)
     }
 
-    /// Logs in as a user with a name.
+    /// Logs in with a user name.
     fn C_LoginUser(
         session: CK_SESSION_HANDLE,
         user: CK_USER_TYPE,
@@ -90,7 +90,7 @@ exported! {
         MODULE.logout(session)
     }
 
-    /// Sets the first PIN of the token's user.
+    /// Not supported: admins set passwords with `hsm`.
     fn C_InitPIN(session: CK_SESSION_HANDLE, pin[length]: Bytes) {
         pin.read()?;
         MODULE.init_pin(session)
@@ -101,7 +101,7 @@ exported! {
         MODULE.set_pin(session, old.read()?, new.read()?)
     }
 
-    /// Says whether the last operation was validated: nothing here claims to be.
+    /// Returns no flags, because this library claims no validation.
     fn C_GetSessionValidationFlags(
         session: CK_SESSION_HANDLE,
         _kind: CK_SESSION_VALIDATION_FLAGS_TYPE,
@@ -110,27 +110,27 @@ exported! {
         flags.fill(|| MODULE.session_info(session).map(|_| 0))
     }
 
-    /// Of PKCS#11 1.0. The answer is prescribed.
+    /// A legacy function, whose return code PKCS#11 prescribes.
     fn C_GetFunctionStatus(_session: CK_SESSION_HANDLE) {
         not_parallel()
     }
 
-    /// Of PKCS#11 1.0. The answer is prescribed.
+    /// A legacy function, whose return code PKCS#11 prescribes.
     fn C_CancelFunction(_session: CK_SESSION_HANDLE) {
         not_parallel()
     }
 
-    /// Functions never run on after they have returned.
+    /// Not supported: all functions are synchronous.
     fn C_AsyncComplete(_session: CK_SESSION_HANDLE, _function: Text, _result: Out<CK_ASYNC_DATA>) {
         not_asynchronous()
     }
 
-    /// Functions never run on after they have returned.
+    /// Not supported: all functions are synchronous.
     fn C_AsyncGetID(_session: CK_SESSION_HANDLE, _function: Text, _id: Out<CK_ULONG>) {
         not_asynchronous()
     }
 
-    /// Functions never run on after they have returned.
+    /// Not supported: all functions are synchronous.
     fn C_AsyncJoin(
         _session: CK_SESSION_HANDLE,
         _function: Text,

@@ -1,9 +1,9 @@
-//! Signatures and authentication codes.
+//! Signatures and MACs.
 
 use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE};
 use hsm_pkcs11_core::{Fault, Purpose, Result};
 
-use super::{absorb, begin, ending, finish, process};
+use super::{begin, cancel_on_bad_arguments, finish, process, update_without_output};
 use crate::MODULE;
 use crate::arguments::{Buffer, Bytes, MechanismArgument};
 use crate::export::exported;
@@ -19,17 +19,17 @@ exported! {
     }
 
     /// Signs.
-    fn C_Sign(session: CK_SESSION_HANDLE, data[length]: Bytes, signature[room]: Buffer<u8>) {
+    fn C_Sign(session: CK_SESSION_HANDLE, data[length]: Bytes, signature[buffer_len]: Buffer<u8>) {
         process(session, Purpose::Sign, &data, &signature)
     }
 
-    /// Takes one part of what is to be signed.
+    /// Adds one part of the data to sign.
     fn C_SignUpdate(session: CK_SESSION_HANDLE, part[length]: Bytes) {
-        absorb(session, Purpose::Sign, &part)
+        update_without_output(session, Purpose::Sign, &part)
     }
 
-    /// Signs what came in parts.
-    fn C_SignFinal(session: CK_SESSION_HANDLE, signature[room]: Buffer<u8>) {
+    /// Finishes a multi-part signature.
+    fn C_SignFinal(session: CK_SESSION_HANDLE, signature[buffer_len]: Buffer<u8>) {
         finish(session, Purpose::Sign, &signature)
     }
 
@@ -44,22 +44,24 @@ exported! {
 
     /// Verifies a signature.
     fn C_Verify(session: CK_SESSION_HANDLE, data[length]: Bytes, signature[size]: Bytes) {
-        ending(session, Purpose::Verify, || {
+        cancel_on_bad_arguments(session, Purpose::Verify, || {
             MODULE.verify(session, Some(data.read()?), signature.read()?)
         })
     }
 
-    /// Takes one part of what was signed.
+    /// Adds one part of the signed data.
     fn C_VerifyUpdate(session: CK_SESSION_HANDLE, part[length]: Bytes) {
-        absorb(session, Purpose::Verify, &part)
+        update_without_output(session, Purpose::Verify, &part)
     }
 
-    /// Verifies the signature of what came in parts.
+    /// Finishes a multi-part verification.
     fn C_VerifyFinal(session: CK_SESSION_HANDLE, signature[size]: Bytes) {
-        ending(session, Purpose::Verify, || MODULE.verify(session, None, signature.read()?))
+        cancel_on_bad_arguments(session, Purpose::Verify, || {
+            MODULE.verify(session, None, signature.read()?)
+        })
     }
 
-    /// Begins to verify a signature that is known before the data.
+    /// Begins a verification whose signature is passed before the data.
     fn C_VerifySignatureInit(
         session: CK_SESSION_HANDLE,
         mechanism: MechanismArgument,
@@ -71,65 +73,65 @@ exported! {
         MODULE.remember(session, |session| session.signature = signature.to_vec())
     }
 
-    /// Verifies that signature.
+    /// Verifies the signature from `C_VerifySignatureInit`.
     fn C_VerifySignature(session: CK_SESSION_HANDLE, data[length]: Bytes) {
-        ending(session, Purpose::Verify, || {
+        cancel_on_bad_arguments(session, Purpose::Verify, || {
             let data = data.read()?;
-            MODULE.verify(session, Some(data), &known_signature(session)?)
+            MODULE.verify(session, Some(data), &take_signature(session)?)
         })
     }
 
-    /// Takes one part of what was signed.
+    /// Adds one part of the signed data.
     fn C_VerifySignatureUpdate(session: CK_SESSION_HANDLE, part[length]: Bytes) {
-        absorb(session, Purpose::Verify, &part)
+        update_without_output(session, Purpose::Verify, &part)
     }
 
-    /// Verifies that signature of what came in parts.
+    /// Finishes a multi-part verification of the signature from `C_VerifySignatureInit`.
     fn C_VerifySignatureFinal(session: CK_SESSION_HANDLE) {
-        MODULE.verify(session, None, &known_signature(session)?)
+        MODULE.verify(session, None, &take_signature(session)?)
     }
 
-    /// No mechanism recovers data from a signature.
+    /// Not supported: no mechanism recovers data from a signature.
     fn C_SignRecoverInit(
         _session: CK_SESSION_HANDLE,
         _mechanism: MechanismArgument,
         _key: CK_OBJECT_HANDLE,
     ) {
-        no_recovery()
+        recovery_unsupported()
     }
 
-    /// No mechanism recovers data from a signature.
+    /// Not supported: no mechanism recovers data from a signature.
     fn C_SignRecover(
         _session: CK_SESSION_HANDLE,
         _data[length]: Bytes,
-        _signature[room]: Buffer<u8>,
+        _signature[buffer_len]: Buffer<u8>,
     ) {
-        no_recovery()
+        recovery_unsupported()
     }
 
-    /// No mechanism recovers data from a signature.
+    /// Not supported: no mechanism recovers data from a signature.
     fn C_VerifyRecoverInit(
         _session: CK_SESSION_HANDLE,
         _mechanism: MechanismArgument,
         _key: CK_OBJECT_HANDLE,
     ) {
-        no_recovery()
+        recovery_unsupported()
     }
 
-    /// No mechanism recovers data from a signature.
+    /// Not supported: no mechanism recovers data from a signature.
     fn C_VerifyRecover(
         _session: CK_SESSION_HANDLE,
         _signature[size]: Bytes,
-        _data[room]: Buffer<u8>,
+        _data[buffer_len]: Buffer<u8>,
     ) {
-        no_recovery()
+        recovery_unsupported()
     }
 }
 
-fn known_signature(session: CK_SESSION_HANDLE) -> Result<Vec<u8>> {
+fn take_signature(session: CK_SESSION_HANDLE) -> Result<Vec<u8>> {
     MODULE.remember(session, |session| core::mem::take(&mut session.signature))
 }
 
-fn no_recovery() -> Result<()> {
+fn recovery_unsupported() -> Result<()> {
     Err(Fault::unsupported("a signature that contains its data"))
 }

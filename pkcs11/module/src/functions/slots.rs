@@ -14,8 +14,8 @@ use crate::MODULE;
 use crate::arguments::{Buffer, Bytes, In, Label, Out};
 use crate::export::exported;
 
-/// Longest PIN: the name of a user, a colon, and a password.
-const LONGEST_PIN: usize = 64 + 1 + 1024;
+/// Maximum PIN length: a user name, a colon, and a password.
+const MAX_PIN_LEN: usize = 64 + 1 + 1024;
 
 exported! {
     /// Lists the slots. All of them have a token.
@@ -51,7 +51,7 @@ exported! {
                 ulSessionCount: token.sessions.0,
                 ulMaxRwSessionCount: CK_EFFECTIVELY_INFINITE,
                 ulRwSessionCount: token.sessions.1,
-                ulMaxPinLen: LONGEST_PIN as _,
+                ulMaxPinLen: MAX_PIN_LEN as _,
                 ulMinPinLen: 0,
                 ulTotalPublicMemory: CK_UNAVAILABLE_INFORMATION,
                 ulFreePublicMemory: CK_UNAVAILABLE_INFORMATION,
@@ -85,14 +85,14 @@ exported! {
         })
     }
 
-    /// Empties a token.
+    /// Not supported: admins create users with `hsm`.
     fn C_InitToken(slot: CK_SLOT_ID, pin[length]: Bytes, label: Label) {
         pin.read()?;
         label.read()?;
         MODULE.init_token(slot)
     }
 
-    /// Waits until a token comes or goes, which never happens.
+    /// Never reports an event, because tokens are never inserted or removed.
     fn C_WaitForSlotEvent(flags: CK_FLAGS, _slot: Out<CK_SLOT_ID>, reserved: In<c_void>) {
         reserved.must_be_null()?;
         MODULE.slots()?;

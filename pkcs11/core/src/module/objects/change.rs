@@ -16,15 +16,15 @@ use keycore_wire::{
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
-use crate::module::objects::Found;
+use crate::module::objects::ResolvedObject;
 use crate::module::objects::new_key::given_names;
-use crate::objects::attributes::{IN_TEMPLATES, code_of, follows, is_of_keys};
+use crate::objects::attributes::{TEMPLATE_ATTRIBUTES, code_of, is_implicit, is_key_attribute};
 use crate::objects::unique_id::UniqueId;
 use crate::objects::{AttributeAnswer, Key, Object, SessionObject};
 use crate::template::{Attribute, Template};
 
-/// How often an object is read again because somebody else has changed it meanwhile.
-const ATTEMPTS: usize = 5;
+/// Maximum number of attempts to replace an object that others change concurrently.
+const MAX_ATTEMPTS: usize = 5;
 
 impl Module {
     /// `C_SetAttributeValue`.
@@ -38,10 +38,11 @@ impl Module {
         object: CK_OBJECT_HANDLE,
         changes: &Template,
     ) -> Result<()> {
-        let found = self.with(|library| library.find_to_change(session, object, CKA_MODIFIABLE))?;
-        // Programs write back what they have read.
+        let found =
+            self.with(|library| library.find_for_update(session, object, CKA_MODIFIABLE))?;
+        // Applications write back values that they have read, so skip unchanged ones.
         let is_new = |change: &&Attribute| {
-            // The engine has a meaning of its own for this one.
+            // This always reads as true, but the engine's attribute may differ.
             change.kind == CKA_SENSITIVE
                 || found.object.attribute(change.kind)
                     != AttributeAnswer::Value(change.value.to_vec())
@@ -52,19 +53,20 @@ impl Module {
                 self.change_key(&found, key, &changes)
             }
             Object::Stored(stored) => self.change_stored(&found, stored, &changes),
-            Object::OfSession(object) => self.change_session_object(&found, object, &changes),
+            Object::Session(object) => self.change_session_object(&found, object, &changes),
         }
     }
 
-    fn change_key(&self, found: &Found, key: &Key, changes: &[&Attribute]) -> Result<()> {
+    fn change_key(&self, found: &ResolvedObject, key: &Key, changes: &[&Attribute]) -> Result<()> {
         let mut flags = Vec::new();
-        let (mut id, mut label) = (&key.id[..], key.label.as_bytes());
+        let mut id = &key.id[..];
+        let mut label = key.label.as_bytes();
         for change in changes {
-            let flag = IN_TEMPLATES.iter().find(|(kind, _)| *kind == change.kind);
+            let flag = TEMPLATE_ATTRIBUTES.iter().find(|(kind, _)| *kind == change.kind);
             match (change.kind, flag, &change.value[..]) {
                 (CKA_ID, ..) => id = &change.value,
                 (CKA_LABEL, ..) => label = &change.value,
-                // Keys have none. Programs set them when they store a certificate.
+                // Keys don't have these, but applications set them when they store a certificate.
                 (CKA_SUBJECT | CKA_START_DATE | CKA_END_DATE, ..) => {}
                 (CKA_TOKEN, ..) => return Err(read_only(change)),
                 (_, Some((_, attribute)), [on]) => {
@@ -74,7 +76,7 @@ impl Module {
                     }
                 }
                 (_, Some(_), _) => return Err(invalid(change)),
-                (kind, None, _) if is_of_keys(kind) => return Err(read_only(change)),
+                (kind, None, _) if is_key_attribute(kind) => return Err(read_only(change)),
                 _ => return Err(unknown(change)),
             }
         }
@@ -88,20 +90,20 @@ impl Module {
             label: names.label.filter(|label| label.as_str() != info.label.as_str()),
         };
         let is_renamed = id != key.id || label != key.label.as_bytes();
-        // The names of a session's key are only known to this process, like the key.
+        // The id and label of a session key are kept only in this process.
         if is_renamed && info.attributes.has(KeyAttribute::Token) {
             self.call(found.slot, &SetGivenNames { key: info.id, names: names.clone() })?;
         }
         let changed = Key::from(keycore_wire::NamedKey { info, names, spki: key.spki.clone() });
         self.with(|library| {
-            library.slot(found.slot)?.known.keys.set(Arc::new(changed));
+            library.slot(found.slot)?.cache.keys.set(Arc::new(changed));
             Ok(())
         })
     }
 
     fn set_flag(
         &self,
-        found: &Found,
+        found: &ResolvedObject,
         info: &KeyInfo,
         attribute: KeyAttribute,
         on: bool,
@@ -112,27 +114,27 @@ impl Module {
 
     fn change_stored(
         &self,
-        found: &Found,
+        found: &ResolvedObject,
         stored: &ObjectInfo,
         changes: &[&Attribute],
     ) -> Result<()> {
-        let mut now = stored.clone();
-        for _ in 0..ATTEMPTS {
-            let content = changed(&now.content, changes)?;
-            let replace = ReplaceObject { object: now.id, expected: now.version, content };
+        let mut current = stored.clone();
+        for _ in 0..MAX_ATTEMPTS {
+            let content = changed(&current.content, changes)?;
+            let replace = ReplaceObject { object: current.id, expected: current.version, content };
             match self.call(found.slot, &replace) {
                 Err(fault) if fault.refusal == Some(RefusalCode::ChangedMeanwhile) => {
-                    let which = ObjectsWanted::One(now.id);
+                    let which = ObjectsWanted::One(current.id);
                     let list = ListObjects { which, after: None, limit: 1 };
                     let read_again = self.call(found.slot, &list)?.objects.into_iter().next();
-                    now = read_again.ok_or_else(|| {
+                    current = read_again.ok_or_else(|| {
                         Fault::new(CKR_OBJECT_HANDLE_INVALID, "the object was deleted concurrently")
                     })?;
                 }
                 other => {
                     let replaced = Arc::new(other?);
                     return self.with(|library| {
-                        library.slot(found.slot)?.known.stored.set(replaced);
+                        library.slot(found.slot)?.cache.stored.set(replaced);
                         Ok(())
                     });
                 }
@@ -146,7 +148,7 @@ impl Module {
 
     fn change_session_object(
         &self,
-        found: &Found,
+        found: &ResolvedObject,
         object: &SessionObject,
         changes: &[&Attribute],
     ) -> Result<()> {
@@ -154,7 +156,7 @@ impl Module {
         for change in changes {
             if matches!(change.kind, CKA_CLASS | CKA_TOKEN | CKA_TRUSTED)
                 || !object.spki.is_empty()
-                    && follows(ObjectClass::PublicKey, change.kind)
+                    && is_implicit(ObjectClass::PublicKey, change.kind)
                     && !matches!(change.kind, CKA_ID | CKA_LABEL)
             {
                 return Err(read_only(change));
@@ -162,9 +164,9 @@ impl Module {
             attributes = attributes.replacing(change.kind, change.value.to_vec());
         }
         self.with(|library| {
-            let known = &mut library.slot(found.slot)?.known;
-            if let UniqueId::OfSession(number) = found.id {
-                known.replace_of_session(
+            let cache = &mut library.slot(found.slot)?.cache;
+            if let UniqueId::Session(number) = found.id {
+                cache.replace_session_object(
                     number,
                     SessionObject { attributes, spki: object.spki.clone() },
                 );
@@ -174,7 +176,7 @@ impl Module {
     }
 }
 
-/// Returns the content with changes.
+/// Returns a copy of `content` with the changes applied.
 fn changed(content: &ObjectContent, changes: &[&Attribute]) -> Result<ObjectContent> {
     let mut content = content.clone();
     for change in changes {
@@ -184,7 +186,7 @@ fn changed(content: &ObjectContent, changes: &[&Attribute]) -> Result<ObjectCont
             CKA_VALUE if content.class == ObjectClass::Data => {
                 content.value = change.value.to_vec();
             }
-            kind if follows(content.class, kind) => return Err(read_only(change)),
+            kind if is_implicit(content.class, kind) => return Err(read_only(change)),
             kind => {
                 let code = code_of(kind);
                 content.attributes.retain(|attribute| attribute.code != code);

@@ -1,4 +1,4 @@
-//! `C_CopyObject`. Of keys, it makes one of a session permanent: so keytool stores keys.
+//! `C_CopyObject`. Copying a session key makes it permanent, which is how keytool stores keys.
 
 use std::sync::Arc;
 
@@ -11,15 +11,15 @@ use keycore_wire::{KeepKey, RefusalCode};
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
-use crate::module::objects::Found;
-use crate::module::objects::new_key::{given_names, own_label, readable_name};
-use crate::objects::attributes::of_session_object;
+use crate::module::objects::ResolvedObject;
+use crate::module::objects::new_key::{engine_label, given_names, readable_name};
+use crate::objects::attributes::session_object_attributes;
 use crate::objects::unique_id::UniqueId;
 use crate::objects::{Key, Object};
 use crate::template::Template;
 
 impl Module {
-    /// `C_CopyObject`. Of keys, it makes one of the session permanent.
+    /// `C_CopyObject`. Copying a session key makes it permanent.
     ///
     /// # Errors
     ///
@@ -38,7 +38,7 @@ impl Module {
                         "keys can't be duplicated: copying only makes a session key permanent";
                     return Err(Fault::new(CKR_ACTION_PROHIBITED, reason));
                 }
-                return self.keep_key(session, &found, key, template);
+                return self.persist_key(session, &found, key, template);
             }
             Object::PublicKey(key) => Template::default()
                 .with_number(CKA_CLASS, CKO_PUBLIC_KEY)
@@ -49,9 +49,9 @@ impl Module {
                 .with_flag(CKA_VERIFY, found.object.is(CKA_VERIFY))
                 .with_flag(CKA_ENCRYPT, found.object.is(CKA_ENCRYPT)),
             Object::Stored(stored) => {
-                of_session_object(&stored.content, found.id).replacing(CKA_TOKEN, vec![1])
+                session_object_attributes(&stored.content, found.id).replacing(CKA_TOKEN, vec![1])
             }
-            Object::OfSession(object) => object.attributes.clone(),
+            Object::Session(object) => object.attributes.clone(),
         };
         let changes = template.attributes().iter();
         let copy = changes.fold(original.without(CKA_UNIQUE_ID), |copy, change| {
@@ -60,11 +60,11 @@ impl Module {
         self.create_object(session, &copy)
     }
 
-    /// Makes a session's key permanent. The original's handle goes on to work.
-    fn keep_key(
+    /// Makes a session key permanent. The original handle remains valid.
+    fn persist_key(
         &self,
         session: CK_SESSION_HANDLE,
-        found: &Found,
+        found: &ResolvedObject,
         key: &Key,
         template: &Template,
     ) -> Result<CK_OBJECT_HANDLE> {
@@ -73,26 +73,26 @@ impl Module {
         let names = given_names(template.bytes(CKA_ID).unwrap_or(&key.id), label)?;
         let wanted = readable_name(&names);
         let keep = |taken| {
-            let label = own_label(wanted, taken)?;
+            let label = engine_label(wanted, taken)?;
             self.call(found.slot, &KeepKey { key: key.info.id, label })
         };
         let info = match keep(false) {
             Err(fault) if fault.refusal == Some(RefusalCode::AlreadyExists) => keep(true),
             other => other,
         }?;
-        let kept = self.name_key(found.slot, &info, &names)?;
+        let persisted = self.name_key(found.slot, &info, &names)?;
         self.with(|library| {
-            for id in kept.unique_ids() {
+            for id in persisted.unique_ids() {
                 library.handles.detach(found.slot, id);
             }
-            let known = &mut library.slot(found.slot)?.known;
-            known.keep(info.id);
-            known.keys.set(Arc::new(kept));
+            let cache = &mut library.slot(found.slot)?.cache;
+            cache.forget_session_key(info.id);
+            cache.keys.set(Arc::new(persisted));
             Ok(match found.id {
                 UniqueId::Key(_, half) => {
-                    library.handles.of(found.slot, UniqueId::Key(info.id, half))
+                    library.handles.get_or_insert(found.slot, UniqueId::Key(info.id, half))
                 }
-                other => library.handles.of(found.slot, other),
+                other => library.handles.get_or_insert(found.slot, other),
             })
         })
     }

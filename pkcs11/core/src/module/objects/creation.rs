@@ -1,4 +1,4 @@
-//! `C_CreateObject`: certificates, data and public keys, and keys that a program imports.
+//! `C_CreateObject`: creates certificates, data and public keys, and imports keys.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use keycore_wire::{
 use crate::fault::{Fault, Result};
 use crate::module::Module;
 use crate::module::objects::new_key::{NewKey, given_names, random};
-use crate::objects::attributes::{code_of, follows, of_session_object};
+use crate::objects::attributes::{code_of, is_implicit, session_object_attributes};
 use crate::objects::certificate::Certificate;
 use crate::objects::unique_id::UniqueId;
 use crate::objects::{SessionObject, private_key, public_key};
@@ -53,7 +53,7 @@ impl Module {
             Ok(library.session(session)?.slot)
         })?;
         if template.bytes(CKA_ID).is_none_or(<[u8]>::is_empty)
-            && let Some(id) = self.id_of_its_key(slot, &content)?
+            && let Some(id) = self.matching_key_id(slot, &content)?
         {
             content.id = id;
         }
@@ -64,8 +64,8 @@ impl Module {
         let stored = self.call(slot, &CreateObject { idempotency_key, content })?;
         self.with(|library| {
             let id = stored.id;
-            library.slot(slot)?.known.stored.set(Arc::new(stored));
-            Ok(library.handles.of(slot, UniqueId::Stored(id)))
+            library.slot(slot)?.cache.stored.set(Arc::new(stored));
+            Ok(library.handles.get_or_insert(slot, UniqueId::Stored(id)))
         })
     }
 
@@ -80,14 +80,15 @@ impl Module {
             CKO_PRIVATE_KEY => private_key::pkcs8(key_type, template),
             _ => private_key::secret(key_type, template),
         };
-        let new = NewKey { session, key_type, template, public: None, is_second_hand: false };
-        let made = self.make_key(&new, class, |slot, idempotency_key, template| {
+        let new =
+            NewKey { session, key_type, template, public: None, is_unwrapped_or_derived: false };
+        let created = self.create_key(&new, class, |slot, idempotency_key, template| {
             self.call(slot, &ImportKey { idempotency_key, template, key: read()? })
         })?;
-        Ok(made.key)
+        Ok(created.key)
     }
 
-    /// Adds an object that only this process has.
+    /// Adds an object that exists only in this process.
     pub(super) fn add_session_object(
         &self,
         session: CK_SESSION_HANDLE,
@@ -99,17 +100,21 @@ impl Module {
             ObjectClass::Certificate | ObjectClass::Data => Vec::new(),
         };
         self.with(|library| {
-            let id = library.slot(slot)?.known.add_of_session(session, |id| SessionObject {
-                attributes: of_session_object(content, id),
+            let id = library.slot(slot)?.cache.add_session_object(session, |id| SessionObject {
+                attributes: session_object_attributes(content, id),
                 spki,
             });
-            Ok(library.handles.of(slot, id))
+            Ok(library.handles.get_or_insert(slot, id))
         })
     }
 
-    /// Returns the id of the key pair that a certificate or a public key belongs to: programs find
-    /// them together by it.
-    fn id_of_its_key(&self, slot: CK_SLOT_ID, content: &ObjectContent) -> Result<Option<GivenId>> {
+    /// Returns the `CKA_ID` of the key pair that a certificate or a public key belongs to.
+    /// Applications match them by that id.
+    fn matching_key_id(
+        &self,
+        slot: CK_SLOT_ID,
+        content: &ObjectContent,
+    ) -> Result<Option<GivenId>> {
         let spki = match content.class {
             ObjectClass::Certificate => match Certificate::read(&content.value) {
                 Ok(certificate) => certificate.spki,
@@ -132,7 +137,7 @@ impl Module {
     }
 }
 
-/// Reads what an engine, or this process, keeps of an object.
+/// Converts a template to the stored form of an object.
 pub(super) fn content(class: ObjectClass, template: &Template) -> Result<ObjectContent> {
     let invalid = |reason| Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, reason);
     if template.bytes(CKA_UNIQUE_ID).is_some() || template.flag(CKA_TRUSTED)? == Some(true) {
@@ -155,7 +160,8 @@ pub(super) fn content(class: ObjectClass, template: &Template) -> Result<ObjectC
         template.bytes(CKA_ID).unwrap_or_default(),
         template.bytes(CKA_LABEL).unwrap_or_default(),
     )?;
-    let others = template.attributes().iter().filter(|attribute| !follows(class, attribute.kind));
+    let others =
+        template.attributes().iter().filter(|attribute| !is_implicit(class, attribute.kind));
     let attributes = others.map(|attribute| ObjectAttribute {
         code: code_of(attribute.kind),
         value: attribute.value.to_vec(),

@@ -34,17 +34,19 @@ impl Module {
         let key_type = match mechanism.kind {
             CKM_AES_KEY_GEN => CKK_AES,
             CKM_GENERIC_SECRET_KEY_GEN => CKK_GENERIC_SECRET,
-            _ => return Err(generates_nothing(mechanism)),
+            _ => return Err(not_a_generator(mechanism)),
         };
         let algorithm = secret(key_type, template.required_number(CKA_VALUE_LEN)?)?;
-        let new = NewKey { session, key_type, template, public: None, is_second_hand: false };
-        let made = self.make_key(&new, CKO_SECRET_KEY, |slot, idempotency_key, template| {
-            self.call(slot, &GenerateKey { idempotency_key, algorithm, template })
-        })?;
-        Ok(made.key)
+        let new =
+            NewKey { session, key_type, template, public: None, is_unwrapped_or_derived: false };
+        let created =
+            self.create_key(&new, CKO_SECRET_KEY, |slot, idempotency_key, template| {
+                self.call(slot, &GenerateKey { idempotency_key, algorithm, template })
+            })?;
+        Ok(created.key)
     }
 
-    /// `C_GenerateKeyPair`: the public key's handle, then the private one's.
+    /// `C_GenerateKeyPair`. Returns the handles of the public key and the private key.
     ///
     /// # Errors
     ///
@@ -59,32 +61,34 @@ impl Module {
         let (key_type, algorithm) = match mechanism.kind {
             CKM_RSA_PKCS_KEY_PAIR_GEN => (CKK_RSA, rsa(public)?),
             CKM_EC_KEY_PAIR_GEN => (CKK_EC, curve(public.required(CKA_EC_PARAMS)?)?),
-            // GnuTLS generates with the mechanism that signs.
+            // GnuTLS passes the signature mechanism to generate a key.
             CKM_EC_EDWARDS_KEY_PAIR_GEN | CKM_EDDSA => {
                 if !is_ed25519(public.required(CKA_EC_PARAMS)?) {
-                    return Err(no_such_curve());
+                    return Err(unsupported_curve());
                 }
                 (CKK_EC_EDWARDS, KeyAlgorithm::Ed25519)
             }
             CKM_ML_DSA_KEY_PAIR_GEN => (CKK_ML_DSA, ml_dsa(public)?),
-            _ => return Err(generates_nothing(mechanism)),
+            _ => return Err(not_a_generator(mechanism)),
         };
         let new = NewKey {
             session,
             key_type,
             template: private,
             public: Some(public),
-            is_second_hand: false,
+            is_unwrapped_or_derived: false,
         };
-        let made = self.make_key(&new, CKO_PRIVATE_KEY, |slot, idempotency_key, template| {
-            self.call(slot, &GenerateKey { idempotency_key, algorithm, template })
-        })?;
-        let public = made.public.ok_or_else(|| Fault::new(CKR_DEVICE_ERROR, "not a key pair"))?;
-        Ok((public, made.key))
+        let created =
+            self.create_key(&new, CKO_PRIVATE_KEY, |slot, idempotency_key, template| {
+                self.call(slot, &GenerateKey { idempotency_key, algorithm, template })
+            })?;
+        let public =
+            created.public.ok_or_else(|| Fault::new(CKR_DEVICE_ERROR, "not a key pair"))?;
+        Ok((public, created.key))
     }
 }
 
-/// Returns the type of a secret key with this many bytes.
+/// Returns the algorithm of a secret key with this type and length.
 pub(super) fn secret(key_type: CK_KEY_TYPE, bytes: CK_ULONG) -> Result<KeyAlgorithm> {
     let algorithm = match (key_type, bytes) {
         (CKK_AES, 16) => Some(KeyAlgorithm::Aes128),
@@ -128,7 +132,7 @@ fn curve(parameters: &[u8]) -> Result<KeyAlgorithm> {
         Ok(SECP384R1) => Ok(KeyAlgorithm::P384),
         Ok(SECP521R1) => Ok(KeyAlgorithm::P521),
         Ok(SECP256K1) => Ok(KeyAlgorithm::Secp256k1),
-        _ => Err(no_such_curve()),
+        _ => Err(unsupported_curve()),
     }
 }
 
@@ -144,13 +148,13 @@ fn ml_dsa(template: &Template) -> Result<KeyAlgorithm> {
     }
 }
 
-fn no_such_curve() -> Fault {
+fn unsupported_curve() -> Fault {
     let reason = "supported curves are P-256, P-384, P-521, secp256k1 and, with the Edwards \
          mechanism, Ed25519";
     Fault::new(CKR_CURVE_NOT_SUPPORTED, reason)
 }
 
-fn generates_nothing(mechanism: &Mechanism) -> Fault {
+fn not_a_generator(mechanism: &Mechanism) -> Fault {
     let reason = format!("the mechanism {:#x} can't generate this type of key", mechanism.kind);
     Fault::new(CKR_MECHANISM_INVALID, reason)
 }

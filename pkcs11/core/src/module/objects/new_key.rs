@@ -1,4 +1,4 @@
-//! Properties of a new key: what the template says, as far as the engine has it.
+//! Creates keys: converts a template to the engine's attributes, labels and usages.
 
 use std::sync::Arc;
 
@@ -19,39 +19,38 @@ use keycore_wire::{
     SetGivenNames,
 };
 
-use crate::config::Templates;
+use crate::config::TemplatePolicy;
 use crate::fault::{Fault, Result};
 use crate::level::Level;
 use crate::mechanism::table::allowed_mechanisms;
 use crate::module::Module;
 use crate::objects::Key;
-use crate::objects::attributes::{IN_TEMPLATES, is_of_keys};
-use crate::objects::unique_id::{Half, UniqueId};
-use crate::objects::usages::Asked;
+use crate::objects::attributes::{TEMPLATE_ATTRIBUTES, is_key_attribute};
+use crate::objects::unique_id::{KeyPart, UniqueId};
+use crate::objects::usages::RequestedUsages;
 use crate::template::Template;
 
 /// Keys with one of these usages are sensitive and never extractable.
 const NEVER_EXTRACTABLE: Attributes = Attributes::WRAP.with(Attributes::DERIVE);
 
-/// Attributes that NSS notes in its own database, and gives to every token. They begin with "NSCP",
-/// or are the older `CKA_NETSCAPE_DB`.
-const OF_NSS: [core::ops::RangeInclusive<CK_ATTRIBUTE_TYPE>; 2] =
+/// Vendor attributes that NSS keeps in its own database but passes to every token: the "NSCP"
+/// range, and the older `CKA_NETSCAPE_DB`.
+const NSS_ATTRIBUTES: [core::ops::RangeInclusive<CK_ATTRIBUTE_TYPE>; 2] =
     [0xce53_4350..=0xce53_ffff, 0xd5a0_db00..=0xd5a0_db00];
 
-/// What a caller wants of a new key.
+/// A request for a new key.
 pub(super) struct NewKey<'a> {
     pub(super) session: CK_SESSION_HANDLE,
     pub(super) key_type: CK_KEY_TYPE,
     /// The template of the private or the secret key.
     pub(super) template: &'a Template,
-    /// That of the public key, if a pair is generated.
+    /// The template of the public key, if a pair is generated.
     pub(super) public: Option<&'a Template>,
-    /// Whether it is unwrapped or derived.
-    pub(super) is_second_hand: bool,
+    pub(super) is_unwrapped_or_derived: bool,
 }
 
-/// The handles of a new key: that of the private or the secret key, and that of the public key.
-pub(super) struct Made {
+/// The handles of a new private or secret key, and of its public key if it has one.
+pub(super) struct NewKeyHandles {
     pub(super) key: CK_OBJECT_HANDLE,
     pub(super) public: Option<CK_OBJECT_HANDLE>,
 }
@@ -70,7 +69,7 @@ impl NewKey<'_> {
         Ok(self.template.flag(kind)?.unwrap_or(default))
     }
 
-    /// Whether it outlives the session. That is not PKCS#11's default.
+    /// Whether the key outlives its session. In PKCS#11, the default is false.
     fn is_permanent(&self) -> Result<bool> {
         self.is_on(CKA_TOKEN, false)
     }
@@ -95,14 +94,15 @@ impl NewKey<'_> {
                         "is set by an admin: hsm key set-attribute",
                     );
                 }
-                // Keys that are derived would not keep to it.
+                // Derived keys would ignore the template.
                 CKA_DERIVE_TEMPLATE if !attribute.value.is_empty() => {
                     return refused(CKR_ATTRIBUTE_VALUE_INVALID, "is not supported");
                 }
                 CKA_ALWAYS_AUTHENTICATE if *attribute.value == [1] => {
                     return refused(CKR_ATTRIBUTE_VALUE_INVALID, "is not supported");
                 }
-                _ if is_of_keys(kind) || OF_NSS.iter().any(|range| range.contains(&kind)) => {}
+                _ if is_key_attribute(kind)
+                    || NSS_ATTRIBUTES.iter().any(|range| range.contains(&kind)) => {}
                 _ => return refused(CKR_ATTRIBUTE_TYPE_INVALID, "is not a key attribute"),
             }
         }
@@ -120,22 +120,22 @@ impl NewKey<'_> {
     ///
     /// # Errors
     ///
-    /// `CKR_TEMPLATE_INCONSISTENT` if `strict`, and the key can't be as the template says.
+    /// `CKR_TEMPLATE_INCONSISTENT` if `strict` is set and the template can't be satisfied.
     fn attributes(&self, usage: Attributes, strict: bool) -> Result<Attributes> {
-        let must_stay = usage.has_any(NEVER_EXTRACTABLE);
-        let (sensitive, extractable) =
-            (self.is_on(CKA_SENSITIVE, true)?, self.is_on(CKA_EXTRACTABLE, false)?);
-        if strict && must_stay && (!sensitive || extractable) {
+        let is_never_extractable = usage.has_any(NEVER_EXTRACTABLE);
+        let sensitive = self.is_on(CKA_SENSITIVE, true)?;
+        let extractable = self.is_on(CKA_EXTRACTABLE, false)?;
+        if strict && is_never_extractable && (!sensitive || extractable) {
             let reason = format!("a key for {usage} is sensitive and not extractable");
             return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         }
         let decrypts = usage.has_any(Attributes::of(&[Attribute::Decrypt, Attribute::Unwrap]));
         Ok(usage
             .set(Attribute::Token, self.is_permanent()?)
-            // Many programs say that a key isn't sensitive without meaning anything by it. It only
-            // makes a difference for keys that can be wrapped.
-            .set(Attribute::Sensitive, sensitive || must_stay || !extractable)
-            .set(Attribute::Extractable, extractable && !must_stay)
+            // Many applications clear CKA_SENSITIVE without needing to. It only matters for keys
+            // that can be wrapped.
+            .set(Attribute::Sensitive, sensitive || is_never_extractable || !extractable)
+            .set(Attribute::Extractable, extractable && !is_never_extractable)
             .set(Attribute::Modifiable, self.is_on(CKA_MODIFIABLE, true)?)
             .set(Attribute::Destroyable, self.is_on(CKA_DESTROYABLE, true)?)
             .set(Attribute::WrapWithTrusted, self.is_on(CKA_WRAP_WITH_TRUSTED, false)?)
@@ -148,13 +148,13 @@ impl NewKey<'_> {
         allowed.iter().any(|allowed| CK_MECHANISM_TYPE::from_ne_bytes(*allowed) == mechanism)
     }
 
-    /// Refuses a key that works with more mechanisms than the template allows. An engine limits the
-    /// usages of a key, and not its mechanisms.
-    fn check_mechanisms(&self, made: &KeyInfo) -> Result<()> {
+    /// Refuses a key that works with more mechanisms than the template allows. Engines restrict a
+    /// key's usages, not its mechanisms.
+    fn check_mechanisms(&self, created: &KeyInfo) -> Result<()> {
         if self.template.bytes(CKA_ALLOWED_MECHANISMS).is_none_or(<[u8]>::is_empty) {
             return Ok(());
         }
-        match allowed_mechanisms(made).into_iter().find(|kind| !self.names_mechanism(*kind)) {
+        match allowed_mechanisms(created).into_iter().find(|kind| !self.names_mechanism(*kind)) {
             None => Ok(()),
             Some(kind) => {
                 let reason = format!("the key would work with the mechanism {kind:#x}, too");
@@ -163,13 +163,13 @@ impl NewKey<'_> {
         }
     }
 
-    /// Returns what a wrapping key demands of others.
+    /// Parses a wrap or unwrap template.
     fn nested(&self, kind: CK_ATTRIBUTE_TYPE) -> Result<Option<AttributeTemplate>> {
         let given = Template::from_bytes(self.given(kind))?;
         let mut template = AttributeTemplate::default();
         for attribute in given.attributes() {
-            let known = IN_TEMPLATES.iter().find(|(kind, _)| *kind == attribute.kind);
-            let (Some((_, name)), Some(on)) = (known, given.flag(attribute.kind)?) else {
+            let row = TEMPLATE_ATTRIBUTES.iter().find(|(kind, _)| *kind == attribute.kind);
+            let (Some((_, name)), Some(on)) = (row, given.flag(attribute.kind)?) else {
                 let reason = format!("a template for other keys can't have {:#x}", attribute.kind);
                 return Err(Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, reason));
             };
@@ -181,28 +181,32 @@ impl NewKey<'_> {
 }
 
 impl Module {
-    /// Has an engine make a key. `send` sends the request.
-    pub(super) fn make_key(
+    /// Creates a key on the engines, with the request that `send` sends.
+    pub(super) fn create_key(
         &self,
         new: &NewKey<'_>,
         class: CK_OBJECT_CLASS,
         send: impl Fn(CK_SLOT_ID, IdempotencyKey, KeyTemplate) -> Result<KeyInfo>,
-    ) -> Result<Made> {
+    ) -> Result<NewKeyHandles> {
         new.check(class)?;
         let token = new.is_permanent()?;
         let (slot, strict) = self.with(|library| {
             library.check_may_write(new.session, token)?;
-            Ok((library.session(new.session)?.slot, library.config.templates == Templates::Strict))
+            Ok((
+                library.session(new.session)?.slot,
+                library.config.templates == TemplatePolicy::Strict,
+            ))
         })?;
         if !token {
             self.tie_session(slot)?;
         }
         let names = given_names(new.given(CKA_ID), new.given(CKA_LABEL))?;
         let wanted = readable_name(&names);
-        let asked = Asked::of(&new.templates())?;
-        let mut usages = asked.candidates(new.key_type, new.is_second_hand, strict)?.into_iter();
+        let requested = RequestedUsages::from_templates(&new.templates())?;
+        let mut usages =
+            requested.candidates(new.key_type, new.is_unwrapped_or_derived, strict)?.into_iter();
         let mut usage = usages.next().unwrap_or_default();
-        let mut label = own_label(wanted, false)?;
+        let mut label = engine_label(wanted, false)?;
         let info = loop {
             let template = KeyTemplate {
                 label: label.clone(),
@@ -217,33 +221,34 @@ impl Module {
                 Ok(info) => break info,
                 Err(fault) => match fault.refusal {
                     Some(RefusalCode::InvalidAttributes) => usage = usages.next().ok_or(fault)?,
-                    // The label is taken; or the key itself is there already.
+                    // The label is taken, or the key itself already exists.
                     Some(RefusalCode::AlreadyExists) if label.as_str() == wanted => {
-                        label = own_label(wanted, true)?;
+                        label = engine_label(wanted, true)?;
                     }
                     _ => return Err(fault),
                 },
             }
         };
-        let lacks = asked.on.without(info.attributes);
+        let lacks = requested.on.without(info.attributes);
         if !lacks.is_empty() {
-            // A label would make each text new to the log, which repeats none.
+            // Omit the label, so that the log can suppress repeats.
             let text = format!(
                 "an application requested a key with several purposes: it got {}, not {lacks}",
                 info.attributes.and(Attributes::USAGES)
             );
             self.note(Level::Info, text);
         }
-        let fits = if strict { new.check_mechanisms(&info) } else { Ok(()) };
-        fits.and_then(|()| self.name_key(slot, &info, &names))
+        let is_match = if strict { new.check_mechanisms(&info) } else { Ok(()) };
+        is_match
+            .and_then(|()| self.name_key(slot, &info, &names))
             .and_then(|key| self.add_key(new.session, slot, key))
             .inspect_err(|_| {
-                // Nobody would know of the key.
+                // The caller gets no handle, so the key would be orphaned.
                 let _ = self.call(slot, &DeleteKey { key: info.id });
             })
     }
 
-    /// Gives a new key its names, and finds out what else programs ask for.
+    /// Stores the id and label of a new key, and fetches its public key.
     pub(super) fn name_key(
         &self,
         slot: CK_SLOT_ID,
@@ -252,7 +257,7 @@ impl Module {
     ) -> Result<Key> {
         let mut names = names.clone();
         names.label = names.label.filter(|label| label.as_str() != info.label.as_str());
-        // The names of a session's key are only known to this process, like the key.
+        // The id and label of a session key are kept only in this process.
         if info.attributes.has(Attribute::Token) && names != GivenNames::default() {
             self.call(slot, &SetGivenNames { key: info.id, names: names.clone() })?;
         }
@@ -265,33 +270,34 @@ impl Module {
         Ok(Key::from(keycore_wire::NamedKey { info: info.clone(), names, spki }))
     }
 
-    /// Adds a new key to those that are known.
+    /// Adds a new key to the cache, and returns its handles.
     pub(super) fn add_key(
         &self,
         session: CK_SESSION_HANDLE,
         slot: CK_SLOT_ID,
         key: Key,
-    ) -> Result<Made> {
+    ) -> Result<NewKeyHandles> {
         self.with(|library| {
-            let known = &mut library.slot(slot)?.known;
-            let (id, class) = (key.info.id, key.info.algorithm.class());
+            let cache = &mut library.slot(slot)?.cache;
+            let id = key.info.id;
+            let class = key.info.algorithm.class();
             if !key.info.attributes.has(Attribute::Token) {
-                known.end_with(id, session);
+                cache.add_session_key(id, session);
             }
-            known.keys.set(Arc::new(key));
-            let mut handle = |half| library.handles.of(slot, UniqueId::Key(id, half));
+            cache.keys.set(Arc::new(key));
+            let mut handle = |half| library.handles.get_or_insert(slot, UniqueId::Key(id, half));
             Ok(match class {
-                KeyClass::SecretKey => Made { key: handle(Half::Secret), public: None },
+                KeyClass::SecretKey => NewKeyHandles { key: handle(KeyPart::Secret), public: None },
                 KeyClass::KeyPair => {
-                    let public = Some(handle(Half::Public));
-                    Made { key: handle(Half::Private), public }
+                    let public = Some(handle(KeyPart::Public));
+                    NewKeyHandles { key: handle(KeyPart::Private), public }
                 }
             })
         })
     }
 }
 
-/// Returns the label that a program gives, or else its id if that is text, as keytool's is.
+/// Returns the application's label, or else its id if that is printable text, as keytool's is.
 pub(super) fn readable_name(names: &GivenNames) -> &str {
     let label = names.label.as_ref().map_or("", |label| label.as_str());
     let id = names.id.as_ref().and_then(|id| core::str::from_utf8(id.as_bytes()).ok());
@@ -301,8 +307,7 @@ pub(super) fn readable_name(names: &GivenNames) -> &str {
     }
 }
 
-/// Reads `CKA_ID` and `CKA_LABEL`. An empty id is the same as none: the key has the engine's. A label
-/// may be empty.
+/// Parses `CKA_ID` and `CKA_LABEL`. An empty id selects the engine's key id. A label may be empty.
 pub(super) fn given_names(id: &[u8], label: &[u8]) -> Result<GivenNames> {
     let invalid = |reason: String| Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, reason);
     let label = core::str::from_utf8(label).map_err(|error| invalid(error.to_string()))?;
@@ -314,9 +319,9 @@ pub(super) fn given_names(id: &[u8], label: &[u8]) -> Result<GivenNames> {
     })
 }
 
-/// Returns the engine's own label for a key that a program calls `wanted`. It is the same if it can
-/// be one and is not `taken`; otherwise it gets a suffix by chance.
-pub(super) fn own_label(wanted: &str, taken: bool) -> Result<KeyLabel> {
+/// Returns the engine label for a key that the application calls `wanted`. If `wanted` is `taken`
+/// or is not a valid label, it is sanitized and gets a random suffix.
+pub(super) fn engine_label(wanted: &str, taken: bool) -> Result<KeyLabel> {
     if !taken && let Ok(same) = wanted.parse() {
         return Ok(same);
     }
@@ -328,7 +333,7 @@ pub(super) fn own_label(wanted: &str, taken: bool) -> Result<KeyLabel> {
     label.map_err(|_| Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, "the label is invalid"))
 }
 
-/// Returns random bytes of this process.
+/// Returns random bytes from the local generator.
 pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     rand::fill(&mut bytes)
@@ -341,9 +346,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_of_programs_become_labels_of_the_engine() {
+    fn application_labels_become_valid_engine_labels() {
         assert_eq!(
-            own_label("web/www.example.org", false).unwrap().as_str(),
+            engine_label("web/www.example.org", false).unwrap().as_str(),
             "web/www.example.org"
         );
         for (wanted, begins) in [
@@ -352,11 +357,11 @@ mod tests {
             ("Schlüssel", "Schl-ssel-"),
             (&"a".repeat(100), "aaaa"),
         ] {
-            let label = own_label(wanted, false).unwrap();
+            let label = engine_label(wanted, false).unwrap();
             assert!(label.as_str().starts_with(begins), "{label}");
-            assert_ne!(label, own_label(wanted, false).unwrap());
+            assert_ne!(label, engine_label(wanted, false).unwrap());
         }
-        let taken = own_label("web", true).unwrap();
+        let taken = engine_label("web", true).unwrap();
         assert!(taken.as_str().starts_with("web-") && taken.as_str().len() == 12, "{taken}");
     }
 
@@ -377,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_narrows_and_strict_ones_are_refused() {
+    fn a_conflicting_template_is_narrowed_or_refused_if_strict() {
         let template = Template::default()
             .with_flag(CKA_TOKEN, true)
             .with_flag(CKA_SENSITIVE, false)
@@ -387,7 +392,7 @@ mod tests {
             key_type: cryptoki_sys::CKK_AES,
             template: &template,
             public: None,
-            is_second_hand: false,
+            is_unwrapped_or_derived: false,
         };
         let of = |usage, strict| new.attributes(usage, strict).map(|all| all.to_string());
         let free = "encrypt,decrypt,extractable,token,modifiable,destroyable";
@@ -418,7 +423,7 @@ mod tests {
                 key_type: cryptoki_sys::CKK_AES,
                 template: &template,
                 public: None,
-                is_second_hand: false,
+                is_unwrapped_or_derived: false,
             };
             let code_of =
                 new.check(cryptoki_sys::CKO_SECRET_KEY).map_or_else(|fault| fault.code, |()| 0);

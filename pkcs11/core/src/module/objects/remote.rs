@@ -9,30 +9,30 @@ use keycore_wire::{
 
 use crate::fault::Result;
 use crate::module::Module;
-use crate::objects::list::{Answer, List, Listed, Question, Which};
+use crate::objects::list::{CachedList, Filter, ListEntry, Query, QueryResult};
 use crate::objects::unique_id::UniqueId;
-use crate::objects::{Key, Known};
+use crate::objects::{Key, ObjectCache};
 
-/// A list that engines have.
-pub(super) trait Remote: Listed + Sized {
-    /// Returns the list of a slot.
-    fn list(known: &mut Known) -> &mut List<Self>;
+/// An entry of a list that is fetched from the engines.
+pub(super) trait RemoteEntry: ListEntry + Sized {
+    /// Returns the cached list of these entries.
+    fn list(cache: &mut ObjectCache) -> &mut CachedList<Self>;
 
-    /// Returns the objects of PKCS#11 that an entry stands for.
+    /// Returns the PKCS#11 objects of this entry.
     fn unique_ids(&self) -> Vec<UniqueId>;
 
-    /// Asks for the entries after one, and whether there are more.
+    /// Fetches the page that follows `after`. Also returns whether more pages follow.
     fn page(
         module: &Module,
         slot: CK_SLOT_ID,
-        which: &Which,
+        filter: &Filter,
         after: Option<Self::Id>,
-    ) -> Result<(Answer<Self>, bool)>;
+    ) -> Result<(QueryResult<Self>, bool)>;
 }
 
-impl Remote for Key {
-    fn list(known: &mut Known) -> &mut List<Self> {
-        &mut known.keys
+impl RemoteEntry for Key {
+    fn list(cache: &mut ObjectCache) -> &mut CachedList<Self> {
+        &mut cache.keys
     }
 
     fn unique_ids(&self) -> Vec<UniqueId> {
@@ -42,24 +42,24 @@ impl Remote for Key {
     fn page(
         module: &Module,
         slot: CK_SLOT_ID,
-        which: &Which,
+        filter: &Filter,
         after: Option<KeyId>,
-    ) -> Result<(Answer<Self>, bool)> {
-        let which = match which {
-            Which::All => KeysWanted::All,
-            Which::ChangedSince(revision) => KeysWanted::ChangedSince(*revision),
-            Which::WithId(id) => KeysWanted::WithId(id.clone()),
-            Which::WithLabel(label) => KeysWanted::WithLabel(label.clone()),
+    ) -> Result<(QueryResult<Self>, bool)> {
+        let which = match filter {
+            Filter::All => KeysWanted::All,
+            Filter::ChangedSince(revision) => KeysWanted::ChangedSince(*revision),
+            Filter::WithId(id) => KeysWanted::WithId(id.clone()),
+            Filter::WithLabel(label) => KeysWanted::WithLabel(label.clone()),
         };
         let page = module.call(slot, &ListNamedKeys { which, after, limit: MAX_PAGE })?;
         let entries = page.keys.into_iter().map(Self::from).collect();
-        Ok((Answer { entries, revision: page.revision, total: page.total }, page.more))
+        Ok((QueryResult { entries, revision: page.revision, total: page.total }, page.more))
     }
 }
 
-impl Remote for ObjectInfo {
-    fn list(known: &mut Known) -> &mut List<Self> {
-        &mut known.stored
+impl RemoteEntry for ObjectInfo {
+    fn list(cache: &mut ObjectCache) -> &mut CachedList<Self> {
+        &mut cache.stored
     }
 
     fn unique_ids(&self) -> Vec<UniqueId> {
@@ -69,77 +69,82 @@ impl Remote for ObjectInfo {
     fn page(
         module: &Module,
         slot: CK_SLOT_ID,
-        which: &Which,
+        filter: &Filter,
         after: Option<ObjectId>,
-    ) -> Result<(Answer<Self>, bool)> {
-        let which = match which {
-            Which::All => ObjectsWanted::All,
-            Which::ChangedSince(revision) => ObjectsWanted::ChangedSince(*revision),
-            Which::WithId(id) => ObjectsWanted::WithId(id.clone()),
-            Which::WithLabel(label) => ObjectsWanted::WithLabel(label.clone()),
+    ) -> Result<(QueryResult<Self>, bool)> {
+        let which = match filter {
+            Filter::All => ObjectsWanted::All,
+            Filter::ChangedSince(revision) => ObjectsWanted::ChangedSince(*revision),
+            Filter::WithId(id) => ObjectsWanted::WithId(id.clone()),
+            Filter::WithLabel(label) => ObjectsWanted::WithLabel(label.clone()),
         };
         let page = module.call(slot, &ListObjects { which, after, limit: MAX_PAGE })?;
-        let answer = Answer { entries: page.objects, revision: page.revision, total: page.total };
-        Ok((answer, page.more))
+        let result =
+            QueryResult { entries: page.objects, revision: page.revision, total: page.total };
+        Ok((result, page.more))
     }
 }
 
 impl Module {
-    /// Brings a list up to date: at most every 100 ms, unless it must be `now`. Returns whether an
-    /// engine was asked. If entries are gone, the list stays whole only if all are `wanted`.
-    pub(super) fn refresh<T: Remote>(
+    /// Refreshes a list, at most every 100 ms unless `force` is set. Returns whether it queried an
+    /// engine. After deletions, the list remains complete only if `wanted` is [`Filter::All`].
+    pub(super) fn refresh<T: RemoteEntry>(
         &self,
         slot: CK_SLOT_ID,
-        wanted: &Which,
-        now: bool,
+        wanted: &Filter,
+        force: bool,
     ) -> Result<bool> {
-        let question = || {
+        let query = || {
             self.with(|library| {
-                Ok(T::list(&mut library.slot(slot)?.known).question(Instant::now(), now))
+                Ok(T::list(&mut library.slot(slot)?.cache).refresh_query(Instant::now(), force))
             })
         };
-        let Some(first) = question()? else { return Ok(false) };
-        self.learn::<T>(slot, &first)?;
-        // Changes can show that entries are gone. Then all are listed again.
-        if *wanted == Which::All
-            && !self.is_whole::<T>(slot)?
-            && let Some(second) = question()?
+        let Some(first) = query()? else { return Ok(false) };
+        self.fetch::<T>(slot, &first)?;
+        // The changes may reveal that some entries were deleted. If so, list all of them again.
+        if *wanted == Filter::All
+            && !self.is_complete::<T>(slot)?
+            && let Some(second) = query()?
         {
-            self.learn::<T>(slot, &second)?;
+            self.fetch::<T>(slot, &second)?;
         }
         Ok(true)
     }
 
-    /// Whether all entries of a list are known.
-    pub(super) fn is_whole<T: Remote>(&self, slot: CK_SLOT_ID) -> Result<bool> {
-        self.with(|library| Ok(T::list(&mut library.slot(slot)?.known).is_whole()))
+    /// Whether the cache has all entries of a list.
+    pub(super) fn is_complete<T: RemoteEntry>(&self, slot: CK_SLOT_ID) -> Result<bool> {
+        self.with(|library| Ok(T::list(&mut library.slot(slot)?.cache).is_complete()))
     }
 
-    /// Asks an engine for the entries with an id or a label. Returns them.
-    pub(super) fn look_up<T: Remote>(&self, slot: CK_SLOT_ID, which: &Which) -> Result<Vec<T::Id>> {
-        let question = self.with(|library| {
-            Ok(T::list(&mut library.slot(slot)?.known).ask(Instant::now(), which.clone()))
+    /// Fetches the entries with a given id or label, and returns their ids.
+    pub(super) fn look_up<T: RemoteEntry>(
+        &self,
+        slot: CK_SLOT_ID,
+        filter: &Filter,
+    ) -> Result<Vec<T::Id>> {
+        let query = self.with(|library| {
+            Ok(T::list(&mut library.slot(slot)?.cache).query(Instant::now(), filter.clone()))
         })?;
-        self.learn::<T>(slot, &question)
+        self.fetch::<T>(slot, &query)
     }
 
-    /// Asks an engine, and takes in the answer. Returns the entries of the answer.
-    fn learn<T: Remote>(&self, slot: CK_SLOT_ID, question: &Question) -> Result<Vec<T::Id>> {
-        let (mut answer, mut more) = T::page(self, slot, &question.which, None)?;
+    /// Runs a query and caches its result. Returns the ids of the entries.
+    fn fetch<T: RemoteEntry>(&self, slot: CK_SLOT_ID, query: &Query) -> Result<Vec<T::Id>> {
+        let (mut result, mut more) = T::page(self, slot, &query.filter, None)?;
         while more {
-            let after = answer.entries.last().map(Listed::id);
-            let (next, has_more) = T::page(self, slot, &question.which, after)?;
-            // A page without entries would be followed by the same one for ever.
+            let after = result.entries.last().map(ListEntry::id);
+            let (next, has_more) = T::page(self, slot, &query.filter, after)?;
+            // Stop at an empty page, which would be requested forever.
             more = has_more && !next.entries.is_empty();
-            answer.entries.extend(next.entries);
-            answer.total = next.total;
+            result.entries.extend(next.entries);
+            result.total = next.total;
         }
-        let ids = answer.entries.iter().map(Listed::id).collect();
+        let ids = result.entries.iter().map(ListEntry::id).collect();
         self.with(|library| {
-            let known = &mut library.slots.get_mut(&slot);
-            let Some(known) = known.as_mut().map(|slot| &mut slot.known) else { return Ok(()) };
-            for gone in T::list(known).learn(question, answer) {
-                for id in gone.unique_ids() {
+            let cache = &mut library.slots.get_mut(&slot);
+            let Some(cache) = cache.as_mut().map(|slot| &mut slot.cache) else { return Ok(()) };
+            for deleted in T::list(cache).apply(query, result) {
+                for id in deleted.unique_ids() {
                     library.handles.forget(slot, id);
                 }
             }

@@ -1,4 +1,4 @@
-//! `C_FindObjects`: which objects fit a template.
+//! `C_FindObjects`: searches for the objects that match a template.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use keycore_wire::{KeyInfo, ObjectClass, ObjectInfo};
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
-use crate::module::objects::remote::Remote;
-use crate::objects::list::Which;
+use crate::module::objects::remote::RemoteEntry;
+use crate::objects::list::Filter;
 use crate::objects::unique_id::UniqueId;
 use crate::objects::{Key, Object, profiles};
 use crate::state::Library;
@@ -44,20 +44,20 @@ impl Module {
         })
     }
 
-    /// `C_FindObjects`: at most `most` further objects.
+    /// `C_FindObjects`: returns up to `max` more objects.
     ///
     /// # Errors
     ///
     /// `CKR_OPERATION_NOT_INITIALIZED`.
-    pub fn find(&self, session: CK_SESSION_HANDLE, most: usize) -> Result<Vec<CK_OBJECT_HANDLE>> {
+    pub fn find(&self, session: CK_SESSION_HANDLE, max: usize) -> Result<Vec<CK_OBJECT_HANDLE>> {
         self.with(|library| {
             library.session(session)?;
             let Library { sessions, slots, handles, .. } = library;
             let session = sessions.get_mut(&session).ok_or_else(no_search)?;
-            let known = &slots.get(&session.slot).ok_or_else(no_search)?.known;
-            let Search(left) = session.search.as_mut().ok_or_else(no_search)?;
-            let found = left.filter(|id| known.object(*id).is_some()).take(most);
-            Ok(found.map(|id| handles.of(session.slot, id)).collect())
+            let cache = &slots.get(&session.slot).ok_or_else(no_search)?.cache;
+            let Search(remaining) = session.search.as_mut().ok_or_else(no_search)?;
+            let found = remaining.filter(|id| cache.object(*id).is_some()).take(max);
+            Ok(found.map(|id| handles.get_or_insert(session.slot, id)).collect())
         })
     }
 
@@ -70,20 +70,21 @@ impl Module {
         self.with(|library| library.session(session)?.search.take().map(drop).ok_or_else(no_search))
     }
 
-    /// Returns the objects of a slot that fit a template. Engines are asked only for the classes that
-    /// can fit.
+    /// Returns the objects of a slot that match a template. Queries the engines only for classes
+    /// that can match.
     fn matching(&self, slot: CK_SLOT_ID, template: &Template) -> Result<Vec<UniqueId>> {
         let class = template.number(CKA_CLASS)?;
         let is_one_of = |classes: &[_]| class.is_none_or(|class| classes.contains(&class));
-        let Some(which) = named(template) else { return Ok(Vec::new()) };
+        let Some(filter) = filter_for(template) else { return Ok(Vec::new()) };
         let mut found = Vec::new();
         if is_one_of(&[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY]) {
-            let mut keys = self.candidates::<Key>(slot, &which)?;
-            if !self.with(|library| Ok(library.slot(slot)?.has_shared_keys))? {
+            let mut keys = self.candidates::<Key>(slot, &filter)?;
+            if !self.with(|library| Ok(library.slot(slot)?.shows_shared_keys))? {
                 keys.retain(|key| !key.is_shared());
             }
-            leave_out_lookalikes(&mut keys, template);
-            // Many programs take the first key: an own one, and before those that it replaced.
+            remove_lookalikes(&mut keys, template);
+            // Many applications use the first result, so put the user's own keys before shared
+            // ones, and current keys before retired ones.
             keys.sort_by_key(|key| {
                 let KeyInfo { retired_until, created_at, id, .. } = key.info;
                 (key.is_shared(), retired_until.is_some(), created_at, id)
@@ -91,85 +92,89 @@ impl Module {
             found.extend(keys.iter().flat_map(|key| key.unique_ids()));
         }
         if is_one_of(&[CKO_CERTIFICATE, CKO_DATA, CKO_PUBLIC_KEY]) {
-            let mut stored = self.candidates::<ObjectInfo>(slot, &which)?;
+            let mut stored = self.candidates::<ObjectInfo>(slot, &filter)?;
             stored.sort_by_key(|object| (object.created_at, object.id));
             found.extend(stored.iter().flat_map(|object| object.unique_ids()));
         }
         let has_certificates = class == Some(CKO_PROFILE) && {
-            let all = self.candidates::<ObjectInfo>(slot, &Which::All)?;
+            let all = self.candidates::<ObjectInfo>(slot, &Filter::All)?;
             all.iter().any(|object| object.content.class == ObjectClass::Certificate)
         };
         self.with(|library| {
             let slot = library.slot(slot)?;
-            found.extend(slot.known.of_sessions().map(|(id, _)| id));
-            // Programs that list all objects don't expect this class.
+            found.extend(slot.cache.session_objects().map(|(id, _)| id));
+            // Applications that list all objects don't expect this class.
             if class == Some(CKO_PROFILE) {
                 found.extend(profiles::all(has_certificates));
             }
-            let (known, is_logged_in) = (&slot.known, slot.login.is_logged_in());
-            let fits =
-                |object: &Object| object.fits(template) && (is_logged_in || !object.is_private());
-            let objects = found.into_iter().filter_map(|id| Some((id, known.object(id)?)));
-            let fitting: Vec<_> = objects.filter(|(_, object)| fits(object)).collect();
-            Ok(without_repeated_public_keys(&fitting))
+            let cache = &slot.cache;
+            let is_logged_in = slot.login.is_logged_in();
+            let is_match = |object: &Object| {
+                object.matches(template) && (is_logged_in || !object.is_private())
+            };
+            let objects = found.into_iter().filter_map(|id| Some((id, cache.object(id)?)));
+            let matched: Vec<_> = objects.filter(|(_, object)| is_match(object)).collect();
+            Ok(without_repeated_public_keys(&matched))
         })
     }
 
-    /// Returns the keys, or the stored objects, with an id or a label, or all of them.
+    /// Returns the keys or stored objects that match `filter`.
     ///
-    /// A program that only looks for a few does not wait until all are listed: those are asked for.
-    fn candidates<T: Remote>(&self, slot: CK_SLOT_ID, which: &Which) -> Result<Vec<Arc<T>>> {
-        let known = || self.with(|library| Ok(T::list(&mut library.slot(slot)?.known).some(which)));
-        let (is_logged_in, is_whole) = self.with(|library| {
+    /// A search by id or label fetches only its matches, and does not wait for the full list.
+    fn candidates<T: RemoteEntry>(&self, slot: CK_SLOT_ID, filter: &Filter) -> Result<Vec<Arc<T>>> {
+        let cached =
+            || self.with(|library| Ok(T::list(&mut library.slot(slot)?.cache).matching(filter)));
+        let (is_logged_in, is_complete) = self.with(|library| {
             let slot = library.slot(slot)?;
-            Ok((slot.login.is_logged_in(), T::list(&mut slot.known).is_whole()))
+            Ok((slot.login.is_logged_in(), T::list(&mut slot.cache).is_complete()))
         })?;
         if !is_logged_in {
-            return known();
+            return cached();
         }
-        let wants_all = *which == Which::All;
-        if is_whole || wants_all {
-            let was_asked = match self.refresh::<T>(slot, which, false) {
-                // The objects are there, even if no engine is at the moment.
-                Err(fault) if fault.code == CKR_DEVICE_ERROR && is_whole => return known(),
+        let wants_all = *filter == Filter::All;
+        if is_complete || wants_all {
+            let was_refreshed = match self.refresh::<T>(slot, filter, false) {
+                // Serve from the cache while no engine is reachable.
+                Err(fault) if fault.code == CKR_DEVICE_ERROR && is_complete => return cached(),
                 other => other?,
             };
-            if !wants_all && !was_asked && known()?.is_empty() {
-                // Another process may have made it just now.
-                self.refresh::<T>(slot, which, true)?;
+            if !wants_all && !was_refreshed && cached()?.is_empty() {
+                // Another process may have just created it.
+                self.refresh::<T>(slot, filter, true)?;
             }
-            if wants_all || self.is_whole::<T>(slot)? {
-                return known();
+            if wants_all || self.is_complete::<T>(slot)? {
+                return cached();
             }
         }
-        let listed: HashSet<_> = self.look_up::<T>(slot, which)?.into_iter().collect();
-        // What was known under this name before may have another one now, or be gone.
+        let listed: HashSet<_> = self.look_up::<T>(slot, filter)?.into_iter().collect();
+        // A cached match may have been renamed or deleted.
         let is_current = |entry: &Arc<T>| !entry.is_permanent() || listed.contains(&entry.id());
-        Ok(known()?.into_iter().filter(is_current).collect())
+        Ok(cached()?.into_iter().filter(is_current).collect())
     }
 }
 
-/// Returns the id or the label that a template names; `None` if no object can have it.
-fn named(template: &Template) -> Option<Which> {
+/// Returns the filter for a template's id or label, or `None` if no object can match.
+fn filter_for(template: &Template) -> Option<Filter> {
     if let Some(id) = template.bytes(CKA_ID) {
-        return id.to_vec().try_into().ok().map(Which::WithId);
+        return id.to_vec().try_into().ok().map(Filter::WithId);
     }
     match template.bytes(CKA_LABEL) {
         Some(label) => {
-            String::from_utf8(label.to_vec()).ok()?.try_into().ok().map(Which::WithLabel)
+            String::from_utf8(label.to_vec()).ok()?.try_into().ok().map(Filter::WithLabel)
         }
-        None => Some(Which::All),
+        None => Some(Filter::All),
     }
 }
 
-/// Leaves out keys of other users that a program could take for an own one.
+/// Removes other users' keys that an application could mistake for the user's own.
 ///
-/// Any user can share a key with any other, and call it as one of theirs. A program that looks for
-/// its key by that name, and encrypts with what it finds, would encrypt for a stranger. So a name
-/// that an own key has leads to own keys only, and a list has no two owners' keys of one name. With
-/// the other of its two names, a shared key is still found.
-fn leave_out_lookalikes(keys: &mut Vec<Arc<Key>>, template: &Template) {
-    let (id, label) = (template.bytes(CKA_ID), template.bytes(CKA_LABEL));
+/// Any user can share a key, under any name, with any other user. An application that finds its key
+/// by name could then encrypt with an attacker's key. So a name of one of the user's own keys
+/// matches only own keys, and a full listing omits shared keys with such a name. A shared key with
+/// a colliding label is still found by its id, and vice versa.
+fn remove_lookalikes(keys: &mut Vec<Arc<Key>>, template: &Template) {
+    let id = template.bytes(CKA_ID);
+    let label = template.bytes(CKA_LABEL);
     let (own, shared): (Vec<_>, Vec<_>) = keys.iter().partition(|key| !key.is_shared());
     if own.is_empty() || shared.is_empty() {
         return;
@@ -193,10 +198,13 @@ fn leave_out_lookalikes(keys: &mut Vec<Arc<Key>>, template: &Template) {
     });
 }
 
-/// Leaves out stored public keys whose key pair is found, too: there are programs that store the
-/// public key apart, and others that want one for each id.
+/// Removes stored public keys that duplicate the public half of a key pair in the results. Some
+/// applications store the public key separately, and others expect only one per id.
 fn without_repeated_public_keys(found: &[(UniqueId, Object)]) -> Vec<UniqueId> {
-    let is_stored_key = |object: &Object| matches!(object, Object::Stored(stored) if stored.content.class == ObjectClass::PublicKey);
+    let is_stored_key = |object: &Object| match object {
+        Object::Stored(stored) => stored.content.class == ObjectClass::PublicKey,
+        _ => false,
+    };
     let mut pairs = HashSet::new();
     if found.iter().any(|(_, object)| is_stored_key(object)) {
         pairs.extend(found.iter().filter_map(|(_, object)| match object {
@@ -222,7 +230,7 @@ mod tests {
     use super::*;
     use crate::objects::sample_key::key_info;
 
-    /// A key with these names; a shared one if `owner` is not 1.
+    /// Returns a key with this id and label. It is a shared key unless `owner` is 1.
     fn key(owner: u8, id: &[u8], label: &str) -> Arc<Key> {
         let attributes = Attributes::ENCRYPT.set(Attribute::Private, owner == 1);
         let info = KeyInfo {
@@ -238,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn no_other_users_key_is_found_by_the_name_of_an_own_one() {
+    fn own_keys_hide_shared_keys_with_the_same_name() {
         let all = [
             key(1, b"1", "master"),
             key(2, b"2", "master"),
@@ -249,21 +257,21 @@ mod tests {
         ];
         let owners = |template: Template| {
             let mut keys = all.to_vec();
-            leave_out_lookalikes(&mut keys, &template);
-            keys.retain(|key| key_fits(key, &template));
+            remove_lookalikes(&mut keys, &template);
+            keys.retain(|key| key_matches(key, &template));
             keys.iter().map(|key| key.info.owner.0[0]).collect::<Vec<_>>()
         };
         let labeled = |label: &str| Template::default().with(CKA_LABEL, label.into());
         assert_eq!(owners(Template::default()), [1, 4, 5, 1]);
         assert_eq!(owners(labeled("master")), [1]);
         assert_eq!(owners(Template::default().with(CKA_ID, b"1".to_vec())), [1]);
-        // These can't be meant to be the user's own.
+        // None of the user's own keys matches these.
         assert_eq!(owners(labeled("theirs")), [4]);
         assert_eq!(owners(Template::default().with(CKA_ID, b"2".to_vec())), [2]);
         assert_eq!(owners(labeled("other").with(CKA_ID, b"1".to_vec())), [3]);
     }
 
-    fn key_fits(key: &Arc<Key>, template: &Template) -> bool {
-        Object::SecretKey(Arc::clone(key)).fits(template)
+    fn key_matches(key: &Arc<Key>, template: &Template) -> bool {
+        Object::SecretKey(Arc::clone(key)).matches(template)
     }
 }

@@ -16,7 +16,7 @@ use keycore_wire::{
 use crate::fault::{Fault, Result};
 use crate::mechanism::Mechanism;
 use crate::module::Module;
-use crate::module::objects::Found;
+use crate::module::objects::ResolvedObject;
 use crate::module::objects::generation::secret;
 use crate::module::objects::new_key::NewKey;
 use crate::objects::private_key::is_generic;
@@ -24,8 +24,7 @@ use crate::objects::{Key, Object};
 use crate::template::Template;
 
 impl Module {
-    /// `C_WrapKey`. The length of the result is known only once it is there; it may be asked for
-    /// twice.
+    /// `C_WrapKey`. The length is known only after wrapping, so a length query wraps the key too.
     ///
     /// # Errors
     ///
@@ -38,22 +37,23 @@ impl Module {
         key: CK_OBJECT_HANDLE,
     ) -> Result<Vec<u8>> {
         let mechanism = mechanism.wrapping()?;
-        let by = self.found_key(session, wrapping, CKR_WRAPPING_KEY_HANDLE_INVALID)?;
-        let what = self.found_key(session, key, CKR_KEY_HANDLE_INVALID)?;
-        demand(&by, CKA_WRAP, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
-        if matches!(what.object, Object::PublicKey(_)) {
+        let wrapping_key = self.resolve_key(session, wrapping, CKR_WRAPPING_KEY_HANDLE_INVALID)?;
+        let target = self.resolve_key(session, key, CKR_KEY_HANDLE_INVALID)?;
+        require_attribute(&wrapping_key, CKA_WRAP, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
+        if matches!(target.object, Object::PublicKey(_)) {
             return Err(Fault::new(
                 CKR_KEY_NOT_WRAPPABLE,
                 "a public key can't be wrapped: read its attributes instead",
             ));
         }
-        demand(&what, CKA_EXTRACTABLE, CKR_KEY_UNEXTRACTABLE)?;
-        let request = WrapKey { wrapping: id_of(&by)?, key: id_of(&what)?, mechanism };
-        let wrapped = self.call(by.slot, &request).map_err(|fault| match fault.refusal {
-            // The wrapping key is not trusted, or has a template that this key does not fit.
-            Some(RefusalCode::KeyNotSuitable) => Fault { code: CKR_KEY_NOT_WRAPPABLE, ..fault },
-            _ => fault,
-        })?;
+        require_attribute(&target, CKA_EXTRACTABLE, CKR_KEY_UNEXTRACTABLE)?;
+        let request = WrapKey { wrapping: id_of(&wrapping_key)?, key: id_of(&target)?, mechanism };
+        let wrapped =
+            self.call(wrapping_key.slot, &request).map_err(|fault| match fault.refusal {
+                // The wrapping key is not trusted, or this key does not match its wrap template.
+                Some(RefusalCode::KeyNotSuitable) => Fault { code: CKR_KEY_NOT_WRAPPABLE, ..fault },
+                _ => fault,
+            })?;
         Ok(wrapped.bytes)
     }
 
@@ -71,9 +71,10 @@ impl Module {
         template: &Template,
     ) -> Result<CK_OBJECT_HANDLE> {
         let mechanism = mechanism.wrapping()?;
-        let by = self.found_key(session, unwrapping, CKR_UNWRAPPING_KEY_HANDLE_INVALID)?;
-        demand(&by, CKA_UNWRAP, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
-        let unwrapping = id_of(&by)?;
+        let wrapping_key =
+            self.resolve_key(session, unwrapping, CKR_UNWRAPPING_KEY_HANDLE_INVALID)?;
+        require_attribute(&wrapping_key, CKA_UNWRAP, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
+        let unwrapping = id_of(&wrapping_key)?;
         let class = template.required_number(CKA_CLASS)?;
         let key_type = template.required_number(CKA_KEY_TYPE)?;
         let form = match class {
@@ -85,8 +86,9 @@ impl Module {
                 return Err(Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, reason));
             }
         };
-        let new = NewKey { session, key_type, template, public: None, is_second_hand: true };
-        let made = self.make_key(&new, class, |slot, idempotency_key, template| {
+        let new =
+            NewKey { session, key_type, template, public: None, is_unwrapped_or_derived: true };
+        let created = self.create_key(&new, class, |slot, idempotency_key, template| {
             let request =
                 UnwrapKey { idempotency_key, unwrapping, mechanism, form, wrapped, template };
             self.call(slot, &request).map_err(|fault| match fault.refusal {
@@ -96,7 +98,7 @@ impl Module {
                 _ => fault,
             })
         })?;
-        Ok(made.key)
+        Ok(created.key)
     }
 
     /// `C_DeriveKey`.
@@ -112,8 +114,8 @@ impl Module {
         template: &Template,
     ) -> Result<CK_OBJECT_HANDLE> {
         let mechanism = mechanism.derivation()?;
-        let base = self.found_key(session, base, CKR_KEY_HANDLE_INVALID)?;
-        demand(&base, CKA_DERIVE, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
+        let base = self.resolve_key(session, base, CKR_KEY_HANDLE_INVALID)?;
+        require_attribute(&base, CKA_DERIVE, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
         if template.flag(CKA_SENSITIVE)? == Some(false) {
             let reason = "the application requested a readable derived key, but the engines do \
                  not export it; omit CKA_SENSITIVE = false to use it in the engine";
@@ -122,28 +124,30 @@ impl Module {
         let key_type = template.number(CKA_KEY_TYPE)?.unwrap_or(CKK_GENERIC_SECRET);
         let algorithm = derived(&mechanism, key_of(&base)?, key_type, template)?;
         let key = id_of(&base)?;
-        let new = NewKey { session, key_type, template, public: None, is_second_hand: true };
-        let made = self.make_key(&new, CKO_SECRET_KEY, |slot, idempotency_key, template| {
-            self.call(slot, &DeriveKey { idempotency_key, key, mechanism, algorithm, template })
-        })?;
-        Ok(made.key)
+        let new =
+            NewKey { session, key_type, template, public: None, is_unwrapped_or_derived: true };
+        let created =
+            self.create_key(&new, CKO_SECRET_KEY, |slot, idempotency_key, template| {
+                self.call(slot, &DeriveKey { idempotency_key, key, mechanism, algorithm, template })
+            })?;
+        Ok(created.key)
     }
 
-    /// Returns a key of the engine; `code` says that it is none.
-    fn found_key(
+    /// Resolves a key handle. Fails with `code` if the handle is invalid.
+    fn resolve_key(
         &self,
         session: CK_SESSION_HANDLE,
         handle: CK_OBJECT_HANDLE,
         code: CK_RV,
-    ) -> Result<Found> {
-        self.find_to_use(session, handle).map_err(|fault| match fault.code {
+    ) -> Result<ResolvedObject> {
+        self.find_for_use(session, handle).map_err(|fault| match fault.code {
             CKR_OBJECT_HANDLE_INVALID => Fault { code, ..fault },
             _ => fault,
         })
     }
 }
 
-/// Returns the type of a derived key.
+/// Returns the algorithm of a derived key.
 fn derived(
     mechanism: &DeriveMechanism<'_>,
     base: &Key,
@@ -159,7 +163,7 @@ fn derived(
     };
     let wanted = template.number(CKA_VALUE_LEN)?;
     let length = match (mechanism, wanted, shared) {
-        // PKCS#11 takes the last bytes for a shorter key, and the engine the first ones.
+        // To shorten the secret, PKCS#11 keeps the last bytes, but the engine the first.
         (DeriveMechanism::Ecdh { .. }, Some(wanted), Some(shared)) if wanted != shared => {
             let reason = format!(
                 "without a key derivation function, ECDH on this curve yields {shared} bytes, not \
@@ -173,25 +177,25 @@ fn derived(
     secret(key_type, length)
 }
 
-/// Refuses with `code` if a key does not have an attribute.
-fn demand(found: &Found, kind: CK_ATTRIBUTE_TYPE, code: CK_RV) -> Result<()> {
+/// Fails with `code` unless the key has the boolean attribute `kind`.
+fn require_attribute(found: &ResolvedObject, kind: CK_ATTRIBUTE_TYPE, code: CK_RV) -> Result<()> {
     if found.object.is(kind) {
         return Ok(());
     }
     Err(Fault::new(code, format!("the key does not have the attribute {kind:#x}")))
 }
 
-fn key_of(found: &Found) -> Result<&Key> {
+fn key_of(found: &ResolvedObject) -> Result<&Key> {
     match &found.object {
         Object::PrivateKey(key) | Object::PublicKey(key) | Object::SecretKey(key) => Ok(key),
-        Object::Stored(_) | Object::OfSession(_) => {
+        Object::Stored(_) | Object::Session(_) => {
             let reason = "wrapping, unwrapping and derivation require a key stored in the engine";
             Err(Fault::new(CKR_KEY_TYPE_INCONSISTENT, reason))
         }
     }
 }
 
-fn id_of(found: &Found) -> Result<KeyId> {
+fn id_of(found: &ResolvedObject) -> Result<KeyId> {
     Ok(key_of(found)?.info.id)
 }
 

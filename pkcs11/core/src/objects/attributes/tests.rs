@@ -1,3 +1,5 @@
+//! Tests of attribute values.
+
 use std::sync::Arc;
 
 use aws_lc_rs::encoding::{AsDer, PublicKeyX509Der};
@@ -31,10 +33,11 @@ fn value(object: &Object, kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn both_halves_of_a_pair_say_what_they_are() {
+fn both_halves_of_a_pair_report_their_attributes() {
     let attributes = Attributes::DEFAULT.with(Attributes::SIGN).set(Attribute::Private, true);
     let key = key(KeyAlgorithm::P256, attributes);
-    let (private, public) = (Object::PrivateKey(Arc::clone(&key)), Object::PublicKey(key));
+    let private = Object::PrivateKey(Arc::clone(&key));
+    let public = Object::PublicKey(key);
     for kind in [CKA_ID, CKA_LABEL, CKA_KEY_TYPE, CKA_EC_PARAMS, CKA_EC_POINT, CKA_PUBLIC_KEY_INFO]
     {
         assert!(value(&private, kind).is_some(), "{kind:#x}");
@@ -61,7 +64,8 @@ fn both_halves_of_a_pair_say_what_they_are() {
 #[test]
 fn a_tls_key_signs_and_a_shared_key_is_permanent_and_fixed() {
     let key = key(KeyAlgorithm::P256, Attributes::TLS_SERVER);
-    let (private, public) = (Object::PrivateKey(Arc::clone(&key)), Object::PublicKey(key));
+    let private = Object::PrivateKey(Arc::clone(&key));
+    let public = Object::PublicKey(key);
     assert!(private.is(CKA_SIGN) && public.is(CKA_VERIFY));
     assert!(private.is(CKA_TOKEN) && private.is(CKA_SENSITIVE));
     assert!(
@@ -77,24 +81,27 @@ fn a_secret_key_has_length_and_check_value() {
     assert_eq!(value(&aes, CKA_CHECK_VALUE).unwrap(), [1, 2, 3]);
     assert_eq!(value(&aes, CKA_PUBLIC_KEY_INFO), None);
     let template = Template::default().with_flag(CKA_WRAP, true).with_number(CKA_KEY_TYPE, CKK_AES);
-    assert!(aes.fits(&template));
-    assert!(!aes.fits(&template.clone().with_flag(CKA_ENCRYPT, true)));
-    assert!(!aes.fits(&template.with(CKA_VALUE, vec![0; 32])), "nobody finds a key by its value");
+    assert!(aes.matches(&template));
+    assert!(!aes.matches(&template.clone().with_flag(CKA_ENCRYPT, true)));
+    assert!(
+        !aes.matches(&template.with(CKA_VALUE, vec![0; 32])),
+        "nobody finds a key by its value"
+    );
 }
 
 #[test]
-fn what_a_wrapping_key_demands_is_a_template() {
-    let demands = AttributeTemplate {
+fn wrapping_constraints_are_encoded_as_a_template() {
+    let constraints = AttributeTemplate {
         on: Attributes::of(&[Attribute::Sensitive]),
         off: Attributes::of(&[Attribute::Derive]),
     };
     let expected = Template::default().with_flag(CKA_DERIVE, false).with_flag(CKA_SENSITIVE, true);
-    assert!(Template::from_bytes(&nested(Some(demands))).unwrap() == expected);
+    assert!(Template::from_bytes(&nested(Some(constraints))).unwrap() == expected);
     assert!(nested(None).is_empty());
 }
 
 #[test]
-fn data_has_what_its_creator_gave_and_defaults() {
+fn data_objects_have_given_and_default_attributes() {
     let content = ObjectContent {
         class: ObjectClass::Data,
         id: keycore_wire::GivenId::default(),
@@ -102,7 +109,7 @@ fn data_has_what_its_creator_gave_and_defaults() {
         value: b"text".to_vec(),
         attributes: vec![ObjectAttribute { code: CKA_APPLICATION, value: b"editor".to_vec() }],
     };
-    let session = of_session_object(&content, UniqueId::OfSession(1));
+    let session = session_object_attributes(&content, UniqueId::Session(1));
     let stored = Object::Stored(Arc::new(ObjectInfo {
         id: ObjectId([2; 16]),
         owner: UserId([1; 16]),
@@ -126,9 +133,9 @@ fn data_has_what_its_creator_gave_and_defaults() {
     assert_eq!(session.flag(CKA_TOKEN), Ok(Some(false)));
 }
 
-/// Programs take trusted certificates for those of their CAs.
+/// Applications use trusted certificates as trust anchors.
 #[test]
-fn no_user_makes_an_object_trusted() {
+fn users_cannot_mark_objects_as_trusted() {
     let content = ObjectContent {
         class: ObjectClass::Certificate,
         id: keycore_wire::GivenId::default(),
@@ -136,6 +143,6 @@ fn no_user_makes_an_object_trusted() {
         value: Vec::new(),
         attributes: vec![ObjectAttribute { code: CKA_TRUSTED, value: vec![1] }],
     };
-    assert_eq!(of_content(&content, CKA_TRUSTED), Some(vec![0]));
-    assert!(follows(ObjectClass::Certificate, CKA_TRUSTED), "it can't be changed");
+    assert_eq!(content_attribute(&content, CKA_TRUSTED), Some(vec![0]));
+    assert!(is_implicit(ObjectClass::Certificate, CKA_TRUSTED), "it can't be changed");
 }

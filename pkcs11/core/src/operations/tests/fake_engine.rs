@@ -1,4 +1,4 @@
-//! An engine with one key of each kind, whose answers are those of aws-lc-rs.
+//! A fake engine with one key of each type, implemented with aws-lc-rs.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -34,17 +34,17 @@ use crate::objects::{Key, Object};
 
 const SECRET: &[u8; 32] = b"a secret of thirty-two bytes    ";
 
-/// The nonce that the fake makes for every message.
+/// The nonce that the fake uses for every message.
 pub(super) const NONCE: [u8; 12] = *b"made by fake";
 
-/// The keys, and the names of all requests.
+/// The keys, and the names of the requests received so far.
 pub(super) struct FakeEngine {
     rsa: RsaKeyPair,
     rsa_decrypting: PrivateDecryptingKey,
     p256: Curve,
     p384: Curve,
     ed25519: Ed25519KeyPair,
-    pub(super) asked: RefCell<Vec<&'static str>>,
+    pub(super) requests: RefCell<Vec<&'static str>>,
 }
 
 struct Curve {
@@ -76,7 +76,7 @@ impl FakeEngine {
                 &signature::ECDSA_P384_SHA384_ASN1_SIGNING,
             ),
             ed25519: Ed25519KeyPair::generate().unwrap(),
-            asked: RefCell::default(),
+            requests: RefCell::default(),
         }
     }
 
@@ -187,10 +187,11 @@ impl FakeEngine {
 }
 
 impl Engine for FakeEngine {
-    fn ask<T: Operation>(&self, request: &T) -> Result<T::Reply> {
-        let (mut body, mut reply) = (Vec::new(), Vec::new());
+    fn call<T: Operation>(&self, request: &T) -> Result<T::Reply> {
+        let mut body = Vec::new();
+        let mut reply = Vec::new();
         encode_request(request, &mut body).unwrap();
-        self.asked.borrow_mut().push(T::NAME);
+        self.requests.borrow_mut().push(T::NAME);
         Reply::encode(&self.answer(&Request::decode(&body).unwrap()), &mut reply);
         match decode_reply::<T>(&reply) {
             Ok(reply) => Ok(reply),
@@ -220,7 +221,7 @@ fn gcm() -> LessSafeKey {
 fn encrypt(mechanism: CipherMechanism<'_>, iv: &[u8], data: &[u8]) -> Ciphertext {
     let mut bytes = data.to_vec();
     let start = || EncryptionContext::Iv128(FixedLength::from(first_block(iv)));
-    let mut made = iv.to_vec();
+    let mut output = iv.to_vec();
     match mechanism {
         CipherMechanism::AesEcb => {
             drop(EncryptingKey::ecb(aes()).unwrap().encrypt(&mut bytes).unwrap());
@@ -237,13 +238,13 @@ fn encrypt(mechanism: CipherMechanism<'_>, iv: &[u8], data: &[u8]) -> Ciphertext
         }
         CipherMechanism::AesGcm { aad } => {
             assert!(iv.is_empty(), "the engine makes the nonce");
-            made = NONCE.to_vec();
+            output = NONCE.to_vec();
             let nonce = Nonce::assume_unique_for_key(NONCE);
             gcm().seal_in_place_append_tag(nonce, Aad::from(aad), &mut bytes).unwrap();
         }
         other => panic!("{other} was not expected"),
     }
-    Ciphertext { iv: made, bytes }
+    Ciphertext { iv: output, bytes }
 }
 
 fn decrypt(mechanism: CipherMechanism<'_>, iv: &[u8], data: &[u8]) -> Option<Vec<u8>> {
@@ -273,7 +274,7 @@ fn decrypt(mechanism: CipherMechanism<'_>, iv: &[u8], data: &[u8]) -> Option<Vec
     Some(bytes)
 }
 
-/// SHA-256, for what tests compare.
+/// Computes an expected SHA-256 digest.
 pub(super) fn sha256(data: &[u8]) -> Digest {
     digest::digest(&digest::SHA256, data)
 }

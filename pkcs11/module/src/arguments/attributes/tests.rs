@@ -1,3 +1,5 @@
+//! Tests of reading and filling in `CK_ATTRIBUTE` arrays.
+
 use core::ptr::null_mut;
 
 use cryptoki_sys::{
@@ -15,8 +17,8 @@ fn code(result: Result<impl Sized>) -> CK_RV {
 }
 
 fn argument(first: *mut CK_ATTRIBUTE, count: usize) -> Attributes {
-    // SAFETY: each test passes what it has made.
-    unsafe { Attributes::received(first, count as CK_ULONG) }
+    // SAFETY: each test passes memory that it owns.
+    unsafe { Attributes::from_raw(first, count as CK_ULONG) }
 }
 
 fn attribute(kind: CK_ATTRIBUTE_TYPE, value: &mut [u8]) -> CK_ATTRIBUTE {
@@ -35,7 +37,8 @@ fn templates_are_read_as_they_are_or_refused() {
         let mut expected = Some(Vec::new());
         let structures: Vec<_> = (0..caller.below(12))
             .map(|_| {
-                let (kind, given) = (caller.number(), caller.bytes());
+                let kind = caller.number();
+                let given = caller.bytes();
                 expected = expected.take().zip(given.value).map(|(mut before, value)| {
                     before.push((kind, value));
                     before
@@ -62,11 +65,11 @@ fn answers_stay_within_their_buffers() {
         let mut caller = Caller::new(seed);
         let count = caller.below(6);
         let mut buffers = vec![[0xaa_u8; 40]; count];
-        let rooms: Vec<_> = (0..count).map(|_| caller.below(33)).collect();
+        let buffer_lens: Vec<_> = (0..count).map(|_| caller.below(33)).collect();
         let structures: Vec<_> = buffers
             .iter_mut()
-            .zip(&rooms)
-            .map(|(buffer, room)| attribute(CKA_VALUE, &mut buffer[..*room]))
+            .zip(&buffer_lens)
+            .map(|(buffer, buffer_len)| attribute(CKA_VALUE, &mut buffer[..*buffer_len]))
             .collect();
         let answers: Vec<_> = (0..count)
             .map(|_| match caller.below(8) {
@@ -76,18 +79,18 @@ fn answers_stay_within_their_buffers() {
             })
             .collect();
         let place = caller.place(&structures);
-        let answered = code(argument(place, count).answer(&answers));
+        let answered = code(argument(place, count).write_answers(&answers));
 
         let mut all_given = true;
         for (at, answer) in answers.iter().enumerate() {
             // SAFETY: the structure that was placed there.
             let length = unsafe { place.wrapping_add(at).read_unaligned() }.ulValueLen;
             let written = match answer {
-                AttributeAnswer::Value(value) if value.len() <= rooms[at] => value.len(),
+                AttributeAnswer::Value(value) if value.len() <= buffer_lens[at] => value.len(),
                 _ => 0,
             };
             let is_given =
-                matches!(answer, AttributeAnswer::Value(value) if value.len() <= rooms[at]);
+                matches!(answer, AttributeAnswer::Value(value) if value.len() <= buffer_lens[at]);
             all_given &= is_given;
             let expected = if is_given { written as CK_ULONG } else { CK_UNAVAILABLE_INFORMATION };
             assert_eq!(length, expected, "seed {seed}");
@@ -98,10 +101,12 @@ fn answers_stay_within_their_buffers() {
     }
 }
 
-/// A client that asks for ten attributes at once wants those that exist.
+/// A client that requests ten attributes at once needs those that exist.
 #[test]
-fn an_unknown_attribute_does_not_keep_the_others_back() {
-    let (mut id, mut value, mut label) = ([0; 4], [0; 4], [0; 1]);
+fn an_unknown_attribute_does_not_affect_the_others() {
+    let mut id = [0; 4];
+    let mut value = [0; 4];
+    let mut label = [0; 1];
     let mut template = [
         attribute(CKA_CLASS, &mut []),
         attribute(CKA_VALUE, &mut value),
@@ -109,7 +114,7 @@ fn an_unknown_attribute_does_not_keep_the_others_back() {
         attribute(CKA_ID, &mut id),
     ];
     let mut answer = |answers: &[AttributeAnswer]| {
-        let code = code(argument(template.as_mut_ptr(), template.len()).answer(answers));
+        let code = code(argument(template.as_mut_ptr(), template.len()).write_answers(answers));
         (code, template.map(|attribute| attribute.ulValueLen))
     };
     let long = || AttributeAnswer::Value(vec![1, 2, 3]);
@@ -126,23 +131,23 @@ fn a_null_pointer_asks_for_the_length() {
     let mut template =
         [CK_ATTRIBUTE { type_: CKA_ID, pValue: null_mut(), ulValueLen: CK_ULONG::MAX }];
     let answers = [AttributeAnswer::Value(vec![0; 20])];
-    assert_eq!(code(argument(template.as_mut_ptr(), 1).answer(&answers)), CKR_OK);
+    assert_eq!(code(argument(template.as_mut_ptr(), 1).write_answers(&answers)), CKR_OK);
     assert_eq!(template[0].ulValueLen, 20);
 }
 
 #[test]
-fn absurd_templates_are_refused() {
+fn implausible_templates_are_refused() {
     assert_eq!(code(argument(null_mut(), 1).template()), CKR_ARGUMENTS_BAD);
     assert_eq!(code(argument(null_mut(), 0).template()), CKR_OK);
     let mut one = [attribute(CKA_ID, &mut [])];
-    for count in [usize::MAX, 1 << 40, MOST + 1] {
+    for count in [usize::MAX, 1 << 40, MAX_ATTRIBUTES + 1] {
         assert_eq!(code(argument(one.as_mut_ptr(), count).kinds()), CKR_ARGUMENTS_BAD, "{count}");
     }
 }
 
-/// What a wrapping key demands of others is a template itself.
+/// `CKA_WRAP_TEMPLATE` is itself a template.
 #[test]
-fn a_template_in_a_template_goes_both_ways() {
+fn a_nested_template_round_trips() {
     let size = size_of::<CK_ATTRIBUTE>() as CK_ULONG;
     let mut inner = [attribute(CKA_SIGN, &mut [1]), attribute(CKA_ENCRYPT, &mut [0])];
     let mut outer = [CK_ATTRIBUTE {
@@ -155,15 +160,15 @@ fn a_template_in_a_template_goes_both_ways() {
     let nested = Template::from_bytes(&value).unwrap();
     assert!(nested == Template::default().with_flag(CKA_SIGN, true).with_flag(CKA_ENCRYPT, false));
 
-    // First the caller asks how many there are, then how long they are, then for the values.
+    // The caller queries the number of attributes, then their lengths, then their values.
     let answers = [AttributeAnswer::Value(value)];
     outer[0].pValue = null_mut();
-    assert_eq!(code(argument(outer.as_mut_ptr(), 1).answer(&answers)), CKR_OK);
+    assert_eq!(code(argument(outer.as_mut_ptr(), 1).write_answers(&answers)), CKR_OK);
     assert_eq!(outer[0].ulValueLen, 2 * size);
     let mut values = [[9_u8; 1]; 2];
     let mut inner = [CK_ATTRIBUTE { type_: 0, pValue: null_mut(), ulValueLen: 0 }; 2];
     outer[0].pValue = inner.as_mut_ptr().cast();
-    assert_eq!(code(argument(outer.as_mut_ptr(), 1).answer(&answers)), CKR_OK);
+    assert_eq!(code(argument(outer.as_mut_ptr(), 1).write_answers(&answers)), CKR_OK);
     assert_eq!(
         inner.map(|inner| (inner.type_, inner.ulValueLen)),
         [(CKA_SIGN, 1), (CKA_ENCRYPT, 1)]
@@ -171,17 +176,17 @@ fn a_template_in_a_template_goes_both_ways() {
     for (inner, value) in inner.iter_mut().zip(&mut values) {
         inner.pValue = value.as_mut_ptr().cast();
     }
-    assert_eq!(code(argument(outer.as_mut_ptr(), 1).answer(&answers)), CKR_OK);
+    assert_eq!(code(argument(outer.as_mut_ptr(), 1).write_answers(&answers)), CKR_OK);
     assert_eq!(values, [[1], [0]]);
     // SAFETY: the second structure of the template.
     unsafe { (*outer[0].pValue.cast::<CK_ATTRIBUTE>().wrapping_add(1)).ulValueLen = 0 };
-    assert_eq!(code(argument(outer.as_mut_ptr(), 1).answer(&answers)), CKR_BUFFER_TOO_SMALL);
+    assert_eq!(code(argument(outer.as_mut_ptr(), 1).write_answers(&answers)), CKR_BUFFER_TOO_SMALL);
 
     outer[0].ulValueLen = size + 1;
     assert_eq!(code(argument(outer.as_mut_ptr(), 1).template()), CKR_ATTRIBUTE_VALUE_INVALID);
 }
 
-/// One that leads to itself would have no end.
+/// Unlimited recursion would never terminate.
 #[test]
 fn a_template_that_contains_itself_is_read_once() {
     let mut own = [attribute(CKA_WRAP_TEMPLATE, &mut [])];

@@ -1,8 +1,10 @@
+//! Tests of reading mechanism parameters.
+
 use core::ptr::null_mut;
 
 use cryptoki_sys::{CKG_MGF1_SHA256, CKM_AES_CBC, CKM_SHA256, CKM_SHA256_HMAC, CKZ_DATA_SPECIFIED};
 
-use super::super::caller::{Caller, Given};
+use super::super::caller::{Caller, RawBytes};
 use super::*;
 
 const ROUNDS: u64 = 20_000;
@@ -15,15 +17,15 @@ fn read<T: Copy>(caller: &mut Caller, kind: CK_ULONG, parameter: &[T]) -> Parame
         ulParameterLen: size_of_val(parameter) as CK_ULONG,
     };
     let place = caller.place(&[mechanism]);
-    // SAFETY: the test has made all of it.
-    let read = unsafe { MechanismArgument::received(place, ()) }.read().unwrap();
+    // SAFETY: the test owns all of this memory.
+    let read = unsafe { MechanismArgument::from_raw(place, ()) }.read().unwrap();
     assert_eq!(read.kind, kind);
     read.parameter
 }
 
-/// What should be read if all bytes can be.
+/// Returns the expected parameter, which is unreadable if any of `given` is invalid.
 fn all<const COUNT: usize>(
-    given: [&Given; COUNT],
+    given: [&RawBytes; COUNT],
     make: impl FnOnce([Vec<u8>; COUNT]) -> Parameter,
 ) -> Parameter {
     if given.iter().any(|given| given.value.is_none()) {
@@ -32,13 +34,15 @@ fn all<const COUNT: usize>(
     make(given.map(|given| given.value.clone().unwrap()))
 }
 
-/// Structures of all sorts with pointers and lengths of all sorts.
+/// Tries each structure with random pointers and lengths.
 #[test]
 fn parameters_are_read_as_they_are_or_refused() {
     let mut unreadable = 0;
     for seed in 0..ROUNDS {
         let caller = &mut Caller::new(seed);
-        let (first, second, number) = (caller.bytes(), caller.bytes(), caller.number());
+        let first = caller.bytes();
+        let second = caller.bytes();
+        let number = caller.number();
         let (found, expected) = match seed % 8 {
             0 => {
                 let given = CK_GCM_PARAMS {
@@ -69,7 +73,7 @@ fn parameters_are_read_as_they_are_or_refused() {
                     mask: CKG_MGF1_SHA256,
                     label,
                 });
-                if number % 2 == 0 {
+                if number.is_multiple_of(2) {
                     (read(caller, CKM_RSA_PKCS_OAEP, &[given]), expected)
                 } else {
                     let oaep = caller.place(&[given]);
@@ -171,7 +175,7 @@ fn parameters_are_read_as_they_are_or_refused() {
     assert!((ROUNDS / 20..ROUNDS / 2).contains(&unreadable), "{unreadable} of {ROUNDS}");
 }
 
-/// A structure of another length is not read: it could contain anything as pointers.
+/// The pointers in a structure of the wrong size could be anything, so it must not be read.
 #[test]
 fn structures_of_another_length_are_unreadable() {
     let with_structure = [
@@ -197,20 +201,20 @@ fn structures_of_another_length_are_unreadable() {
 }
 
 #[test]
-fn plain_bytes_and_nothing() {
+fn unstructured_and_empty_parameters_are_read() {
     let caller = &mut Caller::new(2);
     assert_eq!(read(caller, CKM_AES_CBC, &[7_u8; 16]), Parameter::Bytes(vec![7; 16]));
     assert_eq!(read::<u8>(caller, CKM_SHA256_HMAC, &[]), Parameter::None);
     assert_eq!(read(caller, CKM_SHA256_HMAC_GENERAL, &[9 as CK_ULONG]), Parameter::Number(9));
     let null = CK_MECHANISM { mechanism: CKM_AES_CBC, pParameter: null_mut(), ulParameterLen: 16 };
-    // SAFETY: the test has made it.
-    let null = unsafe { MechanismArgument::received(caller.place(&[null]), ()) };
+    // SAFETY: the test owns this memory.
+    let null = unsafe { MechanismArgument::from_raw(caller.place(&[null]), ()) };
     assert_eq!(null.read().unwrap().parameter, Parameter::Unreadable);
     // SAFETY: NULL is allowed.
-    assert!(unsafe { MechanismArgument::received(null_mut(), ()) }.optional().is_none());
+    assert!(unsafe { MechanismArgument::from_raw(null_mut(), ()) }.optional().is_none());
 }
 
-/// What the engines could only ignore is refused.
+/// Options that the engines don't implement are refused, not ignored.
 #[test]
 fn other_forms_of_key_derivation_are_unreadable() {
     let caller = &mut Caller::new(3);

@@ -1,0 +1,176 @@
+//! The object cache of a slot.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+
+use cryptoki_sys::{CK_SESSION_HANDLE, CKA_PRIVATE};
+use keycore_wire::{Attribute, KeyId, ObjectId, ObjectInfo, UserName};
+
+use crate::objects::list::{CachedList, ListEntry};
+use crate::objects::unique_id::{KeyPart, UniqueId};
+use crate::objects::{Key, Object, SessionObject, profiles};
+
+/// The cached keys and stored objects of a slot, and its session objects.
+#[derive(Default)]
+pub(crate) struct ObjectCache {
+    /// The user who logged in last, and whose objects these are.
+    pub(crate) user: Option<UserName>,
+    pub(crate) keys: CachedList<Key>,
+    pub(crate) stored: CachedList<ObjectInfo>,
+    /// The session objects, each with its session.
+    session_objects: BTreeMap<u64, (CK_SESSION_HANDLE, Arc<SessionObject>)>,
+    last_session_object: u64,
+    /// The session that owns each session key on the engines.
+    session_keys: HashMap<KeyId, CK_SESSION_HANDLE>,
+    /// Public keys that the application has destroyed while their private keys remain.
+    hidden: HashSet<KeyId>,
+}
+
+impl ObjectCache {
+    /// Returns an object.
+    pub(crate) fn object(&self, id: UniqueId) -> Option<Object> {
+        match id {
+            UniqueId::Key(id, half) => {
+                let key = Arc::clone(self.keys.get(id)?);
+                match half {
+                    KeyPart::Private => Some(Object::PrivateKey(key)),
+                    KeyPart::Public if self.hidden.contains(&id) => None,
+                    KeyPart::Public => Some(Object::PublicKey(key)),
+                    KeyPart::Secret => Some(Object::SecretKey(key)),
+                }
+            }
+            UniqueId::Stored(id) => self.stored.get(id).cloned().map(Object::Stored),
+            UniqueId::Session(number) => self
+                .session_objects
+                .get(&number)
+                .map(|(_, object)| Object::Session(Arc::clone(object))),
+            UniqueId::Profile(profile) => {
+                Some(Object::Session(Arc::new(profiles::object(profile))))
+            }
+        }
+    }
+
+    /// Returns the session objects.
+    pub(crate) fn session_objects(&self) -> impl Iterator<Item = (UniqueId, &Arc<SessionObject>)> {
+        self.session_objects
+            .iter()
+            .map(|(number, (_, object))| (UniqueId::Session(*number), object))
+    }
+
+    /// Adds the session object that `make` builds from its new id.
+    pub(crate) fn add_session_object(
+        &mut self,
+        session: CK_SESSION_HANDLE,
+        make: impl FnOnce(UniqueId) -> SessionObject,
+    ) -> UniqueId {
+        self.last_session_object += 1;
+        let id = UniqueId::Session(self.last_session_object);
+        self.session_objects.insert(self.last_session_object, (session, Arc::new(make(id))));
+        id
+    }
+
+    /// Replaces a session object.
+    pub(crate) fn replace_session_object(&mut self, number: u64, object: SessionObject) {
+        if let Some((_, old)) = self.session_objects.get_mut(&number) {
+            *old = Arc::new(object);
+        }
+    }
+
+    /// Removes a session object.
+    pub(crate) fn remove_session_object(&mut self, number: u64) {
+        self.session_objects.remove(&number);
+    }
+
+    /// Records the session that owns a session key.
+    pub(crate) fn add_session_key(&mut self, key: KeyId, session: CK_SESSION_HANDLE) {
+        self.session_keys.insert(key, session);
+    }
+
+    /// Records that a key is no longer a session key.
+    pub(crate) fn forget_session_key(&mut self, key: KeyId) {
+        self.session_keys.remove(&key);
+    }
+
+    /// Hides the public half of a key pair.
+    pub(crate) fn hide(&mut self, key: KeyId) {
+        self.hidden.insert(key);
+    }
+
+    /// Removes the objects of closed sessions. Returns their ids, and the session keys to delete on
+    /// the engines.
+    pub(crate) fn end_sessions(
+        &mut self,
+        sessions: &[CK_SESSION_HANDLE],
+    ) -> (Vec<UniqueId>, Vec<KeyId>) {
+        self.end_matching(|session, _| sessions.contains(&session))
+    }
+
+    /// Like [`Self::end_sessions`], but removes the private objects of all sessions.
+    pub(crate) fn end_private(&mut self) -> (Vec<UniqueId>, Vec<KeyId>) {
+        self.end_matching(|_, object| {
+            object.is_none_or(|object| object.attributes.flag(CKA_PRIVATE) == Ok(Some(true)))
+        })
+    }
+
+    /// Removes the session objects for which `ends` returns true. It receives `None` for a key.
+    fn end_matching(
+        &mut self,
+        ends: impl Fn(CK_SESSION_HANDLE, Option<&SessionObject>) -> bool,
+    ) -> (Vec<UniqueId>, Vec<KeyId>) {
+        let ended = self
+            .session_objects
+            .extract_if(.., |_, (session, object)| ends(*session, Some(object)));
+        let mut objects: Vec<_> = ended.map(|(number, _)| UniqueId::Session(number)).collect();
+        let ended = self.session_keys.extract_if(|_, session| ends(*session, None));
+        let keys: Vec<_> = ended.map(|(key, _)| key).collect();
+        for key in &keys {
+            objects.extend(self.keys.remove(*key).iter().flat_map(|key| key.unique_ids()));
+        }
+        (objects, keys)
+    }
+
+    /// Gives up the session keys, so that only the parent deletes them.
+    pub(crate) fn reset_after_fork(&mut self) {
+        self.session_keys.clear();
+    }
+}
+
+impl ListEntry for Key {
+    type Id = KeyId;
+
+    fn id(&self) -> KeyId {
+        self.info.id
+    }
+
+    fn given_id(&self) -> &[u8] {
+        &self.id
+    }
+
+    fn given_label(&self) -> &str {
+        &self.label
+    }
+
+    fn is_permanent(&self) -> bool {
+        self.attributes().has(Attribute::Token)
+    }
+}
+
+impl ListEntry for ObjectInfo {
+    type Id = ObjectId;
+
+    fn id(&self) -> ObjectId {
+        self.id
+    }
+
+    fn given_id(&self) -> &[u8] {
+        self.content.id.as_bytes()
+    }
+
+    fn given_label(&self) -> &str {
+        self.content.label.as_str()
+    }
+
+    fn is_permanent(&self) -> bool {
+        true
+    }
+}
