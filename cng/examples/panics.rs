@@ -1,5 +1,5 @@
-//! A DLL whose one function panics inside the provider's guard. The tests under Wine load it: that
-//! a panic is caught depends on how the DLL was linked, and no input makes the provider panic.
+//! A DLL whose only function panics inside the provider's guard. The Wine tests load it, because
+//! catching a panic depends on how the DLL is linked, and no input makes the provider panic.
 
 /// Returns `NTE_FAIL`.
 #[allow(unsafe_code, reason = "the host finds it by this name")]

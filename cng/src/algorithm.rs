@@ -1,4 +1,4 @@
-//! The algorithms of keys, by the names that CNG has for them.
+//! Key algorithms and their CNG names.
 
 use keycore_wire::der::{SECP256R1, SECP384R1, SECP521R1};
 use windows_sys::Win32::Security::Cryptography::{
@@ -7,7 +7,7 @@ use windows_sys::Win32::Security::Cryptography::{
     NCRYPT_SIGNATURE_INTERFACE, NCRYPT_SIGNATURE_OPERATION,
 };
 
-use crate::failure::{Failure, Result};
+use crate::error::{Error, Result};
 
 /// The lengths of RSA keys, in bits. The first is the default.
 pub(crate) const RSA_BITS: [u32; 3] = [2048, 3072, 4096];
@@ -19,15 +19,15 @@ pub(crate) enum Algorithm {
     Ecdsa(&'static Curve),
 }
 
-/// A curve of ECDSA.
+/// An ECDSA curve.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Curve {
     algorithm: &'static str,
-    /// The values of the property `ECCCurveName` that mean it.
+    /// The values of the `ECCCurveName` property that select this curve.
     pub(crate) names: [&'static str; 2],
     pub(crate) bits: u32,
     pub(crate) identifier: &'static [u8],
-    /// What a blob with its public key begins with.
+    /// The magic number of its public key blob.
     pub(crate) magic: u32,
 }
 
@@ -55,27 +55,24 @@ pub(crate) static CURVES: [Curve; 3] = [
     },
 ];
 
-/// The algorithm whose curve is set as a property.
+/// The generic algorithm name, for which the caller sets the curve as a property.
 pub(crate) const ANY_CURVE: &str = "ECDSA";
 
 impl Algorithm {
-    /// Each name that keys have, with the default length.
+    /// Returns each supported algorithm, with its default key length.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         [Self::Rsa { bits: RSA_BITS[0] }].into_iter().chain(CURVES.iter().map(Self::Ecdsa))
     }
 
-    /// [`ANY_CURVE`] is P-256 until the caller names another curve.
-    pub(crate) fn named(name: &str) -> Result<Self> {
+    /// Looks up an algorithm. [`ANY_CURVE`] means P-256 until the caller sets another curve.
+    pub(crate) fn from_name(name: &str) -> Result<Self> {
         let is_named = |algorithm: &Self| {
             name.eq_ignore_ascii_case(algorithm.name())
                 || name.eq_ignore_ascii_case(algorithm.group())
         };
         Self::all().find(is_named).ok_or_else(|| {
             let all: Vec<_> = Self::all().map(Self::name).collect();
-            Failure::unsupported(format!(
-                "supported algorithms are {}, not {name:?}",
-                all.join(", ")
-            ))
+            Error::unsupported(format!("supported algorithms are {}, not {name:?}", all.join(", ")))
         })
     }
 
@@ -100,7 +97,7 @@ impl Algorithm {
         }
     }
 
-    /// Length of a signature in bytes. With RSA, that of a ciphertext, too.
+    /// Returns the length of a signature in bytes, which for RSA is also that of a ciphertext.
     pub(crate) fn signature_length(self) -> u32 {
         match self {
             Self::Rsa { bits } => bits.div_ceil(8),
@@ -108,7 +105,7 @@ impl Algorithm {
         }
     }
 
-    /// Its class and its operations, as `NCryptAlgorithmName` has them.
+    /// Returns the `dwClass` and `dwAlgOperations` of `NCryptAlgorithmName`.
     pub(crate) fn class_and_operations(self) -> (u32, u32) {
         match self {
             Self::Rsa { .. } => (

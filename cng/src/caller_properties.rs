@@ -1,14 +1,15 @@
-//! Properties that a caller sets and that mean nothing here. They are kept as long as the handle.
+//! Properties that a caller sets but the provider does not interpret. They last as long as the
+//! handle.
 
 use std::collections::BTreeMap;
 
 use windows_sys::Win32::Foundation::NTE_NO_MEMORY;
 use windows_sys::Win32::Security::Cryptography::NCRYPT_MAX_PROPERTY_NAME;
 
-use crate::failure::{Failure, Result};
+use crate::error::{Error, Result};
 
-/// Most properties of one handle.
-const MOST: usize = 64;
+/// Maximum number of properties per handle.
+const MAX_PROPERTIES: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct CallerProperties(BTreeMap<String, Vec<u8>>);
@@ -18,16 +19,17 @@ impl CallerProperties {
         self.0.get(name).cloned()
     }
 
-    pub(crate) fn keep(&mut self, name: &str, value: &[u8]) -> Result<()> {
+    pub(crate) fn insert(&mut self, name: &str, value: &[u8]) -> Result<()> {
         if name.encode_utf16().count() > NCRYPT_MAX_PROPERTY_NAME as usize {
-            let most = NCRYPT_MAX_PROPERTY_NAME;
-            return Err(Failure::parameter(format!(
-                "a property's name has at most {most} characters"
+            let max = NCRYPT_MAX_PROPERTY_NAME;
+            return Err(Error::parameter(format!(
+                "a property's name has at most {max} characters"
             )));
         }
-        if self.0.len() == MOST && !self.0.contains_key(name) {
-            let reason = format!("a handle keeps at most {MOST} properties of its caller");
-            return Err(Failure::new(NTE_NO_MEMORY, reason));
+        if self.0.len() == MAX_PROPERTIES && !self.0.contains_key(name) {
+            let reason =
+                format!("a handle keeps at most {MAX_PROPERTIES} properties of its caller");
+            return Err(Error::new(NTE_NO_MEMORY, reason));
         }
         self.0.insert(name.to_owned(), value.to_vec());
         Ok(())

@@ -1,5 +1,5 @@
-//! What callers have open. A handle is a number that is looked up, and never a pointer, so a wrong
-//! or stale one is refused.
+//! Open providers and keys. A handle is a table index and never a pointer, so an invalid or stale
+//! one is refused.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -7,21 +7,21 @@ use std::sync::{Arc, Mutex};
 use windows_sys::Win32::Foundation::NTE_INVALID_HANDLE;
 
 use crate::caller_properties::CallerProperties;
-use crate::failure::{Failure, Result};
+use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::lock;
 
-/// A provider has nothing of its own but what the caller has set.
+/// A provider's only state is the properties that the caller has set.
 pub(crate) static PROVIDERS: Handles<CallerProperties> = Handles::new(1);
 
-/// Keys don't depend on their provider: signtool frees that first.
+/// Keys outlive their provider, because signtool frees the provider first.
 pub(crate) static KEYS: Handles<Key> = Handles::new(2);
 
 /// The handles of one kind.
 pub(crate) struct Handles<T>(Mutex<Table<T>>);
 
 struct Table<T> {
-    /// Odd for providers and even for keys, so that neither is taken for the other.
+    /// Odd for providers and even for keys, so that the two can't be confused.
     next: usize,
     open: BTreeMap<usize, Arc<Mutex<T>>>,
 }
@@ -33,7 +33,7 @@ impl<T> Handles<T> {
 
     pub(crate) fn add(&self, object: T) -> usize {
         let mut table = lock(&self.0);
-        // A counter of 32 bits can wrap in a server.
+        // A 32-bit counter can wrap in a long-running server.
         while table.next == 0 || table.open.contains_key(&table.next) {
             table.next = table.next.wrapping_add(2);
         }
@@ -58,14 +58,14 @@ impl<T> Handles<T> {
     }
 
     pub(crate) fn free(&self, handle: usize) -> Result<()> {
-        // Dropped without the lock: an ephemeral key asks an engine then.
+        // Drop the object outside the lock: dropping an ephemeral key calls an engine.
         let object = lock(&self.0).open.remove(&handle);
         object.map(drop).ok_or_else(not_open)
     }
 }
 
-fn not_open() -> Failure {
-    Failure::new(NTE_INVALID_HANDLE, "the handle is not open")
+fn not_open() -> Error {
+    Error::new(NTE_INVALID_HANDLE, "the handle is not open")
 }
 
 #[cfg(test)]
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_that_wrap_leave_out_zero_and_those_in_use() {
+    fn wrapping_handles_skip_zero_and_open_handles() {
         let handles = Handles::new(2);
         assert_eq!(handles.add("first"), 2);
         lock(&handles.0).next = usize::MAX - 1;

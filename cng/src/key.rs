@@ -1,6 +1,6 @@
-//! The handle of a key: a draft until it is finalized, then a key pair in the engines.
+//! The state behind a key handle: a draft until it is finalized, then a key pair on the engines.
 //!
-//! Harmless flags are ignored. Programs pass all kinds of them, and fail at a strict provider.
+//! Harmless flags are ignored, because applications pass many and fail with a strict provider.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use windows_sys::Win32::Security::Cryptography::{
 
 use crate::algorithm::{ANY_CURVE, Algorithm};
 use crate::caller_properties::CallerProperties;
-use crate::failure::{Failure, Result};
+use crate::error::{Error, Result};
 use crate::key_pair::KeyPair;
 use crate::token::check_caller;
 
@@ -23,8 +23,9 @@ use crate::token::check_caller;
 pub(crate) struct Key {
     /// `None` if it is ephemeral.
     pub(crate) name: Option<String>,
-    /// Whether the caller takes it for the machine's. All keys are the crypto user's.
-    pub(crate) is_of_machine: bool,
+    /// Whether the caller treats it as a machine key. All keys belong to the crypto user
+    /// regardless.
+    pub(crate) is_machine_key: bool,
     pub(crate) state: State,
     pub(crate) caller_properties: CallerProperties,
 }
@@ -32,15 +33,15 @@ pub(crate) struct Key {
 pub(crate) enum State {
     /// Between `NCryptCreatePersistedKey` and `NCryptFinalizeKey`.
     Draft(Draft),
-    Made(Arc<KeyPair>),
+    Finalized(Arc<KeyPair>),
 }
 
-/// What a key is to be.
+/// The parameters of a key that is not generated yet.
 #[derive(Clone, Copy)]
 pub(crate) struct Draft {
     pub(crate) algorithm: Algorithm,
-    /// Whether the name of the algorithm has left the curve open.
-    pub(crate) takes_any_curve: bool,
+    /// Whether the algorithm name leaves the curve unspecified.
+    pub(crate) accepts_any_curve: bool,
     pub(crate) decrypts: bool,
     overwrites: bool,
 }
@@ -49,16 +50,17 @@ impl Key {
     /// `NCryptOpenKey`.
     pub(crate) fn open(name: String, flags: u32) -> Result<Self> {
         check_caller()?;
-        let Some(pair) = KeyPair::named(&name)?.into_iter().next().filter(|_| !name.is_empty())
+        let Some(pair) =
+            KeyPair::find_by_name(&name)?.into_iter().next().filter(|_| !name.is_empty())
         else {
-            // Programs ask so whether a name is free.
+            // Applications call this to test whether a name is free.
             let reason = format!("no RSA or ECDSA key is named {name:?}");
-            return Err(Failure::expected(NTE_BAD_KEYSET, reason));
+            return Err(Error::expected(NTE_BAD_KEYSET, reason));
         };
-        Ok(Self::new(Some(name), flags, State::Made(Arc::new(pair))))
+        Ok(Self::new(Some(name), flags, State::Finalized(Arc::new(pair))))
     }
 
-    /// `NCryptCreatePersistedKey`. No engine makes anything yet.
+    /// `NCryptCreatePersistedKey`. The key is not generated until it is finalized.
     pub(crate) fn create(
         algorithm: &str,
         name: Option<String>,
@@ -68,18 +70,18 @@ impl Key {
         if flags & (NCRYPT_USE_VIRTUAL_ISOLATION_FLAG | NCRYPT_USE_PER_BOOT_KEY_FLAG) != 0 {
             let reason =
                 "keys are stored in the engines; Windows virtual isolation is not supported";
-            return Err(Failure::new(NTE_BAD_FLAGS, reason));
+            return Err(Error::new(NTE_BAD_FLAGS, reason));
         }
         let draft = Draft {
-            algorithm: Algorithm::named(algorithm)?,
-            takes_any_curve: algorithm.eq_ignore_ascii_case(ANY_CURVE),
+            algorithm: Algorithm::from_name(algorithm)?,
+            accepts_any_curve: algorithm.eq_ignore_ascii_case(ANY_CURVE),
             decrypts: legacy_spec == AT_KEYEXCHANGE,
             overwrites: flags & NCRYPT_OVERWRITE_KEY_FLAG != 0,
         };
         if let Some(name) = &name {
             if !(1..=MAX_GIVEN_NAME).contains(&name.len()) {
                 let reason = format!("the name of a key has 1 to {MAX_GIVEN_NAME} bytes in UTF-8");
-                return Err(Failure::parameter(reason));
+                return Err(Error::parameter(reason));
             }
             check_caller()?;
             draft.keys_to_overwrite(name)?;
@@ -87,26 +89,26 @@ impl Key {
         Ok(Self::new(name, flags, State::Draft(draft)))
     }
 
-    /// `NCryptFinalizeKey`. A key that is overwritten stays until the new one exists.
+    /// `NCryptFinalizeKey`. An overwritten key is deleted only after the new one exists.
     pub(crate) fn finalize(&mut self) -> Result<()> {
         let draft = *self.draft()?;
         check_caller()?;
         let name = self.name.as_deref();
         let replaced =
             name.map(|name| draft.keys_to_overwrite(name)).transpose()?.unwrap_or_default();
-        let made = KeyPair::generate(name, draft.algorithm, draft.decrypts)?;
-        // The key that the name opens is the last to go.
-        if let Err(failure) = replaced.iter().rev().try_for_each(KeyPair::delete_unless_gone) {
-            // After a refusal the name opens the old key, so nobody would know of the new one.
-            // After any other failure the old key may be gone, and the new one stays.
-            if failure.status == NTE_PERM
-                && let Err(failure) = made.delete()
+        let generated = KeyPair::generate(name, draft.algorithm, draft.decrypts)?;
+        // Delete the key that the name currently opens last.
+        if let Err(error) = replaced.iter().rev().try_for_each(KeyPair::delete_if_exists) {
+            // After a refusal the name still opens the old key, so the new one would be orphaned.
+            // After any other error the old key may be gone, so keep the new one.
+            if error.status == NTE_PERM
+                && let Err(error) = generated.delete()
             {
-                failure.log("deleting a new key again");
+                error.log("deleting a new key again");
             }
-            return Err(failure);
+            return Err(error);
         }
-        self.state = State::Made(Arc::new(made));
+        self.state = State::Finalized(Arc::new(generated));
         Ok(())
     }
 
@@ -114,45 +116,47 @@ impl Key {
     pub(crate) fn delete(&self) -> Result<()> {
         match &self.state {
             State::Draft(_) => Ok(()),
-            State::Made(pair) => pair.delete(),
+            State::Finalized(pair) => pair.delete(),
         }
     }
 
-    /// The key pair. It can be used without the lock of the handle, so threads sign at once.
+    /// Returns the key pair. Using it does not lock the handle, so threads can sign concurrently.
     pub(crate) fn pair(&self) -> Result<Arc<KeyPair>> {
         match &self.state {
-            State::Made(pair) => Ok(Arc::clone(pair)),
-            State::Draft(_) => Err(Failure::new(NTE_BAD_KEY_STATE, "the key is not finalized")),
+            State::Finalized(pair) => Ok(Arc::clone(pair)),
+            State::Draft(_) => Err(Error::new(NTE_BAD_KEY_STATE, "the key is not finalized")),
         }
     }
 
     pub(crate) fn draft(&mut self) -> Result<&mut Draft> {
         match &mut self.state {
             State::Draft(draft) => Ok(draft),
-            State::Made(_) => Err(Failure::new(NTE_BAD_KEY_STATE, "the key is already finalized")),
+            State::Finalized(_) => {
+                Err(Error::new(NTE_BAD_KEY_STATE, "the key is already finalized"))
+            }
         }
     }
 
     pub(crate) fn algorithm(&self) -> Algorithm {
         match &self.state {
             State::Draft(draft) => draft.algorithm,
-            State::Made(pair) => pair.algorithm,
+            State::Finalized(pair) => pair.algorithm,
         }
     }
 
     fn new(name: Option<String>, flags: u32, state: State) -> Self {
-        let is_of_machine = flags & NCRYPT_MACHINE_KEY_FLAG != 0;
-        Self { name, is_of_machine, state, caller_properties: CallerProperties::default() }
+        let is_machine_key = flags & NCRYPT_MACHINE_KEY_FLAG != 0;
+        Self { name, is_machine_key, state, caller_properties: CallerProperties::default() }
     }
 }
 
 impl Draft {
-    /// The keys that have the name now, if they may be overwritten.
+    /// Returns the existing keys with this name, or fails if they may not be overwritten.
     fn keys_to_overwrite(&self, name: &str) -> Result<Vec<KeyPair>> {
-        let existing = KeyPair::named(name)?;
+        let existing = KeyPair::find_by_name(name)?;
         if existing.is_empty() || self.overwrites {
             return Ok(existing);
         }
-        Err(Failure::new(NTE_EXISTS, format!("a key named {name:?} already exists")))
+        Err(Error::new(NTE_EXISTS, format!("a key named {name:?} already exists")))
     }
 }

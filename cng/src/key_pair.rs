@@ -16,13 +16,13 @@ use keycore_wire::der::{OBJECT_IDENTIFIER, element};
 use windows_sys::Win32::Foundation::{NTE_BAD_KEYSET, NTE_BAD_PUBLIC_KEY, NTE_FAIL};
 
 use crate::algorithm::{Algorithm, CURVES};
-use crate::failure::{Failure, Result};
+use crate::error::{Error, Result};
 use crate::module::MODULE;
 use crate::token::in_session;
 
-type InSession<T> = hsm_pkcs11_core::Result<T>;
+type CoreResult<T> = hsm_pkcs11_core::Result<T>;
 
-/// A key pair of an algorithm that CNG has.
+/// A key pair whose algorithm CNG supports.
 pub(crate) struct KeyPair {
     pub(crate) private: CK_OBJECT_HANDLE,
     pub(crate) name: String,
@@ -32,34 +32,35 @@ pub(crate) struct KeyPair {
     /// SubjectPublicKeyInfo in DER.
     pub(crate) spki: Vec<u8>,
     id: Vec<u8>,
-    /// Whether it is deleted with this value.
+    /// Whether dropping this value deletes the key.
     is_ephemeral: bool,
 }
 
 impl KeyPair {
-    /// The keys of this name. The one to use is the first: an own one, in its current version.
-    pub(crate) fn named(name: &str) -> Result<Vec<Self>> {
-        let found = Self::matching(&of_class(CKO_PRIVATE_KEY).with(CKA_LABEL, name.into()))?;
+    /// Returns the keys with this name, best first: the user's own, in its current version.
+    pub(crate) fn find_by_name(name: &str) -> Result<Vec<Self>> {
+        let found = Self::matching(&class_template(CKO_PRIVATE_KEY).with(CKA_LABEL, name.into()))?;
         if found.is_empty() {
-            // Without engines the core answers from its last list. But a caller makes a new key
-            // when it hears that there is none, so an engine has to be there.
+            // While no engine is reachable, the core searches its cache. A caller creates a new key
+            // if it finds none, so confirm that an engine is reachable.
             in_session(|session| MODULE.random(session, 1))?;
         }
         Ok(found)
     }
 
-    /// For each name, the key that it opens.
+    /// Returns the key that each name opens.
     pub(crate) fn all() -> Result<Vec<Self>> {
-        let (mut all, mut names) = (Self::matching(&of_class(CKO_PRIVATE_KEY))?, BTreeSet::new());
-        // Programs of PKCS#11 give labels that no caller here could write.
+        let mut all = Self::matching(&class_template(CKO_PRIVATE_KEY))?;
+        let mut names = BTreeSet::new();
+        // PKCS#11 applications can set labels that are not valid CNG names.
         all.retain(|key| {
             !key.name.is_empty() && !key.name.contains('\0') && names.insert(key.name.clone())
         });
         Ok(all)
     }
 
-    /// Has an engine generate a key that signs and never leaves. Without a name it is ephemeral.
-    /// Whether it also decrypts when asked to is up to the engines.
+    /// Generates a non-extractable signing key, which is ephemeral if it has no name. The engines
+    /// decide whether to honor `decrypts`.
     pub(crate) fn generate(
         name: Option<&str>,
         algorithm: Algorithm,
@@ -82,13 +83,13 @@ impl KeyPair {
             .with_flag(CKA_SIGN, true)
             .with_flag(CKA_DECRYPT, decrypts && kind == CKM_RSA_PKCS_KEY_PAIR_GEN);
         let mechanism = Mechanism { kind, parameter: Parameter::None };
-        let made = in_session(|session| {
+        let generated = in_session(|session| {
             let (_, private) = MODULE.generate_key_pair(session, &mechanism, &public, &private)?;
             Self::read(session, private)
         })?;
-        let mut made = made.ok_or_else(|| Failure::new(NTE_FAIL, "the new key is gone"))?;
-        made.is_ephemeral = name.is_none();
-        Ok(made)
+        let mut generated = generated.ok_or_else(|| Error::new(NTE_FAIL, "the new key is gone"))?;
+        generated.is_ephemeral = name.is_none();
+        Ok(generated)
     }
 
     /// Deletes the key and its certificates.
@@ -101,30 +102,30 @@ impl KeyPair {
         };
         // The caller must learn that the key is gone, so a failure here is only logged.
         if !self.is_ephemeral
-            && let Err(failure) = in_session(certificates)
+            && let Err(error) = in_session(certificates)
         {
-            failure.log("deleting a key's certificate");
+            error.log("deleting a key's certificate");
         }
         Ok(())
     }
 
-    pub(crate) fn delete_unless_gone(&self) -> Result<()> {
+    pub(crate) fn delete_if_exists(&self) -> Result<()> {
         self.delete()
-            .or_else(|failure| if failure.status == NTE_BAD_KEYSET { Ok(()) } else { Err(failure) })
+            .or_else(|error| if error.status == NTE_BAD_KEYSET { Ok(()) } else { Err(error) })
     }
 
-    /// Runs a step with the public key as an object of this process.
+    /// Runs `step` with the public key as a temporary session object.
     pub(crate) fn with_public_key<T>(
         &self,
-        step: impl Fn(CK_SESSION_HANDLE, CK_OBJECT_HANDLE) -> InSession<T>,
+        step: impl Fn(CK_SESSION_HANDLE, CK_OBJECT_HANDLE) -> CoreResult<T>,
     ) -> Result<T> {
-        let template = of_class(CKO_PUBLIC_KEY)
+        let template = class_template(CKO_PUBLIC_KEY)
             .with(CKA_ID, self.id.clone())
             .with(CKA_PUBLIC_KEY_INFO, self.spki.clone());
         in_session(|session| with_object(session, &template, |public| step(session, public)))
     }
 
-    /// The newest certificate that is stored beside the key, in DER.
+    /// Returns the key's newest stored certificate, in DER.
     pub(crate) fn certificate(&self) -> Result<Option<Vec<u8>>> {
         in_session(|session| {
             let Some(newest) = self.certificates(session)?.pop() else { return Ok(None) };
@@ -132,9 +133,9 @@ impl KeyPair {
         })
     }
 
-    /// Stores a certificate beside the key. Earlier ones stay, for other programs may use them.
+    /// Stores a certificate for the key. Keeps earlier ones, which other applications may use.
     pub(crate) fn store_certificate(&self, der: &[u8]) -> Result<()> {
-        let template = of_class(CKO_CERTIFICATE)
+        let template = class_template(CKO_CERTIFICATE)
             .with(CKA_ID, self.id.clone())
             .with(CKA_LABEL, self.name.as_str().into())
             .with(CKA_VALUE, der.to_vec());
@@ -143,7 +144,7 @@ impl KeyPair {
         })?;
         if spki != self.spki {
             let reason = format!("the certificate is not for the key {:?}", self.name);
-            return Err(Failure::new(NTE_BAD_PUBLIC_KEY, reason));
+            return Err(Error::new(NTE_BAD_PUBLIC_KEY, reason));
         }
         if self.certificate()?.as_deref() != Some(der) {
             let template = template.with_flag(CKA_TOKEN, true);
@@ -152,9 +153,9 @@ impl KeyPair {
         Ok(())
     }
 
-    /// The oldest first.
-    fn certificates(&self, session: CK_SESSION_HANDLE) -> InSession<Vec<CK_OBJECT_HANDLE>> {
-        let wanted = of_class(CKO_CERTIFICATE)
+    /// Returns the key's certificates, oldest first.
+    fn certificates(&self, session: CK_SESSION_HANDLE) -> CoreResult<Vec<CK_OBJECT_HANDLE>> {
+        let wanted = class_template(CKO_CERTIFICATE)
             .with_flag(CKA_TOKEN, true)
             .with(CKA_ID, self.id.clone())
             .with(CKA_PUBLIC_KEY_INFO, self.spki.clone());
@@ -169,8 +170,9 @@ impl KeyPair {
         })
     }
 
-    /// `None` if CNG has no such algorithm, or another thread has deleted the key.
-    fn read(session: CK_SESSION_HANDLE, private: CK_OBJECT_HANDLE) -> InSession<Option<Self>> {
+    /// Reads a key pair. Returns `None` if CNG lacks its algorithm, or another thread has deleted
+    /// it.
+    fn read(session: CK_SESSION_HANDLE, private: CK_OBJECT_HANDLE) -> CoreResult<Option<Self>> {
         let kinds = [
             CKA_LABEL,
             CKA_ID,
@@ -209,31 +211,31 @@ impl KeyPair {
 
 impl Drop for KeyPair {
     fn drop(&mut self) {
-        // If no engine answers, the key ends with the session of this process.
+        // If no engine is reachable, the key is deleted when this process's session ends.
         if self.is_ephemeral
-            && let Err(failure) = self.delete_unless_gone()
+            && let Err(error) = self.delete_if_exists()
         {
-            failure.log("deleting an ephemeral key");
+            error.log("deleting an ephemeral key");
         }
     }
 }
 
-fn of_class(class: CK_OBJECT_CLASS) -> Template {
+fn class_template(class: CK_OBJECT_CLASS) -> Template {
     Template::default().with_number(CKA_CLASS, class)
 }
 
-fn find(session: CK_SESSION_HANDLE, wanted: &Template) -> InSession<Vec<CK_OBJECT_HANDLE>> {
+fn find(session: CK_SESSION_HANDLE, wanted: &Template) -> CoreResult<Vec<CK_OBJECT_HANDLE>> {
     MODULE.find_init(session, wanted)?;
     let found = MODULE.find(session, usize::MAX)?;
     MODULE.find_final(session).map(|()| found)
 }
 
-/// Attributes that the object lacks are empty.
+/// Reads attribute values. Missing attributes are returned as empty.
 fn values<const COUNT: usize>(
     session: CK_SESSION_HANDLE,
     object: CK_OBJECT_HANDLE,
     kinds: [CK_ATTRIBUTE_TYPE; COUNT],
-) -> InSession<[Vec<u8>; COUNT]> {
+) -> CoreResult<[Vec<u8>; COUNT]> {
     let mut answers = MODULE.attributes(session, object, &kinds)?.into_iter();
     Ok(kinds.map(|_| match answers.next() {
         Some(AttributeAnswer::Value(value)) => value,
@@ -241,12 +243,12 @@ fn values<const COUNT: usize>(
     }))
 }
 
-/// Runs a step with a temporary object of this process.
+/// Runs `step` with a temporary session object.
 fn with_object<T>(
     session: CK_SESSION_HANDLE,
     template: &Template,
-    step: impl FnOnce(CK_OBJECT_HANDLE) -> InSession<T>,
-) -> InSession<T> {
+    step: impl FnOnce(CK_OBJECT_HANDLE) -> CoreResult<T>,
+) -> CoreResult<T> {
     let object = MODULE.create_object(session, template)?;
     let outcome = step(object);
     MODULE.destroy_object(session, object).and(outcome)

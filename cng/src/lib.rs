@@ -1,19 +1,20 @@
 //! `hsm_ksp.dll`: a key storage provider for CNG, on the safe core of the PKCS#11 library.
 //!
-//! * `table`: the functions that Windows calls; `arguments`, `lists`: their pointers. Only these
-//!   three have `unsafe`
-//! * `handles`: the providers and keys that callers have open
-//! * `key`: a key's life from its creation on; `key_pair`: what the engines have of it
+//! * `table`: the functions that Windows calls
+//! * `arguments`, `lists`: the callers' memory. Only these and `table` have `unsafe` blocks
+//! * `handles`: open providers and keys
+//! * `key`, `key_pair`: the life cycle of a key handle, and the key on the engines
 //! * `operations`, `properties`, `public_blob`, `algorithm`: translate CNG to PKCS#11
-//! * `token`: settings and sessions; `login`; `system`: the registry and Credential Manager
-//! * `failure`: statuses, the log, and the guard against panics
+//! * `token`, `login`: configuration, sessions and login
+//! * `system`: the registry and Credential Manager
+//! * `error`: status codes, logging and the panic guard
 //!
-//! All but `system` is the same on Linux, where tests call the table.
+//! Everything except `system` also compiles on Linux, where tests call the function table.
 
 mod algorithm;
 mod arguments;
 mod caller_properties;
-mod failure;
+mod error;
 mod handles;
 mod key;
 mod key_pair;
@@ -28,7 +29,7 @@ mod system;
 mod table;
 mod token;
 
-pub use failure::{Failure, guard};
+pub use error::{Error, guard};
 #[cfg(unix)]
 pub use system::use_credential;
 pub use table::GetKeyStorageInterface;

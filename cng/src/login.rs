@@ -1,11 +1,11 @@
-//! The login with the credential from Credential Manager.
+//! Logs in with the credential from Credential Manager.
 
 use cryptoki_sys::{
     CK_SESSION_HANDLE, CKR_USER_ALREADY_LOGGED_IN, CKS_RW_USER_FUNCTIONS, CKU_USER,
 };
 use zeroize::Zeroizing;
 
-use crate::failure::{Failure, Result};
+use crate::error::{Error, Result};
 use crate::module::MODULE;
 use crate::system::{self, CREDENTIAL, Credential};
 
@@ -15,8 +15,8 @@ pub(crate) fn is_logged_in(session: CK_SESSION_HANDLE) -> Result<bool> {
 
 pub(crate) fn log_in(session: CK_SESSION_HANDLE) -> Result<()> {
     let Credential { user, stored } =
-        system::credential()?.ok_or_else(|| Failure::of_settings(no_credential()))?;
-    match MODULE.login(session, CKU_USER, Some(&password_in(&stored)), Some(&user)) {
+        system::credential()?.ok_or_else(|| Error::config(no_credential()))?;
+    match MODULE.login(session, CKU_USER, Some(&decode_password(&stored)), Some(&user)) {
         Err(mut fault) if fault.code != CKR_USER_ALREADY_LOGGED_IN => {
             fault.reason = format!("{fault} (user {user:?} of the credential {CREDENTIAL})").into();
             Err(fault.into())
@@ -29,14 +29,14 @@ pub(crate) fn no_credential() -> String {
     format!("this account has no credential: run cmdkey /generic:{CREDENTIAL} /user:NAME /pass")
 }
 
-/// Returns a credential's password in UTF-8. Windows' own tools store UTF-16 without a mark.
-fn password_in(stored: &[u8]) -> Zeroizing<Vec<u8>> {
+/// Converts a stored password to UTF-8. The Windows tools store UTF-16 without a byte order mark.
+fn decode_password(stored: &[u8]) -> Zeroizing<Vec<u8>> {
     let is_utf8 = core::str::from_utf8(stored).is_ok_and(|text| !text.contains(char::is_control));
     let (units, rest) = stored.as_chunks();
     if is_utf8 || !rest.is_empty() {
         return stored.to_vec().into();
     }
-    // With its whole length from the beginning: a vector that grows leaves copies behind.
+    // Allocate the full length up front, because reallocation would leave copies behind.
     let mut password = Zeroizing::new(Vec::with_capacity(3 * units.len()));
     let units = units.iter().map(|unit| u16::from_le_bytes(*unit)).take_while(|unit| *unit != 0);
     for character in char::decode_utf16(units) {
@@ -58,7 +58,7 @@ mod tests {
             let wide: Vec<_> = password.encode_utf16().flat_map(u16::to_le_bytes).collect();
             let ended = [&wide[..], &[0, 0]].concat();
             for stored in [password.as_bytes(), &wide, &ended] {
-                assert_eq!(*password_in(stored), password.as_bytes(), "{password}");
+                assert_eq!(*decode_password(stored), password.as_bytes(), "{password}");
             }
         }
     }

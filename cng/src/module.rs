@@ -1,4 +1,4 @@
-//! The core of PKCS#11, which has the connections, the login and the log of this process.
+//! The PKCS#11 core, which holds the connections, the login and the log of this process.
 
 use hsm_pkcs11_core::Module;
 

@@ -1,4 +1,4 @@
-//! Signatures and encryption: CNG's paddings as mechanisms of PKCS#11.
+//! Signatures and encryption: maps CNG paddings to PKCS#11 mechanisms.
 
 use std::borrow::Cow;
 
@@ -15,16 +15,16 @@ use windows_sys::Win32::Foundation::NTE_PERM;
 use zeroize::Zeroizing;
 
 use crate::algorithm::Algorithm;
-use crate::failure::{Failure, Result};
+use crate::error::{Error, Result};
 use crate::key_pair::KeyPair;
 use crate::module::MODULE;
 use crate::token::in_session;
 
-/// The padding of RSA that a caller asks for, with the names of its hashes.
+/// The RSA padding that a caller requests, with hashes by their CNG names.
 pub(crate) enum Padding {
     /// No flag, or `NCRYPT_NO_PADDING_FLAG`.
     None,
-    /// Without a hash, the caller has made the DigestInfo.
+    /// If there is no hash, the input is a DigestInfo.
     Pkcs1 {
         hash: Option<String>,
     },
@@ -53,9 +53,9 @@ const HASHES: [Hash; 4] = [
 ];
 
 impl Hash {
-    fn named(name: &str) -> Result<&'static Self> {
+    fn from_name(name: &str) -> Result<&'static Self> {
         HASHES.iter().find(|hash| hash.name.eq_ignore_ascii_case(name)).ok_or_else(|| {
-            Failure::unsupported(format!("the hash must be SHA256, SHA384 or SHA512, not {name:?}"))
+            Error::unsupported(format!("the hash must be SHA256, SHA384 or SHA512, not {name:?}"))
         })
     }
 
@@ -68,14 +68,14 @@ impl Hash {
 }
 
 impl KeyPair {
-    /// `NCryptSignHash`. A signature of ECDSA is r and s, each as long as the curve's order.
+    /// `NCryptSignHash`. An ECDSA signature is r and s, each as long as the curve's order.
     pub(crate) fn sign(&self, padding: &Padding, digest: &[u8]) -> Result<Vec<u8>> {
         if let Padding::Pkcs1 { hash: Some(hash) } | Padding::Pss { hash, .. } = padding
-            && Hash::named(hash)?.mechanism == CKM_SHA_1
+            && Hash::from_name(hash)?.mechanism == CKM_SHA_1
         {
             let reason =
                 "SHA1 signatures are not supported: configure the application to use SHA256";
-            return Err(Failure::unsupported(reason));
+            return Err(Error::unsupported(reason));
         }
         let (mechanism, data) = self.signature_scheme(padding, digest)?;
         in_session(|session| process(session, Purpose::Sign, &mechanism, self.private, &data))
@@ -111,7 +111,7 @@ impl KeyPair {
         .map(Zeroizing::new)
     }
 
-    /// Returns the mechanism, and what it takes.
+    /// Returns the mechanism and its input.
     fn signature_scheme<'a>(
         &self,
         padding: &Padding,
@@ -121,15 +121,15 @@ impl KeyPair {
             (Algorithm::Ecdsa(_), _) => (CKM_ECDSA, Parameter::None, digest.into()),
             (_, Padding::Pkcs1 { hash: None }) => (CKM_RSA_PKCS, Parameter::None, digest.into()),
             (_, Padding::Pkcs1 { hash: Some(hash) }) => {
-                (CKM_RSA_PKCS, Parameter::None, Hash::named(hash)?.digest_info(digest).into())
+                (CKM_RSA_PKCS, Parameter::None, Hash::from_name(hash)?.digest_info(digest).into())
             }
             (_, Padding::Pss { hash, salt }) => {
-                let Hash { mechanism: hash, mask, .. } = *Hash::named(hash)?;
+                let Hash { mechanism: hash, mask, .. } = *Hash::from_name(hash)?;
                 let parameter = Parameter::Pss { hash, mask, salt: *salt as CK_ULONG };
                 (CKM_RSA_PKCS_PSS, parameter, digest.into())
             }
             (_, Padding::None | Padding::Oaep { .. }) => {
-                return Err(Failure::parameter(
+                return Err(Error::parameter(
                     "RSA signing requires BCRYPT_PAD_PKCS1 or BCRYPT_PAD_PSS",
                 ));
             }
@@ -140,19 +140,19 @@ impl KeyPair {
     fn cipher(&self, padding: &Padding) -> Result<Mechanism> {
         if !self.decrypts {
             let reason = format!("the key {:?} lacks the attribute decrypt", self.name);
-            return Err(Failure::new(NTE_PERM, reason));
+            return Err(Error::new(NTE_PERM, reason));
         }
         match padding {
             Padding::Pkcs1 { .. } => {
                 Ok(Mechanism { kind: CKM_RSA_PKCS, parameter: Parameter::None })
             }
             Padding::Oaep { hash, label } => {
-                let Hash { mechanism: hash, mask, .. } = *Hash::named(hash)?;
+                let Hash { mechanism: hash, mask, .. } = *Hash::from_name(hash)?;
                 let parameter = Parameter::Oaep { hash, mask, label: label.clone() };
                 Ok(Mechanism { kind: CKM_RSA_PKCS_OAEP, parameter })
             }
             Padding::None | Padding::Pss { .. } => {
-                Err(Failure::unsupported("RSA encryption requires OAEP or PKCS1 padding"))
+                Err(Error::unsupported("RSA encryption requires OAEP or PKCS1 padding"))
             }
         }
     }

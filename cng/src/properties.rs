@@ -11,20 +11,23 @@ use windows_sys::Win32::Security::Cryptography::{
 use crate::PROVIDER_NAME;
 use crate::algorithm::{Algorithm, CURVES, RSA_BITS};
 use crate::caller_properties::CallerProperties;
-use crate::failure::{Failure, Result};
+use crate::error::{Error, Result};
 use crate::key::{Key, State};
 
-/// For dialogs, which this provider never shows. Programs set them anyway.
-const FOR_DIALOGS: [&str; 2] = ["HWND Handle", "Use Context"];
+/// Properties for dialogs. This provider shows none, but applications set them anyway.
+const DIALOG_PROPERTIES: [&str; 2] = ["HWND Handle", "Use Context"];
 
 const CERTIFICATE: &str = "SmartCardKeyCertificate";
 const ACCESS_LIST: &str = "Security Descr";
 
-pub(crate) fn of_provider(caller_properties: &CallerProperties, name: &str) -> Result<Vec<u8>> {
+pub(crate) fn provider_property(
+    caller_properties: &CallerProperties,
+    name: &str,
+) -> Result<Vec<u8>> {
     let version = |part: &str| part.parse::<u32>().unwrap_or_default();
     Ok(match name {
         "Name" => text(PROVIDER_NAME),
-        // To Windows this means that keys are not in the machine's own files.
+        // To Windows, this means that keys are not stored in local files.
         "Impl Type" => numbers(&[NCRYPT_IMPL_HARDWARE_FLAG]),
         "Max Name Length" => numbers(&[MAX_GIVEN_NAME as u32]),
         "Security Descr Support" => numbers(&[0]),
@@ -34,67 +37,67 @@ pub(crate) fn of_provider(caller_properties: &CallerProperties, name: &str) -> R
     })
 }
 
-pub(crate) fn set_of_provider(
+pub(crate) fn set_provider_property(
     caller_properties: &mut CallerProperties,
     name: &str,
     value: &[u8],
 ) -> Result<()> {
-    if FOR_DIALOGS.contains(&name) {
-        caller_properties.keep(name, value)
+    if DIALOG_PROPERTIES.contains(&name) {
+        caller_properties.insert(name, value)
     } else {
         Err(no_such_property(name))
     }
 }
 
 impl Key {
-    /// Returns a property, whatever the flags: .NET passes `NCRYPT_PERSIST_ONLY_FLAG` for those
-    /// that are built in, too.
+    /// Returns a property regardless of the flags: .NET passes `NCRYPT_PERSIST_ONLY_FLAG` even for
+    /// built-in properties.
     pub(crate) fn property(&self, name: &str) -> Result<Vec<u8>> {
         let found = match (name, &self.state) {
             (ACCESS_LIST, _) => return Err(no_access_lists()),
-            (CERTIFICATE, State::Made(pair)) => pair.certificate()?,
+            (CERTIFICATE, State::Finalized(pair)) => pair.certificate()?,
             _ => self.built_in(name).or_else(|| self.caller_properties.get(name)),
         };
-        // .NET takes this status for "has none", and throws at any other.
-        found.ok_or_else(|| Failure::expected(NTE_NOT_FOUND, format!("the key has no {name:?}")))
+        // .NET treats this status as "not set", and throws on any other.
+        found.ok_or_else(|| Error::expected(NTE_NOT_FOUND, format!("the key has no {name:?}")))
     }
 
     pub(crate) fn set_property(&mut self, name: &str, value: &[u8], flags: u32) -> Result<()> {
         match name {
-            // Programs write back what they have read.
+            // Applications write back values that they have read.
             _ if self.built_in(name).as_deref() == Some(value) => Ok(()),
             "Length" => self.set_length(number(value)?),
             "ECCCurveName" => self.set_curve(value),
-            // Every new key signs: certreq asks for keys that only decrypt, and has them sign their
-            // request.
+            // Every new key can sign: certreq requests decrypt-only keys, and then signs the CSR
+            // with them.
             "Key Usage" => {
                 let decrypts = number(value)? & NCRYPT_ALLOW_DECRYPT_FLAG != 0;
                 self.draft().map(|draft| draft.decrypts = decrypts)
             }
-            // Templates allow the export as a matter of course. The key never leaves all the same,
-            // and reading the property says so.
+            // Certificate templates routinely allow export. The key remains non-exportable, and
+            // reading the property shows that.
             "Export Policy" => number(value).and(self.draft().map(drop)),
             "Key Type" => {
-                self.is_of_machine = number(value)? & NCRYPT_MACHINE_KEY_FLAG != 0;
+                self.is_machine_key = number(value)? & NCRYPT_MACHINE_KEY_FLAG != 0;
                 Ok(())
             }
             // NCRYPT_UI_POLICY_BLOB: a version, then the flags.
             "UI Policy" if value.get(4..8) == Some(&[0; 4]) => Ok(()),
-            "UI Policy" => Err(Failure::unsupported("prompting before key use is not supported")),
-            "SmartCardPin" | "SmartCardSecurePin" => Err(Failure::unsupported(
+            "UI Policy" => Err(Error::unsupported("prompting before key use is not supported")),
+            "SmartCardPin" | "SmartCardSecurePin" => Err(Error::unsupported(
                 "do not configure a PIN: the password is read from Credential Manager or a file",
             )),
             ACCESS_LIST => Err(no_access_lists()),
             CERTIFICATE if self.name.is_some() => self.pair()?.store_certificate(value),
-            _ if FOR_DIALOGS.contains(&name) => self.caller_properties.keep(name, value),
-            // .NET marks ephemeral keys by a property of its own.
+            _ if DIALOG_PROPERTIES.contains(&name) => self.caller_properties.insert(name, value),
+            // .NET marks ephemeral keys with a custom property.
             _ if self.name.is_none()
                 && self.built_in(name).is_none()
                 && flags & (NCRYPT_PERSIST_FLAG | NCRYPT_PERSIST_ONLY_FLAG) != 0 =>
             {
-                self.caller_properties.keep(name, value)
+                self.caller_properties.insert(name, value)
             }
-            _ => Err(Failure::unsupported(format!("the property {name:?} can't be set"))),
+            _ => Err(Error::unsupported(format!("the property {name:?} can't be set"))),
         }
     }
 
@@ -102,7 +105,7 @@ impl Key {
         let algorithm = self.algorithm();
         let (signs, decrypts) = match &self.state {
             State::Draft(draft) => (true, draft.decrypts),
-            State::Made(pair) => (pair.signs, pair.decrypts),
+            State::Finalized(pair) => (pair.signs, pair.decrypts),
         };
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
         Some(match (name, algorithm) {
@@ -114,10 +117,10 @@ impl Key {
             ("SignatureLength", _) | ("Block Length", Algorithm::Rsa { .. }) => {
                 numbers(&[algorithm.signature_length()])
             }
-            // NCRYPT_SUPPORTED_LENGTHS: least, most, step, default.
+            // NCRYPT_SUPPORTED_LENGTHS: minimum, maximum, increment, default.
             ("Lengths", Algorithm::Rsa { .. }) => {
-                let [least, next, most] = RSA_BITS;
-                numbers(&[least, most, next - least, least])
+                let [min, next, max] = RSA_BITS;
+                numbers(&[min, max, next - min, min])
             }
             ("Lengths", Algorithm::Ecdsa(curve)) => {
                 numbers(&[curve.bits, curve.bits, 0, curve.bits])
@@ -126,7 +129,7 @@ impl Key {
                 numbers(&[flag(signs, NCRYPT_ALLOW_SIGNING_FLAG)
                     | flag(decrypts, NCRYPT_ALLOW_DECRYPT_FLAG)])
             }
-            ("Key Type", _) => numbers(&[flag(self.is_of_machine, NCRYPT_MACHINE_KEY_FLAG)]),
+            ("Key Type", _) => numbers(&[flag(self.is_machine_key, NCRYPT_MACHINE_KEY_FLAG)]),
             ("Export Policy", _) => numbers(&[0]),
             ("Impl Type", _) => numbers(&[NCRYPT_IMPL_HARDWARE_FLAG]),
             _ => return None,
@@ -139,11 +142,11 @@ impl Key {
             Algorithm::Rsa { .. } => RSA_BITS.contains(&bits).then_some(Algorithm::Rsa { bits }),
             Algorithm::Ecdsa(_) => CURVES
                 .iter()
-                .find(|curve| draft.takes_any_curve && curve.bits == bits)
+                .find(|curve| draft.accepts_any_curve && curve.bits == bits)
                 .map(Algorithm::Ecdsa),
         };
         draft.algorithm = wanted.ok_or_else(|| {
-            Failure::unsupported(format!(
+            Error::unsupported(format!(
                 "{} does not support {bits}-bit keys; RSA keys have 2048, 3072 or 4096 bits",
                 draft.algorithm.name()
             ))
@@ -160,9 +163,9 @@ impl Key {
             .iter()
             .find(|curve| curve.names.iter().any(|known| known.eq_ignore_ascii_case(name)))
             .map(Algorithm::Ecdsa)
-            .filter(|named| draft.takes_any_curve || *named == draft.algorithm);
+            .filter(|named| draft.accepts_any_curve || *named == draft.algorithm);
         draft.algorithm = named.ok_or_else(|| {
-            Failure::unsupported(format!(
+            Error::unsupported(format!(
                 "ECDSA requires the curve nistP256, nistP384 or nistP521, not {name:?}"
             ))
         })?;
@@ -170,28 +173,28 @@ impl Key {
     }
 }
 
-/// DWORDs, one after the other.
+/// Encodes a sequence of DWORDs.
 pub(crate) fn numbers(numbers: &[u32]) -> Vec<u8> {
     numbers.iter().flat_map(|number| number.to_le_bytes()).collect()
 }
 
 fn number(value: &[u8]) -> Result<u32> {
-    let bytes = value.try_into().map_err(|_| Failure::parameter("the property must be a DWORD"))?;
+    let bytes = value.try_into().map_err(|_| Error::parameter("the property must be a DWORD"))?;
     Ok(u32::from_le_bytes(bytes))
 }
 
-/// UTF-16 with a zero at its end.
+/// Encodes zero-terminated UTF-16.
 fn text(text: &str) -> Vec<u8> {
     text.encode_utf16().chain([0]).flat_map(u16::to_le_bytes).collect()
 }
 
-fn no_such_property(name: &str) -> Failure {
-    Failure::expected(NTE_NOT_SUPPORTED, format!("the provider has no property {name:?}"))
+fn no_such_property(name: &str) -> Error {
+    Error::expected(NTE_NOT_SUPPORTED, format!("the provider has no property {name:?}"))
 }
 
-/// To accept a list would promise a protection that nothing enforces.
-fn no_access_lists() -> Failure {
-    Failure::expected(
+/// Accepting an access control list would promise a protection that nothing enforces.
+fn no_access_lists() -> Error {
+    Error::expected(
         NTE_NOT_SUPPORTED,
         "keys have no access control list: they are owned by a crypto user",
     )

@@ -1,4 +1,4 @@
-//! Where the settings and the credential are.
+//! Platform-specific access to the configuration file and the credential.
 
 #[cfg(unix)]
 mod unix;
@@ -8,9 +8,9 @@ mod windows;
 #[cfg(unix)]
 pub use unix::use_credential;
 #[cfg(unix)]
-pub(crate) use unix::{credential, name_settings_file, settings_file, stay_loaded};
+pub(crate) use unix::{credential, pin_library, set_settings_file, settings_file};
 #[cfg(windows)]
-pub(crate) use windows::{credential, settings_file, stay_loaded};
+pub(crate) use windows::{credential, pin_library, settings_file};
 use zeroize::Zeroizing;
 
 /// The name of the generic credential in Credential Manager.

@@ -1,4 +1,4 @@
-//! The table of functions that ncrypt.dll calls: C comes in, a status goes out.
+//! The function table that ncrypt.dll calls.
 //!
 //! Functions of keys ignore the provider's handle, which may have been freed.
 
@@ -17,34 +17,34 @@ use windows_sys::Win32::Security::Cryptography::{
 use windows_sys::core::{HRESULT, PCWSTR};
 
 use crate::algorithm::Algorithm;
-use crate::arguments::{Output, Place, bytes, cipher_padding, optional_text, padding, text};
+use crate::arguments::{OutPtr, Output, bytes, cipher_padding, optional_text, padding, text};
 use crate::caller_properties::CallerProperties;
-use crate::failure::{Failure, Result, guard};
+use crate::error::{Error, Result, guard};
 use crate::handles::{KEYS, PROVIDERS};
 use crate::key::Key;
 use crate::key_pair::KeyPair;
 use crate::{lists, properties, system};
 
-/// Returns the table. This is what Windows looks for in the DLL.
+/// Returns the function table. This is the entry point that Windows looks up in the DLL.
 ///
 /// # Safety
 ///
-/// `table` is null, or can be written. The table itself can only be read.
+/// `table` is null, or valid for writes. The returned table is read-only.
 #[unsafe(no_mangle)]
 pub unsafe extern "system" fn GetKeyStorageInterface(
     _name: PCWSTR,
     table: *mut *mut NCRYPT_KEY_STORAGE_FUNCTION_TABLE,
     _flags: u32,
 ) -> NTSTATUS {
-    // SAFETY: the caller says so.
-    let Ok(place) = (unsafe { Place::at(table) }) else { return STATUS_INVALID_PARAMETER };
-    system::stay_loaded();
-    place.set((&raw const TABLE).cast_mut());
+    // SAFETY: guaranteed by this function's contract.
+    let Ok(pointer) = (unsafe { OutPtr::new(table) }) else { return STATUS_INVALID_PARAMETER };
+    system::pin_library();
+    pointer.set((&raw const TABLE).cast_mut());
     STATUS_SUCCESS
 }
 
-/// Defines the functions, each inside [`guard`], and the table with them. The compiler compares
-/// their arguments with Microsoft's.
+/// Defines each function inside [`guard`], and the table that lists them. The compiler checks their
+/// signatures against Microsoft's.
 macro_rules! table {
     ($( fn $name:ident($( $argument:tt : $type:ty ),* $(,)?) $body:block )*) => {
         static TABLE: NCRYPT_KEY_STORAGE_FUNCTION_TABLE = NCRYPT_KEY_STORAGE_FUNCTION_TABLE {
@@ -54,8 +54,8 @@ macro_rules! table {
         $(
             #[allow(non_snake_case, unused_unsafe, clippy::too_many_arguments)]
             unsafe extern "system" fn $name($( $argument: $type ),*) -> HRESULT {
-                // SAFETY: the caller keeps to ncrypt.h, which says of each pointer what the
-                // functions of `arguments` demand.
+                // SAFETY: the caller follows ncrypt.h, which guarantees for each pointer what the
+                // functions in `arguments` require.
                 guard(stringify!($name), move || unsafe { $body })
             }
         )*
@@ -64,7 +64,7 @@ macro_rules! table {
 
 table! {
     fn OpenProvider(provider: *mut usize, _: PCWSTR, _: u32) {
-        Place::at(provider)?.set(PROVIDERS.add(CallerProperties::default()));
+        OutPtr::new(provider)?.set(PROVIDERS.add(CallerProperties::default()));
         Ok(())
     }
 
@@ -73,21 +73,23 @@ table! {
     }
 
     fn GetProviderProperty(
-        provider: usize, name: PCWSTR, buffer: *mut u8, room: u32, length: *mut u32, _: u32,
+        provider: usize, name: PCWSTR, buffer: *mut u8, buffer_len: u32, length: *mut u32, _: u32,
     ) {
-        let (name, output) = (text(name)?, Output::at(buffer, room, length)?);
-        output.write(&PROVIDERS.with(provider, |set| properties::of_provider(set, &name))?)
+        let name = text(name)?;
+        let output = Output::new(buffer, buffer_len, length)?;
+        output.write(&PROVIDERS.with(provider, |set| properties::provider_property(set, &name))?)
     }
 
     fn SetProviderProperty(provider: usize, name: PCWSTR, value: *const u8, length: u32, _: u32) {
-        let (name, value) = (text(name)?, bytes(value, length)?);
-        PROVIDERS.with(provider, |set| properties::set_of_provider(set, &name, value))
+        let name = text(name)?;
+        let value = bytes(value, length)?;
+        PROVIDERS.with(provider, |set| properties::set_provider_property(set, &name, value))
     }
 
     fn IsAlgSupported(provider: usize, algorithm: PCWSTR, _: u32) {
         PROVIDERS.check(provider)?;
-        let named = Algorithm::named(&text(algorithm)?);
-        named.map(drop).map_err(|_| Failure::expected(NTE_NOT_SUPPORTED, "no such algorithm"))
+        let named = Algorithm::from_name(&text(algorithm)?);
+        named.map(drop).map_err(|_| Error::expected(NTE_NOT_SUPPORTED, "no such algorithm"))
     }
 
     fn EnumAlgorithms(
@@ -95,7 +97,8 @@ table! {
         _: u32,
     ) {
         PROVIDERS.check(provider)?;
-        let (count, list) = (Place::at(count)?, Place::at(list)?);
+        let count = OutPtr::new(count)?;
+        let list = OutPtr::new(list)?;
         let algorithms = lists::algorithms(operations);
         count.set(algorithms.0);
         list.set(algorithms.1);
@@ -107,7 +110,8 @@ table! {
         flags: u32,
     ) {
         PROVIDERS.check(provider)?;
-        let (key, state) = (Place::at(key)?, Place::at(state)?);
+        let key = OutPtr::new(key)?;
+        let state = OutPtr::new(state)?;
         if state.get().is_null() {
             state.set(lists::keys()?);
         }
@@ -121,7 +125,7 @@ table! {
 
     fn OpenKey(provider: usize, key: *mut usize, name: PCWSTR, _: u32, flags: u32) {
         PROVIDERS.check(provider)?;
-        Place::at(key)?.set(KEYS.add(Key::open(text(name)?, flags)?));
+        OutPtr::new(key)?.set(KEYS.add(Key::open(text(name)?, flags)?));
         Ok(())
     }
 
@@ -129,7 +133,9 @@ table! {
         provider: usize, key: *mut usize, algorithm: PCWSTR, name: PCWSTR, spec: u32, flags: u32,
     ) {
         PROVIDERS.check(provider)?;
-        let (key, algorithm, name) = (Place::at(key)?, text(algorithm)?, optional_text(name)?);
+        let key = OutPtr::new(key)?;
+        let algorithm = text(algorithm)?;
+        let name = optional_text(name)?;
         key.set(KEYS.add(Key::create(&algorithm, name, spec, flags)?));
         Ok(())
     }
@@ -139,7 +145,7 @@ table! {
     }
 
     fn DeleteKey(_: usize, key: usize, _: u32) {
-        // After a failure the handle stays, and the caller frees it.
+        // On failure the handle stays open, and the caller frees it.
         KEYS.with(key, |key| key.delete())?;
         KEYS.free(key)
     }
@@ -149,37 +155,42 @@ table! {
     }
 
     fn GetKeyProperty(
-        _: usize, key: usize, name: PCWSTR, buffer: *mut u8, room: u32, length: *mut u32, _: u32,
+        _: usize, key: usize, name: PCWSTR, buffer: *mut u8, buffer_len: u32, length: *mut u32,
+        _: u32,
     ) {
-        let (name, output) = (text(name)?, Output::at(buffer, room, length)?);
+        let name = text(name)?;
+        let output = Output::new(buffer, buffer_len, length)?;
         output.write(&KEYS.with(key, |key| key.property(&name))?)
     }
 
     fn SetKeyProperty(
         _: usize, key: usize, name: PCWSTR, value: *const u8, length: u32, flags: u32,
     ) {
-        let (name, value) = (text(name)?, bytes(value, length)?);
+        let name = text(name)?;
+        let value = bytes(value, length)?;
         KEYS.with(key, |key| key.set_property(&name, value, flags))
     }
 
     fn ExportKey(
         _: usize, key: usize, wrapping: usize, blob: PCWSTR, _: *const BCryptBufferDesc,
-        buffer: *mut u8, room: u32, length: *mut u32, _: u32,
+        buffer: *mut u8, buffer_len: u32, length: *mut u32, _: u32,
     ) {
-        let (pair, output) = (pair(key)?, Output::at(buffer, room, length)?);
+        let pair = pair(key)?;
+        let output = Output::new(buffer, buffer_len, length)?;
         if wrapping != 0 {
-            return Err(Failure::unsupported("exporting wrapped keys is not supported"));
+            return Err(Error::unsupported("exporting wrapped keys is not supported"));
         }
         output.write(&pair.export(&text(blob)?)?)
     }
 
     fn SignHash(
         _: usize, key: usize, info: *const c_void, digest: *const u8, digest_length: u32,
-        buffer: *mut u8, room: u32, length: *mut u32, flags: u32,
+        buffer: *mut u8, buffer_len: u32, length: *mut u32, flags: u32,
     ) {
-        let (pair, output) = (pair(key)?, Output::at(buffer, room, length)?);
-        // Asking for the length costs no signature.
-        if !output.announce(pair.algorithm.signature_length())? {
+        let pair = pair(key)?;
+        let output = Output::new(buffer, buffer_len, length)?;
+        // Don't sign for a length query.
+        if !output.report_len(pair.algorithm.signature_length())? {
             return Ok(());
         }
         let padding = padding(pair.algorithm, info, flags)?;
@@ -197,21 +208,23 @@ table! {
 
     fn Encrypt(
         _: usize, key: usize, input: *const u8, input_length: u32, info: *const c_void,
-        buffer: *mut u8, room: u32, length: *mut u32, flags: u32,
+        buffer: *mut u8, buffer_len: u32, length: *mut u32, flags: u32,
     ) {
-        let (pair, output) = (pair(key)?, Output::at(buffer, room, length)?);
+        let pair = pair(key)?;
+        let output = Output::new(buffer, buffer_len, length)?;
         let padding = cipher_padding(pair.algorithm, info, flags)?;
         output.write(&pair.encrypt(&padding, bytes(input, input_length)?)?)
     }
 
     fn Decrypt(
         _: usize, key: usize, input: *const u8, input_length: u32, info: *const c_void,
-        buffer: *mut u8, room: u32, length: *mut u32, flags: u32,
+        buffer: *mut u8, buffer_len: u32, length: *mut u32, flags: u32,
     ) {
-        let (pair, output) = (pair(key)?, Output::at(buffer, room, length)?);
+        let pair = pair(key)?;
+        let output = Output::new(buffer, buffer_len, length)?;
         if buffer.is_null() {
-            // No plaintext is longer, and asking for the length costs no decryption.
-            return output.announce(pair.algorithm.signature_length()).map(drop);
+            // Don't decrypt for a length query: report the maximum plaintext length.
+            return output.report_len(pair.algorithm.signature_length()).map(drop);
         }
         let padding = cipher_padding(pair.algorithm, info, flags)?;
         output.write(&pair.decrypt(&padding, bytes(input, input_length)?)?)
@@ -221,7 +234,7 @@ table! {
         _: usize, _: usize, _: PCWSTR, _: *const BCryptBufferDesc, _: *mut usize, _: *const u8,
         _: u32, _: u32,
     ) {
-        Err(Failure::unsupported("use hsm key import to import keys into the engines"))
+        Err(Error::unsupported("use hsm key import to import keys into the engines"))
     }
 
     fn PromptUser(_: usize, _: usize, _: PCWSTR, _: u32) {
@@ -273,5 +286,5 @@ fn pair(key: usize) -> Result<Arc<KeyPair>> {
 }
 
 fn not_implemented() -> Result<()> {
-    Err(Failure::unsupported("this provider does not support the function"))
+    Err(Error::unsupported("this provider does not support the function"))
 }

@@ -1,7 +1,7 @@
-//! The way to the engines: settings, the login, and the sessions of PKCS#11 that calls run in.
+//! Access to the engines: the configuration, the login, and a pool of PKCS#11 sessions.
 //!
-//! Nothing is read and no engine is asked until a key is needed: dialogs of Windows open every
-//! provider to list it.
+//! Initialization is deferred until a key is needed, because Windows dialogs open every provider
+//! just to list it.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use cryptoki_sys::{
 use hsm_pkcs11_core::OneUser;
 use windows_sys::Win32::Foundation::NTE_PERM;
 
-use crate::failure::{Failure, Result};
+use crate::error::{Error, Result};
 use crate::lock::lock;
 use crate::login::{is_logged_in, log_in, no_credential};
 use crate::module::MODULE;
@@ -25,9 +25,9 @@ static TOKEN: Mutex<Option<Token>> = Mutex::new(None);
 
 struct Token {
     slot: CK_SLOT_ID,
-    /// The files that the login takes.
+    /// The secret files that the login requires.
     secrets: Vec<PathBuf>,
-    /// Sessions that no call uses. None is closed: that would end the login and ephemeral keys.
+    /// Idle sessions. They are never closed, because that would end the login and ephemeral keys.
     idle: Vec<CK_SESSION_HANDLE>,
 }
 
@@ -43,7 +43,7 @@ impl Token {
                 // The next call reads the settings again.
                 MODULE.finalize()?;
                 let instead = format!("add `user` and `password-file` to {}", file.display());
-                return Err(Failure::of_settings(format!("{}, or {instead}", no_credential())));
+                return Err(Error::config(format!("{}, or {instead}", no_credential())));
             }
         };
         Ok(Self { slot, secrets, idle: Vec::new() })
@@ -58,23 +58,23 @@ impl Token {
     }
 }
 
-/// Refuses a caller that may not read the files of the login. The process stays logged in, but its
-/// threads may act for others: LSASS opens keys for every user of the machine.
+/// Refuses a caller that can't read the login's secret files. The process stays logged in, but its
+/// threads may impersonate others: LSASS opens keys for every user of the machine.
 pub(crate) fn check_caller() -> Result<()> {
     for path in Token::with(|token| Ok(token.secrets.clone()))? {
         keycore_files::open(&path).map_err(|error| {
             let reason = format!("the calling account can't read {}: {error}", path.display());
             match error.kind() {
-                ErrorKind::PermissionDenied => Failure::new(NTE_PERM, reason),
-                _ => Failure::of_settings(reason),
+                ErrorKind::PermissionDenied => Error::new(NTE_PERM, reason),
+                _ => Error::config(reason),
             }
         })?;
     }
     Ok(())
 }
 
-/// Runs one step in a session that is logged in. The step is repeated if the engines have refused
-/// the password of an earlier login, because Credential Manager may have the new one.
+/// Runs `step` in a logged-in session. Retries once if the engines have refused the password of an
+/// earlier login, because Credential Manager may have the new one.
 pub(crate) fn in_session<T>(
     step: impl Fn(CK_SESSION_HANDLE) -> hsm_pkcs11_core::Result<T>,
 ) -> Result<T> {
@@ -97,18 +97,18 @@ pub(crate) fn in_session<T>(
     }
 }
 
-/// Starts anew with the settings in this file. Keys that are open can't be used any more.
+/// Restarts the provider with this configuration file. Open keys become unusable.
 #[cfg(unix)]
 pub fn use_settings(file: &std::path::Path) {
-    system::name_settings_file(file);
+    system::set_settings_file(file);
     let mut token = lock(&TOKEN);
     if token.take().is_some() {
-        // It fails only if it is not initialized.
+        // This fails only if the module is not initialized.
         let _ = MODULE.finalize();
     }
 }
 
-/// A session that one call has for itself.
+/// A session that is borrowed from the pool for one call.
 struct BorrowedSession(CK_SESSION_HANDLE);
 
 impl BorrowedSession {
@@ -124,7 +124,7 @@ impl BorrowedSession {
 
 impl Drop for BorrowedSession {
     fn drop(&mut self) {
-        // A step that has failed may have left an operation or a search.
+        // A failed step may have left an operation or a search active.
         if MODULE.cancel(self.0, CK_FLAGS::MAX).is_ok()
             && let Some(token) = &mut *lock(&TOKEN)
         {

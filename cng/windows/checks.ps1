@@ -2,7 +2,7 @@
 #Requires -PSEdition Desktop
 <#
 .SYNOPSIS
-Tries the registered provider with the programs of Windows, and writes down what they print.
+Tests the registered provider with the Windows tools, and records their output.
 
 .DESCRIPTION
 register.ps1 runs this, and explains the parameters. All keys and certificates that it makes have
@@ -33,7 +33,7 @@ function Write-Report([string] $Text) {
 function Invoke-Program([string] $Program, [string[]] $Arguments) {
     Write-Report "> $Program $Arguments"
     $path = (Get-Command $Program -CommandType Application | Select-Object -First 1).Source
-    # Windows PowerShell makes an error of each line on standard error.
+    # Windows PowerShell turns each line on standard error into an error.
     $ErrorActionPreference = 'Continue'
     $printed = & $path @Arguments 2>&1 | Out-String
     Write-Report $printed
@@ -50,7 +50,7 @@ function Invoke-Check([string] $Name, [scriptblock] $Check, [string] $SkipBecaus
     Write-Host "${Name}: $($Results[$Name])"
 }
 
-# Has certreq make a key, and a request (PKCS10) or a certificate in the machine's store (Cert).
+# Runs certreq to create a key, and a request (PKCS10) or a certificate in the machine's store (Cert).
 # Returns the file.
 function New-Request([string] $Name, [string] $Type, [string] $Algorithm, [string] $Purpose) {
     $Keys.Add("$Prefix-$Name")

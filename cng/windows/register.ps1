@@ -3,11 +3,11 @@
 #Requires -RunAsAdministrator
 <#
 .SYNOPSIS
-Installs and registers the key storage provider, then tries it with the programs of Windows.
+Installs and registers the key storage provider, then tests it with the Windows tools.
 
 .DESCRIPTION
-The first run makes the directory of the settings, and ends. Fill it as docs/cng.md says, and run
-the script again. What the programs print goes to the report. The exit code is 1 if a check fails.
+The first run creates the settings directory and exits. Fill it as docs/cng.md describes, and run
+the script again. The tools' output goes to the report. The exit code is 1 if a check fails.
 
 .PARAMETER Directory
 Where the settings, the certificate of this machine and its key are. The default is that of the
@@ -18,11 +18,11 @@ Accounts and groups that may use the provider, besides SYSTEM and Administrators
 the directory "service", which is for the password of services.
 
 .PARAMETER Iis
-Also try a binding of IIS. The provider then runs inside LSASS: use a machine for tests.
+Also test an IIS binding. The provider then runs inside LSASS: use a test machine.
 
 .PARAMETER CertificateAuthority
 Also set up AD CS, issue a certificate, and remove the CA again. The machine trusts that CA
-meanwhile: use one for tests, which is in no domain.
+meanwhile: use a test machine that is not joined to a domain.
 
 .PARAMETER NoChecks
 Only install and register.
@@ -43,7 +43,7 @@ param(
 Set-StrictMode -Version Latest
 $ErrorActionPreference = 'Stop'
 
-# Windows would send a PowerShell of 32 bits to other directories and keys.
+# Windows would send a 32-bit PowerShell to other directories and keys.
 if ($env:PROCESSOR_ARCHITECTURE -ne 'AMD64') { throw 'Run this in a 64-bit PowerShell on x64.' }
 
 $Dlls = [ordered]@{

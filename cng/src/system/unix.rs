@@ -1,31 +1,31 @@
-//! On Unix only tests call the provider. There is no registry, and no Credential Manager.
+//! Stand-ins for the registry and Credential Manager on Unix, where only tests call the provider.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use super::Credential;
-use crate::failure::{Failure, Result};
+use crate::error::{Error, Result};
 use crate::lock::lock;
 
 static SETTINGS: Mutex<Option<PathBuf>> = Mutex::new(None);
 static CREDENTIAL: Mutex<Option<Credential>> = Mutex::new(None);
 
-/// Sets the user and the password that Credential Manager would have.
+/// Sets the user and password that stand in for those in Credential Manager.
 pub fn use_credential(credential: Option<(&str, &[u8])>) {
     *lock(&CREDENTIAL) = credential
         .map(|(user, stored)| Credential { user: user.to_owned(), stored: stored.to_vec().into() });
 }
 
-pub(crate) fn name_settings_file(file: &Path) {
+pub(crate) fn set_settings_file(file: &Path) {
     *lock(&SETTINGS) = Some(file.to_owned());
 }
 
 pub(crate) fn settings_file() -> Result<PathBuf> {
-    lock(&SETTINGS).clone().ok_or_else(|| Failure::of_settings("use_settings was not called"))
+    lock(&SETTINGS).clone().ok_or_else(|| Error::config("use_settings was not called"))
 }
 
 pub(crate) fn credential() -> Result<Option<Credential>> {
     Ok(lock(&CREDENTIAL).clone())
 }
 
-pub(crate) fn stay_loaded() {}
+pub(crate) fn pin_library() {}

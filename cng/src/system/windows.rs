@@ -1,4 +1,4 @@
-//! The registry, Credential Manager, and what regsvr32 calls.
+//! The registry, Credential Manager, and the entry points for regsvr32.
 
 use std::panic::resume_unwind;
 use std::path::PathBuf;
@@ -11,19 +11,19 @@ use windows_sys::core::HRESULT;
 
 use super::{CREDENTIAL, Credential};
 use crate::PROVIDER_NAME;
-use crate::failure::{Failure, Result, guard};
+use crate::error::{Error, Result, guard};
 
-/// The key below `HKEY_LOCAL_MACHINE`, and its value that names the file of settings. Environment
-/// variables are ignored: callers may run with more rights than whoever has set them.
+/// The key below `HKEY_LOCAL_MACHINE` whose value names the configuration file. Environment
+/// variables are ignored, because callers may be more privileged than the user who set them.
 const KEY: &str = r"SOFTWARE\hsm-proxy\ksp";
 const VALUE: &str = "Settings";
 
-/// The DLL in System32, and in SysWOW64 for programs of 32 bits.
+/// The name of the DLL in System32, and in SysWOW64 for 32-bit programs.
 const FILE: &str = "hsm_ksp.dll";
 
 pub(crate) fn settings_file() -> Result<PathBuf> {
     let wrong = |what: String| {
-        Failure::of_settings(format!(r"the value {VALUE} of HKLM\{KEY} {what}: run register.ps1"))
+        Error::config(format!(r"the value {VALUE} of HKLM\{KEY} {what}: run register.ps1"))
     };
     let named = machine_setting(KEY, VALUE);
     let file = PathBuf::from(named.map_err(|error| wrong(format!("can't be read ({error})")))?);
@@ -31,20 +31,20 @@ pub(crate) fn settings_file() -> Result<PathBuf> {
 }
 
 pub(crate) fn credential() -> Result<Option<Credential>> {
-    // This thread may impersonate somebody, who must not choose the user of the whole process. A
-    // new thread has the process's own account.
+    // This thread may be impersonating a client, who must not choose the user for the whole
+    // process. A new thread runs as the process's own account.
     let reader = std::thread::Builder::new().spawn(|| keycore_windows::credential(CREDENTIAL));
     let found =
         reader.and_then(|reader| reader.join().unwrap_or_else(|panic| resume_unwind(panic)));
     let found = found.map_err(|error| {
-        Failure::of_settings(format!("can't read the credential {CREDENTIAL}: {error}"))
+        Error::config(format!("can't read the credential {CREDENTIAL}: {error}"))
     })?;
     Ok(found.map(|found| Credential { user: found.user, stored: found.password }))
 }
 
-/// Windows may free the DLL with its last provider. Keys outlive that, and so should the login,
-/// which costs an engine a password hash.
-pub(crate) fn stay_loaded() {
+/// Pins the DLL, which Windows may unload with its last provider. Keys outlive the provider, and so
+/// should the login, which costs an engine a password hash.
+pub(crate) fn pin_library() {
     keep_library_loaded();
 }
 
@@ -60,8 +60,8 @@ extern "system" fn DllUnregisterServer() -> HRESULT {
     guard("DllUnregisterServer", || unregister_provider(PROVIDER_NAME).map_err(refused))
 }
 
-fn refused(status: NTSTATUS) -> Failure {
-    Failure::new(
+fn refused(status: NTSTATUS) -> Error {
+    Error::new(
         NTE_FAIL,
         format!("Windows returned {status:#010x}; administrator rights are required"),
     )

@@ -1,6 +1,6 @@
 //! Calls the provider's table as ncrypt.dll does.
 
-#![allow(unsafe_code, reason = "the table is C")]
+#![allow(unsafe_code, reason = "calls the C function table")]
 
 use core::ffi::c_void;
 use core::ptr::{null, null_mut};
@@ -11,14 +11,14 @@ use windows_sys::Win32::Security::Cryptography::{
     BCRYPT_PKCS1_PADDING_INFO, BCRYPT_PSS_PADDING_INFO, NCRYPT_KEY_STORAGE_FUNCTION_TABLE,
 };
 
-/// The error is the status.
+/// A result whose error is the `NTE_…` status.
 pub(crate) type Outcome<T> = Result<T, i32>;
 
 /// Calls a function of the table.
 macro_rules! call {
     ($function:ident($($argument:expr),*)) => {{
         let function = $crate::caller::table().$function.unwrap();
-        // SAFETY: tests pass null, or what ncrypt.h asks for.
+        // SAFETY: tests pass null, or what ncrypt.h requires.
         match unsafe { function($($argument),*) } {
             0 => Ok(()),
             status => Err(status),
@@ -28,7 +28,8 @@ macro_rules! call {
 pub(crate) use call;
 
 pub(crate) fn table() -> &'static NCRYPT_KEY_STORAGE_FUNCTION_TABLE {
-    let (name, mut table) = (wide(hsm_ksp::PROVIDER_NAME), null_mut());
+    let name = wide(hsm_ksp::PROVIDER_NAME);
+    let mut table = null_mut();
     // SAFETY: the table is static.
     unsafe {
         assert_eq!(hsm_ksp::GetKeyStorageInterface(name.as_ptr(), &raw mut table, 0), 0);
@@ -39,7 +40,7 @@ pub(crate) fn table() -> &'static NCRYPT_KEY_STORAGE_FUNCTION_TABLE {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Provider(pub(crate) usize);
 
-/// The handles of its provider, and its own.
+/// The provider handle and the key handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Key(pub(crate) usize, pub(crate) usize);
 
@@ -53,7 +54,8 @@ pub(crate) enum Padding<'a> {
 
 impl Provider {
     pub(crate) fn open() -> Self {
-        let (name, mut handle) = (wide(hsm_ksp::PROVIDER_NAME), 0);
+        let name = wide(hsm_ksp::PROVIDER_NAME);
+        let mut handle = 0;
         call!(OpenProvider(&raw mut handle, name.as_ptr(), 0)).unwrap();
         Self(handle)
     }
@@ -64,8 +66,8 @@ impl Provider {
 
     pub(crate) fn get(self, name: &str) -> Outcome<Vec<u8>> {
         let name = wide(name);
-        fetch(|to, room, length| {
-            call!(GetProviderProperty(self.0, name.as_ptr(), to, room, length, 0))
+        fetch(|to, buffer_len, length| {
+            call!(GetProviderProperty(self.0, name.as_ptr(), to, buffer_len, length, 0))
         })
     }
 
@@ -77,9 +79,10 @@ impl Provider {
         call!(IsAlgSupported(self.0, wide(algorithm).as_ptr(), 0))
     }
 
-    /// Name, class and operations of each.
+    /// Returns the name, class and operations of each algorithm.
     pub(crate) fn algorithms(self, operations: u32) -> Vec<(String, u32, u32)> {
-        let (mut count, mut list) = (0, null_mut());
+        let mut count = 0;
+        let mut list = null_mut();
         call!(EnumAlgorithms(self.0, operations, &raw mut count, &raw mut list, 0)).unwrap();
         // SAFETY: the list has `count` entries.
         let all = unsafe { core::slice::from_raw_parts(list, count as usize) };
@@ -88,9 +91,10 @@ impl Provider {
         all
     }
 
-    /// Name, algorithm and legacy key spec of each, sorted.
+    /// Returns the name, algorithm and legacy key spec of each key, sorted.
     pub(crate) fn keys(self, flags: u32) -> Outcome<Vec<(String, String, u32)>> {
-        let (mut all, mut state) = (Vec::new(), null_mut());
+        let mut all = Vec::new();
+        let mut state = null_mut();
         while all.len() < 1000 {
             let mut key = null_mut();
             match call!(EnumKeys(self.0, null(), &raw mut key, &raw mut state, flags)) {
@@ -118,7 +122,9 @@ impl Provider {
     }
 
     pub(crate) fn create(self, algorithm: &str, name: Option<&str>, flags: u32) -> Outcome<Key> {
-        let (algorithm, name, mut key) = (wide(algorithm), name.map(wide), 0);
+        let algorithm = wide(algorithm);
+        let name = name.map(wide);
+        let mut key = 0;
         let name = name.as_ref().map_or(null(), Vec::as_ptr);
         call!(CreatePersistedKey(self.0, &raw mut key, algorithm.as_ptr(), name, 0, flags))?;
         Ok(Key(self.0, key))
@@ -140,8 +146,8 @@ impl Key {
 
     pub(crate) fn get(self, name: &str, flags: u32) -> Outcome<Vec<u8>> {
         let name = wide(name);
-        fetch(|to, room, length| {
-            call!(GetKeyProperty(self.0, self.1, name.as_ptr(), to, room, length, flags))
+        fetch(|to, buffer_len, length| {
+            call!(GetKeyProperty(self.0, self.1, name.as_ptr(), to, buffer_len, length, flags))
         })
     }
 
@@ -158,8 +164,8 @@ impl Key {
 
     pub(crate) fn export(self, blob: &str) -> Outcome<Vec<u8>> {
         let blob = wide(blob);
-        fetch(|to, room, length| {
-            call!(ExportKey(self.0, self.1, 0, blob.as_ptr(), null(), to, room, length, 0))
+        fetch(|to, buffer_len, length| {
+            call!(ExportKey(self.0, self.1, 0, blob.as_ptr(), null(), to, buffer_len, length, 0))
         })
     }
 
@@ -177,30 +183,35 @@ impl Key {
         flags: u32,
         digest: &[u8],
     ) -> Outcome<Vec<u8>> {
-        let (from, bytes) = (digest.as_ptr(), size(digest));
-        fetch(|to, room, length| {
-            call!(SignHash(self.0, self.1, info, from, bytes, to, room, length, flags))
+        let from = digest.as_ptr();
+        let bytes = size(digest);
+        fetch(|to, buffer_len, length| {
+            call!(SignHash(self.0, self.1, info, from, bytes, to, buffer_len, length, flags))
         })
     }
 
     pub(crate) fn verify(self, padding: Padding<'_>, digest: &[u8], by: &[u8]) -> Outcome<()> {
-        let (from, bytes) = (digest.as_ptr(), size(digest));
+        let from = digest.as_ptr();
+        let bytes = size(digest);
         padding.with(|info, flags| {
             call!(VerifySignature(self.0, self.1, info, from, bytes, by.as_ptr(), size(by), flags))
         })
     }
 
     pub(crate) fn encrypt(self, padding: Padding<'_>, input: &[u8]) -> Outcome<Vec<u8>> {
-        let (from, bytes) = (input.as_ptr(), size(input));
+        let from = input.as_ptr();
+        let bytes = size(input);
         padding.with(|info, flags| {
-            fetch(|to, room, length| {
-                call!(Encrypt(self.0, self.1, from, bytes, info, to, room, length, flags))
+            fetch(|to, buffer_len, length| {
+                call!(Encrypt(self.0, self.1, from, bytes, info, to, buffer_len, length, flags))
             })
         })
     }
 
     pub(crate) fn decrypt(self, padding: Padding<'_>, input: &[u8]) -> Outcome<Vec<u8>> {
-        let (from, bytes, mut length) = (input.as_ptr(), size(input), 0);
+        let from = input.as_ptr();
+        let bytes = size(input);
+        let mut length = 0;
         padding.with(|info, flags| {
             call!(Decrypt(
                 self.0,
@@ -213,9 +224,20 @@ impl Key {
                 &raw mut length,
                 flags
             ))?;
-            let (mut plain, room) = (vec![0; length as usize], length);
+            let mut plain = vec![0; length as usize];
+            let buffer_len = length;
             let to = plain.as_mut_ptr();
-            call!(Decrypt(self.0, self.1, from, bytes, info, to, room, &raw mut length, flags))?;
+            call!(Decrypt(
+                self.0,
+                self.1,
+                from,
+                bytes,
+                info,
+                to,
+                buffer_len,
+                &raw mut length,
+                flags
+            ))?;
             plain.truncate(length as usize);
             Ok(plain)
         })
@@ -251,13 +273,14 @@ impl Padding<'_> {
     }
 }
 
-/// Asks for the length, then with one byte too few, then with enough. Nothing may be written
-/// behind the room.
+/// Queries the length, then calls with a buffer one byte too short, then with an exact one. Checks
+/// that nothing is written past the end of the buffer.
 fn fetch(ask: impl Fn(*mut u8, u32, *mut u32) -> Outcome<()>) -> Outcome<Vec<u8>> {
     const UNTOUCHED: u8 = 0xa5;
     let mut length = 0;
     ask(null_mut(), 0, &raw mut length)?;
-    let (needed, mut buffer) = (length, vec![UNTOUCHED; length as usize + 1]);
+    let needed = length;
+    let mut buffer = vec![UNTOUCHED; length as usize + 1];
     if needed > 0 {
         assert_eq!(
             ask(buffer.as_mut_ptr(), needed - 1, &raw mut length),
@@ -274,18 +297,18 @@ pub(crate) fn wide(text: &str) -> Vec<u16> {
     text.encode_utf16().chain([0]).collect()
 }
 
-/// A text as the value of a property.
+/// Encodes a string property.
 pub(crate) fn text(text: &str) -> Vec<u8> {
     wide(text).into_iter().flat_map(u16::to_le_bytes).collect()
 }
 
-/// A DWORD as the value of a property.
+/// Encodes a DWORD property.
 pub(crate) fn number(number: u32) -> Vec<u8> {
     number.to_le_bytes().to_vec()
 }
 
 fn read(text: *const u16) -> String {
-    // SAFETY: the provider's texts end with a zero.
+    // SAFETY: the provider's strings are zero-terminated.
     let units = (0..).map(|at| unsafe { text.add(at).read() }).take_while(|unit| *unit != 0);
     String::from_utf16(&units.collect::<Vec<_>>()).unwrap()
 }

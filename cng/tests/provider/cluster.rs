@@ -1,4 +1,4 @@
-//! Two engines with ports, and the provider's settings for them.
+//! Two engines that listen on TCP, and a provider configuration for them.
 
 use std::fs;
 use std::ops::Deref;
@@ -14,28 +14,29 @@ pub(crate) const BY_FILE: &str = "user = 'web'\npassword-file = 'web'\n";
 /// The user web has the keys `ec` (P-256), `rsa` (2048 bits) and `aes`.
 pub(crate) struct Cluster {
     token: Token,
-    /// The provider has one state in a process, and `cargo test` runs all tests in one.
-    _alone: MutexGuard<'static, ()>,
+    /// Serializes the tests: the provider's state is global, and `cargo test` uses one process.
+    _serial: MutexGuard<'static, ()>,
 }
 
 impl Cluster {
     pub(crate) fn start() -> Self {
-        static ALONE: Mutex<()> = Mutex::new(());
-        let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-        let cluster = Self { token: Token::start_remote(), _alone };
+        static SERIAL: Mutex<()> = Mutex::new(());
+        let _serial = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
+        let cluster = Self { token: Token::start_remote(), _serial };
         hsm_ksp::use_credential(None);
         cluster.configure(BY_FILE);
         cluster
     }
 
-    /// Starts the provider of this process anew, with these further settings.
+    /// Restarts the provider with these additional settings.
     pub(crate) fn configure(&self, lines: &str) {
         let log = self.site().path("ksp.log");
         hsm_ksp::use_settings(&self.write_settings(&format!("log = {log:?}\n{lines}")));
     }
 
     pub(crate) fn write_settings(&self, lines: &str) -> PathBuf {
-        let (path, engines) = (self.site().path("ksp.toml"), self.site().addresses());
+        let path = self.site().path("ksp.toml");
+        let engines = self.site().addresses();
         let tls = "tls-ca = 'ca.crt'\ntls-certificate = 'client.crt'\ntls-key = 'client.key'";
         fs::write(&path, format!("engines = {engines:?}\n{tls}\n{lines}")).unwrap();
         path
@@ -53,12 +54,12 @@ impl Cluster {
         fs::read_to_string(self.site().path("ksp.log")).unwrap_or_default()
     }
 
-    /// What `hsm` prints for the user web.
+    /// Runs `hsm` as the user web, and returns its output.
     pub(crate) fn hsm(&self, command: &str) -> String {
         self.site().as_user("web", command).success()
     }
 
-    /// Waits until the audit log has the user's deletion of a key. Ephemeral keys are in no list.
+    /// Waits until the audit log shows that web deleted a key. Ephemeral keys are never listed.
     pub(crate) fn await_deletion(&self) {
         wait::until("DeleteKey", Duration::from_secs(60), || {
             let records = self.site().hsm("audit tail --dir state/audit --operation DeleteKey");

@@ -1,6 +1,6 @@
-//! Engines that die, wrong passwords and settings, and callers that pass nonsense.
+//! Engine crashes, wrong passwords, invalid configuration and invalid arguments.
 
-#![allow(unsafe_code, reason = "the table is C")]
+#![allow(unsafe_code, reason = "calls the C function table")]
 
 use core::ptr::{null, null_mut};
 use std::fs;
@@ -22,10 +22,11 @@ use crate::openssl::SHA256;
 use crate::programs::assert_signs;
 
 #[test]
-fn engines_that_are_killed_cost_no_signature_of_threads_with_one_handle() {
+fn threads_sharing_a_handle_keep_signing_while_engines_are_killed() {
     let cluster = Cluster::start();
     let provider = Provider::open();
-    let (key, is_over) = (provider.key("ec").unwrap(), AtomicBool::new(false));
+    let key = provider.key("ec").unwrap();
+    let is_over = AtomicBool::new(false);
     let draft = provider.create("ECDSA_P256", Some("new"), 0).unwrap();
     let sign = || {
         let mut count = 0;
@@ -49,7 +50,7 @@ fn engines_that_are_killed_cost_no_signature_of_threads_with_one_handle() {
 }
 
 #[test]
-fn a_handle_outlasts_a_time_without_engines() {
+fn a_handle_survives_an_outage() {
     let mut cluster = Cluster::start();
     cluster.configure(&format!("{BY_FILE}timeout = '2s'"));
     let key = Provider::open().key("rsa").unwrap();
@@ -66,13 +67,13 @@ fn a_handle_outlasts_a_time_without_engines() {
 }
 
 #[test]
-fn a_wrong_password_is_sent_once_and_the_right_one_is_taken_without_a_restart() {
+fn a_wrong_password_is_sent_once_and_a_corrected_one_needs_no_restart() {
     let cluster = Cluster::start();
     let file = cluster.site().path("password");
     write_private(&file, "not the password of web");
     cluster.configure("user = 'web'\npassword-file = 'password'");
     let provider = Provider::open();
-    // Six would lock the user.
+    // Six failed logins would lock the user.
     for _ in 0..10 {
         assert_eq!(provider.key("ec"), Err(NTE_INCORRECT_PASSWORD));
     }
@@ -103,7 +104,7 @@ fn a_credential_wins_over_the_file_and_open_keys_follow_a_new_password() {
     store(password);
     write_private(&cluster.site().path("new"), password);
     cluster.site().as_user("alice", "user change-password web --new-password-file new").success();
-    // Both engines have certainly ended the old session then.
+    // The restarts guarantee that both engines have ended the old session.
     for replica in [0, 1] {
         cluster.restart(replica);
     }
@@ -111,7 +112,7 @@ fn a_credential_wins_over_the_file_and_open_keys_follow_a_new_password() {
 }
 
 #[test]
-fn a_thread_that_acts_for_another_account_gets_no_key_of_a_process_that_is_logged_in() {
+fn an_impersonating_thread_cannot_use_the_login_of_the_process() {
     let cluster = Cluster::start();
     let provider = Provider::open();
     let key = provider.key("ec").unwrap();
@@ -140,7 +141,7 @@ fn a_thread_that_acts_for_another_account_gets_no_key_of_a_process_that_is_logge
 }
 
 #[test]
-fn settings_that_do_not_work_are_named_and_read_again() {
+fn invalid_settings_are_logged_and_reloaded() {
     let cluster = Cluster::start();
     cluster.configure("");
     let provider = Provider::open();
@@ -168,9 +169,16 @@ fn null_pointers_and_wrong_handles_are_refused() {
     let cluster = Cluster::start();
     let provider = Provider::open();
     let Key(p, k) = provider.key("rsa").unwrap();
-    let (name, endless, broken) = (wide("rsa"), [65_u16; 513], [0xd800_u16, 0]);
-    let (mut handle, mut length, mut buffer, mut key) = (0, 0, [0_u8; 256], null_mut());
-    let (handle, length, to) = (&raw mut handle, &raw mut length, buffer.as_mut_ptr());
+    let name = wide("rsa");
+    let endless = [65_u16; 513];
+    let broken = [0xd800_u16, 0];
+    let mut handle = 0;
+    let mut length = 0;
+    let mut buffer = [0_u8; 256];
+    let mut key = null_mut();
+    let handle = &raw mut handle;
+    let length = &raw mut length;
+    let to = buffer.as_mut_ptr();
     let mut foreign_state = to.cast();
     for (at, outcome) in [
         call!(OpenProvider(null_mut(), null(), 0)),
@@ -203,7 +211,7 @@ fn null_pointers_and_wrong_handles_are_refused() {
     assert_signs(&cluster, Key(p, k));
 }
 
-/// `NTE_FAIL` is what a panic becomes.
+/// A panic would be returned as `NTE_FAIL`.
 #[test]
 fn no_names_values_or_sizes_make_it_panic() {
     let cluster = Cluster::start();
@@ -221,8 +229,8 @@ fn no_names_values_or_sizes_make_it_panic() {
     };
     let cases = (name, bytes, 0..2_usize, any::<u32>());
     let tried = TestRunner::new(config).run(&cases, |(name, bytes, which, number)| {
-        let (key, draft) =
-            (keys[which], provider.create(["RSA", "ECDSA"][which], None, 0).unwrap());
+        let key = keys[which];
+        let draft = provider.create(["RSA", "ECDSA"][which], None, 0).unwrap();
         let paddings =
             [Padding::Pkcs1(Some(&name)), Padding::Pss(&name, number), Padding::Pkcs1(None)];
         let padding = paddings[number as usize % 3];

@@ -2,7 +2,7 @@
  * GetKeyStorageInterface, then the table. Wine's own ncrypt.dll loads no provider.
  *
  * It reads one command from each line, and answers with a line: the status, and then results.
- * The structures are MinGW's, so they are a second opinion on those of the provider.
+ * The structures are MinGW's, so they cross-check the provider's layouts.
  */
 #include <windows.h>
 
@@ -50,7 +50,7 @@ static void add_hex(const BYTE *bytes, DWORD length) {
     for (DWORD at = 0; at < length; at++) sprintf(strchr(results, 0), "%02x", bytes[at]);
 }
 
-/* Calls a function of a DLL that takes nothing. */
+/* Calls a DLL function without arguments. */
 static STATUS call(HMODULE in, const char *name) {
     STATUS (WINAPI *function)(void) = (void *)GetProcAddress(in, name);
     return function ? function() : HRESULT_FROM_WIN32(GetLastError());
@@ -110,7 +110,7 @@ static STATUS sign(BOOL is_pss) {
                                   signature_length, flags);
 }
 
-/* Has bcrypt.dll read the last public key, and verify the last signature. */
+/* Imports the last public key into bcrypt.dll, and verifies the last signature. */
 static STATUS verify_by_bcrypt(WCHAR *algorithm) {
     BOOL is_rsa = !wcscmp(algorithm, BCRYPT_RSA_ALGORITHM);
     BCRYPT_ALG_HANDLE opened;

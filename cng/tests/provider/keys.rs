@@ -1,4 +1,4 @@
-//! Keys from their creation to their deletion, and all that they do in between.
+//! The life cycle of keys, and the operations on them.
 
 use std::fs;
 
@@ -109,7 +109,7 @@ fn a_name_is_overwritten_only_on_request_and_only_when_the_new_key_exists() {
     assert_eq!(provider.key("ec").unwrap().public(), new.public());
     assert_eq!((old.sign(Padding::None, SHA256.1), cluster.count_keys()), (Err(NTE_BAD_KEYSET), 3));
 
-    // The name is taken between the creation and its end.
+    // The name is taken between creation and finalization.
     let [first, second] = [(); 2].map(|()| provider.create("ECDSA", Some("twice"), 0).unwrap());
     assert_eq!((first.finalize(), second.finalize()), (Ok(first), Err(NTE_EXISTS)));
 
@@ -145,7 +145,7 @@ fn keys_of_other_users_are_seen_only_if_the_settings_say_so() {
 }
 
 #[test]
-fn a_key_for_decryption_opens_what_openssl_has_encrypted() {
+fn a_decryption_key_decrypts_openssl_ciphertexts() {
     let cluster = Cluster::start();
     cluster.make_key("mail", KeyAlgorithm::Rsa2048, Attributes::ENCRYPT);
     let provider = Provider::open();
@@ -157,23 +157,24 @@ fn a_key_for_decryption_opens_what_openssl_has_encrypted() {
             format!("rsa_padding_mode:oaep -pkeyopt rsa_oaep_md:{hash} -pkeyopt rsa_oaep_label:41");
         let encrypt = "pkeyutl -encrypt -pubin -keyform DER -inkey public -in plain -out sealed";
         openssl(&cluster, &format!("{encrypt} -pkeyopt {oaep}")).success();
-        let (sealed, padding) =
-            (fs::read(cluster.site().path("sealed")).unwrap(), Padding::Oaep(hash, b"A"));
+        let sealed = fs::read(cluster.site().path("sealed")).unwrap();
+        let padding = Padding::Oaep(hash, b"A");
         assert_eq!(key.decrypt(padding, &sealed).unwrap(), b"a secret");
         assert_eq!(key.decrypt(Padding::Oaep(hash, b""), &sealed), Err(NTE_BAD_DATA));
         assert_eq!(key.decrypt(padding, &key.encrypt(padding, b"own").unwrap()).unwrap(), b"own");
         assert_eq!(provider.key("rsa").unwrap().decrypt(padding, &sealed), Err(NTE_PERM));
     }
-    // That padding takes the attribute pkcs1-decrypt.
+    // This padding requires the attribute pkcs1-decrypt.
     assert_eq!(key.decrypt(Padding::Pkcs1(None), &[1; 256]), Err(NTE_PERM));
     assert_eq!(key.sign(Padding::Pkcs1(Some(SHA256.0)), SHA256.1), Err(NTE_PERM));
 }
 
 #[test]
-fn what_the_engines_do_not_do_is_refused_and_the_log_says_why() {
+fn unsupported_requests_are_refused_and_logged() {
     let cluster = Cluster::start();
     let provider = Provider::open();
-    let (rsa, draft) = (provider.key("rsa").unwrap(), provider.create("RSA", None, 0).unwrap());
+    let rsa = provider.key("rsa").unwrap();
+    let draft = provider.create("RSA", None, 0).unwrap();
     let signs = |padding, digest: &[u8]| rsa.sign(padding, digest).map(drop);
     let long = "ä".repeat(128);
     for (outcome, status, reason) in [

@@ -1,7 +1,7 @@
 //! The provider against real engines, over mutual TLS.
 //!
-//! * `programs`: what real programs ask, on which other providers have failed
-//! * `keys`, `failures`: all functions, and what goes wrong
+//! * `programs`: call sequences of real applications that fail with other providers
+//! * `keys`, `failures`: all functions, and their errors
 //! * `wine`: the DLLs themselves; `cargo xtask windows --check` builds them and runs these
 
 #![cfg(unix)]

@@ -1,4 +1,4 @@
-//! OpenSSL as the judge of signatures and of exported public keys.
+//! Checks signatures and exported public keys with OpenSSL.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use keycore_wire::der::{
 
 use crate::cluster::Cluster;
 
-/// A hash by its name in CNG, and a digest of its length.
+/// The CNG name of a hash, and a digest of the right length.
 pub(crate) const SHA256: (&str, &[u8]) = ("SHA256", &[0x25; 32]);
 pub(crate) const SHA384: (&str, &[u8]) = ("SHA384", &[0x38; 48]);
 pub(crate) const SHA512: (&str, &[u8]) = ("SHA512", &[0x51; 64]);
@@ -21,7 +21,7 @@ pub(crate) fn openssl(cluster: &Cluster, arguments: &str) -> Finished {
     run(&mut cluster.site().command(&tool::require("openssl"), &arguments))
 }
 
-/// Whether OpenSSL takes the signature for one by the key in this blob of CNG.
+/// Whether OpenSSL verifies the signature with the public key in this CNG blob.
 pub(crate) fn verifies(
     cluster: &Cluster,
     blob: &[u8],
@@ -41,7 +41,7 @@ pub(crate) fn verifies(
     openssl(cluster, &format!("{verify} -pkeyopt digest:{hash} {pss}")).code == Some(0)
 }
 
-/// Reads a blob as bcrypt.h describes it.
+/// Converts a public key blob, as described in bcrypt.h, to SubjectPublicKeyInfo.
 pub(crate) fn spki(blob: &[u8]) -> Vec<u8> {
     let number = |at: usize| u32::from_le_bytes(blob[4 * at..][..4].try_into().unwrap()) as usize;
     let identifier = |bytes| element(OBJECT_IDENTIFIER, &[bytes]);

@@ -1,5 +1,5 @@
-//! Calls of real programs that users of another provider have reported as failing. The numbers are
-//! those of issues in GoogleCloudPlatform/kms-integrations. Programs of 32 bits are in `wine`.
+//! Call sequences of real applications that are reported to fail with another provider. The numbers
+//! are issues of GoogleCloudPlatform/kms-integrations. 32-bit programs are tested in `wine`.
 
 use std::fs;
 
@@ -16,7 +16,7 @@ use crate::caller::{Key, Padding, Provider, number, text};
 use crate::cluster::Cluster;
 use crate::openssl::{SHA256, openssl, spki, verifies};
 
-/// Signs as most programs do, and has OpenSSL verify it.
+/// Signs as most applications do, and verifies the signature with OpenSSL.
 #[track_caller]
 pub(crate) fn assert_signs(cluster: &Cluster, key: Key) {
     let signature = key.sign(Padding::Pkcs1(Some(SHA256.0)), SHA256.1).unwrap();
@@ -56,7 +56,7 @@ fn signtool_with_a_digest_passes_padding_for_ecdsa() {
     let cluster = Cluster::start();
     let key = Provider::open().key("ec").unwrap();
     assert_signs(&cluster, key);
-    // Reading this structure would end the process.
+    // Reading this structure would crash the process.
     for flags in [0, BCRYPT_PAD_PKCS1] {
         let signature = key.sign_with(core::ptr::dangling(), flags, SHA256.1).unwrap();
         assert!(verifies(&cluster, &key.public(), SHA256, false, &signature));
@@ -87,10 +87,12 @@ fn signtool_finds_the_key_of_a_certificate_from_the_store() {
             .success();
         fs::read(cluster.site().path("der")).unwrap()
     };
-    let (certificate, renewed, foreign) =
-        (certify("signer", 1), certify("signer", 2), certify("client", 3));
+    let certificate = certify("signer", 1);
+    let renewed = certify("signer", 2);
+    let foreign = certify("client", 3);
 
-    let (provider, flags) = (Provider::open(), NCRYPT_MACHINE_KEY_FLAG | NCRYPT_SILENT_FLAG);
+    let provider = Provider::open();
+    let flags = NCRYPT_MACHINE_KEY_FLAG | NCRYPT_SILENT_FLAG;
     let listed = provider.keys(flags).unwrap();
     let keys = listed.iter().map(|(name, _, spec)| provider.key_with(name, *spec, flags).unwrap());
     let is_certified = |key: &Key| {
@@ -160,7 +162,7 @@ fn dotnet_marks_an_ephemeral_key_which_ends_with_its_handle() {
 }
 
 #[test]
-fn certreq_gets_a_key_that_signs_and_stays_whatever_its_template_allows() {
+fn certreq_gets_a_non_exportable_signing_key_regardless_of_its_template() {
     let cluster = Cluster::start();
     let name = "te-WebServer-0c7f6f0e-6a0b-4c59-9c1e-3f5d2b7a8e41";
     let key = Provider::open().create("RSA", Some(name), NCRYPT_MACHINE_KEY_FLAG).unwrap();

@@ -18,14 +18,14 @@ use crate::openssl::{SHA256, verifies};
 
 #[test]
 #[ignore = "manual: cargo xtask windows --check"]
-fn the_dll_for_programs_of_64_bits() {
+fn the_64_bit_dll_works() {
     try_dll("x64", "64");
 }
 
 /// Issue 18 of GoogleCloudPlatform/kms-integrations.
 #[test]
 #[ignore = "manual: cargo xtask windows --check"]
-fn the_dll_for_programs_of_32_bits() {
+fn the_32_bit_dll_works() {
     try_dll("x86", "32");
 }
 
@@ -35,31 +35,31 @@ fn try_dll(architecture: &str, bits: &str) {
     let wine = Wine { prefix: cluster.site().path("wine"), built: built.join(architecture) };
 
     let mut host = wine.host(bits);
-    refuses_files_that_others_have(&cluster, &wine, &mut host);
+    refuses_insecure_files(&cluster, &wine, &mut host);
     signs_with_each_algorithm(&cluster, &mut host);
-    outlives_engines(&mut cluster, &mut host);
-    assert_eq!(host.ask("panic"), Err(NTE_FAIL));
-    // Wine records nothing, so this shows only that the calls are found and return. To the second
-    // it answers STATUS_NOT_IMPLEMENTED.
-    host.ask("register").unwrap();
-    assert_eq!(host.ask("unregister"), Err(NTE_FAIL));
+    survives_engine_restarts(&mut cluster, &mut host);
+    assert_eq!(host.call("panic"), Err(NTE_FAIL));
+    // Wine stores no registration, so this shows only that the calls resolve and return. It returns
+    // STATUS_NOT_IMPLEMENTED for the second.
+    host.call("register").unwrap();
+    assert_eq!(host.call("unregister"), Err(NTE_FAIL));
     assert!(cluster.log().contains("Windows returned 0xc0000002"), "{}", cluster.log());
-    host.ask("unload").unwrap();
+    host.call("unload").unwrap();
     host.assert_signs(&cluster, "pkcs1");
     host.end();
 
     logs_in_by_credential_manager(&cluster, wine.host(bits));
 }
 
-fn refuses_files_that_others_have(cluster: &Cluster, wine: &Wine, host: &mut Host) {
-    assert_eq!(host.ask("open ec"), Err(NTE_PROVIDER_DLL_FAIL));
+fn refuses_insecure_files(cluster: &Cluster, wine: &Wine, host: &mut Host) {
+    assert_eq!(host.call("open ec"), Err(NTE_PROVIDER_DLL_FAIL));
     let events = fs::read_to_string(wine.prefix.with_extension("log")).unwrap();
     assert!(events.contains("run register.ps1"), "the event log lacks the reason: {events}");
 
     let settings = write_settings(cluster, BY_FILE);
     let add = ["reg", "add", r"HKLM\SOFTWARE\hsm-proxy\ksp", "/reg:64", "/v", "Settings", "/d"];
     run(wine.command("wine").args(add).arg(in_wine(&settings))).success();
-    // Wine shows the rights of others as those of the group Everyone.
+    // Wine maps the permissions of "others" to the group Everyone.
     for (name, mode, reason) in [
         ("ksp.toml", 0o666, "every user may change the settings"),
         ("web", 0o644, "the group Everyone may read the password file"),
@@ -68,70 +68,71 @@ fn refuses_files_that_others_have(cluster: &Cluster, wine: &Wine, host: &mut Hos
         let set =
             |mode| fs::set_permissions(cluster.site().path(name), fs::Permissions::from_mode(mode));
         set(mode).unwrap();
-        assert_eq!(host.ask("open ec"), Err(NTE_PROVIDER_DLL_FAIL), "{name}");
-        let said = cluster.log() + &fs::read_to_string(wine.prefix.with_extension("log")).unwrap();
-        assert!(said.contains(reason), "{said}");
+        assert_eq!(host.call("open ec"), Err(NTE_PROVIDER_DLL_FAIL), "{name}");
+        let output =
+            cluster.log() + &fs::read_to_string(wine.prefix.with_extension("log")).unwrap();
+        assert!(output.contains(reason), "{output}");
         set(if name == "ksp.toml" { 0o644 } else { 0o600 }).unwrap();
     }
 }
 
 fn signs_with_each_algorithm(cluster: &Cluster, host: &mut Host) {
-    assert_eq!(host.ask("list").unwrap().len(), 2);
+    assert_eq!(host.call("list").unwrap().len(), 2);
     for algorithm in ["RSA", "ECDSA_P256", "ECDSA_P384", "ECDSA_P521"] {
-        host.ask(&format!("create {algorithm} made")).unwrap();
-        host.ask("free").unwrap();
-        assert!(host.ask("list").unwrap().contains(&format!("made={algorithm}")));
-        host.ask("open made").unwrap();
+        host.call(&format!("create {algorithm} made")).unwrap();
+        host.call("free").unwrap();
+        assert!(host.call("list").unwrap().contains(&format!("made={algorithm}")));
+        host.call("open made").unwrap();
         host.assert_signs(cluster, "pkcs1");
         // Wine 8 has no P-521.
         if algorithm != "ECDSA_P521" {
-            assert_eq!(host.ask(&format!("bcrypt {algorithm}")), Ok(Vec::new()), "{algorithm}");
+            assert_eq!(host.call(&format!("bcrypt {algorithm}")), Ok(Vec::new()), "{algorithm}");
         }
         if algorithm == "RSA" {
             host.assert_signs(cluster, "pss");
         }
-        host.ask("delete").unwrap();
-        assert_eq!(host.ask("open made"), Err(NTE_BAD_KEYSET));
+        host.call("delete").unwrap();
+        assert_eq!(host.call("open made"), Err(NTE_BAD_KEYSET));
     }
-    host.ask("create ECDSA").unwrap();
+    host.call("create ECDSA").unwrap();
     host.assert_signs(cluster, "pkcs1");
-    host.ask("free").unwrap();
+    host.call("free").unwrap();
     assert_eq!(cluster.count_keys(), 3);
 }
 
-fn outlives_engines(cluster: &mut Cluster, host: &mut Host) {
-    host.ask("open ec").unwrap();
+fn survives_engine_restarts(cluster: &mut Cluster, host: &mut Host) {
+    host.call("open ec").unwrap();
     for replica in [0, 1] {
-        host.tell("threads");
+        host.send("threads");
         cluster.restart(replica);
-        host.answer().unwrap();
+        host.receive().unwrap();
         let _frozen = cluster.freeze(replica);
-        host.ask("threads").unwrap();
+        host.call("threads").unwrap();
     }
     cluster.stop_engines();
-    assert_eq!(host.ask("sign pkcs1"), Err(NTE_DEVICE_NOT_READY));
+    assert_eq!(host.call("sign pkcs1"), Err(NTE_DEVICE_NOT_READY));
     cluster.start_engines();
     host.assert_signs(cluster, "pkcs1");
 }
 
 fn logs_in_by_credential_manager(cluster: &Cluster, mut host: Host) {
     write_settings(cluster, "");
-    assert_eq!(host.ask("open ec"), Err(NTE_PROVIDER_DLL_FAIL));
-    host.ask("credential web not the password").unwrap();
-    // Six would lock the user.
+    assert_eq!(host.call("open ec"), Err(NTE_PROVIDER_DLL_FAIL));
+    host.call("credential web not the password").unwrap();
+    // Six failed logins would lock the user.
     for _ in 0..10 {
-        assert_eq!(host.ask("open ec"), Err(NTE_INCORRECT_PASSWORD));
+        assert_eq!(host.call("open ec"), Err(NTE_INCORRECT_PASSWORD));
     }
-    host.ask(&format!("credential web {}", Token::PIN)).unwrap();
-    host.ask("open ec").unwrap();
+    host.call(&format!("credential web {}", Token::PIN)).unwrap();
+    host.call("open ec").unwrap();
     host.assert_signs(cluster, "pkcs1");
 
-    // A new password ends the user's sessions. The open key goes on with the new credential.
+    // A new password ends the user's sessions. The open key continues with the new credential.
     let password = "ein neues Paßwort für web";
-    host.ask(&format!("credential web {password}")).unwrap();
+    host.call(&format!("credential web {password}")).unwrap();
     write_private(&cluster.site().path("new"), password);
     cluster.site().as_user("alice", "user change-password web --new-password-file new").success();
-    host.ask("threads").unwrap();
+    host.call("threads").unwrap();
     host.assert_signs(cluster, "pkcs1");
     host.end();
 }
@@ -146,7 +147,7 @@ fn in_wine(path: &Path) -> String {
     format!("Z:{}", path.display()).replace('/', r"\")
 }
 
-/// A Windows of the test's own.
+/// A private Wine prefix.
 struct Wine {
     prefix: PathBuf,
     built: PathBuf,
@@ -155,8 +156,8 @@ struct Wine {
 impl Wine {
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
-        // Without .NET and a browser, which Wine would offer to download. It has no event log
-        // either, but prints the events.
+        // Disable .NET and the browser, which Wine would offer to download. Wine has no event log,
+        // so make it print the events.
         command.env("WINEPREFIX", &self.prefix).env("WINEDLLOVERRIDES", "mscoree=;mshtml=");
         command.env("WINEDEBUG", "-all,err+all,warn+eventlog").env_remove("DISPLAY");
         command
@@ -168,14 +169,14 @@ impl Wine {
         command.arg(self.built.join("host.exe")).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.stderr(log).spawn().expect("wine");
         let mut host = Host { output: BufReader::new(child.stdout.take().unwrap()), child };
-        assert_eq!(host.ask("load").unwrap(), ["1.0", bits]);
+        assert_eq!(host.call("load").unwrap(), ["1.0", bits]);
         host
     }
 }
 
 impl Drop for Wine {
     fn drop(&mut self) {
-        // Ends the processes of this prefix only. It fails if there are none.
+        // Stops only the processes of this prefix, and fails if there are none.
         for flag in ["--kill", "--wait"] {
             let _ = self.command("wineserver").arg(flag).status();
         }
@@ -188,17 +189,17 @@ struct Host {
 }
 
 impl Host {
-    fn ask(&mut self, command: &str) -> Outcome<Vec<String>> {
-        self.tell(command);
-        self.answer()
+    fn call(&mut self, command: &str) -> Outcome<Vec<String>> {
+        self.send(command);
+        self.receive()
     }
 
-    fn tell(&mut self, command: &str) {
+    fn send(&mut self, command: &str) {
         println!("{command}");
         writeln!(self.child.stdin.as_mut().unwrap(), "{command}").unwrap();
     }
 
-    fn answer(&mut self) -> Outcome<Vec<String>> {
+    fn receive(&mut self) -> Outcome<Vec<String>> {
         let mut line = String::new();
         self.output.read_line(&mut line).unwrap();
         let mut words = line.split_whitespace();
@@ -208,14 +209,14 @@ impl Host {
         }
     }
 
-    /// Signs with the open key, and has OpenSSL verify it.
+    /// Signs with the open key, and verifies the signature with OpenSSL.
     #[track_caller]
     fn assert_signs(&mut self, cluster: &Cluster, padding: &str) {
         let bytes = |hex: &String| -> Vec<u8> {
             let pairs = (0..hex.len()).step_by(2).map(|at| &hex[at..at + 2]);
             pairs.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect()
         };
-        let results = self.ask(&format!("sign {padding}"));
+        let results = self.call(&format!("sign {padding}"));
         let results = results.unwrap_or_else(|status| panic!("{status:#x}: {}", cluster.log()));
         assert!(verifies(
             cluster,
@@ -226,7 +227,7 @@ impl Host {
         ));
     }
 
-    /// The DLL must not keep its host from ending well.
+    /// Checks that the host exits cleanly with the DLL loaded.
     fn end(mut self) {
         drop(self.child.stdin.take());
         assert!(self.child.wait().unwrap().success());

@@ -1,4 +1,4 @@
-//! Who may read or change a file, by its access control list.
+//! Checks whether a file's access control list (ACL) grants access to a broad group.
 
 use core::ffi::c_void;
 use core::ptr::null_mut;
@@ -24,8 +24,8 @@ use windows_sys::Win32::System::SystemServices::{
 
 use crate::wide;
 
-/// Built-in groups that Windows puts accounts into by itself, by their well-known SIDs.
-const BROAD: [(&str, &str); 17] = [
+/// Built-in groups to which Windows adds accounts automatically, by well-known SID.
+const BROAD_GROUPS: [(&str, &str); 17] = [
     ("S-1-1-0", "Everyone"),
     ("S-1-2-0", "LOCAL"),
     ("S-1-2-1", "CONSOLE LOGON"),
@@ -45,11 +45,11 @@ const BROAD: [(&str, &str); 17] = [
     ("S-1-18-1", "Authentication authority asserted identity"),
 ];
 
-/// The same of a domain, by the end of their SIDs.
-const BROAD_IN_DOMAINS: [(&str, &str); 3] =
+/// The corresponding domain groups, by SID suffix.
+const BROAD_DOMAIN_GROUPS: [(&str, &str); 3] =
     [("-513", "Domain Users"), ("-514", "Domain Guests"), ("-515", "Domain Computers")];
 
-/// What somebody may do with a file.
+/// An access right to a file.
 #[derive(Debug, Clone, Copy)]
 pub enum Right {
     /// Read its content.
@@ -59,7 +59,7 @@ pub enum Right {
 }
 
 impl Right {
-    /// The bits that give this right, or let their holder take it.
+    /// Returns the access mask bits that grant this right, or let their holder acquire it.
     fn mask(self) -> u32 {
         let own = match self {
             Self::Read => GENERIC_READ | FILE_READ_DATA,
@@ -69,15 +69,16 @@ impl Right {
     }
 }
 
-/// Returns a group like Everyone or Users to which the file grants a right. Entries that deny and
-/// conditions are not weighed, so a doubtful list counts as open.
+/// Returns a group such as Everyone or Users to which the file grants `right`. Deny entries and
+/// conditions are ignored, so an ambiguous ACL counts as granting it.
 ///
 /// # Errors
 ///
-/// Those of reading the list.
+/// Fails if the ACL can't be read.
 pub fn broad_group_with(right: Right, file: &File) -> io::Result<Option<&'static str>> {
-    let (mut list, mut descriptor): (*mut ACL, _) = (null_mut(), null_mut());
-    // SAFETY: the handle is open, and the parts that are not asked for may be null.
+    let mut list: *mut ACL = null_mut();
+    let mut descriptor = null_mut();
+    // SAFETY: the handle is open, and the outputs that are not requested may be null.
     let status = unsafe {
         GetSecurityInfo(
             file.as_raw_handle(),
@@ -93,14 +94,14 @@ pub fn broad_group_with(right: Right, file: &File) -> io::Result<Option<&'static
     if status != ERROR_SUCCESS {
         return Err(io::Error::from_raw_os_error(status.cast_signed()));
     }
-    let _descriptor = Local(descriptor);
-    // Without a list, as on FAT, everybody may do everything.
+    let _descriptor = LocalMemory(descriptor);
+    // A file without an ACL, as on FAT, grants everything to everyone.
     if list.is_null() {
         return Ok(Some("Everyone"));
     }
-    // SAFETY: the list is a part of the descriptor, which is freed at the end.
+    // SAFETY: the ACL is part of the descriptor, which is freed only on return.
     for at in 0..unsafe { (*list).AceCount } {
-        // SAFETY: the same.
+        // SAFETY: as above.
         let holder = unsafe { holder_of(right, list, at) }?;
         if let Some(group) = holder.as_deref().and_then(broad_group) {
             return Ok(Some(group));
@@ -109,7 +110,7 @@ pub fn broad_group_with(right: Right, file: &File) -> io::Result<Option<&'static
     Ok(None)
 }
 
-/// Returns the SID of an entry, if that grants the right.
+/// Returns the SID of an ACL entry if the entry grants `right`.
 ///
 /// # Safety
 ///
@@ -136,27 +137,27 @@ unsafe fn holder_of(right: Right, list: *const ACL, at: u16) -> io::Result<Optio
         return Ok(None);
     }
     let mut text = null_mut();
-    // SAFETY: the SID lies in the entry.
+    // SAFETY: the SID is part of the entry.
     if unsafe { ConvertSidToStringSidW(sid.cast(), &raw mut text) } == 0 {
         return Err(io::Error::last_os_error());
     }
-    let _text = Local(text.cast());
-    // SAFETY: the call has succeeded, so this is a text.
+    let _text = LocalMemory(text.cast());
+    // SAFETY: the call has succeeded, so this is a zero-terminated string.
     Ok(Some(unsafe { wide::read(text) }))
 }
 
 fn broad_group(sid: &str) -> Option<&'static str> {
     let of_domain = || {
         let rest = sid.strip_prefix("S-1-5-21-")?;
-        BROAD_IN_DOMAINS.iter().find(|(end, _)| rest.ends_with(end))
+        BROAD_DOMAIN_GROUPS.iter().find(|(end, _)| rest.ends_with(end))
     };
-    BROAD.iter().find(|(known, _)| *known == sid).or_else(of_domain).map(|(_, name)| *name)
+    BROAD_GROUPS.iter().find(|(known, _)| *known == sid).or_else(of_domain).map(|(_, name)| *name)
 }
 
-/// Memory that Windows has allocated by `LocalAlloc`.
-struct Local(*mut c_void);
+/// Frees memory that Windows has allocated with `LocalAlloc`.
+struct LocalMemory(*mut c_void);
 
-impl Drop for Local {
+impl Drop for LocalMemory {
     fn drop(&mut self) {
         // SAFETY: nothing else frees it.
         unsafe { LocalFree(self.0) };

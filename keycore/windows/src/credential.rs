@@ -11,31 +11,30 @@ use crate::wide::{self, wide};
 
 /// A generic credential.
 pub struct Credential {
-    /// The name of its user.
+    /// The user name.
     pub user: String,
-    /// Its password as it was stored. cmdkey and the Control Panel write UTF-16, other tools UTF-8.
+    /// The password as stored. cmdkey and the Control Panel write UTF-16, and other tools UTF-8.
     pub password: Zeroizing<Vec<u8>>,
 }
 
-/// Reads a generic credential of the account that this thread runs as; `None` if it has none of
-/// this name.
+/// Reads a generic credential of this thread's account. Returns `None` if it does not exist.
 ///
 /// # Errors
 ///
-/// Those of `CredReadW`.
+/// Fails if `CredReadW` does.
 pub fn credential(target: &str) -> io::Result<Option<Credential>> {
     let mut found = null_mut();
-    // SAFETY: the name ends with a zero.
+    // SAFETY: the name is zero-terminated.
     if unsafe { CredReadW(wide(target).as_ptr(), CRED_TYPE_GENERIC, 0, &raw mut found) } == 0 {
         let error = io::Error::last_os_error();
         return match error.raw_os_error().map(i32::cast_unsigned) {
-            // Logons over the network have no credentials at all.
+            // Network logons have no credential store.
             Some(ERROR_NOT_FOUND | ERROR_NO_SUCH_LOGON_SESSION) => Ok(None),
             _ => Err(error),
         };
     }
-    // SAFETY: the call has succeeded, so this is a credential with a blob of the length that it
-    // says. All of it is this function's until it is freed.
+    // SAFETY: the call has succeeded, so `found` is a valid credential with a blob of the stated
+    // length. This function owns it until `CredFree`.
     unsafe {
         let stored = &*found;
         let blob: &mut [u8] = match stored.CredentialBlobSize {

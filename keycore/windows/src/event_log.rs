@@ -1,4 +1,4 @@
-//! The event log Application.
+//! Writes to the Application event log.
 
 use core::ptr::{null, null_mut};
 use std::io;
@@ -21,26 +21,26 @@ pub enum Severity {
     Information,
 }
 
-/// Writes an event with the id 1 and one text.
+/// Writes an event with id 1 and one string.
 ///
 /// # Errors
 ///
-/// Those of `ReportEventW`, as when the log is full.
+/// Fails if `ReportEventW` does, for example when the log is full.
 pub fn report_event(source: &str, severity: Severity, text: &str) -> io::Result<()> {
     let kind = match severity {
         Severity::Error => EVENTLOG_ERROR_TYPE,
         Severity::Warning => EVENTLOG_WARNING_TYPE,
         Severity::Information => EVENTLOG_INFORMATION_TYPE,
     };
-    // The viewer takes %1 for a place to insert something, and callers choose the names of keys.
+    // Event Viewer expands placeholders such as %1, and callers control the key names.
     let text = wide(&text.replace('%', "% "));
-    // SAFETY: the name ends with a zero; null stands for this machine.
+    // SAFETY: the name is zero-terminated, and null selects the local machine.
     let log = unsafe { RegisterEventSourceW(null(), wide(source).as_ptr()) };
     if log.is_null() {
         return Err(io::Error::last_os_error());
     }
     let texts = [text.as_ptr()];
-    // SAFETY: the log is open, and there is one text, which ends with a zero.
+    // SAFETY: the log is open, and `texts` has one zero-terminated string.
     let done = unsafe { ReportEventW(log, kind, 0, 1, null_mut(), 1, 0, texts.as_ptr(), null()) };
     let outcome = if done == 0 { Err(io::Error::last_os_error()) } else { Ok(()) };
     // SAFETY: the log is open, and is not used again.

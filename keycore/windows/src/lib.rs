@@ -1,5 +1,5 @@
-//! The calls of Windows that clients of the engines need, as safe functions. On other systems this
-//! crate is empty.
+//! Safe wrappers for the Windows APIs that engine clients need. The crate is empty on other
+//! systems.
 
 #![cfg(windows)]
 #![allow(unsafe_code, reason = "this crate exists to keep it out of the others")]

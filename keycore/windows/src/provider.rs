@@ -1,4 +1,4 @@
-//! What makes a DLL a key storage provider to Windows.
+//! Registers and pins the DLL of a key storage provider.
 
 use core::ptr::{null, null_mut};
 
@@ -15,7 +15,7 @@ use windows_sys::Win32::System::LibraryLoader::{
 
 use crate::wide::wide;
 
-/// Keeps the DLL that has this code in the process, whoever frees it.
+/// Pins the DLL that contains this code, so that `FreeLibrary` does not unload it.
 pub fn keep_library_loaded() {
     static INSIDE: u16 = 0;
     let flags = GET_MODULE_HANDLE_EX_FLAG_FROM_ADDRESS | GET_MODULE_HANDLE_EX_FLAG_PIN;
@@ -25,14 +25,15 @@ pub fn keep_library_loaded() {
     unsafe { GetModuleHandleExW(flags, &raw const INSIDE, &raw mut library) };
 }
 
-/// Registers a provider as the last choice, so that the default stays. `file` is the name of its
-/// DLL in the system's directory.
+/// Registers a provider with the lowest priority, so that the default is unchanged. `file` is the
+/// name of its DLL in the system directory.
 ///
 /// # Errors
 ///
 /// The status of the call that failed.
 pub fn register_provider(name: &str, file: &str) -> Result<(), NTSTATUS> {
-    let (name, mut file) = (wide(name), wide(file));
+    let name = wide(name);
+    let mut file = wide(file);
     let mut functions = [NCRYPT_KEY_STORAGE_ALGORITHM.cast_mut()];
     let mut interface = CRYPT_INTERFACE_REG {
         dwInterface: NCRYPT_KEY_STORAGE_INTERFACE,
@@ -46,18 +47,19 @@ pub fn register_provider(name: &str, file: &str) -> Result<(), NTSTATUS> {
         cInterfaces: 1,
         rgpInterfaces: interfaces.as_mut_ptr(),
     };
-    let (aliases, in_kernel) = (null_mut(), null_mut());
+    let aliases = null_mut();
+    let in_kernel = null_mut();
     let provider = CRYPT_PROVIDER_REG {
         cAliases: 0,
         rgpszAliases: aliases,
         pUM: &raw mut image,
         pKM: in_kernel,
     };
-    // SAFETY: all that the structures lead to outlives the call, which only reads it.
+    // SAFETY: everything that the structures point to outlives the call, which only reads it.
     checked(unsafe {
         BCryptRegisterProvider(name.as_ptr(), CRYPT_OVERWRITE, &raw const provider)
     })?;
-    // SAFETY: the names end with a zero; null is the default context.
+    // SAFETY: the names are zero-terminated; null is the default context.
     checked(unsafe {
         BCryptAddContextFunctionProvider(
             CRYPT_LOCAL,
@@ -70,16 +72,18 @@ pub fn register_provider(name: &str, file: &str) -> Result<(), NTSTATUS> {
     })
 }
 
-/// Removes a provider, if it is registered. The function `KEY_STORAGE` stays: others have it, too.
+/// Unregisters a provider if it is registered. Keeps the `KEY_STORAGE` function, which other
+/// providers share.
 ///
 /// # Errors
 ///
 /// The status of the call that failed.
 pub fn unregister_provider(name: &str) -> Result<(), NTSTATUS> {
     let name = wide(name);
-    let unless_gone = |status| if status == STATUS_NOT_FOUND { Ok(()) } else { checked(status) };
-    // SAFETY: the names end with a zero; null is the default context.
-    unless_gone(unsafe {
+    let ignore_not_found =
+        |status| if status == STATUS_NOT_FOUND { Ok(()) } else { checked(status) };
+    // SAFETY: the names are zero-terminated; null is the default context.
+    ignore_not_found(unsafe {
         BCryptRemoveContextFunctionProvider(
             CRYPT_LOCAL,
             null(),
@@ -88,8 +92,8 @@ pub fn unregister_provider(name: &str) -> Result<(), NTSTATUS> {
             name.as_ptr(),
         )
     })?;
-    // SAFETY: the name ends with a zero.
-    unless_gone(unsafe { BCryptUnregisterProvider(name.as_ptr()) })
+    // SAFETY: the name is zero-terminated.
+    ignore_not_found(unsafe { BCryptUnregisterProvider(name.as_ptr()) })
 }
 
 fn checked(status: NTSTATUS) -> Result<(), NTSTATUS> {

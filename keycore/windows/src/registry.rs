@@ -1,4 +1,4 @@
-//! Settings of the machine, which only administrators can change.
+//! Reads machine-wide registry settings, which only administrators can change.
 
 use core::ptr::null_mut;
 use std::ffi::OsString;
@@ -13,28 +13,29 @@ use windows_sys::Win32::System::Registry::{
 
 use crate::wide::wide;
 
-/// Longest text, in units of UTF-16 with the zero: that of a path.
-const LONGEST: usize = 32_768;
+/// Maximum string length in UTF-16 code units, including the terminator. It fits any path.
+const MAX_LEN: usize = 32_768;
 
-/// Reads a text below `HKEY_LOCAL_MACHINE`. Programs of 32 and of 64 bits get the same one. A
-/// text with variables in it is refused.
+/// Reads a string value below `HKEY_LOCAL_MACHINE`. 32-bit and 64-bit programs read the same value.
+/// A `REG_EXPAND_SZ` value is refused.
 ///
 /// # Errors
 ///
-/// `NotFound`, and others of the registry.
+/// `NotFound`, and other registry errors.
 pub fn machine_setting(key: &str, name: &str) -> io::Result<OsString> {
     let checked = |status: u32| match status {
         ERROR_SUCCESS => Ok(()),
         _ => Err(io::Error::from_raw_os_error(status.cast_signed())),
     };
-    let (mut open, access) = (null_mut(), KEY_QUERY_VALUE | KEY_WOW64_64KEY);
-    // SAFETY: the name ends with a zero.
+    let mut open = null_mut();
+    let access = KEY_QUERY_VALUE | KEY_WOW64_64KEY;
+    // SAFETY: the name is zero-terminated.
     checked(unsafe {
         RegOpenKeyExW(HKEY_LOCAL_MACHINE, wide(key).as_ptr(), 0, access, &raw mut open)
     })?;
-    let mut text = vec![0_u16; LONGEST];
-    let mut bytes = 2 * LONGEST as u32;
-    // SAFETY: the key is open until it is closed here, and `text` has room for `bytes`.
+    let mut text = vec![0_u16; MAX_LEN];
+    let mut bytes = 2 * MAX_LEN as u32;
+    // SAFETY: the key is open until it is closed here, and `text` is `bytes` bytes long.
     checked(unsafe {
         let status = RegGetValueW(
             open,

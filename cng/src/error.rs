@@ -1,4 +1,4 @@
-//! Why a function fails: the status that the caller gets, and the reason for the log.
+//! The error type, with a status for the caller and a reason for the log, and the panic guard.
 
 use std::borrow::Cow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,29 +21,29 @@ use windows_sys::core::HRESULT;
 
 use crate::module::MODULE;
 
-pub(crate) type Result<T> = core::result::Result<T, Failure>;
+pub(crate) type Result<T> = core::result::Result<T, Error>;
 
-/// A function has failed.
+/// The error of a provider function.
 #[derive(Debug)]
-pub struct Failure {
+pub struct Error {
     /// One of `NTE_…`.
     pub(crate) status: HRESULT,
     reason: Cow<'static, str>,
     level: Level,
 }
 
-impl Failure {
+impl Error {
     pub(crate) fn new(status: HRESULT, reason: impl Into<Cow<'static, str>>) -> Self {
         Self { status, reason: reason.into(), level: Level::Warn }
     }
 
-    /// An answer that programs expect and go on after, such as the end of a list.
+    /// Creates a routine error, such as the end of a list, which is logged at debug level.
     pub(crate) fn expected(status: HRESULT, reason: impl Into<Cow<'static, str>>) -> Self {
         Self { level: Level::Debug, ..Self::new(status, reason) }
     }
 
-    /// The provider can't work until an administrator has changed something.
-    pub(crate) fn of_settings(reason: impl Into<Cow<'static, str>>) -> Self {
+    /// Creates an error that persists until an administrator fixes the configuration.
+    pub(crate) fn config(reason: impl Into<Cow<'static, str>>) -> Self {
         Self { level: Level::Error, ..Self::new(NTE_PROVIDER_DLL_FAIL, reason) }
     }
 
@@ -60,7 +60,7 @@ impl Failure {
     }
 }
 
-impl From<Fault> for Failure {
+impl From<Fault> for Error {
     fn from(fault: Fault) -> Self {
         let status = match fault.code {
             CKR_GENERAL_ERROR => NTE_PROVIDER_DLL_FAIL,
@@ -88,23 +88,23 @@ impl From<Fault> for Failure {
     }
 }
 
-/// Runs a function of the provider. Returns its status, and tells the log why it failed.
+/// Runs a provider function, logs its error, and returns its status.
 ///
-/// A panic must not reach the host, which it would end. If the host is LSASS, Windows restarts.
+/// Catches panics, which would abort the host process. If that is LSASS, Windows reboots.
 pub fn guard(function: &'static str, run: impl FnOnce() -> Result<()>) -> HRESULT {
-    let failure = match catch_unwind(AssertUnwindSafe(run)) {
+    let error = match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(())) => return S_OK,
-        Ok(Err(failure)) => failure,
+        Ok(Err(error)) => error,
         Err(panic) => {
-            // A message that was put together may have a secret in it.
+            // Log only static messages: a formatted one may contain a secret.
             let message = panic.downcast_ref::<&str>().unwrap_or(&"a panic");
             let reason = format!("internal provider error, please report it: {message}");
-            Failure { level: Level::Error, ..Failure::new(NTE_FAIL, reason) }
+            Error { level: Level::Error, ..Error::new(NTE_FAIL, reason) }
         }
     };
-    // If even the log panics, nobody can be told.
-    let _ = catch_unwind(AssertUnwindSafe(|| failure.log(function)));
-    failure.status
+    // A panic while logging can't be reported anywhere.
+    let _ = catch_unwind(AssertUnwindSafe(|| error.log(function)));
+    error.status
 }
 
 #[cfg(test)]
