@@ -74,7 +74,7 @@ fn check_store(config: &Config, secret: Option<&UnsealSecret>) -> Result<(), Sta
     if let Some(secret) = secret {
         let is_copy = store.is_shared()?;
         keycore_engine::try_secret(&mut store, secret)
-            .map_err(|error| StartError::opening(error, secret.doubt()))
+            .map_err(|error| StartError::opening(error, secret.hint()))
             .map_err(|error| if is_copy { error.of_copy() } else { error })?;
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use keycore_engine::{Answer, Cost, Engine, Job, Leisure, Now, Step};
+use keycore_engine::{Answer, Cost, Engine, Job, LoopLoad, Now, Step};
 use keycore_wire::frame::{FrameError, MAX_HELLO_FRAME};
 use keycore_wire::{Refusal, RefusalCode, Reply};
 use mio::event::Source;
@@ -271,7 +271,7 @@ impl Connection {
     pub(crate) fn close(mut self, engine: &Engine, reason: &CloseReason, now: Now) {
         self.stream.close();
         if !reason.is_by_client() {
-            self.session.ends_without_its_client();
+            self.session.keep_session_on_close();
         }
         engine.disconnect(self.session, now);
     }
@@ -362,8 +362,8 @@ impl Connection {
         }
         let is_last = self.inbox.unread().len() == took;
         let is_idle = services.alone && is_last && self.in_flight == 0 && services.pool.is_idle();
-        let leisure = if is_idle { Leisure::Idle } else { Leisure::Busy };
-        let step = services.engine.begin(&mut self.session, now, frame.body, leisure);
+        let loop_load = if is_idle { LoopLoad::Idle } else { LoopLoad::Busy };
+        let step = services.engine.begin(&mut self.session, now, frame.body, loop_load);
         self.inbox.consume(took);
         match step {
             Step::Answer(mut answer) => {

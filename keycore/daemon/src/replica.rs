@@ -73,7 +73,7 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
 
     let poll = Poll::new().map_err(StartError::system("can't create an event queue"))?;
     let pool = start_workers(config, &engine, clock, &poll)?;
-    engine.note_life(LifeEvent::Started, clock.now())?;
+    engine.record_life_event(LifeEvent::Started, clock.now())?;
     let store = open_store(config, link.as_ref())?;
     let periodic_tasks =
         PeriodicTasks::start(&engine, store, link.as_ref().map(|link| &link.link), clock)
@@ -103,7 +103,7 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
 
     let served = event_loop.run().map_err(StartError::system("the event queue failed"));
     periodic_tasks.stop();
-    if let Err(error) = engine.note_life(LifeEvent::Stopped, clock.now()) {
+    if let Err(error) = engine.record_life_event(LifeEvent::Stopped, clock.now()) {
         tracing::error!("the end of the replica could not be recorded: {error}");
     }
     if let Err(error) = engine.checkpoint_audit(clock.now()) {
@@ -250,7 +250,7 @@ fn open_engine(
         stale_for: config.cluster.as_ref().map_or(engine.stale_for, |cluster| cluster.stale_for),
         ..engine
     };
-    let doubt = unseal.as_ref().and_then(UnsealSecret::doubt);
+    let doubt = unseal.as_ref().and_then(UnsealSecret::hint);
     let mut engine = Engine::open(store, watch, log, unseal, options, clock.now())
         .map_err(|error| StartError::opening(error, doubt))?;
     let path = store_path(config);

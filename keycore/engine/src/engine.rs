@@ -14,7 +14,7 @@ use crate::pipeline::{self, Place, Served};
 use crate::self_test;
 use crate::session::audit_writer;
 use crate::session::connection::Connection;
-use crate::session::job::{Answer, Cost, Finished, Job, Leisure, Step};
+use crate::session::job::{Answer, Cost, Finished, Job, LoopLoad, Step};
 use crate::session::refusal_throttle::Throttle;
 use crate::session::{Session, SessionChange};
 use crate::state::Engine;
@@ -76,13 +76,13 @@ impl Engine {
     }
 
     /// Takes the body of one request frame. Cheap requests are answered at once, with
-    /// [`Leisure::Idle`] also an RSA-2048 signature; the others become a job.
+    /// [`LoopLoad::Idle`] also an RSA-2048 signature; the others become a job.
     pub fn begin(
         &self,
         connection: &mut Connection,
         now: Now,
         body: &[u8],
-        leisure: Leisure,
+        load: LoopLoad,
     ) -> Step {
         let request = match Request::decode(body) {
             Ok(request) => request,
@@ -109,7 +109,7 @@ impl Engine {
             &request,
             &caller,
             now,
-            Place::Loop(&mut connection.throttle, leisure),
+            Place::Loop(&mut connection.throttle, load),
         ) {
             Served::Deferred(_)
                 if caller.session.is_none()
@@ -236,7 +236,7 @@ impl Engine {
     }
 
     /// A connection ended. If the client did not end it, call
-    /// [`Connection::ends_without_its_client`] before.
+    /// [`Connection::keep_session_on_close`] before.
     #[expect(clippy::needless_pass_by_value, reason = "the connection is closed")]
     pub fn disconnect(&self, connection: Connection, now: Now) {
         self.backups.feeds.disconnect(connection.number);

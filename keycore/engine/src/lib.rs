@@ -95,7 +95,9 @@ pub use keycore_backup::Recipient as BackupRecipient;
 pub use options::backup_plan::{BackupFile, BackupPlace, BackupPlan};
 pub use options::{Now, Options, PasswordCost};
 pub use session::connection::Connection;
-pub use session::job::{Answer, Cost, Finished, Job, Leisure, Step};
+#[expect(deprecated, reason = "a released name")]
+pub use session::job::Leisure;
+pub use session::job::{Answer, Cost, Finished, Job, LoopLoad, Step};
 pub use state::Engine;
 pub use state::identity::{ClusterIdentity, IdentityFailed};
 pub use state::notary::{LifeEvent, NotaryError};

@@ -30,7 +30,7 @@ pub(crate) use crate::pipeline::record::throttled_detail;
 use crate::policy::{self, Asker, Permission};
 use crate::quorum;
 use crate::self_test;
-use crate::session::job::{Cost, Finished, Leisure};
+use crate::session::job::{Cost, Finished, LoopLoad};
 use crate::session::refusal_throttle::Throttle;
 use crate::session::{Caller, Session, SessionChange};
 use crate::state::{Engine, notary};
@@ -41,7 +41,7 @@ use crate::users::{self, registered_keys, second_factor, sessions};
 pub(crate) enum Place<'a> {
     /// On the event loop, where requests that would take long are deferred. Has the throttle that
     /// counts this connection's refusals.
-    Loop(&'a mut Throttle, Leisure),
+    Loop(&'a mut Throttle, LoopLoad),
     /// On a worker thread.
     Worker,
 }

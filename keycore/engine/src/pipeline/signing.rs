@@ -17,7 +17,7 @@ use crate::policy::Permission;
 use crate::policy::key_cache::LoadedKey;
 use crate::policy::signable::Signable;
 use crate::session::SessionChange;
-use crate::session::job::{Cost, Finished, Leisure};
+use crate::session::job::{Cost, Finished, LoopLoad};
 
 /// Longest message that is hashed on the event loop, in bytes. Hashing a longer one takes longer
 /// than signing the hash.
@@ -114,7 +114,7 @@ impl Context<'_> {
     }
 
     fn has_leisure(&self) -> bool {
-        matches!(self.place, Place::Loop(_, Leisure::Idle))
+        matches!(self.place, Place::Loop(_, LoopLoad::Idle))
     }
 
     /// Whether an operation that uses a key's secret has to be left to a worker.

@@ -96,7 +96,7 @@ impl Bench {
         encode_request(operation, &mut request).unwrap();
         let now = at(self.seconds);
         let answer =
-            match self.engine.begin(&mut self.connection, now, &request, crate::Leisure::Busy) {
+            match self.engine.begin(&mut self.connection, now, &request, crate::LoopLoad::Busy) {
                 Step::Answer(answer) => answer,
                 Step::Job(job) => {
                     let finished = self.engine.run(job, now);

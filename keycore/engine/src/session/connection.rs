@@ -36,6 +36,7 @@ impl Connection {
     }
 
     /// Whether the hello is answered.
+    #[deprecated(note = "unused; `Engine::begin` enforces the hello")]
     pub fn said_hello(&self) -> bool {
         self.hello
     }
@@ -57,10 +58,16 @@ impl Connection {
 
     /// Notes that this connection ends although its client may be alive: the engine ends it, or the
     /// network failed. So no session ends with it.
-    pub fn ends_without_its_client(&mut self) {
+    pub fn keep_session_on_close(&mut self) {
         if let Some(tie) = &mut self.tie {
             tie.stay();
         }
+    }
+
+    /// The former name of [`Self::keep_session_on_close`].
+    #[deprecated(note = "renamed to `keep_session_on_close`")]
+    pub fn ends_without_its_client(&mut self) {
+        self.keep_session_on_close();
     }
 
     pub(crate) fn caller(&self) -> Caller {

@@ -52,7 +52,7 @@ impl Answer {
 
 /// Whether the event loop has other work than the current request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leisure {
+pub enum LoopLoad {
     /// Other requests wait, or may be running on workers.
     Busy,
     /// Nothing else waits or runs, so the event loop itself may make a signature that takes a third
@@ -60,6 +60,10 @@ pub enum Leisure {
     /// much as the rest of the request.
     Idle,
 }
+
+/// The former name of [`LoopLoad`].
+#[deprecated(note = "renamed to `LoopLoad`")]
+pub type Leisure = LoopLoad;
 
 /// A request for a worker thread. It owns a copy of the request's bytes, which is wiped when it is
 /// dropped.

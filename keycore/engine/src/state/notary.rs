@@ -87,10 +87,16 @@ impl From<Denial> for NotaryError {
 
 impl Engine {
     /// Records that this replica starts or stops.
-    pub fn note_life(&self, event: LifeEvent, now: Now) -> Result<(), AuditError> {
+    pub fn record_life_event(&self, event: LifeEvent, now: Now) -> Result<(), AuditError> {
         let detail =
             format!("hsm-engine {}, process {}", env!("CARGO_PKG_VERSION"), self.options.pid);
         self.audit.append_own(&own_entry(event.name(), &detail, now))
+    }
+
+    /// The former name of [`Self::record_life_event`].
+    #[deprecated(note = "renamed to `record_life_event`")]
+    pub fn note_life(&self, event: LifeEvent, now: Now) -> Result<(), AuditError> {
+        self.record_life_event(event, now)
     }
 
     /// Signs a checkpoint of the audit log if there are new records, and keeps it in the store as

@@ -40,9 +40,15 @@ impl UnsealSecret {
 
     /// Describes what may not belong to the secret, such as a byte order mark, for the case that it
     /// does not open the cluster. The text says nothing about the secret itself.
-    pub fn doubt(&self) -> Option<&'static str> {
+    pub fn hint(&self) -> Option<&'static str> {
         let secret = self.for_new_clusters();
         if self.is_a_key() { None } else { keycore_files::password_hint(&secret) }
+    }
+
+    /// The former name of [`Self::hint`].
+    #[deprecated(note = "renamed to `hint`")]
+    pub fn doubt(&self) -> Option<&'static str> {
+        self.hint()
     }
 
     /// Returns the secret as it was given.

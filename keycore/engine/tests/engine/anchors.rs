@@ -45,7 +45,7 @@ fn act(world: &World, engine: &Engine, times: usize) {
             &mut connection,
             world.now(),
             b"GET / HTTP/1.1",
-            keycore_engine::Leisure::Busy,
+            keycore_engine::LoopLoad::Busy,
         );
     }
 }
@@ -213,7 +213,7 @@ fn a_log_that_is_another_one_takes_no_record_at_all() {
     assert_eq!(client.login("root", PASSWORD).unwrap_err().code, RefusalCode::AuditUnavailable);
     assert_eq!(client.refused(&ListKeys { after: None, limit: 1 }), RefusalCode::AuditUnavailable);
     client.send(b"GET / HTTP/1.1");
-    late.engine.note_life(LifeEvent::Stopped, late.now()).unwrap_err();
+    late.engine.record_life_event(LifeEvent::Stopped, late.now()).unwrap_err();
     assert_eq!(late.audit.map(&late.engine, |_| ()).len(), records);
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use keycore_audit::{Chain, Entry, Log, Past, Sink};
 use keycore_engine::{
-    Answer, Connection, Engine, Leisure, Now, OpenError, Options, PasswordCost, Peer, Step,
+    Answer, Connection, Engine, LoopLoad, Now, OpenError, Options, PasswordCost, Peer, Step,
     UnsealSecret,
 };
 use keycore_secmem::SecretBytes;
@@ -206,7 +206,7 @@ impl Replica {
         Client {
             replica: self.clone(),
             connection: self.engine.connect(PEER),
-            leisure: Leisure::Busy,
+            loop_load: LoopLoad::Busy,
         }
     }
 
@@ -231,7 +231,7 @@ pub(crate) struct Client {
     pub(crate) replica: Replica,
     pub(crate) connection: Connection,
     /// Whether its engine's event loop has other work.
-    pub(crate) leisure: Leisure,
+    pub(crate) loop_load: LoopLoad,
 }
 
 /// How a request was answered.
@@ -247,7 +247,7 @@ impl Client {
             &mut self.connection,
             self.replica.now(),
             body,
-            self.leisure,
+            self.loop_load,
         ) {
             Step::Answer(answer) => (answer, true),
             Step::Job(job) => {

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use keycore_engine::{ClusterIdentity, Leisure};
+use keycore_engine::{ClusterIdentity, LoopLoad};
 use keycore_wire::{
     ActivateCluster, ClusterCsr, ClusterInfo, ClusterName, ClusterState, ClusterStatus,
     InitializeBy, InitializeCluster, NewUnseal, Refusal, RefusalCode, SetClusterCertificate,
@@ -317,7 +317,7 @@ fn an_engine_that_stays_sealed_shows_no_certificate() {
             &mut sealed.engine.connect(PEER),
             sealed.now(),
             b"no hello",
-            Leisure::Busy,
+            LoopLoad::Busy,
         );
         world.pass(core::time::Duration::from_secs(2));
     }

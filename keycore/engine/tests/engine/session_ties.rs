@@ -162,7 +162,7 @@ fn the_death_of_an_engine_ends_no_session() {
 fn a_connection_that_the_engine_ends_takes_no_session_with_it() {
     let (world, replica) = World::active();
     let Process { mut client, token, key } = Process::start(&replica);
-    client.connection.ends_without_its_client();
+    client.connection.keep_session_on_close();
     end(client);
     pass(&world, &[&replica], 60 * MINUTE);
     assert!(Process { client: replica.client(), token, key }.goes_on(&replica));

@@ -4,7 +4,7 @@ use aws_lc_rs::signature::{
     ECDSA_P256K1_SHA256_ASN1, ECDSA_P521_SHA512_ASN1, ED25519, ML_DSA_44, ML_DSA_65, ML_DSA_87,
     UnparsedPublicKey,
 };
-use keycore_engine::Leisure;
+use keycore_engine::LoopLoad;
 use keycore_wire::SignatureScheme as Scheme;
 use keycore_wire::{
     Attributes, KeyAlgorithm, KeySelector, PublicKey, RefusalCode, Sign, TlsSign, TlsSignTimed,
@@ -129,7 +129,7 @@ fn cheap_signatures_need_no_worker_once_the_key_is_cached() {
         (KeyAlgorithm::Rsa2048, false, true),
         (KeyAlgorithm::Rsa3072, false, false),
     ] {
-        web.leisure = Leisure::Busy;
+        web.loop_load = LoopLoad::Busy;
         let key =
             web.generate(algorithm, Attributes::TLS_SERVER, algorithm.name()).spki_sha256.unwrap();
         let request =
@@ -138,7 +138,7 @@ fn cheap_signatures_need_no_worker_once_the_key_is_cached() {
         assert_eq!((first.is_ok(), inline), (true, false));
         let (second, inline) = web.call_where(&request);
         assert_eq!((second.is_ok(), inline), (true, cheap));
-        web.leisure = Leisure::Idle;
+        web.loop_load = LoopLoad::Idle;
         let (third, inline) = web.call_where(&request);
         assert_eq!((third.is_ok(), inline), (true, cheap_when_idle), "{algorithm}");
     }

@@ -123,7 +123,7 @@ fn records_reach_the_disk_by_themselves_while_the_store_is_stuck() {
     following.recv_timeout(TIMEOUT).unwrap();
     let mut connection = engine.connect(Peer::Local { uid: 0, gid: 0, pid: 1 });
     let _refused =
-        engine.begin(&mut connection, clock.now(), b"no hello", keycore_engine::Leisure::Busy);
+        engine.begin(&mut connection, clock.now(), b"no hello", keycore_engine::LoopLoad::Busy);
     assert_eq!(reports.recv_timeout(TIMEOUT / 2), Ok(Done::Written));
     assert_eq!(reports.recv_timeout(TIMEOUT / 2), Ok(Done::Synced));
     drop(free);

@@ -7,7 +7,7 @@ use keycore_wire::{
 };
 
 use super::*;
-use crate::{Connection, Leisure, Options, PasswordCost, Step, UnsealSecret};
+use crate::{Connection, LoopLoad, Options, PasswordCost, Step, UnsealSecret};
 
 struct Nowhere;
 
@@ -30,7 +30,7 @@ fn call<T: Operation>(
 ) -> Result<T::Reply, Refusal> {
     let (mut request, mut reply) = (Vec::new(), Vec::new());
     encode_request(operation, &mut request).unwrap();
-    let answer = match engine.begin(connection, NOW, &request, Leisure::Busy) {
+    let answer = match engine.begin(connection, NOW, &request, LoopLoad::Busy) {
         Step::Answer(answer) => answer,
         Step::Job(job) => engine.finish(connection, engine.run(job, NOW)),
     };
