@@ -6,7 +6,7 @@
 //! gives its secret out.
 
 pub(crate) mod key;
-pub(crate) mod reach;
+pub(crate) mod reachability;
 
 use core::time::Duration;
 use std::cell::RefCell;
@@ -20,21 +20,21 @@ use crate::crypto::private_key::{sha256, spki_sha256};
 use crate::denial::Denial;
 use crate::options::Now;
 use crate::session::{Caller, Session};
-use crate::store::ledger::{Transact, Transaction};
-use crate::store::read::Opened;
-use crate::store::records::{ONLY, QuorumProposal, QuorumSettings, Revocation, User};
-use crate::store::seal::{SealingKeys, TagOf};
+use crate::store::read::PlainRecord;
+use crate::store::records::{QuorumProposal, QuorumSettings, Revocation, SINGLETON_ID, User};
+use crate::store::seal::{SealingKeys, TagKind};
 use crate::store::snapshot::user_record;
+use crate::store::transaction::{Transact, Transaction};
 use crate::store::user_index;
 
 /// Most proposals at a time, in the whole cluster.
 pub(crate) const MAX_PROPOSALS: usize = 256;
 
 /// Longest time that a token may last.
-const LONGEST: Duration = Duration::from_secs(86_400);
+const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(86_400);
 
 /// An operation whose approvals are looked for.
-pub(crate) struct Proposal<'a> {
+pub(crate) struct ApprovalQuery<'a> {
     /// The engine whose store has the approvals.
     pub(crate) engine: &'a dyn Transact,
     pub(crate) request: &'a Request<'a>,
@@ -44,7 +44,7 @@ pub(crate) struct Proposal<'a> {
     pub(crate) approved: RefCell<Option<String>>,
     /// The operation is only rehearsed, to see whether it could be carried out. No approvals count,
     /// so that nothing is changed.
-    pub(crate) rehearsed: bool,
+    pub(crate) is_dry_run: bool,
 }
 
 /// Proof that an operation has enough approvals, or needs none. Only this module can make it.
@@ -53,36 +53,36 @@ pub(crate) struct Approval {
     now: Now,
     proposal: Option<RecordId>,
     approvers: Vec<UserName>,
-    rehearsed: bool,
+    is_dry_run: bool,
 }
 
 impl Approval {
     /// Finds the approvals of an operation, and checks that they are enough.
-    pub(crate) fn find(service: QuorumService, asked: &Proposal<'_>) -> Result<Self, Denial> {
-        let &Proposal { engine, request, caller, now, rehearsed, .. } = asked;
+    pub(crate) fn find(service: QuorumService, query: &ApprovalQuery<'_>) -> Result<Self, Denial> {
+        let &ApprovalQuery { engine, request, caller, now, is_dry_run, .. } = query;
         engine.transact(|records| {
             let settings = settings(records)?;
             let mut approval =
-                Self { service, now, proposal: None, approvers: Vec::new(), rehearsed };
-            if settings.value(service) > 1 && !rehearsed {
+                Self { service, now, proposal: None, approvers: Vec::new(), is_dry_run };
+            if settings.value(service) > 1 && !is_dry_run {
                 let session = caller.session.as_ref().ok_or_else(Denial::not_logged_in)?;
                 if let Request::UserCreate(create) = request
-                    && user_index::was_made(records, session.user, create)?
+                    && user_index::was_created(records, session.user, create)?
                 {
                     // The same request was carried out before: it gets the same reply, and creates
                     // nothing.
                     return Ok(approval);
                 }
-                let operation = sha256(words_of(request).as_bytes());
+                let operation = sha256(approval_text(request).as_bytes());
                 let tag = operation_tag(records.keys(), session, &operation);
                 let found =
                     records.find(&tag, |found: &QuorumProposal| found.operation == operation)?;
                 let Some(found) = found else {
                     let all = records.scan::<QuorumProposal>(None, None, 2 * MAX_PROPOSALS)?;
                     let all = all.into_iter().map(|found| (found.id, found.content));
-                    return Err(not_here(records, all, session, &operation, now));
+                    return Err(not_proposed_in_session(records, all, session, &operation, now));
                 };
-                approval.approvers = enough(records, &found, &settings, now)?;
+                approval.approvers = check_approvals(records, &found, &settings, now)?;
                 approval.proposal = Some(found.id);
             }
             Ok(approval)
@@ -91,8 +91,8 @@ impl Approval {
 
     /// Uses the approvals up: deletes the proposal, in the transaction that does what was approved.
     /// Refuses if they are not enough any more.
-    pub(crate) fn spend(&self, records: &mut Transaction<'_>) -> Result<(), Denial> {
-        if self.rehearsed {
+    pub(crate) fn consume(&self, records: &mut Transaction<'_>) -> Result<(), Denial> {
+        if self.is_dry_run {
             return Err(required("it is only rehearsed"));
         }
         let settings = settings(records)?;
@@ -104,13 +104,13 @@ impl Approval {
         };
         let found =
             records.load::<QuorumProposal>(id)?.ok_or_else(|| required("the token was used"))?;
-        enough(records, &found, &settings, self.now)?;
+        check_approvals(records, &found, &settings, self.now)?;
         records.delete::<QuorumProposal>(found.id, found.version);
         Ok(())
     }
 
     /// Returns who approved, for the audit log.
-    pub(crate) fn by(&self) -> Option<String> {
+    pub(crate) fn audit_note(&self) -> Option<String> {
         let token = QuorumTokenId(self.proposal?.0);
         let names: Vec<_> = self.approvers.iter().map(UserName::as_str).collect();
         Some(format!("approved by {} (token {token})", names.join(", ")))
@@ -155,7 +155,10 @@ impl Default for QuorumSettings {
 
 /// Returns the cluster's current values.
 pub(crate) fn settings(records: &mut Transaction<'_>) -> Result<QuorumSettings, Denial> {
-    Ok(records.load::<QuorumSettings>(ONLY)?.map(|stored| stored.content).unwrap_or_default())
+    Ok(records
+        .load::<QuorumSettings>(SINGLETON_ID)?
+        .map(|stored| stored.content)
+        .unwrap_or_default())
 }
 
 /// Checks that a proposal is still valid. It ends when it expires, when its proposer is deleted,
@@ -165,16 +168,16 @@ pub(crate) fn check_alive(
     proposal: &QuorumProposal,
     now: Now,
 ) -> Result<(), Denial> {
-    let dead = |why| Err(Denial::new(RefusalCode::NotFound, "no such token").because(why));
-    if !now.is_before(proposal.expires_at, LONGEST) {
-        return dead("it expired");
+    let invalid = |reason| Err(Denial::new(RefusalCode::NotFound, "no such token").because(reason));
+    if !now.is_before(proposal.expires_at, MAX_TOKEN_LIFETIME) {
+        return invalid("it expired");
     }
     if records.load::<Revocation>(RecordId(proposal.session))?.is_some() {
-        return dead("its proposer logged out");
+        return invalid("its proposer logged out");
     }
     match records.load::<User>(user_record(proposal.proposer))? {
         Some(_) => Ok(()),
-        None => dead("its proposer was deleted"),
+        None => invalid("its proposer was deleted"),
     }
 }
 
@@ -212,9 +215,9 @@ pub(crate) fn approving_admins(
 }
 
 /// Returns the approvers, if they are enough and the proposal is still valid.
-pub(crate) fn enough(
+pub(crate) fn check_approvals(
     records: &mut Transaction<'_>,
-    found: &Opened<QuorumProposal>,
+    found: &PlainRecord<QuorumProposal>,
     settings: &QuorumSettings,
     now: Now,
 ) -> Result<Vec<UserName>, Denial> {
@@ -229,7 +232,7 @@ pub(crate) fn enough(
 }
 
 /// Returns what approvers read and sign: the operation and its arguments, a line each.
-pub(crate) fn words_of(request: &Request<'_>) -> String {
+pub(crate) fn approval_text(request: &Request<'_>) -> String {
     request.approval().print(sha256)
 }
 
@@ -239,18 +242,18 @@ pub(crate) fn operation_tag(
     session: &Session,
     operation: &[u8; 32],
 ) -> IndexTag {
-    keys.index_tag(TagOf::QuorumOperation, &session.id, operation)
+    keys.index_tag(TagKind::QuorumOperation, &session.id, operation)
 }
 
 /// Refuses because approvals are missing. The audit log says why.
-pub(crate) fn required(why: &'static str) -> Denial {
+pub(crate) fn required(reason: &'static str) -> Denial {
     Denial::new(RefusalCode::QuorumRequired, "Quorum approval is required for this operation")
-        .because(why)
+        .because(reason)
 }
 
 /// Refuses because this session has not proposed the operation. Says so if the user proposed it in
 /// another session.
-pub(crate) fn not_here(
+pub(crate) fn not_proposed_in_session(
     records: &mut Transaction<'_>,
     mut proposals: impl Iterator<Item = (RecordId, QuorumProposal)>,
     session: &Session,

@@ -19,26 +19,26 @@ use keycore_backup::{
 use keycore_store::{Archive, ArchivedRecord, Record, Revision};
 use keycore_wire::{BackupInfo, BackupPage, MAX_BACKUP_PAGE, Secret};
 
-pub(crate) use crate::backup::received::{chunk, end, end_by, restore, restores, verify};
+pub(crate) use crate::backup::received::{chunk, end, end_by, is_restoring, restore, verify};
 use crate::denial::Denial;
 use crate::error::{FollowError, UnsealError};
 use crate::lock::locked;
 use crate::options::Now;
 use crate::options::backup_plan::BackupPlan;
 use crate::policy::Permission;
-use crate::restore::Failure;
-use crate::restore::content::{ContentCheck, content_of};
+use crate::restore::BackupTaskError;
+use crate::restore::content::{ContentCheck, summarize};
 use crate::state::Engine;
 use crate::store::current_keys;
 use crate::store::keyring::Keyring;
-use crate::store::records::{CLUSTER, ONLY};
+use crate::store::records::{CLUSTER, SINGLETON_ID};
 use crate::store::seal::SealingKeys;
 
 /// Records that are read at a time.
-const PAGE: usize = 256;
+const PAGE_SIZE: usize = 256;
 
 /// Bytes that are read at a time when a new backup is verified.
-const PIECE: usize = 64 * 1024;
+const READ_BUFFER_LEN: usize = 64 * 1024;
 
 /// Makes a backup now.
 pub(crate) fn create(
@@ -50,17 +50,17 @@ pub(crate) fn create(
     engine.backups.plan()?;
     engine.backups.archive.check()?;
     engine.transact_as(permission, |_| Ok(()))?;
-    let made = make(engine, now);
-    let noted = schedule::note(engine, now, &made);
+    let result = run_backup(engine, now);
+    let recorded = schedule::record_result(engine, now, &result);
     // A machine that is cut off can't tell the others of its backup, which is good all the same.
-    if engine.contact_trouble(now).is_none() {
-        noted?;
+    if engine.contact_problem(now).is_none() {
+        recorded?;
     }
-    made
+    result
 }
 
 /// Makes a backup, and deletes the oldest ones if there are too many.
-fn make(engine: &Engine, now: Now) -> Result<BackupInfo, Denial> {
+fn run_backup(engine: &Engine, now: Now) -> Result<BackupInfo, Denial> {
     let (plan, keys) = (engine.backups.plan()?, engine.sealing()?);
     engine.backups.archive.check()?;
     let mut archive = engine.backups.archive.lock()?;
@@ -68,7 +68,7 @@ fn make(engine: &Engine, now: Now) -> Result<BackupInfo, Denial> {
     archive.end_export();
     drop(archive);
     let info = written?;
-    retain(plan, keys, &info.name).map_err(Failure::Place)?;
+    retain(plan, keys, &info.name).map_err(BackupTaskError::Directory)?;
     Ok(info)
 }
 
@@ -78,7 +78,7 @@ fn write(
     plan: &BackupPlan,
     keys: &SealingKeys,
     now: Now,
-) -> Result<BackupInfo, Failure> {
+) -> Result<BackupInfo, BackupTaskError> {
     let inventory = archive.begin_export()?;
     let cluster = keys.cluster();
     let name = names::name(cluster, now.wall, inventory.revision);
@@ -95,10 +95,13 @@ fn write(
     // The keyring has to be that of the snapshot, even if this engine has a newer one. Its record
     // is the first one.
     let first = archive.export(None, 1)?;
-    let of_cluster = first.first().filter(|record| (record.kind, record.id) == (CLUSTER, ONLY));
-    let of_cluster =
-        of_cluster.ok_or_else(|| Failure::Content("the cluster was zeroized".to_owned()))?;
-    let ring = engine.ring_of(of_cluster).map_err(|error| Failure::Content(error.to_string()))?;
+    let cluster_record =
+        first.first().filter(|record| (record.kind, record.id) == (CLUSTER, SINGLETON_ID));
+    let cluster_record = cluster_record
+        .ok_or_else(|| BackupTaskError::Content("the cluster was zeroized".to_owned()))?;
+    let ring = engine
+        .load_ring(cluster_record)
+        .map_err(|error| BackupTaskError::Content(error.to_string()))?;
     let tags = ClusterKey { generation: 0, key: Secret::new(ring.tags().expose().to_vec()) };
     let generations =
         ring.keys().into_iter().map(|(generation, key)| ClusterKey { generation, key });
@@ -106,10 +109,10 @@ fn write(
     writer.add(&Item::Cluster { cluster, revision: inventory.revision.0, keys: cluster_keys })?;
     let (mut records, mut after) = (0, None);
     loop {
-        let page = archive.export(after, PAGE)?;
+        let page = archive.export(after, PAGE_SIZE)?;
         let Some(last) = page.last() else { break };
         if engine.is_zeroized() {
-            return Err(Failure::Content("the cluster was zeroized".to_owned()));
+            return Err(BackupTaskError::Content("the cluster was zeroized".to_owned()));
         }
         after = Some((last.kind, last.id));
         for record in page {
@@ -128,18 +131,18 @@ fn write(
 }
 
 /// Reads a whole backup, and decrypts every record of it.
-fn read_back(file: &mut dyn Read, opener: Opener) -> Result<Manifest, Failure> {
+fn read_back(file: &mut dyn Read, opener: Opener) -> Result<Manifest, BackupTaskError> {
     let (mut reader, mut check) = (BackupReader::new(opener), ContentCheck::default());
-    let mut piece = vec![0; PIECE];
+    let mut buffer = vec![0; READ_BUFFER_LEN];
     loop {
-        match file.read(&mut piece) {
+        match file.read(&mut buffer) {
             Ok(0) => break,
-            Ok(length) => reader.push(&piece[..length], |item| check.take(item).map(drop))?,
+            Ok(length) => reader.push(&buffer[..length], |item| check.push(item).map(drop))?,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error.into()),
         }
     }
-    let manifest = reader.finish(|item| check.take(item).map(drop))?;
+    let manifest = reader.finish(|item| check.push(item).map(drop))?;
     check.finish(&manifest)?;
     Ok(manifest)
 }
@@ -147,10 +150,10 @@ fn read_back(file: &mut dyn Read, opener: Opener) -> Result<Manifest, Failure> {
 /// Deletes the oldest backups of this cluster; never `newest`.
 fn retain(plan: &BackupPlan, keys: &SealingKeys, newest: &str) -> io::Result<()> {
     let mut names = plan.place.names()?;
-    names.retain(|name| names::is_of(name, keys.cluster()) && name != newest);
+    names.retain(|name| names::belongs_to(name, keys.cluster()) && name != newest);
     names.sort_unstable();
-    let spare = names.len().saturating_sub(plan.keep.saturating_sub(1));
-    names.iter().take(spare).try_for_each(|name| plan.place.remove(name))
+    let excess = names.len().saturating_sub(plan.keep.saturating_sub(1));
+    names.iter().take(excess).try_for_each(|name| plan.place.remove(name))
 }
 
 /// Returns a page of the backups in the directory.
@@ -161,7 +164,7 @@ pub(crate) fn list(
     limit: u16,
 ) -> Result<BackupPage, Denial> {
     let plan = engine.backups.plan()?;
-    let mut names = plan.place.names().map_err(Failure::Place)?;
+    let mut names = plan.place.names().map_err(BackupTaskError::Directory)?;
     names.retain(|name| names::is_backup(name) && after.is_none_or(|after| name.as_str() > after));
     names.sort_unstable();
     let limit = usize::from(limit.clamp(1, MAX_BACKUP_PAGE));
@@ -184,7 +187,7 @@ fn info(name: String, size: u64, manifest: &Manifest) -> BackupInfo {
     BackupInfo {
         name,
         size,
-        content: Box::new(content_of(manifest)),
+        content: Box::new(summarize(manifest)),
         recipients: manifest.recipients.iter().map(ToString::to_string).collect(),
         payload_sha256: data_encoding::HEXLOWER.encode(&manifest.payload_sha256),
     }
@@ -192,7 +195,7 @@ fn info(name: String, size: u64, manifest: &Manifest) -> BackupInfo {
 
 impl Engine {
     /// Returns the keyring in an earlier `record` of the cluster key.
-    fn ring_of(&self, record: &ArchivedRecord) -> Result<Arc<Keyring>, FollowError> {
+    fn load_ring(&self, record: &ArchivedRecord) -> Result<Arc<Keyring>, FollowError> {
         let keys = self.sealing.get().ok_or(UnsealError::AnotherCluster)?;
         let ring = keys.ring();
         if ring.wrapping.as_ref().is_some_and(|wrapping| wrapping.version == record.version) {
@@ -200,7 +203,7 @@ impl Engine {
         }
         let ArchivedRecord { id, version, sealed, .. } = record;
         let record = Record { id: *id, version: *version, sealed: sealed.clone() };
-        current_keys::ring_of(&mut **locked(&self.store), keys, &record).map(Arc::new)
+        current_keys::load_ring(&mut **locked(&self.store), keys, &record).map(Arc::new)
     }
 }
 

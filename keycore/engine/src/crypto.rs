@@ -19,7 +19,7 @@ use keycore_wire::{KeyAlgorithm, RefusalCode};
 use crate::denial::Denial;
 
 /// Refuses because keys of this algorithm do not have this mechanism.
-fn not_of(algorithm: KeyAlgorithm, mechanism: impl Display) -> Denial {
+fn unsupported_mechanism(algorithm: KeyAlgorithm, mechanism: impl Display) -> Denial {
     not_offered(format!("a key of type {algorithm} has no {mechanism}"))
 }
 

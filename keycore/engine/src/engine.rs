@@ -10,12 +10,12 @@ use crate::cluster::identity;
 use crate::denial::Denial;
 use crate::error::OpenError;
 use crate::options::{Now, Options};
-use crate::pipeline::{self, Place, Served};
+use crate::pipeline::{self, Executor, PipelineOutcome};
 use crate::self_test;
 use crate::session::audit_writer;
 use crate::session::connection::Connection;
 use crate::session::job::{Answer, Cost, Finished, Job, LoopLoad, Step};
-use crate::session::refusal_throttle::Throttle;
+use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Session, SessionChange};
 use crate::state::Engine;
 use crate::store::unseal_secret::UnsealSecret;
@@ -24,7 +24,7 @@ use crate::users::login;
 /// Longest request that waits for a worker before its connection is logged in, in bytes: logins,
 /// resumes and activations are shorter. The limit keeps clients that are not logged in from filling
 /// the memory with queued requests.
-const MAX_STRANGERS_JOB: usize = 1024;
+const MAX_JOB_LEN_BEFORE_LOGIN: usize = 1024;
 
 impl Engine {
     /// Opens the engine of one replica.
@@ -52,25 +52,25 @@ impl Engine {
         let engine = Self::new(store, watch, log, unseal.into(), options, now)?;
         self_test::at_start(&engine.self_tests, &engine.audit, now);
         if engine.failed_self_test().is_none() {
-            engine.load_everything(now)?;
+            engine.load_cluster_view(now)?;
         }
-        match engine.lost_log() {
+        match engine.audit_rollback() {
             None => Ok(engine),
-            Some(lost) => Err(OpenError::AuditRolledBack(lost.clone())),
+            Some(rollback) => Err(OpenError::AuditRolledBack(rollback.clone())),
         }
     }
 
     /// Adds a connection.
     pub fn connect(&self, peer: Peer) -> Connection {
-        self.census.came();
+        self.connection_counts.on_open();
         Connection {
             number: self.connections.fetch_add(1, core::sync::atomic::Ordering::Relaxed) + 1,
             peer,
             hello: false,
             session: None,
-            seat: None,
+            registration: None,
             tie: None,
-            throttle: Throttle::default(),
+            throttle: ConnectionThrottle::default(),
             max_frame: self.options.max_frame as usize,
         }
     }
@@ -97,11 +97,11 @@ impl Engine {
             return Step::Answer(self.refuse(connection, now, refusal));
         }
         // A ping does not count as a use of the session.
-        if let Some(seat) =
-            connection.seat.as_ref().filter(|_| !matches!(request, Request::Ping(_)))
-            && seat.used(now, self.options.session_limits())
+        if let Some(registration) =
+            connection.registration.as_ref().filter(|_| !matches!(request, Request::Ping(_)))
+            && registration.touch(now, self.options.session_limits())
         {
-            connection.session = connection.session.map(Session::idled);
+            connection.session = connection.session.map(Session::into_idle_expired);
         }
         let caller = connection.caller();
         match pipeline::serve(
@@ -109,29 +109,29 @@ impl Engine {
             &request,
             &caller,
             now,
-            Place::Loop(&mut connection.throttle, load),
+            Executor::EventLoop(&mut connection.throttle, load),
         ) {
-            Served::Deferred(_)
+            PipelineOutcome::Deferred(_)
                 if caller.session.is_none()
-                    && body.len() > self.most_of_a_stranger(&request)
-                    && !self.backups.feeds.has(caller.connection) =>
+                    && body.len() > self.max_len_before_login(&request)
+                    && !self.backups.uploads.has(caller.connection) =>
             {
-                let most = self.most_of_a_stranger(&request);
-                let detail = format!("before a login this request has at most {most} bytes");
+                let max = self.max_len_before_login(&request);
+                let detail = format!("before a login this request has at most {max} bytes");
                 Step::Answer(self.refuse(
                     connection,
                     now,
                     Refusal::new(RefusalCode::Malformed, detail),
                 ))
             }
-            Served::Deferred(cost) => {
+            PipelineOutcome::Deferred(cost) => {
                 // A change may wait for the network, and must not take the last worker from
                 // signatures meanwhile.
                 let cost =
                     if cost == Cost::Change && self.is_shared() { Cost::Heavy } else { cost };
                 Step::Job(Job { body: Zeroizing::new(body.to_vec()), caller, cost })
             }
-            Served::Finished(finished) => {
+            PipelineOutcome::Finished(finished) => {
                 let answer = self.finish(connection, finished);
                 if is_hello {
                     connection.hello = answer.result.is_ok();
@@ -142,7 +142,7 @@ impl Engine {
     }
 
     /// Longest request that may wait for a worker before a login, in bytes.
-    fn most_of_a_stranger(&self, request: &Request<'_>) -> usize {
+    fn max_len_before_login(&self, request: &Request<'_>) -> usize {
         match request {
             // Requests by the pre-officer, who has no password yet.
             Request::ClusterCsr(_) | Request::SetClusterCertificate(_)
@@ -153,7 +153,7 @@ impl Engine {
             Request::UnsealCluster(_) if self.cluster_state() == ClusterState::Sealed => {
                 MAX_UNSEAL_PART + 16
             }
-            _ => MAX_STRANGERS_JOB,
+            _ => MAX_JOB_LEN_BEFORE_LOGIN,
         }
     }
 
@@ -166,12 +166,14 @@ impl Engine {
             let _followed = self.follow(now);
         }
         match Request::decode(&job.body) {
-            Ok(request) => match pipeline::serve(self, &request, &job.caller, now, Place::Worker) {
-                Served::Finished(finished) => finished,
-                Served::Deferred(_) => {
-                    Finished::refused(Denial::internal("a job was deferred").refusal)
+            Ok(request) => {
+                match pipeline::serve(self, &request, &job.caller, now, Executor::Worker) {
+                    PipelineOutcome::Finished(finished) => finished,
+                    PipelineOutcome::Deferred(_) => {
+                        Finished::refused(Denial::internal("a job was deferred").refusal)
+                    }
                 }
-            },
+            }
             Err(refusal) => Finished::refused(refusal),
         }
     }
@@ -181,12 +183,12 @@ impl Engine {
         let before = connection.session.is_some();
         match finished.session {
             SessionChange::Keep => {}
-            SessionChange::Begin(session, seat) => {
+            SessionChange::Begin(session, registration) => {
                 if connection.session.is_none_or(|before| before.id != session.id) {
                     connection.tie = None;
                 }
                 connection.session = Some(session);
-                connection.seat = Some(seat);
+                connection.registration = Some(registration);
             }
             // If another session began meanwhile, the tie is dropped, and the session ends.
             SessionChange::Tie(tie) => {
@@ -194,26 +196,26 @@ impl Engine {
                     connection.tie = Some(tie);
                 }
             }
-            SessionChange::OnlyIdled(session) => {
+            SessionChange::IdleExpired(session) => {
                 connection.session.get_or_insert(session);
             }
             SessionChange::Renew(session) => {
                 if connection.session.is_some_and(|current| current.id == session.id) {
                     connection.session = Some(session);
-                    if let Some(seat) = &connection.seat {
-                        seat.renew(session);
+                    if let Some(registration) = &connection.registration {
+                        registration.renew(session);
                     }
                 }
             }
             SessionChange::End(id) => {
                 if connection.session.is_some_and(|session| session.id == id) {
                     connection.session = None;
-                    connection.seat = None;
+                    connection.registration = None;
                     connection.tie = None;
                 }
             }
         }
-        self.census.changed(before, connection.session.is_some());
+        self.connection_counts.on_login_change(before, connection.session.is_some());
         Answer::new(finished.result)
     }
 
@@ -232,16 +234,16 @@ impl Engine {
             // that needs it is refused for that.
             let _recorded = self.audit.append(&entry);
         }
-        if connection.hello { Answer::new(Err(refusal)) } else { Answer::last(refusal) }
+        if connection.hello { Answer::new(Err(refusal)) } else { Answer::closing(refusal) }
     }
 
     /// A connection ended. If the client did not end it, call
     /// [`Connection::keep_session_on_close`] before.
     #[expect(clippy::needless_pass_by_value, reason = "the connection is closed")]
     pub fn disconnect(&self, connection: Connection, now: Now) {
-        self.backups.feeds.disconnect(connection.number);
-        self.census.left(connection.session.is_some());
-        let Some(before) = connection.throttle.rest().checked_sub(1) else { return };
+        self.backups.uploads.disconnect(connection.number);
+        self.connection_counts.on_close(connection.session.is_some());
+        let Some(before) = connection.throttle.unrecorded().checked_sub(1) else { return };
         if let Some(before) = self.audit.admit_refusal(now, before) {
             let detail = format!("{} requests more were refused since the last record", before + 1);
             let refusal = Refusal::new(RefusalCode::Malformed, "");
@@ -262,22 +264,22 @@ impl Engine {
     /// The reason, for the engine's log, if something could not be deleted, also because this
     /// machine's clock differs from those of most others. The next call tries again.
     pub fn tidy(&self, now: Now) -> Result<(), String> {
-        self.try_store_again();
+        self.probe_store();
         if self.sealing.get().is_none()
             || self.left_behind().is_some()
             || self.audit.ready().is_err()
         {
             return Ok(());
         }
-        login::take_back_right_attempts(self)
+        login::refund_attempts(self)
             .and_then(|()| self.end_handover(now))
-            .and_then(|()| self.end_preparation(now))
+            .and_then(|()| self.expire_prepared_shares(now))
             .and_then(|()| self.end_untied_sessions(now))
             .and_then(|()| self.correct_deletion_dates(now))
             .and_then(|()| self.delete_retired(now))
             .and_then(|()| self.delete_scheduled(now))
-            .and_then(|()| self.delete_what_ended(now))
-            .and_then(|()| self.clock.trouble().map_or(Ok(()), Err))
+            .and_then(|()| self.delete_ended_session_keys(now))
+            .and_then(|()| self.clock.problem().map_or(Ok(()), Err))
             .map_err(|denial| format!("{} {}", denial.refusal, denial.reason))
     }
 

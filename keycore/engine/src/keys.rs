@@ -24,11 +24,11 @@ use keycore_wire::{
 };
 
 use crate::approval::key::KeyApproval;
-use crate::approval::{Proposal, reach};
+use crate::approval::{ApprovalQuery, reachability};
 use crate::crypto::material::Material;
 use crate::crypto::private_key::spki_sha256;
 use crate::denial::Denial;
-use crate::keys::sharing::{delete_share, for_sharee, share_new, shared_pair};
+use crate::keys::sharing::{delete_share, find_shared_pair, for_sharee, share_new};
 use crate::keys::versions::Version;
 use crate::lock::locked;
 use crate::options::Now;
@@ -38,14 +38,14 @@ use crate::policy::key_cache::LoadedKey;
 use crate::session::Session;
 use crate::state::Engine;
 use crate::store::key_index::{self, key_record};
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
+use crate::store::read::PlainRecord;
 use crate::store::records::{Content, PublicKeyPart, SecretKeyPart};
-use crate::store::seal::{SealingKeys, TagOf};
+use crate::store::seal::{SealingKeys, TagKind};
+use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
 /// How often a key is read again because another one was removed from the cache meanwhile.
-const LOAD_ATTEMPTS: usize = 4;
+const MAX_LOAD_ATTEMPTS: usize = 4;
 
 /// Generates a key or a key pair.
 pub(crate) fn generate(
@@ -58,7 +58,7 @@ pub(crate) fn generate(
     let new = NewKey {
         permission,
         made_by: request.idempotency_key,
-        attributes: attributes::of_new(
+        attributes: attributes::for_new_key(
             Origin::Generated,
             request.algorithm,
             &request.template,
@@ -69,17 +69,17 @@ pub(crate) fn generate(
     };
     // Generating an RSA key takes seconds, so everything is checked before.
     let earlier = engine.transact(|records| {
-        let made = find_made(records, owner, request.idempotency_key)?;
-        if made.is_none() {
-            check_free(records, engine, &new)?;
+        let created = find_created(records, owner, request.idempotency_key)?;
+        if created.is_none() {
+            check_label_and_limits(records, engine, &new)?;
         }
-        Ok(made)
+        Ok(created)
     })?;
-    if let Some(made) = earlier {
-        return repeated(made, &new, request.algorithm, None);
+    if let Some(created) = earlier {
+        return replay(created, &new, request.algorithm, None);
     }
-    engine.self_tests.generator_is_healthy()?;
-    keep(engine, &new, Material::generate(request.algorithm)?, now)
+    engine.self_tests.check_rng_health()?;
+    store_new(engine, &new, Material::generate(request.algorithm)?, now)
 }
 
 /// Imports a key or a key pair.
@@ -93,7 +93,7 @@ pub(crate) fn import(
     let new = NewKey {
         permission,
         made_by: request.idempotency_key,
-        attributes: attributes::of_new(
+        attributes: attributes::for_new_key(
             Origin::Imported,
             material.algorithm(),
             &request.template,
@@ -102,7 +102,7 @@ pub(crate) fn import(
         template: &request.template,
         approval: None,
     };
-    keep(engine, &new, material, now)
+    store_new(engine, &new, material, now)
 }
 
 /// Returns a page of keys.
@@ -114,7 +114,7 @@ pub(crate) fn list(
     let owner = permission.actor()?;
     let limit = usize::from(request.limit.clamp(1, MAX_PAGE));
     let mut found = engine.transact(|records| {
-        let group = records.keys().group_tag(TagOf::KeyOwner, &owner.0);
+        let group = records.keys().group_tag(TagKind::KeyOwner, &owner.0);
         records.scan::<PublicKeyPart>(Some(&group), request.after.map(key_record), limit + 1)
     })?;
     let more = found.len() > limit;
@@ -139,17 +139,17 @@ pub(crate) fn delete(
     engine: &Engine,
     permission: &Permission,
     key: KeyId,
-    asked: &Proposal<'_>,
+    query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
     engine.transact(|records| {
         let key = find_own(records, permission, &KeySelector::Id(key))?;
-        let version = Version::of(records, key)?;
+        let version = Version::from_key(records, key)?;
         states::check_deletable_alone(records, &version)?;
         let key = version.key;
         if !key.content.info.attributes.has(Attribute::Destroyable) {
             return Err(Denial::new(RefusalCode::AttributeFixed, "the key is not destroyable"));
         }
-        KeyApproval::take(records, asked, &key.content.info)?;
+        KeyApproval::find_and_consume(records, query, &key.content.info)?;
         remove(records, key)
     })
 }
@@ -157,12 +157,12 @@ pub(crate) fn delete(
 /// Adds changes: deletes a key, with everything that belongs to it.
 pub(crate) fn remove(
     records: &mut Transaction<'_>,
-    key: Opened<PublicKeyPart>,
+    key: PlainRecord<PublicKeyPart>,
 ) -> Result<KeyInfo, Denial> {
     for &user in &key.content.shares {
         delete_share(records, &key.content.info, user)?;
     }
-    reach::forget(records, &key.content.info, key.content.info.owner)?;
+    reachability::remove_member(records, &key.content.info, key.content.info.owner)?;
     if let Some(session) = key.content.session {
         session_keys::forget(records, session, key.content.info.id)?;
     }
@@ -175,7 +175,7 @@ pub(crate) fn remove(
 /// Adds changes: deletes the two records of a key, and its names.
 pub(crate) fn delete_records(
     records: &mut Transaction<'_>,
-    key: &Opened<PublicKeyPart>,
+    key: &PlainRecord<PublicKeyPart>,
 ) -> Result<(), Denial> {
     given_names::put(records, &key.content, &GivenNames::default())?;
     records.delete::<PublicKeyPart>(key.id, key.version);
@@ -199,7 +199,7 @@ pub(crate) fn load(
             let public = find(records, permission, selector)?;
             if !public.content.info.attributes.has_any(Attributes::USAGES) {
                 states::check_enabled(
-                    versions::standing_of(records, public.content.info.id)?.state,
+                    versions::load_lifecycle(records, public.content.info.id)?.state,
                 )?;
             }
             let secret = records.load::<SecretKeyPart>(public.id)?;
@@ -215,7 +215,7 @@ pub(crate) fn load(
         let material = Material::load(public.content.info.algorithm, secret.content.secret)?;
         let key = Arc::new(LoadedKey::new(public.content, material));
         attempt += 1;
-        if locked(&engine.keys).insert(epoch, Arc::clone(&key)) || attempt == LOAD_ATTEMPTS {
+        if locked(&engine.keys).insert(epoch, Arc::clone(&key)) || attempt == MAX_LOAD_ATTEMPTS {
             return Ok(key);
         }
     }
@@ -232,29 +232,29 @@ pub(crate) struct NewKey<'a> {
     pub(crate) template: &'a KeyTemplate,
     /// The approvals that are used up when the key is stored; `None` unless it is made from another
     /// key.
-    pub(crate) approval: Option<(&'a KeyApproval, &'a Proposal<'a>)>,
+    pub(crate) approval: Option<(&'a KeyApproval, &'a ApprovalQuery<'a>)>,
 }
 
 /// Stores a new key, unless the same request has stored it already.
-pub(crate) fn keep(
+pub(crate) fn store_new(
     engine: &Engine,
     new: &NewKey<'_>,
     material: Material,
     now: Now,
 ) -> Result<KeyInfo, Denial> {
     let owner = new.permission.actor()?;
-    let (public, secret) = halves(new, &material, now)?;
+    let (public, secret) = build_records(new, &material, now)?;
     drop(material);
     let session = new.session()?;
     let earlier = engine.transact(|records| {
-        if let Some(made) = find_made(records, owner, new.made_by)? {
-            return Ok(Some(made));
+        if let Some(created) = find_created(records, owner, new.made_by)? {
+            return Ok(Some(created));
         }
         user_index::check_exists(records, owner)?;
-        check_free(records, engine, new)?;
-        check_pair(records, &public)?;
-        if let Some((approval, asked)) = new.approval {
-            approval.spend(records, asked)?;
+        check_label_and_limits(records, engine, new)?;
+        check_pair_is_new(records, &public)?;
+        if let Some((approval, query)) = new.approval {
+            approval.consume(records, query)?;
         }
         let mut public = public.clone();
         share_new(engine, records, &mut public, &new.template.share_with)?;
@@ -266,25 +266,28 @@ pub(crate) fn keep(
         Ok(None)
     })?;
     match earlier {
-        Some(made) => repeated(made, new, public.info.algorithm, Some(public.info.check_value)),
+        Some(created) => replay(created, new, public.info.algorithm, Some(public.info.check_value)),
         None => Ok(public.info),
     }
 }
 
 /// Checks that the user, or the session, does not have the same key pair already.
-pub(crate) fn check_pair(records: &mut Transaction<'_>, key: &PublicKeyPart) -> Result<(), Denial> {
+pub(crate) fn check_pair_is_new(
+    records: &mut Transaction<'_>,
+    key: &PublicKeyPart,
+) -> Result<(), Denial> {
     let Some(spki) = key.info.spki_sha256 else { return Ok(()) };
     let tag = spki_tag(records.keys(), &scope(key.info.owner, key.session), &spki);
     match records.find(&tag, |key: &PublicKeyPart| key.info.spki_sha256 == Some(spki))? {
         None => Ok(()),
         Some(same) => {
-            Err(Denial::new(RefusalCode::AlreadyExists, has_it_already(&same.content.info)))
+            Err(Denial::new(RefusalCode::AlreadyExists, describe_duplicate(&same.content.info)))
         }
     }
 }
 
 /// Describes the key that the user has already, and how to name it.
-fn has_it_already(key: &KeyInfo) -> String {
+fn describe_duplicate(key: &KeyInfo) -> String {
     match key.retired_until {
         None => format!("the user already has this key, with the label {}", key.label),
         // Its successor has its label.
@@ -297,12 +300,12 @@ pub(crate) fn check_quorum(
     records: &mut Transaction<'_>,
     key: &PublicKeyPart,
 ) -> Result<(), Denial> {
-    reach::check_key(records, key, None)?;
-    reach::note(records, &key.info, key.info.owner)
+    reachability::check_key(records, key, None)?;
+    reachability::add_member(records, &key.info, key.info.owner)
 }
 
 /// Makes both records of a new key.
-pub(crate) fn halves(
+pub(crate) fn build_records(
     new: &NewKey<'_>,
     material: &Material,
     now: Now,
@@ -351,8 +354,8 @@ pub(crate) fn put(
     index.extend(info.spki_sha256.iter().map(|spki| spki_tag(keys, &scope, spki)));
     // Session keys are not in the owner's list of keys, but they are counted.
     let group = match session {
-        None => TagOf::KeyOwner,
-        Some(_) => TagOf::SessionKeyOwner,
+        None => TagKind::KeyOwner,
+        Some(_) => TagKind::SessionKeyOwner,
     };
     let group = Some(keys.group_tag(group, &info.owner.0));
     let record = key_record(info.id);
@@ -372,19 +375,19 @@ impl NewKey<'_> {
         if self.attributes.has(Attribute::Token) {
             return Ok(None);
         }
-        self.permission.login().map(Some).ok_or_else(Denial::not_logged_in)
+        self.permission.login_session().map(Some).ok_or_else(Denial::not_logged_in)
     }
 }
 
 /// Answers a repeated request: with the key that it made, or with a refusal if it differs from the
 /// first one. An imported key counts as the same if its check value is.
-fn repeated(
-    made: Opened<PublicKeyPart>,
+fn replay(
+    created: PlainRecord<PublicKeyPart>,
     new: &NewKey<'_>,
     algorithm: KeyAlgorithm,
     imported: Option<[u8; 3]>,
 ) -> Result<KeyInfo, Denial> {
-    let info = made.content.info;
+    let info = created.content.info;
     let template = KeyTemplate {
         label: info.label.clone(),
         attributes: new.template.attributes,
@@ -411,14 +414,14 @@ fn repeated(
 
 /// Returns the key that the same request made before. Its approvals are used up, so they can't be
 /// checked again.
-pub(crate) fn made_with_approvals(
+pub(crate) fn find_created_with_approvals(
     engine: &Engine,
     permission: &Permission,
     made_by: IdempotencyKey,
     template: &KeyTemplate,
 ) -> Result<Option<KeyInfo>, Denial> {
     let owner = permission.actor()?;
-    let made = engine.transact(|records| find_made(records, owner, made_by))?;
+    let created = engine.transact(|records| find_created(records, owner, made_by))?;
     let properties = |info: &KeyInfo| {
         (
             info.label.clone(),
@@ -428,17 +431,17 @@ pub(crate) fn made_with_approvals(
             info.unwrap_template,
         )
     };
-    let asked = (
+    let requested = (
         template.label.clone(),
         template.quorum_management,
         template.quorum_usage,
         template.wrap_template,
         template.unwrap_template,
     );
-    Ok(made.map(|made| made.content.info).filter(|info| properties(info) == asked))
+    Ok(created.map(|created| created.content.info).filter(|info| properties(info) == requested))
 }
 
-fn check_free(
+fn check_label_and_limits(
     records: &mut Transaction<'_>,
     engine: &Engine,
     new: &NewKey<'_>,
@@ -450,13 +453,13 @@ fn check_free(
 }
 
 /// Checks that a key with this template could be stored.
-pub(crate) fn check_room(
+pub(crate) fn check_can_store(
     engine: &Engine,
     permission: &Permission,
     template: &KeyTemplate,
 ) -> Result<(), Denial> {
     let owner = permission.actor()?;
-    let session = permission.session().filter(|_| !template.attributes.has(Attribute::Token));
+    let session = permission.session_id().filter(|_| !template.attributes.has(Attribute::Token));
     engine.transact(|records| {
         check_label_in(records, &scope(owner, session), &template.label)?;
         check_limits(records, engine, owner)
@@ -475,12 +478,12 @@ pub(crate) fn check_limits(
             "the cluster has reached its key limit",
         ));
     }
-    let mut has = 0;
-    for kept in [TagOf::KeyOwner, TagOf::SessionKeyOwner] {
-        let group = records.keys().group_tag(kept, &owner.0);
-        has += records.count::<PublicKeyPart>(Some(&group))?;
+    let mut count = 0;
+    for kind in [TagKind::KeyOwner, TagKind::SessionKeyOwner] {
+        let group = records.keys().group_tag(kind, &owner.0);
+        count += records.count::<PublicKeyPart>(Some(&group))?;
     }
-    if has >= engine.options.max_user_keys {
+    if count >= engine.options.max_user_keys {
         return Err(Denial::new(
             RefusalCode::LimitReached,
             "the user has reached the per-user key limit",
@@ -495,7 +498,7 @@ pub(crate) fn find(
     records: &mut Transaction<'_>,
     permission: &Permission,
     selector: &KeySelector,
-) -> Result<Opened<PublicKeyPart>, Denial> {
+) -> Result<PlainRecord<PublicKeyPart>, Denial> {
     let user = permission.actor()?;
     let found = match selector {
         KeySelector::Id(id) => records.load::<PublicKeyPart>(key_record(*id))?,
@@ -506,12 +509,16 @@ pub(crate) fn find(
             |info| info.label == *label,
         )?,
         KeySelector::SpkiSha256(spki) => {
-            let is_it = |info: &KeyInfo| info.spki_sha256 == Some(*spki);
-            let own =
-                find_tagged(records, permission, |keys, scope| spki_tag(keys, scope, spki), is_it)?;
+            let is_match = |info: &KeyInfo| info.spki_sha256 == Some(*spki);
+            let own = find_tagged(
+                records,
+                permission,
+                |keys, scope| spki_tag(keys, scope, spki),
+                is_match,
+            )?;
             match own {
                 Some(own) => Some(own),
-                None => match shared_pair(records, user, spki)? {
+                None => match find_shared_pair(records, user, spki)? {
                     Some(shared) => key_index::load(records, shared)?,
                     None => None,
                 },
@@ -523,7 +530,7 @@ pub(crate) fn find(
     if info.owner != user && !shares.contains(&user) {
         return Err(Denial::no_key(format!("the key is of user {}", info.owner)));
     }
-    if session.is_some_and(|session| permission.session() != Some(session)) {
+    if session.is_some_and(|session| permission.session_id() != Some(session)) {
         return Err(Denial::no_key("the key belongs to another session"));
     }
     Ok(key)
@@ -534,11 +541,11 @@ fn find_tagged(
     records: &mut Transaction<'_>,
     permission: &Permission,
     tag: impl Fn(&SealingKeys, &[u8; 16]) -> IndexTag,
-    is_it: impl Fn(&KeyInfo) -> bool,
-) -> Result<Option<Opened<PublicKeyPart>>, Denial> {
-    for scope in permission.session().into_iter().chain([permission.actor()?.0]) {
+    is_match: impl Fn(&KeyInfo) -> bool,
+) -> Result<Option<PlainRecord<PublicKeyPart>>, Denial> {
+    for scope in permission.session_id().into_iter().chain([permission.actor()?.0]) {
         let tag = tag(records.keys(), &scope);
-        let found = records.find(&tag, |key: &PublicKeyPart| is_it(&key.info))?;
+        let found = records.find(&tag, |key: &PublicKeyPart| is_match(&key.info))?;
         if found.is_some() {
             return Ok(found);
         }
@@ -551,7 +558,7 @@ pub(crate) fn find_own(
     records: &mut Transaction<'_>,
     permission: &Permission,
     selector: &KeySelector,
-) -> Result<Opened<PublicKeyPart>, Denial> {
+) -> Result<PlainRecord<PublicKeyPart>, Denial> {
     let key = find(records, permission, selector)?;
     if key.content.info.owner == permission.actor()? {
         return Ok(key);
@@ -581,23 +588,23 @@ fn check_label_in(
     Ok(())
 }
 
-pub(crate) fn find_made(
+pub(crate) fn find_created(
     records: &mut Transaction<'_>,
     owner: UserId,
     request: IdempotencyKey,
-) -> Result<Option<Opened<PublicKeyPart>>, Denial> {
+) -> Result<Option<PlainRecord<PublicKeyPart>>, Denial> {
     let tag = request_tag(records.keys(), owner, request);
     records.find(&tag, |key: &PublicKeyPart| key.info.owner == owner && key.made_by == request)
 }
 
 pub(crate) fn label_tag(keys: &SealingKeys, scope: &[u8; 16], label: &KeyLabel) -> IndexTag {
-    keys.index_tag(TagOf::KeyLabel, scope, label.as_str().as_bytes())
+    keys.index_tag(TagKind::KeyLabel, scope, label.as_str().as_bytes())
 }
 
 fn spki_tag(keys: &SealingKeys, scope: &[u8; 16], spki: &SpkiSha256) -> IndexTag {
-    keys.index_tag(TagOf::KeySpki, scope, &spki.0)
+    keys.index_tag(TagKind::KeySpki, scope, &spki.0)
 }
 
 fn request_tag(keys: &SealingKeys, owner: UserId, request: IdempotencyKey) -> IndexTag {
-    keys.index_tag(TagOf::KeyRequest, &owner.0, &request.0)
+    keys.index_tag(TagKind::KeyRequest, &owner.0, &request.0)
 }

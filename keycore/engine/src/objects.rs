@@ -13,17 +13,17 @@ use crate::options::Now;
 use crate::page::Page;
 use crate::policy::Permission;
 use crate::state::Engine;
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
+use crate::store::read::PlainRecord;
 use crate::store::records::StoredObject;
-use crate::store::seal::{SealingKeys, TagOf};
+use crate::store::seal::{SealingKeys, TagKind};
+use crate::store::transaction::Transaction;
 use crate::store::{name_index, user_index};
 
 /// Objects that are read at a time. Some seven of the longest fit into a reply.
-const CHUNK: usize = 16;
+const CHUNK_SIZE: usize = 16;
 
 /// Most objects that one transaction deletes.
-const AT_ONCE: usize = 64;
+const BATCH_SIZE: usize = 64;
 
 /// Stores a new object, unless the same request has stored it already.
 pub(crate) fn create(
@@ -37,10 +37,11 @@ pub(crate) fn create(
     let mut id = [0; 16];
     rand::fill(&mut id)?;
     engine.transact(|records| {
-        let tag = records.keys().index_tag(TagOf::ObjectRequest, &owner.0, &made_by.0);
-        let is_it = |object: &StoredObject| object.info.owner == owner && object.made_by == made_by;
-        if let Some(made) = records.find(&tag, is_it)? {
-            return repeated(made.content, &request.content);
+        let tag = records.keys().index_tag(TagKind::ObjectRequest, &owner.0, &made_by.0);
+        let is_match =
+            |object: &StoredObject| object.info.owner == owner && object.made_by == made_by;
+        if let Some(created) = records.find(&tag, is_match)? {
+            return replay(created.content, &request.content);
         }
         user_index::check_exists(records, owner)?;
         check_limits(records, engine, owner)?;
@@ -65,7 +66,7 @@ pub(crate) fn replace(
     check_length(&request.content)?;
     engine.transact(|records| {
         user_index::check_exists(records, owner)?;
-        let Opened { version, content: mut object, .. } =
+        let PlainRecord { version, content: mut object, .. } =
             find(records, owner, request.object)?.ok_or_else(no_object)?;
         if object.info.version != request.expected {
             let detail = "the object was changed meanwhile; read it again";
@@ -103,12 +104,12 @@ pub(crate) fn delete_all(engine: &Engine, owner: UserId) -> Result<u64, Denial> 
     loop {
         let page = engine.transact(|records| {
             let group = owner_group(records.keys(), owner);
-            let page = records.scan::<StoredObject>(Some(&group), None, AT_ONCE)?;
+            let page = records.scan::<StoredObject>(Some(&group), None, BATCH_SIZE)?;
             page.iter().try_for_each(|object| remove(records, object))?;
             Ok(page.len())
         })?;
         deleted += page as u64;
-        if page < AT_ONCE {
+        if page < BATCH_SIZE {
             return Ok(deleted);
         }
     }
@@ -125,7 +126,7 @@ pub(crate) fn list(
         let group = owner_group(records.keys(), owner);
         let total = records.count::<StoredObject>(Some(&group))?;
         let (mut page, mut revision) = (Page::new(request.limit), records.revision());
-        let is_of_changes = matches!(request.which, ObjectsWanted::ChangedSince(_));
+        let lists_changes = matches!(request.which, ObjectsWanted::ChangedSince(_));
         // The version and the id of the last object.
         let mut last = match request.which {
             ObjectsWanted::ChangedSince(since) => (Revision(since), request.after),
@@ -133,13 +134,13 @@ pub(crate) fn list(
         };
         loop {
             let mut found = chunk(records, owner, &group, &request.which, last)?;
-            if is_of_changes {
+            if lists_changes {
                 // What has changed since this transaction began belongs to the next list. If it
                 // were in this one, the list would end behind changes that it does not have.
                 found.retain(|object| object.version <= records.revision());
             }
-            let is_last = found.len() < CHUNK;
-            for Opened { version, content, .. } in found {
+            let is_last = found.len() < CHUNK_SIZE;
+            for PlainRecord { version, content, .. } in found {
                 let id = content.info.id;
                 if !page.add(content.info) {
                     break;
@@ -150,31 +151,34 @@ pub(crate) fn list(
                 break;
             }
         }
-        if page.more && is_of_changes {
+        if page.more && lists_changes {
             revision = last.0;
         }
         Ok(ObjectPage { objects: page.entries, more: page.more, revision: revision.0, total })
     })
 }
 
-/// Reads objects behind the last one, [`CHUNK`] at most. Fewer are the last ones.
+/// Reads objects behind the last one, [`CHUNK_SIZE`] at most. Fewer are the last ones.
 fn chunk(
     records: &mut Transaction<'_>,
     owner: UserId,
     group: &GroupTag,
     which: &ObjectsWanted,
     (version, after): (Revision, Option<ObjectId>),
-) -> Result<Vec<Opened<StoredObject>>, Denial> {
-    let (of, name) = match which {
-        ObjectsWanted::All => return records.scan(Some(group), after.map(object_record), CHUNK),
+) -> Result<Vec<PlainRecord<StoredObject>>, Denial> {
+    let (kind, name) = match which {
+        ObjectsWanted::All => {
+            return records.scan(Some(group), after.map(object_record), CHUNK_SIZE);
+        }
         ObjectsWanted::ChangedSince(_) => {
-            return records.scan_changed(group, version, after.map(object_record), CHUNK);
+            return records.scan_changed(group, version, after.map(object_record), CHUNK_SIZE);
         }
         ObjectsWanted::One(id) => return Ok(find(records, owner, *id)?.into_iter().collect()),
-        ObjectsWanted::WithId(id) => (TagOf::ObjectGivenId, id.as_bytes()),
-        ObjectsWanted::WithLabel(label) => (TagOf::ObjectGivenLabel, label.as_str().as_bytes()),
+        ObjectsWanted::WithId(id) => (TagKind::ObjectGivenId, id.as_bytes()),
+        ObjectsWanted::WithLabel(label) => (TagKind::ObjectGivenLabel, label.as_str().as_bytes()),
     };
-    let named = name_index::find(records, of, owner.0, name, after.map(|after| after.0), CHUNK)?;
+    let named =
+        name_index::find(records, kind, owner.0, name, after.map(|after| after.0), CHUNK_SIZE)?;
     let objects = named.into_iter().map(|id| {
         // If it was deleted since its name was read, the transaction runs again.
         let missing = || Denial::internal("a name in the store leads to no object of its user");
@@ -188,7 +192,7 @@ fn find(
     records: &mut Transaction<'_>,
     owner: UserId,
     id: ObjectId,
-) -> Result<Option<Opened<StoredObject>>, Denial> {
+) -> Result<Option<PlainRecord<StoredObject>>, Denial> {
     let found = records.load::<StoredObject>(object_record(id))?;
     Ok(found.filter(|object| object.content.info.owner == owner))
 }
@@ -200,28 +204,28 @@ fn put(
     object: StoredObject,
 ) -> Result<ObjectInfo, Denial> {
     let ObjectInfo { id, owner, content, .. } = &object.info;
-    let tag = records.keys().index_tag(TagOf::ObjectRequest, &owner.0, &object.made_by.0);
+    let tag = records.keys().index_tag(TagKind::ObjectRequest, &owner.0, &object.made_by.0);
     let group = owner_group(records.keys(), *owner);
     records.put(object_record(*id), expect, &object, vec![tag], Some(group))?;
     let (given_id, label) = (content.id.as_bytes(), content.label.as_str().as_bytes());
-    name_index::set(records, TagOf::ObjectGivenId, owner.0, id.0, Some(given_id))?;
-    name_index::set(records, TagOf::ObjectGivenLabel, owner.0, id.0, Some(label))?;
+    name_index::set(records, TagKind::ObjectGivenId, owner.0, id.0, Some(given_id))?;
+    name_index::set(records, TagKind::ObjectGivenLabel, owner.0, id.0, Some(label))?;
     Ok(object.info)
 }
 
 /// Adds changes: deletes an object with its names.
-fn remove(records: &mut Transaction<'_>, object: &Opened<StoredObject>) -> Result<(), Denial> {
+fn remove(records: &mut Transaction<'_>, object: &PlainRecord<StoredObject>) -> Result<(), Denial> {
     let ObjectInfo { id, owner, .. } = object.content.info;
     records.delete::<StoredObject>(object.id, object.version);
-    name_index::set(records, TagOf::ObjectGivenId, owner.0, id.0, None)?;
-    name_index::set(records, TagOf::ObjectGivenLabel, owner.0, id.0, None)
+    name_index::set(records, TagKind::ObjectGivenId, owner.0, id.0, None)?;
+    name_index::set(records, TagKind::ObjectGivenLabel, owner.0, id.0, None)
 }
 
 /// Answers a repeated request: with the object that it made, or with a refusal if it differs from
 /// the first one.
-fn repeated(made: StoredObject, asked: &ObjectContent) -> Result<ObjectInfo, Denial> {
-    if made.replaced || made.info.content == *asked {
-        return Ok(made.info);
+fn replay(created: StoredObject, requested: &ObjectContent) -> Result<ObjectInfo, Denial> {
+    if created.replaced || created.info.content == *requested {
+        return Ok(created.info);
     }
     Err(Denial::new(
         RefusalCode::AlreadyExists,
@@ -245,12 +249,12 @@ fn check_limits(
     owner: UserId,
 ) -> Result<(), Denial> {
     let group = owner_group(records.keys(), owner);
-    for (group, most, who) in [
+    for (group, max, holder) in [
         (None, engine.options.max_objects, "the cluster"),
         (Some(&group), engine.options.max_user_objects, "the user"),
     ] {
-        if records.count::<StoredObject>(group)? >= most {
-            let detail = format!("{who} has {most} objects, which is the limit");
+        if records.count::<StoredObject>(group)? >= max {
+            let detail = format!("{holder} has {max} objects, which is the limit");
             return Err(Denial::new(RefusalCode::LimitReached, detail));
         }
     }
@@ -266,5 +270,5 @@ fn object_record(id: ObjectId) -> RecordId {
 }
 
 fn owner_group(keys: &SealingKeys, owner: UserId) -> GroupTag {
-    keys.group_tag(TagOf::ObjectOwner, &owner.0)
+    keys.group_tag(TagKind::ObjectOwner, &owner.0)
 }

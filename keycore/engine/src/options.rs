@@ -142,7 +142,7 @@ pub(crate) struct SessionLimits {
 impl SessionLimits {
     /// Whether unused sessions end before their lifetime does. If not, a token is not renewed when
     /// it is resumed.
-    pub(crate) fn has_idle(self) -> bool {
+    pub(crate) fn has_idle_timeout(self) -> bool {
         self.idle < self.lifetime
     }
 }
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configured_cost_never_falls_below_the_floor() {
+    fn a_configured_cost_is_raised_to_the_minimum() {
         assert_eq!(PasswordCost::new(1, 1), PasswordCost::default());
         let dear = PasswordCost::new(64 * 1024, 3);
         assert_eq!((dear.memory_kib(), dear.passes()), (64 * 1024, 3));

@@ -5,7 +5,7 @@ use postcard::ser_flavors::Size;
 use serde::Serialize;
 
 /// Bytes of a reply besides the entries of its page: header, status, length, and the other fields.
-const OTHER_FIELDS: usize = 64;
+const REPLY_OVERHEAD: usize = 64;
 
 /// A page that is being filled.
 pub(crate) struct Page<T> {
@@ -14,23 +14,28 @@ pub(crate) struct Page<T> {
     pub(crate) more: bool,
     limit: usize,
     /// Bytes that further entries may have.
-    room: usize,
+    remaining: usize,
 }
 
 impl<T: Serialize> Page<T> {
     /// Makes an empty page for as many entries as a client asks for.
     pub(crate) fn new(limit: u16) -> Self {
         let limit = usize::from(limit.clamp(1, MAX_PAGE));
-        Self { entries: Vec::new(), more: false, limit, room: frame::MAX_FRAME - OTHER_FIELDS }
+        Self {
+            entries: Vec::new(),
+            more: false,
+            limit,
+            remaining: frame::MAX_FRAME - REPLY_OVERHEAD,
+        }
     }
 
     /// Adds an entry. Returns false if it did not fit: the next page begins with it.
     pub(crate) fn add(&mut self, entry: T) -> bool {
         let length = postcard::serialize_with_flavor(&entry, Size::default());
-        let room = length.ok().and_then(|length| self.room.checked_sub(length));
-        match room {
-            Some(room) if self.entries.len() < self.limit => {
-                self.room = room;
+        let remaining = length.ok().and_then(|length| self.remaining.checked_sub(length));
+        match remaining {
+            Some(remaining) if self.entries.len() < self.limit => {
+                self.remaining = remaining;
                 self.entries.push(entry);
                 true
             }

@@ -14,9 +14,9 @@ use keycore_wire::{
     RefusalCode, Reply, Request, TlsSignTimed, UserName, ZeroizeKeys,
 };
 
-use crate::approval::Proposal;
+use crate::approval::ApprovalQuery;
 use crate::backup;
-use crate::cluster::{identity, key_rotation, lifecycle, machines, troubles, unseal, zeroization};
+use crate::cluster::{health, identity, key_rotation, lifecycle, machines, unseal, zeroization};
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
 use crate::keys::{
@@ -25,30 +25,30 @@ use crate::keys::{
 };
 use crate::objects;
 use crate::options::Now;
-use crate::pipeline::record::Facts;
+use crate::pipeline::record::AuditFacts;
 pub(crate) use crate::pipeline::record::throttled_detail;
-use crate::policy::{self, Asker, Permission};
+use crate::policy::{self, Permission, Requester};
 use crate::quorum;
 use crate::self_test;
 use crate::session::job::{Cost, Finished, LoopLoad};
-use crate::session::refusal_throttle::Throttle;
+use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Caller, Session, SessionChange};
 use crate::state::{Engine, notary};
-use crate::store::ledger;
+use crate::store::transaction;
 use crate::users::{self, registered_keys, second_factor, sessions};
 
 /// Where a request is carried out.
-pub(crate) enum Place<'a> {
+pub(crate) enum Executor<'a> {
     /// On the event loop, where requests that would take long are deferred. Has the throttle that
     /// counts this connection's refusals.
-    Loop(&'a mut Throttle, LoopLoad),
+    EventLoop(&'a mut ConnectionThrottle, LoopLoad),
     /// On a worker thread.
     Worker,
 }
 
 /// The result of serving a request.
 #[allow(clippy::large_enum_variant, reason = "a box would cost every signature an allocation")]
-pub(crate) enum Served {
+pub(crate) enum PipelineOutcome {
     /// The request is answered, and its audit record is written.
     Finished(Finished),
     /// Nothing was done yet. A worker has to serve the request again.
@@ -61,17 +61,17 @@ pub(crate) fn serve(
     request: &Request<'_>,
     caller: &Caller,
     now: Now,
-    place: Place<'_>,
-) -> Served {
+    executor: Executor<'_>,
+) -> PipelineOutcome {
     match request {
         // The request for times makes no difference to permissions, approvals and the audit log.
         Request::TlsSignTimed(TlsSignTimed(sign)) => {
             let sign = Request::TlsSign(*sign);
-            let mut served = serve_untimed(engine, &sign, caller, now, place);
-            served.make_room_for_times();
+            let mut served = serve_untimed(engine, &sign, caller, now, executor);
+            served.add_timing_fields();
             served
         }
-        _ => serve_untimed(engine, request, caller, now, place),
+        _ => serve_untimed(engine, request, caller, now, executor),
     }
 }
 
@@ -82,20 +82,20 @@ fn serve_untimed(
     request: &Request<'_>,
     caller: &Caller,
     now: Now,
-    mut place: Place<'_>,
-) -> Served {
-    let mut facts = Facts::default();
-    let mut decided = decide(engine, request, caller, now, &place, &mut facts);
-    if let (Err(denial), Place::Worker) = (&decided, &place)
-        && may_be_new_elsewhere(engine, request, denial)
+    mut executor: Executor<'_>,
+) -> PipelineOutcome {
+    let mut facts = AuditFacts::default();
+    let mut decided = decide(engine, request, caller, now, &executor, &mut facts);
+    if let (Err(denial), Executor::Worker) = (&decided, &executor)
+        && may_be_due_to_lag(engine, request, denial)
     {
         decided = engine
-            .look_again(now)
-            .and_then(|()| decide(engine, request, caller, now, &place, &mut facts));
+            .fetch_updates_after_miss(now)
+            .and_then(|()| decide(engine, request, caller, now, &executor, &mut facts));
     }
     let decided = match decided {
-        Ok(Executed::Deferred(cost)) => return Served::Deferred(cost),
-        Ok(Executed::Replied(reply, change)) => Ok((reply, change)),
+        Ok(OperationOutcome::Deferred(cost)) => return PipelineOutcome::Deferred(cost),
+        Ok(OperationOutcome::Replied(reply, change)) => Ok((reply, change)),
         Err(denial) => {
             engine.self_tests.latch(&denial);
             Err(denial)
@@ -103,7 +103,7 @@ fn serve_untimed(
     };
     // Audit: if the record can't be written, the request is refused.
     let outcome = decided.as_ref().map(|(reply, _)| reply);
-    let audited = record::audit(engine, request, caller, now, &mut place, &facts, outcome);
+    let audited = record::audit(engine, request, caller, now, &mut executor, &facts, outcome);
     let audited = match &decided {
         // The new shares are only in this reply, and the old ones no longer unseal the cluster. So
         // the reply is sent even if this record can't be written. The log has the record that the
@@ -113,16 +113,17 @@ fn serve_untimed(
     };
     let (result, session) = match audited.and(decided) {
         Ok((reply, change)) => (Ok(reply), change),
-        Err(denial) => {
-            (Err(denial.refusal), facts.idled.map_or(SessionChange::Keep, SessionChange::OnlyIdled))
-        }
+        Err(denial) => (
+            Err(denial.refusal),
+            facts.idle_session.map_or(SessionChange::Keep, SessionChange::IdleExpired),
+        ),
     };
-    Served::Finished(Finished { result, session })
+    PipelineOutcome::Finished(Finished { result, session })
 }
 
 /// Whether a request was refused for want of something that another machine may have made a moment
 /// ago. Changes have fetched the news before.
-fn may_be_new_elsewhere(engine: &Engine, request: &Request<'_>, denial: &Denial) -> bool {
+fn may_be_due_to_lag(engine: &Engine, request: &Request<'_>, denial: &Denial) -> bool {
     engine.is_shared()
         && matches!(request.row().effect, Effect::Read | Effect::Use)
         && matches!(
@@ -139,11 +140,11 @@ fn decide(
     request: &Request<'_>,
     caller: &Caller,
     now: Now,
-    place: &Place<'_>,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    executor: &Executor<'_>,
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     // Fetches the news of other machines first, so that all steps below know them.
-    if matches!(place, Place::Worker) {
+    if matches!(executor, Executor::Worker) {
         engine.check_contact(request, now)?;
     }
     // Refuses if the cluster was destroyed.
@@ -153,37 +154,43 @@ fn decide(
     // Refuses if this engine is sealed, except requests for its state and those that unseal it.
     engine.check_not_sealed(request)?;
     // Session: what counts is the user's current state, not that at the login.
-    let actor = facts.know(engine, request, caller, now);
+    let actor = facts.identify_user(engine, request, caller, now);
     let action = request.action(facts.name.as_deref());
-    let asker = match actor {
-        Err(ended) if !policy::survives_its_session(action) => return Err(ended),
-        actor => Asker::of(action, actor.ok().flatten()),
+    let requester = match actor {
+        Err(ended) if !policy::is_allowed_after_session_end(action) => return Err(ended),
+        actor => Requester::new(action, actor.ok().flatten()),
     };
     // Self-tests: if one failed, the engine uses no cryptography, for any user.
     engine.self_tests.check(request)?;
     // Authorize.
-    let authorized = policy::authorize(action, asker)?;
-    if matches!(place, Place::Loop(..))
+    let authorized = policy::authorize(action, requester)?;
+    if matches!(executor, Executor::EventLoop(..))
         && (authorized.service().is_some() || engine.is_too_stale_for(request, now))
     {
-        return Ok(Executed::Deferred(action.rule().cost.unwrap_or(Cost::Change)));
+        return Ok(OperationOutcome::Deferred(action.rule().cost.unwrap_or(Cost::Change)));
     }
     // Quorum.
-    let asked =
-        Proposal { engine, request, caller, now, approved: RefCell::new(None), rehearsed: false };
-    let permission = authorized.approve(&asked)?;
+    let query = ApprovalQuery {
+        engine,
+        request,
+        caller,
+        now,
+        approved: RefCell::new(None),
+        is_dry_run: false,
+    };
+    let permission = authorized.approve(&query)?;
     facts.note = permission.approved_by().unwrap_or_default();
     // Refuses an operation that could not be recorded afterwards.
     if request.row().recorded != Recorded::Never {
         engine.audit.ready()?;
     }
     // A change is recorded before it is made. So the log has it even if this process is killed.
-    record::announce(engine, request, caller, now, place, &permission, facts)?;
-    let context = Context { engine, caller, now, place, asked: &asked };
+    record::announce(engine, request, caller, now, executor, &permission, facts)?;
+    let context = Context { engine, caller, now, executor, query: &query };
     let executed = execute(&context, &permission, action, request, facts);
-    if let Some(by) = asked.approved.take() {
-        let between = if facts.note.is_empty() { "" } else { "; " };
-        facts.note = format!("{}{between}{by}", facts.note);
+    if let Some(by) = query.approved.take() {
+        let separator = if facts.note.is_empty() { "" } else { "; " };
+        facts.note = format!("{}{separator}{by}", facts.note);
     }
     executed
 }
@@ -193,14 +200,14 @@ struct Context<'a> {
     engine: &'a Engine,
     caller: &'a Caller,
     now: Now,
-    place: &'a Place<'a>,
+    executor: &'a Executor<'a>,
     /// Finds the approvals that a key asks for, which are known only once the key is found.
-    asked: &'a Proposal<'a>,
+    query: &'a ApprovalQuery<'a>,
 }
 
 /// The result of executing a request.
 #[allow(clippy::large_enum_variant, reason = "a box would cost every signature an allocation")]
-enum Executed {
+enum OperationOutcome {
     Replied(Reply, SessionChange),
     Deferred(Cost),
 }
@@ -211,215 +218,213 @@ fn execute(
     permission: &Permission,
     action: Action,
     request: &Request<'_>,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
-    let &Context { engine, caller, now, place, asked } = context;
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
+    let &Context { engine, caller, now, executor, query } = context;
     let &Caller { peer, connection, .. } = caller;
     if request.row().effect == Effect::Login {
-        engine.guesses.admit(peer, now)?;
+        engine.login_throttle.admit(peer, now)?;
     }
-    if let (Place::Loop(..), Some(cost)) = (place, action.rule().cost) {
-        return Ok(Executed::Deferred(cost));
+    if let (Executor::EventLoop(..), Some(cost)) = (executor, action.rule().cost) {
+        return Ok(OperationOutcome::Deferred(cost));
     }
-    if request.context().is_some_and(|said| said.size() > MAX_AUDIT_CONTEXT) {
+    if request.context().is_some_and(|context| context.size() > MAX_AUDIT_CONTEXT) {
         return Err(Denial::malformed(format!("a context has at most {MAX_AUDIT_CONTEXT} bytes")));
     }
     match request {
-        Request::Hello(hello) => facts.answer(hello, logins::hello(engine, hello)),
-        Request::Ping(ping) => facts.answer(ping, Ok(())),
+        Request::Hello(hello) => facts.reply(hello, logins::hello(engine, hello)),
+        Request::Ping(ping) => facts.reply(ping, Ok(())),
         Request::ClusterInfo(info) => {
             let followed = engine.follow_to_own_commit(now);
-            facts.answer(info, followed.and_then(|()| lifecycle::status(engine, permission)))
+            facts.reply(info, followed.and_then(|()| lifecycle::status(engine, permission)))
         }
-        Request::EngineHealth(health) => {
-            facts.answer(health, Ok(troubles::list(engine, permission, now)))
+        Request::EngineHealth(probe) => {
+            facts.reply(probe, Ok(health::list(engine, permission, now)))
         }
         Request::SelfTest(test) => {
             let (tests, audit) = (&engine.self_tests, &engine.audit);
-            facts.answer(test, Ok(self_test::on_demand(tests, audit, permission, caller, now)))
+            facts.reply(test, Ok(self_test::on_demand(tests, audit, permission, caller, now)))
         }
         Request::StoreHealth(health) => {
-            facts.answer(health, Ok(machines::store_health(engine, permission, now)))
+            facts.reply(health, Ok(machines::store_health(engine, permission, now)))
         }
         Request::ListMachines(list) => {
-            facts.answer(list, Ok(machines::list(engine, permission, now)))
+            facts.reply(list, Ok(machines::list(engine, permission, now)))
         }
         Request::ForgetMachine(forget) => {
-            facts.answer(forget, machines::forget(engine, permission, *forget))
+            facts.reply(forget, machines::forget(engine, permission, *forget))
         }
-        Request::AuditAnchors(list) => facts.answer(list, notary::anchors(engine, permission)),
+        Request::AuditAnchors(list) => facts.reply(list, notary::anchors(engine, permission)),
         Request::ListAnchors(list) => {
-            facts.answer(list, notary::anchor_page(engine, permission, *list))
+            facts.reply(list, notary::anchor_page(engine, permission, *list))
         }
 
         Request::InitializeCluster(make) => {
-            facts.answer(make, lifecycle::initialize(engine, permission, now))
+            facts.reply(make, lifecycle::initialize(engine, permission, now))
         }
         Request::InitializeBy(by) => {
-            facts.answer(by, unseal::initialize_by(engine, permission, *by, now))
+            facts.reply(by, unseal::initialize_by(engine, permission, *by, now))
         }
         Request::ActivateCluster(activate) => {
-            facts.answer(activate, lifecycle::activate(engine, permission, activate, now))
+            facts.reply(activate, lifecycle::activate(engine, permission, activate, now))
         }
         Request::UnsealCluster(part) => {
-            facts.answer(part, unseal::unseal(engine, permission, part, peer, now))
+            facts.reply(part, unseal::unseal(engine, permission, part, peer, now))
         }
         Request::ChangeUnseal(change) => {
-            facts.answer(change, unseal::change(engine, permission, change, now))
+            facts.reply(change, unseal::change(engine, permission, change, now))
         }
         Request::PrepareCustodians(prepare) => {
-            facts.answer(prepare, unseal::prepare(engine, permission, *prepare, now))
+            facts.reply(prepare, unseal::prepare(engine, permission, *prepare, now))
         }
         Request::ConfirmCustodians(shares) => {
-            facts.answer(shares, unseal::confirm(engine, permission, shares, now))
+            facts.reply(shares, unseal::confirm(engine, permission, shares, now))
         }
         Request::RotateClusterKey(rotate) => {
-            facts.answer(rotate, key_rotation::rotate(engine, permission, now))
+            facts.reply(rotate, key_rotation::rotate(engine, permission, now))
         }
-        Request::ClusterCsr(csr) => facts.answer(csr, identity::request(engine, permission, csr)),
+        Request::ClusterCsr(csr) => facts.reply(csr, identity::request(engine, permission, csr)),
         Request::SetClusterCertificate(set) => {
-            facts.answer(set, identity::set_certificate(engine, permission, set, now))
+            facts.reply(set, identity::set_certificate(engine, permission, set, now))
         }
         Request::ZeroizeCluster(zeroize) => {
-            facts.answer(zeroize, zeroization::zeroize_cluster(engine, permission, *zeroize))
+            facts.reply(zeroize, zeroization::zeroize_cluster(engine, permission, *zeroize))
         }
 
         Request::Login(login) => logins::log_in(context, permission, login, facts),
         Request::PeerLogin(login) => logins::log_in_peer(context, permission, login, facts),
         Request::LoginChallenge(login) => {
-            facts.answer(login, second_factor::challenge(engine, permission, login, peer, now))
+            facts.reply(login, second_factor::challenge(engine, permission, login, peer, now))
         }
         Request::SignedLogin(login) => logins::log_in_signed(context, permission, login, facts),
         Request::Resume(resume) => logins::resume(context, resume, facts),
         Request::Logout(_) => logins::log_out(context, permission),
         Request::EndWithConnection(end) => {
             let tie = session_ties::tie(engine, permission, *end)?;
-            Ok(Executed::Replied(Reply::Done(Done), SessionChange::Tie(tie)))
+            Ok(OperationOutcome::Replied(Reply::Done(Done), SessionChange::Tie(tie)))
         }
         Request::SessionList(list) => {
-            facts.answer(list, sessions::list(engine, permission, list, now))
+            facts.reply(list, sessions::list(engine, permission, list, now))
         }
         Request::SessionEnd(end) => logins::end_session(context, permission, *end, facts),
 
         Request::UserCreate(create) => {
-            facts.answer(create, users::create(engine, permission, create, now))
+            facts.reply(create, users::create(engine, permission, create, now))
         }
-        Request::UserList(list) => facts.answer(list, users::list(engine, permission, *list)),
+        Request::UserList(list) => facts.reply(list, users::list(engine, permission, *list)),
         Request::UserDelete(delete) => {
-            facts.answer(delete, users::delete(engine, permission, delete))
+            facts.reply(delete, users::delete(engine, permission, delete))
         }
         Request::UserChangePassword(change) if action == Action::ChangeOthersPassword => {
-            facts.answer(change, users::change_others_password(engine, permission, change))
+            facts.reply(change, users::change_others_password(engine, permission, change))
         }
         Request::UserChangePassword(change) => {
             logins::change_own_password(context, permission, change)
         }
         Request::UserSetPeerUid(set) => {
-            facts.answer(set, users::set_peer_uid(engine, permission, set))
+            facts.reply(set, users::set_peer_uid(engine, permission, set))
         }
         Request::UserLogout(logout) => {
-            facts.answer(logout, users::log_out(engine, permission, logout))
+            facts.reply(logout, users::log_out(engine, permission, logout))
         }
         Request::UserRegisterKey(register) => logins::register_key(context, permission, register),
         Request::UserRemoveKey(remove) => {
-            facts.answer(remove, registered_keys::remove(engine, permission, remove))
+            facts.reply(remove, registered_keys::remove(engine, permission, remove))
         }
 
         Request::QuorumPropose(propose) => {
             let name = facts.name.clone();
-            let rehearse =
-                |operation: &Request<'_>| rehearse(context, permission, operation, name.as_deref());
+            let check =
+                |operation: &Request<'_>| dry_run(context, permission, operation, name.as_deref());
             let token =
-                quorum::propose(engine, asked, permission, propose, name.as_deref(), &rehearse);
-            facts.answer(propose, token)
+                quorum::propose(engine, query, permission, propose, name.as_deref(), &check);
+            facts.reply(propose, token)
         }
         Request::QuorumApprove(approve) => {
-            facts.answer(approve, quorum::approve(engine, permission, approve, now))
+            facts.reply(approve, quorum::approve(engine, permission, approve, now))
         }
         Request::QuorumDelete(delete) => {
-            facts.answer(delete, quorum::delete(engine, permission, *delete))
+            facts.reply(delete, quorum::delete(engine, permission, *delete))
         }
-        Request::QuorumList(list) => facts.answer(list, quorum::list(engine, permission, now)),
+        Request::QuorumList(list) => facts.reply(list, quorum::list(engine, permission, now)),
         Request::QuorumListOwn(list) => {
-            facts.answer(list, quorum::list_own(engine, permission, context.session()?, now))
+            facts.reply(list, quorum::list_own(engine, permission, context.session()?, now))
         }
-        Request::QuorumPolicy(policy) => facts.answer(policy, quorum::rules(engine, permission)),
+        Request::QuorumPolicy(policy) => facts.reply(policy, quorum::rules(engine, permission)),
         Request::QuorumSetValue(set) => {
-            facts.answer(set, quorum::set_value(engine, permission, *set))
+            facts.reply(set, quorum::set_value(engine, permission, *set))
         }
         Request::QuorumSetPolicy(set) => {
-            facts.answer(set, quorum::set_policy(engine, permission, *set))
+            facts.reply(set, quorum::set_policy(engine, permission, *set))
         }
 
         Request::GenerateKey(generate) => {
-            facts.answer(generate, keys::generate(engine, permission, generate, now))
+            facts.reply(generate, keys::generate(engine, permission, generate, now))
         }
         Request::ImportKey(import) => {
-            facts.answer(import, keys::import(engine, permission, import, now))
+            facts.reply(import, keys::import(engine, permission, import, now))
         }
-        Request::ListKeys(list) => facts.answer(list, keys::list(engine, permission, *list)),
+        Request::ListKeys(list) => facts.reply(list, keys::list(engine, permission, *list)),
         Request::FindKey(find) => {
             let found = keys::public(engine, permission, &find.key);
-            facts.answer(find, found.map(|found| found.info))
+            facts.reply(find, found.map(|found| found.info))
         }
         Request::PublicKey(public) => {
-            facts.answer(public, keys::public(engine, permission, &public.key))
+            facts.reply(public, keys::public(engine, permission, &public.key))
         }
         Request::DeleteKey(delete) => {
-            facts.answer_done(keys::delete(engine, permission, delete.key, asked))
+            facts.reply_done(keys::delete(engine, permission, delete.key, query))
         }
         Request::SetAttribute(set) if action == Action::SetTrusted => {
-            facts.answer(set, changes::set_trusted(engine, permission, set))
+            facts.reply(set, changes::set_trusted(engine, permission, set))
         }
         Request::SetAttribute(set) => {
-            facts.answer(set, changes::set_attribute(engine, permission, set, asked))
+            facts.reply(set, changes::set_attribute(engine, permission, set, query))
         }
         Request::ShareKey(share) => {
-            facts.answer_done(sharing::share(engine, permission, share, asked))
+            facts.reply_done(sharing::share(engine, permission, share, query))
         }
         Request::UnshareKey(unshare) => {
-            facts.answer_done(sharing::unshare(engine, permission, unshare, asked))
+            facts.reply_done(sharing::unshare(engine, permission, unshare, query))
         }
         Request::ListShares(list) => {
-            facts.answer(list, sharing::list_shares(engine, permission, *list))
+            facts.reply(list, sharing::list_shares(engine, permission, *list))
         }
         Request::ListSharedKeys(list) => {
-            facts.answer(list, sharing::list_shared(engine, permission, *list))
+            facts.reply(list, sharing::list_shared(engine, permission, *list))
         }
         Request::RotateKey(rotate) => {
-            facts.answer(rotate, rotation::rotate(engine, permission, &rotate.into(), asked))
+            facts.reply(rotate, rotation::rotate(engine, permission, &rotate.into(), query))
         }
         Request::RotateAndKeep(rotate) => {
-            facts.answer(rotate, rotation::rotate(engine, permission, &rotate.into(), asked))
+            facts.reply(rotate, rotation::rotate(engine, permission, &rotate.into(), query))
         }
-        Request::SetKeyState(set) => facts.answer(set, states::set(engine, permission, set, asked)),
+        Request::SetKeyState(set) => facts.reply(set, states::set(engine, permission, set, query)),
         Request::ListKeyVersions(list) => {
-            facts.answer(list, versions::list(engine, permission, list))
+            facts.reply(list, versions::list(engine, permission, list))
         }
-        Request::ListSessionKeys(list) => {
-            facts.answer(list, session_keys::list(engine, permission))
-        }
+        Request::ListSessionKeys(list) => facts.reply(list, session_keys::list(engine, permission)),
         Request::ZeroizeKeys(zeroize) => zeroize_keys(context, permission, zeroize, facts),
 
         Request::CreateObject(create) => {
-            facts.answer(create, objects::create(engine, permission, create, now))
+            facts.reply(create, objects::create(engine, permission, create, now))
         }
         Request::ReplaceObject(replace) => {
-            facts.answer(replace, objects::replace(engine, permission, replace))
+            facts.reply(replace, objects::replace(engine, permission, replace))
         }
         Request::DeleteObject(delete) => {
             let deleted = objects::delete(engine, permission, *delete)?;
             facts.note = deleted.describe().print(sha256);
-            facts.answer(delete, Ok(()))
+            facts.reply(delete, Ok(()))
         }
-        Request::ListObjects(list) => facts.answer(list, objects::list(engine, permission, list)),
+        Request::ListObjects(list) => facts.reply(list, objects::list(engine, permission, list)),
         Request::SetGivenNames(set) => {
-            facts.answer_done(given_names::set(engine, permission, set, asked))
+            facts.reply_done(given_names::set(engine, permission, set, query))
         }
         Request::ListNamedKeys(list) => {
-            facts.answer(list, named_list::list(engine, permission, list))
+            facts.reply(list, named_list::list(engine, permission, list))
         }
-        Request::KeepKey(keep) => facts.answer(keep, session_keys::keep(engine, permission, keep)),
+        Request::KeepKey(keep) => facts.reply(keep, session_keys::keep(engine, permission, keep)),
 
         Request::TlsSign(sign) => signing::tls_sign(context, permission, sign, facts),
         Request::TlsSignTimed(_) => Err(Denial::internal("it was not taken for a TlsSign")),
@@ -439,41 +444,43 @@ fn execute(
             crypto::decrypt(context, permission, &decrypt.request, facts)
         }
         Request::GenerateDataKey(make) => crypto::data_key(context, permission, make, facts),
-        Request::ReEncrypt(again) => crypto::encrypt_again(context, permission, again, facts),
-        Request::RecordEvent(event) => facts.answer(event, Ok(())),
+        Request::ReEncrypt(re_encrypt) => {
+            crypto::re_encrypt(context, permission, re_encrypt, facts)
+        }
+        Request::RecordEvent(event) => facts.reply(event, Ok(())),
         Request::Digest(digest) => crypto::digest(context, digest),
-        Request::Random(random) => facts.answer(random, crypto::random(engine, *random)),
+        Request::Random(random) => facts.reply(random, crypto::random(engine, *random)),
         Request::DeriveKey(derive) => {
-            facts.answer(derive, derived::derive(context, permission, derive))
+            facts.reply(derive, derived::derive(context, permission, derive))
         }
         Request::WrapKey(wrap) => {
             let wrapped = derived::wrap(context, permission, wrap, facts);
-            facts.answer(wrap, wrapped)
+            facts.reply(wrap, wrapped)
         }
         Request::UnwrapKey(unwrap) => {
-            facts.answer(unwrap, derived::unwrap(context, permission, unwrap))
+            facts.reply(unwrap, derived::unwrap(context, permission, unwrap))
         }
 
         Request::BackupCreate(create) => {
-            facts.answer(create, backup::create(engine, permission, now))
+            facts.reply(create, backup::create(engine, permission, now))
         }
         Request::BackupList(list) => {
             let after = list.after.as_deref();
-            facts.answer(list, backup::list(engine, permission, after, list.limit))
+            facts.reply(list, backup::list(engine, permission, after, list.limit))
         }
         Request::BackupVerify(verify) => {
-            facts.answer(verify, backup::verify(engine, permission, connection, &verify.identity))
+            facts.reply(verify, backup::verify(engine, permission, connection, &verify.identity))
         }
         Request::BackupRestore(restore) => {
             let BackupRestore { identity, rehearse } = restore;
             let begun = backup::restore(engine, permission, connection, identity, *rehearse);
-            facts.answer(restore, begun)
+            facts.reply(restore, begun)
         }
         Request::BackupChunk(chunk) => {
-            facts.answer(chunk, backup::chunk(engine, permission, connection, chunk))
+            facts.reply(chunk, backup::chunk(engine, permission, connection, chunk))
         }
         Request::BackupEnd(end) => {
-            facts.answer(end, backup::end(engine, permission, connection, now))
+            facts.reply(end, backup::end(engine, permission, connection, now))
         }
         Request::BackupEndBy(by) => end_backup_by(context, permission, *by, facts),
         _ => Err(Denial::new(RefusalCode::UnknownOperation, "the operation is not implemented")),
@@ -485,13 +492,13 @@ fn zeroize_keys(
     context: &Context<'_>,
     permission: &Permission,
     zeroize: &ZeroizeKeys,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     let (zeroized, objects) = expiry::zeroize_user(context.engine, permission, zeroize)?;
     let and_objects = if objects > 0 { format!(" and {objects} objects") } else { String::new() };
     facts.note =
         format!("{} keys{and_objects} {}", zeroized.keys, facts.note).trim_end().to_owned();
-    facts.answer(zeroize, Ok(zeroized))
+    facts.reply(zeroize, Ok(zeroized))
 }
 
 /// Ends a restore. The audit record names the backup, because the reply does not.
@@ -499,19 +506,19 @@ fn end_backup_by(
     context: &Context<'_>,
     permission: &Permission,
     by: BackupEndBy,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
     let (content, made) = backup::end_by(engine, permission, caller.connection, by.method, now)?;
     facts.note = format!("{}; {}", content.summary(), by.method);
-    facts.answer(&by, Ok(made))
+    facts.reply(&by, Ok(made))
 }
 
 /// Checks that an operation could be carried out if it were approved, so that nobody is asked to
 /// approve what can't work. Executes it without approvals: it must fail, and only because they are
 /// missing. Failures of the engine don't count, because they may be over when the operation is
 /// approved.
-fn rehearse(
+fn dry_run(
     context: &Context<'_>,
     permission: &Permission,
     operation: &Request<'_>,
@@ -519,19 +526,19 @@ fn rehearse(
 ) -> Result<(), Denial> {
     let &Context { engine, caller, now, .. } = context;
     let action = operation.action(name);
-    let asker = Asker::of(action, permission.principal());
-    let asked = Proposal {
+    let requester = Requester::new(action, permission.principal());
+    let query = ApprovalQuery {
         engine,
         request: operation,
         caller,
         now,
         approved: RefCell::new(None),
-        rehearsed: true,
+        is_dry_run: true,
     };
-    let permission = policy::authorize(action, asker)?.approve(&asked)?;
-    let context = Context { engine, caller, now, place: &Place::Worker, asked: &asked };
-    let facts = &mut Facts::default();
-    match ledger::rehearse(|| execute(&context, &permission, action, operation, facts)) {
+    let permission = policy::authorize(action, requester)?.approve(&query)?;
+    let context = Context { engine, caller, now, executor: &Executor::Worker, query: &query };
+    let facts = &mut AuditFacts::default();
+    match transaction::dry_run(|| execute(&context, &permission, action, operation, facts)) {
         Err(denial)
             if denial.refusal.code == RefusalCode::QuorumRequired
                 || denial.refusal.code.blame() == Blame::Engine =>

@@ -6,4 +6,4 @@ mod permission;
 pub(crate) mod signable;
 pub(crate) mod wrapping;
 
-pub(crate) use permission::{Asker, Permission, authorize, survives_its_session};
+pub(crate) use permission::{Permission, Requester, authorize, is_allowed_after_session_end};

@@ -16,41 +16,42 @@ use keycore_wire::{
     Request, Role, UserId, UserName,
 };
 
-use crate::approval::reach::check_reachable;
+use crate::approval::reachability::check_reachable;
 use crate::approval::{
-    MAX_PROPOSALS, Proposal, approving_admins, check_alive, operation_tag, settings, words_of,
+    ApprovalQuery, MAX_PROPOSALS, approval_text, approving_admins, check_alive, operation_tag,
+    settings,
 };
 use crate::crypto::private_key::{sha256, spki_sha256};
 use crate::denial::Denial;
 use crate::options::Now;
-use crate::policy::{self, Asker, Permission};
+use crate::policy::{self, Permission, Requester};
 use crate::session::Session;
 use crate::state::Engine;
-use crate::store::clock::Certainty;
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
-use crate::store::records::{KeyProposal, ONLY, QuorumProposal, QuorumSettings, User};
-use crate::store::seal::{SealingKeys, TagOf};
+use crate::store::clock::ClockTrust;
+use crate::store::read::PlainRecord;
+use crate::store::records::{KeyProposal, QuorumProposal, QuorumSettings, SINGLETON_ID, User};
+use crate::store::seal::{SealingKeys, TagKind};
 use crate::store::snapshot::user_record;
+use crate::store::transaction::Transaction;
 use crate::store::user_index::{admins, check_exists, find};
 
 pub(crate) mod key_proposals;
 
 /// Range of the time that a token lasts, in seconds.
-const TIMEOUTS: core::ops::RangeInclusive<u32> = 60..=86_400;
+const TIMEOUT_RANGE: core::ops::RangeInclusive<u32> = 60..=86_400;
 
 /// Makes a proposal, or finds the one that this session made before for the same operation.
-/// `rehearse` refuses operations that could not be carried out with all approvals either.
+/// `dry_run` refuses operations that could not be carried out with all approvals either.
 pub(crate) fn propose(
     engine: &Engine,
-    asked: &Proposal<'_>,
+    query: &ApprovalQuery<'_>,
     permission: &Permission,
     request: &QuorumPropose,
     name: Option<&UserName>,
-    rehearse: &dyn Fn(&Request<'_>) -> Result<(), Denial>,
+    dry_run: &dyn Fn(&Request<'_>) -> Result<(), Denial>,
 ) -> Result<QuorumToken, Denial> {
-    let now = asked.now;
-    let session = asked.caller.session.as_ref().ok_or_else(Denial::not_logged_in)?;
+    let now = query.now;
+    let session = query.caller.session.as_ref().ok_or_else(Denial::not_logged_in)?;
     let proposer = permission.actor()?;
     let operation = Request::decode(request.operation.expose())
         .map_err(|refusal| {
@@ -58,17 +59,17 @@ pub(crate) fn propose(
         })?
         .untimed();
     let action = operation.action(name);
-    let asker = Asker::of(action, permission.principal());
-    let Some(service) = policy::authorize(action, asker)?.service() else {
-        return key_proposals::propose(engine, asked, permission, &operation, session, rehearse);
+    let requester = Requester::new(action, permission.principal());
+    let Some(service) = policy::authorize(action, requester)?.service() else {
+        return key_proposals::propose(engine, query, permission, &operation, session, dry_run);
     };
     engine.transact(|records| match settings(records)?.value(service) {
         ..=1 => Err(not_needed()),
         _ => Ok(()),
     })?;
-    rehearse(&operation)?;
-    let said = words_of(&operation);
-    let digest = sha256(said.as_bytes());
+    dry_run(&operation)?;
+    let description = approval_text(&operation);
+    let digest = sha256(description.as_bytes());
     engine.transact(|records| {
         check_exists(records, proposer)?;
         let settings = settings(records)?;
@@ -76,26 +77,26 @@ pub(crate) fn propose(
             return Err(not_needed());
         }
         let tag = operation_tag(records.keys(), session, &digest);
-        let clock = engine.clock.look(now, records);
+        let clock = engine.clock.assess(now, records);
         let alive = prune(records, clock, now)?;
-        if let Some(made) =
+        if let Some(stored) =
             records.find(&tag, |found: &QuorumProposal| found.operation == digest)?
         {
-            if alive.contains(&made.id) {
-                return token(records, &made, &settings);
+            if alive.contains(&stored.id) {
+                return token(records, &stored, &settings);
             }
-            if !clock.covers(made.version) {
-                records.delete::<QuorumProposal>(made.id, made.version);
+            if !clock.covers(stored.version) {
+                records.delete::<QuorumProposal>(stored.id, stored.version);
             }
         } else if alive.len() >= MAX_PROPOSALS {
             return Err(too_many());
         }
         let new = NewProposal { service, proposer, session, operation: digest, now };
-        let (id, made) = new.write(records, &settings, &said)?;
-        records.put(id, None, &made, vec![tag], None)?;
+        let (id, stored) = new.write(records, &settings, &description)?;
+        records.put(id, None, &stored, vec![tag], None)?;
         token(
             records,
-            &Opened { id, version: keycore_store::Revision(0), content: made },
+            &PlainRecord { id, version: keycore_store::Revision(0), content: stored },
             &settings,
         )
     })
@@ -116,8 +117,8 @@ pub(crate) fn approve(
             find(records, &request.approver)?.ok_or_else(Denial::no_user)
         };
         let mut found = match load(records, request.token)? {
-            Found::OfCluster(found) => found,
-            Found::OfKeys(found) => {
+            StoredProposal::Cluster(found) => found,
+            StoredProposal::Keys(found) => {
                 key_proposals::check(records, actor, &found.content, now)?;
                 let approver = approver(records)?;
                 return key_proposals::approve(records, found, &approver, &request.signature);
@@ -143,12 +144,12 @@ pub(crate) fn delete(
     engine.transact(|records| {
         check_exists(records, actor)?;
         match load(records, request.token)? {
-            Found::OfCluster(found) => {
+            StoredProposal::Cluster(found) => {
                 permission.require_admin()?;
                 records.delete::<QuorumProposal>(found.id, found.version);
             }
-            Found::OfKeys(found) => {
-                key_proposals::check_concerned(records, actor, &found.content)?;
+            StoredProposal::Keys(found) => {
+                key_proposals::check_key_user(records, actor, &found.content)?;
                 records.delete::<KeyProposal>(found.id, found.version);
             }
         }
@@ -171,7 +172,7 @@ pub(crate) fn list(
             }
         }
         if let Some(principal) =
-            permission.principal().filter(|asker| asker.role == Role::CryptoUser)
+            permission.principal().filter(|requester| requester.role == Role::CryptoUser)
         {
             tokens.extend(key_proposals::list(records, principal.user, now)?);
         }
@@ -192,8 +193,8 @@ pub(crate) fn list_own(
             let mut own = Vec::new();
             for token in &listed.tokens {
                 let proposal = match load(records, token.id) {
-                    Ok(Found::OfCluster(found)) => found.content,
-                    Ok(Found::OfKeys(found)) => found.content.proposal,
+                    Ok(StoredProposal::Cluster(found)) => found.content,
+                    Ok(StoredProposal::Keys(found)) => found.content.proposal,
                     // It was used or deleted meanwhile.
                     Err(denial) if denial.refusal.code == RefusalCode::NotFound => continue,
                     Err(denial) => return Err(denial),
@@ -247,7 +248,7 @@ pub(crate) fn set_policy(
     permission: &Permission,
     request: QuorumSetPolicy,
 ) -> Result<QuorumRules, Denial> {
-    if request.timeout_secs.is_some_and(|secs| !TIMEOUTS.contains(&secs)) {
+    if request.timeout_secs.is_some_and(|secs| !TIMEOUT_RANGE.contains(&secs)) {
         return Err(Denial::malformed("a token lasts 60 to 86,400 seconds"));
     }
     change(engine, permission, |settings| {
@@ -264,30 +265,32 @@ fn change(
     let actor = permission.actor()?;
     engine.transact_as(permission, |records| {
         check_exists(records, actor)?;
-        let stored = records.load::<QuorumSettings>(ONLY)?;
+        let stored = records.load::<QuorumSettings>(SINGLETON_ID)?;
         let version = stored.as_ref().map(|stored| stored.version);
         let mut settings = stored.map(|stored| stored.content).unwrap_or_default();
         apply(&mut settings);
         let admins: Vec<_> =
             admins(records)?.iter().map(|admin| admin.content.approval_key.is_some()).collect();
         check_reachable(&admins, &settings)?;
-        records.put(ONLY, version, &settings, Vec::new(), None)?;
-        Ok(settings.rules(admins.iter().filter(|signs| **signs).count()))
+        records.put(SINGLETON_ID, version, &settings, Vec::new(), None)?;
+        Ok(settings.rules(admins.iter().filter(|can_approve| **can_approve).count()))
     })
 }
 
 /// A proposal: about the cluster, which admins approve, or about keys, which their users approve.
-enum Found {
-    OfCluster(Opened<QuorumProposal>),
-    OfKeys(Opened<KeyProposal>),
+enum StoredProposal {
+    Cluster(PlainRecord<QuorumProposal>),
+    Keys(PlainRecord<KeyProposal>),
 }
 
-fn load(records: &mut Transaction<'_>, id: QuorumTokenId) -> Result<Found, Denial> {
+fn load(records: &mut Transaction<'_>, id: QuorumTokenId) -> Result<StoredProposal, Denial> {
     if let Some(found) = records.load::<QuorumProposal>(RecordId(id.0))? {
-        return Ok(Found::OfCluster(found));
+        return Ok(StoredProposal::Cluster(found));
     }
     let found = records.load::<KeyProposal>(RecordId(id.0))?;
-    found.map(Found::OfKeys).ok_or_else(|| Denial::new(RefusalCode::NotFound, "no such token"))
+    found
+        .map(StoredProposal::Keys)
+        .ok_or_else(|| Denial::new(RefusalCode::NotFound, "no such token"))
 }
 
 /// The parts of a new proposal.
@@ -305,7 +308,7 @@ impl NewProposal<'_> {
         &self,
         records: &mut Transaction<'_>,
         settings: &QuorumSettings,
-        said: &str,
+        description: &str,
     ) -> Result<(RecordId, QuorumProposal), Denial> {
         let &Self { service, proposer, session, operation, now } = self;
         let mut id = [0; 16];
@@ -315,20 +318,20 @@ impl NewProposal<'_> {
         let name = user_name(records, proposer)?;
         let text = format!(
             "hsm quorum approval v1\ncluster: {cluster}\ntoken: {token}\nproposer: {name}\n\
-             expires: {}\n{said}",
+             expires: {}\n{description}",
             expires_at.0
         );
         let (session, approvals) = (session.id, Vec::new());
-        let made =
+        let stored =
             QuorumProposal { service, proposer, session, operation, text, expires_at, approvals };
-        Ok((RecordId(id), made))
+        Ok((RecordId(id), stored))
     }
 }
 
 /// Adds an approver's signature, if it verifies and the approver has this role.
 fn add_signature(
     proposal: &mut QuorumProposal,
-    approver: &Opened<User>,
+    approver: &PlainRecord<User>,
     role: Role,
     signature: &[u8],
     settings: &QuorumSettings,
@@ -352,7 +355,7 @@ fn add_signature(
 
 fn token(
     records: &mut Transaction<'_>,
-    found: &Opened<QuorumProposal>,
+    found: &PlainRecord<QuorumProposal>,
     settings: &QuorumSettings,
 ) -> Result<QuorumToken, Denial> {
     Ok(QuorumToken {
@@ -370,7 +373,7 @@ fn token(
 /// are kept, up to a limit.
 fn prune(
     records: &mut Transaction<'_>,
-    clock: Certainty,
+    clock: ClockTrust,
     now: Now,
 ) -> Result<Vec<RecordId>, Denial> {
     let (mut alive, mut kept) = (Vec::new(), 0);
@@ -399,7 +402,7 @@ fn user_name(records: &mut Transaction<'_>, user: UserId) -> Result<UserName, De
 }
 
 fn tag_of(keys: &SealingKeys, proposal: &QuorumProposal) -> IndexTag {
-    keys.index_tag(TagOf::QuorumOperation, &proposal.session, &proposal.operation)
+    keys.index_tag(TagKind::QuorumOperation, &proposal.session, &proposal.operation)
 }
 
 pub(crate) fn not_needed() -> Denial {

@@ -1,11 +1,11 @@
 //! Reading backups, to verify or to restore them.
 //!
-//! A connection sends the backup in pieces (`feed.rs`). Its content is checked (`content.rs`), and
-//! written to an empty store if it is restored (`fill.rs`), completely or not at all.
+//! A connection sends the backup in pieces (`upload.rs`). Its content is checked (`content.rs`), and
+//! written to an empty store if it is restored (`import.rs`), completely or not at all.
 
 pub(crate) mod content;
-pub(crate) mod feed;
-pub(crate) mod fill;
+pub(crate) mod import;
+pub(crate) mod upload;
 
 use std::io;
 
@@ -17,13 +17,13 @@ use crate::denial::Denial;
 
 /// A backup could not be made, read or restored.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum BackupTaskError {
     #[error(transparent)]
     Backup(#[from] BackupError),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("the backup directory: {0}")]
-    Place(#[from] io::Error),
+    Directory(#[from] io::Error),
     /// The content contradicts itself.
     #[error("{0}")]
     Content(String),
@@ -32,33 +32,35 @@ pub(crate) enum Failure {
     NotEmpty,
 }
 
-impl From<Failure> for Denial {
-    fn from(failure: Failure) -> Self {
+impl From<BackupTaskError> for Denial {
+    fn from(failure: BackupTaskError) -> Self {
         match failure {
-            Failure::Store(error) => error.into(),
-            Failure::Backup(error @ BackupError::WrongIdentity { .. }) => {
+            BackupTaskError::Store(error) => error.into(),
+            BackupTaskError::Backup(error @ BackupError::WrongIdentity { .. }) => {
                 Self::new(RefusalCode::WrongIdentity, error.to_string())
             }
-            Failure::Backup(BackupError::Crypto) => {
+            BackupTaskError::Backup(BackupError::Crypto) => {
                 Self::internal("the cryptographic library failed")
             }
-            Failure::Backup(
+            BackupTaskError::Backup(
                 error @ (BackupError::Write(_)
                 | BackupError::Read(_)
                 | BackupError::Recipients
                 | BackupError::TooLarge(_)),
             ) => unavailable(error.to_string()),
-            Failure::Place(error) => unavailable(format!("the backup directory: {error}")),
-            Failure::Backup(error) => Self::new(RefusalCode::BadBackup, error.to_string()),
-            Failure::Content(what) => Self::new(RefusalCode::BadBackup, what),
-            Failure::NotEmpty => {
+            BackupTaskError::Directory(error) => {
+                unavailable(format!("the backup directory: {error}"))
+            }
+            BackupTaskError::Backup(error) => Self::new(RefusalCode::BadBackup, error.to_string()),
+            BackupTaskError::Content(what) => Self::new(RefusalCode::BadBackup, what),
+            BackupTaskError::NotEmpty => {
                 Self::cluster_state("a backup is restored into an uninitialized cluster only")
             }
         }
     }
 }
 
-impl From<CommitError> for Failure {
+impl From<CommitError> for BackupTaskError {
     fn from(error: CommitError) -> Self {
         match error {
             CommitError::Store(error) => Self::Store(error),

@@ -44,7 +44,7 @@ use known_answer::{KnownAnswer, hex};
 const AES_128: [u8; 16] = hex("2b7e151628aed2a6abf7158809cf4f3c");
 const AES_192: [u8; 24] = hex("8e73b0f7da0e6452c810f32b809079e562f8ead2522c6b7b");
 const AES_256: [u8; 32] = hex("603deb1015ca71be2b73aef0857d77811f352c073b6108d72d9810a30914dff4");
-const P: [u8; 64] = hex(concat!(
+const NIST_PLAINTEXT: [u8; 64] = hex(concat!(
     "6bc1bee22e409f96e93d7e117393172aae2d8a571e03ac9c9eb76fac45af8e5130c81c46a35ce411e5fbc1191a0a52ef",
     "f69f2445df4f9b17ad2b417be66c3710",
 ));
@@ -106,7 +106,7 @@ impl SelfTests {
     /// Enters the error state if a failed self-test was the reason for this denial.
     pub(crate) fn latch(&self, denial: &Denial) {
         if let Some(test) = denial.failed_self_test() {
-            let _an_earlier_one_counts = self.failed.set(test.to_owned());
+            let _ = self.failed.set(test.to_owned());
         }
     }
 
@@ -158,17 +158,17 @@ impl SelfTests {
 
     /// Tests the random generator. To be called before a key is generated: aws-lc draws the random
     /// bytes of the key itself, so they can't be tested.
-    pub(crate) fn generator_is_healthy(&self) -> Result<(), Denial> {
-        let mut sample = [0; entropy::SAMPLE];
+    pub(crate) fn check_rng_health(&self) -> Result<(), Denial> {
+        let mut sample = [0; entropy::SAMPLE_LEN];
         entropy::draw(&mut sample)?;
-        self.watch(&sample)
+        self.check_random(&sample)
     }
 
     /// Tests random bytes that were drawn, before they are used.
-    pub(crate) fn watch(&self, drawn: &[u8]) -> Result<(), Denial> {
+    pub(crate) fn check_random(&self, drawn: &[u8]) -> Result<(), Denial> {
         match locked(&self.entropy).feed(drawn) {
             Ok(()) => Ok(()),
-            Err(entropy::Unhealthy) => Err(Denial::self_test_failed(ENTROPY)),
+            Err(entropy::HealthTestError) => Err(Denial::self_test_failed(ENTROPY)),
         }
     }
 }

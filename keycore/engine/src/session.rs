@@ -18,8 +18,8 @@
 
 pub(crate) mod audit_writer;
 pub(crate) mod connection;
-pub(crate) mod guess_limit;
 pub(crate) mod job;
+pub(crate) mod login_throttle;
 pub(crate) mod refusal_throttle;
 pub(crate) mod registry;
 pub(crate) mod tie;
@@ -34,17 +34,17 @@ use keycore_wire::{Role, Secret, SessionToken, UnixMillis, UserId, UserName};
 
 use crate::denial::Denial;
 use crate::options::{Now, SessionLimits};
-use crate::session::registry::Seat;
+use crate::session::registry::Registration;
 use crate::session::tie::Tie;
 use crate::store::seal::SealingKeys;
 use crate::store::snapshot::Snapshot;
 
 const VERSION: u8 = 2;
-const SIGNED: usize = 1 + 16 + 16 + 8 + 8 + 8 + 8;
+const SIGNED_LEN: usize = 1 + 16 + 16 + 8 + 8 + 8 + 8;
 /// The version without the time of the last use.
 const VERSION_1: u8 = 1;
-const SIGNED_1: usize = SIGNED - 8;
-const MAC: usize = 32;
+const SIGNED_LEN_V1: usize = SIGNED_LEN - 8;
+const MAC_LEN: usize = 32;
 
 /// A session, as its token describes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub(crate) struct Session {
     /// When a token of the session was last issued, by the clock of the engine that issued it.
     used_at: UnixMillis,
     /// Whether it ended because it was not used for too long.
-    idled: bool,
+    idle_expired: bool,
     /// When the session expires, on this process's monotonic clock.
     deadline: Duration,
     /// The generation of the cluster key that authenticated its token; `None` for a session that
@@ -91,12 +91,12 @@ pub(crate) struct Caller {
 pub(crate) enum SessionChange {
     Keep,
     /// A session begins. The seat is the connection's entry in the registry of sessions.
-    Begin(Session, Seat),
+    Begin(Session, Registration),
     /// The session ends with this connection from now on.
     Tie(Tie),
     /// A token was refused because it was not used for too long. If the connection has no other
     /// session, it can log this one out, and nothing else.
-    OnlyIdled(Session),
+    IdleExpired(Session),
     /// The session continues with other credentials, unless another one began meanwhile.
     Renew(Session),
     /// The session ends, unless another one began meanwhile.
@@ -122,7 +122,7 @@ impl Session {
             expires_at,
             token_expires_at: expires_at,
             used_at: now.wall,
-            idled: false,
+            idle_expired: false,
             deadline: now.mono.saturating_add(lifetime),
             generation: None,
         })
@@ -132,7 +132,7 @@ impl Session {
     /// the cluster key as the old token. Otherwise somebody who knows a generation that is being
     /// replaced could get a token of the new one.
     pub(crate) fn token(&self, keys: &SealingKeys) -> Result<SessionToken, Denial> {
-        let mut token = Vec::with_capacity(SIGNED + MAC);
+        let mut token = Vec::with_capacity(SIGNED_LEN + MAC_LEN);
         // Without a later use the token has version 1, which older replicas know, too.
         let was_used_later = self.used_at != self.issued_at;
         token.push(if was_used_later { VERSION } else { VERSION_1 });
@@ -147,7 +147,7 @@ impl Session {
         let mac = match self.generation {
             None => keys.sign_token(&token),
             Some(generation) => keys
-                .sign_token_of(generation, &token)
+                .sign_token_with_generation(generation, &token)
                 .map_err(|_| Denial::session_ended("the cluster key was rotated since"))?,
         };
         token.extend_from_slice(mac.as_ref());
@@ -163,23 +163,23 @@ impl Session {
         now: Now,
         limits: SessionLimits,
     ) -> Result<Self, Denial> {
-        let not_ours = || Denial::session_ended("not a token of this cluster");
-        let (signed, mac) = token.0.expose().split_last_chunk::<MAC>().ok_or_else(not_ours)?;
-        let generation = keys.verify_token(signed, mac).map_err(|_| not_ours())?;
-        let (&[version], rest) = signed.split_first_chunk::<1>().ok_or_else(not_ours)?;
-        if !matches!((version, signed.len()), (VERSION, SIGNED) | (VERSION_1, SIGNED_1)) {
-            return Err(not_ours());
+        let invalid = || Denial::session_ended("not a token of this cluster");
+        let (signed, mac) = token.0.expose().split_last_chunk::<MAC_LEN>().ok_or_else(invalid)?;
+        let generation = keys.verify_token(signed, mac).map_err(|_| invalid())?;
+        let (&[version], rest) = signed.split_first_chunk::<1>().ok_or_else(invalid)?;
+        if !matches!((version, signed.len()), (VERSION, SIGNED_LEN) | (VERSION_1, SIGNED_LEN_V1)) {
+            return Err(invalid());
         }
-        let (id, rest) = rest.split_first_chunk::<16>().ok_or_else(not_ours)?;
-        let (user, rest) = rest.split_first_chunk::<16>().ok_or_else(not_ours)?;
+        let (id, rest) = rest.split_first_chunk::<16>().ok_or_else(invalid)?;
+        let (user, rest) = rest.split_first_chunk::<16>().ok_or_else(invalid)?;
         let mut numbers = rest.as_chunks::<8>().0.iter().map(|bytes| u64::from_be_bytes(*bytes));
-        let mut next = || numbers.next().ok_or_else(not_ours);
+        let mut next = || numbers.next().ok_or_else(invalid);
         let (credential, issued_at, token_expires_at) = (next()?, next()?, next()?);
         let used_at = next().unwrap_or(issued_at);
         // A clock that was set back meanwhile must not extend the session: it never lasts longer
         // than the lifetime from now.
         let expires_at = token_expires_at.min(now.wall.plus(limits.lifetime).0);
-        let left = expires_at.saturating_sub(now.wall.0.max(issued_at));
+        let remaining = expires_at.saturating_sub(now.wall.0.max(issued_at));
         Ok(Self {
             id: *id,
             user: UserId(*user),
@@ -187,9 +187,10 @@ impl Session {
             issued_at: UnixMillis(issued_at),
             expires_at: UnixMillis(expires_at),
             token_expires_at: UnixMillis(token_expires_at),
-            used_at: if limits.has_idle() { now.wall } else { UnixMillis(used_at) },
-            idled: limits.has_idle() && now.wall >= UnixMillis(used_at).plus(limits.idle),
-            deadline: now.mono.saturating_add(Duration::from_millis(left)),
+            used_at: if limits.has_idle_timeout() { now.wall } else { UnixMillis(used_at) },
+            idle_expired: limits.has_idle_timeout()
+                && now.wall >= UnixMillis(used_at).plus(limits.idle),
+            deadline: now.mono.saturating_add(Duration::from_millis(remaining)),
             generation: Some(generation),
         })
     }
@@ -200,17 +201,17 @@ impl Session {
         snapshot: &Snapshot,
         now: Now,
     ) -> Result<(Principal, Arc<UserName>), Denial> {
-        let stands_for = self.check_used_or_not(snapshot, now)?;
-        if self.idled {
+        let user = self.check_ignoring_idle(snapshot, now)?;
+        if self.idle_expired {
             return Err(Denial::session_ended("not used for longer than session-idle"));
         }
-        Ok(stands_for)
+        Ok(user)
     }
 
     /// Returns the user, if the session is valid apart from being unused for too long. That
     /// suffices for a logout and for nothing else: a copy of the token may have been renewed at
     /// another replica, and the holder of any copy may end the session.
-    pub(crate) fn check_used_or_not(
+    pub(crate) fn check_ignoring_idle(
         &self,
         snapshot: &Snapshot,
         now: Now,
@@ -251,8 +252,8 @@ impl Session {
     }
 
     /// Marks the session as unused for too long.
-    pub(crate) fn idled(self) -> Self {
-        Self { idled: true, ..self }
+    pub(crate) fn into_idle_expired(self) -> Self {
+        Self { idle_expired: true, ..self }
     }
 
     /// Returns the session after its user changed the password in it.

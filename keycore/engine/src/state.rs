@@ -7,7 +7,7 @@ pub(crate) mod follow;
 pub(crate) mod identity;
 pub(crate) mod left_behind;
 pub(crate) mod notary;
-pub(crate) mod store_trouble;
+pub(crate) mod store_problem;
 pub(crate) mod unsealing;
 pub(crate) mod zeroized;
 
@@ -28,22 +28,22 @@ use crate::policy::Permission;
 use crate::policy::key_cache::{KeyCache, LoadedKey};
 use crate::self_test::SelfTests;
 use crate::session::audit_writer::AuditWriter;
-use crate::session::guess_limit::GuessLimit;
+use crate::session::login_throttle::LoginThrottle;
 use crate::session::registry::SessionRegistry;
-use crate::session::tie::LooseTies;
+use crate::session::tie::ClosedTies;
 use crate::state::backups::Backups;
 use crate::state::contact::Freshness;
-use crate::state::follow::{Watch, check_not_put_back};
+use crate::state::follow::{StoreWatcher, check_not_rolled_back};
 use crate::state::identity::ClusterIdentity;
 use crate::state::notary::Notary;
 use crate::state::unsealing::Unsealing;
 use crate::store::clock::WallClock;
 use crate::store::handles::{Handle, Handles};
-use crate::store::handover::Sighting;
-use crate::store::ledger::{Transact, Transaction, transact};
-use crate::store::records::{CLUSTER, ONLY};
+use crate::store::handover::HandoverTimer;
+use crate::store::records::{CLUSTER, SINGLETON_ID};
 use crate::store::seal::SealingKeys;
 use crate::store::snapshot::Snapshot;
+use crate::store::transaction::{Transact, Transaction, transact};
 use crate::store::unseal_secret::UnsealSecret;
 
 /// Most logins of different users that are checked at the same time.
@@ -57,16 +57,16 @@ pub struct Engine {
     pub(crate) started_at: UnixMillis,
     pub(crate) unsealing: Unsealing,
     pub(crate) clock: WallClock,
-    pub(crate) handover: Sighting,
+    pub(crate) handover: HandoverTimer,
     /// The last rotated key that was checked for the end of its grace period, if there are more
     /// after it.
-    pub(crate) retired_seen: Mutex<Option<RecordId>>,
+    pub(crate) retired_cursor: Mutex<Option<RecordId>>,
     /// The same for keys whose deletion is scheduled.
-    pub(crate) scheduled_seen: Mutex<Option<RecordId>>,
+    pub(crate) scheduled_cursor: Mutex<Option<RecordId>>,
     /// The same for both kinds of countdowns.
-    pub(crate) countdowns_seen: [Mutex<Option<RecordId>>; 2],
+    pub(crate) countdown_cursors: [Mutex<Option<RecordId>>; 2],
     /// Why the store refused the last change; `None` after a change that succeeded.
-    pub(crate) store_trouble: Mutex<Option<Refusal>>,
+    pub(crate) store_problem: Mutex<Option<Refusal>>,
     /// The cluster's keys. Set once the cluster is initialized and this engine is unsealed.
     pub(crate) sealing: OnceLock<SealingKeys>,
     pub(crate) store: Handle,
@@ -77,7 +77,7 @@ pub struct Engine {
     own_commit: AtomicU64,
     /// The way to other machines; `None` if the store is this machine's own.
     pub(crate) sharing: Option<Arc<Sharing>>,
-    pub(crate) watch: Mutex<Watch>,
+    pub(crate) watch: Mutex<StoreWatcher>,
     pub(crate) snapshot: RwLock<Snapshot>,
     pub(crate) keys: Mutex<KeyCache>,
     pub(crate) nonces: Mutex<GcmNonces>,
@@ -94,39 +94,39 @@ pub struct Engine {
     /// Locks by user name. The passwords of one user are checked one after the other, so that
     /// concurrent right passwords are not counted as wrong attempts.
     pub(crate) logins: [Mutex<()>; LOGIN_LOCKS],
-    pub(crate) guesses: GuessLimit,
+    pub(crate) login_throttle: LoginThrottle,
     /// Users whose right password still counts as an attempt, because the store failed after it was
     /// checked; each with its `credential` counter.
-    pub(crate) right_attempts: Mutex<HashMap<UserId, u64>>,
+    pub(crate) pending_refunds: Mutex<HashMap<UserId, u64>>,
     /// The sessions with connections to this replica.
     pub(crate) sessions: Arc<SessionRegistry>,
     /// Connections that sessions end with, and that have ended.
-    pub(crate) loose_ties: Arc<LooseTies>,
+    pub(crate) closed_ties: Arc<ClosedTies>,
     /// Number of passwords that were checked against a user's.
     pub(crate) password_checks: AtomicU64,
     pub(crate) connections: AtomicU64,
-    pub(crate) census: Census,
+    pub(crate) connection_counts: ConnectionCounts,
 }
 
 /// Counts the open connections.
 #[derive(Default)]
-pub(crate) struct Census {
+pub(crate) struct ConnectionCounts {
     open: AtomicU32,
     logged_in: AtomicU32,
 }
 
-impl Census {
-    pub(crate) fn came(&self) {
+impl ConnectionCounts {
+    pub(crate) fn on_open(&self) {
         self.open.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn left(&self, logged_in: bool) {
+    pub(crate) fn on_close(&self, logged_in: bool) {
         self.open.fetch_sub(1, Ordering::Relaxed);
         self.logged_in.fetch_sub(logged_in.into(), Ordering::Relaxed);
     }
 
     /// Notes whether a connection was logged in before, and whether it is now.
-    pub(crate) fn changed(&self, before: bool, after: bool) {
+    pub(crate) fn on_login_change(&self, before: bool, after: bool) {
         self.logged_in.fetch_add(after.into(), Ordering::Relaxed);
         self.logged_in.fetch_sub(before.into(), Ordering::Relaxed);
     }
@@ -147,19 +147,19 @@ impl Engine {
         Ok(Self {
             started_at: now.wall,
             unsealing: Unsealing::new(unseal),
-            clock: WallClock::among(sharing.clone(), options.machine()),
-            handover: Sighting::default(),
-            retired_seen: Mutex::default(),
-            scheduled_seen: Mutex::default(),
-            countdowns_seen: Default::default(),
-            store_trouble: Mutex::default(),
+            clock: WallClock::new(sharing.clone(), options.machine()),
+            handover: HandoverTimer::default(),
+            retired_cursor: Mutex::default(),
+            scheduled_cursor: Mutex::default(),
+            countdown_cursors: Default::default(),
+            store_problem: Mutex::default(),
             sealing: OnceLock::new(),
             writer: writer.map(Mutex::new),
             freshness: Freshness::new(sharing.is_some()),
             own_commit: AtomicU64::new(0),
             sharing,
             store: Mutex::new(store),
-            watch: Mutex::new(Watch::new(watch)),
+            watch: Mutex::new(StoreWatcher::new(watch)),
             snapshot: RwLock::default(),
             keys: Mutex::new(KeyCache::new(options.key_cache)),
             nonces: Mutex::new(GcmNonces::new()),
@@ -171,13 +171,13 @@ impl Engine {
             backups: Backups::default(),
             identity: RwLock::default(),
             logins: [const { Mutex::new(()) }; LOGIN_LOCKS],
-            guesses: GuessLimit::default(),
-            right_attempts: Mutex::default(),
+            login_throttle: LoginThrottle::default(),
+            pending_refunds: Mutex::default(),
             sessions: Arc::default(),
-            loose_ties: Arc::default(),
+            closed_ties: Arc::default(),
             password_checks: AtomicU64::new(0),
             connections: AtomicU64::new(0),
-            census: Census::default(),
+            connection_counts: ConnectionCounts::default(),
             options,
         })
     }
@@ -217,12 +217,12 @@ impl Engine {
 
     /// Number of open connections.
     pub(crate) fn open_connections(&self) -> u32 {
-        self.census.open.load(Ordering::Relaxed)
+        self.connection_counts.open.load(Ordering::Relaxed)
     }
 
     /// Number of open connections that are logged in.
     pub(crate) fn logged_in(&self) -> u32 {
-        self.census.logged_in.load(Ordering::Relaxed)
+        self.connection_counts.logged_in.load(Ordering::Relaxed)
     }
 
     /// Returns the cluster's keys, or refuses if the engine is sealed or the cluster is not
@@ -247,18 +247,19 @@ impl Engine {
         let mut handles = Handles::new(&self.store, self.writer.as_ref());
         let store = handles.reader();
         let (known, found) = (self.snapshot().revision, store.revision()?);
-        check_not_put_back(known, found).map_err(|error| Denial::store(&error))?;
-        let outcome = transact(&mut handles, keys, decide).map_err(|it| self.with_cause(it));
-        self.note_store(&outcome);
+        check_not_rolled_back(known, found).map_err(|error| Denial::store(&error))?;
+        let outcome =
+            transact(&mut handles, keys, decide).map_err(|denial| self.with_cause(denial));
+        self.record_store_outcome(&outcome);
         let (decided, committed) = outcome?;
         if let Some(committed) = committed {
             // The changes are committed. If they can't be read back now, [`Engine::follow`] does
             // it.
-            if committed.records.contains(&(CLUSTER, ONLY)) {
+            if committed.records.contains(&(CLUSTER, SINGLETON_ID)) {
                 let _followed = self.catch_up(handles.reader());
             }
             let _followed = self.refresh(handles.reader(), keys, &committed.records);
-            self.note_own(committed.revision);
+            self.note_own_commit(committed.revision);
         }
         Ok(decided)
     }
@@ -272,13 +273,13 @@ impl Engine {
     ) -> Result<T, Denial> {
         self.transact(|records| {
             let decided = decide(records)?;
-            permission.spend(records)?;
+            permission.consume(records)?;
             Ok(decided)
         })
     }
 
     /// Notes that this engine's own change brought the store to `revision`.
-    pub(crate) fn note_own(&self, revision: Revision) {
+    pub(crate) fn note_own_commit(&self, revision: Revision) {
         self.own_commit.fetch_max(revision.0, Ordering::Relaxed);
         let mut snapshot = self.snapshot.write().unwrap_or_else(PoisonError::into_inner);
         if snapshot.revision.next() == revision {
@@ -287,7 +288,7 @@ impl Engine {
     }
 
     /// Waits until no other password of this user is being checked by this engine.
-    pub(crate) fn login_turn(&self, name: &str) -> MutexGuard<'_, ()> {
+    pub(crate) fn lock_login(&self, name: &str) -> MutexGuard<'_, ()> {
         let sum =
             name.bytes().fold(0usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
         locked(&self.logins[sum % LOGIN_LOCKS])
@@ -303,7 +304,7 @@ impl Engine {
 }
 
 impl Transact for Engine {
-    fn carry_out(
+    fn run_transaction(
         &self,
         decide: &mut dyn FnMut(&mut Transaction<'_>) -> Result<(), Denial>,
     ) -> Result<(), Denial> {

@@ -10,21 +10,21 @@ use keycore_wire::{
     UserDelete, UserId, UserInfo, UserList, UserLogout, UserPage, UserSetPeerUid,
 };
 
-use crate::approval::reach::{self, Loss};
+use crate::approval::reachability::{self, Loss};
 use crate::crypto::password::{self, PasswordHash};
 use crate::denial::Denial;
 use crate::options::Now;
 use crate::policy::Permission;
 use crate::session::Session;
 use crate::state::Engine;
-use crate::store::ledger::Transaction;
 use crate::store::machine_uids;
-use crate::store::read::Opened;
+use crate::store::read::PlainRecord;
 use crate::store::records::{Content, PublicKeyPart, StoredObject, User};
-use crate::store::seal::TagOf;
-use crate::store::snapshot::{KnownUser, user_record};
-use crate::store::user_index::{admins, check_exists, find, find_made, name_tag, new_id, put};
-use crate::users::login::Checked;
+use crate::store::seal::TagKind;
+use crate::store::snapshot::{CachedUser, user_record};
+use crate::store::transaction::Transaction;
+use crate::store::user_index::{admins, check_exists, find, find_created, name_tag, new_id, put};
+use crate::users::login::VerifiedUser;
 
 /// Creates a user.
 pub(crate) fn create(
@@ -36,8 +36,10 @@ pub(crate) fn create(
     let actor = permission.actor()?;
     let made_by = (actor, request.idempotency_key);
     let machine = engine.options.machine();
-    if let Some(made) = engine.transact(|records| Made::find(records, machine, made_by))? {
-        return repeat_create(request, made);
+    if let Some(created) =
+        engine.transact(|records| CreatedUser::find(records, machine, made_by))?
+    {
+        return replay_create(request, created);
     }
     let password = request.password.as_ref().map(Secret::expose);
     let mut new = User {
@@ -52,8 +54,8 @@ pub(crate) fn create(
     }
     let id = new_id()?;
     let earlier = engine.transact_as(permission, |records| {
-        if let Some(made) = Made::find(records, machine, made_by)? {
-            return Ok(Some(made));
+        if let Some(created) = CreatedUser::find(records, machine, made_by)? {
+            return Ok(Some(created));
         }
         check_exists(records, actor)?;
         let tag = name_tag(records.keys(), &new.name);
@@ -76,8 +78,8 @@ pub(crate) fn create(
         Ok(None)
     })?;
     match earlier {
-        Some(made) => repeat_create(request, made),
-        None => Ok(UserInfo { peer_uid: request.peer_uid, ..KnownUser::from(&new).info(id) }),
+        Some(created) => replay_create(request, created),
+        None => Ok(UserInfo { peer_uid: request.peer_uid, ..CachedUser::from(&new).info(id) }),
     }
 }
 
@@ -93,7 +95,7 @@ pub(crate) fn list(
         let mut found = records.scan::<User>(None, request.after.map(user_record), limit + 1)?;
         let more = found.len() > limit;
         found.truncate(limit);
-        let info = |user: &Opened<User>| {
+        let info = |user: &PlainRecord<User>| {
             machine_uids::info(records, machine, UserId(user.id.0), &user.content)
         };
         Ok(UserPage { users: found.iter().map(info).collect::<Result<_, _>>()?, more })
@@ -110,14 +112,14 @@ pub(crate) fn delete(
     engine.transact_as(permission, |records| {
         check_exists(records, actor)?;
         let user = find(records, &request.name)?.ok_or_else(Denial::no_user)?;
-        let keys = records.keys().group_tag(TagOf::KeyOwner, &user.id.0);
+        let keys = records.keys().group_tag(TagKind::KeyOwner, &user.id.0);
         if records.count::<PublicKeyPart>(Some(&keys))? > 0 {
             return Err(Denial::new(
                 RefusalCode::OwnsKeys,
                 "the user still owns keys; delete them first",
             ));
         }
-        let objects = records.keys().group_tag(TagOf::ObjectOwner, &user.id.0);
+        let objects = records.keys().group_tag(TagKind::ObjectOwner, &user.id.0);
         if records.count::<StoredObject>(Some(&objects))? > 0 {
             return Err(Denial::new(
                 RefusalCode::OwnsKeys,
@@ -129,8 +131,8 @@ pub(crate) fn delete(
         }
         let id = UserId(user.id.0);
         match user.content.role {
-            Role::Admin => reach::check_reachable_without(records, id)?,
-            Role::CryptoUser => reach::check_keys_of(records, id, Loss::User(id))?,
+            Role::Admin => reachability::check_reachable_without(records, id)?,
+            Role::CryptoUser => reachability::check_keys_of(records, id, Loss::User(id))?,
             Role::ApplianceUser => {}
         }
         machine_uids::forget_user(records, id)?;
@@ -161,8 +163,8 @@ pub(crate) fn change_own_password(
         (*user.name).clone()
     };
     let new = password::hash(request.new.expose(), engine.options.password_cost)?;
-    let _turn = engine.login_turn(name.as_str());
-    let Checked { id, credential, .. } =
+    let _login_guard = engine.lock_login(name.as_str());
+    let VerifiedUser { id, credential, .. } =
         login::check_password(engine, &name, current.expose(), now)?;
     if id != actor {
         return Err(Denial::session_ended("the user was deleted"));
@@ -210,13 +212,13 @@ pub(crate) fn set_peer_uid(
         machine_uids::set(records, machine, id, &mut user.content, request.peer_uid)?;
         user.content.credential += 1;
         if user.content.password.is_none() && request.peer_uid.is_none() {
-            let uids = machine_uids::anywhere(records, id, &user.content)?;
-            if uids.iter().all(|(of, _)| *of == machine) {
+            let uids = machine_uids::all_for_user(records, id, &user.content)?;
+            if uids.iter().all(|(other, _)| *other == machine) {
                 return Err(no_credential());
             }
         }
         put(records, id, Some(user.version), &user.content)?;
-        let known = KnownUser::from(&user.content).info(id);
+        let known = CachedUser::from(&user.content).info(id);
         Ok(UserInfo { peer_uid: request.peer_uid, ..known })
     })
 }
@@ -239,7 +241,7 @@ pub(crate) fn log_out(
 /// Adds a change: sets a password. Returns the new `credential` counter.
 fn set_password(
     records: &mut Transaction<'_>,
-    mut user: Opened<User>,
+    mut user: PlainRecord<User>,
     prepared: &mut Option<PasswordHash>,
     engine: &Engine,
     new: &[u8],
@@ -260,47 +262,47 @@ fn no_credential() -> Denial {
 }
 
 /// A user whom a request has created before.
-struct Made {
-    user: Opened<User>,
+struct CreatedUser {
+    user: PlainRecord<User>,
     /// What the request is answered with.
     info: UserInfo,
     /// The uids that log in as the user. The request may have been carried out on another machine.
     uids: Vec<(u16, u32)>,
 }
 
-impl Made {
+impl CreatedUser {
     fn find(
         records: &mut Transaction<'_>,
         machine: u16,
         made_by: (UserId, IdempotencyKey),
     ) -> Result<Option<Self>, Denial> {
-        let Some(user) = find_made(records, made_by)? else { return Ok(None) };
+        let Some(user) = find_created(records, made_by)? else { return Ok(None) };
         let id = UserId(user.id.0);
         let info = machine_uids::info(records, machine, id, &user.content)?;
-        let uids = machine_uids::anywhere(records, id, &user.content)?;
+        let uids = machine_uids::all_for_user(records, id, &user.content)?;
         Ok(Some(Self { user, info, uids }))
     }
 }
 
 /// Answers a repeated request: with the user that it created, or with a refusal if it differs from
 /// the first one.
-fn repeat_create(request: &UserCreate, made: Made) -> Result<UserInfo, Denial> {
-    let user = &made.user.content;
+fn replay_create(request: &UserCreate, created: CreatedUser) -> Result<UserInfo, Denial> {
+    let user = &created.user.content;
     // The password is compared only if it was not changed since. Otherwise the admin who created a
     // user could guess the user's own password without a limit.
     let is_first = user.credential == User::FIRST_CREDENTIAL;
     let same_password = match (&user.password, &request.password) {
         _ if !is_first => true,
-        (Some(stored), Some(password)) => password::is_right(stored, password.expose())?,
+        (Some(stored), Some(password)) => password::verify(stored, password.expose())?,
         (None, None) => true,
         _ => false,
     };
     let same_uid = match request.peer_uid {
-        Some(asked) => made.uids.iter().any(|(_, uid)| *uid == asked),
-        None => made.uids.is_empty(),
+        Some(requested) => created.uids.iter().any(|(_, uid)| *uid == requested),
+        None => created.uids.is_empty(),
     };
     if same_password && same_uid && (&user.name, user.role) == (&request.name, request.role) {
-        Ok(made.info)
+        Ok(created.info)
     } else {
         Err(Denial::new(
             RefusalCode::AlreadyExists,

@@ -9,14 +9,15 @@ use keycore_store::{GroupTag, RecordId};
 use keycore_wire::{KeyId, KeyInfo, QuorumService, QuorumTokenId, Request, Role, UserId, UserName};
 
 use crate::approval::{
-    Proposal, approvers, check_alive, not_here, operation_tag, required, settings, words_of,
+    ApprovalQuery, approval_text, approvers, check_alive, not_proposed_in_session, operation_tag,
+    required, settings,
 };
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
 use crate::store::key_index;
-use crate::store::ledger::Transaction;
 use crate::store::records::{KeyProposal, PublicKeyPart, QuorumProposal, QuorumSettings};
-use crate::store::seal::{SealingKeys, TagOf};
+use crate::store::seal::{SealingKeys, TagKind};
+use crate::store::transaction::Transaction;
 
 /// Most proposals about keys that one user has at a time, so that no user can use up the cluster's
 /// limit.
@@ -28,10 +29,10 @@ pub(crate) fn service_of(request: &Request<'_>) -> Option<QuorumService> {
 }
 
 /// Whether an operation on a key needs approvals.
-pub(crate) fn is_guarded(request: &Request<'_>, key: &KeyInfo) -> bool {
+pub(crate) fn needs_approval(request: &Request<'_>, key: &KeyInfo) -> bool {
     // Most keys need no approvals, whatever the operation is.
     key.quorum_usage.max(key.quorum_management) > 1
-        && service_of(request).is_some_and(|service| value(key, service) > 1)
+        && service_of(request).is_some_and(|service| required_approvals(key, service) > 1)
 }
 
 /// Proof that an operation on keys has enough approvals, or needs none. Only this module can make
@@ -47,22 +48,22 @@ impl KeyApproval {
     /// # Errors
     ///
     /// `QuorumRequired`.
-    pub(crate) fn find(asked: &Proposal<'_>, key: &KeyInfo) -> Result<Self, Denial> {
-        if is_guarded(asked.request, key) {
-            asked.engine.transact(|records| Self::find_in(records, asked, key))
+    pub(crate) fn find(query: &ApprovalQuery<'_>, key: &KeyInfo) -> Result<Self, Denial> {
+        if needs_approval(query.request, key) {
+            query.engine.transact(|records| Self::find_in(records, query, key))
         } else {
             Ok(Self { keys: Vec::new(), proposal: None })
         }
     }
 
     /// Finds the approvals and uses them up, in the transaction that changes the key.
-    pub(crate) fn take(
+    pub(crate) fn find_and_consume(
         records: &mut Transaction<'_>,
-        asked: &Proposal<'_>,
+        query: &ApprovalQuery<'_>,
         key: &KeyInfo,
     ) -> Result<(), Denial> {
-        if is_guarded(asked.request, key) {
-            Self::find_in(records, asked, key)?.spend(records, asked)
+        if needs_approval(query.request, key) {
+            Self::find_in(records, query, key)?.consume(records, query)
         } else {
             Ok(())
         }
@@ -70,14 +71,14 @@ impl KeyApproval {
 
     fn find_in(
         records: &mut Transaction<'_>,
-        asked: &Proposal<'_>,
+        query: &ApprovalQuery<'_>,
         key: &KeyInfo,
     ) -> Result<Self, Denial> {
-        if asked.rehearsed {
+        if query.is_dry_run {
             return Err(required("it is only rehearsed"));
         }
-        let session = asked.caller.session.as_ref().ok_or_else(Denial::not_logged_in)?;
-        let operation = sha256(words_of(asked.request).as_bytes());
+        let session = query.caller.session.as_ref().ok_or_else(Denial::not_logged_in)?;
+        let operation = sha256(approval_text(query.request).as_bytes());
         let tag = operation_tag(records.keys(), session, &operation);
         let found =
             records.find(&tag, |found: &KeyProposal| found.proposal.operation == operation)?;
@@ -85,10 +86,10 @@ impl KeyApproval {
             let group = proposer_group(records.keys(), session.user);
             let own = records.scan::<KeyProposal>(Some(&group), None, 2 * MAX_USER_PROPOSALS)?;
             let own = own.into_iter().map(|found| (found.id, found.content.proposal));
-            return Err(not_here(records, own, session, &operation, asked.now));
+            return Err(not_proposed_in_session(records, own, session, &operation, query.now));
         };
         let approval = Self { keys: vec![key.id], proposal: Some(found.id) };
-        approval.enough(records, &found.content.proposal, asked)?;
+        approval.check_approvals(records, &found.content.proposal, query)?;
         Ok(approval)
     }
 
@@ -101,38 +102,38 @@ impl KeyApproval {
 
     /// Uses the approvals up. Checks them again, because they may have been used or withdrawn
     /// since.
-    pub(crate) fn spend(
+    pub(crate) fn consume(
         &self,
         records: &mut Transaction<'_>,
-        asked: &Proposal<'_>,
+        query: &ApprovalQuery<'_>,
     ) -> Result<(), Denial> {
         let Some(id) = self.proposal else { return Ok(()) };
         let found =
             records.load::<KeyProposal>(id)?.ok_or_else(|| required("the token was used"))?;
-        let names = self.enough(records, &found.content.proposal, asked)?;
+        let names = self.check_approvals(records, &found.content.proposal, query)?;
         records.delete::<KeyProposal>(found.id, found.version);
         let names: Vec<_> = names.iter().map(UserName::as_str).collect();
         let by = format!("approved by {} (token {})", names.join(", "), QuorumTokenId(id.0));
-        *asked.approved.borrow_mut() = Some(by);
+        *query.approved.borrow_mut() = Some(by);
         Ok(())
     }
 
     /// Uses the approvals up in a transaction of its own, before the result is returned.
-    pub(crate) fn spend_now(&self, asked: &Proposal<'_>) -> Result<(), Denial> {
+    pub(crate) fn consume_now(&self, query: &ApprovalQuery<'_>) -> Result<(), Denial> {
         match self.proposal {
-            Some(_) => asked.engine.transact(|records| self.spend(records, asked)),
+            Some(_) => query.engine.transact(|records| self.consume(records, query)),
             None => Ok(()),
         }
     }
 
     /// Returns the approvers, if they are enough for each key and the proposal is still valid.
-    fn enough(
+    fn check_approvals(
         &self,
         records: &mut Transaction<'_>,
         proposal: &QuorumProposal,
-        asked: &Proposal<'_>,
+        query: &ApprovalQuery<'_>,
     ) -> Result<Vec<UserName>, Denial> {
-        if check_alive(records, proposal, asked.now).is_err() {
+        if check_alive(records, proposal, query.now).is_err() {
             return Err(required("its token ended"));
         }
         let settings = settings(records)?;
@@ -140,7 +141,7 @@ impl KeyApproval {
         for key in &self.keys {
             let key = key_index::load_existing(records, *key)?.content;
             let names = approving_users(records, proposal, &key, &settings)?;
-            if names.len() < usize::from(value(&key.info, proposal.service)) {
+            if names.len() < usize::from(required_approvals(&key.info, proposal.service)) {
                 return Err(required("too few approvals"));
             }
             all.extend(names);
@@ -167,7 +168,7 @@ pub(crate) fn may_use(key: &PublicKeyPart, user: UserId) -> bool {
 }
 
 /// Returns how many approvals the key asks for.
-pub(crate) fn value(key: &KeyInfo, service: QuorumService) -> u8 {
+pub(crate) fn required_approvals(key: &KeyInfo, service: QuorumService) -> u8 {
     match service {
         QuorumService::KeyManagement => key.quorum_management,
         QuorumService::KeyUsage => key.quorum_usage,
@@ -177,5 +178,5 @@ pub(crate) fn value(key: &KeyInfo, service: QuorumService) -> u8 {
 
 /// Returns the group of all proposals about keys by this user.
 pub(crate) fn proposer_group(keys: &SealingKeys, proposer: UserId) -> GroupTag {
-    keys.group_tag(TagOf::KeyProposer, &proposer.0)
+    keys.group_tag(TagKind::KeyProposer, &proposer.0)
 }

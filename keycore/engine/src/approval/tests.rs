@@ -3,7 +3,7 @@ use keycore_wire::{Action, Request, Role, UserId, frame};
 
 use super::*;
 use crate::approval::key::service_of;
-use crate::policy::{self, Asker};
+use crate::policy::{self, Requester};
 use crate::quorum::key_proposals::keys_of;
 use crate::session::Principal;
 
@@ -20,8 +20,9 @@ fn sample(operation: &str) -> Vec<u8> {
 }
 
 #[test]
-fn whatever_is_approved_has_words_that_a_person_reads() {
-    let admin = Asker::User(Principal { user: UserId([1; 16]), role: Role::Admin, session: None });
+fn every_approval_text_is_human_readable() {
+    let admin =
+        Requester::User(Principal { user: UserId([1; 16]), role: Role::Admin, session: None });
     let mut approved = 0;
     for (_, operation) in Request::TABLE {
         let body = sample(operation);
@@ -30,13 +31,13 @@ fn whatever_is_approved_has_words_that_a_person_reads() {
         let action = request.action(None);
         let of_cluster =
             policy::authorize(action, admin).is_ok_and(|allowed| allowed.service().is_some());
-        let said = words_of(&request);
+        let description = approval_text(&request);
         if !of_cluster && service_of(&request).is_none() {
             continue;
         }
         approved += 1;
-        assert!(said.lines().count() > 1, "{operation}: approvers don't read what it does");
-        for line in said.lines() {
+        assert!(description.lines().count() > 1, "{operation}: approvers don't read what it does");
+        for line in description.lines() {
             let (_, value) = line.split_once(": ").unwrap_or_else(|| panic!("{operation}: {line}"));
             let is_debug =
                 ["{", "(\"", "Some(", "None", "::", "["].iter().any(|code| value.contains(code));
@@ -49,7 +50,8 @@ fn whatever_is_approved_has_words_that_a_person_reads() {
 
 #[test]
 fn the_manual_names_the_operations_of_each_service() {
-    let admin = Asker::User(Principal { user: UserId([1; 16]), role: Role::Admin, session: None });
+    let admin =
+        Requester::User(Principal { user: UserId([1; 16]), role: Role::Admin, session: None });
     for (_, operation) in Request::TABLE {
         let body = sample(operation);
         let action = match Request::decode(&body).unwrap() {
@@ -69,7 +71,7 @@ fn the_manual_names_the_operations_of_each_service() {
 }
 
 #[test]
-fn an_operation_that_takes_approvals_of_keys_says_of_which() {
+fn an_operation_that_needs_key_approvals_names_its_keys() {
     for (_, operation) in Request::TABLE {
         let body = sample(operation);
         let request = Request::decode(&body).unwrap().untimed();

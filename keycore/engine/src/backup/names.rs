@@ -17,7 +17,7 @@ pub(super) fn is_backup(name: &str) -> bool {
 }
 
 /// Whether it is the name of a backup of this cluster.
-pub(super) fn is_of(name: &str, cluster: ClusterId) -> bool {
+pub(super) fn belongs_to(name: &str, cluster: ClusterId) -> bool {
     is_backup(name) && name.starts_with(&prefix(cluster))
 }
 

@@ -8,10 +8,10 @@ use crate::cluster::{lifecycle, unseal};
 use crate::denial::Denial;
 use crate::options::Now;
 use crate::policy::Permission;
-use crate::restore::Failure;
-use crate::restore::fill::{Restore, UnsealedBy};
+use crate::restore::BackupTaskError;
+use crate::restore::import::{Restore, UnsealSource};
 use crate::state::Engine;
-use crate::store::wrapped_ring::NewMethod;
+use crate::store::wrapped_ring::NewUnsealMethod;
 
 /// Begins to verify a backup.
 pub(crate) fn verify(
@@ -21,7 +21,7 @@ pub(crate) fn verify(
     identity: &Secret,
 ) -> Result<(), Denial> {
     let backups = &engine.backups;
-    backups.feeds.begin(&backups.archive, connection, identity, None)
+    backups.uploads.begin(&backups.archive, connection, identity, None)
 }
 
 /// Begins to restore a backup, or to rehearse that.
@@ -30,14 +30,14 @@ pub(crate) fn restore(
     _permission: &Permission,
     connection: u64,
     identity: &Secret,
-    rehearse: bool,
+    dry_run: bool,
 ) -> Result<(), Denial> {
     if engine.sealing.get().is_some() {
-        return Err(Failure::NotEmpty.into());
+        return Err(BackupTaskError::NotEmpty.into());
     }
     let backups = &engine.backups;
     backups.archive.check()?;
-    backups.feeds.begin(&backups.archive, connection, identity, Some(Restore::new(rehearse)))
+    backups.uploads.begin(&backups.archive, connection, identity, Some(Restore::new(dry_run)))
 }
 
 /// Takes a piece. After a refusal the client has to send the backup from its beginning.
@@ -50,7 +50,7 @@ pub(crate) fn chunk(
     if chunk.bytes.len() > MAX_BACKUP_CHUNK {
         return Err(Denial::malformed(format!("a chunk has at most {MAX_BACKUP_CHUNK} bytes")));
     }
-    engine.backups.feeds.take(&engine.backups.archive, connection, chunk)
+    engine.backups.uploads.push(&engine.backups.archive, connection, chunk)
 }
 
 /// Ends the backup that is verified or restored.
@@ -71,13 +71,13 @@ pub(crate) fn end_by(
     method: UnsealMethod,
     now: Now,
 ) -> Result<(BackupContent, NewUnseal), Denial> {
-    if !restores(engine, connection) {
+    if !is_restoring(engine, connection) {
         return Err(Denial::new(
             RefusalCode::BadBackup,
             "no restore is in progress on this connection, or it was refused",
         ));
     }
-    let mut method = unseal::new_method_here(engine, method)?;
+    let mut method = unseal::new_method_from_config(engine, method)?;
     // Once the cluster is restored, the reply with the shares must not fail. So what can fail is
     // done before.
     let before = lifecycle::status(engine, permission)?;
@@ -89,22 +89,22 @@ pub(crate) fn end_by(
 fn finish(
     engine: &Engine,
     connection: u64,
-    method: Option<&NewMethod>,
+    method: Option<&NewUnsealMethod>,
     now: Now,
 ) -> Result<BackupContent, Denial> {
     let configured =
-        UnsealedBy::Configured(engine.unsealing.secret().ok(), engine.options.unseal_cost);
-    let by = method.map_or(configured, UnsealedBy::Method);
+        UnsealSource::Configured(engine.unsealing.secret().ok(), engine.options.unseal_cost);
+    let by = method.map_or(configured, UnsealSource::Method);
     let backups = &engine.backups;
-    let finished = backups.feeds.finish(&backups.archive, connection, by, now);
+    let finished = backups.uploads.finish(&backups.archive, connection, by, now);
     // Takes over what was restored. If that fails now, the next request does it.
     let _followed = engine.follow(now);
     finished
 }
 
 /// Whether the connection is restoring a backup, and not only rehearsing that.
-pub(crate) fn restores(engine: &Engine, connection: u64) -> bool {
-    engine.backups.feeds.restores(connection)
+pub(crate) fn is_restoring(engine: &Engine, connection: u64) -> bool {
+    engine.backups.uploads.is_restoring(connection)
 }
 
 #[cfg(test)]

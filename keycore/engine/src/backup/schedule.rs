@@ -5,19 +5,19 @@ use core::time::Duration;
 use keycore_audit::{Entry, Outcome};
 use keycore_wire::{BackupInfo, Refusal, UnixMillis};
 
-use super::make;
+use super::run_backup;
 use crate::denial::Denial;
 use crate::options::Now;
 use crate::state::Engine;
-use crate::state::notary::own_entry;
-use crate::store::ledger::Transaction;
-use crate::store::records::{BackupState, ONLY};
+use crate::state::notary::engine_entry;
+use crate::store::records::{BackupState, SINGLETON_ID};
+use crate::store::transaction::Transaction;
 
 /// If a replica has not finished a backup after this time, another one makes it.
-const LEASE: Duration = Duration::from_hours(1);
+const LEASE_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Longest time until a failed backup is tried again.
-const RETRY: Duration = Duration::from_mins(15);
+const MAX_RETRY_DELAY: Duration = Duration::from_mins(15);
 
 impl BackupState {
     /// Whether the next backup is due, with one each `every`.
@@ -25,9 +25,9 @@ impl BackupState {
         let within = |since: Option<UnixMillis>, span| {
             since.is_some_and(|since| !now.has_passed(since, span))
         };
-        !within(self.claimed_at, LEASE)
+        !within(self.claimed_at, LEASE_TIMEOUT)
             && !within(self.made_at, every)
-            && !within(self.failed_at, RETRY.min(every))
+            && !within(self.failed_at, MAX_RETRY_DELAY.min(every))
     }
 }
 
@@ -51,48 +51,48 @@ impl Engine {
         if !claimed {
             return Ok(None);
         }
-        let made = self.audit.ready().and_then(|()| make(self, now));
-        let noted = note(self, now, &made);
-        let audited = self.audit_scheduled(now, &made);
-        let info = made.and_then(|info| noted.and(audited).map(|()| info));
+        let result = self.audit.ready().and_then(|()| run_backup(self, now));
+        let recorded = record_result(self, now, &result);
+        let audited = self.audit_scheduled(now, &result);
+        let info = result.and_then(|info| recorded.and(audited).map(|()| info));
         info.map(Some).map_err(|denial| denial.refusal)
     }
 
-    fn audit_scheduled(&self, now: Now, made: &Result<BackupInfo, Denial>) -> Result<(), Denial> {
-        let (outcome, detail) = match made {
+    fn audit_scheduled(&self, now: Now, result: &Result<BackupInfo, Denial>) -> Result<(), Denial> {
+        let (outcome, detail) = match result {
             Ok(info) => (Outcome::Done, format!("scheduled: {}", info.summary())),
             Err(denial) => (Outcome::Refused(denial.refusal.code), failure(denial)),
         };
-        self.audit.append_and_sync(&Entry { outcome, ..own_entry("BackupCreate", &detail, now) })
+        self.audit.append_and_sync(&Entry { outcome, ..engine_entry("BackupCreate", &detail, now) })
     }
 }
 
 fn claim(records: &mut Transaction<'_>, every: Duration, now: Now) -> Result<bool, Denial> {
-    let found = records.load::<BackupState>(ONLY)?;
+    let found = records.load::<BackupState>(SINGLETON_ID)?;
     let version = found.as_ref().map(|found| found.version);
     let state = found.map(|found| found.content).unwrap_or_default();
     if !state.is_due(every, now) {
         return Ok(false);
     }
     let state = BackupState { claimed_at: Some(now.wall), ..state };
-    records.put(ONLY, version, &state, Vec::new(), None)?;
+    records.put(SINGLETON_ID, version, &state, Vec::new(), None)?;
     Ok(true)
 }
 
 /// Notes the result of a backup in the store, for all replicas.
-pub(super) fn note(
+pub(super) fn record_result(
     engine: &Engine,
     now: Now,
-    made: &Result<BackupInfo, Denial>,
+    result: &Result<BackupInfo, Denial>,
 ) -> Result<(), Denial> {
     if engine.sealing.get().is_none() || engine.backups.plan.is_none() {
         return Ok(());
     }
     engine.transact(|records| {
-        let found = records.load::<BackupState>(ONLY)?;
+        let found = records.load::<BackupState>(SINGLETON_ID)?;
         let version = found.as_ref().map(|found| found.version);
         let before = found.map(|found| found.content).unwrap_or_default();
-        let state = match made {
+        let state = match result {
             Ok(info) => BackupState {
                 made_at: Some(now.wall),
                 name: info.name.clone(),
@@ -106,7 +106,7 @@ pub(super) fn note(
                 ..before
             },
         };
-        records.put(ONLY, version, &state, Vec::new(), None)
+        records.put(SINGLETON_ID, version, &state, Vec::new(), None)
     })
 }
 
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_is_due_when_the_last_one_is_old_and_nobody_is_at_it() {
+    fn a_backup_is_due_when_the_last_one_is_old_and_none_is_running() {
         let (every, hour) = (Duration::from_hours(24), 3_600_000);
         let at = |hours: u64| Some(UnixMillis(hours * hour));
         let now = Now { wall: UnixMillis(100 * hour), mono: Duration::ZERO };

@@ -13,8 +13,8 @@ use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
 use crate::state::identity::{ALGORITHM, ClusterCertificate, IdentityKey, SCHEME};
-use crate::store::ledger::Transaction;
-use crate::store::records::ONLY;
+use crate::store::records::SINGLETON_ID;
+use crate::store::transaction::Transaction;
 
 mod certificate;
 mod request;
@@ -26,18 +26,18 @@ pub(crate) const MAX_REQUEST: usize = MAX_CLUSTER_CERTIFICATES + 64;
 pub(crate) fn request(
     engine: &Engine,
     permission: &Permission,
-    asked: &ClusterCsr,
+    args: &ClusterCsr,
 ) -> Result<CertificationRequest, Denial> {
-    let names = request::checked_names(&asked.names)?;
-    engine.self_tests.generator_is_healthy()?;
+    let names = request::checked_names(&args.names)?;
+    engine.self_tests.check_rng_health()?;
     let key = engine.transact(|records| {
-        check_asker(engine, permission, records)?;
-        if let Some(found) = key_of(records)? {
+        check_requester(engine, permission, records)?;
+        if let Some(found) = load_key(records)? {
             return Ok(found);
         }
         let key = PrivateKey::generate(ALGORITHM)?;
-        let made = IdentityKey { pkcs8: Secret::from(key.to_pkcs8()?) };
-        records.put(ONLY, None, &made, Vec::new(), None)?;
+        let stored = IdentityKey { pkcs8: Secret::from(key.to_pkcs8()?) };
+        records.put(SINGLETON_ID, None, &stored, Vec::new(), None)?;
         Ok(key)
     })?;
     let subject = engine.sealing()?.cluster().to_string();
@@ -52,36 +52,36 @@ pub(crate) fn request(
 pub(crate) fn set_certificate(
     engine: &Engine,
     permission: &Permission,
-    asked: &SetClusterCertificate,
+    args: &SetClusterCertificate,
     now: Now,
 ) -> Result<ClusterStatus, Denial> {
     // Checked before anything is parsed, and again in the transaction.
-    engine.transact(|records| check_asker(engine, permission, records))?;
-    let checked = certificate::checked(&asked.chain, &asked.trust_anchor, now)?;
+    engine.transact(|records| check_requester(engine, permission, records))?;
+    let valid = certificate::validate(&args.chain, &args.trust_anchor, now)?;
     engine.transact_as(permission, |records| {
-        check_asker(engine, permission, records)?;
-        let key = key_of(records)?.map(|key| key.spki()).transpose()?;
-        if key.is_none_or(|spki| spki != checked.spki) {
-            return Err(certificate::of_another_key());
+        check_requester(engine, permission, records)?;
+        let key = load_key(records)?.map(|key| key.spki()).transpose()?;
+        if key.is_none_or(|spki| spki != valid.spki) {
+            return Err(certificate::key_mismatch());
         }
-        let before = records.load::<ClusterCertificate>(ONLY)?.map(|found| found.version);
+        let before = records.load::<ClusterCertificate>(SINGLETON_ID)?.map(|found| found.version);
         let certificate = ClusterCertificate {
-            chain: asked.chain.clone(),
-            trust_anchor: asked.trust_anchor.clone(),
-            status: checked.status.clone(),
+            chain: args.chain.clone(),
+            trust_anchor: args.trust_anchor.clone(),
+            status: valid.status.clone(),
         };
-        records.put(ONLY, before, &certificate, Vec::new(), None)
+        records.put(SINGLETON_ID, before, &certificate, Vec::new(), None)
     })?;
     lifecycle::status(engine, permission)
 }
 
-fn key_of(records: &mut Transaction<'_>) -> Result<Option<PrivateKey>, Denial> {
-    let Some(found) = records.load::<IdentityKey>(ONLY)? else { return Ok(None) };
+fn load_key(records: &mut Transaction<'_>) -> Result<Option<PrivateKey>, Denial> {
+    let Some(found) = records.load::<IdentityKey>(SINGLETON_ID)? else { return Ok(None) };
     PrivateKey::load(ALGORITHM, found.content.pkcs8.expose()).map(Some)
 }
 
 /// Refuses anybody but an admin, or the pre-officer of a cluster that has no users yet.
-fn check_asker(
+fn check_requester(
     engine: &Engine,
     permission: &Permission,
     records: &mut Transaction<'_>,

@@ -2,7 +2,7 @@
 //! sealed are sealed again in the background; then the older generation is dropped.
 //!
 //! The keyring with both generations is committed first. Every transaction reads the keyring first
-//! (`ledger.rs`) and is a compare-and-swap, so from then on no replica writes with the old
+//! (`transaction.rs`) and is a compare-and-swap, so from then on no replica writes with the old
 //! generation. One replica at a time goes through all records in batches. Each batch is a commit
 //! that also notes the progress: if the replica is killed, another one continues after the last
 //! batch. When a pass finds no old record, the rotation is complete, and the old generation is
@@ -16,26 +16,26 @@ use keycore_wire::{ClusterStatus, Resealing, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::lifecycle;
-use crate::cluster::unseal::handover_under_way;
+use crate::cluster::unseal::handover_in_progress;
 use crate::denial::Denial;
 use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
-use crate::state::notary::own_entry;
+use crate::state::notary::engine_entry;
 use crate::store::handover::Handover;
 use crate::store::keyring::new_key;
-use crate::store::ledger::Transaction;
-use crate::store::records::{CLUSTER, Content, ONLY, PublicKeyPart, SecretKeyPart};
+use crate::store::records::{CLUSTER, Content, PublicKeyPart, SINGLETON_ID, SecretKeyPart};
+use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
 /// Records that are sealed again in one commit. Other changes wait for it, some ten milliseconds.
-const BATCH: usize = 128;
+const BATCH_SIZE: usize = 128;
 
 /// Records that are checked in one commit in later passes, where hardly any has to be sealed again.
-const LOOK: usize = 1024;
+const RESCAN_BATCH_SIZE: usize = 1024;
 
 /// After this time without a batch, another replica continues.
-const CLAIM_LASTS: Duration = Duration::from_secs(10);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The progress of a rotation.
 #[derive(Serialize, Deserialize)]
@@ -68,9 +68,9 @@ impl Rotation {
         Resealing { done, total: self.total }
     }
 
-    fn is_anothers(&self, replica: u16, now: Now) -> bool {
+    fn is_claimed_by_other(&self, replica: u16, now: Now) -> bool {
         self.claim
-            .is_some_and(|(claimed, at)| claimed != replica && !now.has_passed(at, CLAIM_LASTS))
+            .is_some_and(|(claimed, at)| claimed != replica && !now.has_passed(at, CLAIM_TIMEOUT))
     }
 }
 
@@ -91,25 +91,27 @@ pub(crate) fn rotate(
     permission: &Permission,
     now: Now,
 ) -> Result<ClusterStatus, Denial> {
-    engine.self_tests.generator_is_healthy()?;
+    engine.self_tests.check_rng_health()?;
     let (key, admin) = (new_key()?, permission.actor()?);
     engine.transact_as(permission, |records| {
         user_index::check_exists(records, admin)?;
-        let earlier = records.load::<Handover>(ONLY)?;
-        if let Some(earlier) = earlier.as_ref().filter(|found| found.content.changes_the_method()) {
-            return Err(handover_under_way(&earlier.content));
+        let earlier = records.load::<Handover>(SINGLETON_ID)?;
+        if let Some(earlier) =
+            earlier.as_ref().filter(|found| found.content.changes_unseal_method())
+        {
+            return Err(handover_in_progress(&earlier.content));
         }
         let ring = records.keys().ring();
-        if !ring.is_single() {
+        if !ring.has_one_generation() {
             return Err(Denial::cluster_state(
                 "the cluster key is being rotated; hsm cluster info shows how far",
             ));
         }
         let next = ring.with_next(&key).map_err(|error| Denial::internal(error.to_string()))?;
         let total = records.total()?;
-        records.put(ONLY, None, &Rotation::new(total), Vec::new(), None)?;
+        records.put(SINGLETON_ID, None, &Rotation::new(total), Vec::new(), None)?;
         let version = earlier.map(|found| found.version);
-        records.put(ONLY, version, &Handover::of_a_generation(now), Vec::new(), None)?;
+        records.put(SINGLETON_ID, version, &Handover::for_rotation(now), Vec::new(), None)?;
         put_ring(records, &next)
     })?;
     lifecycle::status(engine, permission)
@@ -136,7 +138,10 @@ impl Engine {
     /// damaged. Nothing is lost, and the next call tries again.
     pub fn reseal(&self, now: Now) -> Result<Resealed, String> {
         let Some(keys) = self.sealing.get() else { return Ok(Resealed::Idle) };
-        if keys.ring().is_single() || self.left_behind().is_some() || self.audit.ready().is_err() {
+        if keys.ring().has_one_generation()
+            || self.left_behind().is_some()
+            || self.audit.ready().is_err()
+        {
             return Ok(Resealed::Idle);
         }
         let replica = self.options.replica;
@@ -149,7 +154,7 @@ impl Engine {
                 "generation {generation} of the cluster key has sealed all of {total} records"
             );
             let entry =
-                Entry { outcome: Outcome::Done, ..own_entry("ClusterKeyRotated", &detail, now) };
+                Entry { outcome: Outcome::Done, ..engine_entry("ClusterKeyRotated", &detail, now) };
             self.audit.append_and_sync(&entry).map_err(describe)?;
         }
         Ok(resealed)
@@ -158,8 +163,8 @@ impl Engine {
     /// Returns the progress of the rotation, if there is one.
     pub(crate) fn resealing(&self) -> Result<Option<Resealing>, Denial> {
         match self.sealing.get() {
-            Some(keys) if !keys.ring().is_single() => self.transact(|records| {
-                Ok(records.load::<Rotation>(ONLY)?.map(|found| found.content.progress()))
+            Some(keys) if !keys.ring().has_one_generation() => self.transact(|records| {
+                Ok(records.load::<Rotation>(SINGLETON_ID)?.map(|found| found.content.progress()))
             }),
             _ => Ok(None),
         }
@@ -169,23 +174,24 @@ impl Engine {
 /// Does one batch. Returns also the number of all records.
 fn step(records: &mut Transaction<'_>, replica: u16, now: Now) -> Result<(Resealed, u64), Denial> {
     let ring = records.keys().ring();
-    if ring.is_single() {
+    if ring.has_one_generation() {
         return Ok((Resealed::Idle, 0));
     }
-    let found = records.load::<Rotation>(ONLY)?;
+    let found = records.load::<Rotation>(SINGLETON_ID)?;
     let version = found.as_ref().map(|found| found.version);
     let mut rotation = match found {
         Some(found) => found.content,
         None => Rotation::new(records.total()?),
     };
-    if rotation.is_anothers(replica, now) {
+    if rotation.is_claimed_by_other(replica, now) {
         return Ok((Resealed::Idle, 0));
     }
     let after = rotation.after.map(|(kind, id)| (Kind(kind), RecordId(id)));
-    let page = records.walk(after, if rotation.walks == 0 { BATCH } else { LOOK })?;
+    let page =
+        records.walk(after, if rotation.walks == 0 { BATCH_SIZE } else { RESCAN_BATCH_SIZE })?;
     if page.is_empty() && !rotation.found && rotation.walks > 0 {
         if let Some(version) = version {
-            records.delete::<Rotation>(ONLY, version);
+            records.delete::<Rotation>(SINGLETON_ID, version);
         }
         put_ring(records, &ring.newest_only())?;
         return Ok((Resealed::Complete, rotation.total));
@@ -200,7 +206,7 @@ fn step(records: &mut Transaction<'_>, replica: u16, now: Now) -> Result<(Reseal
     }
     reseal_page(records, &mut rotation, page)?;
     rotation.claim = Some((replica, now.wall));
-    records.put(ONLY, version, &rotation, Vec::new(), None)?;
+    records.put(SINGLETON_ID, version, &rotation, Vec::new(), None)?;
     Ok((Resealed::Batch, rotation.total))
 }
 
@@ -212,9 +218,9 @@ fn reseal_page(
     let mut resealed = 0;
     for (kind, record) in page {
         // These two kinds are skipped: one is not sealed, the other is written with every batch.
-        let is_sealed_anew =
+        let was_resealed =
             kind != CLUSTER && kind != Rotation::KIND && records.reseal(kind, &record)?;
-        if is_sealed_anew {
+        if was_resealed {
             rotation.found = true;
             resealed += 1;
             if kind == PublicKeyPart::KIND
@@ -229,7 +235,7 @@ fn reseal_page(
         }
         rotation.after = Some((kind.0, record.id.0));
         // So a later pass that finds old records after all does not block other changes for longer.
-        if resealed == BATCH || records.is_full() {
+        if resealed == BATCH_SIZE || records.is_full() {
             break;
         }
     }

@@ -12,18 +12,18 @@ use crate::lock::locked;
 use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
-use crate::store::ledger::Transaction;
-use crate::store::records::{BackupState, CLUSTER, ONLY, PublicKeyPart, Restored, User};
+use crate::store::records::{BackupState, CLUSTER, PublicKeyPart, Restored, SINGLETON_ID, User};
 use crate::store::seal::SealingKeys;
+use crate::store::transaction::Transaction;
 use crate::store::user_index;
-use crate::store::wrapped_ring::{self, NewMethod};
+use crate::store::wrapped_ring::{self, NewUnsealMethod};
 
 /// Returns the status of the cluster, as this engine sees it.
 pub(crate) fn status(engine: &Engine, _permission: &Permission) -> Result<ClusterStatus, Denial> {
     let (keys, restored, backups) = match engine.sealing.get() {
         Some(_) => engine.transact(|records| {
-            let restored = records.load::<Restored>(ONLY)?.map(|found| found.content);
-            let backups = records.load::<BackupState>(ONLY)?;
+            let restored = records.load::<Restored>(SINGLETON_ID)?.map(|found| found.content);
+            let backups = records.load::<BackupState>(SINGLETON_ID)?;
             Ok((
                 records.count::<PublicKeyPart>(None)?,
                 restored,
@@ -65,12 +65,12 @@ pub(crate) fn initialize(
     permission: &Permission,
     now: Now,
 ) -> Result<ClusterStatus, Denial> {
-    if locked(&engine.store).load(CLUSTER, ONLY)?.is_some() {
+    if locked(&engine.store).load(CLUSTER, SINGLETON_ID)?.is_some() {
         adopt(engine, &mut **locked(&engine.store), now)?;
         return Err(Denial::cluster_state("the cluster is already initialized"));
     }
     let secret = engine.unsealing.secret()?;
-    let method = NewMethod::suitable(secret, engine.options.unseal_cost)
+    let method = NewUnsealMethod::for_secret(secret, engine.options.unseal_cost)
         .map_err(|error| Denial::internal(format!("no cluster key: {error}")))?;
     initialize_by(engine, permission, &method, now)
 }
@@ -80,20 +80,20 @@ pub(crate) fn initialize(
 pub(crate) fn initialize_by(
     engine: &Engine,
     permission: &Permission,
-    method: &NewMethod,
+    method: &NewUnsealMethod,
     now: Now,
 ) -> Result<ClusterStatus, Denial> {
-    engine.self_tests.generator_is_healthy()?;
+    engine.self_tests.check_rng_health()?;
     // Once the key exists, the reply with the custodians' shares must not fail. So what can fail is
     // done before.
     let before = status(engine, permission)?;
-    let done_before = || Denial::cluster_state("the cluster is already initialized");
+    let already_initialized = || Denial::cluster_state("the cluster is already initialized");
     let mut store = locked(&engine.store);
     loop {
         let base = store.revision()?;
-        if store.load(CLUSTER, ONLY)?.is_some() {
+        if store.load(CLUSTER, SINGLETON_ID)?.is_some() {
             adopt(engine, &mut **store, now)?;
-            return Err(done_before());
+            return Err(already_initialized());
         }
         let (sealed, ring) = wrapped_ring::new_ring()
             .and_then(|ring| {
@@ -103,7 +103,7 @@ pub(crate) fn initialize_by(
             .map_err(|error| Denial::internal(format!("no cluster key: {error}")))?;
         let change = Change::Put {
             kind: CLUSTER,
-            id: ONLY,
+            id: SINGLETON_ID,
             expect: None,
             sealed,
             index: Vec::new(),
@@ -123,7 +123,7 @@ pub(crate) fn initialize_by(
                 if engine.sealing.set(SealingKeys::new(ring)).is_err() {
                     return Err(Denial::internal("the store was emptied under a running engine"));
                 }
-                engine.note_own(revision);
+                engine.note_own_commit(revision);
                 break;
             }
             Err(CommitError::Conflict) => {}
@@ -136,7 +136,7 @@ pub(crate) fn initialize_by(
 }
 
 /// Returns the earlier status, updated with the new cluster.
-fn initialized(engine: &Engine, before: ClusterStatus, method: &NewMethod) -> ClusterStatus {
+fn initialized(engine: &Engine, before: ClusterStatus, method: &NewUnsealMethod) -> ClusterStatus {
     let unseal = UnsealStatus {
         method: method.method(),
         shares_given: 0,

@@ -15,22 +15,24 @@ use crate::lock::locked;
 use crate::options::{Now, PasswordCost};
 use crate::policy::Permission;
 use crate::state::Engine;
-use crate::state::unsealing::{unfit, wrong};
+use crate::state::unsealing::{unsuitable_secret, wrong_part};
 use crate::store::current_keys;
-use crate::store::records::{CLUSTER, ONLY};
+use crate::store::records::{CLUSTER, SINGLETON_ID};
 use crate::store::unseal_secret::UnsealSecret;
-use crate::store::wrapped_ring::{NewMethod, WrappedRing};
+use crate::store::wrapped_ring::{NewUnsealMethod, WrappedRing};
 
 mod change;
 mod custodians;
 
-pub(crate) use change::{change, handover_under_way};
+pub(crate) use change::{change, handover_in_progress};
 pub(crate) use custodians::{confirm, prepare};
 
 impl Engine {
     /// Returns how the cluster is unsealed; `None` before it is initialized.
     pub(crate) fn unseal_status(&self) -> Result<Option<UnsealStatus>, Denial> {
-        let Some(record) = locked(&self.store).load(CLUSTER, ONLY)? else { return Ok(None) };
+        let Some(record) = locked(&self.store).load(CLUSTER, SINGLETON_ID)? else {
+            return Ok(None);
+        };
         let Ok(wrapped) = WrappedRing::read(&record) else { return Ok(None) };
         let resealing = self.resealing()?;
         Ok(Some(UnsealStatus {
@@ -49,13 +51,16 @@ pub(crate) fn initialize_by(
     request: InitializeBy,
     now: Now,
 ) -> Result<NewUnseal, Denial> {
-    let mut method = new_method_here(engine, request.method)?;
+    let mut method = new_method_from_config(engine, request.method)?;
     let status = Box::new(lifecycle::initialize_by(engine, permission, &method, now)?);
     Ok(NewUnseal { status, shares: core::mem::take(&mut method.shares) })
 }
 
 /// Makes an unseal method. If it needs a secret, that is the one in this engine's configuration.
-pub(crate) fn new_method_here(engine: &Engine, method: UnsealMethod) -> Result<NewMethod, Denial> {
+pub(crate) fn new_method_from_config(
+    engine: &Engine,
+    method: UnsealMethod,
+) -> Result<NewUnsealMethod, Denial> {
     let secret = match method {
         UnsealMethod::Custodians { .. } => None,
         UnsealMethod::Secret | UnsealMethod::Passphrase => Some(engine.unsealing.secret()?),
@@ -68,27 +73,28 @@ fn new_method(
     method: UnsealMethod,
     secret: Option<&UnsealSecret>,
     cost: PasswordCost,
-) -> Result<NewMethod, Denial> {
-    let secret = || secret.ok_or_else(|| unfit("this method requires an unseal secret"));
+) -> Result<NewUnsealMethod, Denial> {
+    let secret =
+        || secret.ok_or_else(|| unsuitable_secret("this method requires an unseal secret"));
     let made = match method {
         UnsealMethod::Secret => {
             let secret = secret()?;
-            if !secret.is_a_key() {
-                return Err(unfit(
+            if !secret.is_random_key() {
+                return Err(unsuitable_secret(
                     "the unseal secret is no key: 32 random bytes in hexadecimal or padded base64; \
                      or choose \
                      the method passphrase",
                 ));
             }
-            NewMethod::secret(secret)
+            NewUnsealMethod::secret(secret)
         }
-        UnsealMethod::Passphrase => NewMethod::passphrase(secret()?, cost),
+        UnsealMethod::Passphrase => NewUnsealMethod::passphrase(secret()?, cost),
         UnsealMethod::Custodians { needed, of } if Share::fits(needed, of) => {
-            NewMethod::custodians(needed, of)
+            NewUnsealMethod::custodians(needed, of)
         }
         UnsealMethod::Custodians { .. } => {
-            let most = Share::MAX;
-            return Err(Denial::malformed(format!("M of N custodians: 2 ≤ M ≤ N ≤ {most}")));
+            let max = Share::MAX;
+            return Err(Denial::malformed(format!("M of N custodians: 2 ≤ M ≤ N ≤ {max}")));
         }
     };
     made.map_err(|error| Denial::internal(error.to_string()))
@@ -111,15 +117,17 @@ pub(crate) fn unseal(
     engine.unsealing.drop_stale(now);
     // Limits guesses at a secret, and wrong shares, each of which costs a record in the audit log
     // and may force the custodians to start again.
-    engine.guesses.admit(peer, now)?;
+    engine.login_throttle.admit(peer, now)?;
     let opened = open(engine, part, now);
     if opened.as_ref().is_err_and(|denial| denial.refusal.code == RefusalCode::WrongUnsealPart) {
-        engine.guesses.count(peer, now);
+        engine.login_throttle.count(peer, now);
     }
-    if opened? && let Some(lost) = engine.lost_log() {
+    if opened? && let Some(rollback) = engine.audit_rollback() {
         let detail =
             "unsealed, but the audit log is not the one that was anchored; see the engine's log";
-        return Err(Denial::new(RefusalCode::AuditUnavailable, detail).because(lost.to_string()));
+        return Err(
+            Denial::new(RefusalCode::AuditUnavailable, detail).because(rollback.to_string())
+        );
     }
     lifecycle::status(engine, permission)
 }
@@ -131,7 +139,7 @@ fn open(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
     if engine.sealing.get().is_some() {
         return Err(Denial::cluster_state("this engine is not sealed"));
     }
-    let record = store.load(CLUSTER, ONLY)?;
+    let record = store.load(CLUSTER, SINGLETON_ID)?;
     let record = record.ok_or_else(|| Denial::cluster_state("the cluster is not initialized"))?;
     let damaged = |error: UnsealError| Denial::internal(error.to_string());
     let wrapped = WrappedRing::read(&record).map_err(damaged)?;
@@ -139,14 +147,14 @@ fn open(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
     let opened = match (wrapped.split(), wrapped.method()) {
         (Some(split), UnsealMethod::Custodians { needed, of }) => {
             let share = Share::parse(SharePurpose::Unseal, part)
-                .map_err(|error| wrong(error.to_string()))?;
+                .map_err(|error| wrong_part(error.to_string()))?;
             let belongs = share.of() == split && share.threshold() == needed;
             if !belongs || !(1..=of).contains(&share.index()) {
-                return Err(wrong(
+                return Err(wrong_part(
                     "it is a share of another cluster, or of an earlier set of shares",
                 ));
             }
-            match engine.unsealing.take(&share, needed, now)? {
+            match engine.unsealing.add_share(&share, needed, now)? {
                 Some(secret) => wrapped.open(&*secret),
                 None => return Ok(false),
             }
@@ -157,13 +165,13 @@ fn open(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
         Ok(keys) => keys,
         Err(UnsealError::WrongSecret) if wrapped.split().is_some() => {
             engine.unsealing.forget_shares();
-            return Err(wrong(
+            return Err(wrong_part(
                 "the shares don't open the cluster, one of them is forged; all were wiped, \
                  start again",
             ));
         }
         Err(UnsealError::WrongSecret) => {
-            return Err(wrong(
+            return Err(wrong_part(
                 "this secret does not open the cluster; a byte order mark, a space or a \
                  newline that the original file had may be missing",
             ));
@@ -174,7 +182,7 @@ fn open(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
         FollowError::Store(error) => Denial::store(&error),
         other => Denial::internal(other.to_string()),
     };
-    let keys = current_keys::separate_sessions(&mut **store, keys).map_err(denied)?;
-    engine.take_keys(&mut watch, &mut **store, keys, now).map_err(denied)?;
+    let keys = current_keys::apply_session_epoch(&mut **store, keys).map_err(denied)?;
+    engine.unseal_with(&mut watch, &mut **store, keys, now).map_err(denied)?;
     Ok(true)
 }

@@ -12,7 +12,7 @@ use crate::store::user_index;
 
 /// How long to wait for other readers of the old store. Other engines stop reading it within a
 /// second.
-const PURGE_PATIENCE: Duration = Duration::from_secs(10);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Deletes everything in the store, and what this engine knows. The other replicas do the same when
 /// they notice.
@@ -30,10 +30,10 @@ pub(crate) fn zeroize_cluster(
     // has seen that the store is empty.
     let mut store = locked(&engine.store);
     store.erase()?;
-    engine.forget_everything();
+    engine.clear_cluster_state();
     // A backup that is being made still reads the old store. It stops now, here and at the other
     // replicas.
-    if store.purge(PURGE_PATIENCE)? {
+    if store.purge(PURGE_TIMEOUT)? {
         return Ok(());
     }
     Err(Denial::new(

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_its_own_request_only() {
+    fn accepts_only_a_request_for_its_own_key() {
         let attribute = element(SEQUENCE, &[&[6, 1, 0x2a], &element(SET, &[&[5, 0]])]);
         let attributes = element(CONTEXT_0, &[&attribute]);
         assert_eq!(check(&request(&[2, 1, 0], SPKI, &[CONTEXT_0, 0]), SPKI), Ok(()));

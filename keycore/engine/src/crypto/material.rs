@@ -44,8 +44,8 @@ impl Material {
             }
             PlainKey::Pkcs8(pkcs8) => PrivateKey::import(pkcs8.expose()).map(Self::Private),
             PlainKey::Aes(bytes) => {
-                let is_it = |aes: &KeyAlgorithm| aes.secret_len() == Some(bytes.expose().len());
-                match KeyAlgorithm::AES.into_iter().find(is_it) {
+                let is_match = |aes: &KeyAlgorithm| aes.secret_len() == Some(bytes.expose().len());
+                match KeyAlgorithm::AES.into_iter().find(is_match) {
                     Some(algorithm) => secret(algorithm, bytes),
                     None => Err(invalid("an AES key has 16, 24 or 32 bytes")),
                 }
@@ -94,7 +94,7 @@ impl Material {
     /// encrypted by an AES key, of the SHA-1 of a generic secret, or of the SHA-1 of a public key.
     pub(crate) fn check_value(&self) -> Result<[u8; 3], Unspecified> {
         match self {
-            Self::Private(private) => sha1_start(private.public()),
+            Self::Private(private) => sha1_prefix(private.public()),
             Self::Secret(secret) => secret.check_value(),
         }
     }
@@ -132,7 +132,7 @@ impl SecretKey {
             KeyAlgorithm::Aes128 => &AES_128,
             KeyAlgorithm::Aes192 => &AES_192,
             KeyAlgorithm::Aes256 => &AES_256,
-            _ => return sha1_start(self.expose()),
+            _ => return sha1_prefix(self.expose()),
         };
         let mut block = [0; 16];
         EncryptingKey::ecb(UnboundCipherKey::new(aes, self.expose())?)?.encrypt(&mut block)?;
@@ -140,7 +140,7 @@ impl SecretKey {
     }
 }
 
-fn sha1_start(bytes: &[u8]) -> Result<[u8; 3], Unspecified> {
+fn sha1_prefix(bytes: &[u8]) -> Result<[u8; 3], Unspecified> {
     first_three(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref())
 }
 
@@ -165,7 +165,7 @@ mod tests {
 
     /// AES: NIST's known answers of a zero key and a zero block. SHA-1: FIPS 180's "abc".
     #[test]
-    fn check_values_are_the_known_ones() {
+    fn check_values_match_known_answers() {
         assert_eq!(check_value(KeyAlgorithm::Aes128, &[0; 16]), "66e94b");
         assert_eq!(check_value(KeyAlgorithm::Aes192, &[0; 24]), "aae069");
         assert_eq!(check_value(KeyAlgorithm::Aes256, &[0; 32]), "dc95c0");
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_key_is_as_long_as_it_says() {
+    fn the_length_of_a_secret_key_must_match_its_algorithm() {
         for (algorithm, length) in [
             (KeyAlgorithm::Aes128, 17),
             (KeyAlgorithm::GenericSecret(0), 0),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_loads_again() {
+    fn stored_keys_round_trip() {
         for algorithm in KeyAlgorithm::PAIRS.into_iter().chain(KeyAlgorithm::AES) {
             if algorithm == KeyAlgorithm::Rsa4096 {
                 continue;

@@ -2,25 +2,25 @@
 //! before.
 
 mod cipher;
-mod code;
 mod derive;
 mod gcm_nonce;
+mod mac;
 mod rsa_cipher;
 mod wrap;
 
 use keycore_wire::{CipherMechanism, KeyAlgorithm, RefusalCode, SignMechanism};
 
 use crate::crypto::material::Material;
-use crate::crypto::{bad_input, hash, not_of, not_offered};
+use crate::crypto::{bad_input, hash, not_offered, unsupported_mechanism};
 use crate::denial::Denial;
 
 pub(crate) use crate::crypto::hash::digest;
 pub(crate) use crate::crypto::public_key::PublicKey;
 pub(crate) use crate::crypto::signature::verify;
 pub(crate) use cipher::{decrypt, encrypt};
-pub(crate) use code::verify_code;
 pub(crate) use derive::derive;
 pub(crate) use gcm_nonce::GcmNonces;
+pub(crate) use mac::verify_mac;
 pub(crate) use wrap::{unwrap, wrap};
 
 /// Signs `data`, or its digest if it is `prehashed`. With a secret key, computes its authentication
@@ -32,15 +32,19 @@ pub(crate) fn sign(
     data: &[u8],
 ) -> Result<Vec<u8>, Denial> {
     match key {
-        Material::Private(private) => private.sign_by(mechanism, prehashed, data),
-        Material::Secret(secret) => code::make(secret, mechanism, prehashed, data),
+        Material::Private(private) => private.sign_with(mechanism, prehashed, data),
+        Material::Secret(secret) => mac::compute(secret, mechanism, prehashed, data),
     }
 }
 
 /// Checks that keys of this algorithm have a signature mechanism. It needs no key, so that a
 /// proposal can be checked before anybody approves it.
 pub(crate) fn check_sign(algorithm: KeyAlgorithm, mechanism: SignMechanism) -> Result<(), Denial> {
-    if mechanism.is_of(algorithm) { Ok(()) } else { Err(not_of(algorithm, mechanism)) }
+    if mechanism.is_of(algorithm) {
+        Ok(())
+    } else {
+        Err(unsupported_mechanism(algorithm, mechanism))
+    }
 }
 
 /// As [`check_sign`], for encryption and decryption.
@@ -48,7 +52,11 @@ pub(crate) fn check_cipher(
     algorithm: KeyAlgorithm,
     mechanism: CipherMechanism<'_>,
 ) -> Result<(), Denial> {
-    if mechanism.is_of(algorithm) { Ok(()) } else { Err(not_of(algorithm, mechanism)) }
+    if mechanism.is_of(algorithm) {
+        Ok(())
+    } else {
+        Err(unsupported_mechanism(algorithm, mechanism))
+    }
 }
 
 /// Refuses a ciphertext or a wrapped key, without saying what is wrong with it.

@@ -45,12 +45,16 @@ pub(crate) fn hash(password: &[u8], cost: PasswordCost) -> Result<PasswordHash, 
 /// Whether `password` is the one that was hashed. It is tried as given, because older versions
 /// hashed it that way, byte order mark and line end included; and in the normal form. A password
 /// that is too short or too long takes as much time as any other.
-pub(crate) fn is_right(stored: &PasswordHash, password: &[u8]) -> Result<bool, Denial> {
-    let as_it_came = matches(stored, password)?;
-    let normal = keycore_files::password(password);
+pub(crate) fn verify(stored: &PasswordHash, password: &[u8]) -> Result<bool, Denial> {
+    let raw_matches = matches(stored, password)?;
+    let normalized = keycore_files::password(password);
     // This depends on the given password alone, so that it takes as long for a user who does not
     // exist.
-    Ok(if *normal == *password { as_it_came } else { matches(stored, &normal)? | as_it_came })
+    Ok(if *normalized == *password {
+        raw_matches
+    } else {
+        matches(stored, &normalized)? | raw_matches
+    })
 }
 
 fn matches(stored: &PasswordHash, password: &[u8]) -> Result<bool, Denial> {
@@ -59,15 +63,15 @@ fn matches(stored: &PasswordHash, password: &[u8]) -> Result<bool, Denial> {
     Ok(hash.ct_eq(&stored.hash).into())
 }
 
-/// Takes as much time as [`is_right`], for a user who does not exist.
-pub(crate) fn spend(cost: PasswordCost, password: &[u8]) -> Result<(), Denial> {
-    let nobodys = PasswordHash {
+/// Takes as much time as [`verify`], for a user who does not exist.
+pub(crate) fn dummy_verify(cost: PasswordCost, password: &[u8]) -> Result<(), Denial> {
+    let dummy = PasswordHash {
         memory_kib: cost.memory_kib(),
         passes: cost.passes(),
         salt: [0; 16],
         hash: [0; 32],
     };
-    is_right(&nobodys, password).map(|_| ())
+    verify(&dummy, password).map(|_| ())
 }
 
 /// Computes Argon2id with one lane.
@@ -94,16 +98,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tells_right_from_wrong() {
+    fn accepts_only_the_correct_password() {
         let stored = hash(b"correct horse", PasswordCost::insecure_for_tests()).unwrap();
-        assert!(is_right(&stored, b"correct horse").unwrap());
+        assert!(verify(&stored, b"correct horse").unwrap());
         for wrong in [&b"correct horsf"[..], b"", b"correct horse ", &[b'a'; 200]] {
-            assert!(!is_right(&stored, wrong).unwrap());
+            assert!(!verify(&stored, wrong).unwrap());
         }
     }
 
     #[test]
-    fn a_password_is_right_however_it_was_saved_or_typed() {
+    fn a_password_is_accepted_in_any_encoding() {
         let cost = PasswordCost::insecure_for_tests();
         let clean = hash("Schl\u{fc}ssel-1234".as_bytes(), cost).unwrap();
         let utf16: Vec<u8> =
@@ -114,17 +118,15 @@ mod tests {
             "Schlu\u{308}ssel-1234".as_bytes(),
             &utf16,
         ] {
-            assert!(is_right(&clean, given).unwrap(), "{given:02x?}");
+            assert!(verify(&clean, given).unwrap(), "{given:02x?}");
             // What is set in any of these forms is the same password.
-            assert!(
-                is_right(&hash(given, cost).unwrap(), "Schl\u{fc}ssel-1234".as_bytes()).unwrap()
-            );
+            assert!(verify(&hash(given, cost).unwrap(), "Schl\u{fc}ssel-1234".as_bytes()).unwrap());
         }
-        assert!(!is_right(&clean, b"Schlussel-1234\r\n").unwrap());
+        assert!(!verify(&clean, b"Schlussel-1234\r\n").unwrap());
     }
 
     #[test]
-    fn a_password_that_was_set_as_it_came_goes_on_to_work() {
+    fn a_password_hashed_without_normalization_still_works() {
         let (memory_kib, passes, salt) = (8, 1, [7; 16]);
         let set = b"Abcdefgh-1234567\r";
         let stored = PasswordHash {
@@ -133,8 +135,8 @@ mod tests {
             salt,
             hash: *argon2id(set, memory_kib, passes, &salt).unwrap(),
         };
-        assert!(is_right(&stored, set).unwrap());
-        assert!(!is_right(&stored, b"Abcdefgh-1234567").unwrap());
+        assert!(verify(&stored, set).unwrap());
+        assert!(!verify(&stored, b"Abcdefgh-1234567").unwrap());
     }
 
     #[test]

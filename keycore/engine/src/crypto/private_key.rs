@@ -66,7 +66,7 @@ impl PrivateKey {
             | KeyAlgorithm::GenericSecret(_) => return Err(not_a_pair()),
         };
         let key = Self { algorithm, pair };
-        let consistent = key.prove_consistency().is_ok() && !is_broken(PAIRWISE_CONSISTENCY);
+        let consistent = key.check_consistency().is_ok() && !is_broken(PAIRWISE_CONSISTENCY);
         if consistent { Ok(key) } else { Err(Denial::self_test_failed(PAIRWISE_CONSISTENCY)) }
     }
 
@@ -83,7 +83,7 @@ impl PrivateKey {
                  factored; generate a new key",
             ));
         }
-        key.prove_consistency().map_err(|_| invalid("its private and public parts don't match"))?;
+        key.check_consistency().map_err(|_| invalid("its private and public parts don't match"))?;
         Ok(key)
     }
 
@@ -138,7 +138,7 @@ impl PrivateKey {
 
     /// The curve of an ECDSA key.
     pub(crate) fn curve(&self) -> Option<Curve> {
-        match PublicKind::of(self.algorithm) {
+        match PublicKind::from_algorithm(self.algorithm) {
             Some(PublicKind::Ec(curve)) => Some(curve),
             _ => None,
         }
@@ -162,7 +162,7 @@ impl PrivateKey {
 
     /// Whether a signature takes a third of a millisecond at most. That is so except for RSA of
     /// more than 2048 bits, and for ML-DSA, which needs a random number of attempts.
-    pub(crate) fn takes_a_moment(&self) -> bool {
+    pub(crate) fn can_sign_inline(&self) -> bool {
         match &self.pair {
             Pair::Rsa(pair) => pair.public_modulus_len() <= 2048 / 8,
             Pair::MlDsa(_) => false,
@@ -179,14 +179,17 @@ impl PrivateKey {
             Pair::Ed25519(pair) => pair.to_pkcs8v1()?.as_ref().to_vec(),
             Pair::MlDsa(pair) => match pair.to_pkcs8v1() {
                 Ok(document) => document.as_ref().to_vec(),
-                Err(Unspecified) => return self.without_its_seed(pair),
+                Err(Unspecified) => return self.to_pkcs8_without_seed(pair),
             },
         }))
     }
 
     /// Encodes an ML-DSA key that was imported without its seed: the expanded key alone (RFC 9881,
     /// section 6).
-    fn without_its_seed(&self, pair: &PqdsaKeyPair) -> Result<Zeroizing<Vec<u8>>, Unspecified> {
+    fn to_pkcs8_without_seed(
+        &self,
+        pair: &PqdsaKeyPair,
+    ) -> Result<Zeroizing<Vec<u8>>, Unspecified> {
         let oid = match self.algorithm {
             KeyAlgorithm::MlDsa44 => ML_DSA_44,
             KeyAlgorithm::MlDsa65 => ML_DSA_65,
@@ -227,15 +230,15 @@ impl PrivateKey {
         scheme: SignatureScheme,
         message: &[u8],
     ) -> Result<Vec<u8>, Unspecified> {
-        self.sign_by(scheme.mechanism(), false, message).map_err(|_| Unspecified)
+        self.sign_with(scheme.mechanism(), false, message).map_err(|_| Unspecified)
     }
 
     /// Signs something and verifies it (FIPS 140-3's pairwise consistency test).
-    fn prove_consistency(&self) -> Result<(), Denial> {
+    fn check_consistency(&self) -> Result<(), Denial> {
         const MESSAGE: &[u8] = b"keycore pairwise consistency test";
         let mechanism = SignMechanism::best(self.algorithm);
-        let signature = self.sign_by(mechanism, false, MESSAGE)?;
-        let kind = PublicKind::of(self.algorithm).ok_or_else(not_a_pair)?;
+        let signature = self.sign_with(mechanism, false, MESSAGE)?;
+        let kind = PublicKind::from_algorithm(self.algorithm).ok_or_else(not_a_pair)?;
         let public = PublicKey { kind, bits: self.public() };
         verify(&public, mechanism, false, MESSAGE, &signature)
     }

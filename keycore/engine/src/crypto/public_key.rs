@@ -38,7 +38,7 @@ pub(crate) enum PublicKind {
 
 impl PublicKind {
     /// Returns the kind of a key pair's public key; `None` for a secret key.
-    pub(crate) fn of(algorithm: KeyAlgorithm) -> Option<Self> {
+    pub(crate) fn from_algorithm(algorithm: KeyAlgorithm) -> Option<Self> {
         match algorithm {
             KeyAlgorithm::Rsa2048 | KeyAlgorithm::Rsa3072 | KeyAlgorithm::Rsa4096 => {
                 Some(Self::Rsa)

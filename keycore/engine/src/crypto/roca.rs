@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn the_form_is_found_and_a_number_beside_it_is_not() {
+    fn detects_the_fingerprint_but_not_in_a_nearby_number() {
         for exponent in [1, 2, 64, 127] {
             let mut number = power(exponent);
             assert!(has_fingerprint(&number), "{exponent}");
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn the_primes_tell_27_bits() {
+    fn the_false_positive_rate_is_27_bits() {
         let share = |prime: u32| {
             let powers = (1..prime).filter(|residue| is_power(*residue, prime)).count();
             f64::from(prime - 1) / f64::from(u32::try_from(powers).unwrap())

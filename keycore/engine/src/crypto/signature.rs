@@ -24,62 +24,63 @@ pub(crate) fn verify(
     data: &[u8],
     signature: &[u8],
 ) -> Result<(), Denial> {
-    use SignMechanism as By;
+    use SignMechanism as Mechanism;
     let by = |algorithm| UnparsedPublicKey::new(algorithm, public.bits);
     let verified = match (public.kind, mechanism) {
-        (PublicKind::Rsa, By::RsaPkcs1(hash)) => {
+        (PublicKind::Rsa, Mechanism::RsaPkcs1(hash)) => {
             by(pkcs1(hash)?).verify_digest(&digest_of(hash, prehashed, data)?, signature)
         }
-        (PublicKind::Rsa, By::RsaPss(hash)) => {
+        (PublicKind::Rsa, Mechanism::RsaPss(hash)) => {
             let digest = digest_of(hash, prehashed, data)?;
             let verified = by(pss(hash)?).verify_digest(&digest, signature);
-            return verified.or_else(|_| with_another_salt(public.bits, hash, &digest, signature));
+            return verified
+                .or_else(|_| verify_with_any_salt(public.bits, hash, &digest, signature));
         }
-        (PublicKind::Rsa, By::RsaPkcs1DigestInfo) => {
+        (PublicKind::Rsa, Mechanism::RsaPkcs1DigestInfo) => {
             let (hash, digest) = digest_info(data)?;
             by(pkcs1(hash)?).verify_digest(&digest_of(hash, true, digest)?, signature)
         }
-        (PublicKind::Ec(curve), By::Ecdsa(hash, encoding)) => {
+        (PublicKind::Ec(curve), Mechanism::Ecdsa(hash, encoding)) => {
             let digest = curve_digest(curve, digest_of(hash, prehashed, data)?.as_ref())?;
             by(ecdsa(curve, encoding)).verify_digest(&digest, signature)
         }
-        (PublicKind::Ed25519, By::Ed25519) => {
-            not_prehashed(prehashed)?;
+        (PublicKind::Ed25519, Mechanism::Ed25519) => {
+            reject_prehashed(prehashed)?;
             by(&signature::ED25519).verify(data, signature)
         }
-        (PublicKind::MlDsa(set), By::MlDsa) => {
-            not_prehashed(prehashed)?;
+        (PublicKind::MlDsa(set), Mechanism::MlDsa) => {
+            reject_prehashed(prehashed)?;
             by(ml_dsa(set)).verify(data, signature)
         }
         (
             _,
-            By::RsaPkcs1(_)
-            | By::RsaPkcs1DigestInfo
-            | By::RsaPss(_)
-            | By::Ecdsa(..)
-            | By::Ed25519
-            | By::MlDsa
-            | By::Hmac(_)
-            | By::AesCmac,
+            Mechanism::RsaPkcs1(_)
+            | Mechanism::RsaPkcs1DigestInfo
+            | Mechanism::RsaPss(_)
+            | Mechanism::Ecdsa(..)
+            | Mechanism::Ed25519
+            | Mechanism::MlDsa
+            | Mechanism::Hmac(_)
+            | Mechanism::AesCmac,
         ) => return Err(not_offered(format!("this key has no {mechanism}"))),
     };
-    verified.map_err(|_| wrong())
+    verified.map_err(|_| wrong_signature())
 }
 
 #[cfg(not(feature = "fips"))]
-fn with_another_salt(
+fn verify_with_any_salt(
     public: &[u8],
     hash: Hash,
     digest: &Digest,
     signature: &[u8],
 ) -> Result<(), Denial> {
-    if pss::is_right(public, hash, digest, signature) { Ok(()) } else { Err(wrong()) }
+    if pss::verify(public, hash, digest, signature) { Ok(()) } else { Err(wrong_signature()) }
 }
 
 /// FIPS 186-5, section 5.4, allows no salt that is longer than the hash; the module verifies only
 /// salts that are as long as it.
 #[cfg(feature = "fips")]
-fn with_another_salt(
+fn verify_with_any_salt(
     _public: &[u8],
     _hash: Hash,
     _digest: &Digest,
@@ -91,16 +92,16 @@ fn with_another_salt(
     Err(Denial::new(RefusalCode::WrongSignature, detail))
 }
 
-pub(crate) fn wrong() -> Denial {
+pub(crate) fn wrong_signature() -> Denial {
     Denial::new(RefusalCode::WrongSignature, "it is not the signature of this data by this key")
 }
 
 fn pkcs1(hash: Hash) -> Result<&'static dyn VerificationAlgorithm, Denial> {
-    hash::algorithms(hash).verify_pkcs1.ok_or_else(|| no_rsa_with(hash))
+    hash::algorithms(hash).verify_pkcs1.ok_or_else(|| unsupported_rsa_hash(hash))
 }
 
 fn pss(hash: Hash) -> Result<&'static dyn VerificationAlgorithm, Denial> {
-    hash::algorithms(hash).verify_pss.ok_or_else(|| no_rsa_with(hash))
+    hash::algorithms(hash).verify_pss.ok_or_else(|| unsupported_rsa_hash(hash))
 }
 
 fn ecdsa(curve: Curve, encoding: EcdsaEncoding) -> &'static dyn VerificationAlgorithm {
@@ -134,7 +135,7 @@ pub(crate) fn digest_of(hash: Hash, prehashed: bool, data: &[u8]) -> Result<Dige
 }
 
 /// Returns the hash whose digests aws-lc signs on this curve.
-pub(crate) fn own_hash(curve: Curve) -> Hash {
+pub(crate) fn native_hash(curve: Curve) -> Hash {
     match curve {
         Curve::P256 | Curve::Secp256k1 => Hash::Sha256,
         Curve::P384 => Hash::Sha384,
@@ -146,7 +147,7 @@ pub(crate) fn own_hash(curve: Curve) -> Hash {
 /// leftmost bits, as many as the order has (FIPS 186-5, section 6.4.1), as a number. So bits that
 /// are cut off at the end have no effect, and neither have zeros that are added in front.
 pub(crate) fn curve_digest(curve: Curve, digest: &[u8]) -> Result<Digest, Denial> {
-    let hash = own_hash(curve);
+    let hash = native_hash(curve);
     let length = hash.digest_len();
     let mut number = vec![0; length.saturating_sub(digest.len())];
     number.extend_from_slice(&digest[..digest.len().min(length)]);
@@ -165,8 +166,8 @@ pub(crate) fn digest_info(der: &[u8]) -> Result<(Hash, &[u8]), Denial> {
         algorithm.end()?;
         let digest = info.take(OCTET_STRING)?;
         info.end()?;
-        let is_it = |hash: &Hash| hash::algorithms(*hash).oid == oid;
-        let hash = Hash::ALL.into_iter().find(is_it).ok_or(NotDer)?;
+        let is_match = |hash: &Hash| hash::algorithms(*hash).oid == oid;
+        let hash = Hash::ALL.into_iter().find(is_match).ok_or(NotDer)?;
         if parameters.is_empty() && digest.len() == hash.digest_len() {
             Ok((hash, digest))
         } else {
@@ -176,11 +177,11 @@ pub(crate) fn digest_info(der: &[u8]) -> Result<(Hash, &[u8]), Denial> {
     read().map_err(|NotDer| bad_input("it is not the DigestInfo of a digest in DER"))
 }
 
-pub(crate) fn no_rsa_with(hash: Hash) -> Denial {
+pub(crate) fn unsupported_rsa_hash(hash: Hash) -> Denial {
     not_offered(format!("RSA is not offered with {hash}; use sha256, sha384 or sha512"))
 }
 
-pub(crate) fn not_prehashed(prehashed: bool) -> Result<(), Denial> {
+pub(crate) fn reject_prehashed(prehashed: bool) -> Result<(), Denial> {
     if prehashed {
         Err(not_offered("this mechanism takes the message, not its digest"))
     } else {

@@ -12,20 +12,20 @@ use keycore_wire::SignatureScheme;
 
 /// The context string of a TLS 1.3 server's CertificateVerify, between 64 spaces and a zero byte
 /// (RFC 8446, section 4.4.3).
-const CONTEXT: &[u8] = b"TLS 1.3, server CertificateVerify";
+const SERVER_CONTEXT: &[u8] = b"TLS 1.3, server CertificateVerify";
 
 /// The context string of a client's CertificateVerify.
 const CLIENT_CONTEXT: &[u8] = b"TLS 1.3, client CertificateVerify";
 
 /// Number of spaces before the context string.
-const PADDING: usize = 64;
+const PADDING_LEN: usize = 64;
 
 /// How the random of a TLS 1.2 handshake ends if the server also speaks TLS 1.3 (RFC 8446, section
 /// 4.1.3).
 const DOWNGRADE_SENTINEL: &[u8] = b"DOWNGRD\x01";
 
 /// Bytes of a client's or a server's random.
-const RANDOM: usize = 32;
+const RANDOM_LEN: usize = 32;
 
 /// ECCurveType named_curve (RFC 8422, section 5.4).
 const NAMED_CURVE: u8 = 3;
@@ -35,7 +35,7 @@ const UNCOMPRESSED: u8 = 4;
 
 /// The end of the connection whose handshakes a key signs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TlsEnd {
+pub(crate) enum Side {
     Server,
     /// In TLS 1.3 only. A TLS 1.2 client signs all handshake messages so far (RFC 5246, section
     /// 7.4.8), and the server may choose most of their bytes.
@@ -53,14 +53,14 @@ pub(crate) enum TlsMessage {
 
 /// Why a message is not that of a handshake signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NotTls {
+pub(crate) enum TlsMessageError {
     #[error(
         "neither a TLS 1.3 server CertificateVerify nor a TLS 1.2 ServerKeyExchange of a server \
          that also offers TLS 1.3"
     )]
     Unrecognised,
     #[error("no TLS 1.3 client CertificateVerify")]
-    NotAClients,
+    NotClientCertificateVerify,
     #[error("the transcript hash of a TLS 1.3 CertificateVerify has 32 or 48 bytes")]
     TranscriptHash,
     #[error("TLS 1.3 does not sign handshakes with RSASSA-PKCS1-v1_5")]
@@ -70,29 +70,29 @@ pub(crate) enum NotTls {
 impl TlsMessage {
     /// Checks that `message` is the message of a handshake signature by this end, with `scheme`.
     pub(crate) fn parse(
-        end: TlsEnd,
+        side: Side,
         message: &[u8],
         scheme: SignatureScheme,
-    ) -> Result<Self, NotTls> {
-        let context = match end {
-            TlsEnd::Server => CONTEXT,
-            TlsEnd::Client => CLIENT_CONTEXT,
+    ) -> Result<Self, TlsMessageError> {
+        let context = match side {
+            Side::Server => SERVER_CONTEXT,
+            Side::Client => CLIENT_CONTEXT,
         };
-        if let Some(rest) = message.strip_prefix(&[b' '; PADDING])
+        if let Some(rest) = message.strip_prefix(&[b' '; PADDING_LEN])
             && let Some(hash) = rest.strip_prefix(context).and_then(|rest| rest.strip_prefix(&[0]))
         {
             return if !matches!(hash.len(), 32 | 48) {
-                Err(NotTls::TranscriptHash)
+                Err(TlsMessageError::TranscriptHash)
             } else if scheme.is_pkcs1() {
-                Err(NotTls::Pkcs1InTls13)
+                Err(TlsMessageError::Pkcs1InTls13)
             } else {
                 Ok(Self::Tls13CertificateVerify)
             };
         }
-        match end {
-            TlsEnd::Server if is_server_key_exchange(message) => Ok(Self::Tls12ServerKeyExchange),
-            TlsEnd::Server => Err(NotTls::Unrecognised),
-            TlsEnd::Client => Err(NotTls::NotAClients),
+        match side {
+            Side::Server if is_server_key_exchange(message) => Ok(Self::Tls12ServerKeyExchange),
+            Side::Server => Err(TlsMessageError::Unrecognised),
+            Side::Client => Err(TlsMessageError::NotClientCertificateVerify),
         }
     }
 }
@@ -104,7 +104,9 @@ impl TlsMessage {
 /// forger has no room behind the sentinel. X25519 accepts any 32 bytes, which are too few to forge
 /// anything.
 fn is_server_key_exchange(message: &[u8]) -> bool {
-    let Some((randoms, parameters)) = message.split_at_checked(2 * RANDOM) else { return false };
+    let Some((randoms, parameters)) = message.split_at_checked(2 * RANDOM_LEN) else {
+        return false;
+    };
     let &[NAMED_CURVE, group_high, group_low, length, ref point @ ..] = parameters else {
         return false;
     };

@@ -2,7 +2,7 @@
 
 use keycore_wire::{Attribute, AttributeChange, KeyInfo, KeySelector, KeyState, SetAttribute};
 
-use crate::approval::Proposal;
+use crate::approval::ApprovalQuery;
 use crate::approval::key::KeyApproval;
 use crate::denial::Denial;
 use crate::keys;
@@ -20,15 +20,15 @@ pub(crate) fn set_attribute(
     engine: &Engine,
     permission: &Permission,
     request: &SetAttribute,
-    asked: &Proposal<'_>,
+    query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
     engine.transact(|records| {
         user_index::check_exists(records, owner)?;
         let key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
-        let mut version = Version::of(records, key)?;
+        let mut version = Version::from_key(records, key)?;
         // The attribute would promise what the deletion does not keep.
-        if matches!(version.standing.state, KeyState::PendingDeletion { .. })
+        if matches!(version.lifecycle.state, KeyState::PendingDeletion { .. })
             && request.change == AttributeChange::Set(Attribute::Destroyable, false)
         {
             return Err(pending_deletion());
@@ -36,7 +36,7 @@ pub(crate) fn set_attribute(
         let key = &mut version.key;
         let info = &mut key.content.info;
         attributes::check_modifiable(info.attributes)?;
-        let is_so = match &request.change {
+        let is_unchanged = match &request.change {
             AttributeChange::Set(attribute, on) => info.attributes.has(*attribute) == *on,
             AttributeChange::Label(label) => info.label == *label,
         };
@@ -54,11 +54,11 @@ pub(crate) fn set_attribute(
         }
         // Usages can only be given up, so a key signs and decrypts only if it was made so.
         let KeyInfo { algorithm, attributes, .. } = key.content.info;
-        attributes::check_together(algorithm, attributes, RsaPurposes::SignAndDecrypt)?;
-        if is_so {
+        attributes::check_compatible(algorithm, attributes, RsaPurposes::SignAndDecrypt)?;
+        if is_unchanged {
             return Ok(version.key.content.info);
         }
-        KeyApproval::take(records, asked, &key.content.info)?;
+        KeyApproval::find_and_consume(records, query, &key.content.info)?;
         note_change(records, &key.content)?;
         version.write(records)
     })
@@ -85,8 +85,8 @@ pub(crate) fn set_trusted(
 
 /// Adds changes: writes both records of a key that was changed.
 pub(crate) fn rewrite(
-    records: &mut crate::store::ledger::Transaction<'_>,
-    key: &crate::store::read::Opened<PublicKeyPart>,
+    records: &mut crate::store::transaction::Transaction<'_>,
+    key: &crate::store::read::PlainRecord<PublicKeyPart>,
 ) -> Result<KeyInfo, Denial> {
     let secret = records.load::<SecretKeyPart>(key.id)?;
     let secret = secret.filter(|secret| secret.version == key.version);

@@ -15,14 +15,14 @@ use crate::denial::Denial;
 use crate::lock::locked;
 use crate::options::Now;
 use crate::state::Engine;
-use crate::store::ledger::Transaction;
 use crate::store::records::Content;
+use crate::store::transaction::Transaction;
 
 /// A date that is off by less than this stays.
 const TOLERANCE: Duration = Duration::from_mins(1);
 
 /// Countdowns that one call checks; the next continues behind them.
-const PAGE: usize = 512;
+const PAGE_SIZE: usize = 512;
 
 /// Accompanies a `Retirement`.
 pub(crate) type GraceCountdown = Countdown<29>;
@@ -55,7 +55,7 @@ impl<const KIND: u8> Countdown<KIND> {
         period: Duration,
         now: Now,
     ) -> Result<(), Denial> {
-        engine.clock.trouble().map_or(Ok(()), Err)?;
+        engine.clock.problem().map_or(Ok(()), Err)?;
         engine.clock.note_revision(records.revision(), now);
         Self::write(engine, records, id, period, now)
     }
@@ -69,7 +69,7 @@ impl<const KIND: u8> Countdown<KIND> {
     }
 
     /// Whether the whole period has passed. Dates that an earlier release set have no countdown.
-    pub(crate) fn has_run_out(
+    pub(crate) fn has_expired(
         engine: &Engine,
         records: &mut Transaction<'_>,
         id: RecordId,
@@ -81,8 +81,8 @@ impl<const KIND: u8> Countdown<KIND> {
             Some((earliest, _)) => now.mono >= earliest + countdown.period(),
             None => engine.clock.is_trusted(now),
         };
-        let is_right = countdown.correction(engine, now).is_none();
-        Ok(has_elapsed && is_right && now.wall >= countdown.ends_at)
+        let is_accurate = countdown.correction(engine, now).is_none();
+        Ok(has_elapsed && is_accurate && now.wall >= countdown.ends_at)
     }
 
     /// Corrects the dates of one page of countdowns. `cursor` is where the last call ended.
@@ -93,13 +93,13 @@ impl<const KIND: u8> Countdown<KIND> {
     ) -> Result<(), Denial> {
         let after = *locked(cursor);
         let next = engine.transact(|records| {
-            let page = records.scan::<Self>(None, after, PAGE)?;
+            let page = records.scan::<Self>(None, after, PAGE_SIZE)?;
             for found in &page {
                 if let Some(left) = found.content.correction(engine, now) {
                     Self::write(engine, records, found.id, left, now)?;
                 }
             }
-            Ok(page.last().filter(|_| page.len() == PAGE).map(|last| last.id))
+            Ok(page.last().filter(|_| page.len() == PAGE_SIZE).map(|last| last.id))
         })?;
         *locked(cursor) = next;
         Ok(())
@@ -112,13 +112,13 @@ impl<const KIND: u8> Countdown<KIND> {
         };
         let left = by_date(Duration::ZERO);
         if let Some((earliest, latest)) = engine.clock.written_between(self.revision, now) {
-            let least = (earliest + self.period()).saturating_sub(now.mono);
-            let most = (latest + self.period()).saturating_sub(now.mono);
-            if left + TOLERANCE < least || left > most + TOLERANCE {
-                return Some(most);
+            let min_left = (earliest + self.period()).saturating_sub(now.mono);
+            let max_left = (latest + self.period()).saturating_sub(now.mono);
+            if left + TOLERANCE < min_left || left > max_left + TOLERANCE {
+                return Some(max_left);
             }
         }
-        let shifted = by_date(engine.clock.lag_of(self.machine)?).min(self.period());
+        let shifted = by_date(engine.clock.clock_lag(self.machine)?).min(self.period());
         (shifted > left + TOLERANCE).then_some(shifted)
     }
 
@@ -147,14 +147,14 @@ impl<const KIND: u8> Countdown<KIND> {
 impl Engine {
     /// Notes how far the store is, and corrects deletion dates that a wrong clock has set.
     pub(crate) fn correct_deletion_dates(&self, now: Now) -> Result<(), Denial> {
-        if self.contact_trouble(now).is_some() {
+        if self.contact_problem(now).is_some() {
             return Ok(());
         }
         self.clock.note_revision(self.transact(|records| Ok(records.revision()))?, now);
-        if self.clock.trouble().is_some() {
+        if self.clock.problem().is_some() {
             return Ok(());
         }
-        let [grace, deletion] = &self.countdowns_seen;
+        let [grace, deletion] = &self.countdown_cursors;
         GraceCountdown::correct_page(self, grace, now)?;
         DeletionCountdown::correct_page(self, deletion, now)
     }

@@ -14,17 +14,17 @@ use crate::options::Now;
 use crate::policy::Permission;
 use crate::session::{Caller, audit_writer};
 use crate::state::Engine;
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
+use crate::store::read::PlainRecord;
 use crate::store::records::{PublicKeyPart, Retirement, ScheduledDeletion, SessionKeys};
-use crate::store::seal::TagOf;
+use crate::store::seal::TagKind;
+use crate::store::transaction::Transaction;
 use crate::store::{key_index, user_index};
 
 /// Most keys that one transaction deletes, and sessions that are read at a time.
-const AT_ONCE: usize = 64;
+const BATCH_SIZE: usize = 64;
 
 /// Keys with a date that are looked at in one go; the next one continues behind them.
-const RETIRED_AT_ONCE: usize = 1024;
+const SCAN_BATCH_SIZE: usize = 1024;
 
 /// The engine itself, as the caller in audit records.
 pub(super) const ENGINE: Caller = Caller { connection: 0, peer: None, session: None };
@@ -32,28 +32,28 @@ pub(super) const ENGINE: Caller = Caller { connection: 0, peer: None, session: N
 impl Engine {
     /// Deletes rotated keys whose grace period is over.
     pub(crate) fn delete_retired(&self, now: Now) -> Result<(), Denial> {
-        let after = *locked(&self.retired_seen);
+        let after = *locked(&self.retired_cursor);
         let retired =
-            self.transact(|records| records.scan::<Retirement>(None, after, RETIRED_AT_ONCE))?;
-        *locked(&self.retired_seen) =
-            retired.last().filter(|_| retired.len() == RETIRED_AT_ONCE).map(|last| last.id);
+            self.transact(|records| records.scan::<Retirement>(None, after, SCAN_BATCH_SIZE))?;
+        *locked(&self.retired_cursor) =
+            retired.last().filter(|_| retired.len() == SCAN_BATCH_SIZE).map(|last| last.id);
         for key in retired.into_iter().filter(|key| now.wall >= key.content.until) {
             let deleted = self.transact(|records| {
-                let clock = self.clock.look(now, records);
+                let clock = self.clock.assess(now, records);
                 let Some(found) = key_index::load(records, KeyId(key.id.0))? else {
                     return Ok(None);
                 };
                 let is_kept = !found.content.info.attributes.has(Attribute::Destroyable);
                 if is_kept
                     || !clock.is_over(key.content.until, key.version)
-                    || !GraceCountdown::has_run_out(self, records, key.id, now)?
+                    || !GraceCountdown::has_expired(self, records, key.id, now)?
                 {
                     return Ok(None);
                 }
                 keys::remove(records, found).map(Some)
             })?;
             if let Some(info) = deleted {
-                self.tell(now, &info, "its grace period after a rotation ended")?;
+                self.audit_deletion(now, &info, "its grace period after a rotation ended")?;
             }
         }
         Ok(())
@@ -61,21 +61,21 @@ impl Engine {
 
     /// Deletes all versions of the keys whose deletion is due.
     pub(crate) fn delete_scheduled(&self, now: Now) -> Result<(), Denial> {
-        let after = *locked(&self.scheduled_seen);
+        let after = *locked(&self.scheduled_cursor);
         let scheduled = self
-            .transact(|records| records.scan::<ScheduledDeletion>(None, after, RETIRED_AT_ONCE))?;
-        *locked(&self.scheduled_seen) =
-            scheduled.last().filter(|_| scheduled.len() == RETIRED_AT_ONCE).map(|last| last.id);
+            .transact(|records| records.scan::<ScheduledDeletion>(None, after, SCAN_BATCH_SIZE))?;
+        *locked(&self.scheduled_cursor) =
+            scheduled.last().filter(|_| scheduled.len() == SCAN_BATCH_SIZE).map(|last| last.id);
         for key in scheduled.iter().filter(|key| key.content.begun || now.wall >= key.content.at) {
             loop {
                 let deleted = self.transact(|records| {
-                    let clock = self.clock.look(now, records);
+                    let clock = self.clock.assess(now, records);
                     // It is read again, because it may have been cancelled since.
                     match records.load::<ScheduledDeletion>(key.id)? {
                         Some(due)
                             if due.content.begun
                                 || clock.is_over(due.content.at, due.version)
-                                    && DeletionCountdown::has_run_out(
+                                    && DeletionCountdown::has_expired(
                                         self, records, key.id, now,
                                     )? =>
                         {
@@ -88,7 +88,7 @@ impl Engine {
                     break;
                 }
                 for info in &deleted {
-                    self.tell(now, info, "the date of its scheduled deletion has come")?;
+                    self.audit_deletion(now, info, "the date of its scheduled deletion has come")?;
                 }
             }
         }
@@ -96,18 +96,18 @@ impl Engine {
     }
 
     /// Deletes the keys of sessions that ended.
-    pub(crate) fn delete_what_ended(&self, now: Now) -> Result<(), Denial> {
+    pub(crate) fn delete_ended_session_keys(&self, now: Now) -> Result<(), Denial> {
         let mut after = None;
         loop {
             let sessions =
-                self.transact(|records| records.scan::<SessionKeys>(None, after, AT_ONCE))?;
+                self.transact(|records| records.scan::<SessionKeys>(None, after, BATCH_SIZE))?;
             for session in &sessions {
-                if session.content.seem_over(session.id.0, &self.snapshot(), now.wall) {
+                if session.content.appears_ended(session.id.0, &self.snapshot(), now.wall) {
                     self.end_session_keys(session.id, now)?;
                 }
             }
             match sessions.last() {
-                Some(last) if sessions.len() == AT_ONCE => after = Some(last.id),
+                Some(last) if sessions.len() == BATCH_SIZE => after = Some(last.id),
                 _ => return Ok(()),
             }
         }
@@ -115,7 +115,7 @@ impl Engine {
 
     fn end_session_keys(&self, session: RecordId, now: Now) -> Result<(), Denial> {
         let ended = self.transact(|records| {
-            let clock = self.clock.look(now, records);
+            let clock = self.clock.assess(now, records);
             session_keys::end_if_over(records, session, clock)
         })?;
         if ended == 0 {
@@ -125,10 +125,12 @@ impl Engine {
         self.audit.append(&audit_writer::entry("DeleteKey", &ENGINE, now, None, &detail))
     }
 
-    fn tell(&self, now: Now, info: &KeyInfo, why: &str) -> Result<(), Denial> {
+    fn audit_deletion(&self, now: Now, info: &KeyInfo, reason: &str) -> Result<(), Denial> {
         let subject = Subject::Key { id: Some(info.id), label: info.label.as_str() };
-        self.audit
-            .append(&Entry { subject, ..audit_writer::entry("DeleteKey", &ENGINE, now, None, why) })
+        self.audit.append(&Entry {
+            subject,
+            ..audit_writer::entry("DeleteKey", &ENGINE, now, None, reason)
+        })
     }
 }
 
@@ -136,14 +138,14 @@ impl Engine {
 /// newest is the last to go, because the others are found by it.
 fn delete_oldest(
     records: &mut Transaction<'_>,
-    due: &Opened<ScheduledDeletion>,
+    due: &PlainRecord<ScheduledDeletion>,
 ) -> Result<Vec<KeyInfo>, Denial> {
     let mut deleted = Vec::new();
     let Some(newest) = Version::load(records, KeyId(due.id.0))? else {
         // An engine of an earlier release has deleted the key, and left these records.
         return versions::forget(records, KeyId(due.id.0)).map(|()| deleted);
     };
-    for version in Lineage::of(records, &newest)?.versions {
+    for version in Lineage::load(records, &newest)?.versions {
         if records.is_full() {
             let begun = ScheduledDeletion { begun: true, ..due.content };
             records.put(due.id, Some(due.version), &begun, Vec::new(), None)?;
@@ -173,8 +175,8 @@ pub(crate) fn zeroize_user(
         let (deleted, user, is_last) = engine.transact(|records| {
             user_index::check_exists(records, admin)?;
             let user = user_index::find(records, &request.user)?.ok_or_else(Denial::no_user)?;
-            let group = records.keys().group_tag(TagOf::KeyOwner, &user.id.0);
-            let page = records.scan::<PublicKeyPart>(Some(&group), None, AT_ONCE)?;
+            let group = records.keys().group_tag(TagKind::KeyOwner, &user.id.0);
+            let page = records.scan::<PublicKeyPart>(Some(&group), None, BATCH_SIZE)?;
             let (found, mut deleted) = (page.len(), 0);
             for key in page {
                 // A key that many users share is many records.
@@ -184,7 +186,7 @@ pub(crate) fn zeroize_user(
                 keys::remove(records, key)?;
                 deleted += 1;
             }
-            Ok((deleted, user.id, deleted == found && found < AT_ONCE))
+            Ok((deleted, user.id, deleted == found && found < BATCH_SIZE))
         })?;
         keys_deleted += deleted as u64;
         if is_last {
@@ -199,12 +201,12 @@ fn zeroize_sessions(engine: &Engine, user: RecordId) -> Result<u64, Denial> {
     let (mut after, mut deleted) = (None, 0);
     loop {
         let sessions =
-            engine.transact(|records| records.scan::<SessionKeys>(None, after, AT_ONCE))?;
+            engine.transact(|records| records.scan::<SessionKeys>(None, after, BATCH_SIZE))?;
         for session in sessions.iter().filter(|session| session.content.user.0 == user.0) {
             deleted += engine.transact(|records| session_keys::end(records, session.id))?;
         }
         match sessions.last() {
-            Some(last) if sessions.len() == AT_ONCE => after = Some(last.id),
+            Some(last) if sessions.len() == BATCH_SIZE => after = Some(last.id),
             _ => return Ok(deleted),
         }
     }

@@ -2,19 +2,19 @@
 
 use keycore_wire::{GivenId, GivenNames, KeyId, KeyInfo, KeySelector, SetGivenNames};
 
-use crate::approval::Proposal;
+use crate::approval::ApprovalQuery;
 use crate::approval::key::KeyApproval;
 use crate::denial::Denial;
 use crate::keys;
 use crate::keys::changes::rewrite;
 use crate::keys::sharing::note_change;
-use crate::keys::versions::standing_of;
+use crate::keys::versions::load_lifecycle;
 use crate::policy::{Permission, attributes};
 use crate::state::Engine;
 use crate::store::key_index::key_record;
-use crate::store::ledger::Transaction;
 use crate::store::records::PublicKeyPart;
-use crate::store::seal::TagOf;
+use crate::store::seal::TagKind;
+use crate::store::transaction::Transaction;
 use crate::store::{name_index, user_index};
 
 /// Names a key, and returns what is known of it.
@@ -22,18 +22,18 @@ pub(crate) fn set(
     engine: &Engine,
     permission: &Permission,
     request: &SetGivenNames,
-    asked: &Proposal<'_>,
+    query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
     engine.transact(|records| {
         user_index::check_exists(records, owner)?;
         let key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
-        let withheld = standing_of(records, request.key)?.withheld;
+        let withheld = load_lifecycle(records, request.key)?.withheld;
         attributes::check_modifiable(key.content.info.attributes.with(withheld))?;
-        if of(records, request.key)? == request.names {
+        if load(records, request.key)? == request.names {
             return Ok(key.content.info);
         }
-        KeyApproval::take(records, asked, &key.content.info)?;
+        KeyApproval::find_and_consume(records, query, &key.content.info)?;
         put(records, &key.content, &request.names)?;
         note_change(records, &key.content)?;
         // The key's record stays as it was, but gets a new version, by which lists of changes find
@@ -43,7 +43,7 @@ pub(crate) fn set(
 }
 
 /// Returns the names of a key.
-pub(crate) fn of(records: &mut Transaction<'_>, key: KeyId) -> Result<GivenNames, Denial> {
+pub(crate) fn load(records: &mut Transaction<'_>, key: KeyId) -> Result<GivenNames, Denial> {
     let found = records.load::<GivenNames>(key_record(key))?;
     Ok(found.map(|found| found.content).unwrap_or_default())
 }
@@ -78,6 +78,6 @@ pub(crate) fn index(
 ) -> Result<(), Denial> {
     let id = id.as_ref().map(GivenId::as_bytes);
     let label = label.as_ref().map(|label| label.as_str().as_bytes());
-    name_index::set(records, TagOf::KeyGivenId, scope, key.0, id)?;
-    name_index::set(records, TagOf::KeyGivenLabel, scope, key.0, label)
+    name_index::set(records, TagKind::KeyGivenId, scope, key.0, id)?;
+    name_index::set(records, TagKind::KeyGivenLabel, scope, key.0, label)
 }

@@ -14,16 +14,16 @@ use crate::page::Page;
 use crate::policy::Permission;
 use crate::state::Engine;
 use crate::store::key_index::{self, key_record, pair_record};
-use crate::store::ledger::Transaction;
 use crate::store::name_index;
 use crate::store::records::{KeyShare, PublicKeyPart, SessionKeys};
-use crate::store::seal::TagOf;
+use crate::store::seal::TagKind;
+use crate::store::transaction::Transaction;
 
 /// Entries that are read for a page: one more than it has shows that more follow.
-const READ: usize = MAX_PAGE as usize + 1;
+const SCAN_LIMIT: usize = MAX_PAGE as usize + 1;
 
 /// A key that belongs to a list.
-struct Listed {
+struct ListEntry {
     /// The version of the record by which it was found.
     version: Revision,
     id: KeyId,
@@ -44,12 +44,12 @@ pub(crate) fn list(
     };
     engine.transact(|records| {
         let (own, shared) = (
-            records.keys().group_tag(TagOf::KeyOwner, &user.0),
-            records.keys().group_tag(TagOf::KeyShares, &user.0),
+            records.keys().group_tag(TagKind::KeyOwner, &user.0),
+            records.keys().group_tag(TagKind::KeyShares, &user.0),
         );
         let shares = records.count::<KeyShare>(Some(&shared))?;
         let total = records.count::<PublicKeyPart>(Some(&own))? + shares;
-        let mut list = List { records, permission, user, after: request.after };
+        let mut list = KeyLister { records, permission, user, after: request.after };
         let found = match &request.which {
             KeysWanted::All => list.all()?,
             KeysWanted::ChangedSince(since) => list.changed(Revision(*since))?,
@@ -58,10 +58,10 @@ pub(crate) fn list(
             KeysWanted::WithLabel(label) => {
                 list.with_label(label, if shares == 0 { &[] } else { &others })?
             }
-            KeysWanted::OfSession => list.of_session()?,
+            KeysWanted::OfSession => list.session_keys()?,
         };
         let (mut page, mut revision) = (Page::new(request.limit), records.revision());
-        for Listed { version, id, key } in found {
+        for ListEntry { version, id, key } in found {
             let key = match key {
                 Some(key) => key,
                 None => load(records, id)?,
@@ -81,42 +81,46 @@ pub(crate) fn list(
 }
 
 /// Finds the keys of a list behind the last one of the page before.
-struct List<'a, 'b> {
+struct KeyLister<'a, 'b> {
     records: &'a mut Transaction<'b>,
     permission: &'a Permission,
     user: UserId,
     after: Option<KeyId>,
 }
 
-impl List<'_, '_> {
-    fn all(&mut self) -> Result<Vec<Listed>, Denial> {
+impl KeyLister<'_, '_> {
+    fn all(&mut self) -> Result<Vec<ListEntry>, Denial> {
         let Self { records, user, after, .. } = self;
-        let own = records.keys().group_tag(TagOf::KeyOwner, &user.0);
-        let shared = records.keys().group_tag(TagOf::KeyShares, &user.0);
+        let own = records.keys().group_tag(TagKind::KeyOwner, &user.0);
+        let shared = records.keys().group_tag(TagKind::KeyShares, &user.0);
         let mut found: Vec<_> = records
-            .scan::<PublicKeyPart>(Some(&own), after.map(key_record), READ)?
+            .scan::<PublicKeyPart>(Some(&own), after.map(key_record), SCAN_LIMIT)?
             .into_iter()
-            .map(|key| Listed::read(key.version, key.content))
+            .map(|key| ListEntry::loaded(key.version, key.content))
             .collect();
-        let behind = after.map(|after| pair_record(after, *user));
-        let shares = records.scan::<KeyShare>(Some(&shared), behind, READ)?;
-        found.extend(shares.into_iter().map(|share| Listed::of(share.version, share.content.key)));
+        let cursor = after.map(|after| pair_record(after, *user));
+        let shares = records.scan::<KeyShare>(Some(&shared), cursor, SCAN_LIMIT)?;
+        found.extend(
+            shares.into_iter().map(|share| ListEntry::unloaded(share.version, share.content.key)),
+        );
         found.sort_by_key(|listed| listed.id);
         Ok(found)
     }
 
-    fn changed(&mut self, since: Revision) -> Result<Vec<Listed>, Denial> {
+    fn changed(&mut self, since: Revision) -> Result<Vec<ListEntry>, Denial> {
         let Self { records, user, after, .. } = self;
-        let own = records.keys().group_tag(TagOf::KeyOwner, &user.0);
-        let shared = records.keys().group_tag(TagOf::KeyShares, &user.0);
+        let own = records.keys().group_tag(TagKind::KeyOwner, &user.0);
+        let shared = records.keys().group_tag(TagKind::KeyShares, &user.0);
         let mut found: Vec<_> = records
-            .scan_changed::<PublicKeyPart>(&own, since, after.map(key_record), READ)?
+            .scan_changed::<PublicKeyPart>(&own, since, after.map(key_record), SCAN_LIMIT)?
             .into_iter()
-            .map(|key| Listed::read(key.version, key.content))
+            .map(|key| ListEntry::loaded(key.version, key.content))
             .collect();
-        let behind = after.map(|after| pair_record(after, *user));
-        let shares = records.scan_changed::<KeyShare>(&shared, since, behind, READ)?;
-        found.extend(shares.into_iter().map(|share| Listed::of(share.version, share.content.key)));
+        let cursor = after.map(|after| pair_record(after, *user));
+        let shares = records.scan_changed::<KeyShare>(&shared, since, cursor, SCAN_LIMIT)?;
+        found.extend(
+            shares.into_iter().map(|share| ListEntry::unloaded(share.version, share.content.key)),
+        );
         // What has changed since this transaction began belongs to the next list. If it were in
         // this one, the list would end behind changes that it does not have.
         found.retain(|listed| listed.version <= records.revision());
@@ -125,10 +129,10 @@ impl List<'_, '_> {
     }
 
     /// Finds keys by an id that a program gave them, and the key that has this id itself.
-    fn with_id(&mut self, id: &GivenId) -> Result<Vec<Listed>, Denial> {
-        let mut found = self.by_name(TagOf::KeyGivenId, id.as_bytes())?;
+    fn with_id(&mut self, id: &GivenId) -> Result<Vec<ListEntry>, Denial> {
+        let mut found = self.by_name(TagKind::KeyGivenId, id.as_bytes())?;
         if let Ok(own_id) = <[u8; 16]>::try_from(id.as_bytes())
-            && given_names::of(self.records, KeyId(own_id))?.id.is_none()
+            && given_names::load(self.records, KeyId(own_id))?.id.is_none()
         {
             found.push(KeyId(own_id));
         }
@@ -137,14 +141,18 @@ impl List<'_, '_> {
 
     /// Finds keys by a label that a program gave them, and those whose own label it is. Each owner
     /// has one of these at most, so keys that `others` share are found by asking for each.
-    fn with_label(&mut self, label: &GivenLabel, others: &[UserId]) -> Result<Vec<Listed>, Denial> {
-        let mut found = self.by_name(TagOf::KeyGivenLabel, label.as_str().as_bytes())?;
+    fn with_label(
+        &mut self,
+        label: &GivenLabel,
+        others: &[UserId],
+    ) -> Result<Vec<ListEntry>, Denial> {
+        let mut found = self.by_name(TagKind::KeyGivenLabel, label.as_str().as_bytes())?;
         let Ok(label) = label.as_str().parse::<KeyLabel>() else { return self.visible(found) };
         for scope in self.scopes().chain(others.iter().map(|other| other.0)) {
             let tag = label_tag(self.records.keys(), &scope, &label);
             let key = self.records.find(&tag, |key: &PublicKeyPart| key.info.label == label)?;
             if let Some(key) = key
-                && given_names::of(self.records, key.content.info.id)?.label.is_none()
+                && given_names::load(self.records, key.content.info.id)?.label.is_none()
             {
                 found.push(key.content.info.id);
             }
@@ -152,48 +160,48 @@ impl List<'_, '_> {
         self.visible(found)
     }
 
-    fn of_session(&mut self) -> Result<Vec<Listed>, Denial> {
-        let Some(session) = self.permission.session() else { return Ok(Vec::new()) };
-        let noted = self.records.load::<SessionKeys>(RecordId(session))?;
-        self.visible(noted.map(|noted| noted.content.keys).unwrap_or_default())
+    fn session_keys(&mut self) -> Result<Vec<ListEntry>, Denial> {
+        let Some(session) = self.permission.session_id() else { return Ok(Vec::new()) };
+        let stored = self.records.load::<SessionKeys>(RecordId(session))?;
+        self.visible(stored.map(|stored| stored.content.keys).unwrap_or_default())
     }
 
     /// Returns where names are looked for: among the keys of the session, and among the user's.
     fn scopes(&self) -> impl Iterator<Item = [u8; 16]> + use<> {
-        self.permission.session().into_iter().chain([self.user.0])
+        self.permission.session_id().into_iter().chain([self.user.0])
     }
 
-    fn by_name(&mut self, of: TagOf, name: &[u8]) -> Result<Vec<KeyId>, Denial> {
+    fn by_name(&mut self, kind: TagKind, name: &[u8]) -> Result<Vec<KeyId>, Denial> {
         let (after, mut found) = (self.after.map(|after| after.0), Vec::new());
         for scope in self.scopes() {
-            found.extend(name_index::find(self.records, of, scope, name, after, READ)?);
+            found.extend(name_index::find(self.records, kind, scope, name, after, SCAN_LIMIT)?);
         }
         Ok(found.into_iter().map(KeyId).collect())
     }
 
     /// Reads those of the keys that the user may use, and that are no other session's.
-    fn visible(&mut self, ids: impl IntoIterator<Item = KeyId>) -> Result<Vec<Listed>, Denial> {
+    fn visible(&mut self, ids: impl IntoIterator<Item = KeyId>) -> Result<Vec<ListEntry>, Denial> {
         let mut ids: Vec<_> = ids.into_iter().filter(|id| Some(*id) > self.after).collect();
         ids.sort_unstable();
         let mut found = Vec::with_capacity(ids.len());
         for id in ids {
             let Some(key) = key_index::load(self.records, id)? else { continue };
-            let is_sessions =
-                key.content.session.is_none_or(|of| self.permission.session() == Some(of));
-            if may_use(&key.content, self.user) && is_sessions {
-                found.push(Listed::read(key.version, key.content));
+            let is_in_session =
+                key.content.session.is_none_or(|id| self.permission.session_id() == Some(id));
+            if may_use(&key.content, self.user) && is_in_session {
+                found.push(ListEntry::loaded(key.version, key.content));
             }
         }
         Ok(found)
     }
 }
 
-impl Listed {
-    fn of(version: Revision, id: KeyId) -> Self {
+impl ListEntry {
+    fn unloaded(version: Revision, id: KeyId) -> Self {
         Self { version, id, key: None }
     }
 
-    fn read(version: Revision, key: PublicKeyPart) -> Self {
+    fn loaded(version: Revision, key: PublicKeyPart) -> Self {
         Self { version, id: key.info.id, key: Some(key) }
     }
 }
@@ -214,7 +222,7 @@ fn named(
     if !may_use(&key, user) {
         return Err(Denial::internal("a share in the store is not valid"));
     }
-    let names = given_names::of(records, key.info.id)?;
+    let names = given_names::load(records, key.info.id)?;
     let PublicKeyPart { info, spki, .. } = key;
     let info = if info.owner == user { info } else { for_sharee(info) };
     Ok(NamedKey { info, names, spki })

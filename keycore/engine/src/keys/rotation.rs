@@ -9,45 +9,45 @@ use keycore_wire::{
     KeyTemplate, KeyVersion, RefusalCode, RotateAndKeep, RotateKey, UnixMillis, UserId,
 };
 
-use crate::approval::Proposal;
+use crate::approval::ApprovalQuery;
 use crate::approval::key::KeyApproval;
 use crate::crypto::material::Material;
 use crate::denial::Denial;
 use crate::keys::countdown::GraceCountdown;
 use crate::keys::sharing::{note_change, put_share};
-use crate::keys::versions::{Lineage, Version, put_standing, standing_of};
+use crate::keys::versions::{Lineage, Version, load_lifecycle, put_lifecycle};
 use crate::keys::{self, NewKey, given_names, states};
 use crate::policy::Permission;
 use crate::policy::attributes::{self, Origin};
 use crate::state::Engine;
 use crate::store::key_index::key_record;
-use crate::store::ledger::Transaction;
-use crate::store::records::{KeyStanding, Retirement, VersionList};
+use crate::store::records::{KeyLifecycle, Retirement, VersionList};
+use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
 /// Usages that the old key loses at once.
-const ENDS_AT_ONCE: Attributes =
+const REVOKED_USAGES: Attributes =
     Attributes::of(&[Attribute::Sign, Attribute::Encrypt, Attribute::Wrap]);
 
 /// Attributes that a key needs to be rotated. With a grace period it needs `destroyable`, too.
-const NEEDED: Attributes =
+const REQUIRED_ATTRIBUTES: Attributes =
     Attributes::of(&[Attribute::Local, Attribute::Token, Attribute::Modifiable]);
 
 /// A request to rotate a key.
-pub(crate) struct Rotation {
+pub(crate) struct RotationRequest {
     idempotency_key: IdempotencyKey,
     key: KeyId,
     /// How long the old key is kept; `None` for ever.
     grace: Option<Duration>,
 }
 
-impl From<&RotateKey> for Rotation {
+impl From<&RotateKey> for RotationRequest {
     fn from(&RotateKey { idempotency_key, key, grace_secs }: &RotateKey) -> Self {
         Self { idempotency_key, key, grace: Some(Duration::from_secs(grace_secs.into())) }
     }
 }
 
-impl From<&RotateAndKeep> for Rotation {
+impl From<&RotateAndKeep> for RotationRequest {
     fn from(&RotateAndKeep { idempotency_key, key }: &RotateAndKeep) -> Self {
         Self { idempotency_key, key, grace: None }
     }
@@ -57,36 +57,38 @@ impl From<&RotateAndKeep> for Rotation {
 pub(crate) fn rotate(
     engine: &Engine,
     permission: &Permission,
-    request: &Rotation,
-    asked: &Proposal<'_>,
+    request: &RotationRequest,
+    query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
-    let (owner, now) = (permission.actor()?, asked.now);
+    let (owner, now) = (permission.actor()?, query.now);
     let selector = KeySelector::Id(request.key);
     let find = |records: &mut Transaction<'_>| {
         let old = keys::find_own(records, permission, &selector)?;
-        let old = Version::of(records, old)?;
+        let old = Version::from_key(records, old)?;
         check(&old, request).map(|()| old)
     };
-    let old = engine.transact(|records| match find_made(records, owner, request)? {
-        Some(made) => Ok(Err(made)),
+    let old = engine.transact(|records| match find_created(records, owner, request)? {
+        Some(created) => Ok(Err(created)),
         None => find(records).map(Ok),
     })?;
     if let Ok(old) = &old {
         // Checked before the new key is generated, which takes long.
-        KeyApproval::find(asked, old.info())?;
+        KeyApproval::find(query, old.info())?;
     }
     let old = match old {
         Ok(old) => old.key.content.info,
-        Err(made) => return repeated(made, request),
+        Err(created) => return replay(created, request),
     };
     let seen = old.attributes;
     // The template that the old key was made with. `trusted` is not inherited.
-    let not_asked = [Attribute::Local, Attribute::AlwaysSensitive, Attribute::NeverExtractable]
-        .into_iter()
-        .chain([Attribute::Private, Attribute::Trusted]);
+    let assigned_by_engine =
+        [Attribute::Local, Attribute::AlwaysSensitive, Attribute::NeverExtractable]
+            .into_iter()
+            .chain([Attribute::Private, Attribute::Trusted]);
     let template = KeyTemplate {
         label: old.label,
-        attributes: not_asked.fold(old.attributes, |attributes, one| attributes.set(one, false)),
+        attributes: assigned_by_engine
+            .fold(old.attributes, |attributes, one| attributes.set(one, false)),
         quorum_management: old.quorum_management,
         quorum_usage: old.quorum_usage,
         wrap_template: old.wrap_template,
@@ -96,7 +98,7 @@ pub(crate) fn rotate(
     let new = NewKey {
         permission,
         made_by: request.idempotency_key,
-        attributes: attributes::of_new(
+        attributes: attributes::for_new_key(
             Origin::Generated,
             old.algorithm,
             &template,
@@ -105,13 +107,13 @@ pub(crate) fn rotate(
         template: &template,
         approval: None,
     };
-    engine.self_tests.generator_is_healthy()?;
-    let (mut public, secret) = keys::halves(&new, &Material::generate(old.algorithm)?, now)?;
+    engine.self_tests.check_rng_health()?;
+    let (mut public, secret) = keys::build_records(&new, &Material::generate(old.algorithm)?, now)?;
     public.info.predecessor = Some(request.key);
     let until = request.grace.map_or(KEPT_FOR_EVER, |grace| now.wall.plus(grace));
-    let made = engine.transact(|records| {
-        if let Some(made) = find_made(records, owner, request)? {
-            return Ok(Some(made));
+    let created = engine.transact(|records| {
+        if let Some(created) = find_created(records, owner, request)? {
+            return Ok(Some(created));
         }
         user_index::check_exists(records, owner)?;
         let mut old = find(records)?;
@@ -120,7 +122,7 @@ pub(crate) fn rotate(
             let detail = "the key was changed while its successor was being generated; try again";
             return Err(Denial::new(RefusalCode::Overloaded, detail));
         }
-        KeyApproval::take(records, asked, old.info())?;
+        KeyApproval::find_and_consume(records, query, old.info())?;
         public.info.label = old.key.content.info.label.clone();
         public.shares = core::mem::take(&mut old.key.content.shares);
         for &sharee in &public.shares {
@@ -128,27 +130,27 @@ pub(crate) fn rotate(
         }
         keys::check_quorum(records, &public)?;
         old.key.content.shares.clone_from(&public.shares);
-        old.key.content.info.attributes = old.key.content.info.attributes.without(ENDS_AT_ONCE);
+        old.key.content.info.attributes = old.key.content.info.attributes.without(REVOKED_USAGES);
         old.key.content.info.retired_until = Some(until);
-        let names = given_names::of(records, request.key)?;
+        let names = given_names::load(records, request.key)?;
         given_names::put(records, &old.key.content, &GivenNames::default())?;
         given_names::put(records, &public, &names)?;
         note_change(records, &old.key.content)?;
         let list = list_versions(records, &old, &public.info, request.grace.is_none())?;
-        old.standing.list = list.or(old.standing.list);
-        old.standing.kept = request.grace.is_none();
+        old.lifecycle.list = list.or(old.lifecycle.list);
+        old.lifecycle.kept = request.grace.is_none();
         if let Some(grace) = request.grace {
             GraceCountdown::start(engine, records, key_record(request.key), grace, now)?;
             records.put(key_record(request.key), None, &Retirement { until }, Vec::new(), None)?;
         }
         let mut stored = public.clone();
-        put_standing(records, None, &mut stored.info, KeyStanding { list, ..old.standing })?;
+        put_lifecycle(records, None, &mut stored.info, KeyLifecycle { list, ..old.lifecycle })?;
         old.write(records)?;
         keys::put(records, None, &stored, &secret)?;
         Ok(None)
     })?;
-    match made {
-        Some(made) => repeated(made, request),
+    match created {
+        Some(created) => replay(created, request),
         None => Ok(public.info),
     }
 }
@@ -162,8 +164,8 @@ fn list_versions(
     new: &KeyInfo,
     keep: bool,
 ) -> Result<Option<KeyId>, Denial> {
-    let mut lineage = Lineage::of(records, old)?;
-    let older = if old.standing.kept { Vec::new() } else { lineage.older(records)? };
+    let mut lineage = Lineage::load(records, old)?;
+    let older = if old.lifecycle.kept { Vec::new() } else { lineage.older(records)? };
     lineage.versions.push(KeyVersion::from(new));
     match lineage.check_length(new.algorithm) {
         // Rotations with a grace period have no limit. The new version is then in no list.
@@ -171,11 +173,11 @@ fn list_versions(
         checked => checked?,
     }
     let (id, expect) = lineage.list.map_or((new.id, None), |(id, stored)| (id, Some(stored)));
-    for mut version in older.into_iter().filter(|one| keep || one.standing.list != Some(id)) {
-        version.standing.list = Some(id);
+    for mut version in older.into_iter().filter(|one| keep || one.lifecycle.list != Some(id)) {
+        version.lifecycle.list = Some(id);
         if keep {
             check_not_due(version.info(), new.created_at)?;
-            version.standing.kept = true;
+            version.lifecycle.kept = true;
             version.key.content.info.retired_until = Some(KEPT_FOR_EVER);
             cancel_retirement(records, version.key.id)?;
         }
@@ -208,30 +210,30 @@ fn check_not_due(version: &KeyInfo, now: UnixMillis) -> Result<(), Denial> {
 }
 
 /// Returns the key that was made with the request's idempotency key, with all its attributes.
-fn find_made(
+fn find_created(
     records: &mut Transaction<'_>,
     owner: UserId,
-    request: &Rotation,
+    request: &RotationRequest,
 ) -> Result<Option<KeyInfo>, Denial> {
-    let Some(made) = keys::find_made(records, owner, request.idempotency_key)? else {
+    let Some(created) = keys::find_created(records, owner, request.idempotency_key)? else {
         return Ok(None);
     };
-    let made = made.content.info;
-    let attributes = made.attributes.with(standing_of(records, made.id)?.withheld);
-    Ok(Some(KeyInfo { attributes, ..made }))
+    let created = created.content.info;
+    let attributes = created.attributes.with(load_lifecycle(records, created.id)?.withheld);
+    Ok(Some(KeyInfo { attributes, ..created }))
 }
 
-fn check(old: &Version, request: &Rotation) -> Result<(), Denial> {
+fn check(old: &Version, request: &RotationRequest) -> Result<(), Denial> {
     if old.info().retired_until.is_some() {
         return Err(Denial::new(RefusalCode::AttributeFixed, "the key was already rotated"));
     }
-    states::check_enabled(old.standing.state)?;
-    if old.standing.kept && request.grace.is_some() {
+    states::check_enabled(old.lifecycle.state)?;
+    if old.lifecycle.kept && request.grace.is_some() {
         let detail =
             "the key keeps its versions, so none has a grace period: hsm key rotate --keep";
         return Err(Denial::new(RefusalCode::AttributeFixed, detail));
     }
-    let needed = NEEDED.set(Attribute::Destroyable, request.grace.is_some());
+    let needed = REQUIRED_ATTRIBUTES.set(Attribute::Destroyable, request.grace.is_some());
     let missing = needed.without(old.info().attributes);
     if !missing.is_empty() {
         return Err(Denial::new(
@@ -242,9 +244,9 @@ fn check(old: &Version, request: &Rotation) -> Result<(), Denial> {
     Ok(())
 }
 
-fn repeated(made: KeyInfo, request: &Rotation) -> Result<KeyInfo, Denial> {
-    if made.predecessor == Some(request.key) {
-        return Ok(made);
+fn replay(created: KeyInfo, request: &RotationRequest) -> Result<KeyInfo, Denial> {
+    if created.predecessor == Some(request.key) {
+        return Ok(created);
     }
     Err(Denial::new(
         RefusalCode::AlreadyExists,

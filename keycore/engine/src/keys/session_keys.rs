@@ -12,11 +12,11 @@ use crate::keys::{self, given_names};
 use crate::policy::{Permission, attributes};
 use crate::session::Session;
 use crate::state::Engine;
-use crate::store::clock::Certainty;
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
+use crate::store::clock::ClockTrust;
+use crate::store::read::PlainRecord;
 use crate::store::records::{Revocation, SessionKeys, SessionTies, User};
 use crate::store::snapshot::{Snapshot, user_record};
+use crate::store::transaction::Transaction;
 use crate::store::{key_index, user_index};
 
 /// Adds a change: makes the record for the keys of a session that has none yet.
@@ -41,7 +41,9 @@ pub(crate) fn note(
 ) -> Result<(), Denial> {
     let id = RecordId(session.id);
     let (expect, before, mut keys) = match records.load::<SessionKeys>(id)? {
-        Some(Opened { version, content, .. }) => (Some(version), content.expires_at, content.keys),
+        Some(PlainRecord { version, content, .. }) => {
+            (Some(version), content.expires_at, content.keys)
+        }
         None => (None, UnixMillis(0), Vec::new()),
     };
     if keys.len() >= MAX_SESSION_KEYS {
@@ -61,7 +63,7 @@ pub(crate) fn forget(
     session: [u8; 16],
     key: KeyId,
 ) -> Result<(), Denial> {
-    let Some(Opened { id, version, mut content }) =
+    let Some(PlainRecord { id, version, mut content }) =
         records.load::<SessionKeys>(RecordId(session))?
     else {
         return Ok(());
@@ -95,10 +97,10 @@ pub(crate) fn keep(
         key.content.session = None;
         key.content.info.attributes = key.content.info.attributes.set(Attribute::Token, true);
         keys::check_label(records, &key.content, &request.label)?;
-        keys::check_pair(records, &key.content)?;
+        keys::check_pair_is_new(records, &key.content)?;
         key.content.info.label = request.label.clone();
         forget(records, session, request.key)?;
-        let names = given_names::of(records, request.key)?;
+        let names = given_names::load(records, request.key)?;
         given_names::index(records, session, request.key, &GivenNames::default())?;
         given_names::index(records, owner.0, request.key, &names)?;
         rewrite(records, &key)
@@ -107,12 +109,12 @@ pub(crate) fn keep(
 
 /// Returns the keys of the session that asks.
 pub(crate) fn list(engine: &Engine, permission: &Permission) -> Result<SessionKeyList, Denial> {
-    let Some(session) = permission.session() else {
+    let Some(session) = permission.session_id() else {
         return Ok(SessionKeyList { keys: Vec::new() });
     };
     engine.transact(|records| {
-        let noted = records.load::<SessionKeys>(RecordId(session))?;
-        let ids = noted.map(|noted| noted.content.keys).unwrap_or_default();
+        let stored = records.load::<SessionKeys>(RecordId(session))?;
+        let ids = stored.map(|stored| stored.content.keys).unwrap_or_default();
         let keys =
             ids.into_iter().map(|id| Ok(key_index::load_existing(records, id)?.content.info));
         Ok(SessionKeyList { keys: keys.collect::<Result<_, Denial>>()? })
@@ -121,7 +123,7 @@ pub(crate) fn list(engine: &Engine, permission: &Permission) -> Result<SessionKe
 
 /// Adds changes: deletes all keys of a session. Returns their number.
 pub(crate) fn end(records: &mut Transaction<'_>, session: RecordId) -> Result<u64, Denial> {
-    let Some(Opened { id, version, content }) = records.load::<SessionKeys>(session)? else {
+    let Some(PlainRecord { id, version, content }) = records.load::<SessionKeys>(session)? else {
         return Ok(0);
     };
     let mut ended = 0;
@@ -142,9 +144,9 @@ pub(crate) fn end(records: &mut Transaction<'_>, session: RecordId) -> Result<u6
 pub(crate) fn end_if_over(
     records: &mut Transaction<'_>,
     session: RecordId,
-    clock: Certainty,
+    clock: ClockTrust,
 ) -> Result<u64, Denial> {
-    let Some(Opened { version, content, .. }) = records.load::<SessionKeys>(session)? else {
+    let Some(PlainRecord { version, content, .. }) = records.load::<SessionKeys>(session)? else {
         return Ok(0);
     };
     let over = clock.is_over(content.expires_at, version)
@@ -159,16 +161,16 @@ pub(crate) fn end_if_over(
 impl SessionKeys {
     /// Whether the session has ended as far as this engine knows: it expired or was logged out, or
     /// its user was deleted or got other credentials.
-    pub(crate) fn seem_over(
+    pub(crate) fn appears_ended(
         &self,
         session: [u8; 16],
         snapshot: &Snapshot,
         now: UnixMillis,
     ) -> bool {
-        let is_users =
-            |user: &crate::store::snapshot::KnownUser| user.credential == self.credential;
+        let has_same_credential =
+            |user: &crate::store::snapshot::CachedUser| user.credential == self.credential;
         now >= self.expires_at
             || snapshot.revoked.contains_key(&session)
-            || !snapshot.users.get(&self.user).is_some_and(is_users)
+            || !snapshot.users.get(&self.user).is_some_and(has_same_credential)
     }
 }

@@ -11,9 +11,9 @@ use crate::keys::session_keys;
 use crate::options::Now;
 use crate::policy::Permission;
 use crate::session::audit_writer;
-use crate::session::tie::{Tie, Tied};
+use crate::session::tie::{Tie, TieId};
 use crate::state::Engine;
-use crate::store::read::Opened;
+use crate::store::read::PlainRecord;
 use crate::store::records::{Revocation, SessionKeys, SessionTies};
 
 /// Most processes that one session ends with.
@@ -25,14 +25,14 @@ pub(crate) fn tie(
     permission: &Permission,
     request: EndWithConnection,
 ) -> Result<Tie, Denial> {
-    let session = permission.login().ok_or_else(Denial::not_logged_in)?;
+    let session = permission.login_session().ok_or_else(Denial::not_logged_in)?;
     let mut connection = [0; 16];
     rand::fill(&mut connection)?;
     let id = RecordId(session.id);
     engine.transact(|records| {
         session_keys::begin(records, &session)?;
         let (version, mut ties) = match records.load::<SessionTies>(id)? {
-            Some(Opened { version, content, .. }) => (Some(version), content.ties),
+            Some(PlainRecord { version, content, .. }) => (Some(version), content.ties),
             None => (None, Vec::new()),
         };
         ties.retain(|(process, _)| *process != request.process);
@@ -45,16 +45,16 @@ pub(crate) fn tie(
         ties.push((request.process, connection));
         records.put(id, version, &SessionTies { ties }, Vec::new(), None)
     })?;
-    Ok(Tie::new(Tied { session: session.id, connection }, &engine.loose_ties))
+    Ok(Tie::new(TieId { session: session.id, connection }, &engine.closed_ties))
 }
 
 impl Engine {
     /// Ends the sessions that no process has tied to a connection any more.
     pub(crate) fn end_untied_sessions(&self, now: Now) -> Result<(), Denial> {
-        let due = self.loose_ties.take_due(now);
-        for (at, tied) in due.iter().enumerate() {
-            if let Err(denial) = self.untie(tied, now) {
-                self.loose_ties.put_back(&due[at..]);
+        let due = self.closed_ties.take_due(now);
+        for (at, tie) in due.iter().enumerate() {
+            if let Err(denial) = self.untie(tie, now) {
+                self.closed_ties.requeue(&due[at..]);
                 return Err(denial);
             }
         }
@@ -62,15 +62,16 @@ impl Engine {
     }
 
     /// Removes a tie from the store, and ends the session if that was its last one.
-    fn untie(&self, tied: &Tied, now: Now) -> Result<(), Denial> {
-        let id = RecordId(tied.session);
+    fn untie(&self, tie: &TieId, now: Now) -> Result<(), Denial> {
+        let id = RecordId(tie.session);
         let ended = self.transact(|records| {
-            let Some(Opened { version, content, .. }) = records.load::<SessionTies>(id)? else {
+            let Some(PlainRecord { version, content, .. }) = records.load::<SessionTies>(id)?
+            else {
                 return Ok(None);
             };
             let mut ties = content.ties;
             let before = ties.len();
-            ties.retain(|(_, connection)| *connection != tied.connection);
+            ties.retain(|(_, connection)| *connection != tie.connection);
             if ties.len() == before {
                 return Ok(None); // Its process has tied the session to another connection.
             }
@@ -86,7 +87,7 @@ impl Engine {
             session_keys::end(records, id).map(Some)
         })?;
         let Some(keys) = ended else { return Ok(()) };
-        let session = SessionHandle(tied.session);
+        let session = SessionHandle(tie.session);
         let detail = format!("session {session}: its client is gone; {keys} keys deleted");
         self.audit.append(&audit_writer::entry("SessionEnd", &ENGINE, now, None, &detail))
     }

@@ -9,7 +9,7 @@ use keycore_wire::{
 };
 
 use crate::approval::key::KeyApproval;
-use crate::approval::{Proposal, reach};
+use crate::approval::{ApprovalQuery, reachability};
 use crate::denial::Denial;
 use crate::keys;
 use crate::keys::changes::rewrite;
@@ -18,10 +18,10 @@ use crate::keys::versions::older_than;
 use crate::policy::Permission;
 use crate::state::Engine;
 use crate::store::key_index::{self, pair_record};
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
+use crate::store::read::PlainRecord;
 use crate::store::records::{Content, KeyShare, PublicKeyPart};
-use crate::store::seal::{SealingKeys, TagOf};
+use crate::store::seal::{SealingKeys, TagKind};
+use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
 /// Shares a key with its older versions, and returns what is known of it.
@@ -29,7 +29,7 @@ pub(crate) fn share(
     engine: &Engine,
     permission: &Permission,
     request: &ShareKey,
-    asked: &Proposal<'_>,
+    query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
     engine.transact(|records| {
@@ -47,7 +47,7 @@ pub(crate) fn share(
         {
             return Err(too_many(engine));
         }
-        KeyApproval::take(records, asked, &key.content.info)?;
+        KeyApproval::find_and_consume(records, query, &key.content.info)?;
         for mut version in older {
             begin_share(records, &mut version.key.content, user)?;
             version.write(records)?;
@@ -65,7 +65,7 @@ pub(crate) fn unshare(
     engine: &Engine,
     permission: &Permission,
     request: &UnshareKey,
-    asked: &Proposal<'_>,
+    query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
     engine.transact(|records| {
@@ -84,7 +84,7 @@ pub(crate) fn unshare(
             end_share(records, &mut version.key.content, user)?;
             version.write(records)?;
         }
-        KeyApproval::take(records, asked, &key.content.info)?;
+        KeyApproval::find_and_consume(records, query, &key.content.info)?;
         rewrite(records, &key)
     })
 }
@@ -97,7 +97,7 @@ fn begin_share(
 ) -> Result<(), Denial> {
     key.shares.push(user);
     put_share(records, &key.info, user)?;
-    let names = given_names::of(records, key.info.id)?;
+    let names = given_names::load(records, key.info.id)?;
     given_names::index(records, user.0, key.info.id, &names)
 }
 
@@ -108,7 +108,7 @@ fn end_share(
     user: UserId,
 ) -> Result<(), Denial> {
     key.shares.retain(|sharee| *sharee != user);
-    reach::check_key(records, key, None)?;
+    reachability::check_key(records, key, None)?;
     delete_share(records, &key.info, user)?;
     given_names::index(records, user.0, key.info.id, &GivenNames::default())
 }
@@ -150,8 +150,8 @@ fn sharee(
 }
 
 fn too_many(engine: &Engine) -> Denial {
-    let most = engine.options.max_key_shares;
-    Denial::new(RefusalCode::LimitReached, format!("a key is shared with at most {most} users"))
+    let max = engine.options.max_key_shares;
+    Denial::new(RefusalCode::LimitReached, format!("a key is shared with at most {max} users"))
 }
 
 /// Returns the users whom a key or one of its older versions is shared with, without deleted ones.
@@ -189,7 +189,7 @@ pub(crate) fn list_shared(
     let limit = usize::from(request.limit.clamp(1, MAX_PAGE));
     let after = request.after.map(|key| pair_record(key, user));
     engine.transact(|records| {
-        let group = records.keys().group_tag(TagOf::KeyShares, &user.0);
+        let group = records.keys().group_tag(TagKind::KeyShares, &user.0);
         let mut found = records.scan::<KeyShare>(Some(&group), after, limit + 1)?;
         let more = found.len() > limit;
         found.truncate(limit);
@@ -219,7 +219,7 @@ pub(crate) fn for_sharee(info: KeyInfo) -> KeyInfo {
 }
 
 /// Finds a shared key pair by its public key.
-pub(crate) fn shared_pair(
+pub(crate) fn find_shared_pair(
     records: &mut Transaction<'_>,
     user: UserId,
     spki: &SpkiSha256,
@@ -243,7 +243,7 @@ pub(crate) fn put_share(
         return Err(Denial::new(RefusalCode::AlreadyExists, detail));
     }
     write_share(records, None, info, user)?;
-    reach::note(records, info, user)
+    reachability::add_member(records, info, user)
 }
 
 /// Adds changes: writes the shares of a key again that was changed, so that it is in its sharees'
@@ -267,13 +267,13 @@ fn write_share(
     user: UserId,
 ) -> Result<(), Denial> {
     let index = info.spki_sha256.iter().map(|spki| spki_tag(records.keys(), user, spki)).collect();
-    let group = records.keys().group_tag(TagOf::KeyShares, &user.0);
+    let group = records.keys().group_tag(TagKind::KeyShares, &user.0);
     let share = KeyShare { key: info.id, user, spki: info.spki_sha256 };
     records.put(pair_record(info.id, user), expect, &share, index, Some(group))
 }
 
 fn spki_tag(keys: &SealingKeys, user: UserId, spki: &SpkiSha256) -> IndexTag {
-    keys.index_tag(TagOf::SharedSpki, &user.0, &spki.0)
+    keys.index_tag(TagKind::SharedSpki, &user.0, &spki.0)
 }
 
 /// Adds a change: deletes the record by which the sharee finds the key.
@@ -282,10 +282,10 @@ pub(crate) fn delete_share(
     info: &KeyInfo,
     user: UserId,
 ) -> Result<(), Denial> {
-    if let Some(Opened { id, version, .. }) =
+    if let Some(PlainRecord { id, version, .. }) =
         records.load::<KeyShare>(pair_record(info.id, user))?
     {
         records.delete::<KeyShare>(id, version);
     }
-    reach::forget(records, info, user)
+    reachability::remove_member(records, info, user)
 }

@@ -7,7 +7,7 @@ use keycore_wire::{
     UnixMillis,
 };
 
-use crate::approval::Proposal;
+use crate::approval::ApprovalQuery;
 use crate::approval::key::KeyApproval;
 use crate::denial::Denial;
 use crate::keys;
@@ -17,8 +17,8 @@ use crate::keys::versions::{Lineage, Version};
 use crate::policy::Permission;
 use crate::state::Engine;
 use crate::store::key_index::key_record;
-use crate::store::ledger::Transaction;
 use crate::store::records::ScheduledDeletion;
+use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
 /// Changes the state of all versions of a key, as its owner.
@@ -26,19 +26,19 @@ pub(crate) fn set(
     engine: &Engine,
     permission: &Permission,
     request: &SetKeyState,
-    asked: &Proposal<'_>,
+    query: &ApprovalQuery<'_>,
 ) -> Result<KeyVersions, Denial> {
     let owner = permission.actor()?;
     engine.transact(|records| {
         user_index::check_exists(records, owner)?;
         let newest = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
-        let newest = Version::of(records, newest)?;
-        let lineage = Lineage::of(records, &newest)?;
+        let newest = Version::from_key(records, newest)?;
+        let lineage = Lineage::load(records, &newest)?;
         check_has_state(&newest, &lineage)?;
         let current = newest.info().clone();
-        let state = next(newest.standing.state, request.change, asked.now.wall)?;
+        let state = next_state(newest.lifecycle.state, request.change, query.now.wall)?;
         let mut revision = newest.revision();
-        if state != newest.standing.state {
+        if state != newest.lifecycle.state {
             if revision > request.seen {
                 let detail =
                     "the state of the key was changed concurrently: check it and try again";
@@ -51,16 +51,16 @@ pub(crate) fn set(
             if let StateChange::ScheduleDeletion { after_secs } = request.change {
                 let (id, period) =
                     (key_record(request.key), Duration::from_secs(after_secs.into()));
-                DeletionCountdown::start(engine, records, id, period, asked.now)?;
+                DeletionCountdown::start(engine, records, id, period, query.now)?;
             }
-            KeyApproval::take(records, asked, &current)?;
+            KeyApproval::find_and_consume(records, query, &current)?;
             for mut version in all.into_iter().rev() {
                 // The shares of very many versions don't fit into a commit. They only tell
                 // sharees' lists of changes: the state holds without them.
                 if !records.is_full() {
                     note_change(records, &version.key.content)?;
                 }
-                version.standing.state = state;
+                version.lifecycle.state = state;
                 version.write(records)?;
             }
         }
@@ -86,11 +86,11 @@ pub(crate) fn check_deletable_alone(
     version: &Version,
 ) -> Result<(), Denial> {
     // Without the newest version nobody could enable the older ones again.
-    let holds_state = version.standing.state != KeyState::Enabled
+    let holds_state = version.lifecycle.state != KeyState::Enabled
         && version.info().retired_until.is_none()
-        && Lineage::of(records, version)?.versions.len() > 1;
-    if version.standing.kept || holds_state {
-        return Err(fixed(
+        && Lineage::load(records, version)?.versions.len() > 1;
+    if version.lifecycle.kept || holds_state {
+        return Err(attribute_fixed(
             "the versions of this key are only deleted together: hsm key schedule-deletion",
         ));
     }
@@ -106,17 +106,19 @@ pub(crate) fn pending_deletion() -> Denial {
 
 fn check_has_state(key: &Version, lineage: &Lineage) -> Result<(), Denial> {
     if key.key.content.session.is_some() {
-        return Err(fixed("a session key is always enabled; delete it instead"));
+        return Err(attribute_fixed("a session key is always enabled; delete it instead"));
     }
     // If the newest version was deleted, the one before it holds the state.
     if !lineage.ends_with(key.info().id) {
-        return Err(fixed("the key was rotated: name its newest version, whose state it has"));
+        return Err(attribute_fixed(
+            "the key was rotated: name its newest version, whose state it has",
+        ));
     }
     lineage.check_length(key.info().algorithm)
 }
 
 /// Returns the state after a change.
-fn next(state: KeyState, change: StateChange, now: UnixMillis) -> Result<KeyState, Denial> {
+fn next_state(state: KeyState, change: StateChange, now: UnixMillis) -> Result<KeyState, Denial> {
     let is_pending = matches!(state, KeyState::PendingDeletion { .. });
     Ok(match (change, is_pending) {
         (StateChange::Enable | StateChange::Disable, true) => return Err(pending_deletion()),
@@ -142,7 +144,10 @@ fn schedule(
     if let KeyState::PendingDeletion { at } = state {
         let mut all = all.iter().map(Version::info);
         if let Some(key) = all.find(|key| !key.attributes.has(Attribute::Destroyable)) {
-            return Err(fixed(format!("version id:{} of the key is not destroyable", key.id)));
+            return Err(attribute_fixed(format!(
+                "version id:{} of the key is not destroyable",
+                key.id
+            )));
         }
         return records.put(
             record,
@@ -163,6 +168,6 @@ fn schedule(
     Ok(())
 }
 
-fn fixed(detail: impl Into<String>) -> Denial {
+fn attribute_fixed(detail: impl Into<String>) -> Denial {
     Denial::new(RefusalCode::AttributeFixed, detail)
 }

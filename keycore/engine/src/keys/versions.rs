@@ -1,4 +1,4 @@
-//! The versions of a key. Each is a key of its own in the store, with a [`KeyStanding`] beside it.
+//! The versions of a key. Each is a key of its own in the store, with a [`KeyLifecycle`] beside it.
 //!
 //! What a version must not do for now is taken out of the attributes in its own record. So using an
 //! enabled key needs no further check, and engines that know neither states nor kept versions
@@ -19,9 +19,9 @@ use crate::keys::sharing::for_sharee;
 use crate::policy::Permission;
 use crate::state::Engine;
 use crate::store::key_index::{self, key_record};
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
-use crate::store::records::{Content, KeyStanding, PublicKeyPart, ScheduledDeletion, VersionList};
+use crate::store::read::PlainRecord;
+use crate::store::records::{Content, KeyLifecycle, PublicKeyPart, ScheduledDeletion, VersionList};
+use crate::store::transaction::Transaction;
 
 /// What is withheld from a key that is not enabled: it is neither used, wrapped nor rotated.
 const ONLY_WHILE_ENABLED: Attributes =
@@ -30,27 +30,27 @@ const ONLY_WHILE_ENABLED: Attributes =
 /// One version of a key.
 pub(crate) struct Version {
     /// Has all its attributes, the withheld ones, too. So only [`Version::write`] may store it.
-    pub(crate) key: Opened<PublicKeyPart>,
-    pub(crate) standing: KeyStanding,
+    pub(crate) key: PlainRecord<PublicKeyPart>,
+    pub(crate) lifecycle: KeyLifecycle,
     /// The revision of the standing's record, if there is one.
     stored: Option<Revision>,
 }
 
 impl Version {
     /// Reads the standing of a key.
-    pub(crate) fn of(
+    pub(crate) fn from_key(
         records: &mut Transaction<'_>,
-        mut key: Opened<PublicKeyPart>,
+        mut key: PlainRecord<PublicKeyPart>,
     ) -> Result<Self, Denial> {
-        let found = load_unchanged::<KeyStanding>(records, key.content.info.id)?;
-        let standing = found.as_ref().map(|found| found.content).unwrap_or_default();
-        key.content.info.attributes = key.content.info.attributes.with(standing.withheld);
-        Ok(Self { key, standing, stored: found.map(|found| found.version) })
+        let found = load_unchanged::<KeyLifecycle>(records, key.content.info.id)?;
+        let lifecycle = found.as_ref().map(|found| found.content).unwrap_or_default();
+        key.content.info.attributes = key.content.info.attributes.with(lifecycle.withheld);
+        Ok(Self { key, lifecycle, stored: found.map(|found| found.version) })
     }
 
     /// Reads a version, whoever owns it, if it exists.
     pub(crate) fn load(records: &mut Transaction<'_>, id: KeyId) -> Result<Option<Self>, Denial> {
-        key_index::load(records, id)?.map(|key| Self::of(records, key)).transpose()
+        key_index::load(records, id)?.map(|key| Self::from_key(records, key)).transpose()
     }
 
     pub(crate) fn info(&self) -> &KeyInfo {
@@ -64,10 +64,10 @@ impl Version {
 
     /// Adds changes: writes the key and its standing. Returns the key with all its attributes.
     pub(crate) fn write(mut self, records: &mut Transaction<'_>) -> Result<KeyInfo, Denial> {
-        let whole = self.info().clone();
-        put_standing(records, self.stored, &mut self.key.content.info, self.standing)?;
+        let full_info = self.info().clone();
+        put_lifecycle(records, self.stored, &mut self.key.content.info, self.lifecycle)?;
         rewrite(records, &self.key)?;
-        Ok(whole)
+        Ok(full_info)
     }
 }
 
@@ -82,22 +82,22 @@ pub(crate) struct Lineage {
 impl Lineage {
     /// Finds all versions by one of them. Those that an earlier release made are in no list: they
     /// are found as the predecessors of newer ones.
-    pub(crate) fn of(records: &mut Transaction<'_>, one: &Version) -> Result<Self, Denial> {
+    pub(crate) fn load(records: &mut Transaction<'_>, version: &Version) -> Result<Self, Denial> {
         let mut lineage = Self { versions: Vec::new(), list: None };
         let mut unlisted = Vec::new();
-        let (mut info, mut standing) = (one.info().clone(), one.standing);
+        let (mut info, mut lifecycle) = (version.info().clone(), version.lifecycle);
         while unlisted.len() <= MAX_KEY_VERSIONS {
-            if let Some(id) = standing.list
+            if let Some(id) = lifecycle.list
                 && let Some(list) = load_unchanged::<VersionList>(records, id)?
             {
                 lineage.list = Some((id, list.version));
-                lineage.versions = existing(records, list.content.versions, standing)?;
+                lineage.versions = existing(records, list.content.versions, lifecycle)?;
                 break;
             }
             unlisted.push(KeyVersion::from(&info));
             let Some(older) = info.predecessor else { break };
             let Some(older) = Version::load(records, older)? else { break };
-            (info, standing) = (older.key.content.info, older.standing);
+            (info, lifecycle) = (older.key.content.info, older.lifecycle);
         }
         lineage.versions.extend(unlisted.into_iter().rev());
         Ok(lineage)
@@ -106,7 +106,7 @@ impl Lineage {
     /// Reads all versions but the newest.
     pub(crate) fn older(&self, records: &mut Transaction<'_>) -> Result<Vec<Version>, Denial> {
         let older = self.versions.split_last().map_or(&[][..], |(_, older)| older);
-        older.iter().filter_map(|one| Version::load(records, one.id).transpose()).collect()
+        older.iter().filter_map(|version| Version::load(records, version.id).transpose()).collect()
     }
 
     pub(crate) fn ends_with(&self, key: KeyId) -> bool {
@@ -118,12 +118,12 @@ impl Lineage {
     pub(crate) fn check_length(&self, algorithm: KeyAlgorithm) -> Result<(), Denial> {
         use KeyAlgorithm::{MlDsa44, MlDsa65, MlDsa87, Rsa3072, Rsa4096};
         let is_large = matches!(algorithm, Rsa3072 | Rsa4096 | MlDsa44 | MlDsa65 | MlDsa87);
-        let most = if is_large { MAX_KEY_VERSIONS / 2 } else { MAX_KEY_VERSIONS };
-        if self.versions.len() <= most {
+        let max = if is_large { MAX_KEY_VERSIONS / 2 } else { MAX_KEY_VERSIONS };
+        if self.versions.len() <= max {
             return Ok(());
         }
         let detail =
-            format!("a key of type {algorithm} has at most {most} versions; create another key");
+            format!("a key of type {algorithm} has at most {max} versions; create another key");
         Err(Denial::new(RefusalCode::LimitReached, detail))
     }
 }
@@ -137,16 +137,17 @@ pub(crate) fn list(
     let user = permission.actor()?;
     engine.transact(|records| {
         let named = keys::find(records, permission, &request.key)?;
-        let named = Version::of(records, named)?;
-        let lineage = Lineage::of(records, &named)?;
+        let named = Version::from_key(records, named)?;
+        let lineage = Lineage::load(records, &named)?;
         lineage.check_length(named.info().algorithm)?;
         let is_owner = named.info().owner == user;
         let mut versions = Vec::with_capacity(lineage.versions.len());
-        for one in lineage.versions {
+        for version in lineage.versions {
             if is_owner
-                || key_index::load(records, one.id)?.is_some_and(|key| may_use(&key.content, user))
+                || key_index::load(records, version.id)?
+                    .is_some_and(|key| may_use(&key.content, user))
             {
-                versions.push(one);
+                versions.push(version);
             }
         }
         let newest = match versions.last() {
@@ -157,7 +158,7 @@ pub(crate) fn list(
         let newest = newest.ok_or_else(|| Denial::no_key("deleted while it was looked up"))?;
         let (revision, info) = (newest.revision(), newest.key.content.info);
         let current = if is_owner { info } else { for_sharee(info) };
-        Ok(KeyVersions { current, state: newest.standing.state, revision, versions })
+        Ok(KeyVersions { current, state: newest.lifecycle.state, revision, versions })
     })
 }
 
@@ -167,50 +168,50 @@ pub(crate) fn older_than(
     key: KeyId,
 ) -> Result<Vec<Version>, Denial> {
     let Some(version) = Version::load(records, key)? else { return Ok(Vec::new()) };
-    let lineage = Lineage::of(records, &version)?;
+    let lineage = Lineage::load(records, &version)?;
     if lineage.ends_with(key) { lineage.older(records) } else { Ok(Vec::new()) }
 }
 
 /// Returns the standing of a key.
-pub(crate) fn standing_of(
+pub(crate) fn load_lifecycle(
     records: &mut Transaction<'_>,
     key: KeyId,
-) -> Result<KeyStanding, Denial> {
-    Ok(load_unchanged::<KeyStanding>(records, key)?.map(|found| found.content).unwrap_or_default())
+) -> Result<KeyLifecycle, Denial> {
+    Ok(load_unchanged::<KeyLifecycle>(records, key)?.map(|found| found.content).unwrap_or_default())
 }
 
 /// Adds a change: writes a standing, and takes what it withholds out of `info`, which the caller
 /// has to write.
-pub(crate) fn put_standing(
+pub(crate) fn put_lifecycle(
     records: &mut Transaction<'_>,
     expect: Option<Revision>,
     info: &mut KeyInfo,
-    mut standing: KeyStanding,
+    mut lifecycle: KeyLifecycle,
 ) -> Result<(), Denial> {
     // An old version is not modifiable either, or else it could be made destroyable again.
     let mut withheld = Attributes::NONE
-        .set(Attribute::Destroyable, standing.kept)
-        .set(Attribute::Modifiable, standing.kept && info.retired_until.is_some());
-    if standing.state != KeyState::Enabled {
+        .set(Attribute::Destroyable, lifecycle.kept)
+        .set(Attribute::Modifiable, lifecycle.kept && info.retired_until.is_some());
+    if lifecycle.state != KeyState::Enabled {
         withheld = withheld.with(ONLY_WHILE_ENABLED);
     }
-    standing.withheld = info.attributes.and(withheld);
+    lifecycle.withheld = info.attributes.and(withheld);
     info.attributes = info.attributes.without(withheld);
-    if expect.is_none() && standing == KeyStanding::default() {
+    if expect.is_none() && lifecycle == KeyLifecycle::default() {
         return Ok(());
     }
-    records.put(key_record(info.id), expect, &standing, Vec::new(), None)
+    records.put(key_record(info.id), expect, &lifecycle, Vec::new(), None)
 }
 
 /// Adds changes: deletes what is known of the state and the versions of a key that is deleted.
 pub(crate) fn forget(records: &mut Transaction<'_>, key: KeyId) -> Result<(), Denial> {
-    let Some(standing) = records.load::<KeyStanding>(key_record(key))? else { return Ok(()) };
-    records.delete::<KeyStanding>(standing.id, standing.version);
-    if let Some(deletion) = records.load::<ScheduledDeletion>(standing.id)? {
+    let Some(lifecycle) = records.load::<KeyLifecycle>(key_record(key))? else { return Ok(()) };
+    records.delete::<KeyLifecycle>(lifecycle.id, lifecycle.version);
+    if let Some(deletion) = records.load::<ScheduledDeletion>(lifecycle.id)? {
         records.delete::<ScheduledDeletion>(deletion.id, deletion.version);
         DeletionCountdown::cancel(records, deletion.id)?;
     }
-    let Some(list) = standing.content.list else { return Ok(()) };
+    let Some(list) = lifecycle.content.list else { return Ok(()) };
     let Some(list) = records.load::<VersionList>(key_record(list))? else { return Ok(()) };
     // The remaining versions need the list to find each other across deleted ones.
     for other in list.content.versions.iter().rev().filter(|other| other.id != key) {
@@ -231,16 +232,17 @@ pub(crate) fn forget(records: &mut Transaction<'_>, key: KeyId) -> Result<(), De
 fn existing(
     records: &mut Transaction<'_>,
     listed: Vec<KeyVersion>,
-    standing: KeyStanding,
+    lifecycle: KeyLifecycle,
 ) -> Result<Vec<KeyVersion>, Denial> {
     // Kept versions are only deleted together, so one that exists answers for all before it.
-    let are_together = standing.kept && !matches!(standing.state, KeyState::PendingDeletion { .. });
+    let are_together =
+        lifecycle.kept && !matches!(lifecycle.state, KeyState::PendingDeletion { .. });
     let mut found = Vec::with_capacity(listed.len());
-    for one in listed.into_iter().rev() {
+    for version in listed.into_iter().rev() {
         if (are_together && !found.is_empty())
-            || records.load_sealed(PublicKeyPart::KIND, key_record(one.id))?.is_some()
+            || records.load_sealed(PublicKeyPart::KIND, key_record(version.id))?.is_some()
         {
-            found.push(one);
+            found.push(version);
         }
     }
     found.reverse();
@@ -252,7 +254,7 @@ fn existing(
 fn load_unchanged<T: Content>(
     records: &mut Transaction<'_>,
     id: KeyId,
-) -> Result<Option<Opened<T>>, Denial> {
+) -> Result<Option<PlainRecord<T>>, Denial> {
     match records.load::<T>(key_record(id))? {
         Some(found) if found.version > records.revision() => {
             Err(Denial::internal("a record of a key is newer than the store"))

@@ -9,9 +9,9 @@ use keycore_wire::{
     Signer, VerifyData,
 };
 
-use super::record::Facts;
+use super::record::AuditFacts;
 use super::signing::MAX_INLINE_MESSAGE;
-use super::{Context, Executed, Place};
+use super::{Context, Executor, OperationOutcome};
 use crate::approval::key::KeyApproval;
 use crate::crypto::material::Material;
 use crate::crypto::mechanism::{self, PublicKey};
@@ -31,16 +31,16 @@ pub(super) fn sign(
     context: &Context<'_>,
     permission: &Permission,
     request: &SignData<'_>,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     check_length(request.data, MAX_CRYPTO_INPUT)?;
     let Some(key) = context.use_key(permission, request.key, Attribute::Sign, facts)? else {
-        return Ok(Executed::Deferred(Cost::Lookup));
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
-    if context.is_to_defer(&key, key.is_slow(), request.data) {
-        return Ok(Executed::Deferred(Cost::Signature));
+    if context.must_defer(&key, key.is_slow(), request.data) {
+        return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
-    if context.asked.rehearsed {
+    if context.query.is_dry_run {
         mechanism::check_sign(key.info.algorithm, request.mechanism)?;
     }
     let bytes = context.with_material(permission, &key, |material| {
@@ -54,15 +54,15 @@ pub(super) fn verify(
     context: &Context<'_>,
     permission: &Permission,
     request: &VerifyData<'_>,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     let VerifyData { mechanism, prehashed, data, signature, .. } = *request;
     check_length(data, MAX_CRYPTO_INPUT)?;
     check_length(signature, MAX_CRYPTO_INPUT)?;
     let key = match request.signer {
         Signer::Key(id) => {
             let Some(key) = context.use_key(permission, id, Attribute::Verify, facts)? else {
-                return Ok(Executed::Deferred(Cost::Lookup));
+                return Ok(OperationOutcome::Deferred(Cost::Lookup));
             };
             Some(key)
         }
@@ -70,13 +70,13 @@ pub(super) fn verify(
     };
     // Verifying with a public key takes as long as signing with P-256, or longer.
     let is_slow = key.as_ref().is_none_or(|key| key.is_pair());
-    if context.is_long(is_slow, data) {
-        return Ok(Executed::Deferred(Cost::Signature));
+    if context.must_defer_public(is_slow, data) {
+        return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
     match (&key, request.signer) {
         (Some(key), _) => context.with_material(permission, key, |material| match material {
             Material::Secret(secret) => {
-                mechanism::verify_code(secret, mechanism, prehashed, data, signature)
+                mechanism::verify_mac(secret, mechanism, prehashed, data, signature)
             }
             Material::Private(_) => {
                 let public = PublicKey::from_spki(&key.spki)?;
@@ -89,7 +89,7 @@ pub(super) fn verify(
         (None, Signer::Key(_)) => Err(Denial::internal("a key was not loaded")),
     }
     .map_err(|denial| match &key {
-        Some(key) => of_its_predecessor(denial, key),
+        Some(key) => with_predecessor_hint(denial, key),
         None => denial,
     })?;
     Ok(replied(Reply::Done(Done)))
@@ -100,17 +100,17 @@ pub(super) fn encrypt(
     context: &Context<'_>,
     permission: &Permission,
     request: &Encrypt<'_>,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     check_length(request.data, MAX_CRYPTO_INPUT)?;
     let Some(key) = context.use_key(permission, request.key, Attribute::Encrypt, facts)? else {
-        return Ok(Executed::Deferred(Cost::Lookup));
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     require_pkcs1(&key, request.mechanism)?;
-    if context.is_to_defer(&key, key.is_slow(), request.data) {
-        return Ok(Executed::Deferred(Cost::Signature));
+    if context.must_defer(&key, key.is_slow(), request.data) {
+        return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
-    if context.asked.rehearsed {
+    if context.query.is_dry_run {
         mechanism::check_cipher(key.info.algorithm, request.mechanism)?;
     }
     let nonce = || locked(&context.engine.nonces).next(request.key);
@@ -125,23 +125,23 @@ pub(super) fn decrypt(
     context: &Context<'_>,
     permission: &Permission,
     request: &Decrypt<'_>,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     check_length(request.data, MAX_CRYPTO_INPUT + MAX_EXPANSION)?;
     let Some(key) = context.use_key(permission, request.key, Attribute::Decrypt, facts)? else {
-        return Ok(Executed::Deferred(Cost::Lookup));
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     require_pkcs1(&key, request.mechanism)?;
-    if context.is_to_defer(&key, key.is_slow(), request.data) {
-        return Ok(Executed::Deferred(Cost::Signature));
+    if context.must_defer(&key, key.is_slow(), request.data) {
+        return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
-    if context.asked.rehearsed {
+    if context.query.is_dry_run {
         mechanism::check_cipher(key.info.algorithm, request.mechanism)?;
     }
     let bytes = context.with_material(permission, &key, |material| {
         mechanism::decrypt(material, request.mechanism, request.iv, request.data)
     });
-    let bytes = bytes.map_err(|denial| of_its_predecessor(denial, &key))?;
+    let bytes = bytes.map_err(|denial| with_predecessor_hint(denial, &key))?;
     Ok(replied(Reply::Plaintext(Plaintext { bytes })))
 }
 
@@ -150,19 +150,19 @@ pub(super) fn data_key(
     context: &Context<'_>,
     permission: &Permission,
     request: &GenerateDataKey<'_>,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     let &GenerateDataKey { aad, length, with_plaintext, .. } = request;
     if !(1..=MAX_DATA_KEY).contains(&length) {
         return Err(Denial::malformed(format!("a data key has 1 to {MAX_DATA_KEY} bytes")));
     }
     let Some(key) = context.use_key(permission, request.key, Attribute::Encrypt, facts)? else {
-        return Ok(Executed::Deferred(Cost::Lookup));
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     let gcm = CipherMechanism::AesGcm { aad };
     mechanism::check_cipher(key.info.algorithm, gcm)?;
-    if context.is_to_defer(&key, false, aad) {
-        return Ok(Executed::Deferred(Cost::Signature));
+    if context.must_defer(&key, false, aad) {
+        return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
     let plain = Secret::new(random(context.engine, Random { length })?.bytes);
     let nonce = || locked(&context.engine.nonces).next(request.key);
@@ -173,54 +173,58 @@ pub(super) fn data_key(
 }
 
 /// Decrypts with one key, and encrypts with another.
-pub(super) fn encrypt_again(
+pub(super) fn re_encrypt(
     context: &Context<'_>,
     permission: &Permission,
     request: &ReEncrypt<'_>,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
-    let (from, asked) = (&request.from, context.asked);
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
+    let (from, query) = (&request.from, context.query);
     check_length(from.data, MAX_CRYPTO_INPUT + MAX_EXPANSION)?;
     let Some(old) = context.use_key(permission, from.key, Attribute::Decrypt, facts)? else {
-        return Ok(Executed::Deferred(Cost::Lookup));
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     // The record's subject is the first key, so a refusal has to say if it is about the second.
-    let new = context.use_key(permission, request.to, Attribute::Encrypt, &mut Facts::default());
+    let new =
+        context.use_key(permission, request.to, Attribute::Encrypt, &mut AuditFacts::default());
     let new = new.map_err(|denial| {
         let detail = format!("encrypting with id:{}: {}", request.to, denial.refusal);
         let reason = format!("{detail} {}", denial.reason).trim_end().to_owned();
         Denial::new(denial.refusal.code, detail).because(reason)
     })?;
-    let Some(new) = new else { return Ok(Executed::Deferred(Cost::Lookup)) };
+    let Some(new) = new else { return Ok(OperationOutcome::Deferred(Cost::Lookup)) };
     for (key, cipher) in [(&old, from.mechanism), (&new, request.mechanism)] {
         require_pkcs1(key, cipher)?;
         mechanism::check_cipher(key.info.algorithm, cipher)?;
-        if context.is_to_defer(key, key.is_slow(), from.data) {
-            return Ok(Executed::Deferred(Cost::Signature));
+        if context.must_defer(key, key.is_slow(), from.data) {
+            return Ok(OperationOutcome::Deferred(Cost::Signature));
         }
     }
-    let approval = KeyApproval::find(asked, &old.info)?.and(KeyApproval::find(asked, &new.info)?);
+    let approval = KeyApproval::find(query, &old.info)?.and(KeyApproval::find(query, &new.info)?);
     let plain = mechanism::decrypt(
         old.material(permission, &approval)?,
         from.mechanism,
         from.iv,
         from.data,
     )
-    .map_err(|denial| of_its_predecessor(denial, &old))?;
+    .map_err(|denial| with_predecessor_hint(denial, &old))?;
     // Anything longer could not be decrypted again.
     check_length(plain.expose(), MAX_CRYPTO_INPUT)?;
     let nonce = || locked(&context.engine.nonces).next(request.to);
     let material = new.material(permission, &approval)?;
     let encrypted = mechanism::encrypt(material, request.mechanism, &[], plain.expose(), nonce)?;
-    approval.spend_now(asked)?;
+    approval.consume_now(query)?;
     Ok(replied(Reply::Ciphertext(encrypted)))
 }
 
 /// Hashes data. This uses no key.
-pub(super) fn digest(context: &Context<'_>, request: &Digest<'_>) -> Result<Executed, Denial> {
+pub(super) fn digest(
+    context: &Context<'_>,
+    request: &Digest<'_>,
+) -> Result<OperationOutcome, Denial> {
     check_length(request.data, MAX_CRYPTO_INPUT)?;
-    if context.is_long(false, request.data) {
-        return Ok(Executed::Deferred(Cost::Signature));
+    if context.must_defer_public(false, request.data) {
+        return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
     let bytes = mechanism::digest(request.hash, request.data).as_ref().to_vec();
     Ok(replied(Reply::Digest(DigestValue { bytes })))
@@ -235,7 +239,7 @@ pub(super) fn random(engine: &Engine, request: Random) -> Result<RandomBytes, De
     }
     let mut bytes = vec![0; usize::from(request.length)];
     aws_lc_rs::rand::fill(&mut bytes)?;
-    engine.self_tests.watch(&bytes)?;
+    engine.self_tests.check_random(&bytes)?;
     Ok(RandomBytes { bytes })
 }
 
@@ -246,7 +250,7 @@ impl Context<'_> {
         permission: &Permission,
         id: KeyId,
         usage: Attribute,
-        facts: &mut Facts,
+        facts: &mut AuditFacts,
     ) -> Result<Option<Arc<LoadedKey>>, Denial> {
         let cached = self.engine.cached_by_id(permission.actor()?, id);
         let Some(key) = self.key(cached, permission, &KeySelector::Id(id))? else {
@@ -259,15 +263,16 @@ impl Context<'_> {
     }
 
     /// Whether an operation that uses no key's secret has to be left to a worker.
-    fn is_long(&self, is_slow: bool, data: &[u8]) -> bool {
-        matches!(self.place, Place::Loop(..)) && (is_slow || data.len() > MAX_INLINE_MESSAGE)
+    fn must_defer_public(&self, is_slow: bool, data: &[u8]) -> bool {
+        matches!(self.executor, Executor::EventLoop(..))
+            && (is_slow || data.len() > MAX_INLINE_MESSAGE)
     }
 }
 
 /// Adds a hint to a failed decryption or verification: if the key replaced another one by a
 /// rotation, the data may belong to the old key. The hint depends only on the key, so it says
 /// nothing about the data.
-pub(super) fn of_its_predecessor(denial: Denial, key: &LoadedKey) -> Denial {
+pub(super) fn with_predecessor_hint(denial: Denial, key: &LoadedKey) -> Denial {
     let code = denial.refusal.code;
     match key.info.predecessor {
         Some(old)
@@ -292,8 +297,8 @@ fn require_pkcs1(key: &LoadedKey, mechanism: CipherMechanism<'_>) -> Result<(), 
     }
 }
 
-fn check_length(data: &[u8], most: usize) -> Result<(), Denial> {
-    if data.len() <= most {
+fn check_length(data: &[u8], max: usize) -> Result<(), Denial> {
+    if data.len() <= max {
         Ok(())
     } else {
         Err(Denial::malformed(format!(
@@ -302,6 +307,6 @@ fn check_length(data: &[u8], most: usize) -> Result<(), Denial> {
     }
 }
 
-fn replied(reply: Reply) -> Executed {
-    Executed::Replied(reply, SessionChange::Keep)
+fn replied(reply: Reply) -> OperationOutcome {
+    OperationOutcome::Replied(reply, SessionChange::Keep)
 }

@@ -8,8 +8,8 @@ use keycore_wire::{
 };
 
 use super::Context;
-use super::crypto::of_its_predecessor;
-use super::record::Facts;
+use super::crypto::with_predecessor_hint;
+use super::record::AuditFacts;
 use crate::approval::key::KeyApproval;
 use crate::crypto::material::{Material, SecretKey};
 use crate::crypto::mechanism;
@@ -21,7 +21,7 @@ use crate::policy::{Permission, wrapping};
 
 /// Shortest derived key, in bytes: 112 bits (SP 800-131A). An attacker could guess a shorter one,
 /// and then, byte by byte, a longer one that begins with it.
-const MIN_DERIVED: usize = 14;
+const MIN_DERIVED_LEN: usize = 14;
 
 /// Derives a key and stores it.
 pub(super) fn derive(
@@ -29,21 +29,21 @@ pub(super) fn derive(
     permission: &Permission,
     request: &DeriveKey<'_>,
 ) -> Result<KeyInfo, Denial> {
-    let Some(length) = request.algorithm.secret_len().filter(|length| *length >= MIN_DERIVED)
+    let Some(length) = request.algorithm.secret_len().filter(|length| *length >= MIN_DERIVED_LEN)
     else {
         let detail = format!(
-            "a derived key is an AES key or a generic secret of {MIN_DERIVED} bytes or more"
+            "a derived key is an AES key or a generic secret of {MIN_DERIVED_LEN} bytes or more"
         );
         return Err(Denial::new(RefusalCode::WrongInput, detail));
     };
-    let base = context.loaded(permission, request.key, Attribute::Derive)?;
+    let base = context.load_key(permission, request.key, Attribute::Derive)?;
     let attributes =
         wrapping::attributes_of_derived(&base.info, request.algorithm, &request.template)?;
-    context.check_room(permission, &request.template)?;
-    let approval = match KeyApproval::find(context.asked, &base.info) {
+    context.check_can_store(permission, &request.template)?;
+    let approval = match KeyApproval::find(context.query, &base.info) {
         Ok(approval) => approval,
         Err(denial) => {
-            return made_before(
+            return find_earlier_result(
                 context,
                 permission,
                 request.idempotency_key,
@@ -60,9 +60,9 @@ pub(super) fn derive(
         made_by: request.idempotency_key,
         attributes,
         template: &request.template,
-        approval: Some((&approval, context.asked)),
+        approval: Some((&approval, context.query)),
     };
-    keys::keep(context.engine, &new, material, context.now)
+    keys::store_new(context.engine, &new, material, context.now)
 }
 
 /// Wraps a key.
@@ -70,23 +70,23 @@ pub(super) fn wrap(
     context: &Context<'_>,
     permission: &Permission,
     request: &WrapKey,
-    facts: &mut Facts,
+    facts: &mut AuditFacts,
 ) -> Result<WrappedKey, Denial> {
-    let wrapping_key = context.loaded(permission, request.wrapping, Attribute::Wrap)?;
-    let key = context.loaded(permission, request.key, Attribute::Extractable)?;
+    let wrapping_key = context.load_key(permission, request.wrapping, Attribute::Wrap)?;
+    let key = context.load_key(permission, request.key, Attribute::Extractable)?;
     facts.label = Some(key.info.label.to_string());
     if key.info.owner != permission.actor()? {
         return Err(Denial::new(RefusalCode::PermissionDenied, "only a key's owner can wrap it"));
     }
     wrapping::check_wrap(&wrapping_key.info, &key.info)?;
-    let asked = context.asked;
+    let query = context.query;
     let approval =
-        KeyApproval::find(asked, &wrapping_key.info)?.and(KeyApproval::find(asked, &key.info)?);
+        KeyApproval::find(query, &wrapping_key.info)?.and(KeyApproval::find(query, &key.info)?);
     let plain = key.material(permission, &approval)?.to_stored()?;
     let nonce = || locked(&context.engine.nonces).next(request.wrapping);
     let material = wrapping_key.material(permission, &approval)?;
     let bytes = mechanism::wrap(material, request.mechanism, plain.expose(), nonce)?;
-    approval.spend_now(asked)?;
+    approval.consume_now(query)?;
     Ok(WrappedKey { bytes })
 }
 
@@ -99,15 +99,15 @@ pub(super) fn unwrap(
     if request.wrapped.len() > MAX_WRAPPED {
         return Err(Denial::malformed(format!("a wrapped key has at most {MAX_WRAPPED} bytes")));
     }
-    let unwrapping = context.loaded(permission, request.unwrapping, Attribute::Unwrap)?;
+    let unwrapping = context.load_key(permission, request.unwrapping, Attribute::Unwrap)?;
     // This is checked before anything is decrypted. The other attributes are checked once the key's
     // algorithm is known.
     wrapping::check_purpose(request.template.attributes)?;
-    context.check_room(permission, &request.template)?;
-    let approval = match KeyApproval::find(context.asked, &unwrapping.info) {
+    context.check_can_store(permission, &request.template)?;
+    let approval = match KeyApproval::find(context.query, &unwrapping.info) {
         Ok(approval) => approval,
         Err(denial) => {
-            return made_before(
+            return find_earlier_result(
                 context,
                 permission,
                 request.idempotency_key,
@@ -118,7 +118,7 @@ pub(super) fn unwrap(
     };
     let material = unwrapping.material(permission, &approval)?;
     let plain = mechanism::unwrap(material, request.mechanism, request.wrapped)
-        .map_err(|denial| of_its_predecessor(denial, &unwrapping))?;
+        .map_err(|denial| with_predecessor_hint(denial, &unwrapping))?;
     let plain = match request.form {
         KeyForm::Pkcs8 => PlainKey::Pkcs8(plain),
         KeyForm::Aes => PlainKey::Aes(plain),
@@ -140,14 +140,14 @@ pub(super) fn unwrap(
             context.engine.options.rsa_purposes(),
         )?,
         template: &request.template,
-        approval: Some((&approval, context.asked)),
+        approval: Some((&approval, context.query)),
     };
-    keys::keep(context.engine, &new, material, context.now)
+    keys::store_new(context.engine, &new, material, context.now)
 }
 
 /// Returns the key that the same request made before, if it is refused now only because its
 /// approvals are used up.
-fn made_before(
+fn find_earlier_result(
     context: &Context<'_>,
     permission: &Permission,
     made_by: IdempotencyKey,
@@ -157,29 +157,33 @@ fn made_before(
     if denial.refusal.code != RefusalCode::QuorumRequired {
         return Err(denial);
     }
-    keys::made_with_approvals(context.engine, permission, made_by, template)?.ok_or(denial)
+    keys::find_created_with_approvals(context.engine, permission, made_by, template)?.ok_or(denial)
 }
 
 impl Context<'_> {
     /// Checks in a rehearsal that there is room for a key with this template. Without a rehearsal
     /// this is checked when the key is stored, because the same request may already have made a key
     /// with this label.
-    fn check_room(&self, permission: &Permission, template: &KeyTemplate) -> Result<(), Denial> {
-        if self.asked.rehearsed {
-            keys::check_room(self.engine, permission, template)
+    fn check_can_store(
+        &self,
+        permission: &Permission,
+        template: &KeyTemplate,
+    ) -> Result<(), Denial> {
+        if self.query.is_dry_run {
+            keys::check_can_store(self.engine, permission, template)
         } else {
             Ok(())
         }
     }
 
     /// Returns the key, if it has `attribute`.
-    fn loaded(
+    fn load_key(
         &self,
         permission: &Permission,
         id: KeyId,
         attribute: Attribute,
     ) -> Result<Arc<LoadedKey>, Denial> {
-        self.use_key(permission, id, attribute, &mut Facts::default())?
+        self.use_key(permission, id, attribute, &mut AuditFacts::default())?
             .ok_or_else(|| Denial::internal("a key operation ran on the event loop"))
     }
 }

@@ -6,8 +6,8 @@ use keycore_wire::{
     VERSION,
 };
 
-use super::record::Facts;
-use super::{Context, Executed, Place};
+use super::record::AuditFacts;
+use super::{Context, Executor, OperationOutcome};
 use crate::denial::Denial;
 use crate::policy::Permission;
 use crate::session::job::Cost;
@@ -47,8 +47,8 @@ pub(super) fn log_in(
     context: &Context<'_>,
     permission: &Permission,
     request: &Login,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
     let session = login::log_in(engine, permission, request, caller.peer, now)?;
     begin_session(context, session, facts)
@@ -59,8 +59,8 @@ pub(super) fn log_in_peer(
     context: &Context<'_>,
     permission: &Permission,
     request: &PeerLogin,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
     let session = login::log_in_peer(engine, permission, request, caller.peer, now)?;
     begin_session(context, session, facts)
@@ -71,8 +71,8 @@ pub(super) fn log_in_signed(
     context: &Context<'_>,
     permission: &Permission,
     request: &SignedLogin,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
     let (session, name) = second_factor::log_in(engine, permission, request, caller.peer, now)?;
     facts.name = Some(name.into());
@@ -84,38 +84,38 @@ pub(super) fn log_in_signed(
 pub(super) fn resume(
     context: &Context<'_>,
     resume: &Resume,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
-    let &Context { engine, now, place, .. } = context;
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
+    let &Context { engine, now, executor, .. } = context;
     if resume.token.0.expose().len() > MAX_SESSION_TOKEN {
         return Err(Denial::malformed(format!(
             "a session token has at most {MAX_SESSION_TOKEN} bytes"
         )));
     }
-    let keys = match (engine.sealing(), place) {
+    let keys = match (engine.sealing(), executor) {
         (Ok(keys), _) => keys,
-        (Err(_), Place::Loop(..)) => return Ok(Executed::Deferred(Cost::Lookup)),
-        (Err(uninitialized), Place::Worker) => return Err(uninitialized),
+        (Err(_), Executor::EventLoop(..)) => return Ok(OperationOutcome::Deferred(Cost::Lookup)),
+        (Err(uninitialized), Executor::Worker) => return Err(uninitialized),
     };
     let limits = engine.options.session_limits();
-    let session = match (Session::resume(&resume.token, keys, now, limits), place) {
+    let session = match (Session::resume(&resume.token, keys, now, limits), executor) {
         (Ok(session), _) => session,
         // The token may belong to a generation of the cluster key that this replica does not know
         // yet.
-        (Err(_), Place::Loop(..)) => return Ok(Executed::Deferred(Cost::Lookup)),
-        (Err(_), Place::Worker) => {
-            let _or_the_client_logs_in_anew = engine.look_again(now);
+        (Err(_), Executor::EventLoop(..)) => return Ok(OperationOutcome::Deferred(Cost::Lookup)),
+        (Err(_), Executor::Worker) => {
+            let _ = engine.fetch_updates_after_miss(now);
             Session::resume(&resume.token, keys, now, limits)?
         }
     };
-    let good = session.check(&engine.snapshot(), now).is_ok();
-    match place {
-        Place::Loop(..) if !good => Ok(Executed::Deferred(Cost::Lookup)),
-        Place::Worker if !good => {
+    let is_valid = session.check(&engine.snapshot(), now).is_ok();
+    match executor {
+        Executor::EventLoop(..) if !is_valid => Ok(OperationOutcome::Deferred(Cost::Lookup)),
+        Executor::Worker if !is_valid => {
             // A client throws away a token that is said to have ended.
-            let looked = engine.look_again(now);
+            let fetched = engine.fetch_updates_after_miss(now);
             if session.may_be_newer_than(&engine.snapshot()) {
-                looked?;
+                fetched?;
             }
             begin_session(context, session, facts)
         }
@@ -127,28 +127,28 @@ pub(super) fn resume(
 fn begin_session(
     context: &Context<'_>,
     session: Session,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
-    let (principal, seat) = {
+    let (principal, registration) = {
         let snapshot = engine.snapshot();
         let checked = session.check(&snapshot, now);
-        if checked.is_err() && session.check_used_or_not(&snapshot, now).is_ok() {
-            facts.idled = Some(session);
+        if checked.is_err() && session.check_ignoring_idle(&snapshot, now).is_ok() {
+            facts.idle_session = Some(session);
         }
         let (principal, name) = checked?;
         facts.user = Some(session.user);
         facts.name = Some(name);
-        let most = engine.options.max_user_sessions;
+        let max = engine.options.max_user_sessions;
         (
             principal,
-            engine.sessions.enter(
+            engine.sessions.register(
                 session,
                 caller,
                 &snapshot,
                 now,
                 engine.options.session_limits(),
-                most,
+                max,
             )?,
         )
     };
@@ -159,14 +159,20 @@ fn begin_session(
         expires_at: session.expires_at,
         lifetime_secs: session.seconds_left(now),
     };
-    Ok(Executed::Replied(Reply::SessionGrant(grant), SessionChange::Begin(session, seat)))
+    Ok(OperationOutcome::Replied(
+        Reply::SessionGrant(grant),
+        SessionChange::Begin(session, registration),
+    ))
 }
 
 /// Ends the session that sent the request.
-pub(super) fn log_out(context: &Context<'_>, permission: &Permission) -> Result<Executed, Denial> {
+pub(super) fn log_out(
+    context: &Context<'_>,
+    permission: &Permission,
+) -> Result<OperationOutcome, Denial> {
     let session = context.session()?;
     login::revoke(context.engine, permission, session, context.now)?;
-    Ok(Executed::Replied(Reply::Done(Done), SessionChange::End(session.id)))
+    Ok(OperationOutcome::Replied(Reply::Done(Done), SessionChange::End(session.id)))
 }
 
 /// Ends any session. The audit record names its user.
@@ -174,11 +180,11 @@ pub(super) fn end_session(
     context: &Context<'_>,
     permission: &Permission,
     request: SessionEnd,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     let (session, name) = sessions::end(context.engine, permission, request, context.now)?;
     facts.note = name.map(|name| format!("of {name}")).unwrap_or_default();
-    Ok(Executed::Replied(Reply::Done(Done), SessionChange::End(session.id)))
+    Ok(OperationOutcome::Replied(Reply::Done(Done), SessionChange::End(session.id)))
 }
 
 /// Sets the acting user's password. The session that sent the request goes on.
@@ -186,10 +192,10 @@ pub(super) fn change_own_password(
     context: &Context<'_>,
     permission: &Permission,
     request: &UserChangePassword,
-) -> Result<Executed, Denial> {
+) -> Result<OperationOutcome, Denial> {
     let &Context { engine, now, .. } = context;
     let session = users::change_own_password(engine, permission, request, context.session()?, now)?;
-    Ok(Executed::Replied(Reply::Done(Done), SessionChange::Renew(session)))
+    Ok(OperationOutcome::Replied(Reply::Done(Done), SessionChange::Renew(session)))
 }
 
 /// Registers a public key of the acting user. The session that sent the request goes on.
@@ -197,9 +203,9 @@ pub(super) fn register_key(
     context: &Context<'_>,
     permission: &Permission,
     request: &UserRegisterKey,
-) -> Result<Executed, Denial> {
+) -> Result<OperationOutcome, Denial> {
     let &Context { engine, now, .. } = context;
     let (user, session) =
         registered_keys::register(engine, permission, request, context.session()?, now)?;
-    Ok(Executed::Replied(Reply::UserInfo(user), SessionChange::Renew(session)))
+    Ok(OperationOutcome::Replied(Reply::UserInfo(user), SessionChange::Renew(session)))
 }

@@ -9,19 +9,19 @@ use keycore_wire::{
     Target, UserId, UserName, Words,
 };
 
-use super::{Executed, Place};
+use super::{Executor, OperationOutcome};
 use crate::backup;
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
 use crate::options::Now;
 use crate::policy::Permission;
-use crate::session::refusal_throttle::Throttle;
+use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Caller, Principal, Session, SessionChange, audit_writer};
 use crate::state::Engine;
 
 /// What is learned about a request while it is handled, for its audit record.
 #[derive(Default)]
-pub(super) struct Facts {
+pub(super) struct AuditFacts {
     pub(super) user: Option<UserId>,
     pub(super) name: Option<Arc<UserName>>,
     pub(super) key: Option<KeyId>,
@@ -31,16 +31,16 @@ pub(super) struct Facts {
     pub(super) note: String,
     /// The session of a token that was refused because it was not used for too long. The client can
     /// still log out of this session.
-    pub(super) idled: Option<Session>,
+    pub(super) idle_session: Option<Session>,
     /// Whether the log has a record that the change begins. Then it needs another one that says how
     /// the change ended.
     pub(super) announced: bool,
 }
 
-impl Facts {
+impl AuditFacts {
     /// Finds the user who sent the request. Returns `None` without a login, and an error if the
     /// session ended.
-    pub(super) fn know(
+    pub(super) fn identify_user(
         &mut self,
         engine: &Engine,
         request: &Request<'_>,
@@ -50,7 +50,7 @@ impl Facts {
         let Some(session) = &caller.session else { return Ok(None) };
         self.user = Some(session.user);
         let (principal, name) = match request {
-            Request::Logout(_) => session.check_used_or_not(&engine.snapshot(), now)?,
+            Request::Logout(_) => session.check_ignoring_idle(&engine.snapshot(), now)?,
             _ => session.check(&engine.snapshot(), now)?,
         };
         self.name = Some(name);
@@ -58,11 +58,11 @@ impl Facts {
     }
 
     /// Makes the reply to an operation, and notes what the audit record needs of it.
-    pub(super) fn answer<O: Operation, R: Into<O::Reply>>(
+    pub(super) fn reply<O: Operation, R: Into<O::Reply>>(
         &mut self,
         _operation: &O,
         result: Result<R, Denial>,
-    ) -> Result<Executed, Denial> {
+    ) -> Result<OperationOutcome, Denial> {
         let content: O::Reply = result?.into();
         let reply = content.into();
         match &reply {
@@ -71,16 +71,16 @@ impl Facts {
             Reply::KeyVersions(versions) => self.note_key(&versions.current),
             _ => {}
         }
-        Ok(Executed::Replied(reply, SessionChange::Keep))
+        Ok(OperationOutcome::Replied(reply, SessionChange::Keep))
     }
 
     /// Makes the reply to an operation that changed a key and returns nothing.
-    pub(super) fn answer_done(
+    pub(super) fn reply_done(
         &mut self,
         result: Result<KeyInfo, Denial>,
-    ) -> Result<Executed, Denial> {
+    ) -> Result<OperationOutcome, Denial> {
         self.note_key(&result?);
-        Ok(Executed::Replied(Reply::Done(Done), SessionChange::Keep))
+        Ok(OperationOutcome::Replied(Reply::Done(Done), SessionChange::Keep))
     }
 
     fn note_key(&mut self, key: &KeyInfo) {
@@ -89,11 +89,11 @@ impl Facts {
     }
 
     /// Returns the details of a record: the operation's own words, then the note.
-    fn details(&self, words: &Words<'_>) -> Cow<'_, str> {
-        match (words.is_empty(), &*self.note) {
+    fn details(&self, description: &Words<'_>) -> Cow<'_, str> {
+        match (description.is_empty(), &*self.note) {
             (true, note) => Cow::Borrowed(note),
-            (false, "") => Cow::Owned(words.print(sha256)),
-            (false, note) => Cow::Owned(format!("{}; {note}", words.print(sha256))),
+            (false, "") => Cow::Owned(description.print(sha256)),
+            (false, note) => Cow::Owned(format!("{}; {note}", description.print(sha256))),
         }
     }
 }
@@ -106,17 +106,17 @@ pub(super) fn announce(
     request: &Request<'_>,
     caller: &Caller,
     now: Now,
-    place: &Place<'_>,
+    executor: &Executor<'_>,
     permission: &Permission,
-    facts: &mut Facts,
+    facts: &mut AuditFacts,
 ) -> Result<(), Denial> {
-    if matches!(place, Place::Loop(..)) || request.row().recorded != Recorded::Twice {
+    if matches!(executor, Executor::EventLoop(..)) || request.row().recorded != Recorded::Twice {
         return Ok(());
     }
     let rule = request.action(facts.name.as_deref()).rule();
     let possible = match request {
         Request::BackupEnd(_) | Request::BackupEndBy(_) => {
-            backup::restores(engine, caller.connection)
+            backup::is_restoring(engine, caller.connection)
         }
         _ if permission.principal().is_some() => true,
         // Without a login only the first steps of a cluster are possible, each in its own state.
@@ -134,7 +134,7 @@ pub(super) fn announce(
     let mut announced = false;
     let entry = Entry {
         outcome: Outcome::Begun,
-        ..entry_of(request, about.target, caller, now, facts, None, &details)
+        ..build_entry(request, about.target, caller, now, facts, None, &details)
     };
     let written = engine.audit.announce(&entry, &mut announced);
     facts.announced = announced;
@@ -148,8 +148,8 @@ pub(super) fn audit(
     request: &Request<'_>,
     caller: &Caller,
     now: Now,
-    place: &mut Place<'_>,
-    facts: &Facts,
+    executor: &mut Executor<'_>,
+    facts: &AuditFacts,
     decided: Result<&Reply, &Denial>,
 ) -> Result<(), Denial> {
     let recorded = request.row().recorded;
@@ -164,10 +164,10 @@ pub(super) fn audit(
             let refusal = &denial.refusal;
             let reason = if denial.reason.is_empty() { &*refusal.detail } else { &*denial.reason };
             let mut details = Cow::Borrowed(reason);
-            if Throttle::applies_to(refusal.code) && !facts.announced {
-                let due = match place {
-                    Place::Loop(throttle, _) => throttle.count(now),
-                    Place::Worker => Some(0),
+            if ConnectionThrottle::applies_to(refusal.code) && !facts.announced {
+                let due = match executor {
+                    Executor::EventLoop(throttle, _) => throttle.count(now),
+                    Executor::Worker => Some(0),
                 };
                 let due = due.and_then(|unrecorded| engine.audit.admit_refusal(now, unrecorded));
                 let Some(unrecorded) = due else { return Ok(()) };
@@ -177,10 +177,10 @@ pub(super) fn audit(
         }
     };
     let details = in_context(request, facts, details);
-    let entry = entry_of(request, about.target, caller, now, facts, refusal, &details);
+    let entry = build_entry(request, about.target, caller, now, facts, refusal, &details);
     if facts.announced {
         engine.audit.conclude(&entry)
-    } else if matches!(place, Place::Worker) && is_management(recorded) {
+    } else if matches!(executor, Executor::Worker) && is_management(recorded) {
         engine.audit.append_and_sync(&entry)
     } else {
         engine.audit.append(&entry)
@@ -188,7 +188,11 @@ pub(super) fn audit(
 }
 
 /// Puts the request's context before the details, if the operation has one.
-fn in_context<'a>(request: &Request<'_>, facts: &Facts, details: Cow<'a, str>) -> Cow<'a, str> {
+fn in_context<'a>(
+    request: &Request<'_>,
+    facts: &AuditFacts,
+    details: Cow<'a, str>,
+) -> Cow<'a, str> {
     let Some(context) = request.context() else { return details };
     Cow::Owned(match request {
         // A peer that has never logged in must not name a principal in the log.
@@ -198,21 +202,21 @@ fn in_context<'a>(request: &Request<'_>, facts: &Facts, details: Cow<'a, str>) -
     })
 }
 
-fn entry_of<'a>(
+fn build_entry<'a>(
     request: &Request<'_>,
     target: Target<'a>,
     caller: &Caller,
     now: Now,
-    facts: &'a Facts,
+    facts: &'a AuditFacts,
     refusal: Option<&Refusal>,
     details: &'a str,
 ) -> Entry<'a> {
     let row = request.row();
     Entry {
-        user: user_of(target, facts),
+        user: audit_user(target, facts),
         command: if is_management(row.recorded) { Command::Management } else { Command::Data },
         opcode: row.opcode,
-        subject: subject_of(target, facts),
+        subject: audit_subject(target, facts),
         ..audit_writer::entry(row.name, caller, now, refusal, details)
     }
 }
@@ -229,7 +233,7 @@ pub(crate) fn throttled_detail(detail: &str, unrecorded: u64) -> String {
     }
 }
 
-fn user_of<'a>(target: Target<'a>, facts: &'a Facts) -> Option<User<'a>> {
+fn audit_user<'a>(target: Target<'a>, facts: &'a AuditFacts) -> Option<User<'a>> {
     match (target, &facts.name) {
         (Target::Login(name), _) => Some(User { id: facts.user, name: name.as_str() }),
         (_, Some(name)) => Some(User { id: facts.user, name: name.as_str() }),
@@ -240,7 +244,7 @@ fn user_of<'a>(target: Target<'a>, facts: &'a Facts) -> Option<User<'a>> {
 
 /// Returns the subject of a record: the request's target, with what was learned about it. If the
 /// request names a key by its id, that key is the subject, whatever other keys were looked up.
-fn subject_of<'a>(target: Target<'a>, facts: &'a Facts) -> Subject<'a> {
+fn audit_subject<'a>(target: Target<'a>, facts: &'a AuditFacts) -> Subject<'a> {
     match target {
         Target::Nothing => Subject::None,
         Target::Asker => {

@@ -7,9 +7,9 @@ use keycore_wire::{
     TimedSignature, TlsSign,
 };
 
-use super::record::Facts;
-use super::{Context, Executed, Place, Served};
-use crate::approval::key::{KeyApproval, is_guarded};
+use super::record::AuditFacts;
+use super::{Context, Executor, OperationOutcome, PipelineOutcome};
+use crate::approval::key::{KeyApproval, needs_approval};
 use crate::crypto::material::Material;
 use crate::denial::Denial;
 use crate::keys;
@@ -28,8 +28,8 @@ pub(super) fn tls_sign(
     context: &Context<'_>,
     permission: &Permission,
     request: &TlsSign<'_>,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     if request.message.len() > MAX_TLS_MESSAGE || request.site.len() > MAX_SITE {
         return Err(Denial::malformed(format!(
             "a handshake has at most {MAX_TLS_MESSAGE} bytes, a site's name {MAX_SITE}"
@@ -37,17 +37,17 @@ pub(super) fn tls_sign(
     }
     let cached = context.engine.cached_by_spki(permission.actor()?, request.key);
     let Some(key) = context.key(cached, permission, &KeySelector::SpkiSha256(request.key))? else {
-        return Ok(Executed::Deferred(Cost::Lookup));
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     facts.key = Some(key.info.id);
     let signable = Signable::handshake(&key, request.scheme, request.message)?;
     context.sign(permission, &key, &signable)
 }
 
-impl Served {
+impl PipelineOutcome {
     /// Turns a signature into one with fields for the times. The caller fills them in, because the
     /// engine has no clock.
-    pub(super) fn make_room_for_times(&mut self) {
+    pub(super) fn add_timing_fields(&mut self) {
         if let Self::Finished(Finished { result: Ok(reply), .. }) = self
             && let Reply::Signature(signature) = reply
         {
@@ -62,8 +62,8 @@ pub(super) fn sign_message(
     context: &Context<'_>,
     permission: &Permission,
     request: &Sign<'_>,
-    facts: &mut Facts,
-) -> Result<Executed, Denial> {
+    facts: &mut AuditFacts,
+) -> Result<OperationOutcome, Denial> {
     if request.message.len() > MAX_SIGN_MESSAGE {
         return Err(Denial::malformed(format!(
             "a message to sign has at most {MAX_SIGN_MESSAGE} bytes"
@@ -71,7 +71,7 @@ pub(super) fn sign_message(
     }
     let cached = context.engine.cached_by_id(permission.actor()?, request.key);
     let Some(key) = context.key(cached, permission, &KeySelector::Id(request.key))? else {
-        return Ok(Executed::Deferred(Cost::Lookup));
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     facts.key = Some(key.info.id);
     let signable = Signable::message(&key, request.scheme, request.message)?;
@@ -87,10 +87,10 @@ impl Context<'_> {
         permission: &Permission,
         selector: &KeySelector,
     ) -> Result<Option<Arc<LoadedKey>>, Denial> {
-        match (cached, self.place) {
+        match (cached, self.executor) {
             (Some(key), _) => Ok(Some(key)),
-            (None, Place::Loop(..)) => Ok(None),
-            (None, Place::Worker) => keys::load(self.engine, permission, selector).map(Some),
+            (None, Executor::EventLoop(..)) => Ok(None),
+            (None, Executor::Worker) => keys::load(self.engine, permission, selector).map(Some),
         }
     }
 
@@ -99,10 +99,10 @@ impl Context<'_> {
         permission: &Permission,
         key: &LoadedKey,
         signable: &Signable<'_>,
-    ) -> Result<Executed, Denial> {
-        let is_slow = key.is_slow() && !(self.has_leisure() && key.takes_a_moment());
-        if self.is_to_defer(key, is_slow, signable.content()) {
-            return Ok(Executed::Deferred(Cost::Signature));
+    ) -> Result<OperationOutcome, Denial> {
+        let is_slow = key.is_slow() && !(self.is_loop_idle() && key.can_sign_inline());
+        if self.must_defer(key, is_slow, signable.content()) {
+            return Ok(OperationOutcome::Deferred(Cost::Signature));
         }
         let bytes = self.with_material(permission, key, |material| match material {
             Material::Private(private) => Ok(private.sign(signable.scheme(), signable.content())?),
@@ -110,19 +110,19 @@ impl Context<'_> {
                 Err(Denial::internal("a secret key was found to have a signature scheme"))
             }
         })?;
-        Ok(Executed::Replied(Reply::Signature(Signature { bytes }), SessionChange::Keep))
+        Ok(OperationOutcome::Replied(Reply::Signature(Signature { bytes }), SessionChange::Keep))
     }
 
-    fn has_leisure(&self) -> bool {
-        matches!(self.place, Place::Loop(_, LoopLoad::Idle))
+    fn is_loop_idle(&self) -> bool {
+        matches!(self.executor, Executor::EventLoop(_, LoopLoad::Idle))
     }
 
     /// Whether an operation that uses a key's secret has to be left to a worker.
-    pub(super) fn is_to_defer(&self, key: &LoadedKey, is_slow: bool, data: &[u8]) -> bool {
-        matches!(self.place, Place::Loop(..))
+    pub(super) fn must_defer(&self, key: &LoadedKey, is_slow: bool, data: &[u8]) -> bool {
+        matches!(self.executor, Executor::EventLoop(..))
             && (is_slow
                 || data.len() > MAX_INLINE_MESSAGE
-                || is_guarded(self.asked.request, &key.info))
+                || needs_approval(self.query.request, &key.info))
     }
 
     /// Runs `work` with the key's secret material. If the key asks for approvals, they are found
@@ -133,9 +133,9 @@ impl Context<'_> {
         key: &LoadedKey,
         work: impl FnOnce(&Material) -> Result<T, Denial>,
     ) -> Result<T, Denial> {
-        let approval = KeyApproval::find(self.asked, &key.info)?;
-        let done = work(key.material(permission, &approval)?)?;
-        approval.spend_now(self.asked)?;
-        Ok(done)
+        let approval = KeyApproval::find(self.query, &key.info)?;
+        let output = work(key.material(permission, &approval)?)?;
+        approval.consume_now(self.query)?;
+        Ok(output)
     }
 }

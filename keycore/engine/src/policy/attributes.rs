@@ -132,26 +132,26 @@ pub(crate) fn usages(algorithm: KeyAlgorithm) -> Attributes {
 /// # Errors
 ///
 /// `InvalidAttributes`, with the rule that was broken.
-pub(crate) fn of_new(
+pub(crate) fn for_new_key(
     origin: Origin,
     algorithm: KeyAlgorithm,
     template: &KeyTemplate,
     rsa: RsaPurposes,
 ) -> Result<Attributes, Denial> {
-    let asked = template.attributes;
+    let requested = template.attributes;
     if let Some(rule) =
-        ATTRIBUTE_RULES.iter().find(|rule| !rule.chosen && asked.has(rule.attribute))
+        ATTRIBUTE_RULES.iter().find(|rule| !rule.chosen && requested.has(rule.attribute))
     {
         return Err(invalid(format!("{} can't be asked for", rule.attribute)));
     }
-    check_together(algorithm, asked, rsa)?;
+    check_compatible(algorithm, requested, rsa)?;
     if template.quorum_management.max(template.quorum_usage) > MAX_QUORUM {
         return Err(invalid(format!(
             "a key can require 2 to {MAX_QUORUM} approvals; 0 and 1 require none"
         )));
     }
     let is_templated = template.wrap_template.is_some() || template.unwrap_template.is_some();
-    if is_templated && !asked.has_any(WRAP) {
+    if is_templated && !requested.has_any(WRAP) {
         return Err(invalid("a key with a wrap or unwrap template must allow wrap or unwrap"));
     }
     if let Some(template) = template.unwrap_template {
@@ -164,25 +164,25 @@ pub(crate) fn of_new(
             return Err(invalid(format!("an unwrap template can't set {fixed}")));
         }
     }
-    let asked = asked.set(Attribute::Private, true);
+    let requested = requested.set(Attribute::Private, true);
     if origin == Origin::Imported {
-        return Ok(asked);
+        return Ok(requested);
     }
-    let local = asked.set(Attribute::Local, true);
-    let sensitive = local.set(Attribute::AlwaysSensitive, asked.has(Attribute::Sensitive));
-    Ok(sensitive.set(Attribute::NeverExtractable, !asked.has(Attribute::Extractable)))
+    let local = requested.set(Attribute::Local, true);
+    let sensitive = local.set(Attribute::AlwaysSensitive, requested.has(Attribute::Sensitive));
+    Ok(sensitive.set(Attribute::NeverExtractable, !requested.has(Attribute::Extractable)))
 }
 
 /// Checks that attributes are compatible with each other and with the algorithm.
-pub(crate) fn check_together(
+pub(crate) fn check_compatible(
     algorithm: KeyAlgorithm,
     attributes: Attributes,
     rsa: RsaPurposes,
 ) -> Result<(), Denial> {
     let usage = attributes.and(Attributes::USAGES);
-    let unfit = usage.without(usages(algorithm));
-    if !unfit.is_empty() {
-        return Err(invalid(format!("a key of type {} has no {unfit}", algorithm.name())));
+    let unsupported = usage.without(usages(algorithm));
+    if !unsupported.is_empty() {
+        return Err(invalid(format!("a key of type {} has no {unsupported}", algorithm.name())));
     }
     if !PURPOSES.iter().any(|purpose| purpose.has_all(usage)) {
         let signs_and_decrypts = algorithm.is_rsa() && SIGN_AND_DECRYPT.has_all(usage);
@@ -216,7 +216,7 @@ pub(crate) fn check_together(
 ///
 /// `AttributeFixed`.
 pub(crate) fn check_change(
-    now: Attributes,
+    current: Attributes,
     attribute: Attribute,
     on: bool,
     by_admin: bool,
@@ -224,8 +224,8 @@ pub(crate) fn check_change(
     let rule = ATTRIBUTE_RULES.iter().find(|rule| rule.attribute == attribute);
     let allowed = match rule.map_or(Change::Never, |rule| rule.change) {
         Change::Never => false,
-        Change::On => !by_admin && (on || !now.has(attribute)),
-        Change::Off => !by_admin && (!on || now.has(attribute)),
+        Change::On => !by_admin && (on || !current.has(attribute)),
+        Change::Off => !by_admin && (!on || current.has(attribute)),
         Change::Both => !by_admin,
         Change::Admin => by_admin,
     };
@@ -239,8 +239,8 @@ pub(crate) fn check_change(
 /// # Errors
 ///
 /// `AttributeFixed`.
-pub(crate) fn check_modifiable(now: Attributes) -> Result<(), Denial> {
-    if now.has(Attribute::Modifiable) {
+pub(crate) fn check_modifiable(current: Attributes) -> Result<(), Denial> {
+    if current.has(Attribute::Modifiable) {
         Ok(())
     } else {
         Err(fixed("the key is not modifiable".to_owned()))

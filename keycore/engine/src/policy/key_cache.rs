@@ -35,8 +35,8 @@ impl LoadedKey {
     }
 
     /// Whether a slow signature takes a third of a millisecond at most.
-    pub(crate) fn takes_a_moment(&self) -> bool {
-        matches!(&self.material, Material::Private(private) if private.takes_a_moment())
+    pub(crate) fn can_sign_inline(&self) -> bool {
+        matches!(&self.material, Material::Private(private) if private.can_sign_inline())
     }
 
     /// Whether it is a key pair.
@@ -55,7 +55,7 @@ impl LoadedKey {
             return Err(Denial::internal("a key was looked up for a user who may not use it"));
         }
         match self.session {
-            Some(session) if permission.session() != Some(session) => {
+            Some(session) if permission.session_id() != Some(session) => {
                 Err(Denial::no_key("the key belongs to another session"))
             }
             _ => Ok(&self.material),
@@ -113,8 +113,8 @@ impl KeyCache {
         }
         let id = key.info.id;
         let names: Vec<_> = key.names().collect();
-        if let Some((_, pushed_out)) = self.keys.push(id, key) {
-            self.forget_names(&pushed_out);
+        if let Some((_, evicted)) = self.keys.push(id, key) {
+            self.forget_names(&evicted);
         }
         self.names.extend(names.into_iter().map(|name| (name, id)));
         true

@@ -7,17 +7,17 @@
 //! operation. Apart from its tests the file has no submodules, because they could make permissions,
 //! too.
 
-use crate::approval::{Approval, Proposal};
+use crate::approval::{Approval, ApprovalQuery};
 use crate::denial::Denial;
 use crate::session::{Principal, Session};
-use crate::store::ledger::Transaction;
+use crate::store::transaction::Transaction;
 use keycore_wire::{Action, QuorumService, Role, UserId};
 
 /// Who sent a request, in the categories of the table's columns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asker {
+pub(crate) enum Requester {
     /// A client without a login: anybody who can open the socket.
-    Nobody,
+    Anonymous,
     /// The first admin of a cluster that has no users yet. This admin has no password to log in
     /// with. The request that sets the password also makes the user an admin.
     PreOfficer,
@@ -25,56 +25,56 @@ pub(crate) enum Asker {
     User(Principal),
 }
 
-impl Asker {
+impl Requester {
     /// Returns who sent a request for `action`. `principal` is the user who is logged in, if any.
     /// Whether the cluster still has a pre-officer is checked by the operation in its transaction
     /// (`lifecycle.rs`, `identity.rs`).
-    pub(crate) fn of(action: Action, principal: Option<Principal>) -> Self {
+    pub(crate) fn new(action: Action, principal: Option<Principal>) -> Self {
         let rule = action.rule();
         match principal {
             Some(principal) => Self::User(principal),
             None if rule.pre_officer && !rule.nobody => Self::PreOfficer,
-            None => Self::Nobody,
+            None => Self::Anonymous,
         }
     }
 }
 
 /// Proof that the table allows the operation. The approvals are not checked yet.
 pub(crate) struct Authorized {
-    asker: Asker,
+    requester: Requester,
     approvals: Option<QuorumService>,
 }
 
 /// Proof that the acting user may do the operation, and that it has all approvals that it needs.
 pub(crate) struct Permission {
-    asker: Asker,
+    requester: Requester,
     approval: Option<Approval>,
 }
 
 /// Whether a client whose session ended may still do `action`, as a client without a login may.
 /// Some actions are refused all the same, so that the client learns that it is logged out: listing
 /// users, and the admins' actions that are also the pre-officer's.
-pub(crate) fn survives_its_session(action: Action) -> bool {
+pub(crate) fn is_allowed_after_session_end(action: Action) -> bool {
     let rule = action.rule();
     let must_log_in =
         matches!(action, Action::UserList | Action::ClusterCsr | Action::SetClusterCertificate);
     (rule.nobody || rule.pre_officer) && !must_log_in
 }
 
-/// Checks in the table that `asker` may do `action`.
-pub(crate) fn authorize(action: Action, asker: Asker) -> Result<Authorized, Denial> {
+/// Checks in the table that `requester` may do `action`.
+pub(crate) fn authorize(action: Action, requester: Requester) -> Result<Authorized, Denial> {
     let rule = action.rule();
-    let allowed = match asker {
-        Asker::Nobody => rule.nobody,
-        Asker::PreOfficer => rule.pre_officer,
-        Asker::User(Principal { role: Role::Admin, .. }) => rule.admin,
-        Asker::User(Principal { role: Role::CryptoUser, .. }) => rule.crypto_user,
-        Asker::User(Principal { role: Role::ApplianceUser, .. }) => rule.appliance_user,
+    let allowed = match requester {
+        Requester::Anonymous => rule.nobody,
+        Requester::PreOfficer => rule.pre_officer,
+        Requester::User(Principal { role: Role::Admin, .. }) => rule.admin,
+        Requester::User(Principal { role: Role::CryptoUser, .. }) => rule.crypto_user,
+        Requester::User(Principal { role: Role::ApplianceUser, .. }) => rule.appliance_user,
     };
-    match (allowed, asker) {
-        (true, _) => Ok(Authorized { asker, approvals: rule.approvals }),
-        (false, Asker::User(_)) => Err(Denial::permission()),
-        (false, Asker::Nobody | Asker::PreOfficer) => Err(Denial::not_logged_in()),
+    match (allowed, requester) {
+        (true, _) => Ok(Authorized { requester, approvals: rule.approvals }),
+        (false, Requester::User(_)) => Err(Denial::permission()),
+        (false, Requester::Anonymous | Requester::PreOfficer) => Err(Denial::not_logged_in()),
     }
 }
 
@@ -88,34 +88,34 @@ impl Authorized {
 
     /// Finds the approvals that the action needs. Reads the store if there is a
     /// [`service`](Self::service).
-    pub(crate) fn approve(self, proposal: &Proposal<'_>) -> Result<Permission, Denial> {
+    pub(crate) fn approve(self, proposal: &ApprovalQuery<'_>) -> Result<Permission, Denial> {
         let approval = match self.service() {
             Some(service) => Some(Approval::find(service, proposal)?),
             None => None,
         };
-        Ok(Permission { asker: self.asker, approval })
+        Ok(Permission { requester: self.requester, approval })
     }
 }
 
 impl Permission {
     /// Returns the session that sent the request.
-    pub(crate) fn login(&self) -> Option<Session> {
-        match self.asker {
-            Asker::User(principal) => principal.session,
-            Asker::Nobody | Asker::PreOfficer => None,
+    pub(crate) fn login_session(&self) -> Option<Session> {
+        match self.requester {
+            Requester::User(principal) => principal.session,
+            Requester::Anonymous | Requester::PreOfficer => None,
         }
     }
 
     /// Returns the id of the session that sent the request.
-    pub(crate) fn session(&self) -> Option<[u8; 16]> {
-        self.login().map(|session| session.id)
+    pub(crate) fn session_id(&self) -> Option<[u8; 16]> {
+        self.login_session().map(|session| session.id)
     }
 
     /// Returns the user who sent the request, or `None` without a login.
     pub(crate) fn principal(&self) -> Option<Principal> {
-        match self.asker {
-            Asker::User(principal) => Some(principal),
-            Asker::Nobody | Asker::PreOfficer => None,
+        match self.requester {
+            Requester::User(principal) => Some(principal),
+            Requester::Anonymous | Requester::PreOfficer => None,
         }
     }
 
@@ -129,22 +129,22 @@ impl Permission {
 
     /// Returns the acting user, whose keys the request is about.
     pub(crate) fn actor(&self) -> Result<UserId, Denial> {
-        match self.asker {
-            Asker::User(principal) => Ok(principal.user),
-            Asker::Nobody | Asker::PreOfficer => Err(Denial::not_logged_in()),
+        match self.requester {
+            Requester::User(principal) => Ok(principal.user),
+            Requester::Anonymous | Requester::PreOfficer => Err(Denial::not_logged_in()),
         }
     }
 
     /// Uses the approvals up, in the transaction that does what was approved. Checks them again:
     /// since the permission was given they may have been used or withdrawn, or the service may need
     /// more.
-    pub(crate) fn spend(&self, records: &mut Transaction<'_>) -> Result<(), Denial> {
-        self.approval.as_ref().map_or(Ok(()), |approval| approval.spend(records))
+    pub(crate) fn consume(&self, records: &mut Transaction<'_>) -> Result<(), Denial> {
+        self.approval.as_ref().map_or(Ok(()), |approval| approval.consume(records))
     }
 
     /// Returns who approved the operation, for the audit log.
     pub(crate) fn approved_by(&self) -> Option<String> {
-        self.approval.as_ref().and_then(Approval::by)
+        self.approval.as_ref().and_then(Approval::audit_note)
     }
 }
 

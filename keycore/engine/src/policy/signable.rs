@@ -4,7 +4,7 @@
 use keycore_wire::{Attribute, Attributes, RefusalCode, SignMechanism, SignatureScheme};
 
 use crate::crypto::certification_request;
-use crate::crypto::tls_message::{TlsEnd, TlsMessage};
+use crate::crypto::tls_message::{Side, TlsMessage};
 use crate::denial::Denial;
 use crate::policy::attributes;
 use crate::policy::key_cache::LoadedKey;
@@ -23,18 +23,18 @@ impl<'a> Signable<'a> {
         scheme: SignatureScheme,
         message: &'a [u8],
     ) -> Result<Self, Denial> {
-        let end = if key.info.attributes.has(Attribute::TlsClient) {
-            TlsEnd::Client
+        let side = if key.info.attributes.has(Attribute::TlsClient) {
+            Side::Client
         } else {
             attributes::require(&key.info, Attribute::TlsServer)?;
-            TlsEnd::Server
+            Side::Server
         };
-        let handshake = TlsMessage::parse(end, message, scheme).map_err(|error| {
+        let handshake = TlsMessage::parse(side, message, scheme).map_err(|error| {
             Denial::new(RefusalCode::NotATlsHandshake, format!("refused: {error}"))
         })?;
         match handshake {
-            TlsMessage::Tls13CertificateVerify => Self::with_scheme_of(key, scheme, message),
-            TlsMessage::Tls12ServerKeyExchange => Self::with_hash_of(key, scheme, message),
+            TlsMessage::Tls13CertificateVerify => Self::with_exact_scheme(key, scheme, message),
+            TlsMessage::Tls12ServerKeyExchange => Self::with_any_curve(key, scheme, message),
         }
     }
 
@@ -53,16 +53,16 @@ impl<'a> Signable<'a> {
                      certification request of its own public key only",
                 )
             })?;
-            return Self::with_hash_of(key, scheme, message);
+            return Self::with_any_curve(key, scheme, message);
         }
         attributes::require(&key.info, Attribute::Sign)?;
-        Self::with_scheme_of(key, scheme, message)
+        Self::with_exact_scheme(key, scheme, message)
     }
 
     /// Takes only the hash from a scheme of ECDSA, not the curve. TLS 1.2 has them apart (RFC 8446,
     /// section 4.2.3), and so have certification requests: OpenSSL signs both with SHA-256 by keys
     /// on P-384.
-    fn with_hash_of(
+    fn with_any_curve(
         key: &LoadedKey,
         scheme: SignatureScheme,
         message: &'a [u8],
@@ -70,11 +70,11 @@ impl<'a> Signable<'a> {
         if key.info.algorithm.is_ec() && matches!(scheme.mechanism(), SignMechanism::Ecdsa(..)) {
             Ok(Self { message, scheme })
         } else {
-            Self::with_scheme_of(key, scheme, message)
+            Self::with_exact_scheme(key, scheme, message)
         }
     }
 
-    fn with_scheme_of(
+    fn with_exact_scheme(
         key: &LoadedKey,
         scheme: SignatureScheme,
         message: &'a [u8],

@@ -12,7 +12,7 @@ use crate::options::RsaPurposes;
 use crate::policy::attributes::{self, Origin};
 
 /// Usages that neither an unwrapped nor a derived key can have.
-const NOT_SECOND_HAND: Attributes = Attributes::WRAP.with(Attributes::DERIVE);
+const FORBIDDEN_USAGES: Attributes = Attributes::WRAP.with(Attributes::DERIVE);
 
 /// Checks that `wrapping` may wrap `target`. The user may use both.
 ///
@@ -47,7 +47,7 @@ pub(crate) fn check_wrap(wrapping: &KeyInfo, target: &KeyInfo) -> Result<(), Den
     }
 }
 
-/// Returns the attributes of a key that `unwrapping` unwraps, for the template `asked`.
+/// Returns the attributes of a key that `unwrapping` unwraps, for the template `requested`.
 ///
 /// # Errors
 ///
@@ -55,7 +55,7 @@ pub(crate) fn check_wrap(wrapping: &KeyInfo, target: &KeyInfo) -> Result<(), Den
 pub(crate) fn attributes_of_unwrapped(
     unwrapping: &KeyInfo,
     algorithm: KeyAlgorithm,
-    asked: &KeyTemplate,
+    requested: &KeyTemplate,
     rsa: RsaPurposes,
 ) -> Result<Attributes, Denial> {
     attributes::require(unwrapping, Attribute::Unwrap)?;
@@ -66,13 +66,13 @@ pub(crate) fn attributes_of_unwrapped(
         Attribute::Modifiable,
         template.off.has_any(Attributes::of(&[Attribute::Token, Attribute::Modifiable])),
     );
-    let given = asked.attributes.with(template.on).without(off);
+    let given = requested.attributes.with(template.on).without(off);
     let trusted = unwrapping.attributes.has(Attribute::Trusted);
     let protected = trusted || given.has(Attribute::WrapWithTrusted);
-    second_hand(algorithm, asked, given.set(Attribute::WrapWithTrusted, protected), rsa)
+    finalize_attributes(algorithm, requested, given.set(Attribute::WrapWithTrusted, protected), rsa)
 }
 
-/// Returns the attributes of a key that is derived from `base`, for the template `asked`. It is not
+/// Returns the attributes of a key that is derived from `base`, for the template `requested`. It is not
 /// `local`, because the other party of a key agreement knows it, too.
 ///
 /// # Errors
@@ -81,10 +81,10 @@ pub(crate) fn attributes_of_unwrapped(
 pub(crate) fn attributes_of_derived(
     base: &KeyInfo,
     algorithm: KeyAlgorithm,
-    asked: &KeyTemplate,
+    requested: &KeyTemplate,
 ) -> Result<Attributes, Denial> {
     attributes::require(base, Attribute::Derive)?;
-    second_hand(algorithm, asked, asked.attributes, RsaPurposes::One)
+    finalize_attributes(algorithm, requested, requested.attributes, RsaPurposes::One)
 }
 
 /// Checks the attributes that a key of any algorithm may have when it is unwrapped or derived.
@@ -93,7 +93,7 @@ pub(crate) fn attributes_of_derived(
 ///
 /// `InvalidAttributes`.
 pub(crate) fn check_purpose(attributes: Attributes) -> Result<(), Denial> {
-    if attributes.has_any(NOT_SECOND_HAND) {
+    if attributes.has_any(FORBIDDEN_USAGES) {
         return Err(attributes::invalid(
             "a key that was unwrapped or derived neither wraps, unwraps nor derives",
         ));
@@ -102,16 +102,16 @@ pub(crate) fn check_purpose(attributes: Attributes) -> Result<(), Denial> {
 }
 
 /// Marks a key that was not generated as an independent key.
-fn second_hand(
+fn finalize_attributes(
     algorithm: KeyAlgorithm,
-    asked: &KeyTemplate,
+    requested: &KeyTemplate,
     attributes: Attributes,
     rsa: RsaPurposes,
 ) -> Result<Attributes, Denial> {
     check_purpose(attributes)?;
     let attributes = attributes.set(Attribute::Sensitive, true);
-    let template = KeyTemplate { attributes, ..asked.clone() };
-    attributes::of_new(Origin::Imported, algorithm, &template, rsa)
+    let template = KeyTemplate { attributes, ..requested.clone() };
+    attributes::for_new_key(Origin::Imported, algorithm, &template, rsa)
 }
 
 #[cfg(test)]

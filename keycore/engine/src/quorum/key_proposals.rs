@@ -8,9 +8,9 @@ use keycore_wire::{
 
 use super::{NewProposal, not_needed, too_many, user_name};
 use crate::approval::key::{
-    MAX_USER_PROPOSALS, approving_users, may_use, proposer_group, service_of, value,
+    MAX_USER_PROPOSALS, approving_users, may_use, proposer_group, required_approvals, service_of,
 };
-use crate::approval::{Proposal, check_alive, operation_tag, settings, words_of};
+use crate::approval::{ApprovalQuery, approval_text, check_alive, operation_tag, settings};
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
 use crate::keys;
@@ -18,10 +18,10 @@ use crate::options::Now;
 use crate::policy::Permission;
 use crate::session::Session;
 use crate::state::Engine;
-use crate::store::clock::Certainty;
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
+use crate::store::clock::ClockTrust;
+use crate::store::read::PlainRecord;
 use crate::store::records::{KeyProposal, QuorumSettings, User};
+use crate::store::transaction::Transaction;
 use crate::store::{key_index, user_index};
 
 /// Most proposals about keys at a time, in the whole cluster.
@@ -31,42 +31,42 @@ const MAX_PROPOSALS: usize = 1024;
 /// same operation.
 pub(super) fn propose(
     engine: &Engine,
-    asked: &Proposal<'_>,
+    query: &ApprovalQuery<'_>,
     permission: &Permission,
     operation: &Request<'_>,
     session: &Session,
-    rehearse: &dyn Fn(&Request<'_>) -> Result<(), Denial>,
+    dry_run: &dyn Fn(&Request<'_>) -> Result<(), Denial>,
 ) -> Result<QuorumToken, Denial> {
-    let now = asked.now;
+    let now = query.now;
     let proposer = permission.actor()?;
     let service = service_of(operation).ok_or_else(not_needed)?;
     engine.transact(|records| {
-        match guarded_keys(records, permission, operation, service)?.is_empty() {
+        match keys_needing_approval(records, permission, operation, service)?.is_empty() {
             true => Err(not_needed()),
             false => Ok(()),
         }
     })?;
-    rehearse(operation)?;
-    let said = words_of(operation);
-    let digest = sha256(said.as_bytes());
+    dry_run(operation)?;
+    let description = approval_text(operation);
+    let digest = sha256(description.as_bytes());
     engine.transact(|records| {
         user_index::check_exists(records, proposer)?;
-        let guarded = guarded_keys(records, permission, operation, service)?;
+        let guarded = keys_needing_approval(records, permission, operation, service)?;
         if guarded.is_empty() {
             return Err(not_needed());
         }
         let settings = settings(records)?;
         let tag = operation_tag(records.keys(), session, &digest);
-        let clock = engine.clock.look(now, records);
+        let clock = engine.clock.assess(now, records);
         let alive = prune(records, clock, now)?;
-        if let Some(made) =
+        if let Some(stored) =
             records.find(&tag, |found: &KeyProposal| found.proposal.operation == digest)?
         {
-            if alive.iter().any(|(id, _)| *id == made.id) {
-                return token(records, made.id, &made.content, &settings);
+            if alive.iter().any(|(id, _)| *id == stored.id) {
+                return token(records, stored.id, &stored.content, &settings);
             }
-            if !clock.covers(made.version) {
-                records.delete::<KeyProposal>(made.id, made.version);
+            if !clock.covers(stored.version) {
+                records.delete::<KeyProposal>(stored.id, stored.version);
             }
         } else {
             let own = alive.iter().filter(|(_, user)| *user == proposer).count();
@@ -75,16 +75,16 @@ pub(super) fn propose(
             }
         }
         let needs = guarded.iter().map(|key| {
-            let (value, id, label) = (value(key, service), key.id, &key.label);
-            format!("needs: {value} approvals for {service} of key {id} {label}\n")
+            let (count, id, label) = (required_approvals(key, service), key.id, &key.label);
+            format!("needs: {count} approvals for {service} of key {id} {label}\n")
         });
         let needs = needs.collect::<String>();
         let new = NewProposal { service, proposer, session, operation: digest, now };
-        let (id, proposal) = new.write(records, &settings, &(needs + &said))?;
-        let made = KeyProposal { keys: guarded.iter().map(|key| key.id).collect(), proposal };
+        let (id, proposal) = new.write(records, &settings, &(needs + &description))?;
+        let stored = KeyProposal { keys: guarded.iter().map(|key| key.id).collect(), proposal };
         let group = proposer_group(records.keys(), proposer);
-        records.put(id, None, &made, vec![tag], Some(group))?;
-        token(records, id, &made, &settings)
+        records.put(id, None, &stored, vec![tag], Some(group))?;
+        token(records, id, &stored, &settings)
     })
 }
 
@@ -92,23 +92,23 @@ pub(super) fn propose(
 pub(super) fn check(
     records: &mut Transaction<'_>,
     user: UserId,
-    made: &KeyProposal,
+    stored: &KeyProposal,
     now: Now,
 ) -> Result<(), Denial> {
-    check_concerned(records, user, made)?;
-    check_alive(records, &made.proposal, now)
+    check_key_user(records, user, stored)?;
+    check_alive(records, &stored.proposal, now)
 }
 
 /// Adds the signature of an approver, who must be a user of one of the keys.
 pub(super) fn approve(
     records: &mut Transaction<'_>,
-    mut found: Opened<KeyProposal>,
-    approver: &Opened<User>,
+    mut found: PlainRecord<KeyProposal>,
+    approver: &PlainRecord<User>,
     signature: &[u8],
 ) -> Result<QuorumToken, Denial> {
     let settings = settings(records)?;
     let id = UserId(approver.id.0);
-    if !is_concerned(records, id, &found.content)? {
+    if !is_key_user(records, id, &found.content)? {
         let detail = "only who may use the key approves what is done with it: its owner, and whom \
                       it is shared with";
         return Err(Denial::new(RefusalCode::PermissionDenied, detail));
@@ -131,7 +131,7 @@ pub(super) fn list(
     let mut tokens = Vec::new();
     for found in records.scan::<KeyProposal>(None, None, 2 * MAX_PROPOSALS)? {
         if check_alive(records, &found.content.proposal, now).is_ok()
-            && is_concerned(records, user, &found.content)?
+            && is_key_user(records, user, &found.content)?
         {
             tokens.push(token(records, found.id, &found.content, &settings)?);
         }
@@ -141,7 +141,7 @@ pub(super) fn list(
 
 /// Returns the keys of an operation that ask for approvals. Refuses keys that the proposer may not
 /// use, or not manage, as the operation itself would.
-fn guarded_keys(
+fn keys_needing_approval(
     records: &mut Transaction<'_>,
     permission: &Permission,
     operation: &Request<'_>,
@@ -155,7 +155,7 @@ fn guarded_keys(
     if let Some(id) = owned {
         found.push(keys::find_own(records, permission, &KeySelector::Id(id))?.content.info);
     }
-    found.retain(|key| value(key, service) > 1);
+    found.retain(|key| required_approvals(key, service) > 1);
     found.dedup_by_key(|key| key.id);
     Ok(found)
 }
@@ -194,14 +194,14 @@ pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyI
 fn token(
     records: &mut Transaction<'_>,
     id: RecordId,
-    made: &KeyProposal,
+    stored: &KeyProposal,
     settings: &QuorumSettings,
 ) -> Result<QuorumToken, Denial> {
-    let KeyProposal { keys, proposal } = made;
+    let KeyProposal { keys, proposal } = stored;
     let (mut needed, mut names) = (0, Vec::new());
     for key in keys {
         let Some(key) = key_index::load(records, *key)? else { continue };
-        needed = needed.max(value(&key.content.info, proposal.service));
+        needed = needed.max(required_approvals(&key.content.info, proposal.service));
         names.extend(approving_users(records, proposal, &key.content, settings)?);
     }
     names.sort_unstable();
@@ -221,7 +221,7 @@ fn token(
 /// clock expired ones are kept, up to a limit.
 fn prune(
     records: &mut Transaction<'_>,
-    clock: Certainty,
+    clock: ClockTrust,
     now: Now,
 ) -> Result<Vec<(RecordId, UserId)>, Denial> {
     let (mut alive, mut kept) = (Vec::new(), 0);
@@ -238,23 +238,23 @@ fn prune(
 }
 
 /// Refuses users who may not use any of the keys, as if there were no such proposal.
-pub(super) fn check_concerned(
+pub(super) fn check_key_user(
     records: &mut Transaction<'_>,
     user: UserId,
-    made: &KeyProposal,
+    stored: &KeyProposal,
 ) -> Result<(), Denial> {
-    if is_concerned(records, user, made)? {
+    if is_key_user(records, user, stored)? {
         return Ok(());
     }
     Err(Denial::new(RefusalCode::NotFound, "no such token").because("it is about others' keys"))
 }
 
-fn is_concerned(
+fn is_key_user(
     records: &mut Transaction<'_>,
     user: UserId,
-    made: &KeyProposal,
+    stored: &KeyProposal,
 ) -> Result<bool, Denial> {
-    for key in &made.keys {
+    for key in &stored.keys {
         if key_index::load(records, *key)?.is_some_and(|key| may_use(&key.content, user)) {
             return Ok(true);
         }

@@ -6,7 +6,7 @@ use keycore_backup::{ClusterKey, Item, Manifest, SealedRecord};
 use keycore_store::{Kind, RecordId, Revision};
 use keycore_wire::{BackupContent, ClusterId};
 
-use crate::restore::Failure;
+use crate::restore::BackupTaskError;
 use crate::store::keyring::Keyring;
 use crate::store::records::{CLUSTER, Content, PublicKeyPart, User};
 use crate::store::seal::{Address, SealingKeys};
@@ -15,32 +15,32 @@ use crate::store::seal::{Address, SealingKeys};
 /// which must be readable, then the end.
 #[derive(Default)]
 pub(crate) struct ContentCheck {
-    pub(crate) opened: Option<Opened>,
+    pub(crate) header: Option<BackupHeader>,
     counts: BTreeMap<u8, u64>,
     last: Option<(u8, [u8; 16])>,
     ended: bool,
 }
 
 /// The content of the first item.
-pub(crate) struct Opened {
+pub(crate) struct BackupHeader {
     pub(crate) keys: SealingKeys,
     pub(crate) revision: u64,
 }
 
 impl ContentCheck {
     /// Checks an item, and returns the record if it is one.
-    pub(crate) fn take(&mut self, item: Item) -> Result<Option<SealedRecord>, Failure> {
+    pub(crate) fn push(&mut self, item: Item) -> Result<Option<SealedRecord>, BackupTaskError> {
         if self.ended {
             return Err(bad("it goes on behind its end"));
         }
-        match (item, &self.opened) {
+        match (item, &self.header) {
             (Item::Cluster { cluster, revision, keys }, None) => {
-                let ring = ring_of(cluster, &keys)?;
-                self.opened = Some(Opened { keys: SealingKeys::new(ring), revision });
+                let ring = build_ring(cluster, &keys)?;
+                self.header = Some(BackupHeader { keys: SealingKeys::new(ring), revision });
                 Ok(None)
             }
-            (Item::Record(record), Some(opened)) => {
-                check_record(&record, opened)?;
+            (Item::Record(record), Some(header)) => {
+                check_record(&record, header)?;
                 let here = (record.kind, record.id);
                 if self.last.is_some_and(|last| last >= here) {
                     return Err(bad("its records are not in order"));
@@ -63,68 +63,69 @@ impl ContentCheck {
     }
 
     /// Checks after the last item that the content is complete and matches the manifest.
-    pub(crate) fn finish(self, manifest: &Manifest) -> Result<Opened, Failure> {
-        let Some(opened) = self.opened.filter(|_| self.ended) else {
+    pub(crate) fn finish(self, manifest: &Manifest) -> Result<BackupHeader, BackupTaskError> {
+        let Some(header) = self.header.filter(|_| self.ended) else {
             return Err(bad("its end is missing"));
         };
         if self.counts != manifest.counts.iter().copied().collect() {
             return Err(bad("it holds other records than its manifest says"));
         }
-        let same: (ClusterId, u64) = (opened.keys.cluster(), opened.revision);
+        let same: (ClusterId, u64) = (header.keys.cluster(), header.revision);
         if same != (manifest.cluster, manifest.revision) {
             return Err(bad("its cluster or revision does not match its manifest"));
         }
-        Ok(opened)
+        Ok(header)
     }
 }
 
 /// Summarizes a backup's content for people.
-pub(crate) fn content_of(manifest: &Manifest) -> BackupContent {
+pub(crate) fn summarize(manifest: &Manifest) -> BackupContent {
     let counts: BTreeMap<_, _> = manifest.counts.iter().copied().collect();
-    let of = |kind: Kind| counts.get(&kind.0).copied().unwrap_or(0);
+    let count = |kind: Kind| counts.get(&kind.0).copied().unwrap_or(0);
     BackupContent {
         cluster: manifest.cluster,
         revision: manifest.revision,
         made_at: manifest.made_at,
         engine: manifest.engine.clone(),
         records: manifest.records(),
-        users: of(User::KIND),
-        keys: of(PublicKeyPart::KIND),
+        users: count(User::KIND),
+        keys: count(PublicKeyPart::KIND),
     }
 }
 
 /// Makes the keyring. The key of the index tags comes first, as generation 0.
-fn ring_of(cluster: ClusterId, keys: &[ClusterKey]) -> Result<Keyring, Failure> {
+fn build_ring(cluster: ClusterId, keys: &[ClusterKey]) -> Result<Keyring, BackupTaskError> {
     let (tags, generations) = match keys {
         [ClusterKey { generation: 0, key }, rest @ ..] => (Some(key.expose()), rest),
         all => (None, all),
     };
     let generations: Vec<_> =
-        generations.iter().map(|of| (of.generation, of.key.expose())).collect();
-    Keyring::of(cluster, tags, &generations)
-        .map_err(|error| Failure::Content(format!("its cluster keys are unusable: {error}")))
+        generations.iter().map(|it| (it.generation, it.key.expose())).collect();
+    Keyring::from_parts(cluster, tags, &generations).map_err(|error| {
+        BackupTaskError::Content(format!("its cluster keys are unusable: {error}"))
+    })
 }
 
 /// Checks that a record can be decrypted.
-fn check_record(record: &SealedRecord, opened: &Opened) -> Result<(), Failure> {
+fn check_record(record: &SealedRecord, header: &BackupHeader) -> Result<(), BackupTaskError> {
     let SealedRecord { kind, id, version, .. } = record;
     let address = Address { kind: Kind(*kind), id: RecordId(*id), version: Revision(*version) };
     let damaged = |what: &str| {
         let id = data_encoding::HEXLOWER.encode(id);
-        Failure::Content(format!("its record {id} of kind {kind} {what}"))
+        BackupTaskError::Content(format!("its record {id} of kind {kind} {what}"))
     };
-    if *version > opened.revision {
+    if *version > header.revision {
         return Err(damaged("is newer than the backup"));
     }
     // The wrapped cluster key is not sealed, and the key that unwraps it is not in the backup.
-    if address.kind != CLUSTER && opened.keys.open(address, &record.sealed).is_err() {
+    if address.kind != CLUSTER && header.keys.open(address, &record.sealed).is_err() {
         return Err(damaged("does not open: it was damaged in the store"));
     }
     Ok(())
 }
 
-fn bad(what: &str) -> Failure {
-    Failure::Content(what.to_owned())
+fn bad(what: &str) -> BackupTaskError {
+    BackupTaskError::Content(what.to_owned())
 }
 
 #[cfg(test)]
@@ -172,14 +173,14 @@ mod tests {
             payload_sha256: [0; 32],
         };
         let mut check = ContentCheck::default();
-        let taken = items.into_iter().try_for_each(|item| check.take(item).map(drop));
+        let taken = items.into_iter().try_for_each(|item| check.push(item).map(drop));
         taken
             .and_then(|()| check.finish(&manifest).map(drop))
             .map_err(|failure| failure.to_string())
     }
 
     #[test]
-    fn items_come_in_order_are_complete_and_are_what_the_manifest_says() {
+    fn items_must_be_ordered_complete_and_match_the_manifest() {
         assert_eq!(verdict(vec![cluster(), record(1, 3), record(2, 9), end(2)], 2), Ok(()));
         for (items, counted, wrong) in [
             (vec![record(1, 3), end(1)], 1, "does not begin with the cluster"),
@@ -192,8 +193,8 @@ mod tests {
             (vec![cluster(), record(1, 10), end(1)], 1, "newer than the backup"),
             (vec![cluster(), record(1, 3), end(1)], 2, "other records than its manifest"),
         ] {
-            let said = verdict(items, counted).unwrap_err();
-            assert!(said.contains(wrong), "{wrong}: {said}");
+            let message = verdict(items, counted).unwrap_err();
+            assert!(message.contains(wrong), "{wrong}: {message}");
         }
     }
 }

@@ -5,14 +5,14 @@ use aws_lc_rs::error::Unspecified;
 use keycore_wire::{CipherMechanism, KeyAlgorithm, WrapMechanism};
 
 use super::known_answer::{ACCEPTED, KnownAnswer, REFUSED, hex, verdicts};
-use super::{P, material};
+use super::{NIST_PLAINTEXT, material};
 use crate::crypto::mechanism;
 use crate::denial::Denial;
-use crate::store::seal::{self, NotAuthentic};
+use crate::store::seal::{self, DecryptError};
 
 /// McGrew and Viega, "The Galois/Counter Mode of Operation", test case 16.
 const KEY: [u8; 32] = hex("feffe9928665731c6d6a8f9467308308feffe9928665731c6d6a8f9467308308");
-const ADDITIONAL: [u8; 20] = hex("feedfacedeadbeeffeedfacedeadbeefabaddad2");
+const AAD: [u8; 20] = hex("feedfacedeadbeeffeedfacedeadbeefabaddad2");
 /// Its plaintext.
 const PLAIN: [u8; 60] = hex(concat!(
     "d9313225f88406e5a55909c5aff5269a86a7a9531534f7da2e4c303d8a318a721c3c0c95956809532fcf0e2449a6b525",
@@ -35,7 +35,7 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         source: "GCM specification, test case 16",
         expected: &PLAIN,
         compute: || {
-            seal::decrypt(&KEY, &ADDITIONAL, &ENCRYPTED)
+            seal::decrypt(&KEY, &AAD, &ENCRYPTED)
                 .map(|content| content.to_vec())
                 .map_err(|_| Unspecified)
         },
@@ -46,16 +46,16 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         expected: &[ACCEPTED, REFUSED],
         compute: || {
             let mut sealed = Vec::new();
-            seal::encrypt(&KEY, &ADDITIONAL, b"content", &mut sealed)?;
-            let opened = seal::decrypt(&KEY, &ADDITIONAL, &sealed);
+            seal::encrypt(&KEY, &AAD, b"content", &mut sealed)?;
+            let opened = seal::decrypt(&KEY, &AAD, &sealed);
             let same =
                 opened.and_then(
-                    |content| if *content == b"content" { Ok(()) } else { Err(NotAuthentic) },
+                    |content| if *content == b"content" { Ok(()) } else { Err(DecryptError) },
                 );
             if let Some(last) = sealed.last_mut() {
                 *last ^= 1;
             }
-            Ok(verdicts([same, seal::decrypt(&KEY, &ADDITIONAL, &sealed).map(|_| ())]))
+            Ok(verdicts([same, seal::decrypt(&KEY, &AAD, &sealed).map(|_| ())]))
         },
     },
     KnownAnswer {
@@ -68,7 +68,13 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
             ))
         },
         compute: || {
-            both_ways(KeyAlgorithm::Aes128, &super::AES_128, CipherMechanism::AesEcb, &[], &P)
+            round_trip(
+                KeyAlgorithm::Aes128,
+                &super::AES_128,
+                CipherMechanism::AesEcb,
+                &[],
+                &NIST_PLAINTEXT,
+            )
         },
     },
     KnownAnswer {
@@ -81,7 +87,13 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
             ))
         },
         compute: || {
-            both_ways(KeyAlgorithm::Aes128, &super::AES_128, CipherMechanism::AesCbc, &CBC_IV, &P)
+            round_trip(
+                KeyAlgorithm::Aes128,
+                &super::AES_128,
+                CipherMechanism::AesCbc,
+                &CBC_IV,
+                &NIST_PLAINTEXT,
+            )
         },
     },
     KnownAnswer {
@@ -94,7 +106,13 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
             ))
         },
         compute: || {
-            both_ways(KeyAlgorithm::Aes128, &super::AES_128, CipherMechanism::AesCtr, &CTR_IV, &P)
+            round_trip(
+                KeyAlgorithm::Aes128,
+                &super::AES_128,
+                CipherMechanism::AesCtr,
+                &CTR_IV,
+                &NIST_PLAINTEXT,
+            )
         },
     },
     KnownAnswer {
@@ -107,7 +125,13 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
             ))
         },
         compute: || {
-            both_ways(KeyAlgorithm::Aes192, &super::AES_192, CipherMechanism::AesEcb, &[], &P)
+            round_trip(
+                KeyAlgorithm::Aes192,
+                &super::AES_192,
+                CipherMechanism::AesEcb,
+                &[],
+                &NIST_PLAINTEXT,
+            )
         },
     },
     KnownAnswer {
@@ -120,7 +144,13 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
             ))
         },
         compute: || {
-            both_ways(KeyAlgorithm::Aes192, &super::AES_192, CipherMechanism::AesCbc, &CBC_IV, &P)
+            round_trip(
+                KeyAlgorithm::Aes192,
+                &super::AES_192,
+                CipherMechanism::AesCbc,
+                &CBC_IV,
+                &NIST_PLAINTEXT,
+            )
         },
     },
     KnownAnswer {
@@ -133,7 +163,13 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
             ))
         },
         compute: || {
-            both_ways(KeyAlgorithm::Aes192, &super::AES_192, CipherMechanism::AesCtr, &CTR_IV, &P)
+            round_trip(
+                KeyAlgorithm::Aes192,
+                &super::AES_192,
+                CipherMechanism::AesCtr,
+                &CTR_IV,
+                &NIST_PLAINTEXT,
+            )
         },
     },
     KnownAnswer {
@@ -146,7 +182,13 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
             ))
         },
         compute: || {
-            both_ways(KeyAlgorithm::Aes256, &super::AES_256, CipherMechanism::AesEcb, &[], &P)
+            round_trip(
+                KeyAlgorithm::Aes256,
+                &super::AES_256,
+                CipherMechanism::AesEcb,
+                &[],
+                &NIST_PLAINTEXT,
+            )
         },
     },
     KnownAnswer {
@@ -159,7 +201,13 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
             ))
         },
         compute: || {
-            both_ways(KeyAlgorithm::Aes256, &super::AES_256, CipherMechanism::AesCbc, &CBC_IV, &P)
+            round_trip(
+                KeyAlgorithm::Aes256,
+                &super::AES_256,
+                CipherMechanism::AesCbc,
+                &CBC_IV,
+                &NIST_PLAINTEXT,
+            )
         },
     },
     KnownAnswer {
@@ -172,7 +220,13 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
             ))
         },
         compute: || {
-            both_ways(KeyAlgorithm::Aes256, &super::AES_256, CipherMechanism::AesCtr, &CTR_IV, &P)
+            round_trip(
+                KeyAlgorithm::Aes256,
+                &super::AES_256,
+                CipherMechanism::AesCtr,
+                &CTR_IV,
+                &NIST_PLAINTEXT,
+            )
         },
     },
     KnownAnswer {
@@ -187,9 +241,9 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         compute: || {
             let nonce = hex("cafebabefacedbaddecaf888");
             let key = material(KeyAlgorithm::Aes256, &KEY)?;
-            let mechanism = CipherMechanism::AesGcm { aad: &ADDITIONAL };
-            let made = mechanism::encrypt(&key, mechanism, &[], &PLAIN, || Ok(nonce));
-            made.map(|made| made.bytes).map_err(|_| Unspecified)
+            let mechanism = CipherMechanism::AesGcm { aad: &AAD };
+            let encrypted = mechanism::encrypt(&key, mechanism, &[], &PLAIN, || Ok(nonce));
+            encrypted.map(|encrypted| encrypted.bytes).map_err(|_| Unspecified)
         },
     },
     KnownAnswer {
@@ -220,7 +274,7 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
 ];
 
 /// Encrypts, and fails unless it decrypts to the same text.
-fn both_ways(
+fn round_trip(
     algorithm: KeyAlgorithm,
     key: &[u8],
     mechanism: CipherMechanism<'_>,
@@ -229,9 +283,11 @@ fn both_ways(
 ) -> Result<Vec<u8>, Unspecified> {
     let key = material(algorithm, key)?;
     let no_nonce = || Err(Denial::internal("no mode with a nonce"));
-    let made = mechanism::encrypt(&key, mechanism, iv, data, no_nonce).map_err(|_| Unspecified)?;
-    let back = mechanism::decrypt(&key, mechanism, iv, &made.bytes).map_err(|_| Unspecified)?;
-    if back.expose() == data { Ok(made.bytes) } else { Err(Unspecified) }
+    let encrypted =
+        mechanism::encrypt(&key, mechanism, iv, data, no_nonce).map_err(|_| Unspecified)?;
+    let recovered =
+        mechanism::decrypt(&key, mechanism, iv, &encrypted.bytes).map_err(|_| Unspecified)?;
+    if recovered.expose() == data { Ok(encrypted.bytes) } else { Err(Unspecified) }
 }
 
 /// Wraps under the key of RFC 3394's examples; and fails unless it unwraps to the same key.
@@ -242,6 +298,6 @@ fn wrapped(mechanism: WrapMechanism, plain: &[u8]) -> Result<Vec<u8>, Unspecifie
     )?;
     let no_nonce = || Err(Denial::internal("no mode with a nonce"));
     let wrapped = mechanism::wrap(&key, mechanism, plain, no_nonce).map_err(|_| Unspecified)?;
-    let back = mechanism::unwrap(&key, mechanism, &wrapped).map_err(|_| Unspecified)?;
-    if back.expose() == plain { Ok(wrapped) } else { Err(Unspecified) }
+    let recovered = mechanism::unwrap(&key, mechanism, &wrapped).map_err(|_| Unspecified)?;
+    if recovered.expose() == plain { Ok(wrapped) } else { Err(Unspecified) }
 }

@@ -16,18 +16,18 @@ use super::known_answer::{ACCEPTED, KnownAnswer, REFUSED, verdicts};
 use crate::crypto::fault::is_broken;
 
 /// Bytes that are drawn and tested before a key is generated.
-pub(super) const SAMPLE: usize = 64;
+pub(super) const SAMPLE_LEN: usize = 64;
 
 /// Bytes that are tested at start (section 4.3, requirement 4).
-const AT_START: usize = 1024;
+const STARTUP_SAMPLE_LEN: usize = 1024;
 
 /// Repetition count test: this many equal bytes in a row are an alarm, 1 + 64 bits / 8 bits.
-const REPETITIONS: u32 = 9;
+const REPETITION_CUTOFF: u32 = 9;
 /// Adaptive proportion test: this many bytes that are equal to the first one of their window are an
 /// alarm.
-const PROPORTION: u32 = 26;
+const PROPORTION_CUTOFF: u32 = 26;
 /// Size of a window, for samples that are not binary.
-const WINDOW: u32 = 512;
+const WINDOW_SIZE: u32 = 512;
 
 pub(super) const GENERATOR: &[KnownAnswer] = &[KnownAnswer {
     name: ENTROPY,
@@ -35,18 +35,18 @@ pub(super) const GENERATOR: &[KnownAnswer] = &[KnownAnswer {
              source",
     expected: &[ACCEPTED, REFUSED, REFUSED],
     compute: || {
-        let mut drawn = [0; AT_START];
+        let mut drawn = [0; STARTUP_SAMPLE_LEN];
         draw(&mut drawn)?;
         let (mut biased, mut zeros) = (drawn, drawn);
         biased.iter_mut().step_by(4).for_each(|byte| *byte = 0xa5);
-        zeros[AT_START / 2..].fill(0);
+        zeros[STARTUP_SAMPLE_LEN / 2..].fill(0);
         Ok(verdicts([drawn, zeros, biased].map(|bytes| EntropyHealth::default().feed(&bytes))))
     },
 }];
 
 /// The output of the generator is not random.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Unhealthy;
+pub(super) struct HealthTestError;
 
 /// The state of both tests.
 #[derive(Debug, Default)]
@@ -63,20 +63,20 @@ pub(super) struct EntropyHealth {
 
 impl EntropyHealth {
     /// Tests bytes that were drawn.
-    pub(super) fn feed(&mut self, drawn: &[u8]) -> Result<(), Unhealthy> {
+    pub(super) fn feed(&mut self, drawn: &[u8]) -> Result<(), HealthTestError> {
         drawn.iter().try_for_each(|&byte| self.take(byte))
     }
 
-    fn take(&mut self, byte: u8) -> Result<(), Unhealthy> {
+    fn take(&mut self, byte: u8) -> Result<(), HealthTestError> {
         self.repetitions = if self.last == Some(byte) { self.repetitions + 1 } else { 1 };
         self.last = Some(byte);
         if self.seen == 0 {
             (self.first, self.equal) = (byte, 0);
         }
         self.equal += u32::from(byte == self.first);
-        self.seen = (self.seen + 1) % WINDOW;
-        if self.repetitions >= REPETITIONS || self.equal >= PROPORTION {
-            Err(Unhealthy)
+        self.seen = (self.seen + 1) % WINDOW_SIZE;
+        if self.repetitions >= REPETITION_CUTOFF || self.equal >= PROPORTION_CUTOFF {
+            Err(HealthTestError)
         } else {
             Ok(())
         }
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_are_told_apart() {
+    fn detects_stuck_and_biased_sources() {
         let healthy: Vec<u8> = {
             let mut drawn = vec![0; 1_000_000];
             draw(&mut drawn).unwrap();
@@ -130,15 +130,15 @@ mod tests {
     }
 
     #[test]
-    fn eight_in_a_row_are_chance_and_nine_are_not() {
+    fn nine_equal_bytes_raise_an_alarm_but_eight_do_not() {
         let run = |count: usize| {
             EntropyHealth::default().feed(&[&[1, 2, 3][..], &vec![9; count]].concat())
         };
-        assert_eq!((run(8), run(9)), (Ok(()), Err(Unhealthy)));
+        assert_eq!((run(8), run(9)), (Ok(()), Err(HealthTestError)));
     }
 
     #[test]
-    fn a_window_does_not_end_with_a_draw() {
+    fn a_window_spans_several_draws() {
         let mut health = EntropyHealth::default();
         let alternating = [5, 6, 7, 8];
         let alarm = (0..200).position(|_| health.feed(&alternating).is_err());

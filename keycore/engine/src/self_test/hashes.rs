@@ -5,7 +5,7 @@ use keycore_audit::Head;
 use keycore_wire::{Hash, KeyAlgorithm, SignMechanism};
 
 use super::known_answer::{KnownAnswer, hex};
-use super::{P, material};
+use super::{NIST_PLAINTEXT, material};
 use crate::crypto::mechanism;
 
 pub(super) const HASHES: &[KnownAnswer] = &[
@@ -97,19 +97,40 @@ pub(super) const HASHES: &[KnownAnswer] = &[
         name: "AES-128-CMAC",
         source: "NIST SP 800-38B, example with 40 bytes",
         expected: const { &hex::<16>("dfa66747de9ae63030ca32611497c827") },
-        compute: || code(KeyAlgorithm::Aes128, &super::AES_128, SignMechanism::AesCmac, &P[..40]),
+        compute: || {
+            mac(
+                KeyAlgorithm::Aes128,
+                &super::AES_128,
+                SignMechanism::AesCmac,
+                &NIST_PLAINTEXT[..40],
+            )
+        },
     },
     KnownAnswer {
         name: "AES-192-CMAC",
         source: "NIST SP 800-38B, example with 40 bytes",
         expected: const { &hex::<16>("8a1de5be2eb31aad089a82e6ee908b0e") },
-        compute: || code(KeyAlgorithm::Aes192, &super::AES_192, SignMechanism::AesCmac, &P[..40]),
+        compute: || {
+            mac(
+                KeyAlgorithm::Aes192,
+                &super::AES_192,
+                SignMechanism::AesCmac,
+                &NIST_PLAINTEXT[..40],
+            )
+        },
     },
     KnownAnswer {
         name: "AES-256-CMAC",
         source: "NIST SP 800-38B, example with 40 bytes",
         expected: const { &hex::<16>("aaf3d8f1de5640c232f5b169b9c911e6") },
-        compute: || code(KeyAlgorithm::Aes256, &super::AES_256, SignMechanism::AesCmac, &P[..40]),
+        compute: || {
+            mac(
+                KeyAlgorithm::Aes256,
+                &super::AES_256,
+                SignMechanism::AesCmac,
+                &NIST_PLAINTEXT[..40],
+            )
+        },
     },
     KnownAnswer {
         name: "audit log's chain",
@@ -124,10 +145,10 @@ pub(super) const HASHES: &[KnownAnswer] = &[
 /// The code of RFC 4231's second test case, which is RFC 2202's, too.
 fn hmac(hash: Hash) -> Result<Vec<u8>, Unspecified> {
     let mechanism = SignMechanism::Hmac(hash);
-    code(KeyAlgorithm::GenericSecret(4), b"Jefe", mechanism, b"what do ya want for nothing?")
+    mac(KeyAlgorithm::GenericSecret(4), b"Jefe", mechanism, b"what do ya want for nothing?")
 }
 
-fn code(
+fn mac(
     algorithm: KeyAlgorithm,
     key: &[u8],
     mechanism: SignMechanism,

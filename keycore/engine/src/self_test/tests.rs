@@ -29,9 +29,9 @@ const PASSWORD: &[u8] = b"correct horse battery";
 
 /// What an audit log wrote.
 #[derive(Clone, Default)]
-struct Written(Arc<Mutex<Vec<u8>>>);
+struct MemorySink(Arc<Mutex<Vec<u8>>>);
 
-impl Sink for Written {
+impl Sink for MemorySink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.lock().unwrap().extend_from_slice(bytes);
         Ok(())
@@ -43,18 +43,18 @@ impl Sink for Written {
 }
 
 /// One engine, its connection, and its clock in seconds.
-struct Bench {
+struct Fixture {
     engine: Engine,
     connection: Connection,
-    audit: Written,
+    audit: MemorySink,
     seconds: u64,
 }
 
-impl Bench {
+impl Fixture {
     /// Opens an engine on the store in `directory`. What a test broke on this thread is broken for
     /// it.
     fn open(directory: &std::path::Path) -> Self {
-        let audit = Written::default();
+        let audit = MemorySink::default();
         let store = || Box::new(SqliteStore::open(&directory.join("store.db")).unwrap());
         let log = Log::new(Chain::new(0), Box::new(audit.clone()));
         let unseal = UnsealSecret::new(SecretBytes::copy_from(&mut [7; 32]).unwrap()).unwrap();
@@ -65,20 +65,20 @@ impl Bench {
         };
         let engine = Engine::open(store(), store(), log, unseal, options, at(1000)).unwrap();
         let connection = engine.connect(Peer::Local { uid: 1, gid: 1, pid: 1 });
-        let mut bench = Self { engine, connection, audit, seconds: 1000 };
-        bench.call(&Hello::new("test")).unwrap();
-        bench
+        let mut fixture = Self { engine, connection, audit, seconds: 1000 };
+        fixture.call(&Hello::new("test")).unwrap();
+        fixture
     }
 
     /// An active cluster with a crypto user who is logged in.
     fn serving(directory: &std::path::Path) -> Self {
-        let mut bench = Self::open(directory);
+        let mut fixture = Self::open(directory);
         let password = || Secret::new(PASSWORD.to_vec());
         let (root, web): (keycore_wire::UserName, keycore_wire::UserName) =
             ("root".parse().unwrap(), "web".parse().unwrap());
-        bench.call(&InitializeCluster).unwrap();
-        bench.call(&ActivateCluster { admin: root.clone(), password: password() }).unwrap();
-        bench.call(&Login { user: root, password: password() }).unwrap();
+        fixture.call(&InitializeCluster).unwrap();
+        fixture.call(&ActivateCluster { admin: root.clone(), password: password() }).unwrap();
+        fixture.call(&Login { user: root, password: password() }).unwrap();
         let create = UserCreate {
             idempotency_key: IdempotencyKey([1; 16]),
             name: web.clone(),
@@ -86,9 +86,9 @@ impl Bench {
             password: Some(password()),
             peer_uid: None,
         };
-        bench.call(&create).unwrap();
-        bench.call(&Login { user: web, password: password() }).unwrap();
-        bench
+        fixture.call(&create).unwrap();
+        fixture.call(&Login { user: web, password: password() }).unwrap();
+        fixture
     }
 
     fn call<T: Operation>(&mut self, operation: &T) -> Result<T::Reply, Refusal> {
@@ -139,8 +139,8 @@ impl Bench {
         }
         self.engine.flush_audit().unwrap();
         let written = self.audit.0.lock().unwrap();
-        let told = written.windows(test.len()).any(|bytes| bytes == test.as_bytes());
-        assert!(told, "the audit log does not tell that {test} failed");
+        let recorded = written.windows(test.len()).any(|bytes| bytes == test.as_bytes());
+        assert!(recorded, "the audit log does not tell that {test} failed");
     }
 }
 
@@ -149,9 +149,9 @@ fn at(seconds: u64) -> Now {
 }
 
 #[test]
-fn every_self_test_passes_and_is_told_of() {
+fn every_self_test_passes_and_is_reported() {
     let directory = tempfile::tempdir().unwrap();
-    let report = Bench::open(directory.path()).call(&SelfTest).unwrap();
+    let report = Fixture::open(directory.path()).call(&SelfTest).unwrap();
     assert_eq!((report.failed, report.fips), (None, cfg!(feature = "fips")));
     assert!(report.tests.iter().all(|test| test.passed));
     let names: HashSet<_> = all().map(|test| test.name).collect();
@@ -173,42 +173,42 @@ fn a_wrong_answer_does_not_pass() {
 #[test]
 fn each_test_that_fails_at_start_stops_the_engine_before_it_unseals_anything() {
     let directory = tempfile::tempdir().unwrap();
-    drop(Bench::serving(directory.path()));
+    drop(Fixture::serving(directory.path()));
     for test in all() {
         break_test(Some(test.name));
-        let mut bench = Bench::open(directory.path());
+        let mut fixture = Fixture::open(directory.path());
         break_test(None);
         assert_eq!(
-            bench.engine.cluster_state(),
+            fixture.engine.cluster_state(),
             ClusterState::Uninitialized,
             "nothing was unsealed"
         );
-        bench.assert_stopped_by(test.name);
-        assert!(!bench.engine.follow(at(2000)).unwrap(), "and nothing is later");
-        bench.assert_stopped_by(test.name);
+        fixture.assert_stopped_by(test.name);
+        assert!(!fixture.engine.follow(at(2000)).unwrap(), "and nothing is later");
+        fixture.assert_stopped_by(test.name);
     }
     assert_eq!(
-        Bench::open(directory.path()).engine.cluster_state(),
+        Fixture::open(directory.path()).engine.cluster_state(),
         ClusterState::Active,
         "nothing was harmed"
     );
 }
 
 #[test]
-fn each_test_that_fails_on_demand_stops_an_engine_that_serves() {
+fn each_test_that_fails_on_demand_stops_a_running_engine() {
     let directory = tempfile::tempdir().unwrap();
-    let mut first = Some(Bench::serving(directory.path()));
+    let mut first = Some(Fixture::serving(directory.path()));
     for test in all() {
-        let mut bench = first.take().unwrap_or_else(|| Bench::open(directory.path()));
-        bench.seconds += SELF_TEST_PAUSE_SECS;
+        let mut fixture = first.take().unwrap_or_else(|| Fixture::open(directory.path()));
+        fixture.seconds += SELF_TEST_PAUSE_SECS;
         break_test(Some(test.name));
-        let report = bench.call(&SelfTest).unwrap();
+        let report = fixture.call(&SelfTest).unwrap();
         break_test(None);
         assert_eq!(
             report.tests.last().map(|last| (&*last.name, last.passed)),
             Some((test.name, false))
         );
-        bench.assert_stopped_by(test.name);
+        fixture.assert_stopped_by(test.name);
     }
 }
 
@@ -216,23 +216,23 @@ fn each_test_that_fails_on_demand_stops_an_engine_that_serves() {
 fn each_conditional_test_that_fails_stops_the_engine() {
     for test in [PAIRWISE_CONSISTENCY, ENTROPY] {
         let directory = tempfile::tempdir().unwrap();
-        let mut bench = Bench::serving(directory.path());
-        bench.generate().unwrap();
-        bench.seconds += 1;
+        let mut fixture = Fixture::serving(directory.path());
+        fixture.generate().unwrap();
+        fixture.seconds += 1;
         break_test(Some(test));
-        assert_eq!(bench.generate().unwrap_err().code, RefusalCode::SelfTestFailed, "{test}");
+        assert_eq!(fixture.generate().unwrap_err().code, RefusalCode::SelfTestFailed, "{test}");
         break_test(None);
-        bench.assert_stopped_by(test);
+        fixture.assert_stopped_by(test);
     }
 }
 
 #[test]
-fn who_asks_too_soon_gets_the_last_report() {
+fn a_request_during_the_pause_returns_the_last_report() {
     let directory = tempfile::tempdir().unwrap();
-    let mut bench = Bench::open(directory.path());
+    let mut fixture = Fixture::open(directory.path());
     let mut ran_at = |seconds| {
-        bench.seconds = seconds;
-        let SelfTestReport { ran_at, .. } = bench.call(&SelfTest).unwrap();
+        fixture.seconds = seconds;
+        let SelfTestReport { ran_at, .. } = fixture.call(&SelfTest).unwrap();
         ran_at.0 / 1000 - 1_790_000_000
     };
     assert_eq!([1000, 1009, 1010, 1011, 1020].map(&mut ran_at), [1000, 1000, 1010, 1010, 1020]);

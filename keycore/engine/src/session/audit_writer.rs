@@ -13,10 +13,10 @@ use crate::denial::Denial;
 use crate::lock::locked;
 use crate::options::Now;
 use crate::session::Caller;
-use crate::session::refusal_throttle::Budget;
+use crate::session::refusal_throttle::GlobalThrottle;
 
 /// Most entries that wait while the log is being synced. Requests that would add more are refused.
-const MAX_WAITING: usize = 1 << 16;
+const MAX_QUEUED: usize = 1 << 16;
 
 /// The audit log, shared by the event loop and the workers.
 ///
@@ -26,7 +26,7 @@ const MAX_WAITING: usize = 1 << 16;
 pub(crate) struct AuditWriter {
     log: Mutex<Log>,
     waiting: Mutex<VecDeque<Vec<u8>>>,
-    refusals: Mutex<Budget>,
+    refusals: Mutex<GlobalThrottle>,
     /// Why no entries are accepted until the process is restarted.
     closed: OnceLock<String>,
     /// Result of the last [`AuditWriter::check_space`], so that the event loop needs no disk.
@@ -59,7 +59,7 @@ impl AuditWriter {
     }
 
     /// Returns the reason if the log can't be written.
-    pub(crate) fn trouble(&self) -> Option<Denial> {
+    pub(crate) fn problem(&self) -> Option<Denial> {
         match self.check_open() {
             Err(closed) => Some(closed),
             Ok(()) => locked(&self.log).failure().map(|error| unwritable(&error)),
@@ -92,16 +92,16 @@ impl AuditWriter {
             .map_err(|error| unwritable(&error))
     }
 
-    /// Appends the announcement of a change, and returns when it is on the disk. Sets `taken` if
+    /// Appends the announcement of a change, and returns when it is on the disk. Sets `appended` if
     /// the log has the announcement, or will have it as soon as it can be written. Then the outcome
     /// has to be recorded by [`AuditWriter::conclude`], even if this function fails.
-    pub(crate) fn announce(&self, entry: &Entry<'_>, taken: &mut bool) -> Result<(), Denial> {
+    pub(crate) fn announce(&self, entry: &Entry<'_>, accepted: &mut bool) -> Result<(), Denial> {
         self.check_open()?;
         let mut log = locked(&self.log);
         self.drain(&mut log)
             .and_then(|()| log.append(entry))
             .map_err(|error| unwritable(&error))?;
-        *taken = true;
+        *accepted = true;
         log.sync().map_err(|error| unwritable(&error))
     }
 
@@ -110,16 +110,16 @@ impl AuditWriter {
     pub(crate) fn conclude(&self, entry: &Entry<'_>) -> Result<(), Denial> {
         self.check_open()?;
         let mut log = locked(&self.log);
-        let taken = self.drain(&mut log).and_then(|()| log.append(entry));
-        if taken.is_err() && !self.enqueue(entry) {
+        let appended = self.drain(&mut log).and_then(|()| log.append(entry));
+        if appended.is_err() && !self.enqueue(entry) {
             return Err(unavailable("too many records wait for the disk"));
         }
-        taken.and_then(|()| log.sync()).map_err(|error| unwritable(&error))
+        appended.and_then(|()| log.sync()).map_err(|error| unwritable(&error))
     }
 
     /// Closes the log: from now on it accepts no entries, for this reason.
     pub(crate) fn close(&self, reason: String) {
-        let _the_first_reason_stays = self.closed.set(reason);
+        let _ = self.closed.set(reason);
     }
 
     fn check_open(&self) -> Result<(), Denial> {
@@ -127,7 +127,7 @@ impl AuditWriter {
     }
 
     /// Appends an entry by the engine itself.
-    pub(crate) fn append_own(&self, entry: &Entry<'_>) -> Result<(), AuditError> {
+    pub(crate) fn append_engine_entry(&self, entry: &Entry<'_>) -> Result<(), AuditError> {
         if self.closed.get().is_some() {
             return Err(AuditError::Closed);
         }
@@ -137,7 +137,7 @@ impl AuditWriter {
     }
 
     /// Counts the records since the last checkpoint, including those in the queue.
-    pub(crate) fn unsigned(&self) -> u64 {
+    pub(crate) fn unsigned_records(&self) -> u64 {
         let waiting = locked(&self.waiting).len() as u64;
         waiting + locked(&self.log).unsigned()
     }
@@ -155,32 +155,32 @@ impl AuditWriter {
     /// Appends a checkpoint, which signs the log up to there, and returns when it is on the disk.
     pub(crate) fn checkpoint(
         &self,
-        place: (ClusterId, u16),
+        origin: (ClusterId, u16),
         at_micros: u64,
         sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
     ) -> Result<AuditAnchor, AuditError> {
         let mut log = locked(&self.log);
         log.flush()?;
         self.drain(&mut log)?;
-        log.checkpoint(place, at_micros, sign)
+        log.checkpoint(origin, at_micros, sign)
     }
 
     /// Deletes old records of the log; see [`Log::prune`].
     pub(crate) fn prune(
         &self,
-        keep: &Retention,
+        retention: &Retention,
         now_micros: u64,
         anchored: u64,
     ) -> Result<(), AuditError> {
         let mut log = locked(&self.log);
         log.flush()?;
         self.drain(&mut log)?;
-        log.prune(keep, now_micros, anchored).map(drop)
+        log.prune(retention, now_micros, anchored).map(drop)
     }
 
     /// Measures the log and its disk; see [`Log::space_warnings`].
-    pub(crate) fn check_space(&self, keep: &Retention) -> Vec<SpaceWarning> {
-        let warnings = locked(&self.log).space_warnings(keep);
+    pub(crate) fn check_space(&self, retention: &Retention) -> Vec<SpaceWarning> {
+        let warnings = locked(&self.log).space_warnings(retention);
         locked(&self.space_warnings).clone_from(&warnings);
         warnings
     }
@@ -188,7 +188,11 @@ impl AuditWriter {
     /// Returns the warnings of the last check that need an operator's attention.
     pub(crate) fn space_alerts(&self) -> Vec<String> {
         let warnings = locked(&self.space_warnings);
-        warnings.iter().filter(|it| it.needs_attention()).map(ToString::to_string).collect()
+        warnings
+            .iter()
+            .filter(|warning| warning.needs_attention())
+            .map(ToString::to_string)
+            .collect()
     }
 
     /// Passes buffered records to the operating system, so that they survive the end of this
@@ -219,7 +223,7 @@ impl AuditWriter {
     fn enqueue(&self, entry: &Entry<'_>) -> bool {
         let Ok(encoded) = postcard::to_allocvec(entry) else { return false };
         let mut waiting = locked(&self.waiting);
-        if waiting.len() >= MAX_WAITING {
+        if waiting.len() >= MAX_QUEUED {
             return false;
         }
         waiting.push_back(encoded);
@@ -326,7 +330,7 @@ mod tests {
             for operation in ["first", "second"] {
                 audit.append(&entry(operation, &caller, NOW, None, "")).unwrap();
             }
-            for _ in 2..MAX_WAITING {
+            for _ in 2..MAX_QUEUED {
                 audit.append(&entry("more", &caller, NOW, None, "")).unwrap();
             }
             let denied = audit.append(&entry("too many", &caller, NOW, None, "")).unwrap_err();

@@ -4,8 +4,8 @@ use keycore_audit::Peer;
 use keycore_wire::UserId;
 use keycore_wire::frame::MAX_HELLO_FRAME;
 
-use crate::session::refusal_throttle::Throttle;
-use crate::session::registry::Seat;
+use crate::session::refusal_throttle::ConnectionThrottle;
+use crate::session::registry::Registration;
 use crate::session::tie::Tie;
 use crate::session::{Caller, Session};
 
@@ -16,10 +16,10 @@ pub struct Connection {
     pub(crate) hello: bool,
     pub(crate) session: Option<Session>,
     /// Its entry in the registry of sessions, as long as it is logged in.
-    pub(crate) seat: Option<Seat>,
+    pub(crate) registration: Option<Registration>,
     /// Set if its session ends with it.
     pub(crate) tie: Option<Tie>,
-    pub(crate) throttle: Throttle,
+    pub(crate) throttle: ConnectionThrottle,
     pub(crate) max_frame: usize,
 }
 
@@ -60,7 +60,7 @@ impl Connection {
     /// network failed. So no session ends with it.
     pub fn keep_session_on_close(&mut self) {
         if let Some(tie) = &mut self.tie {
-            tie.stay();
+            tie.disarm();
         }
     }
 

@@ -45,7 +45,7 @@ impl Answer {
         }
     }
 
-    pub(crate) fn last(refusal: Refusal) -> Self {
+    pub(crate) fn closing(refusal: Refusal) -> Self {
         Self { result: Err(refusal), close: true }
     }
 }

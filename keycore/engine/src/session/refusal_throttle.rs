@@ -8,27 +8,27 @@ use keycore_wire::RefusalCode;
 use crate::options::Now;
 
 /// A connection may cause one such record in this time, and all connections together
-/// [`Budget::RECORDS`].
+/// [`GlobalThrottle::MAX_RECORDS`].
 const THROTTLE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Limits the records of such refusals for all connections together, because a peer might open a
 /// new connection for each request.
 #[derive(Debug, Default)]
-pub(super) struct Budget {
+pub(super) struct GlobalThrottle {
     window: Option<Duration>,
     records: u32,
     unrecorded: u64,
 }
 
-impl Budget {
+impl GlobalThrottle {
     /// Most records in one window.
-    const RECORDS: u32 = 32;
+    const MAX_RECORDS: u32 = 32;
 
     pub(super) fn admit(&mut self, now: Now, unrecorded: u64) -> Option<u64> {
         if self.window.is_none_or(|start| now.mono.saturating_sub(start) >= THROTTLE_WINDOW) {
             (self.window, self.records) = (Some(now.mono), 0);
         }
-        if self.records == Self::RECORDS {
+        if self.records == Self::MAX_RECORDS {
             self.unrecorded = self.unrecorded.saturating_add(unrecorded).saturating_add(1);
             return None;
         }
@@ -39,12 +39,12 @@ impl Budget {
 
 /// Limits the records of such refusals for one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Throttle {
+pub(crate) struct ConnectionThrottle {
     window: Option<Duration>,
     unrecorded: u64,
 }
 
-impl Throttle {
+impl ConnectionThrottle {
     /// Whether refusals with this code are counted, instead of recorded one by one.
     pub(crate) fn applies_to(code: RefusalCode) -> bool {
         matches!(
@@ -81,7 +81,7 @@ impl Throttle {
     }
 
     /// How many refusals have no record yet, when the connection ends.
-    pub(crate) fn rest(&self) -> u64 {
+    pub(crate) fn unrecorded(&self) -> u64 {
         self.unrecorded
     }
 }
@@ -94,12 +94,12 @@ mod tests {
 
     #[test]
     fn a_flood_is_counted() {
-        let mut throttle = Throttle::default();
+        let mut throttle = ConnectionThrottle::default();
         let at = |millis| Now { mono: Duration::from_millis(millis), wall: UnixMillis(1) };
         assert_eq!(throttle.count(at(10)), Some(0));
         assert_eq!(throttle.count(at(11)), None);
         assert_eq!(throttle.count(at(1009)), None);
         assert_eq!(throttle.count(at(1010)), Some(2));
-        assert_eq!((throttle.count(at(1011)), throttle.rest()), (None, 1));
+        assert_eq!((throttle.count(at(1011)), throttle.unrecorded()), (None, 1));
     }
 }

@@ -1,7 +1,7 @@
 //! The sessions that have connections to this replica. Others can't be listed, because tokens are
 //! not stored.
 //!
-//! A connection that logs in gets a [`Seat`]. The registry forgets the connection when the seat is
+//! A connection that logs in gets a [`Registration`]. The registry forgets the connection when the seat is
 //! dropped: at the end of the connection, at a logout, or with a reply that never reached its
 //! connection. So no entry is left over, whichever thread had the seat.
 
@@ -25,27 +25,27 @@ use crate::store::snapshot::Snapshot;
 /// taken while it is held.
 #[derive(Default)]
 pub(crate) struct SessionRegistry {
-    seats: Mutex<Seats>,
+    entries: Mutex<Entries>,
     serial: AtomicU64,
 }
 
 #[derive(Default)]
-struct Seats {
-    all: BTreeMap<SeatKey, Seated>,
+struct Entries {
+    all: BTreeMap<EntryKey, Entry>,
     /// How many of them each user has.
-    of_user: HashMap<UserId, usize>,
+    per_user: HashMap<UserId, usize>,
 }
 
 /// Ordered so that the seats of a user, and those of a session, are neighbours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct SeatKey {
+struct EntryKey {
     user: UserId,
     session: SessionHandle,
     serial: u64,
 }
 
 /// One connection that is logged in.
-struct Seated {
+struct Entry {
     /// The session as this connection has it. When a password is changed, the connection that
     /// changed it continues, and the other connections of the session are logged out.
     session: Session,
@@ -63,9 +63,9 @@ struct LastUse {
 }
 
 /// A connection's entry in the registry, which ends when this is dropped.
-pub(crate) struct Seat {
+pub(crate) struct Registration {
     registry: Arc<SessionRegistry>,
-    key: SeatKey,
+    key: EntryKey,
     last_use: Arc<LastUse>,
 }
 
@@ -76,10 +76,10 @@ impl LastUse {
 
     /// Whether more time has passed by either clock. The monotonic clock stops while the machine is
     /// suspended, and the wall clock may be set back.
-    fn is_longer_ago(&self, now: Now, than: Duration) -> bool {
+    fn is_older_than(&self, now: Now, limit: Duration) -> bool {
         let mono = millis(now.mono).saturating_sub(self.mono.load(Ordering::Relaxed));
         let wall = now.wall.0.saturating_sub(self.wall.load(Ordering::Relaxed));
-        mono.max(wall) >= millis(than)
+        mono.max(wall) >= millis(limit)
     }
 }
 
@@ -90,80 +90,82 @@ fn millis(time: Duration) -> u64 {
 impl SessionRegistry {
     /// Enters a connection that logs in.
     ///
-    /// Refuses if the user has `most` other sessions here. Sessions that have ended are not
+    /// Refuses if the user has `max` other sessions here. Sessions that have ended are not
     /// counted, and neither is the session that this connection had before.
-    pub(crate) fn enter(
+    pub(crate) fn register(
         self: &Arc<Self>,
         session: Session,
         caller: &Caller,
         snapshot: &Snapshot,
         now: Now,
         limits: SessionLimits,
-        most: usize,
-    ) -> Result<Seat, Denial> {
+        max: usize,
+    ) -> Result<Registration, Denial> {
         let handle = SessionHandle(session.id);
-        let mut seats = locked(&self.seats);
+        let mut entries = locked(&self.entries);
         let (mut counted, mut others, mut last) = (false, 0, None);
         // A user with fewer connections than that has room for another session. So the sessions are
         // counted only near the limit: thousands of workers may connect at the same time.
-        let is_room = seats.of_user.get(&session.user).is_none_or(|&seats| seats < most);
-        for (key, seated) in of_user(&seats.all, Some(session.user)).filter(|_| !is_room) {
-            if !seated.is_good(snapshot, now, limits) {
+        let is_below_limit = entries.per_user.get(&session.user).is_none_or(|&count| count < max);
+        for (key, entry) in
+            user_entries(&entries.all, Some(session.user)).filter(|_| !is_below_limit)
+        {
+            if !entry.is_valid(snapshot, now, limits) {
                 continue;
             }
             if key.session == handle {
                 counted = true;
                 break;
             }
-            if seated.connection != caller.connection && last != Some(key.session) {
+            if entry.connection != caller.connection && last != Some(key.session) {
                 others += 1;
                 last = Some(key.session);
             }
         }
-        if !counted && others >= most {
+        if !counted && others >= max {
             let detail = format!(
-                "this user has {others} sessions at this engine, and may have {most}: end one, or \
+                "this user has {others} sessions at this engine, and may have {max}: end one, or \
                  ask another engine"
             );
             return Err(Denial::new(RefusalCode::TooManySessions, detail));
         }
         let serial = self.serial.fetch_add(1, Ordering::Relaxed);
-        let key = SeatKey { user: session.user, session: handle, serial };
+        let key = EntryKey { user: session.user, session: handle, serial };
         let last_use = Arc::new(LastUse::new(now));
         let (connection, peer) = (caller.connection, caller.peer);
-        *seats.of_user.entry(session.user).or_default() += 1;
-        seats
+        *entries.per_user.entry(session.user).or_default() += 1;
+        entries
             .all
-            .insert(key, Seated { session, connection, peer, last_use: Arc::clone(&last_use) });
-        Ok(Seat { registry: Arc::clone(self), key, last_use })
+            .insert(key, Entry { session, connection, peer, last_use: Arc::clone(&last_use) });
+        Ok(Registration { registry: Arc::clone(self), key, last_use })
     }
 
     /// Returns the valid sessions of one user, or of all, in the order of their handles.
     pub(crate) fn list(
         &self,
-        of: Option<UserId>,
+        user: Option<UserId>,
         snapshot: &Snapshot,
         now: Now,
         limits: SessionLimits,
-        asking: Option<[u8; 16]>,
+        current: Option<[u8; 16]>,
     ) -> Vec<SessionInfo> {
         let mut found: Vec<SessionInfo> = Vec::new();
-        for (key, seated) in of_user(&locked(&self.seats).all, of) {
-            let Ok((principal, name)) = seated.session.check(snapshot, now) else { continue };
-            if seated.has_idled(now, limits) {
+        for (key, entry) in user_entries(&locked(&self.entries).all, user) {
+            let Ok((principal, name)) = entry.session.check(snapshot, now) else { continue };
+            if entry.is_idle_expired(now, limits) {
                 continue;
             }
-            let last_used_at = UnixMillis(seated.last_use.wall.load(Ordering::Relaxed));
-            let peer = seated.peer.map(listed);
+            let last_used_at = UnixMillis(entry.last_use.wall.load(Ordering::Relaxed));
+            let peer = entry.peer.map(to_session_peer);
             if found.last().is_none_or(|last| last.handle != key.session) {
                 found.push(SessionInfo {
                     handle: key.session,
                     user: (*name).clone(),
                     role: principal.role,
-                    issued_at: seated.session.issued_at(),
-                    expires_at: seated.session.expires_at,
+                    issued_at: entry.session.issued_at(),
+                    expires_at: entry.session.expires_at,
                     last_used_at,
-                    current: asking == Some(key.session.0),
+                    current: current == Some(key.session.0),
                     connections: 0,
                     peers: Vec::new(),
                 });
@@ -185,22 +187,22 @@ impl SessionRegistry {
     pub(crate) fn find(
         &self,
         handle: SessionHandle,
-        of: Option<UserId>,
+        user: Option<UserId>,
         snapshot: &Snapshot,
         now: Now,
         limits: SessionLimits,
     ) -> Option<Session> {
-        of_user(&locked(&self.seats).all, of)
-            .find(|(key, seated)| key.session == handle && seated.is_good(snapshot, now, limits))
-            .map(|(_, seated)| seated.session)
+        user_entries(&locked(&self.entries).all, user)
+            .find(|(key, entry)| key.session == handle && entry.is_valid(snapshot, now, limits))
+            .map(|(_, entry)| entry.session)
     }
 }
 
-impl Seat {
+impl Registration {
     /// Notes a request on the connection. Returns true if the session was unused for so long before
     /// that it has ended.
-    pub(crate) fn used(&self, now: Now, limits: SessionLimits) -> bool {
-        if limits.has_idle() && self.last_use.is_longer_ago(now, limits.idle) {
+    pub(crate) fn touch(&self, now: Now, limits: SessionLimits) -> bool {
+        if limits.has_idle_timeout() && self.last_use.is_older_than(now, limits.idle) {
             return true;
         }
         self.last_use.wall.store(now.wall.0, Ordering::Relaxed);
@@ -210,36 +212,36 @@ impl Seat {
 
     /// Continues the session with other credentials.
     pub(crate) fn renew(&self, session: Session) {
-        if let Some(seated) = locked(&self.registry.seats).all.get_mut(&self.key) {
-            seated.session = session;
+        if let Some(entry) = locked(&self.registry.entries).all.get_mut(&self.key) {
+            entry.session = session;
         }
     }
 }
 
-impl Seated {
-    fn has_idled(&self, now: Now, limits: SessionLimits) -> bool {
-        limits.has_idle() && self.last_use.is_longer_ago(now, limits.idle)
+impl Entry {
+    fn is_idle_expired(&self, now: Now, limits: SessionLimits) -> bool {
+        limits.has_idle_timeout() && self.last_use.is_older_than(now, limits.idle)
     }
 
-    fn is_good(&self, snapshot: &Snapshot, now: Now, limits: SessionLimits) -> bool {
-        !self.has_idled(now, limits) && self.session.check(snapshot, now).is_ok()
+    fn is_valid(&self, snapshot: &Snapshot, now: Now, limits: SessionLimits) -> bool {
+        !self.is_idle_expired(now, limits) && self.session.check(snapshot, now).is_ok()
     }
 }
 
-impl Drop for Seat {
+impl Drop for Registration {
     fn drop(&mut self) {
-        let mut seats = locked(&self.registry.seats);
-        seats.all.remove(&self.key);
-        if let Some(count) = seats.of_user.get_mut(&self.key.user) {
+        let mut entries = locked(&self.registry.entries);
+        entries.all.remove(&self.key);
+        if let Some(count) = entries.per_user.get_mut(&self.key.user) {
             *count -= 1;
             if *count == 0 {
-                seats.of_user.remove(&self.key.user);
+                entries.per_user.remove(&self.key.user);
             }
         }
     }
 }
 
-fn listed(peer: Peer) -> SessionPeer {
+fn to_session_peer(peer: Peer) -> SessionPeer {
     match peer {
         Peer::Local { uid, gid, pid } => SessionPeer::Process { uid, gid, pid },
         Peer::Remote { address, certificate } => {
@@ -249,21 +251,21 @@ fn listed(peer: Peer) -> SessionPeer {
 }
 
 /// Returns the seats of one user, or all.
-fn of_user(
-    seats: &BTreeMap<SeatKey, Seated>,
+fn user_entries(
+    entries: &BTreeMap<EntryKey, Entry>,
     user: Option<UserId>,
-) -> impl Iterator<Item = (&SeatKey, &Seated)> {
-    let first = SeatKey {
+) -> impl Iterator<Item = (&EntryKey, &Entry)> {
+    let first = EntryKey {
         user: user.unwrap_or(UserId([0; 16])),
         session: SessionHandle([0; 16]),
         serial: 0,
     };
-    let last = SeatKey {
+    let last = EntryKey {
         user: user.unwrap_or(UserId([0xff; 16])),
         session: SessionHandle([0xff; 16]),
         serial: u64::MAX,
     };
-    seats.range(first..=last)
+    entries.range(first..=last)
 }
 
 #[cfg(test)]
@@ -274,10 +276,10 @@ mod tests {
     fn time_counts_while_the_machine_is_suspended_and_while_its_clock_is_set_back() {
         let at = |wall, mono| Now { wall: UnixMillis(wall), mono: Duration::from_millis(mono) };
         let used = LastUse::new(at(10_000, 100));
-        let than = Duration::from_secs(1);
-        assert!(!used.is_longer_ago(at(10_999, 1_099), than));
-        assert!(used.is_longer_ago(at(11_000, 100), than), "suspended");
-        assert!(used.is_longer_ago(at(5_000, 1_100), than), "set back");
-        assert!(!used.is_longer_ago(at(5_000, 100), than));
+        let limit = Duration::from_secs(1);
+        assert!(!used.is_older_than(at(10_999, 1_099), limit));
+        assert!(used.is_older_than(at(11_000, 100), limit), "suspended");
+        assert!(used.is_older_than(at(5_000, 1_100), limit), "set back");
+        assert!(!used.is_older_than(at(5_000, 100), limit));
     }
 }

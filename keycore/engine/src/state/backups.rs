@@ -4,9 +4,9 @@ use keycore_store::Archive;
 
 use crate::denial::Denial;
 use crate::options::backup_plan::BackupPlan;
-use crate::restore::feed::Feeds;
-use crate::restore::fill::StoreArchive;
+use crate::restore::import::StoreArchive;
 use crate::restore::unavailable;
+use crate::restore::upload::Uploads;
 use crate::state::Engine;
 
 /// What an engine needs for backups and restores.
@@ -14,7 +14,7 @@ use crate::state::Engine;
 pub(crate) struct Backups {
     pub(crate) archive: StoreArchive,
     pub(crate) plan: Option<BackupPlan>,
-    pub(crate) feeds: Feeds,
+    pub(crate) uploads: Uploads,
 }
 
 impl Backups {
@@ -26,7 +26,7 @@ impl Backups {
 
     /// Aborts restores whose connection has ended.
     pub(crate) fn drop_orphans(&self) {
-        self.feeds.drop_orphans(&self.archive);
+        self.uploads.drop_orphans(&self.archive);
     }
 }
 

@@ -19,7 +19,7 @@ use crate::state::Engine;
 use crate::store::keyring::Keyring;
 
 /// An engine that has learned of changes on other machines within this time is in touch.
-const IN_TOUCH: Duration = Duration::from_secs(1);
+const MAX_CONTACT_AGE: Duration = Duration::from_secs(1);
 
 /// When the engine's memory was last known to have all changes of the cluster. Every request reads
 /// it, so it has no lock.
@@ -69,7 +69,7 @@ impl Engine {
 
     /// Takes over every change that any replica of any machine has made until now. Returns false if
     /// the shared store can't be asked. Waits for a second at most, so it is for workers.
-    pub(crate) fn fetch_news(&self, now: Now) -> bool {
+    pub(crate) fn fetch_updates(&self, now: Now) -> bool {
         let sharing = self.sharing.as_ref().filter(|_| self.is_shared());
         let is_complete = sharing.is_none_or(|sharing| sharing.link().refresh());
         // If the store can't be read, the engine decides by what it knows.
@@ -80,11 +80,13 @@ impl Engine {
     /// Fetches the news because something was not found. Refuses if they can't be had, so that the
     /// client asks an engine that knows. An engine that is out of touch does not wait for them:
     /// such requests may take all workers.
-    pub(crate) fn look_again(&self, now: Now) -> Result<(), Denial> {
-        if self.freshness.age(now).is_none_or(|age| age < IN_TOUCH) && self.fetch_news(now) {
+    pub(crate) fn fetch_updates_after_miss(&self, now: Now) -> Result<(), Denial> {
+        if self.freshness.age(now).is_none_or(|age| age < MAX_CONTACT_AGE)
+            && self.fetch_updates(now)
+        {
             return Ok(());
         }
-        let why = self.why_without_news();
+        let why = self.no_updates_reason();
         let detail = format!("not known here, but another machine may have made it: {why}");
         Err(Denial::new(RefusalCode::ReadOnly, detail))
     }
@@ -96,11 +98,11 @@ impl Engine {
         if !writes && !self.is_too_stale_for(request, now) {
             return Ok(());
         }
-        let has_news = self.fetch_news(now);
+        let has_updates = self.fetch_updates(now);
         if self.is_too_stale_for(request, now) {
             return Err(self.cut_off());
         }
-        if writes && !has_news { Err(self.read_only()) } else { Ok(()) }
+        if writes && !has_updates { Err(self.read_only()) } else { Ok(()) }
     }
 
     /// Whether the engine has been without news for too long to answer this request. It always
@@ -118,10 +120,10 @@ impl Engine {
     /// Whether this engine learns of changes on other machines.
     pub(crate) fn contact(&self, now: Now) -> Contact {
         let Some(age) = self.freshness.age(now) else { return Contact::Alone };
-        if let Some(why) = self.link_trouble() {
+        if let Some(why) = self.link_problem() {
             return Contact::Parted { why };
         }
-        if age < IN_TOUCH {
+        if age < MAX_CONTACT_AGE {
             return Contact::InTouch;
         }
         let stale_for = self.options.stale_for;
@@ -135,7 +137,7 @@ impl Engine {
     }
 
     /// What requests are refused with for want of contact, if any are.
-    pub(crate) fn contact_trouble(&self, now: Now) -> Option<Denial> {
+    pub(crate) fn contact_problem(&self, now: Now) -> Option<Denial> {
         match self.contact(now) {
             Contact::Alone | Contact::InTouch => None,
             _ if self.is_stale(now) => Some(self.cut_off()),
@@ -156,19 +158,19 @@ impl Engine {
             "this engine has had no updates from the other machines for {} (stale-for), and \
              uses no key: {}",
             keycore_files::duration_text(self.options.stale_for),
-            self.why_without_news()
+            self.no_updates_reason()
         );
         Denial::new(RefusalCode::CutOff, detail)
     }
 
     fn read_only(&self) -> Denial {
-        let why = self.why_without_news();
+        let why = self.no_updates_reason();
         let detail = format!("this engine changes nothing and checks no password: {why}");
         Denial::new(RefusalCode::ReadOnly, detail)
     }
 
-    fn why_without_news(&self) -> String {
-        self.link_trouble().or_else(|| self.link_failure()).unwrap_or_else(|| {
+    fn no_updates_reason(&self) -> String {
+        self.link_problem().or_else(|| self.link_failure()).unwrap_or_else(|| {
             "the shared store is out of reach; `hsm-engine store status` on its machine shows why"
                 .to_owned()
         })
@@ -181,7 +183,7 @@ impl Engine {
         {
             return denial;
         }
-        self.link_trouble().or_else(|| self.link_failure()).map_or(denial, |why| {
+        self.link_problem().or_else(|| self.link_failure()).map_or(denial, |why| {
             Denial::new(RefusalCode::StoreUnavailable, format!("nothing was changed: {why}"))
         })
     }
@@ -198,7 +200,7 @@ impl Engine {
         status.signs_for_secs = Some(u32::try_from(left).unwrap_or(u32::MAX));
         status.is_in_contact = self.contact(now) == Contact::InTouch;
         status.problem =
-            if status.is_in_contact { self.link_failure() } else { Some(self.why_without_news()) };
+            if status.is_in_contact { self.link_failure() } else { Some(self.no_updates_reason()) };
         status
     }
 
@@ -206,7 +208,7 @@ impl Engine {
         self.sharing.as_ref().and_then(|sharing| sharing.link().failure())
     }
 
-    fn link_trouble(&self) -> Option<String> {
+    fn link_problem(&self) -> Option<String> {
         self.sharing.as_ref().and_then(|sharing| sharing.link().trouble())
     }
 }

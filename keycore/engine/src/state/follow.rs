@@ -15,24 +15,24 @@ use crate::state::contact::check_authentic;
 use crate::state::identity;
 use crate::state::identity::{ClusterCertificate, ClusterIdentity, IdentityKey};
 use crate::store::current_keys::{self, with_current_keys};
-use crate::store::read::{LoadError, Opened, load, open};
+use crate::store::read::{LoadError, PlainRecord, load, open};
 use crate::store::records::{
-    CLUSTER, Content, ONLY, PublicKeyPart, Revocation, SecretKeyPart, User,
+    CLUSTER, Content, PublicKeyPart, Revocation, SINGLETON_ID, SecretKeyPart, User,
 };
 use crate::store::seal::SealingKeys;
-use crate::store::snapshot::{Gathered, Snapshot};
+use crate::store::snapshot::{Snapshot, SnapshotUpdate};
 use crate::store::wrapped_ring::WrappedRing;
 
 /// Number of records that are read at a time.
-const PAGE: usize = 256;
+const PAGE_SIZE: usize = 256;
 
 /// The follower's own handle of the store, so that it never waits for a writer here.
-pub(crate) struct Watch {
+pub(crate) struct StoreWatcher {
     store: Box<dyn Store>,
     seen: Revision,
 }
 
-impl Watch {
+impl StoreWatcher {
     pub(crate) fn new(store: Box<dyn Store>) -> Self {
         Self { store, seen: Revision(0) }
     }
@@ -49,7 +49,7 @@ impl Engine {
     pub fn follow(&self, now: Now) -> Result<bool, FollowError> {
         let followed = self.follow_changes(now);
         if let Err(error) = &followed {
-            self.note_unfollowed(error);
+            self.on_follow_error(error);
         }
         followed
     }
@@ -77,14 +77,14 @@ impl Engine {
         // Asked first: the copy had everything up to this contact before its changes are read.
         let contact = self.sharing.as_ref().and_then(|sharing| sharing.link().contact());
         let is_shared = self.sharing.is_some() && watch.store.is_shared()?;
-        let changed = self.take_changes(&mut watch, is_shared, now)?;
+        let changed = self.apply_changes(&mut watch, is_shared, now)?;
         self.freshness.note(is_shared, contact, now);
         Ok(changed)
     }
 
-    fn take_changes(
+    fn apply_changes(
         &self,
-        watch: &mut Watch,
+        watch: &mut StoreWatcher,
         is_shared: bool,
         now: Now,
     ) -> Result<bool, FollowError> {
@@ -96,7 +96,7 @@ impl Engine {
             if revision == seen {
                 return Ok(false);
             }
-            check_not_put_back(seen, revision)?;
+            check_not_rolled_back(seen, revision)?;
         }
         if self.sealing.get().is_some() {
             check_authentic(&mut *watch.store)?;
@@ -121,7 +121,7 @@ impl Engine {
     }
 
     /// Reads the cluster, all users and all logged-out sessions, when the engine starts.
-    pub(crate) fn load_everything(&self, now: Now) -> Result<(), OpenError> {
+    pub(crate) fn load_cluster_view(&self, now: Now) -> Result<(), OpenError> {
         let mut watch = locked(&self.watch);
         if let Some(sharing) = &self.sharing {
             self.freshness.note(watch.store.is_shared()?, sharing.link().contact(), now);
@@ -156,22 +156,22 @@ impl Engine {
         keys: &SealingKeys,
         records: &[(Kind, RecordId)],
     ) -> Result<(), FollowError> {
-        let (mut read, mut identity) = (Gathered::default(), None);
+        let (mut update, mut identity) = (SnapshotUpdate::default(), None);
         let outcome = with_current_keys(store, keys, |store| {
             // Records that an earlier attempt could not decrypt may be sealed with a newer key.
-            (read, identity) = (Gathered::default(), None);
-            gather(store, keys, records, &mut read, &mut identity)
+            (update, identity) = (SnapshotUpdate::default(), None);
+            read_changes(store, keys, records, &mut update, &mut identity)
         });
         // If the store fails, nobody is locked out for that.
-        let opened_all = !matches!(outcome, Err(FollowError::Store(_)));
-        read.publish(&mut self.snapshot_mut(), opened_all);
+        let store_succeeded = !matches!(outcome, Err(FollowError::Store(_)));
+        update.publish(&mut self.snapshot_mut(), store_succeeded);
         for &(kind, id) in records {
             if matches!(kind, PublicKeyPart::KIND | SecretKeyPart::KIND) {
                 locked(&self.keys).evict(KeyId(id.0));
             }
         }
         if let Some(identity) = identity {
-            self.take_identity(identity);
+            self.set_identity(identity);
         }
         outcome
     }
@@ -183,16 +183,16 @@ impl Engine {
             return Ok(());
         }
         let Some(keys) = self.sealing.get() else { return Ok(()) };
-        let (everything, outcome) = read_everything(store, keys)?;
-        self.publish(everything);
+        let (view, outcome) = read_cluster_view(store, keys)?;
+        self.publish(view);
         outcome
     }
 
     /// Unseals the engine with these keys, after everything was read with them, so that nothing can
     /// fail any more.
-    pub(crate) fn take_keys(
+    pub(crate) fn unseal_with(
         &self,
-        watch: &mut Watch,
+        watch: &mut StoreWatcher,
         store: &mut dyn Store,
         keys: SealingKeys,
         now: Now,
@@ -200,35 +200,35 @@ impl Engine {
         let revision = watch.store.revision()?;
         self.set_commit_key(Some(&keys.ring()))?;
         check_authentic(store)?;
-        let (everything, outcome) = read_everything(store, &keys)?;
+        let (view, outcome) = read_cluster_view(store, &keys)?;
         outcome?;
         self.compare_with_anchor(store, &keys, now)?;
-        self.publish(everything);
+        self.publish(view);
         watch.seen = revision;
         self.snapshot_mut().revision = revision;
         self.clock.begin(now, revision, keys.ring().newest().number);
-        let _set_once_as_the_store_is_locked = self.sealing.set(keys);
+        let _ = self.sealing.set(keys);
         self.unsealing.note(None);
         Ok(())
     }
 
     /// Replaces what the engine knows.
-    fn publish(&self, everything: Everything) {
-        let Everything { snapshot: mut fresh, identity } = everything;
+    fn publish(&self, view: ClusterView) {
+        let ClusterView { snapshot: mut fresh, identity } = view;
         let mut snapshot = self.snapshot_mut();
         fresh.revision = snapshot.revision;
         *snapshot = fresh;
         drop(snapshot);
         locked(&self.keys).clear();
-        self.take_identity(identity);
+        self.set_identity(identity);
     }
 
     /// Updates the keys of an unsealed engine from the store. Returns the record of the cluster key
     /// if the engine is not unsealed.
     pub(crate) fn catch_up(&self, store: &mut dyn Store) -> Result<Option<Record>, FollowError> {
-        let Some(record) = store.load(CLUSTER, ONLY)? else {
+        let Some(record) = store.load(CLUSTER, SINGLETON_ID)? else {
             if self.sealing.get().is_some() {
-                self.forget_everything();
+                self.clear_cluster_state();
             }
             self.unsealing.note(None);
             return Ok(None);
@@ -248,12 +248,12 @@ impl Engine {
             self.unsealing.note(Some(&wrapped));
             return Ok(());
         };
-        let keys = current_keys::separate_sessions(store, wrapped.open(secret.expose())?)?;
+        let keys = current_keys::apply_session_epoch(store, wrapped.open(secret.expose())?)?;
         self.set_commit_key(Some(&keys.ring()))?;
         check_authentic(store)?;
         self.compare_with_anchor(store, &keys, now)?;
         self.clock.begin(now, store.revision()?, keys.ring().newest().number);
-        let _set_once_as_the_store_is_locked = self.sealing.set(keys);
+        let _ = self.sealing.set(keys);
         Ok(())
     }
 
@@ -266,12 +266,16 @@ impl Engine {
         store: &mut dyn Store,
         records: &[(Kind, RecordId)],
     ) -> Result<(), FollowError> {
-        if records.contains(&(CLUSTER, ONLY)) { self.catch_up(store).map(drop) } else { Ok(()) }
+        if records.contains(&(CLUSTER, SINGLETON_ID)) {
+            self.catch_up(store).map(drop)
+        } else {
+            Ok(())
+        }
     }
 }
 
 /// Refuses a store whose revision is lower than before: an older copy has replaced it.
-pub(crate) fn check_not_put_back(known: Revision, found: Revision) -> Result<(), FollowError> {
+pub(crate) fn check_not_rolled_back(known: Revision, found: Revision) -> Result<(), FollowError> {
     if found < known {
         Err(FollowError::PutBack { known: known.0, found: found.0 })
     } else {
@@ -281,41 +285,43 @@ pub(crate) fn check_not_put_back(known: Revision, found: Revision) -> Result<(),
 
 /// What an engine keeps in memory of its cluster.
 #[derive(Default)]
-struct Everything {
+struct ClusterView {
     snapshot: Snapshot,
     identity: Option<ClusterIdentity>,
 }
 
 /// Reads all users, logged-out sessions and the identity. Returns those that can be decrypted, and
 /// an error if some can't.
-fn read_everything(
+fn read_cluster_view(
     store: &mut dyn Store,
     keys: &SealingKeys,
-) -> Result<(Everything, Result<(), FollowError>), FollowError> {
-    let mut everything = Everything::default();
+) -> Result<(ClusterView, Result<(), FollowError>), FollowError> {
+    let mut view = ClusterView::default();
     let outcome = with_current_keys(store, keys, |store| {
-        everything = Everything::default();
-        let (mut read, mut outcome) = (Gathered::default(), Ok(()));
-        each::<User>(store, keys, &mut outcome, |user| read.user(user.id, Some(&user.content)))?;
-        each::<Revocation>(store, keys, &mut outcome, |opened| {
-            read.revocation(opened.id, Some(&opened));
+        view = ClusterView::default();
+        let (mut update, mut outcome) = (SnapshotUpdate::default(), Ok(()));
+        for_each_record::<User>(store, keys, &mut outcome, |user| {
+            update.user(user.id, Some(&user.content));
         })?;
-        everything.identity = read_identity(store, keys, &mut outcome)?;
-        read.publish(&mut everything.snapshot, true);
+        for_each_record::<Revocation>(store, keys, &mut outcome, |opened| {
+            update.revocation(opened.id, Some(&opened));
+        })?;
+        view.identity = read_identity(store, keys, &mut outcome)?;
+        update.publish(&mut view.snapshot, true);
         outcome
     });
     match outcome {
-        Ok(()) | Err(FollowError::Damaged(_)) => Ok((everything, outcome)),
+        Ok(()) | Err(FollowError::Damaged(_)) => Ok((view, outcome)),
         Err(error) => Err(error),
     }
 }
 
-/// Reads changed records into `read`, and the cluster's identity if that changed.
-fn gather(
+/// Reads changed records into `update`, and the cluster's identity if that changed.
+fn read_changes(
     store: &mut dyn Store,
     keys: &SealingKeys,
     records: &[(Kind, RecordId)],
-    read: &mut Gathered,
+    update: &mut SnapshotUpdate,
     identity: &mut Option<Option<ClusterIdentity>>,
 ) -> Result<(), FollowError> {
     let mut outcome = Ok(());
@@ -323,16 +329,16 @@ fn gather(
     for &(kind, id) in records {
         match kind {
             User::KIND => match load::<User>(store, keys, id) {
-                Ok(user) => read.user(id, user.as_ref().map(|user| &user.content)),
+                Ok(user) => update.user(id, user.as_ref().map(|user| &user.content)),
                 Err(LoadError::Damaged(what)) => {
-                    read.unopened(id);
+                    update.undecryptable(id);
                     outcome = Err(FollowError::Damaged(what));
                 }
                 Err(LoadError::Store(error)) => return Err(error.into()),
             },
             // A revocation whose record can't be decrypted any more stays in force.
             Revocation::KIND => match load::<Revocation>(store, keys, id) {
-                Ok(revocation) => read.revocation(id, revocation.as_ref()),
+                Ok(revocation) => update.revocation(id, revocation.as_ref()),
                 Err(LoadError::Damaged(what)) => outcome = Err(FollowError::Damaged(what)),
                 Err(LoadError::Store(error)) => return Err(error.into()),
             },
@@ -364,20 +370,20 @@ fn read_identity(
 }
 
 /// Reads all records of a kind. Those that can't be decrypted are left out and set `outcome`.
-fn each<T: Content>(
+fn for_each_record<T: Content>(
     store: &mut dyn Store,
     keys: &SealingKeys,
     outcome: &mut Result<(), FollowError>,
-    mut take: impl FnMut(Opened<T>),
+    mut visit: impl FnMut(PlainRecord<T>),
 ) -> Result<(), FollowError> {
     let mut after = None;
     loop {
-        let page = store.scan(T::KIND, None, after, PAGE)?;
-        let full = page.len() == PAGE;
+        let page = store.scan(T::KIND, None, after, PAGE_SIZE)?;
+        let full = page.len() == PAGE_SIZE;
         after = page.last().map(|record| record.id);
         for record in page {
             match open::<T>(keys, record) {
-                Ok(opened) => take(opened),
+                Ok(opened) => visit(opened),
                 Err(error) => *outcome = Err(error.into()),
             }
         }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::crypto::private_key::PrivateKey;
 use crate::state::Engine;
 use crate::store::read::{self, LoadError};
-use crate::store::records::{Content, ONLY};
+use crate::store::records::{Content, SINGLETON_ID};
 use crate::store::seal::SealingKeys;
 
 pub(crate) const ALGORITHM: KeyAlgorithm = KeyAlgorithm::P256;
@@ -104,7 +104,7 @@ impl Engine {
     }
 
     /// Replaces the identity.
-    pub(crate) fn take_identity(&self, identity: Option<ClusterIdentity>) {
+    pub(crate) fn set_identity(&self, identity: Option<ClusterIdentity>) {
         *self.identity.write().unwrap_or_else(PoisonError::into_inner) = identity.map(Arc::new);
     }
 }
@@ -114,11 +114,12 @@ pub(crate) fn load(
     store: &mut dyn Store,
     keys: &SealingKeys,
 ) -> Result<Option<ClusterIdentity>, LoadError> {
-    let Some(certificate) = read::load::<ClusterCertificate>(store, keys, ONLY)? else {
+    let Some(certificate) = read::load::<ClusterCertificate>(store, keys, SINGLETON_ID)? else {
         return Ok(None);
     };
     let damaged = |what| LoadError::Damaged(format!("the cluster's identity key {what}"));
-    let key = read::load::<IdentityKey>(store, keys, ONLY)?.ok_or_else(|| damaged("is missing"))?;
+    let key = read::load::<IdentityKey>(store, keys, SINGLETON_ID)?
+        .ok_or_else(|| damaged("is missing"))?;
     let key = PrivateKey::load(ALGORITHM, key.content.pkcs8.expose())
         .map_err(|_| damaged("does not load"))?;
     let revision = certificate.version.0;

@@ -17,22 +17,22 @@ impl Engine {
     }
 
     /// Stops the engine if this error means that it can't follow its cluster any more.
-    pub(crate) fn note_unfollowed(&self, error: &FollowError) {
+    pub(crate) fn on_follow_error(&self, error: &FollowError) {
         // An engine that is not unsealed yet knows nothing outdated.
         if self.sealing.get().is_none() {
             return;
         }
         let why = match error {
             // The cluster that it knew was destroyed.
-            FollowError::Unseal(UnsealError::AnotherCluster) => return self.forget_everything(),
+            FollowError::Unseal(UnsealError::AnotherCluster) => return self.clear_cluster_state(),
             FollowError::Unseal(UnsealError::MethodChanged) => LeftBehind::MethodChanged,
             FollowError::ClusterKeyPutBack { .. } | FollowError::Forged => {
                 LeftBehind::PutBack(error.to_string())
             }
             _ => return,
         };
-        let _the_first_reason_stays = self.left_behind.set(why);
-        self.take_identity(None);
+        let _ = self.left_behind.set(why);
+        self.set_identity(None);
     }
 
     /// Refuses the request if the engine can't follow its cluster any more.

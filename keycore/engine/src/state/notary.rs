@@ -22,10 +22,10 @@ use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
 use crate::store::current_keys::with_current_keys;
-use crate::store::ledger::Transaction;
-use crate::store::read::{Opened, load};
-use crate::store::records::{AnchorElsewhere, Content, ONLY};
+use crate::store::read::{PlainRecord, load};
+use crate::store::records::{Content, RestoredAnchor, SINGLETON_ID};
 use crate::store::seal::SealingKeys;
+use crate::store::transaction::Transaction;
 
 /// The key that signs checkpoints. No request can use it. The cluster has one, made when it is
 /// first needed.
@@ -56,7 +56,7 @@ pub(crate) struct Notary {
     /// The head in the last anchor that this process has written, verified or accepted.
     verified: Mutex<Option<[u8; 32]>>,
     /// Set if the log does not match its anchor.
-    lost: OnceLock<RolledBack>,
+    rollback: OnceLock<RolledBack>,
     /// A signed checkpoint that is not in the store yet.
     pending: Mutex<Option<AuditAnchor>>,
 }
@@ -90,7 +90,7 @@ impl Engine {
     pub fn record_life_event(&self, event: LifeEvent, now: Now) -> Result<(), AuditError> {
         let detail =
             format!("hsm-engine {}, process {}", env!("CARGO_PKG_VERSION"), self.options.pid);
-        self.audit.append_own(&own_entry(event.name(), &detail, now))
+        self.audit.append_engine_entry(&engine_entry(event.name(), &detail, now))
     }
 
     /// The former name of [`Self::record_life_event`].
@@ -114,11 +114,11 @@ impl Engine {
         let cluster = sealing.cluster();
         let mut pending = locked(&self.notary.pending);
         self.verify_audit_anchor(now)?;
-        if self.audit.unsigned() > 0 {
+        if self.audit.unsigned_records() > 0 {
             let key = self.audit_key()?;
-            let place = (cluster, self.options.replica);
+            let origin = (cluster, self.options.replica);
             let sign = |statement: &[u8]| Some(key.try_sign(statement).ok()?.as_ref().to_vec());
-            *pending = Some(self.audit.checkpoint(place, micros(now), sign)?);
+            *pending = Some(self.audit.checkpoint(origin, micros(now), sign)?);
         }
         // The log is on the disk up to the checkpoint, so a crash can't make it shorter than its
         // anchor.
@@ -133,8 +133,8 @@ impl Engine {
                 }
                 let before = before.map(|opened| opened.version);
                 // It belongs to the anchor that is being replaced.
-                if let Some(elsewhere) = records.load::<AnchorElsewhere>(id)? {
-                    records.delete::<AnchorElsewhere>(id, elsewhere.version);
+                if let Some(restored) = records.load::<RestoredAnchor>(id)? {
+                    records.delete::<RestoredAnchor>(id, restored.version);
                 }
                 records.put(id, before, anchor, Vec::new(), None).map(|()| true)
             })?;
@@ -143,10 +143,10 @@ impl Engine {
             }
             *locked(&self.notary.verified) = Some(anchor.head);
             *pending = None;
-            let mut keep = self.options.audit_retention;
+            let mut retention = self.options.audit_retention;
             // A clock that jumped ahead must not make records look old.
-            keep.age = keep.age.filter(|_| self.clock.is_trusted(now));
-            self.audit.prune(&keep, micros(now), anchored)?;
+            retention.age = retention.age.filter(|_| self.clock.is_trusted(now));
+            self.audit.prune(&retention, micros(now), anchored)?;
         }
         Ok(())
     }
@@ -158,13 +158,13 @@ impl Engine {
     ///
     /// As [`Engine::checkpoint_audit`].
     pub fn verify_audit_anchor(&self, now: Now) -> Result<(), NotaryError> {
-        if self.sealing().is_ok() && self.lost_log().is_none() {
+        if self.sealing().is_ok() && self.audit_rollback().is_none() {
             let id = anchor_id(self.options.replica);
-            let (anchor, elsewhere) =
+            let (anchor, restored) =
                 self.transact(|records| Ok((records.load(id)?, records.load(id)?)))?;
-            self.judge_anchor(anchor, elsewhere, now)?;
+            self.check_anchor(anchor, restored, now)?;
         }
-        self.lost_log().map_or(Ok(()), |lost| Err(lost.clone().into()))
+        self.audit_rollback().map_or(Ok(()), |rollback| Err(rollback.clone().into()))
     }
 
     fn is_verified(&self, anchor: &AuditAnchor) -> bool {
@@ -172,7 +172,7 @@ impl Engine {
     }
 
     /// Compares the log with its anchor, before the engine serves requests with these keys. A log
-    /// that does not match its anchor is closed: [`Engine::lost_log`]. If the operator accepted the
+    /// that does not match its anchor is closed: [`Engine::audit_rollback`]. If the operator accepted the
     /// loss, it is recorded instead.
     ///
     /// `store` must be the engine's own, locked.
@@ -186,59 +186,58 @@ impl Engine {
             return Ok(());
         }
         let id = anchor_id(self.options.replica);
-        let (anchor, elsewhere) = with_current_keys(store, keys, |store| {
-            Ok((load::<AuditAnchor>(store, keys, id)?, load::<AnchorElsewhere>(store, keys, id)?))
+        let (anchor, restored) = with_current_keys(store, keys, |store| {
+            Ok((load::<AuditAnchor>(store, keys, id)?, load::<RestoredAnchor>(store, keys, id)?))
         })?;
-        self.judge_anchor(anchor, elsewhere, now)?;
-        self.notary.compared.store(self.lost_log().is_none(), Ordering::Release);
+        self.check_anchor(anchor, restored, now)?;
+        self.notary.compared.store(self.audit_rollback().is_none(), Ordering::Release);
         Ok(())
     }
 
     /// Closes the log if it does not lead from this anchor, unless the loss is accounted for.
-    fn judge_anchor(
+    fn check_anchor(
         &self,
-        anchor: Option<Opened<AuditAnchor>>,
-        elsewhere: Option<Opened<AnchorElsewhere>>,
+        anchor: Option<PlainRecord<AuditAnchor>>,
+        restored: Option<PlainRecord<RestoredAnchor>>,
         now: Now,
     ) -> Result<(), AuditError> {
         let anchor = anchor.map(|opened| opened.content);
         let Some(anchor) = anchor.filter(|anchor| !self.is_verified(anchor)) else { return Ok(()) };
         let replica = self.options.replica;
-        if let Some(found) = self.contradiction(&anchor)? {
+        if let Some(found) = self.describe_mismatch(&anchor)? {
             // The anchor came with a backup, without its log.
-            let elsewhere =
-                elsewhere.is_some_and(|elsewhere| elsewhere.content.head == anchor.head);
-            let lost = RolledBack { replica, anchored: anchor.sequence, found };
-            if !elsewhere
+            let restored = restored.is_some_and(|restored| restored.content.head == anchor.head);
+            let rollback = RolledBack { replica, anchored: anchor.sequence, found };
+            if !restored
                 && !self.options.accepted_audit_losses.contains(&(replica, anchor.sequence))
             {
-                self.audit.close(lost.to_string());
-                let _the_first_one_stays = self.notary.lost.set(lost);
+                self.audit.close(rollback.to_string());
+                let _ = self.notary.rollback.set(rollback);
                 return Ok(());
             }
             let head = keycore_audit::Head(anchor.head);
-            let (operation, why) = match elsewhere {
+            let (operation, why) = match restored {
                 true => {
                     ("AuditRestored", "restored from a backup, without the log that goes with it")
                 }
                 false => ("AuditLoss", "accepted"),
             };
-            let (found, anchored) = (lost.found, lost.anchored);
+            let (found, anchored) = (rollback.found, rollback.anchored);
             let detail =
                 format!("{why}: the log {found}, and was anchored at {anchored} with head {head}");
-            self.audit.append_own(&own_entry(operation, &detail, now))?;
+            self.audit.append_engine_entry(&engine_entry(operation, &detail, now))?;
         }
         *locked(&self.notary.verified) = Some(anchor.head);
         Ok(())
     }
 
     /// How the log differs from its anchor, if it does and the operator has not accepted that.
-    pub(crate) fn lost_log(&self) -> Option<&RolledBack> {
-        self.notary.lost.get()
+    pub(crate) fn audit_rollback(&self) -> Option<&RolledBack> {
+        self.notary.rollback.get()
     }
 
     /// Describes how the log differs from its anchor; `None` if it matches.
-    fn contradiction(&self, anchor: &AuditAnchor) -> Result<Option<String>, AuditError> {
+    fn describe_mismatch(&self, anchor: &AuditAnchor) -> Result<Option<String>, AuditError> {
         Ok(match self.audit.head_at(anchor.sequence)? {
             Past::Was(head) if head.0 == anchor.head => None,
             Past::Was(_) => Some("has another record there".to_owned()),
@@ -254,13 +253,13 @@ impl Engine {
             return Ok(key);
         }
         let seed = self.transact(|records| {
-            if let Some(made) = records.load::<AuditKey>(ONLY)? {
+            if let Some(made) = records.load::<AuditKey>(SINGLETON_ID)? {
                 return Ok(made.content.seed);
             }
             let mut seed = Zeroizing::new([0; 32]);
             rand::fill(&mut *seed)?;
             let key = AuditKey { seed: Secret::new(seed.to_vec()) };
-            records.put(ONLY, None, &key, Vec::new(), None)?;
+            records.put(SINGLETON_ID, None, &key, Vec::new(), None)?;
             Ok(key.seed)
         })?;
         let pair = Ed25519KeyPair::from_seed_unchecked(seed.expose())
@@ -324,7 +323,7 @@ impl LifeEvent {
     }
 }
 
-pub(crate) fn own_entry<'a>(operation: &'a str, detail: &'a str, now: Now) -> Entry<'a> {
+pub(crate) fn engine_entry<'a>(operation: &'a str, detail: &'a str, now: Now) -> Entry<'a> {
     Entry::by_engine(micros(now), operation, Subject::None, detail)
 }
 
@@ -338,8 +337,8 @@ pub(crate) fn forget_anchor(records: &mut Transaction<'_>, replica: u16) -> Resu
     if let Some(anchor) = records.load::<AuditAnchor>(id)? {
         records.delete::<AuditAnchor>(id, anchor.version);
     }
-    if let Some(elsewhere) = records.load::<AnchorElsewhere>(id)? {
-        records.delete::<AnchorElsewhere>(id, elsewhere.version);
+    if let Some(restored) = records.load::<RestoredAnchor>(id)? {
+        records.delete::<RestoredAnchor>(id, restored.version);
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use crate::store::unseal_secret::UnsealSecret;
 use crate::store::wrapped_ring::WrappedRing;
 
 /// How long a sealed engine keeps custodians' shares, counted from the first one.
-const SHARES_LAST: Duration = Duration::from_mins(10);
+const SHARE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The unseal secret, and the shares that were given so far.
 pub(crate) struct Unsealing {
@@ -31,7 +31,7 @@ pub(crate) struct Unsealing {
 #[derive(Default)]
 struct State {
     /// The cluster in the store, while this engine is sealed.
-    sealed: Option<Sealed>,
+    sealed: Option<SealedCluster>,
     /// Custodians' shares, with their numbers.
     shares: Vec<(u8, SecretBytes)>,
     /// When the first share was given, on the monotonic clock.
@@ -40,7 +40,7 @@ struct State {
 
 /// A sealed cluster, and the split whose shares unseal it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Sealed {
+struct SealedCluster {
     cluster: ClusterId,
     split: Option<[u8; 8]>,
 }
@@ -54,7 +54,7 @@ impl Unsealing {
     pub(crate) fn secret(&self) -> Result<&UnsealSecret, Denial> {
         self.secret
             .as_ref()
-            .ok_or_else(|| unfit("this engine's configuration has no unseal secret"))
+            .ok_or_else(|| unsuitable_secret("this engine's configuration has no unseal secret"))
     }
 
     /// Returns the secret in the configuration, unless custodians unseal this cluster.
@@ -70,8 +70,8 @@ impl Unsealing {
     /// Notes the cluster that has to be unsealed; `None` if there is none, or if it is unsealed.
     pub(crate) fn note(&self, sealed: Option<&WrappedRing>) {
         let mut state = locked(&self.state);
-        let sealed =
-            sealed.map(|wrapped| Sealed { cluster: wrapped.cluster(), split: wrapped.split() });
+        let sealed = sealed
+            .map(|wrapped| SealedCluster { cluster: wrapped.cluster(), split: wrapped.split() });
         if state.sealed != sealed {
             state.forget_shares();
         }
@@ -86,7 +86,7 @@ impl Unsealing {
     /// Wipes shares that were given too long ago.
     pub(crate) fn drop_stale(&self, now: Now) {
         let mut state = locked(&self.state);
-        if state.since.is_some_and(|since| now.mono.saturating_sub(since) >= SHARES_LAST) {
+        if state.since.is_some_and(|since| now.mono.saturating_sub(since) >= SHARE_TIMEOUT) {
             state.forget_shares();
         }
     }
@@ -94,7 +94,7 @@ impl Unsealing {
     /// Takes a share. Once there are enough, returns the secret that they make. The shares are
     /// kept, because unsealing may fail for a moment, and the custodians should not have to give
     /// them again.
-    pub(crate) fn take(
+    pub(crate) fn add_share(
         &self,
         share: &Share,
         needed: u8,
@@ -122,21 +122,21 @@ impl Unsealing {
         if state.shares.len() < usize::from(needed) {
             return Ok(None);
         }
-        let spare = state.shares.len() - usize::from(needed);
+        let excess = state.shares.len() - usize::from(needed);
         let shares: Vec<_> = state
             .shares
             .iter()
-            .skip(spare)
+            .skip(excess)
             .filter_map(|(index, part)| {
                 let part = part.expose().try_into().ok()?;
                 Some(Share::new(SharePurpose::Unseal, share.of(), needed, *index, part))
             })
             .collect();
-        let made = Share::combine(&shares);
-        if made.is_err() {
+        let secret = Share::combine(&shares);
+        if secret.is_err() {
             state.forget_shares();
         }
-        made.map(Some).map_err(|error| wrong(error.to_string()))
+        secret.map(Some).map_err(|error| wrong_part(error.to_string()))
     }
 
     /// Wipes the shares, because one of them is forged.
@@ -172,11 +172,11 @@ impl Engine {
 }
 
 /// Refuses a share or a secret that is not the right one.
-pub(crate) fn wrong(detail: impl Into<String>) -> Denial {
+pub(crate) fn wrong_part(detail: impl Into<String>) -> Denial {
     Denial::new(RefusalCode::WrongUnsealPart, detail)
 }
 
 /// Refuses a secret that does not suit the unseal method.
-pub(crate) fn unfit(detail: &str) -> Denial {
+pub(crate) fn unsuitable_secret(detail: &str) -> Denial {
     Denial::new(RefusalCode::UnsealSecretUnfit, detail)
 }

@@ -27,12 +27,12 @@ impl Engine {
     }
 
     /// Forgets everything about the cluster, because it was destroyed.
-    pub(crate) fn forget_everything(&self) {
+    pub(crate) fn clear_cluster_state(&self) {
         self.zeroized.store(true, Ordering::Release);
         let mut snapshot = self.snapshot.write().unwrap_or_else(PoisonError::into_inner);
         *snapshot = Snapshot { revision: snapshot.revision, ..Snapshot::default() };
         drop(snapshot);
         locked(&self.keys).clear();
-        self.take_identity(None);
+        self.set_identity(None);
     }
 }

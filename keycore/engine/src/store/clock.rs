@@ -2,7 +2,7 @@
 //! failed, when a machine resumes, or because of a bad time server. Code that compares it with a
 //! stored time follows one of these rules:
 //!
-//! * **What can't be undone waits until the time is certain** ([`WallClock::look`]): deleting a
+//! * **What can't be undone waits until the time is certain** ([`WallClock::assess`]): deleting a
 //!   key, forgetting a logout, removing old audit records.
 //! * **What can be undone uses the wall clock as it is**: refusing a session or a proposal that
 //!   expired.
@@ -22,20 +22,20 @@ use keycore_wire::{RefusalCode, UnixMillis};
 use crate::denial::Denial;
 use crate::lock::locked;
 use crate::options::Now;
-use crate::store::ledger::Transaction;
+use crate::store::transaction::Transaction;
 
 /// The wall clock is trusted after it has kept pace with the monotonic clock for this long.
 const TRUSTED_AFTER: Duration = Duration::from_hours(1);
 
 /// The two clocks may differ by this much more from one look to the next. A time server corrects a
 /// good clock by less.
-const LEEWAY: Duration = Duration::from_mins(1);
+const MAX_DRIFT: Duration = Duration::from_mins(1);
 
 /// Two machines whose clocks differ by more than this do not have the same time.
 const MAX_DIFFERENCE_MILLIS: u64 = 30_000;
 
 /// A machine that has been heard of within this time is in contact.
-const HEARD_MILLIS: u64 = 10_000;
+const CONTACT_TIMEOUT_MILLIS: u64 = 10_000;
 
 /// Most revisions whose time is remembered. Beyond that, every second one is dropped.
 const MAX_SAMPLES: usize = 4096;
@@ -43,7 +43,7 @@ const MAX_SAMPLES: usize = 4096;
 /// Compares the wall clock with the monotonic clock, and with those of other machines.
 #[derive(Default)]
 pub(crate) struct WallClock {
-    steady: Mutex<Option<Steady>>,
+    steady: Mutex<Option<SteadyPeriod>>,
     /// Revisions of the store in ascending order, each with the first and the last monotonic time
     /// at which it was seen to be the newest.
     samples: Mutex<Vec<(Revision, Duration, Duration)>>,
@@ -53,7 +53,7 @@ pub(crate) struct WallClock {
 
 /// A period in which the wall clock kept pace with the monotonic clock.
 #[derive(Clone, Copy)]
-struct Steady {
+struct SteadyPeriod {
     /// When it began, on the monotonic clock.
     since: Duration,
     last: Now,
@@ -65,7 +65,7 @@ struct Steady {
 
 /// How far the wall clock can be trusted at one moment.
 #[derive(Clone, Copy)]
-pub(crate) struct Certainty {
+pub(crate) struct ClockTrust {
     wall: UnixMillis,
     /// Whether it agrees with the clocks of other machines.
     agrees: bool,
@@ -89,18 +89,18 @@ impl Now {
 
 /// Whether a machine is there.
 pub(crate) fn is_in_contact(seen: &Seen) -> bool {
-    seen.silent_millis < HEARD_MILLIS && !seen.machine.has_left()
+    seen.silent_millis < CONTACT_TIMEOUT_MILLIS && !seen.machine.has_left()
 }
 
 impl WallClock {
     /// The clock of this machine among those that share its store.
-    pub(crate) fn among(sharing: Option<Arc<Sharing>>, machine: u16) -> Self {
+    pub(crate) fn new(sharing: Option<Arc<Sharing>>, machine: u16) -> Self {
         Self { others: sharing.map(|sharing| (sharing, machine)), ..Self::default() }
     }
 
     /// Says by how much this clock differs from most others in contact, if it differs from more
     /// than half of them by more than 30 s.
-    pub(crate) fn trouble(&self) -> Option<Denial> {
+    pub(crate) fn problem(&self) -> Option<Denial> {
         let (sharing, own) = self.others.as_ref()?;
         let others = sharing.link().machines();
         let others: Vec<i64> = others
@@ -112,10 +112,10 @@ impl WallClock {
         off.retain(|ahead| ahead.unsigned_abs() > MAX_DIFFERENCE_MILLIS);
         off.sort_unstable();
         let ahead = *off.get(off.len() / 2).filter(|_| 2 * off.len() > others.len())?;
-        let (secs, way) =
+        let (secs, direction) =
             (ahead.unsigned_abs() / 1000, if ahead < 0 { "ahead of" } else { "behind" });
         let detail = format!(
-            "this machine's clock is {secs} s {way} most others, so it neither schedules nor \
+            "this machine's clock is {secs} s {direction} most others, so it neither schedules nor \
              carries out deletions: correct the clock"
         );
         Some(Denial::new(RefusalCode::ClockOff, detail))
@@ -124,7 +124,8 @@ impl WallClock {
     /// Begins to compare the clocks: the cluster was unsealed just now, with the store at
     /// `revision`.
     pub(crate) fn begin(&self, now: Now, revision: Revision, generation: u32) {
-        *locked(&self.steady) = Some(Steady { since: now.mono, last: now, revision, generation });
+        *locked(&self.steady) =
+            Some(SteadyPeriod { since: now.mono, last: now, revision, generation });
         // The copy of a shared store may be old.
         if self.others.is_none() {
             self.note_revision(revision, now);
@@ -158,48 +159,54 @@ impl WallClock {
     }
 
     /// How far the clock of another machine is behind this one's, if that is known.
-    pub(crate) fn lag_of(&self, machine: u16) -> Option<Duration> {
+    pub(crate) fn clock_lag(&self, machine: u16) -> Option<Duration> {
         let (sharing, _) = self.others.as_ref().filter(|(_, own)| *own != machine)?;
-        let seen = sharing.link().machines().into_iter().find(|it| it.machine.number == machine)?;
+        let seen =
+            sharing.link().machines().into_iter().find(|seen| seen.machine.number == machine)?;
         (seen.ahead_millis < 0).then(|| Duration::from_millis(seen.ahead_millis.unsigned_abs()))
     }
 
     /// Returns how far the wall clock can be trusted now. After a jump the period of trust begins
     /// again.
-    pub(crate) fn look(&self, now: Now, records: &Transaction<'_>) -> Certainty {
+    pub(crate) fn assess(&self, now: Now, records: &Transaction<'_>) -> ClockTrust {
         let (revision, ring) = (records.revision(), records.keys().ring());
         let generation = ring.newest().number;
         let mut steady = locked(&self.steady);
-        let mut known = match *steady {
-            Some(known) if known.goes_on(now) => known,
-            _ => Steady { since: now.mono, last: now, revision, generation },
+        let mut period = match *steady {
+            Some(period) if period.continues_at(now) => period,
+            _ => SteadyPeriod { since: now.mono, last: now, revision, generation },
         };
-        known.last = now;
-        if !ring.is_single() || known.generation != generation {
+        period.last = now;
+        if !ring.has_one_generation() || period.generation != generation {
             // A rotation seals old records again, which gives them new versions.
-            known.revision = revision;
+            period.revision = revision;
         }
-        if ring.is_single() {
-            known.generation = generation;
+        if ring.has_one_generation() {
+            period.generation = generation;
         }
-        *steady = Some(known);
-        let agrees = self.trouble().is_none();
-        Certainty { wall: now.wall, agrees, trusted: known.is_trusted(now), since: known.revision }
+        *steady = Some(period);
+        let agrees = self.problem().is_none();
+        ClockTrust {
+            wall: now.wall,
+            agrees,
+            trusted: period.is_trusted(now),
+            since: period.revision,
+        }
     }
 
     /// Whether the wall clock has kept pace with the monotonic clock for an hour, and agrees with
     /// those of other machines.
     pub(crate) fn is_trusted(&self, now: Now) -> bool {
         let steady = *locked(&self.steady);
-        steady.is_some_and(|steady| steady.goes_on(now) && steady.is_trusted(now))
-            && self.trouble().is_none()
+        steady.is_some_and(|steady| steady.continues_at(now) && steady.is_trusted(now))
+            && self.problem().is_none()
     }
 }
 
-impl Steady {
-    fn goes_on(&self, now: Now) -> bool {
+impl SteadyPeriod {
+    fn continues_at(&self, now: Now) -> bool {
         let mono = millis(now.mono.saturating_sub(self.last.mono));
-        self.last.wall.0.saturating_add(mono).abs_diff(now.wall.0) <= millis(LEEWAY)
+        self.last.wall.0.saturating_add(mono).abs_diff(now.wall.0) <= millis(MAX_DRIFT)
     }
 
     fn is_trusted(&self, now: Now) -> bool {
@@ -207,7 +214,7 @@ impl Steady {
     }
 }
 
-impl Certainty {
+impl ClockTrust {
     /// Whether something that lasts until `end` is certainly over. The clock has to be trusted for
     /// its record, which is at `version`.
     pub(crate) fn is_over(&self, end: UnixMillis, version: Revision) -> bool {
@@ -236,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_too_far_ahead_is_of_a_wrong_clock() {
+    fn a_time_too_far_ahead_is_treated_as_a_clock_error() {
         let (now, hour) = (at(1000 * HOUR, 0), Duration::from_hours(1));
         let then = |hours: u64| UnixMillis(hours * HOUR);
         assert!(

@@ -7,13 +7,13 @@ use crate::error::{FollowError, UnsealError};
 use crate::store::handover;
 use crate::store::keyring::Keyring;
 use crate::store::read::load;
-use crate::store::records::{CLUSTER, ONLY, Restored};
+use crate::store::records::{CLUSTER, Restored, SINGLETON_ID};
 use crate::store::seal::SealingKeys;
 use crate::store::wrapped_ring::WrappedRing;
 
 /// How often records that can't be decrypted are read again because the cluster key has changed.
 /// Each rotation changes it twice.
-const ATTEMPTS: usize = 16;
+const MAX_ATTEMPTS: usize = 16;
 
 /// Takes over the keyring from the cluster's record, if that was written since.
 pub(crate) fn catch_up(
@@ -27,14 +27,14 @@ pub(crate) fn catch_up(
         return Ok(());
     }
     // An older record would bring back a dropped generation, and the records that it sealed.
-    let put_back = || FollowError::ClusterKeyPutBack { known: known.newest().number };
+    let rolled_back = || FollowError::ClusterKeyPutBack { known: known.newest().number };
     if version.is_some_and(|version| record.version < version) {
-        return Err(put_back());
+        return Err(rolled_back());
     }
-    let ring = ring_of(store, keys, record)?;
+    let ring = load_ring(store, keys, record)?;
     if ring.newest().number < known.newest().number || ring.oldest().number < known.oldest().number
     {
-        return Err(put_back());
+        return Err(rolled_back());
     }
     keys.replace(ring);
     Ok(())
@@ -42,7 +42,7 @@ pub(crate) fn catch_up(
 
 /// Decrypts the keyring in a record of this cluster, by the wrapping key that the engine has, or by
 /// the one that is handed over in the store.
-pub(crate) fn ring_of(
+pub(crate) fn load_ring(
     store: &mut dyn Store,
     keys: &SealingKeys,
     record: &Record,
@@ -55,9 +55,9 @@ pub(crate) fn ring_of(
     }
     let ring = match wrapped.open_with(&wrapping.key) {
         Err(UnsealError::WrongSecret) => {
-            let handed =
-                handover::take(store, keys, wrapping)?.ok_or(UnsealError::MethodChanged)?;
-            wrapped.open_with(&handed).map_err(|error| match error {
+            let new_key =
+                handover::load_key(store, keys, wrapping)?.ok_or(UnsealError::MethodChanged)?;
+            wrapped.open_with(&new_key).map_err(|error| match error {
                 UnsealError::WrongSecret => UnsealError::MethodChanged,
                 other => other,
             })?
@@ -76,15 +76,15 @@ pub(crate) fn with_current_keys<T>(
 ) -> Result<T, FollowError> {
     let mut attempts = 0;
     loop {
-        let record = store.load(CLUSTER, ONLY)?;
+        let record = store.load(CLUSTER, SINGLETON_ID)?;
         let caught_up = record.as_ref().map_or(Ok(()), |record| catch_up(store, keys, record));
         let outcome = caught_up.and_then(|()| read(store));
         attempts += 1;
-        if attempts == ATTEMPTS || !matches!(outcome, Err(FollowError::Damaged(_))) {
+        if attempts == MAX_ATTEMPTS || !matches!(outcome, Err(FollowError::Damaged(_))) {
             return outcome;
         }
         let version = |record: Option<&Record>| record.map(|record| record.version);
-        if version(store.load(CLUSTER, ONLY)?.as_ref()) == version(record.as_ref()) {
+        if version(store.load(CLUSTER, SINGLETON_ID)?.as_ref()) == version(record.as_ref()) {
             return outcome;
         }
     }
@@ -92,14 +92,16 @@ pub(crate) fn with_current_keys<T>(
 
 /// Makes session tokens from before the last restore invalid, if the cluster was restored from a
 /// backup.
-pub(crate) fn separate_sessions(
+pub(crate) fn apply_session_epoch(
     store: &mut dyn Store,
     keys: SealingKeys,
 ) -> Result<SealingKeys, FollowError> {
-    match with_current_keys(store, &keys, |store| Ok(load::<Restored>(store, &keys, ONLY)?))? {
+    match with_current_keys(store, &keys, |store| {
+        Ok(load::<Restored>(store, &keys, SINGLETON_ID)?)
+    })? {
         None => Ok(keys),
         Some(restored) => keys
-            .separate_sessions(restored.content.sessions)
+            .apply_session_epoch(restored.content.sessions)
             .map_err(|error| FollowError::Damaged(format!("no key for session tokens: {error}"))),
     }
 }

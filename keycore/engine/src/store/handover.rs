@@ -17,13 +17,13 @@ use zeroize::Zeroizing;
 use crate::error::{FollowError, UnsealError};
 use crate::lock::locked;
 use crate::options::Now;
-use crate::store::keyring::{DeriveError, Wrapping, key_of};
+use crate::store::keyring::{DeriveError, Wrapping, as_key};
 use crate::store::read::load;
-use crate::store::records::{Content, ONLY};
+use crate::store::records::{Content, SINGLETON_ID};
 use crate::store::seal::{SealingKeys, decrypt, encrypt};
 
 /// How long the record exists. Replicas take it over within 100 ms.
-const LASTS: Duration = Duration::from_secs(10);
+const HANDOVER_PERIOD: Duration = Duration::from_secs(10);
 
 /// The new wrapping key of the cluster's record, for replicas that have the old one.
 #[derive(Serialize, Deserialize)]
@@ -47,40 +47,42 @@ impl Handover {
         now: Now,
     ) -> Result<Self, DeriveError> {
         let mut key = Vec::new();
-        encrypt(key_of(&old.key)?, &authenticated(cluster), new.key.expose(), &mut key)?;
+        encrypt(as_key(&old.key)?, &aad(cluster), new.key.expose(), &mut key)?;
         Ok(Self { made_at: now.wall, key })
     }
 
     /// After a rotation of the cluster key, this record without a key keeps the unseal method from
     /// changing for some seconds. A replica that does not have the new generation yet could not
     /// decrypt the record that hands the wrapping key over.
-    pub(crate) fn of_a_generation(now: Now) -> Self {
+    pub(crate) fn for_rotation(now: Now) -> Self {
         Self { made_at: now.wall, key: Vec::new() }
     }
 
     /// Whether all running replicas have had the time to take the key over, if all of them have the
     /// same clock.
     pub(crate) fn is_over(&self, now: Now) -> bool {
-        now.has_passed(self.made_at, LASTS)
+        now.has_passed(self.made_at, HANDOVER_PERIOD)
     }
 
     /// Whether it hands a wrapping key over, and does not only mark a rotation.
-    pub(crate) fn changes_the_method(&self) -> bool {
+    pub(crate) fn changes_unseal_method(&self) -> bool {
         !self.key.is_empty()
     }
 }
 
 /// How long this engine has seen the record of a handover, by its monotonic clock.
 #[derive(Default)]
-pub(crate) struct Sighting(Mutex<Option<(Revision, Duration)>>);
+pub(crate) struct HandoverTimer(Mutex<Option<(Revision, Duration)>>);
 
-impl Sighting {
+impl HandoverTimer {
     /// Notes that the record of this version is there. Returns whether it has been for as long as
     /// it has to exist.
     pub(crate) fn is_over(&self, version: Revision, now: Now) -> bool {
         let mut seen = locked(&self.0);
         match *seen {
-            Some((of, since)) if of == version => now.mono.saturating_sub(since) >= LASTS,
+            Some((seen_version, since)) if seen_version == version => {
+                now.mono.saturating_sub(since) >= HANDOVER_PERIOD
+            }
             _ => {
                 *seen = Some((version, now.mono));
                 false
@@ -90,15 +92,15 @@ impl Sighting {
 }
 
 /// Returns the new wrapping key, if one is handed over to replicas that have `old`.
-pub(crate) fn take(
+pub(crate) fn load_key(
     store: &mut dyn Store,
     keys: &SealingKeys,
     old: &Wrapping,
 ) -> Result<Option<Arc<SecretBytes>>, FollowError> {
-    let Some(found) = load::<Handover>(store, keys, ONLY)? else { return Ok(None) };
-    let old = key_of(&old.key).map_err(UnsealError::from)?;
+    let Some(found) = load::<Handover>(store, keys, SINGLETON_ID)? else { return Ok(None) };
+    let old = as_key(&old.key).map_err(UnsealError::from)?;
     // It is encrypted under another key: there were two changes while this engine did not follow.
-    let Ok(key) = decrypt(old, &authenticated(keys.cluster()), &found.content.key) else {
+    let Ok(key) = decrypt(old, &aad(keys.cluster()), &found.content.key) else {
         return Ok(None);
     };
     let key = SecretBytes::copy_from(&mut Zeroizing::new(key.to_vec()))
@@ -106,6 +108,6 @@ pub(crate) fn take(
     Ok(Some(Arc::new(key)))
 }
 
-fn authenticated(cluster: ClusterId) -> Vec<u8> {
+fn aad(cluster: ClusterId) -> Vec<u8> {
     [&b"keycore handover"[..], &cluster.0].concat()
 }

@@ -5,16 +5,16 @@ use keycore_wire::{KeyId, UserId};
 
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
+use crate::store::read::PlainRecord;
 use crate::store::records::PublicKeyPart;
+use crate::store::transaction::Transaction;
 
 /// Returns a key, whoever owns it, or refuses. For admins, and for keys that were found as the
 /// user's before.
 pub(crate) fn load_existing(
     records: &mut Transaction<'_>,
     key: KeyId,
-) -> Result<Opened<PublicKeyPart>, Denial> {
+) -> Result<PlainRecord<PublicKeyPart>, Denial> {
     load(records, key)?.ok_or_else(|| Denial::no_key("there is no such key"))
 }
 
@@ -22,7 +22,7 @@ pub(crate) fn load_existing(
 pub(crate) fn load(
     records: &mut Transaction<'_>,
     key: KeyId,
-) -> Result<Option<Opened<PublicKeyPart>>, Denial> {
+) -> Result<Option<PlainRecord<PublicKeyPart>>, Denial> {
     records.load::<PublicKeyPart>(key_record(key))
 }
 

@@ -18,7 +18,7 @@ use crate::error::UnsealError;
 
 /// Number of the first generation. In a backup, the number before it stands for the key of the
 /// index tags.
-pub(crate) const FIRST: u32 = 1;
+pub(crate) const FIRST_GENERATION: u32 = 1;
 
 /// Most generations at a time. A rotation has to end before the next begins.
 const MAX_GENERATIONS: usize = 2;
@@ -53,7 +53,7 @@ pub(crate) struct Generation {
 
 /// The content that is wrapped, encoded by postcard.
 #[derive(Serialize, Deserialize)]
-struct Content {
+struct EncodedKeyring {
     tags: Secret,
     generations: Vec<(u32, Secret)>,
 }
@@ -66,7 +66,7 @@ pub(crate) enum DeriveError {
     #[error(transparent)]
     Memory(#[from] SecmemError),
     #[error("the cluster key is of an unknown form")]
-    Form,
+    Format,
 }
 
 impl From<DeriveError> for UnsealError {
@@ -80,33 +80,33 @@ impl Keyring {
     pub(crate) fn first(cluster: ClusterId, key: &[u8]) -> Result<Self, DeriveError> {
         let mut tags = derive_key(&cluster.0, key, b"keycore index tags v1")?;
         let tags = Arc::new(SecretBytes::copy_from(&mut *tags)?);
-        let generations = vec![Arc::new(Generation::derive(cluster, FIRST, key, None)?)];
+        let generations = vec![Arc::new(Generation::derive(cluster, FIRST_GENERATION, key, None)?)];
         Ok(Self { cluster, tags, generations, epoch: None, wrapping: None })
     }
 
     /// Makes a keyring of its parts: the key of the index tags, unless it is derived from the first
     /// generation, and the generations in the order of their numbers.
-    pub(crate) fn of(
+    pub(crate) fn from_parts(
         cluster: ClusterId,
         tags: Option<&[u8]>,
         generations: &[(u32, &[u8])],
     ) -> Result<Self, DeriveError> {
-        let numbered = generations.windows(2).all(|two| two[0].0 < two[1].0);
-        let keys = generations.iter().all(|(number, key)| *number >= FIRST && key.len() == 32);
-        if generations.is_empty() || generations.len() > MAX_GENERATIONS || !numbered || !keys {
-            return Err(DeriveError::Form);
+        let is_ordered = generations.windows(2).all(|pair| pair[0].0 < pair[1].0);
+        let keys =
+            generations.iter().all(|(number, key)| *number >= FIRST_GENERATION && key.len() == 32);
+        if generations.is_empty() || generations.len() > MAX_GENERATIONS || !is_ordered || !keys {
+            return Err(DeriveError::Format);
         }
-        let tags = match (tags, generations) {
-            (Some(tags), _) if tags.len() == 32 => {
-                SecretBytes::copy_from(&mut Zeroizing::new(tags.to_vec()))?
-            }
-            (None, &[(FIRST, key), ..]) => SecretBytes::copy_from(&mut *derive_key(
-                &cluster.0,
-                key,
-                b"keycore index tags v1",
-            )?)?,
-            _ => return Err(DeriveError::Form),
-        };
+        let tags =
+            match (tags, generations) {
+                (Some(tags), _) if tags.len() == 32 => {
+                    SecretBytes::copy_from(&mut Zeroizing::new(tags.to_vec()))?
+                }
+                (None, &[(FIRST_GENERATION, key), ..]) => SecretBytes::copy_from(
+                    &mut *derive_key(&cluster.0, key, b"keycore index tags v1")?,
+                )?,
+                _ => return Err(DeriveError::Format),
+            };
         let generations = generations
             .iter()
             .map(|(number, key)| Generation::derive(cluster, *number, key, None).map(Arc::new))
@@ -116,18 +116,21 @@ impl Keyring {
 
     /// Reads what [`Keyring::write`] wrote.
     pub(crate) fn read(cluster: ClusterId, bytes: &[u8]) -> Result<Self, DeriveError> {
-        let content: Content = postcard::from_bytes(bytes).map_err(|_| DeriveError::Form)?;
+        let content: EncodedKeyring =
+            postcard::from_bytes(bytes).map_err(|_| DeriveError::Format)?;
         let keys: Vec<_> =
             content.generations.iter().map(|(number, key)| (*number, key.expose())).collect();
-        Self::of(cluster, Some(content.tags.expose()), &keys)
+        Self::from_parts(cluster, Some(content.tags.expose()), &keys)
     }
 
     /// Encodes it, to be wrapped.
     pub(crate) fn write(&self) -> Result<Zeroizing<Vec<u8>>, DeriveError> {
-        let content =
-            Content { tags: Secret::new(self.tags.expose().to_vec()), generations: self.keys() };
+        let content = EncodedKeyring {
+            tags: Secret::new(self.tags.expose().to_vec()),
+            generations: self.keys(),
+        };
         let bytes = postcard::to_extend(&content, Vec::with_capacity(256))
-            .map_err(|_| DeriveError::Form)?;
+            .map_err(|_| DeriveError::Format)?;
         Ok(Zeroizing::new(bytes))
     }
 
@@ -182,12 +185,12 @@ impl Keyring {
 
     /// Returns a copy with one more generation, which seals from then on.
     pub(crate) fn with_next(&self, key: &[u8; 32]) -> Result<Self, DeriveError> {
-        let next = self.newest().number.checked_add(1).ok_or(DeriveError::Form)?;
+        let next = self.newest().number.checked_add(1).ok_or(DeriveError::Format)?;
         let next = Generation::derive(self.cluster, next, key, self.epoch)?;
         let mut generations = self.generations.clone();
         generations.push(Arc::new(next));
         if generations.len() > MAX_GENERATIONS {
-            return Err(DeriveError::Form);
+            return Err(DeriveError::Format);
         }
         Ok(Self { generations, ..self.copy() })
     }
@@ -198,7 +201,7 @@ impl Keyring {
     }
 
     /// Whether there is only one generation, which means that no rotation is under way.
-    pub(crate) fn is_single(&self) -> bool {
+    pub(crate) fn has_one_generation(&self) -> bool {
         self.generations.len() == 1
     }
 
@@ -274,6 +277,6 @@ pub(crate) fn derive_key(
 }
 
 /// Returns a wrapping key as the cipher needs it.
-pub(crate) fn key_of(wrapping: &SecretBytes) -> Result<&[u8; 32], DeriveError> {
-    wrapping.expose().try_into().map_err(|_| DeriveError::Form)
+pub(crate) fn as_key(wrapping: &SecretBytes) -> Result<&[u8; 32], DeriveError> {
+    wrapping.expose().try_into().map_err(|_| DeriveError::Format)
 }

@@ -7,18 +7,18 @@ use keycore_store::{IndexTag, RecordId};
 use keycore_wire::{RefusalCode, UserId, UserInfo};
 
 use crate::denial::Denial;
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
+use crate::store::read::PlainRecord;
 use crate::store::records::{Content, MachineUid, User};
-use crate::store::seal::{SealingKeys, TagOf};
-use crate::store::snapshot::KnownUser;
+use crate::store::seal::{SealingKeys, TagKind};
+use crate::store::snapshot::CachedUser;
+use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
 /// Most uids that one transaction deletes.
-const AT_ONCE: usize = 512;
+const BATCH_SIZE: usize = 512;
 
 /// The uid that logs in as this user on a machine.
-pub(crate) fn of(
+pub(crate) fn get(
     records: &mut Transaction<'_>,
     machine: u16,
     id: UserId,
@@ -31,12 +31,12 @@ pub(crate) fn of(
 }
 
 /// All machines and uids that log in as this user.
-pub(crate) fn anywhere(
+pub(crate) fn all_for_user(
     records: &mut Transaction<'_>,
     id: UserId,
     user: &User,
 ) -> Result<Vec<(u16, u32)>, Denial> {
-    let others = of_user(records, id)?;
+    let others = load_for_user(records, id)?;
     let others = others.iter().map(|found| (found.content.machine, found.content.uid));
     Ok(user.peer_uid.map(|uid| (0, uid)).into_iter().chain(others).collect())
 }
@@ -48,8 +48,8 @@ pub(crate) fn info(
     id: UserId,
     user: &User,
 ) -> Result<UserInfo, Denial> {
-    let peer_uid = of(records, machine, id, user)?;
-    Ok(UserInfo { peer_uid, ..KnownUser::from(user).info(id) })
+    let peer_uid = get(records, machine, id, user)?;
+    Ok(UserInfo { peer_uid, ..CachedUser::from(user).info(id) })
 }
 
 /// Adds a change: sets or removes the uid that logs in as this user on a machine. Refuses a uid
@@ -62,10 +62,10 @@ pub(crate) fn set(
     user: &mut User,
     uid: Option<u32>,
 ) -> Result<(), Denial> {
-    let before = of(records, machine, id, user)?;
+    let before = get(records, machine, id, user)?;
     if let Some(uid) = uid.filter(|_| uid != before) {
         let is_taken = match machine {
-            0 => records.is_taken(User::KIND, &own_uid_tag(records.keys(), uid))?,
+            0 => records.is_taken(User::KIND, &first_machine_uid_tag(records.keys(), uid))?,
             _ => records.is_taken(MachineUid::KIND, &uid_tag(records.keys(), machine, uid))?,
         };
         if is_taken {
@@ -83,7 +83,7 @@ pub(crate) fn set(
         (found, Some(uid)) if before != Some(uid) => {
             let content = MachineUid { machine, user: id, uid };
             let index = vec![uid_tag(records.keys(), machine, uid)];
-            let group = records.keys().group_tag(TagOf::UserMachineUids, &id.0);
+            let group = records.keys().group_tag(TagKind::UserMachineUids, &id.0);
             let version = found.map(|found| found.version);
             records.put(record(machine, id), version, &content, index, Some(group))?;
         }
@@ -94,7 +94,7 @@ pub(crate) fn set(
 
 /// Adds changes: deletes the uids of a user who is deleted.
 pub(crate) fn forget_user(records: &mut Transaction<'_>, id: UserId) -> Result<(), Denial> {
-    for found in of_user(records, id)? {
+    for found in load_for_user(records, id)? {
         records.delete::<MachineUid>(found.id, found.version);
     }
     Ok(())
@@ -107,22 +107,22 @@ pub(crate) fn forget_machine(records: &mut Transaction<'_>, machine: u16) -> Res
         return forget_first_machine(records);
     }
     let before = record(machine - 1, UserId([0xff; 16]));
-    let page = records.scan::<MachineUid>(None, Some(before), AT_ONCE)?;
-    let is_full = page.len() == AT_ONCE;
-    let of_it = page.iter().take_while(|found| found.content.machine == machine);
+    let page = records.scan::<MachineUid>(None, Some(before), BATCH_SIZE)?;
+    let is_full = page.len() == BATCH_SIZE;
+    let of_machine = page.iter().take_while(|found| found.content.machine == machine);
     let mut deleted = 0;
-    for found in of_it {
+    for found in of_machine {
         records.delete::<MachineUid>(found.id, found.version);
         deleted += 1;
     }
-    Ok(is_full && deleted == AT_ONCE)
+    Ok(is_full && deleted == BATCH_SIZE)
 }
 
 /// The uids of machine 0 are in the users' records.
 fn forget_first_machine(records: &mut Transaction<'_>) -> Result<bool, Denial> {
     let mut after = None;
     loop {
-        let page = records.scan::<User>(None, after, AT_ONCE)?;
+        let page = records.scan::<User>(None, after, BATCH_SIZE)?;
         let Some(last) = page.last() else { return Ok(false) };
         after = Some(last.id);
         for mut user in page.into_iter().filter(|user| user.content.peer_uid.is_some()) {
@@ -135,8 +135,11 @@ fn forget_first_machine(records: &mut Transaction<'_>) -> Result<bool, Denial> {
     }
 }
 
-fn of_user(records: &mut Transaction<'_>, id: UserId) -> Result<Vec<Opened<MachineUid>>, Denial> {
-    let group = records.keys().group_tag(TagOf::UserMachineUids, &id.0);
+fn load_for_user(
+    records: &mut Transaction<'_>,
+    id: UserId,
+) -> Result<Vec<PlainRecord<MachineUid>>, Denial> {
+    let group = records.keys().group_tag(TagKind::UserMachineUids, &id.0);
     let mut found = records.scan::<MachineUid>(Some(&group), None, usize::from(MAX_MACHINE))?;
     // The store's groups are not authenticated.
     found.retain(|found| found.content.user == id);
@@ -147,7 +150,7 @@ fn load(
     records: &mut Transaction<'_>,
     machine: u16,
     id: UserId,
-) -> Result<Option<Opened<MachineUid>>, Denial> {
+) -> Result<Option<PlainRecord<MachineUid>>, Denial> {
     let found = records.load::<MachineUid>(record(machine, id))?;
     Ok(found.filter(|found| found.content.user == id && found.content.machine == machine))
 }
@@ -162,12 +165,12 @@ fn record(machine: u16, user: UserId) -> RecordId {
 }
 
 /// The tag of a user's record by the uid on machine 0.
-pub(crate) fn own_uid_tag(keys: &SealingKeys, uid: u32) -> IndexTag {
-    keys.index_tag(TagOf::UserPeerUid, &[0; 16], &uid.to_be_bytes())
+pub(crate) fn first_machine_uid_tag(keys: &SealingKeys, uid: u32) -> IndexTag {
+    keys.index_tag(TagKind::UserPeerUid, &[0; 16], &uid.to_be_bytes())
 }
 
 fn uid_tag(keys: &SealingKeys, machine: u16, uid: u32) -> IndexTag {
     let mut scope = [0; 16];
     scope[14..].copy_from_slice(&machine.to_be_bytes());
-    keys.index_tag(TagOf::MachineUid, &scope, &uid.to_be_bytes())
+    keys.index_tag(TagKind::MachineUid, &scope, &uid.to_be_bytes())
 }

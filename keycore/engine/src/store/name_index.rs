@@ -6,24 +6,24 @@ use keycore_store::RecordId;
 
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
-use crate::store::ledger::Transaction;
 use crate::store::records::NameEntry;
-use crate::store::seal::TagOf;
+use crate::store::seal::TagKind;
+use crate::store::transaction::Transaction;
 
 /// Adds a change: from now on `named`, a key or an object, is found in `scope` by this name of the
-/// sort `of`, and by no earlier one. With `None` it is found by none.
+/// sort `kind`, and by no earlier one. With `None` it is found by none.
 pub(crate) fn set(
     records: &mut Transaction<'_>,
-    of: TagOf,
+    kind: TagKind,
     scope: [u8; 16],
     named: [u8; 16],
     name: Option<&[u8]>,
 ) -> Result<(), Denial> {
-    let id = entry_record(of, scope, named);
+    let id = entry_record(kind, scope, named);
     let earlier = records.load::<NameEntry>(id)?.map(|entry| entry.version);
     match (name, earlier) {
         (Some(name), earlier) => {
-            let group = records.keys().name_group(of, &scope, name);
+            let group = records.keys().name_group(kind, &scope, name);
             records.put(id, earlier, &NameEntry { named }, Vec::new(), Some(group))
         }
         (None, Some(version)) => {
@@ -38,22 +38,22 @@ pub(crate) fn set(
 /// beginning after `after`. The caller checks that the user may know of them.
 pub(crate) fn find(
     records: &mut Transaction<'_>,
-    of: TagOf,
+    kind: TagKind,
     scope: [u8; 16],
     name: &[u8],
     after: Option<[u8; 16]>,
     limit: usize,
 ) -> Result<Vec<[u8; 16]>, Denial> {
-    let group = records.keys().name_group(of, &scope, name);
-    let after = after.map(|after| entry_record(of, scope, after));
+    let group = records.keys().name_group(kind, &scope, name);
+    let after = after.map(|after| entry_record(kind, scope, after));
     let found = records.scan::<NameEntry>(Some(&group), after, limit)?;
     Ok(found.into_iter().map(|entry| entry.content.named).collect())
 }
 
 /// Returns the id of the record for one sort of name. These ids are in the order of what is named,
 /// so that the last entry of a page tells where the next page begins.
-fn entry_record(of: TagOf, scope: [u8; 16], named: [u8; 16]) -> RecordId {
-    let hash = sha256(&[&named[..], &scope[..], &[of as u8]].concat());
+fn entry_record(kind: TagKind, scope: [u8; 16], named: [u8; 16]) -> RecordId {
+    let hash = sha256(&[&named[..], &scope[..], &[kind as u8]].concat());
     let mut id = [0; 16];
     id[..8].copy_from_slice(&named[..8]);
     id[8..].copy_from_slice(&hash[..8]);

@@ -8,7 +8,7 @@ use crate::store::records::Content;
 use crate::store::seal::{Address, SealingKeys};
 
 /// A decrypted record, with its id and version.
-pub(crate) struct Opened<T> {
+pub(crate) struct PlainRecord<T> {
     pub(crate) id: RecordId,
     pub(crate) version: Revision,
     pub(crate) content: T,
@@ -47,25 +47,28 @@ pub(crate) fn load<T: Content>(
     store: &mut dyn Store,
     keys: &SealingKeys,
     id: RecordId,
-) -> Result<Option<Opened<T>>, LoadError> {
+) -> Result<Option<PlainRecord<T>>, LoadError> {
     match store.load(T::KIND, id)? {
-        Some(record) if record.id != id => Err(another_record::<T>(record.id)),
+        Some(record) if record.id != id => Err(unexpected_record::<T>(record.id)),
         Some(record) => open(keys, record).map(Some),
         None => Ok(None),
     }
 }
 
 /// Decrypts a record.
-pub(crate) fn open<T: Content>(keys: &SealingKeys, record: Record) -> Result<Opened<T>, LoadError> {
+pub(crate) fn open<T: Content>(
+    keys: &SealingKeys,
+    record: Record,
+) -> Result<PlainRecord<T>, LoadError> {
     let Record { id, version, sealed } = record;
     let damaged = || damaged(T::KIND, id);
     let plain =
         keys.open(Address { kind: T::KIND, id, version }, &sealed).map_err(|_| damaged())?;
     let content = postcard::from_bytes(&plain).map_err(|_| damaged())?;
-    Ok(Opened { id, version, content })
+    Ok(PlainRecord { id, version, content })
 }
 
-pub(super) fn another_record<T: Content>(id: RecordId) -> LoadError {
+pub(super) fn unexpected_record<T: Content>(id: RecordId) -> LoadError {
     let (kind, id) = (T::KIND.0, data_encoding::HEXLOWER.encode(&id.0));
     LoadError::Damaged(format!(
         "the store gave record {id} of kind {kind} when it was asked for another"

@@ -19,7 +19,7 @@ use crate::options::Now;
 pub(crate) const CLUSTER: Kind = keycore_link::CLUSTER_RECORD.0;
 
 /// Id of a record that is the only one of its kind.
-pub(crate) const ONLY: RecordId = RecordId([0; 16]);
+pub(crate) const SINGLETON_ID: RecordId = RecordId([0; 16]);
 
 /// Content of one kind of record.
 pub(crate) trait Content: Serialize + DeserializeOwned {
@@ -190,7 +190,7 @@ impl Content for Retirement {
 
 /// What is known of a key since it was first rotated or disabled; the record's id is the key's.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeyStanding {
+pub(crate) struct KeyLifecycle {
     pub(crate) state: KeyState,
     /// The id of the [`VersionList`] that it is in.
     pub(crate) list: Option<KeyId>,
@@ -200,7 +200,7 @@ pub(crate) struct KeyStanding {
     pub(crate) withheld: Attributes,
 }
 
-impl Content for KeyStanding {
+impl Content for KeyLifecycle {
     const KIND: Kind = Kind(22);
 }
 
@@ -259,11 +259,11 @@ impl Content for StoredObject {
 
 /// Counts logins with unknown user names, so that they cost a write like those of real users.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct StrayLogins {
+pub(crate) struct UnknownUserLogins {
     pub(crate) count: u64,
 }
 
-impl Content for StrayLogins {
+impl Content for UnknownUserLogins {
     const KIND: Kind = Kind(6);
 }
 
@@ -328,12 +328,12 @@ impl Content for KeyMember {
 /// here. The record's id is the replica's number. It has no effect on later anchors, and is deleted
 /// with the first of them.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct AnchorElsewhere {
+pub(crate) struct RestoredAnchor {
     /// The head of that anchor; no other log has the same.
     pub(crate) head: [u8; 32],
 }
 
-impl Content for AnchorElsewhere {
+impl Content for RestoredAnchor {
     const KIND: Kind = Kind(56);
 }
 

@@ -26,10 +26,10 @@ use crate::store::keyring::{self, DeriveError, Keyring, derive_key};
 
 const FORMAT: u8 = 2;
 /// The older format, without the number of the generation, which is the first.
-const FIRST_FORMAT: u8 = 1;
-const GENERATION: usize = 4;
-const SALT: usize = 32;
-const HEADER: usize = 1 + GENERATION + SALT + NONCE_LEN;
+const FORMAT_V1: u8 = 1;
+const GENERATION_LEN: usize = 4;
+const SALT_LEN: usize = 32;
+const HEADER_LEN: usize = 1 + GENERATION_LEN + SALT_LEN + NONCE_LEN;
 
 /// The kind, id and version of a record, which are authenticated with its content.
 #[derive(Debug, Clone, Copy)]
@@ -42,12 +42,12 @@ pub(crate) struct Address {
 
 /// The record is damaged, has an unknown format, or belongs to another address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct NotAuthentic;
+pub(crate) struct DecryptError;
 
 /// The sort of value that a tag stands for. Equal values of different sorts have different tags.
 #[derive(Debug, Clone, Copy)]
 #[repr(u8)]
-pub(crate) enum TagOf {
+pub(crate) enum TagKind {
     UserName = 1,
     UserRequest = 2,
     KeyLabel = 3,
@@ -101,9 +101,9 @@ impl SealingKeys {
     }
 
     /// Makes all session tokens until now invalid, and those of other copies of the cluster, too.
-    pub(crate) fn separate_sessions(self, epoch: [u8; 32]) -> Result<Self, DeriveError> {
+    pub(crate) fn apply_session_epoch(self, epoch: [u8; 32]) -> Result<Self, DeriveError> {
         let ring = self.ring.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let ring = Arc::into_inner(ring).ok_or(DeriveError::Form)?;
+        let ring = Arc::into_inner(ring).ok_or(DeriveError::Format)?;
         Ok(Self { ring: RwLock::new(Arc::new(ring.in_epoch(Some(epoch))?)), ..self })
     }
 
@@ -113,35 +113,36 @@ impl SealingKeys {
     }
 
     /// As [`SealingKeys::sign_token`], with an earlier generation, if that was not dropped.
-    pub(crate) fn sign_token_of(
+    pub(crate) fn sign_token_with_generation(
         &self,
         generation: u32,
         token: &[u8],
     ) -> Result<hmac::Tag, Unspecified> {
         let ring = self.ring();
-        let of = ring.generation(generation).ok_or(Unspecified)?;
-        Ok(hmac::sign(&of.tokens, token))
+        let keys = ring.generation(generation).ok_or(Unspecified)?;
+        Ok(hmac::sign(&keys.tokens, token))
     }
 
     /// Verifies a token, and returns the generation that authenticated it.
     pub(crate) fn verify_token(&self, token: &[u8], mac: &[u8]) -> Result<u32, Unspecified> {
         let ring = self.ring();
-        let good = ring.generations().rev().find(|of| hmac::verify(&of.tokens, token, mac).is_ok());
-        good.map(|of| of.number).ok_or(Unspecified)
+        let matching =
+            ring.generations().rev().find(|keys| hmac::verify(&keys.tokens, token, mac).is_ok());
+        matching.map(|keys| keys.number).ok_or(Unspecified)
     }
 
     /// Seals the content of a record for its address.
     pub(crate) fn seal(&self, address: Address, content: &[u8]) -> Result<Vec<u8>, Unspecified> {
         let ring = self.ring();
         let newest = ring.newest();
-        let mut salt = [0; SALT];
+        let mut salt = [0; SALT_LEN];
         rand::fill(&mut salt)?;
         let key = derive_key(&salt, newest.records.expose(), b"record")?;
-        let mut sealed = Vec::with_capacity(HEADER + content.len() + AES_256_GCM.tag_len());
+        let mut sealed = Vec::with_capacity(HEADER_LEN + content.len() + AES_256_GCM.tag_len());
         sealed.push(FORMAT);
         sealed.extend_from_slice(&newest.number.to_be_bytes());
         sealed.extend_from_slice(&salt);
-        encrypt(&key, &self.authenticated(FORMAT, address), content, &mut sealed)?;
+        encrypt(&key, &self.aad(FORMAT, address), content, &mut sealed)?;
         Ok(sealed)
     }
 
@@ -150,35 +151,35 @@ impl SealingKeys {
         &self,
         address: Address,
         sealed: &[u8],
-    ) -> Result<Zeroizing<Vec<u8>>, NotAuthentic> {
-        let (format, number, rest) = split_header(sealed).ok_or(NotAuthentic)?;
-        let (salt, encrypted) = rest.split_first_chunk::<SALT>().ok_or(NotAuthentic)?;
+    ) -> Result<Zeroizing<Vec<u8>>, DecryptError> {
+        let (format, number, rest) = split_header(sealed).ok_or(DecryptError)?;
+        let (salt, encrypted) = rest.split_first_chunk::<SALT_LEN>().ok_or(DecryptError)?;
         let ring = self.ring();
-        let generation = ring.generation(number).ok_or(NotAuthentic)?;
+        let generation = ring.generation(number).ok_or(DecryptError)?;
         let key =
-            derive_key(salt, generation.records.expose(), b"record").map_err(|_| NotAuthentic)?;
-        decrypt(&key, &self.authenticated(format, address), encrypted)
+            derive_key(salt, generation.records.expose(), b"record").map_err(|_| DecryptError)?;
+        decrypt(&key, &self.aad(format, address), encrypted)
     }
 
     /// Returns the tag by which the store finds `value` within `scope`, such as an owner's id,
     /// without learning it.
-    pub(crate) fn index_tag(&self, of: TagOf, scope: &[u8; 16], value: &[u8]) -> IndexTag {
-        IndexTag(self.tag(of, scope, value))
+    pub(crate) fn index_tag(&self, kind: TagKind, scope: &[u8; 16], value: &[u8]) -> IndexTag {
+        IndexTag(self.tag(kind, scope, value))
     }
 
     /// Returns the tag of the group that all records of `scope` belong to.
-    pub(crate) fn group_tag(&self, of: TagOf, scope: &[u8; 16]) -> GroupTag {
-        GroupTag(self.tag(of, scope, &[]))
+    pub(crate) fn group_tag(&self, kind: TagKind, scope: &[u8; 16]) -> GroupTag {
+        GroupTag(self.tag(kind, scope, &[]))
     }
 
     /// Returns the tag of the group of all records that `value` leads to within `scope`.
-    pub(crate) fn name_group(&self, of: TagOf, scope: &[u8; 16], value: &[u8]) -> GroupTag {
-        GroupTag(self.tag(of, scope, value))
+    pub(crate) fn name_group(&self, kind: TagKind, scope: &[u8; 16], value: &[u8]) -> GroupTag {
+        GroupTag(self.tag(kind, scope, value))
     }
 
-    fn tag(&self, of: TagOf, scope: &[u8; 16], value: &[u8]) -> [u8; 32] {
+    fn tag(&self, kind: TagKind, scope: &[u8; 16], value: &[u8]) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.tags);
-        context.update(&[of as u8]);
+        context.update(&[kind as u8]);
         context.update(scope);
         context.update(value);
         let mut tag = [0; 32];
@@ -186,7 +187,7 @@ impl SealingKeys {
         tag
     }
 
-    fn authenticated(&self, format: u8, address: Address) -> Vec<u8> {
+    fn aad(&self, format: u8, address: Address) -> Vec<u8> {
         associated_data(format, self.cluster, address)
     }
 }
@@ -199,9 +200,9 @@ pub(crate) fn generation_of(sealed: &[u8]) -> Option<u32> {
 /// Splits a sealed record into its format, its generation and the rest.
 fn split_header(sealed: &[u8]) -> Option<(u8, u32, &[u8])> {
     match sealed.split_first()? {
-        (&FIRST_FORMAT, rest) => Some((FIRST_FORMAT, keyring::FIRST, rest)),
+        (&FORMAT_V1, rest) => Some((FORMAT_V1, keyring::FIRST_GENERATION, rest)),
         (&FORMAT, rest) => {
-            let (number, rest) = rest.split_first_chunk::<GENERATION>()?;
+            let (number, rest) = rest.split_first_chunk::<GENERATION_LEN>()?;
             Some((FORMAT, u32::from_be_bytes(*number), rest))
         }
         _ => None,
@@ -224,7 +225,7 @@ pub(crate) fn associated_data(format: u8, cluster: ClusterId, address: Address) 
 /// Appends a random nonce, the encrypted content and its tag.
 pub(crate) fn encrypt(
     key: &[u8; 32],
-    authenticated: &[u8],
+    aad: &[u8],
     content: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<(), Unspecified> {
@@ -233,7 +234,7 @@ pub(crate) fn encrypt(
     let cipher = RandomizedNonceKey::new(&AES_256_GCM, key)?;
     // The content is encrypted in its own copy, which is wiped if that fails.
     let mut buffer = Zeroizing::new(content.to_vec());
-    let (nonce, tag) = cipher.seal_in_place_separate_tag(Aad::from(authenticated), &mut buffer)?;
+    let (nonce, tag) = cipher.seal_in_place_separate_tag(Aad::from(aad), &mut buffer)?;
     out.extend_from_slice(nonce.as_ref());
     out.extend_from_slice(&buffer);
     out.extend_from_slice(tag.as_ref());
@@ -243,17 +244,15 @@ pub(crate) fn encrypt(
 /// Decrypts what [`encrypt`] appended.
 pub(crate) fn decrypt(
     key: &[u8; 32],
-    authenticated: &[u8],
+    aad: &[u8],
     encrypted: &[u8],
-) -> Result<Zeroizing<Vec<u8>>, NotAuthentic> {
-    let (nonce, ciphertext) = encrypted.split_first_chunk::<NONCE_LEN>().ok_or(NotAuthentic)?;
-    let cipher = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).map_err(|_| NotAuthentic)?);
+) -> Result<Zeroizing<Vec<u8>>, DecryptError> {
+    let (nonce, ciphertext) = encrypted.split_first_chunk::<NONCE_LEN>().ok_or(DecryptError)?;
+    let cipher = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).map_err(|_| DecryptError)?);
     let mut buffer = Zeroizing::new(ciphertext.to_vec());
     let nonce = Nonce::assume_unique_for_key(*nonce);
-    let length = cipher
-        .open_in_place(nonce, Aad::from(authenticated), &mut buffer)
-        .map_err(|_| NotAuthentic)?
-        .len();
+    let length =
+        cipher.open_in_place(nonce, Aad::from(aad), &mut buffer).map_err(|_| DecryptError)?.len();
     buffer.truncate(length);
     Ok(buffer)
 }
@@ -269,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn opens_in_its_place_only() {
+    fn a_record_opens_only_at_its_own_address() {
         let sealed = keys(1).seal(ADDRESS, b"content").unwrap();
         assert_eq!(&**keys(1).open(ADDRESS, &sealed).unwrap(), b"content");
         for elsewhere in [
@@ -277,13 +276,13 @@ mod tests {
             Address { id: RecordId([6; 16]), ..ADDRESS },
             Address { version: Revision(8), ..ADDRESS },
         ] {
-            assert_eq!(keys(1).open(elsewhere, &sealed).err(), Some(NotAuthentic));
+            assert_eq!(keys(1).open(elsewhere, &sealed).err(), Some(DecryptError));
         }
-        assert_eq!(keys(2).open(ADDRESS, &sealed).err(), Some(NotAuthentic));
+        assert_eq!(keys(2).open(ADDRESS, &sealed).err(), Some(DecryptError));
     }
 
     #[test]
-    fn every_bit_counts() {
+    fn a_modified_or_truncated_record_is_rejected() {
         let sealed = keys(1).seal(ADDRESS, b"content").unwrap();
         for byte in 0..sealed.len() {
             let mut flipped = sealed.clone();
@@ -294,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_content_never_looks_the_same() {
+    fn sealing_is_randomized() {
         assert_ne!(
             keys(1).seal(ADDRESS, b"content").unwrap(),
             keys(1).seal(ADDRESS, b"content").unwrap()
@@ -302,16 +301,17 @@ mod tests {
     }
 
     #[test]
-    fn tags_differ_by_sort_scope_value_and_cluster() {
-        let tag =
-            |cluster, of, scope: u8, value: &[u8]| keys(cluster).index_tag(of, &[scope; 16], value);
-        let one = tag(1, TagOf::KeyLabel, 1, b"a");
-        assert_eq!(one, tag(1, TagOf::KeyLabel, 1, b"a"));
+    fn tags_differ_by_kind_scope_value_and_cluster() {
+        let tag = |cluster, kind, scope: u8, value: &[u8]| {
+            keys(cluster).index_tag(kind, &[scope; 16], value)
+        };
+        let one = tag(1, TagKind::KeyLabel, 1, b"a");
+        assert_eq!(one, tag(1, TagKind::KeyLabel, 1, b"a"));
         for other in [
-            tag(2, TagOf::KeyLabel, 1, b"a"),
-            tag(1, TagOf::KeySpki, 1, b"a"),
-            tag(1, TagOf::KeyLabel, 2, b"a"),
-            tag(1, TagOf::KeyLabel, 1, b"b"),
+            tag(2, TagKind::KeyLabel, 1, b"a"),
+            tag(1, TagKind::KeySpki, 1, b"a"),
+            tag(1, TagKind::KeyLabel, 2, b"a"),
+            tag(1, TagKind::KeyLabel, 1, b"b"),
         ] {
             assert_ne!(one, other);
         }

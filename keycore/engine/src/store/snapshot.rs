@@ -7,21 +7,21 @@ use keycore_store::{RecordId, Revision};
 use keycore_wire::{Role, SpkiSha256, UnixMillis, UserId, UserInfo, UserName};
 
 use crate::crypto::private_key::spki_sha256;
-use crate::store::read::Opened;
+use crate::store::read::PlainRecord;
 use crate::store::records::{Revocation, User, VerifyingKey};
 
 /// All users and logged-out sessions at some revision. It changes only while the store is locked,
 /// so that older records never overwrite newer ones.
 #[derive(Default)]
 pub(crate) struct Snapshot {
-    pub(crate) users: HashMap<UserId, KnownUser>,
-    pub(crate) revoked: HashMap<[u8; 16], Revoked>,
+    pub(crate) users: HashMap<UserId, CachedUser>,
+    pub(crate) revoked: HashMap<[u8; 16], RevokedSession>,
     /// The latest revision whose changes are all included.
     pub(crate) revision: Revision,
 }
 
 /// A user, without the fields that only the control plane needs.
-pub(crate) struct KnownUser {
+pub(crate) struct CachedUser {
     pub(crate) name: Arc<UserName>,
     pub(crate) role: Role,
     pub(crate) credential: u64,
@@ -35,7 +35,7 @@ pub(crate) struct KnownUser {
 
 /// A logged-out session.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Revoked {
+pub(crate) struct RevokedSession {
     pub(crate) expires_at: UnixMillis,
     pub(crate) version: Revision,
 }
@@ -43,42 +43,46 @@ pub(crate) struct Revoked {
 /// Records that were read to update a snapshot. They are published all at once: a record that can't
 /// be decrypted at first may be readable a moment later, with a new cluster key.
 #[derive(Default)]
-pub(crate) struct Gathered {
-    users: Vec<(UserId, Option<KnownUser>)>,
-    unopened: Vec<UserId>,
-    revoked: Vec<([u8; 16], Option<Revoked>)>,
+pub(crate) struct SnapshotUpdate {
+    users: Vec<(UserId, Option<CachedUser>)>,
+    undecryptable: Vec<UserId>,
+    revoked: Vec<([u8; 16], Option<RevokedSession>)>,
 }
 
-impl Gathered {
+impl SnapshotUpdate {
     /// Adds a user, or `None` for one who was deleted.
     pub(crate) fn user(&mut self, id: RecordId, user: Option<&User>) {
-        self.users.push((UserId(id.0), user.map(KnownUser::from)));
+        self.users.push((UserId(id.0), user.map(CachedUser::from)));
     }
 
     /// Adds a user whose record can't be decrypted.
-    pub(crate) fn unopened(&mut self, id: RecordId) {
-        self.unopened.push(UserId(id.0));
+    pub(crate) fn undecryptable(&mut self, id: RecordId) {
+        self.undecryptable.push(UserId(id.0));
     }
 
     /// Adds a logged-out session, or `None` for one whose record was deleted.
-    pub(crate) fn revocation(&mut self, id: RecordId, revocation: Option<&Opened<Revocation>>) {
-        let revoked = revocation.map(|Opened { version, content, .. }| Revoked {
+    pub(crate) fn revocation(
+        &mut self,
+        id: RecordId,
+        revocation: Option<&PlainRecord<Revocation>>,
+    ) {
+        let revoked = revocation.map(|PlainRecord { version, content, .. }| RevokedSession {
             expires_at: content.expires_at,
             version: *version,
         });
         self.revoked.push((id.0, revoked));
     }
 
-    /// Updates the snapshot. With `shut_out`, users whose records can't be decrypted are removed
+    /// Updates the snapshot. With `remove_undecryptable`, users whose records can't be decrypted are removed
     /// from it.
-    pub(crate) fn publish(self, snapshot: &mut Snapshot, shut_out: bool) {
+    pub(crate) fn publish(self, snapshot: &mut Snapshot, remove_undecryptable: bool) {
         for (id, user) in self.users {
             match user {
                 Some(user) => snapshot.users.insert(id, user),
                 None => snapshot.users.remove(&id),
             };
         }
-        for id in self.unopened.into_iter().filter(|_| shut_out) {
+        for id in self.undecryptable.into_iter().filter(|_| remove_undecryptable) {
             snapshot.users.remove(&id);
         }
         for (id, revoked) in self.revoked {
@@ -90,7 +94,7 @@ impl Gathered {
     }
 }
 
-impl KnownUser {
+impl CachedUser {
     pub(crate) fn info(&self, id: UserId) -> UserInfo {
         UserInfo {
             id,
@@ -106,7 +110,7 @@ impl KnownUser {
     }
 }
 
-impl From<&User> for KnownUser {
+impl From<&User> for CachedUser {
     fn from(user: &User) -> Self {
         let hash = |key: &Option<VerifyingKey>| key.as_ref().map(|key| spki_sha256(&key.0));
         Self {

@@ -22,11 +22,11 @@ impl UnsealSecret {
     pub const MIN: usize = 16;
 
     /// Fewest bytes of a random key.
-    const KEY: usize = 32;
+    const MIN_KEY_LEN: usize = 32;
 
     /// Fewest different values among the bytes of a random key. 32 random bytes have about 30, and
     /// practically never fewer than 16.
-    const DIFFERENT: usize = 16;
+    const MIN_DISTINCT_BYTES: usize = 16;
 
     /// Takes over the secret.
     ///
@@ -41,8 +41,8 @@ impl UnsealSecret {
     /// Describes what may not belong to the secret, such as a byte order mark, for the case that it
     /// does not open the cluster. The text says nothing about the secret itself.
     pub fn hint(&self) -> Option<&'static str> {
-        let secret = self.for_new_clusters();
-        if self.is_a_key() { None } else { keycore_files::password_hint(&secret) }
+        let secret = self.normalized();
+        if self.is_random_key() { None } else { keycore_files::password_hint(&secret) }
     }
 
     /// The former name of [`Self::hint`].
@@ -57,15 +57,15 @@ impl UnsealSecret {
     }
 
     /// Returns the form that wraps new clusters: its [`plain`] text.
-    pub(crate) fn for_new_clusters(&self) -> Zeroizing<Vec<u8>> {
-        plain(self.expose()).unwrap_or_else(|| Zeroizing::new(self.expose().to_vec()))
+    pub(crate) fn normalized(&self) -> Zeroizing<Vec<u8>> {
+        normalize(self.expose()).unwrap_or_else(|| Zeroizing::new(self.expose().to_vec()))
     }
 
     /// Whether it looks like a random key, which need not be stretched: 32 bytes or more in
     /// hexadecimal, in base64 with its padding `=`, or as binary data. Text in any language is a
     /// passphrase.
-    pub(crate) fn is_a_key(&self) -> bool {
-        let secret = &*self.for_new_clusters();
+    pub(crate) fn is_random_key(&self) -> bool {
+        let secret = &*self.normalized();
         let decoded = HEXLOWER_PERMISSIVE
             .decode(secret)
             .or_else(|error| match secret.last() {
@@ -75,12 +75,13 @@ impl UnsealSecret {
             .map(Zeroizing::new);
         let bytes = match (&decoded, core::str::from_utf8(secret)) {
             (Ok(decoded), _) => &decoded[..],
-            (Err(_), Err(_no_text)) => secret,
-            (Err(_), Ok(_words)) => return false,
+            (Err(_), Err(_binary)) => secret,
+            (Err(_), Ok(_text)) => return false,
         };
         let mut seen = [false; 256];
         bytes.iter().for_each(|&byte| seen[usize::from(byte)] = true);
-        bytes.len() >= Self::KEY && seen.iter().filter(|seen| **seen).count() >= Self::DIFFERENT
+        bytes.len() >= Self::MIN_KEY_LEN
+            && seen.iter().filter(|seen| **seen).count() >= Self::MIN_DISTINCT_BYTES
     }
 }
 
@@ -90,7 +91,7 @@ impl UnsealSecret {
 ///
 /// Clusters of earlier versions may have such an addition as a part of their secret, so the secret
 /// is first tried as it was given.
-pub(crate) fn plain(secret: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+pub(crate) fn normalize(secret: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     let text = keycore_files::password(secret);
     let plain = core::str::from_utf8(&text).ok()?.trim().as_bytes();
     (plain != secret && plain.len() >= UnsealSecret::MIN).then(|| Zeroizing::new(plain.to_vec()))
@@ -105,13 +106,13 @@ mod tests {
     }
 
     #[test]
-    fn a_short_secret_is_none() {
+    fn a_short_secret_is_rejected() {
         let short = SecretBytes::copy_from(&mut [1; 15]).unwrap();
         assert_eq!(UnsealSecret::new(short).err(), Some(UnsealTooShort { length: 15 }));
     }
 
     #[test]
-    fn a_key_is_one_however_its_file_was_saved() {
+    fn a_key_is_recognized_in_any_file_encoding() {
         let key = data_encoding::HEXLOWER.encode(&(0..32).map(|n| n * 7).collect::<Vec<u8>>());
         let utf16: Vec<u8> =
             format!("\u{feff}{key}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -119,18 +120,18 @@ mod tests {
             [format!("\u{feff}{key}").into_bytes(), format!("{key} \r\n").into_bytes(), utf16]
         {
             let secret = secret(&saved);
-            assert!(secret.is_a_key());
-            assert_eq!(*secret.for_new_clusters(), key.as_bytes());
+            assert!(secret.is_random_key());
+            assert_eq!(*secret.normalized(), key.as_bytes());
         }
         // Nothing to take away, no text, and too little left.
         for given in [key.as_bytes(), &[0xfe; 32], b"only 14 bytes    "] {
-            assert!(plain(given).is_none());
-            assert_eq!(*secret(given).for_new_clusters(), given);
+            assert!(normalize(given).is_none());
+            assert_eq!(*secret(given).normalized(), given);
         }
     }
 
     #[test]
-    fn random_bytes_are_a_key_and_words_are_not() {
+    fn random_bytes_are_a_key_and_text_is_a_passphrase() {
         let mut random = [0; 32];
         aws_lc_rs::rand::fill(&mut random).unwrap();
         random[0] = 0xff; // never UTF-8
@@ -141,9 +142,9 @@ mod tests {
             data_encoding::HEXLOWER.encode(&random).into_bytes(),
             data_encoding::HEXUPPER.encode(&random).into_bytes(),
         ] {
-            assert!(secret(&key).is_a_key(), "{} bytes", key.len());
+            assert!(secret(&key).is_random_key(), "{} bytes", key.len());
         }
-        for words in [
+        for passphrase in [
             &b"correct horse battery staple correct horse battery staple"[..],
             b"correcthorsebatterystaplecorrecthorsebattery", // base64 without padding, by chance
             "passwörter sind keine schlüssel, so lang sie sind".as_bytes(),
@@ -153,7 +154,7 @@ mod tests {
             data_encoding::HEXLOWER.encode(&random[..31]).as_bytes(),
             BASE64.encode(&random[..31]).as_bytes(),
         ] {
-            assert!(!secret(words).is_a_key(), "{} bytes", words.len());
+            assert!(!secret(passphrase).is_random_key(), "{} bytes", passphrase.len());
         }
     }
 }

@@ -5,12 +5,12 @@ use keycore_store::{IndexTag, Revision};
 use keycore_wire::{IdempotencyKey, MAX_PAGE, Role, UserCreate, UserId, UserName};
 
 use crate::denial::Denial;
-use crate::store::ledger::Transaction;
-use crate::store::machine_uids::own_uid_tag;
-use crate::store::read::Opened;
+use crate::store::machine_uids::first_machine_uid_tag;
+use crate::store::read::PlainRecord;
 use crate::store::records::User;
-use crate::store::seal::{SealingKeys, TagOf};
+use crate::store::seal::{SealingKeys, TagKind};
 use crate::store::snapshot::user_record;
+use crate::store::transaction::Transaction;
 
 /// Scope of tags that are unique in the cluster.
 const CLUSTER_WIDE: [u8; 16] = [0; 16];
@@ -30,9 +30,9 @@ pub(crate) fn put(
     user: &User,
 ) -> Result<(), Denial> {
     let mut index = vec![name_tag(records.keys(), &user.name)];
-    index.extend(user.peer_uid.map(|uid| own_uid_tag(records.keys(), uid)));
+    index.extend(user.peer_uid.map(|uid| first_machine_uid_tag(records.keys(), uid)));
     if let Some((creator, request)) = user.made_by {
-        index.push(records.keys().index_tag(TagOf::UserRequest, &creator.0, &request.0));
+        index.push(records.keys().index_tag(TagKind::UserRequest, &creator.0, &request.0));
     }
     records.put(user_record(id), expect, user, index, None)
 }
@@ -46,20 +46,20 @@ pub(crate) fn check_exists(records: &mut Transaction<'_>, actor: UserId) -> Resu
 }
 
 /// Whether this request has created its user already.
-pub(crate) fn was_made(
+pub(crate) fn was_created(
     records: &mut Transaction<'_>,
     creator: UserId,
     request: &UserCreate,
 ) -> Result<bool, Denial> {
-    Ok(find_made(records, (creator, request.idempotency_key))?.is_some())
+    Ok(find_created(records, (creator, request.idempotency_key))?.is_some())
 }
 
 /// Finds the user that a request created.
-pub(crate) fn find_made(
+pub(crate) fn find_created(
     records: &mut Transaction<'_>,
     (creator, request): (UserId, IdempotencyKey),
-) -> Result<Option<Opened<User>>, Denial> {
-    let tag = records.keys().index_tag(TagOf::UserRequest, &creator.0, &request.0);
+) -> Result<Option<PlainRecord<User>>, Denial> {
+    let tag = records.keys().index_tag(TagKind::UserRequest, &creator.0, &request.0);
     records.find(&tag, |user: &User| user.made_by == Some((creator, request)))
 }
 
@@ -67,13 +67,13 @@ pub(crate) fn find_made(
 pub(crate) fn find(
     records: &mut Transaction<'_>,
     name: &UserName,
-) -> Result<Option<Opened<User>>, Denial> {
+) -> Result<Option<PlainRecord<User>>, Denial> {
     let tag = name_tag(records.keys(), name);
     records.find(&tag, |user: &User| user.name == *name)
 }
 
 /// Returns all admins.
-pub(crate) fn admins(records: &mut Transaction<'_>) -> Result<Vec<Opened<User>>, Denial> {
+pub(crate) fn admins(records: &mut Transaction<'_>) -> Result<Vec<PlainRecord<User>>, Denial> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
         let page = records.scan::<User>(None, after, usize::from(MAX_PAGE))?;
@@ -87,5 +87,5 @@ pub(crate) fn admins(records: &mut Transaction<'_>) -> Result<Vec<Opened<User>>,
 }
 
 pub(crate) fn name_tag(keys: &SealingKeys, name: &UserName) -> IndexTag {
-    keys.index_tag(TagOf::UserName, &CLUSTER_WIDE, name.as_str().as_bytes())
+    keys.index_tag(TagKind::UserName, &CLUSTER_WIDE, name.as_str().as_bytes())
 }

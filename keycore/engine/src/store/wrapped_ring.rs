@@ -18,14 +18,14 @@ use serde::{Deserialize, Serialize};
 use crate::crypto::password;
 use crate::error::{OpenError, UnsealError};
 use crate::options::PasswordCost;
-use crate::store::keyring::{DeriveError, Keyring, Wrapping, derive_key, key_of, new_key};
-use crate::store::records::{CLUSTER, Content, ONLY};
+use crate::store::keyring::{DeriveError, Keyring, Wrapping, as_key, derive_key, new_key};
+use crate::store::records::{CLUSTER, Content, SINGLETON_ID};
 use crate::store::seal::{Address, SealingKeys, associated_data, decrypt, encrypt};
 use crate::store::unseal_secret::{self, UnsealSecret};
 
 const FORMAT: u8 = 2;
 /// The older format, with one cluster key, of the first generation.
-const ONE_KEY: u8 = 1;
+const FORMAT_V1: u8 = 1;
 
 /// Highest cost of Argon2id that a record may ask for. The record is authenticated only after that
 /// cost was paid.
@@ -94,24 +94,24 @@ impl Method {
 
 /// A new method to unseal the cluster. It is made before the store is locked, because Argon2id
 /// takes long.
-pub(crate) struct NewMethod {
+pub(crate) struct NewUnsealMethod {
     method: Method,
     wrapping: Arc<SecretBytes>,
     /// The custodians' shares, which are in one reply only.
     pub(crate) shares: Vec<Secret>,
 }
 
-impl NewMethod {
+impl NewUnsealMethod {
     /// Returns the method, for people.
     pub(crate) fn method(&self) -> UnsealMethod {
         self.method.summary()
     }
 
-    /// Makes a method with a random key; see [`UnsealSecret::is_a_key`].
+    /// Makes a method with a random key; see [`UnsealSecret::is_random_key`].
     pub(crate) fn secret(secret: &UnsealSecret) -> Result<Self, UnsealError> {
         let method = Method::HighEntropySecret { salt: *new_key()? };
         Ok(Self {
-            wrapping: method.wrapping_key(&secret.for_new_clusters())?,
+            wrapping: method.wrapping_key(&secret.normalized())?,
             method,
             shares: Vec::new(),
         })
@@ -127,7 +127,7 @@ impl NewMethod {
         let method =
             Method::Passphrase { salt, memory_kib: cost.memory_kib(), passes: cost.passes() };
         Ok(Self {
-            wrapping: method.wrapping_key(&secret.for_new_clusters())?,
+            wrapping: method.wrapping_key(&secret.normalized())?,
             method,
             shares: Vec::new(),
         })
@@ -147,7 +147,7 @@ impl NewMethod {
 
     /// Returns the part that the store keeps until the shares are confirmed.
     pub(crate) fn prepared(&self) -> Result<PreparedMethod, UnsealError> {
-        Ok(PreparedMethod { method: self.method.clone(), check: check_of(&self.wrapping)? })
+        Ok(PreparedMethod { method: self.method.clone(), check: check_value(&self.wrapping)? })
     }
 
     /// Whether there is a share with this number.
@@ -159,8 +159,11 @@ impl NewMethod {
     }
 
     /// Makes the method that suits the secret: it is stretched unless it is a random key.
-    pub(crate) fn suitable(secret: &UnsealSecret, cost: PasswordCost) -> Result<Self, UnsealError> {
-        if secret.is_a_key() { Self::secret(secret) } else { Self::passphrase(secret, cost) }
+    pub(crate) fn for_secret(
+        secret: &UnsealSecret,
+        cost: PasswordCost,
+    ) -> Result<Self, UnsealError> {
+        if secret.is_random_key() { Self::secret(secret) } else { Self::passphrase(secret, cost) }
     }
 
     /// Encodes the cluster's record, which has to be committed as `version`.
@@ -190,12 +193,15 @@ impl PreparedMethod {
     }
 
     /// Completes the method with its secret; `None` if the secret is another one.
-    pub(crate) fn complete(&self, secret: &[u8; 32]) -> Result<Option<NewMethod>, UnsealError> {
+    pub(crate) fn complete(
+        &self,
+        secret: &[u8; 32],
+    ) -> Result<Option<NewUnsealMethod>, UnsealError> {
         let wrapping = self.method.wrapping_key(secret)?;
-        if verify_slices_are_equal(&check_of(&wrapping)?, &self.check).is_err() {
+        if verify_slices_are_equal(&check_value(&wrapping)?, &self.check).is_err() {
             return Ok(None);
         }
-        Ok(Some(NewMethod { method: self.method.clone(), wrapping, shares: Vec::new() }))
+        Ok(Some(NewUnsealMethod { method: self.method.clone(), wrapping, shares: Vec::new() }))
     }
 }
 
@@ -210,7 +216,7 @@ impl Content for PreparedShares {
     const KIND: Kind = Kind(50);
 }
 
-fn check_of(wrapping: &SecretBytes) -> Result<[u8; 32], UnsealError> {
+fn check_value(wrapping: &SecretBytes) -> Result<[u8; 32], UnsealError> {
     Ok(*derive_key(&[], wrapping.expose(), b"keycore custodians check v1")?)
 }
 
@@ -222,9 +228,9 @@ fn wrap(
 ) -> Result<Vec<u8>, DeriveError> {
     let cluster = ring.cluster();
     let mut wrapped = WrappedRing { format: FORMAT, cluster, method, key: Vec::new(), version };
-    let authenticated = wrapped.authenticated()?;
-    encrypt(key_of(wrapping)?, &authenticated, &ring.write()?, &mut wrapped.key)?;
-    postcard::to_allocvec(&wrapped).map_err(|_| DeriveError::Form)
+    let aad = wrapped.aad()?;
+    encrypt(as_key(wrapping)?, &aad, &ring.write()?, &mut wrapped.key)?;
+    postcard::to_allocvec(&wrapped).map_err(|_| DeriveError::Format)
 }
 
 /// Checks that `secret` opens the cluster in `store`, as an engine does when it starts. Also
@@ -234,7 +240,7 @@ fn wrap(
 ///
 /// [`OpenError`], as for [`crate::Engine::open`].
 pub fn try_secret(store: &mut dyn Store, secret: &UnsealSecret) -> Result<(), OpenError> {
-    let Some(record) = store.load(CLUSTER, ONLY)? else { return Ok(()) };
+    let Some(record) = store.load(CLUSTER, SINGLETON_ID)? else { return Ok(()) };
     let wrapped = WrappedRing::read(&record)?;
     if wrapped.split().is_none() {
         wrapped.open(secret.expose())?;
@@ -264,7 +270,7 @@ impl WrappedRing {
         let unreadable = |_| UnsealError::Unreadable;
         let mut wrapped: Self = postcard::from_bytes(&record.sealed).map_err(unreadable)?;
         wrapped.version = record.version;
-        if matches!(wrapped.format, ONE_KEY | FORMAT) {
+        if matches!(wrapped.format, FORMAT_V1 | FORMAT) {
             Ok(wrapped)
         } else {
             Err(UnsealError::Unreadable)
@@ -309,31 +315,30 @@ impl WrappedRing {
         let open = |secret: &[u8]| {
             self.open_with(&self.method.wrapping_key(secret)?).map(SealingKeys::new)
         };
-        match (open(secret), unseal_secret::plain(secret)) {
+        match (open(secret), unseal_secret::normalize(secret)) {
             (Err(UnsealError::WrongSecret), Some(plain)) => open(&plain),
             (opened, _) => opened,
         }
     }
 
     pub(super) fn open_with(&self, wrapping: &Arc<SecretBytes>) -> Result<Keyring, UnsealError> {
-        let authenticated = self.authenticated()?;
-        let content = decrypt(key_of(wrapping)?, &authenticated, &self.key)
-            .map_err(|_| UnsealError::WrongSecret)?;
+        let aad = self.aad()?;
+        let content =
+            decrypt(as_key(wrapping)?, &aad, &self.key).map_err(|_| UnsealError::WrongSecret)?;
         let ring = match self.format {
-            ONE_KEY => Keyring::first(self.cluster, &content)?,
+            FORMAT_V1 => Keyring::first(self.cluster, &content)?,
             _ => Keyring::read(self.cluster, &content)?,
         };
         Ok(ring.wrapped(Wrapping { key: Arc::clone(wrapping), version: self.version }))
     }
 
-    fn authenticated(&self) -> Result<Vec<u8>, DeriveError> {
-        let address = Address { kind: CLUSTER, id: ONLY, version: self.version };
-        let mut authenticated = associated_data(self.format, self.cluster, address);
-        if self.format != ONE_KEY {
-            authenticated =
-                postcard::to_extend(&self.method, authenticated).map_err(|_| DeriveError::Form)?;
+    fn aad(&self) -> Result<Vec<u8>, DeriveError> {
+        let address = Address { kind: CLUSTER, id: SINGLETON_ID, version: self.version };
+        let mut aad = associated_data(self.format, self.cluster, address);
+        if self.format != FORMAT_V1 {
+            aad = postcard::to_extend(&self.method, aad).map_err(|_| DeriveError::Format)?;
         }
-        Ok(authenticated)
+        Ok(aad)
     }
 }
 

@@ -16,35 +16,35 @@ use crate::policy::Permission;
 use crate::session::Session;
 use crate::state::Engine;
 use crate::store::machine_uids;
-use crate::store::records::{ONLY, Revocation, StrayLogins, User};
+use crate::store::records::{Revocation, SINGLETON_ID, UnknownUserLogins, User};
 use crate::store::user_index::{check_exists, find, put};
 
 /// How long an admin's account is locked after [`User::MAX_ATTEMPTS`] wrong passwords. Doubles with
 /// each further one.
-const ADMIN_PAUSE: Duration = Duration::from_mins(15);
+const ADMIN_LOCKOUT: Duration = Duration::from_mins(15);
 
 /// The longest time that an admin's account is locked.
-const LONGEST_ADMIN_PAUSE: Duration = Duration::from_hours(24);
+const MAX_ADMIN_LOCKOUT: Duration = Duration::from_hours(24);
 
 /// How often an account is looked at that seems to be locked, as long as its attempts change.
-const LOOKS: usize = 32;
+const MAX_POLLS: usize = 32;
 
 /// How often in a row its attempts must be unchanged where machines share the store. Another
 /// machine may be slower than this one, and its commit crosses the network.
-const QUIET_LOOKS: usize = 6;
+const STABLE_POLLS: usize = 6;
 
 /// A password that was tried longer ago is not being checked any more.
-const RECENT: Duration = Duration::from_secs(10);
+const PASSWORD_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of old revocations that one logout deletes, if their tokens expired longer than
 /// [`REVOCATION_GRACE`] ago.
-const PRUNED_AT_ONCE: usize = 64;
+const MAX_PRUNED_PER_LOGOUT: usize = 64;
 
 /// How long a revocation outlives its token, for replicas whose clocks are behind.
 const REVOCATION_GRACE: Duration = Duration::from_hours(1);
 
 /// The user whose password was right.
-pub(crate) struct Checked {
+pub(crate) struct VerifiedUser {
     pub(crate) id: UserId,
     pub(crate) credential: u64,
     /// Whether the user needs a second factor to log in.
@@ -59,12 +59,12 @@ pub(crate) fn log_in(
     peer: Option<Peer>,
     now: Now,
 ) -> Result<Session, Denial> {
-    let _turn = engine.login_turn(request.user.as_str());
+    let _login_guard = engine.lock_login(request.user.as_str());
     let checked = check_password(engine, &request.user, request.password.expose(), now);
     if checked.is_err() {
-        engine.guesses.count(peer, now);
+        engine.login_throttle.count(peer, now);
     }
-    let Checked { id, credential, second_factor } = checked?;
+    let VerifiedUser { id, credential, second_factor } = checked?;
     if second_factor {
         return Err(Denial::new(
             RefusalCode::SecondFactorRequired,
@@ -82,23 +82,23 @@ pub(crate) fn log_in_peer(
     peer: Option<Peer>,
     now: Now,
 ) -> Result<Session, Denial> {
-    let uid = uid_of(peer);
+    let uid = peer_uid(peer);
     let machine = engine.options.machine();
     let user = engine.transact(|records| {
         let Some(user) = find(records, &request.user)? else { return Ok(None) };
-        let own = machine_uids::of(records, machine, UserId(user.id.0), &user.content)?;
-        Ok(Some((user, own)))
+        let user_uid = machine_uids::get(records, machine, UserId(user.id.0), &user.content)?;
+        Ok(Some((user, user_uid)))
     })?;
     match user {
         Some((user, _)) if user.content.second_factor.is_some() => {
             Err(Denial::new(RefusalCode::SecondFactorRequired, "this user has a second factor"))
         }
-        Some((user, own)) if uid.is_some() && own == uid => {
+        Some((user, user_uid)) if uid.is_some() && user_uid == uid => {
             let (id, credential) = (UserId(user.id.0), user.content.credential);
             Ok(Session::open(id, credential, now, engine.options.session_lifetime)?)
         }
         found => {
-            engine.guesses.count(peer, now);
+            engine.login_throttle.count(peer, now);
             Err(Denial::new(RefusalCode::BadCredentials, "this process's uid is not that user's")
                 .because(if found.is_some() {
                     "another uid is the user's, or none"
@@ -118,7 +118,7 @@ pub(crate) fn revoke(
     now: Now,
 ) -> Result<(), Denial> {
     let actor = permission.actor()?;
-    let needless: Vec<_> = engine
+    let expired: Vec<_> = engine
         .snapshot()
         .revoked
         .iter()
@@ -126,15 +126,15 @@ pub(crate) fn revoke(
             **id != session.id && revoked.expires_at.plus(REVOCATION_GRACE) < now.wall
         })
         .map(|(id, revoked)| (RecordId(*id), revoked.version))
-        .take(PRUNED_AT_ONCE)
+        .take(MAX_PRUNED_PER_LOGOUT)
         .collect();
     let id = RecordId(session.id);
     engine.transact(|records| {
         check_exists(records, actor)?;
-        let clock = engine.clock.look(now, records);
+        let clock = engine.clock.assess(now, records);
         // If the clock is wrong now, a token may be valid again when it is corrected, so its
         // revocation has to stay.
-        for &(old, version) in needless.iter().filter(|(_, version)| clock.covers(*version)) {
+        for &(old, version) in expired.iter().filter(|(_, version)| clock.covers(*version)) {
             // Another replica may have deleted it already.
             if records.load::<Revocation>(old)?.is_some_and(|found| found.version == version) {
                 records.delete::<Revocation>(old, version);
@@ -161,27 +161,28 @@ pub(crate) fn check_password(
     name: &UserName,
     password: &[u8],
     now: Now,
-) -> Result<Checked, Denial> {
-    take_back_right_attempts(engine)?;
-    let (mut seen, mut quiet) = (None, 0);
-    let enough = if engine.is_shared() { QUIET_LOOKS } else { 1 };
-    for _ in 0..LOOKS {
+) -> Result<VerifiedUser, Denial> {
+    refund_attempts(engine)?;
+    let (mut seen, mut stable) = (None, 0);
+    let required = if engine.is_shared() { STABLE_POLLS } else { 1 };
+    for _ in 0..MAX_POLLS {
         let refused = match check_once(engine, name, password, now) {
             Err(denial) if denial.refusal.code == RefusalCode::AccountLocked => denial,
             checked => return checked,
         };
-        if engine.is_shared() && !engine.fetch_news(now) {
+        if engine.is_shared() && !engine.fetch_updates(now) {
             return Err(Denial::unreachable());
         }
         let user = engine.transact(|records| find(records, name))?;
-        let Some(user) = user.filter(|user| !now.has_passed(user.content.last_attempt, RECENT))
+        let Some(user) =
+            user.filter(|user| !now.has_passed(user.content.last_attempt, PASSWORD_CHECK_TIMEOUT))
         else {
             return Err(refused);
         };
         // The refusal took as long as checking a password. Nobody has found one to be right in that
         // time, or tried another.
-        quiet = if seen.replace(user.version) == Some(user.version) { quiet + 1 } else { 0 };
-        if quiet == enough {
+        stable = if seen.replace(user.version) == Some(user.version) { stable + 1 } else { 0 };
+        if stable == required {
             return Err(refused);
         }
     }
@@ -200,15 +201,15 @@ fn check_once(
     name: &UserName,
     password: &[u8],
     now: Now,
-) -> Result<Checked, Denial> {
+) -> Result<VerifiedUser, Denial> {
     let counted = engine.transact(|records| {
         let Some(mut user) = find(records, name)? else {
-            let stray = records.load::<StrayLogins>(ONLY)?;
-            let count = stray.as_ref().map_or(0, |stray| stray.content.count) + 1;
+            let counter = records.load::<UnknownUserLogins>(SINGLETON_ID)?;
+            let count = counter.as_ref().map_or(0, |counter| counter.content.count) + 1;
             records.put(
-                ONLY,
-                stray.map(|stray| stray.version),
-                &StrayLogins { count },
+                SINGLETON_ID,
+                counter.map(|counter| counter.version),
+                &UnknownUserLogins { count },
                 Vec::new(),
                 None,
             )?;
@@ -224,18 +225,18 @@ fn check_once(
         Ok(Some(user)) => user.content.password.as_ref(),
         _ => None,
     };
-    let right = match stored {
+    let is_correct = match stored {
         Some(stored) => {
             engine.password_checks.fetch_add(1, Ordering::Relaxed);
-            password::is_right(stored, password)?
+            password::verify(stored, password)?
         }
         None => {
-            password::spend(engine.options.password_cost, password)?;
+            password::dummy_verify(engine.options.password_cost, password)?;
             false
         }
     };
     let Some(user) = counted? else { return Err(Denial::bad_credentials("no such user")) };
-    if !right {
+    if !is_correct {
         return Err(Denial::bad_credentials(
             match (&user.content.password, user.content.attempts) {
                 (None, _) => "the user has no password",
@@ -246,30 +247,30 @@ fn check_once(
     }
     let credential = user.content.credential;
     let reset = engine.transact(|records| {
-        let now = records.load::<User>(user.id)?;
-        let Some(mut now) = now.filter(|now| now.content.credential == credential) else {
+        let current = records.load::<User>(user.id)?;
+        let Some(mut current) = current.filter(|it| it.content.credential == credential) else {
             return Err(Denial::bad_credentials(
                 "the user was deleted or the credentials changed meanwhile",
             ));
         };
-        now.content.attempts = 0;
-        put(records, UserId(now.id.0), Some(now.version), &now.content)
+        current.content.attempts = 0;
+        put(records, UserId(current.id.0), Some(current.version), &current.content)
     });
     if reset.is_err() {
-        locked(&engine.right_attempts).insert(UserId(user.id.0), credential);
+        locked(&engine.pending_refunds).insert(UserId(user.id.0), credential);
     }
     reset?;
     let second_factor = user.content.second_factor.is_some();
-    Ok(Checked { id: UserId(user.id.0), credential, second_factor })
+    Ok(VerifiedUser { id: UserId(user.id.0), credential, second_factor })
 }
 
 /// Takes back the attempts whose passwords were right, where the store has failed before they were
 /// reset. Otherwise an outage during a rush of logins would lock the user.
-pub(crate) fn take_back_right_attempts(engine: &Engine) -> Result<(), Denial> {
+pub(crate) fn refund_attempts(engine: &Engine) -> Result<(), Denial> {
     loop {
-        let next = locked(&engine.right_attempts).extract_if(|_, _| true).next();
+        let next = locked(&engine.pending_refunds).extract_if(|_, _| true).next();
         let Some((id, credential)) = next else { return Ok(()) };
-        let taken = engine.transact(|records| match records.load::<User>(RecordId(id.0))? {
+        let refunded = engine.transact(|records| match records.load::<User>(RecordId(id.0))? {
             Some(mut user)
                 if user.content.credential == credential && user.content.attempts > 0 =>
             {
@@ -279,9 +280,9 @@ pub(crate) fn take_back_right_attempts(engine: &Engine) -> Result<(), Denial> {
             _ => Ok(()),
         });
         // A damaged record must not keep other users from logging in.
-        if taken.as_ref().is_err_and(|denial| denial.refusal.code != RefusalCode::Internal) {
-            locked(&engine.right_attempts).insert(id, credential);
-            return taken;
+        if refunded.as_ref().is_err_and(|denial| denial.refusal.code != RefusalCode::Internal) {
+            locked(&engine.pending_refunds).insert(id, credential);
+            return refunded;
         }
     }
 }
@@ -297,19 +298,19 @@ fn check_not_locked(user: &User, now: Now) -> Result<(), Denial> {
             "too many wrong passwords; an admin unlocks the account with a new password".into(),
         );
     }
-    let pause = (ADMIN_PAUSE * (1 << more.min(8))).min(LONGEST_ADMIN_PAUSE);
-    if now.has_passed(user.last_attempt, pause) {
+    let lockout = (ADMIN_LOCKOUT * (1 << more.min(8))).min(MAX_ADMIN_LOCKOUT);
+    if now.has_passed(user.last_attempt, lockout) {
         return Ok(());
     }
     locked(format!(
         "too many wrong passwords; {} minutes after the last one another can be tried, or another \
          admin sets a new password",
-        pause.as_secs() / 60
+        lockout.as_secs() / 60
     ))
 }
 
 /// Returns the peer's uid, which comes from the kernel. A remote client has none.
-fn uid_of(peer: Option<Peer>) -> Option<u32> {
+fn peer_uid(peer: Option<Peer>) -> Option<u32> {
     match peer? {
         Peer::Local { uid, .. } => Some(uid),
         Peer::Remote { .. } => None,

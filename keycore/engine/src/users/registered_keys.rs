@@ -9,7 +9,7 @@ use keycore_wire::{
     KeyPurpose, MAX_OWN_KEY, RefusalCode, Role, UserId, UserInfo, UserRegisterKey, UserRemoveKey,
 };
 
-use crate::approval::reach::{self, Loss};
+use crate::approval::reachability::{self, Loss};
 use crate::crypto::private_key::spki_sha256;
 use crate::denial::Denial;
 use crate::options::Now;
@@ -20,7 +20,7 @@ use crate::store::machine_uids;
 use crate::store::records::{User, VerifyingKey};
 use crate::store::snapshot::user_record;
 use crate::store::user_index::{check_exists, find, put};
-use crate::users::login::{self, Checked};
+use crate::users::login::{self, VerifiedUser};
 
 /// The bytes of a SubjectPublicKeyInfo before the key itself (RFC 5480, RFC 8410).
 const P256: &[u8] = &[
@@ -82,8 +82,8 @@ pub(crate) fn register(
         let Some(current) = &request.current else {
             return Err(Denial::bad_credentials("no current password was given"));
         };
-        let _turn = engine.login_turn(user.name.as_str());
-        let Checked { credential, .. } =
+        let _login_guard = engine.lock_login(user.name.as_str());
+        let VerifiedUser { credential, .. } =
             login::check_password(engine, &user.name, current.expose(), now)?;
         credential
     } else {
@@ -127,8 +127,10 @@ pub(crate) fn remove(
         }
         if request.purpose == KeyPurpose::Approval {
             match user.content.role {
-                Role::Admin => reach::check_reachable_without(records, id)?,
-                Role::CryptoUser => reach::check_keys_of(records, id, Loss::ApprovalKey(id))?,
+                Role::Admin => reachability::check_reachable_without(records, id)?,
+                Role::CryptoUser => {
+                    reachability::check_keys_of(records, id, Loss::ApprovalKey(id))?;
+                }
                 Role::ApplianceUser => {}
             }
         }

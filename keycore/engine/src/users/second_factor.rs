@@ -31,15 +31,15 @@ use crate::session::Session;
 use crate::state::Engine;
 use crate::store::records::{Revocation, User};
 use crate::store::snapshot::user_record;
-use crate::users::login::{self, Checked};
+use crate::users::login::{self, VerifiedUser};
 
 /// How long a challenge is valid.
 const LIFETIME: Duration = Duration::from_mins(5);
 
 /// Longest challenge that is accepted, in bytes.
-const LONGEST: usize = 512;
+const MAX_CHALLENGE_LEN: usize = 512;
 
-const HEAD: &str = "hsm login challenge v1";
+const HEADER: &str = "hsm login challenge v1";
 
 /// Checks the password, and issues a challenge.
 pub(crate) fn challenge(
@@ -49,12 +49,12 @@ pub(crate) fn challenge(
     peer: Option<Peer>,
     now: Now,
 ) -> Result<Challenge, Denial> {
-    let _turn = engine.login_turn(request.user.as_str());
+    let _login_guard = engine.lock_login(request.user.as_str());
     let checked = login::check_password(engine, &request.user, request.password.expose(), now);
     if checked.is_err() {
-        engine.guesses.count(peer, now);
+        engine.login_throttle.count(peer, now);
     }
-    let Checked { id, credential, second_factor } = checked?;
+    let VerifiedUser { id, credential, second_factor } = checked?;
     if !second_factor {
         return Err(Denial::new(RefusalCode::NotFound, "this user has no second factor"));
     }
@@ -62,7 +62,7 @@ pub(crate) fn challenge(
     rand::fill(&mut nonce)?;
     let keys = engine.sealing()?;
     let mut text = format!(
-        "{HEAD}\ncluster: {}\nuser: {}\nid: {id}\ncredential: {credential}\nexpires: {}\n\
+        "{HEADER}\ncluster: {}\nuser: {}\nid: {id}\ncredential: {credential}\nexpires: {}\n\
          nonce: {}\n",
         keys.cluster(),
         request.user,
@@ -82,7 +82,7 @@ pub(crate) fn log_in(
     peer: Option<Peer>,
     now: Now,
 ) -> Result<(Session, UserName), Denial> {
-    let opened = open(engine, &request.challenge, now).and_then(|challenge| {
+    let verified = verify_challenge(engine, &request.challenge, now).and_then(|challenge| {
         let user = engine.transact(|records| records.load::<User>(user_record(challenge.user)))?;
         let user = user.filter(|user| user.content.credential == challenge.credential);
         let user = user
@@ -93,10 +93,10 @@ pub(crate) fn log_in(
         key.verify(request.challenge.as_bytes(), &request.signature)?;
         Ok((challenge, user.name))
     });
-    if opened.is_err() {
-        engine.guesses.count(peer, now);
+    if verified.is_err() {
+        engine.login_throttle.count(peer, now);
     }
-    let (challenge, name) = opened?;
+    let (challenge, name) = verified?;
     let nonce = RecordId(challenge.nonce);
     engine.transact(|records| {
         if records.load::<Revocation>(nonce)?.is_some() {
@@ -110,37 +110,41 @@ pub(crate) fn log_in(
 }
 
 /// The fields of a valid challenge.
-struct Opened {
+struct VerifiedChallenge {
     user: UserId,
     credential: u64,
     expires_at: UnixMillis,
     nonce: [u8; 16],
 }
 
-fn open(engine: &Engine, challenge: &str, now: Now) -> Result<Opened, Denial> {
-    let not_ours = || Denial::session_ended("not a challenge of this cluster");
-    if challenge.len() > LONGEST {
-        return Err(not_ours());
+fn verify_challenge(
+    engine: &Engine,
+    challenge: &str,
+    now: Now,
+) -> Result<VerifiedChallenge, Denial> {
+    let invalid = || Denial::session_ended("not a challenge of this cluster");
+    if challenge.len() > MAX_CHALLENGE_LEN {
+        return Err(invalid());
     }
-    let at = challenge.find("mac: ").ok_or_else(not_ours)?;
+    let at = challenge.find("mac: ").ok_or_else(invalid)?;
     let (text, mac) = challenge.split_at(at);
     let mac =
-        mac.strip_prefix("mac: ").and_then(|mac| mac.strip_suffix('\n')).ok_or_else(not_ours)?;
-    let mac = HEXLOWER.decode(mac.as_bytes()).map_err(|_| not_ours())?;
-    engine.sealing()?.verify_token(text.as_bytes(), &mac).map_err(|_| not_ours())?;
+        mac.strip_prefix("mac: ").and_then(|mac| mac.strip_suffix('\n')).ok_or_else(invalid)?;
+    let mac = HEXLOWER.decode(mac.as_bytes()).map_err(|_| invalid())?;
+    engine.sealing()?.verify_token(text.as_bytes(), &mac).map_err(|_| invalid())?;
     let field = |name: &str| {
         let mut lines = text.lines();
-        lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).ok_or_else(not_ours)
+        lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).ok_or_else(invalid)
     };
-    let expires_at: u64 = field("expires")?.parse().map_err(|_| not_ours())?;
-    if !text.starts_with(HEAD) || !now.is_before(UnixMillis(expires_at), LIFETIME) {
+    let expires_at: u64 = field("expires")?.parse().map_err(|_| invalid())?;
+    if !text.starts_with(HEADER) || !now.is_before(UnixMillis(expires_at), LIFETIME) {
         return Err(Denial::session_ended("the challenge is too old"));
     }
-    let nonce = HEXLOWER.decode(field("nonce")?.as_bytes()).map_err(|_| not_ours())?;
-    Ok(Opened {
-        user: field("id")?.parse().map_err(|_| not_ours())?,
-        credential: field("credential")?.parse().map_err(|_| not_ours())?,
+    let nonce = HEXLOWER.decode(field("nonce")?.as_bytes()).map_err(|_| invalid())?;
+    Ok(VerifiedChallenge {
+        user: field("id")?.parse().map_err(|_| invalid())?,
+        credential: field("credential")?.parse().map_err(|_| invalid())?,
         expires_at: UnixMillis(expires_at),
-        nonce: nonce.try_into().map_err(|_| not_ours())?,
+        nonce: nonce.try_into().map_err(|_| invalid())?,
     })
 }

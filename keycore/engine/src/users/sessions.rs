@@ -24,7 +24,7 @@ pub(crate) fn list(
 ) -> Result<SessionPage, Denial> {
     let actor = permission.actor()?;
     let snapshot = engine.snapshot();
-    let of: Option<UserId> = match &request.of {
+    let user_filter: Option<UserId> = match &request.of {
         SessionsOf::Own => Some(actor),
         SessionsOf::All => None,
         SessionsOf::User(name) => {
@@ -33,11 +33,11 @@ pub(crate) fn list(
         }
     };
     let mut sessions = engine.sessions.list(
-        of,
+        user_filter,
         &snapshot,
         now,
         engine.options.session_limits(),
-        permission.session(),
+        permission.session_id(),
     );
     drop(snapshot);
     sessions.retain(|session| request.after.is_none_or(|after| session.handle > after));
@@ -55,12 +55,13 @@ pub(crate) fn end(
     request: SessionEnd,
     now: Now,
 ) -> Result<(Session, Option<Arc<UserName>>), Denial> {
-    let among = if permission.require_admin().is_ok() { None } else { Some(permission.actor()?) };
+    let user_filter =
+        if permission.require_admin().is_ok() { None } else { Some(permission.actor()?) };
     let (session, name) = {
         let snapshot = engine.snapshot();
         let session = engine
             .sessions
-            .find(request.session, among, &snapshot, now, engine.options.session_limits())
+            .find(request.session, user_filter, &snapshot, now, engine.options.session_limits())
             .ok_or_else(|| {
                 Denial::new(
                     RefusalCode::NotFound,

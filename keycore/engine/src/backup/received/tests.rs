@@ -7,9 +7,9 @@ use super::*;
 use crate::Options;
 use crate::PasswordCost;
 
-struct Nowhere;
+struct NullSink;
 
-impl Sink for Nowhere {
+impl Sink for NullSink {
     fn write(&mut self, _bytes: &[u8]) -> std::io::Result<()> {
         Ok(())
     }
@@ -22,21 +22,21 @@ impl Sink for Nowhere {
 /// While the shares are made, the connection may begin something else: it must not be ended in the
 /// restore's place.
 #[test]
-fn a_rehearsal_that_took_the_place_of_a_restore_is_not_ended_as_one() {
+fn a_dry_run_that_replaced_a_restore_is_not_finished_as_a_restore() {
     const CONNECTION: u64 = 1;
     let directory = tempfile::tempdir().unwrap();
     let store = || Box::new(SqliteStore::open(&directory.path().join("store.db")).unwrap());
     let now = Now { wall: UnixMillis(1), mono: core::time::Duration::ZERO };
     let cost = PasswordCost::insecure_for_tests();
     let options = Options { password_cost: cost, unseal_cost: cost, ..Options::new(0, 1) };
-    let log = Log::new(Chain::new(0), Box::new(Nowhere));
+    let log = Log::new(Chain::new(0), Box::new(NullSink));
     let engine = Engine::open(store(), store(), log, None, options, now).unwrap();
     let identity = Secret::new(Identity::from_bytes(&mut [1; 32]).to_text().as_bytes().to_vec());
     let backups = &engine.backups;
-    let rehearsal = Some(Restore::new(true));
-    backups.feeds.begin(&backups.archive, CONNECTION, &identity, rehearsal).unwrap();
-    let method = NewMethod::custodians(2, 2).unwrap();
+    let dry_run = Some(Restore::new(true));
+    backups.uploads.begin(&backups.archive, CONNECTION, &identity, dry_run).unwrap();
+    let method = NewUnsealMethod::custodians(2, 2).unwrap();
     let refused = finish(&engine, CONNECTION, Some(&method), now).unwrap_err();
     assert_eq!(refused.refusal.code, RefusalCode::BadBackup);
-    assert!(engine.backups.feeds.has(CONNECTION), "it goes on");
+    assert!(engine.backups.uploads.has(CONNECTION), "it goes on");
 }

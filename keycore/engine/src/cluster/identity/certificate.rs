@@ -19,7 +19,7 @@ use crate::denial::Denial;
 use crate::options::Now;
 
 /// Longest subject in cluster information, in characters.
-const MAX_SUBJECT: usize = 128;
+const MAX_SUBJECT_LEN: usize = 128;
 
 /// Sizes of the modulus that a trust anchor may have, in bits.
 const RSA_BITS: [usize; 3] = [2048, 3072, 4096];
@@ -32,14 +32,18 @@ const ECDSA_SHA256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
 const ECDSA_SHA384: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x03];
 
 /// A valid certificate. That it is for the cluster's key has still to be checked.
-pub(super) struct Checked {
+pub(super) struct ValidCertificate {
     pub(super) status: ClusterCertificateStatus,
     /// The SubjectPublicKeyInfo in the certificate.
     pub(super) spki: Vec<u8>,
 }
 
 /// Checks that a chain leads to the CA's certificate, and is valid now.
-pub(super) fn checked(chain: &[Vec<u8>], anchor: &[u8], now: Now) -> Result<Checked, Denial> {
+pub(super) fn validate(
+    chain: &[Vec<u8>],
+    anchor: &[u8],
+    now: Now,
+) -> Result<ValidCertificate, Denial> {
     let length = chain.iter().map(Vec::len).sum::<usize>() + anchor.len();
     if chain.is_empty() || chain.len() > MAX_CLUSTER_CHAIN || length > MAX_CLUSTER_CERTIFICATES {
         return Err(Denial::malformed(format!(
@@ -53,9 +57,9 @@ pub(super) fn checked(chain: &[Vec<u8>], anchor: &[u8], now: Now) -> Result<Chec
     check_leaf(&leaf, now)?;
     check_path(chain, anchor, now)?;
     let not_after = leaf.validity().not_after.timestamp();
-    Ok(Checked {
+    Ok(ValidCertificate {
         status: ClusterCertificateStatus {
-            subject: leaf.subject().to_string().chars().take(MAX_SUBJECT).collect(),
+            subject: leaf.subject().to_string().chars().take(MAX_SUBJECT_LEN).collect(),
             not_after: UnixMillis(u64::try_from(not_after).unwrap_or(0).saturating_mul(1000)),
             sha256: sha256(&chain[0]),
             trust_anchor_sha256: sha256(anchor),
@@ -64,7 +68,7 @@ pub(super) fn checked(chain: &[Vec<u8>], anchor: &[u8], now: Now) -> Result<Chec
     })
 }
 
-pub(super) fn of_another_key() -> Denial {
+pub(super) fn key_mismatch() -> Denial {
     Denial::new(
         RefusalCode::CertificateOfAnotherKey,
         "the certificate is not of this cluster's identity key; sign what hsm cluster csr gives",
@@ -136,20 +140,20 @@ fn verification(anchor: &X509Certificate<'_>) -> Option<&'static dyn Verificatio
 /// Checks that the certificate has names, and is for TLS servers.
 fn check_leaf(leaf: &X509Certificate<'_>, now: Now) -> Result<(), Denial> {
     check_validity(leaf, "the certificate", now)?;
-    let (mut named, mut for_servers) = (false, false);
+    let (mut has_name, mut for_servers) = (false, false);
     for extension in leaf.extensions() {
         match extension.parsed_extension() {
             ParsedExtension::SubjectAlternativeName(names) => {
                 let is_name = |name: &GeneralName<'_>| {
                     matches!(name, GeneralName::DNSName(_) | GeneralName::IPAddress(_))
                 };
-                named = names.general_names.iter().any(is_name);
+                has_name = names.general_names.iter().any(is_name);
             }
             ParsedExtension::ExtendedKeyUsage(usage) => for_servers = usage.server_auth,
             _ => {}
         }
     }
-    match (named, for_servers) {
+    match (has_name, for_servers) {
         (true, true) => Ok(()),
         (false, _) => Err(invalid(
             "the certificate has no DNS name or address (subjectAltName): let the CA copy the \
@@ -177,13 +181,14 @@ fn check_path(chain: &[Vec<u8>], anchor: &[u8], now: Now) -> Result<(), Denial> 
     let anchor = CertificateDer::from(anchor);
     let anchors = [webpki::anchor_from_trusted_cert(&anchor).map_err(untrusted)?];
     let leaf = CertificateDer::from(&*chain[0]);
-    let above: Vec<_> = chain[1..].iter().map(|der| CertificateDer::from(&**der)).collect();
+    let intermediates: Vec<_> = chain[1..].iter().map(|der| CertificateDer::from(&**der)).collect();
     let time = UnixTime::since_unix_epoch(Duration::from_millis(now.wall.0));
     EndEntityCert::try_from(&leaf)
         .and_then(|leaf| {
             let algorithms = webpki::ALL_VERIFICATION_ALGS;
             let usage = KeyUsage::server_auth();
-            leaf.verify_for_usage(algorithms, &anchors, &above, time, usage, None, None).map(drop)
+            leaf.verify_for_usage(algorithms, &anchors, &intermediates, time, usage, None, None)
+                .map(drop)
         })
         .map_err(untrusted)
 }

@@ -32,11 +32,11 @@ const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
 
 /// Names that were checked.
-pub(super) struct Names<'a>(&'a [ClusterName]);
+pub(super) struct ValidNames<'a>(&'a [ClusterName]);
 
 /// Checks the names that the operator gave: 1 to [`MAX_CLUSTER_NAMES`], DNS names without
 /// wildcards.
-pub(super) fn checked_names(names: &[ClusterName]) -> Result<Names<'_>, Denial> {
+pub(super) fn checked_names(names: &[ClusterName]) -> Result<ValidNames<'_>, Denial> {
     if names.is_empty() || names.len() > MAX_CLUSTER_NAMES {
         return Err(Denial::malformed(format!(
             "a certificate of the cluster has 1 to {MAX_CLUSTER_NAMES} names"
@@ -49,7 +49,7 @@ pub(super) fn checked_names(names: &[ClusterName]) -> Result<Names<'_>, Denial> 
             return Err(Denial::malformed("a name of the cluster is not an ASCII DNS host name"));
         }
     }
-    Ok(Names(names))
+    Ok(ValidNames(names))
 }
 
 /// Whether it is a host name: letters, digits and hyphens (RFC 1123, section 2.1), at most 253
@@ -71,7 +71,7 @@ fn is_host_name(name: &str) -> bool {
 /// signed.
 pub(super) fn certification_request(
     subject: &str,
-    names: &Names<'_>,
+    names: &ValidNames<'_>,
     spki: &[u8],
     sign: impl FnOnce(&[u8]) -> Result<Vec<u8>, Unspecified>,
 ) -> Result<Vec<u8>, Denial> {
@@ -87,9 +87,9 @@ pub(super) fn certification_request(
             &extension(SUBJECT_ALT_NAME, false, &names.to_der()),
         ],
     );
-    let asked = element(SEQUENCE, &[&oid(EXTENSION_REQUEST), &element(SET, &[&extensions])]);
+    let attribute = element(SEQUENCE, &[&oid(EXTENSION_REQUEST), &element(SET, &[&extensions])]);
     let version = element(INTEGER, &[&[0]]);
-    let info = element(SEQUENCE, &[&version, &name, spki, &element(CONTEXT_0, &[&asked])]);
+    let info = element(SEQUENCE, &[&version, &name, spki, &element(CONTEXT_0, &[&attribute])]);
     // The same check applies to the certification requests of all TLS-bound keys.
     certification_request::check(&info, spki)
         .map_err(|_| Denial::internal("the cluster's certification request is not well formed"))?;
@@ -98,7 +98,7 @@ pub(super) fn certification_request(
     Ok(element(SEQUENCE, &[&info, &algorithm, &signature]))
 }
 
-impl Names<'_> {
+impl ValidNames<'_> {
     fn to_der(&self) -> Vec<u8> {
         let names: Vec<_> = self
             .0
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_of_hosts() {
+    fn only_host_names_are_accepted() {
         for good in ["hsm", "hsm-1.example.org", "1.example", "xn--bcher-kva.example"] {
             assert!(checked_names(&dns(good)).is_ok(), "{good}");
         }
@@ -142,9 +142,9 @@ mod tests {
         ] {
             assert!(checked_names(&dns(bad)).is_err(), "{bad:?}");
         }
-        let of = |count: usize| vec![ClusterName::Dns("a".to_owned()); count];
-        assert!(checked_names(&of(MAX_CLUSTER_NAMES)).is_ok());
-        assert!(checked_names(&of(MAX_CLUSTER_NAMES + 1)).is_err());
+        let names = |count: usize| vec![ClusterName::Dns("a".to_owned()); count];
+        assert!(checked_names(&names(MAX_CLUSTER_NAMES)).is_ok());
+        assert!(checked_names(&names(MAX_CLUSTER_NAMES + 1)).is_err());
         assert!(checked_names(&[]).is_err());
     }
 }

@@ -8,7 +8,7 @@ use keycore_wire::{
 use zeroize::Zeroizing;
 
 use super::custodians;
-use super::{new_method, unfit};
+use super::{new_method, unsuitable_secret};
 use crate::cluster::lifecycle;
 use crate::denial::Denial;
 use crate::options::Now;
@@ -16,12 +16,12 @@ use crate::policy::Permission;
 use crate::state::Engine;
 use crate::store::clock::is_in_contact;
 use crate::store::handover::Handover;
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
-use crate::store::records::ONLY;
+use crate::store::read::PlainRecord;
+use crate::store::records::SINGLETON_ID;
+use crate::store::transaction::Transaction;
 use crate::store::unseal_secret::UnsealSecret;
 use crate::store::user_index;
-use crate::store::wrapped_ring::NewMethod;
+use crate::store::wrapped_ring::NewUnsealMethod;
 
 /// Wraps the keyring with a new key. Running replicas get the new wrapping key through the store;
 /// replicas that start later need the new secret.
@@ -31,16 +31,18 @@ pub(crate) fn change(
     request: &ChangeUnseal,
     now: Now,
 ) -> Result<NewUnseal, Denial> {
-    engine.self_tests.generator_is_healthy()?;
+    engine.self_tests.check_rng_health()?;
     let secret = match &request.secret {
         None => None,
         Some(given) if given.expose().len() > MAX_UNSEAL_PART => {
-            return Err(unfit(&format!("an unseal secret has at most {MAX_UNSEAL_PART} bytes")));
+            return Err(unsuitable_secret(&format!(
+                "an unseal secret has at most {MAX_UNSEAL_PART} bytes"
+            )));
         }
         Some(given) => {
             let bytes = SecretBytes::copy_from(&mut Zeroizing::new(given.expose().to_vec()))
                 .map_err(|error| Denial::internal(format!("no locked memory: {error}")))?;
-            Some(UnsealSecret::new(bytes).map_err(|error| unfit(&error.to_string()))?)
+            Some(UnsealSecret::new(bytes).map_err(|error| unsuitable_secret(&error.to_string()))?)
         }
     };
     if matches!(request.method, UnsealMethod::Custodians { .. }) {
@@ -59,7 +61,7 @@ pub(crate) fn change(
     engine.transact_as(permission, |records| {
         user_index::check_exists(records, admin)?;
         custodians::forget(records)?;
-        wrap_by(records, &method, now)
+        rewrap_with(records, &method, now)
     })?;
     let status =
         lifecycle::status(engine, permission).unwrap_or_else(|_| changed(before, request.method));
@@ -68,9 +70,9 @@ pub(crate) fn change(
 
 /// Adds changes: wraps the keyring by another method, and hands the wrapping key to the running
 /// replicas.
-pub(super) fn wrap_by(
+pub(super) fn rewrap_with(
     records: &mut Transaction<'_>,
-    method: &NewMethod,
+    method: &NewUnsealMethod,
     now: Now,
 ) -> Result<(), Denial> {
     check_no_handover(records)?;
@@ -80,7 +82,7 @@ pub(super) fn wrap_by(
     let new = method.wrapping(old.version);
     let handover = Handover::new(ring.cluster(), old, &new, now)
         .map_err(|error| Denial::internal(error.to_string()))?;
-    records.put(ONLY, None, &handover, Vec::new(), None)?;
+    records.put(SINGLETON_ID, None, &handover, Vec::new(), None)?;
     records.put_cluster(|version| method.wrap(&ring, version))
 }
 
@@ -95,15 +97,15 @@ fn changed(mut before: ClusterStatus, method: UnsealMethod) -> ClusterStatus {
 /// Refuses while an earlier change of the method or of the cluster key is handed over. A replica
 /// that has not taken it over yet could not follow a second one.
 fn check_no_handover(records: &mut Transaction<'_>) -> Result<(), Denial> {
-    match records.load::<Handover>(ONLY)? {
+    match records.load::<Handover>(SINGLETON_ID)? {
         None => Ok(()),
-        Some(found) => Err(handover_under_way(&found.content)),
+        Some(found) => Err(handover_in_progress(&found.content)),
     }
 }
 
 /// Refuses because the record of the cluster key can't be changed now.
-pub(crate) fn handover_under_way(handover: &Handover) -> Denial {
-    let what = if handover.changes_the_method() { "unseal method" } else { "cluster key" };
+pub(crate) fn handover_in_progress(handover: &Handover) -> Denial {
+    let what = if handover.changes_unseal_method() { "unseal method" } else { "cluster key" };
     let detail = format!("replicas are being notified of a new {what}; try again in half a minute");
     Denial::new(RefusalCode::Overloaded, detail)
 }
@@ -112,10 +114,10 @@ impl Engine {
     /// Deletes the record of the handover when its time is over.
     pub(crate) fn end_handover(&self, now: Now) -> Result<(), Denial> {
         self.transact(|records| {
-            if let Some(found) = records.load::<Handover>(ONLY)?
+            if let Some(found) = records.load::<Handover>(SINGLETON_ID)?
                 && self.is_handed_over(&found, now)
             {
-                records.delete::<Handover>(ONLY, found.version);
+                records.delete::<Handover>(SINGLETON_ID, found.version);
             }
             Ok(())
         })
@@ -124,7 +126,7 @@ impl Engine {
     /// Whether all running replicas have taken over what this record hands over. The clocks of
     /// several machines differ, so a machine can't tell by the time in the record: it counts the
     /// seconds since it saw the record, and asks how far the others are.
-    fn is_handed_over(&self, found: &Opened<Handover>, now: Now) -> bool {
+    fn is_handed_over(&self, found: &PlainRecord<Handover>, now: Now) -> bool {
         let Some(sharing) = &self.sharing else { return found.content.is_over(now) };
         self.handover.is_over(found.version, now)
             && sharing

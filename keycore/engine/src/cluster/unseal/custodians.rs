@@ -14,24 +14,24 @@ use keycore_wire::{
     UnsealMethod,
 };
 
-use super::change::wrap_by;
-use super::{new_method, wrong};
+use super::change::rewrap_with;
+use super::{new_method, wrong_part};
 use crate::cluster::lifecycle;
 use crate::denial::Denial;
 use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
-use crate::store::ledger::Transaction;
-use crate::store::records::ONLY;
+use crate::store::records::SINGLETON_ID;
+use crate::store::transaction::Transaction;
 use crate::store::user_index;
 use crate::store::wrapped_ring::PreparedShares;
 
 /// How long shares can be confirmed, which gives time to reach all custodians.
-const LASTS: Duration = Duration::from_hours(24);
+const CONFIRM_TIMEOUT: Duration = Duration::from_hours(24);
 
 impl PreparedShares {
     fn expires_at(&self) -> UnixMillis {
-        self.made_at.plus(LASTS)
+        self.made_at.plus(CONFIRM_TIMEOUT)
     }
 }
 
@@ -42,7 +42,7 @@ pub(crate) fn prepare(
     request: PrepareCustodians,
     now: Now,
 ) -> Result<PreparedCustodians, Denial> {
-    engine.self_tests.generator_is_healthy()?;
+    engine.self_tests.check_rng_health()?;
     let PrepareCustodians { needed, of } = request;
     let mut made =
         new_method(UnsealMethod::Custodians { needed, of }, None, engine.options.unseal_cost)?;
@@ -51,8 +51,8 @@ pub(crate) fn prepare(
     let admin = permission.actor()?;
     engine.transact_as(permission, |records| {
         user_index::check_exists(records, admin)?;
-        let before = records.load::<PreparedShares>(ONLY)?.map(|found| found.version);
-        records.put(ONLY, before, &prepared, Vec::new(), None)
+        let before = records.load::<PreparedShares>(SINGLETON_ID)?.map(|found| found.version);
+        records.put(SINGLETON_ID, before, &prepared, Vec::new(), None)
     })?;
     Ok(PreparedCustodians {
         shares: core::mem::take(&mut made.shares),
@@ -71,10 +71,10 @@ pub(crate) fn confirm(
     let [first, ..] = &shares[..] else { return Err(Denial::malformed("there is no share")) };
     let split = first.of();
     // If there are more shares than needed, all of them have to fit together.
-    let secret = Share::combine(&shares).map_err(|error| wrong(error.to_string()))?;
+    let secret = Share::combine(&shares).map_err(|error| wrong_part(error.to_string()))?;
     let admin = permission.actor()?;
     let internal = |error: crate::error::UnsealError| Denial::internal(error.to_string());
-    let forged = || wrong("one of the shares is forged");
+    let forged = || wrong_part("one of the shares is forged");
     engine.transact_as(permission, |records| {
         user_index::check_exists(records, admin)?;
         let wrapped = records.cluster()?;
@@ -86,7 +86,7 @@ pub(crate) fn confirm(
                 Err(forged())
             };
         }
-        let prepared = records.load::<PreparedShares>(ONLY)?;
+        let prepared = records.load::<PreparedShares>(SINGLETON_ID)?;
         let prepared = prepared.filter(|found| {
             found.content.method.split() == Some(split) && now.wall < found.content.expires_at()
         });
@@ -101,8 +101,8 @@ pub(crate) fn confirm(
         if shares.iter().any(|share| !method.has_share(share.index())) {
             return Err(forged());
         }
-        records.delete::<PreparedShares>(ONLY, prepared.version);
-        wrap_by(records, &method, now)
+        records.delete::<PreparedShares>(SINGLETON_ID, prepared.version);
+        rewrap_with(records, &method, now)
     })?;
     lifecycle::status(engine, permission)
 }
@@ -112,23 +112,23 @@ fn parse(shares: &[keycore_wire::Secret]) -> Result<Vec<Share>, Denial> {
         text if text.len() <= Share::MAX_TEXT => Share::parse(SharePurpose::Unseal, text),
         _ => Err(keycore_backup::ShareError::Unreadable(SharePurpose::Unseal)),
     });
-    parsed.collect::<Result<_, _>>().map_err(|error| wrong(error.to_string()))
+    parsed.collect::<Result<_, _>>().map_err(|error| wrong_part(error.to_string()))
 }
 
 /// Adds a change: forgets shares that were prepared, if there are any.
 pub(super) fn forget(records: &mut Transaction<'_>) -> Result<(), Denial> {
-    if let Some(prepared) = records.load::<PreparedShares>(ONLY)? {
-        records.delete::<PreparedShares>(ONLY, prepared.version);
+    if let Some(prepared) = records.load::<PreparedShares>(SINGLETON_ID)? {
+        records.delete::<PreparedShares>(SINGLETON_ID, prepared.version);
     }
     Ok(())
 }
 
 impl Engine {
     /// Deletes prepared shares that can't be confirmed any more.
-    pub(crate) fn end_preparation(&self, now: Now) -> Result<(), Denial> {
+    pub(crate) fn expire_prepared_shares(&self, now: Now) -> Result<(), Denial> {
         self.transact(|records| {
-            let clock = self.clock.look(now, records);
-            match records.load::<PreparedShares>(ONLY)? {
+            let clock = self.clock.assess(now, records);
+            match records.load::<PreparedShares>(SINGLETON_ID)? {
                 Some(found) if clock.is_over(found.content.expires_at(), found.version) => {
                     forget(records)
                 }

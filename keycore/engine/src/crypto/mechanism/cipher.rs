@@ -17,7 +17,7 @@ use crate::crypto::material::{Material, SecretKey};
 use crate::denial::Denial;
 
 /// Length of an AES block, in bytes.
-const BLOCK: usize = 16;
+const BLOCK_LEN: usize = 16;
 
 /// Encrypts `data`. GCM takes its nonce from `nonce`. The initialization vector of CBC and CTR is
 /// `iv`, or random if `iv` is empty.
@@ -31,35 +31,35 @@ pub(crate) fn encrypt(
     let secret = match key {
         Material::Secret(secret) if secret.algorithm().is_aes() => secret,
         Material::Private(private) => {
-            without_iv(iv)?;
-            let bytes = rsa_cipher::encrypt(private, Padding::of(mechanism)?, data)?;
+            require_no_iv(iv)?;
+            let bytes = rsa_cipher::encrypt(private, Padding::from_mechanism(mechanism)?, data)?;
             return Ok(Ciphertext { iv: Vec::new(), bytes });
         }
         Material::Secret(_) => return Err(not_offered("a generic secret does not encrypt")),
     };
     // A buffer that grows for the padding or the tag would leave a copy of the plaintext behind.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(data.len() + BLOCK));
+    let mut bytes = Zeroizing::new(Vec::with_capacity(data.len() + BLOCK_LEN));
     bytes.extend_from_slice(data);
     let iv = match mechanism {
         CipherMechanism::AesEcb => {
-            without_iv(iv)?;
-            whole_blocks(data)?;
+            require_no_iv(iv)?;
+            require_whole_blocks(data)?;
             EncryptingKey::ecb(aes(secret)?)?.encrypt(&mut bytes)?;
             Vec::new()
         }
         CipherMechanism::AesCbc => {
-            whole_blocks(data)?;
-            let (iv, context) = start(iv)?;
+            require_whole_blocks(data)?;
+            let (iv, context) = iv_or_random(iv)?;
             EncryptingKey::cbc(aes(secret)?)?.less_safe_encrypt(&mut bytes, context)?;
             iv.to_vec()
         }
         CipherMechanism::AesCtr => {
-            let (iv, context) = start(iv)?;
+            let (iv, context) = iv_or_random(iv)?;
             EncryptingKey::ctr(aes(secret)?)?.less_safe_encrypt(&mut bytes, context)?;
             iv.to_vec()
         }
         CipherMechanism::AesCbcPad => {
-            let (iv, context) = start(iv)?;
+            let (iv, context) = iv_or_random(iv)?;
             PaddedBlockEncryptingKey::cbc_pkcs7(aes(secret)?)?
                 .less_safe_encrypt(&mut *bytes, context)?;
             iv.to_vec()
@@ -90,29 +90,29 @@ pub(crate) fn decrypt(
     let secret = match key {
         Material::Secret(secret) if secret.algorithm().is_aes() => secret,
         Material::Private(private) => {
-            without_iv(iv)?;
-            return rsa_cipher::decrypt(private, Padding::of(mechanism)?, data);
+            require_no_iv(iv)?;
+            return rsa_cipher::decrypt(private, Padding::from_mechanism(mechanism)?, data);
         }
         Material::Secret(_) => return Err(not_offered("a generic secret does not decrypt")),
     };
     let mut bytes = Zeroizing::new(data.to_vec());
     match mechanism {
         CipherMechanism::AesEcb => {
-            without_iv(iv)?;
-            whole_blocks(data)?;
+            require_no_iv(iv)?;
+            require_whole_blocks(data)?;
             DecryptingKey::ecb(aes(secret)?)?.decrypt(&mut bytes, DecryptionContext::None)?;
         }
         CipherMechanism::AesCbc => {
-            whole_blocks(data)?;
-            let context = DecryptionContext::Iv128(iv_of(iv)?.into());
+            require_whole_blocks(data)?;
+            let context = DecryptionContext::Iv128(parse_iv(iv)?.into());
             DecryptingKey::cbc(aes(secret)?)?.decrypt(&mut bytes, context)?;
         }
         CipherMechanism::AesCtr => {
-            let context = DecryptionContext::Iv128(iv_of(iv)?.into());
+            let context = DecryptionContext::Iv128(parse_iv(iv)?.into());
             DecryptingKey::ctr(aes(secret)?)?.decrypt(&mut bytes, context)?;
         }
         CipherMechanism::AesCbcPad => {
-            let context = DecryptionContext::Iv128(iv_of(iv)?.into());
+            let context = DecryptionContext::Iv128(parse_iv(iv)?.into());
             let key = PaddedBlockDecryptingKey::cbc_pkcs7(aes(secret)?)?;
             let length = key.decrypt(&mut bytes, context).map_err(|_| decryption_failed())?.len();
             bytes.truncate(length);
@@ -172,21 +172,21 @@ fn aes(key: &SecretKey) -> Result<UnboundCipherKey, Unspecified> {
 
 /// Returns the given initialization vector, or a random one: CBC needs one that can't be predicted
 /// (SP 800-38A, appendix C).
-fn start(given: &[u8]) -> Result<([u8; BLOCK], EncryptionContext), Denial> {
-    let mut iv = [0; BLOCK];
+fn iv_or_random(given: &[u8]) -> Result<([u8; BLOCK_LEN], EncryptionContext), Denial> {
+    let mut iv = [0; BLOCK_LEN];
     if given.is_empty() {
         rand::fill(&mut iv)?;
     } else {
-        iv = iv_of(given)?;
+        iv = parse_iv(given)?;
     }
     Ok((iv, EncryptionContext::Iv128(FixedLength::from(iv))))
 }
 
-fn iv_of(given: &[u8]) -> Result<[u8; BLOCK], Denial> {
+fn parse_iv(given: &[u8]) -> Result<[u8; BLOCK_LEN], Denial> {
     given.try_into().map_err(|_| bad_input("the initialization vector must have 16 bytes"))
 }
 
-fn without_iv(iv: &[u8]) -> Result<(), Denial> {
+fn require_no_iv(iv: &[u8]) -> Result<(), Denial> {
     if iv.is_empty() {
         Ok(())
     } else {
@@ -194,8 +194,8 @@ fn without_iv(iv: &[u8]) -> Result<(), Denial> {
     }
 }
 
-fn whole_blocks(data: &[u8]) -> Result<(), Denial> {
-    if !data.is_empty() && data.len().is_multiple_of(BLOCK) {
+fn require_whole_blocks(data: &[u8]) -> Result<(), Denial> {
+    if !data.is_empty() && data.len().is_multiple_of(BLOCK_LEN) {
         Ok(())
     } else {
         Err(bad_input("this mechanism takes whole blocks of 16 bytes"))

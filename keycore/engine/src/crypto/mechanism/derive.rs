@@ -8,7 +8,7 @@ use keycore_wire::der::SEQUENCE;
 use keycore_wire::{DeriveMechanism, Hash, KeyAlgorithm};
 use zeroize::Zeroizing;
 
-use super::{bad_input, hash, not_of, not_offered};
+use super::{bad_input, hash, not_offered, unsupported_mechanism};
 use crate::crypto::material::Material;
 use crate::crypto::private_key::PrivateKey;
 use crate::crypto::public_key::{PublicKey, PublicKind};
@@ -59,7 +59,7 @@ pub(crate) fn derive(
             | DeriveMechanism::EcdhX963 { .. }
             | DeriveMechanism::CounterKdf { .. }
             | DeriveMechanism::Hkdf { .. },
-        ) => Err(not_of(key.algorithm(), mechanism)),
+        ) => Err(unsupported_mechanism(key.algorithm(), mechanism)),
     }
 }
 

@@ -58,7 +58,7 @@ mod tests {
     const KEY: KeyId = KeyId([1; 16]);
 
     #[test]
-    fn a_copy_of_the_memory_makes_other_nonces() {
+    fn a_cloned_generator_produces_different_nonces() {
         let mut engine = GcmNonces::new();
         let mut seen = HashSet::from([engine.next(KEY).ok().unwrap()]);
         let mut clone = GcmNonces { invocations: engine.invocations.clone() };

@@ -25,7 +25,7 @@ pub(super) enum Padding<'a> {
 }
 
 impl<'a> Padding<'a> {
-    pub(super) fn of(mechanism: CipherMechanism<'a>) -> Result<Self, Denial> {
+    pub(super) fn from_mechanism(mechanism: CipherMechanism<'a>) -> Result<Self, Denial> {
         match mechanism {
             CipherMechanism::RsaOaep { hash, label } => Self::oaep(hash, label),
             CipherMechanism::RsaPkcs1 => Ok(Self::Pkcs1),
@@ -111,7 +111,7 @@ pub(super) fn decrypt(
 /// draft-irtf-cfrg-rsa-guidance, section 7): bytes that depend on the key and the ciphertext only,
 /// and that an attacker can't tell from a plaintext. They are computed for every ciphertext, so
 /// that the time does not show whether the padding was right, except for the nanoseconds of a copy.
-fn substitute(pkcs8: &[u8], ciphertext: &[u8], longest: usize) -> Zeroizing<Vec<u8>> {
+fn substitute(pkcs8: &[u8], ciphertext: &[u8], max_len: usize) -> Zeroizing<Vec<u8>> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, &sha256(pkcs8));
     let block = |number: u16| {
         let mut context = hmac::Context::with_key(&key);
@@ -120,25 +120,25 @@ fn substitute(pkcs8: &[u8], ciphertext: &[u8], longest: usize) -> Zeroizing<Vec<
         context.update(ciphertext);
         context.sign()
     };
-    let mut bytes = Zeroizing::new(Vec::with_capacity(longest + 32));
+    let mut bytes = Zeroizing::new(Vec::with_capacity(max_len + 32));
     let mut number = 1;
-    while bytes.len() < longest {
+    while bytes.len() < max_len {
         bytes.extend_from_slice(block(number).as_ref());
         number += 1;
     }
-    bytes.truncate(length_from(block(0).as_ref(), longest));
+    bytes.truncate(length_from(block(0).as_ref(), max_len));
     bytes
 }
 
-/// Returns a length up to `longest`: the last of several random numbers that is not too large,
+/// Returns a length up to `max_len`: the last of several random numbers that is not too large,
 /// chosen without branches.
-fn length_from(random: &[u8], longest: usize) -> usize {
-    let longest = u32::try_from(longest).unwrap_or(u32::MAX);
-    let mask = longest.next_power_of_two().wrapping_mul(2).wrapping_sub(1);
+fn length_from(random: &[u8], max_len: usize) -> usize {
+    let max_len = u32::try_from(max_len).unwrap_or(u32::MAX);
+    let mask = max_len.next_power_of_two().wrapping_mul(2).wrapping_sub(1);
     let mut length = 0u32;
     for pair in random.chunks_exact(2) {
         let candidate = u32::from(u16::from_be_bytes([pair[0], pair[1]])) & mask;
-        length.conditional_assign(&candidate, candidate.ct_lt(&(longest + 1)));
+        length.conditional_assign(&candidate, candidate.ct_lt(&(max_len + 1)));
     }
     usize::try_from(length).unwrap_or(0)
 }

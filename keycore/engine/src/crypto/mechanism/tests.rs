@@ -17,20 +17,20 @@ fn is_offered<T>(outcome: &Result<T, Denial>) -> bool {
 }
 
 #[test]
-fn what_is_told_of_an_algorithm_is_what_its_keys_do() {
+fn declared_mechanisms_match_the_implementation() {
     // Longer RSA keys take seconds to generate.
     let is_quick = |key: &KeyAlgorithm| !key.is_rsa() || *key == KeyAlgorithm::Rsa2048;
     for algorithm in KeyAlgorithm::all().filter(is_quick) {
         let key = Material::generate(algorithm).ok().unwrap();
         for mechanism in SignMechanism::all() {
             let signed = sign(&key, mechanism, false, b"data");
-            let told = check_sign(algorithm, mechanism).is_ok();
-            assert_eq!(is_offered(&signed), told, "{DIFFERS}: {algorithm}, {mechanism}");
+            let declared = check_sign(algorithm, mechanism).is_ok();
+            assert_eq!(is_offered(&signed), declared, "{DIFFERS}: {algorithm}, {mechanism}");
         }
         for mechanism in CipherMechanism::all() {
             let encrypted = encrypt(&key, mechanism, b"", &[0; 16], || Ok([0; 12]));
-            let told = check_cipher(algorithm, mechanism).is_ok();
-            assert_eq!(is_offered(&encrypted), told, "{DIFFERS}: {algorithm}, {mechanism}");
+            let declared = check_cipher(algorithm, mechanism).is_ok();
+            assert_eq!(is_offered(&encrypted), declared, "{DIFFERS}: {algorithm}, {mechanism}");
         }
         for mechanism in DeriveMechanism::all() {
             let derived = derive(&key, mechanism, 16);
@@ -52,7 +52,7 @@ fn what_is_told_of_an_algorithm_is_what_its_keys_do() {
 }
 
 #[test]
-fn the_page_says_what_is_offered() {
+fn the_documentation_lists_the_supported_mechanisms() {
     let mut table = String::from(
         "| operation | mechanism | keys | hashes |\n\
          |---|---|---|---|\n",

@@ -7,7 +7,7 @@ use keycore_wire::{Hash, KeyAlgorithm, Secret, WrapMechanism};
 use zeroize::Zeroizing;
 
 use super::rsa_cipher::{self, Padding};
-use super::{bad_input, cipher, decryption_failed, not_of, not_offered};
+use super::{bad_input, cipher, decryption_failed, not_offered, unsupported_mechanism};
 use crate::crypto::material::{Material, SecretKey};
 use crate::crypto::private_key::PrivateKey;
 use crate::denial::Denial;
@@ -16,14 +16,14 @@ use crate::denial::Denial;
 const KW_OVERHEAD: usize = 15;
 
 /// Length of a GCM nonce, in bytes.
-const NONCE: usize = 12;
+const NONCE_LEN: usize = 12;
 
 /// Wraps `plain` under `key`.
 pub(crate) fn wrap(
     key: &Material,
     mechanism: WrapMechanism,
     plain: &[u8],
-    nonce: impl FnOnce() -> Result<[u8; NONCE], Denial>,
+    nonce: impl FnOnce() -> Result<[u8; NONCE_LEN], Denial>,
 ) -> Result<Vec<u8>, Denial> {
     match (key, mechanism) {
         (Material::Secret(secret), WrapMechanism::AesKw) => key_wrap(secret, plain, false),
@@ -46,7 +46,7 @@ pub(crate) fn wrap(
             | WrapMechanism::AesGcm
             | WrapMechanism::RsaOaep(_)
             | WrapMechanism::RsaAes(_),
-        ) => Err(not_of(key.algorithm(), mechanism)),
+        ) => Err(unsupported_mechanism(key.algorithm(), mechanism)),
     }
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn unwrap(
         (Material::Secret(secret), WrapMechanism::AesKwp) => key_unwrap(secret, wrapped, true),
         (Material::Secret(secret), WrapMechanism::AesGcm) if secret.algorithm().is_aes() => {
             let (nonce, sealed) =
-                wrapped.split_first_chunk::<NONCE>().ok_or_else(decryption_failed)?;
+                wrapped.split_first_chunk::<NONCE_LEN>().ok_or_else(decryption_failed)?;
             let mut bytes = Zeroizing::new(sealed.to_vec());
             let length = cipher::open(secret, *nonce, &[], &mut bytes)?.len();
             bytes.truncate(length);
@@ -91,7 +91,7 @@ pub(crate) fn unwrap(
             | WrapMechanism::AesGcm
             | WrapMechanism::RsaOaep(_)
             | WrapMechanism::RsaAes(_),
-        ) => Err(not_of(key.algorithm(), mechanism)),
+        ) => Err(unsupported_mechanism(key.algorithm(), mechanism)),
     }
 }
 

@@ -8,35 +8,38 @@ use keycore_wire::{EcdsaEncoding, Hash, SignMechanism};
 use super::{Pair, PrivateKey};
 use crate::crypto::public_key::Curve;
 use crate::crypto::signature::{
-    curve_digest, digest_info, digest_of, no_rsa_with, not_prehashed, own_hash,
+    curve_digest, digest_info, digest_of, native_hash, reject_prehashed, unsupported_rsa_hash,
 };
-use crate::crypto::{hash, not_of};
+use crate::crypto::{hash, unsupported_mechanism};
 use crate::denial::Denial;
 
 impl PrivateKey {
     /// Signs `data`, or its digest if it is `prehashed`. Every signature of the engine is made
     /// here, also those of TLS handshakes.
-    pub(crate) fn sign_by(
+    pub(crate) fn sign_with(
         &self,
         mechanism: SignMechanism,
         prehashed: bool,
         data: &[u8],
     ) -> Result<Vec<u8>, Denial> {
-        use SignMechanism as By;
+        use SignMechanism as Mechanism;
         match (&self.pair, mechanism) {
-            (Pair::Rsa(pair), By::RsaPkcs1(hash)) => rsa(pair, pkcs1(hash)?, hash, prehashed, data),
-            (Pair::Rsa(pair), By::RsaPkcs1DigestInfo) => {
+            (Pair::Rsa(pair), Mechanism::RsaPkcs1(hash)) => {
+                rsa(pair, pkcs1(hash)?, hash, prehashed, data)
+            }
+            (Pair::Rsa(pair), Mechanism::RsaPkcs1DigestInfo) => {
                 let (hash, digest) = digest_info(data)?;
                 rsa(pair, pkcs1(hash)?, hash, true, digest)
             }
-            (Pair::Rsa(pair), By::RsaPss(hash)) => {
-                let encoding = hash::algorithms(hash).sign_pss.ok_or_else(|| no_rsa_with(hash))?;
+            (Pair::Rsa(pair), Mechanism::RsaPss(hash)) => {
+                let encoding =
+                    hash::algorithms(hash).sign_pss.ok_or_else(|| unsupported_rsa_hash(hash))?;
                 rsa(pair, encoding, hash, prehashed, data)
             }
-            (Pair::Ecdsa(pair), By::Ecdsa(hash, encoding)) => {
+            (Pair::Ecdsa(pair), Mechanism::Ecdsa(hash, encoding)) => {
                 let curve =
                     self.curve().ok_or_else(|| Denial::internal("an EC key without a curve"))?;
-                let der = if !prehashed && hash == own_hash(curve) {
+                let der = if !prehashed && hash == native_hash(curve) {
                     pair.sign(&SystemRandom::new(), data)?
                 } else {
                     let digest = digest_of(hash, prehashed, data)?;
@@ -44,12 +47,12 @@ impl PrivateKey {
                 };
                 ecdsa(curve, encoding, der.as_ref())
             }
-            (Pair::Ed25519(pair), By::Ed25519) => {
-                not_prehashed(prehashed)?;
+            (Pair::Ed25519(pair), Mechanism::Ed25519) => {
+                reject_prehashed(prehashed)?;
                 Ok(pair.try_sign(data)?.as_ref().to_vec())
             }
-            (Pair::MlDsa(pair), By::MlDsa) => {
-                not_prehashed(prehashed)?;
+            (Pair::MlDsa(pair), Mechanism::MlDsa) => {
+                reject_prehashed(prehashed)?;
                 let mut signature = vec![0; pair.algorithm().signature_len()];
                 let length = pair.sign(data, &mut signature)?;
                 signature.truncate(length);
@@ -57,15 +60,15 @@ impl PrivateKey {
             }
             (
                 _,
-                By::RsaPkcs1(_)
-                | By::RsaPkcs1DigestInfo
-                | By::RsaPss(_)
-                | By::Ecdsa(..)
-                | By::Ed25519
-                | By::MlDsa
-                | By::Hmac(_)
-                | By::AesCmac,
-            ) => Err(not_of(self.algorithm, mechanism)),
+                Mechanism::RsaPkcs1(_)
+                | Mechanism::RsaPkcs1DigestInfo
+                | Mechanism::RsaPss(_)
+                | Mechanism::Ecdsa(..)
+                | Mechanism::Ed25519
+                | Mechanism::MlDsa
+                | Mechanism::Hmac(_)
+                | Mechanism::AesCmac,
+            ) => Err(unsupported_mechanism(self.algorithm, mechanism)),
         }
     }
 }
@@ -108,5 +111,5 @@ fn order_len(curve: Curve) -> usize {
 }
 
 fn pkcs1(hash: Hash) -> Result<&'static dyn RsaEncoding, Denial> {
-    hash::algorithms(hash).sign_pkcs1.ok_or_else(|| no_rsa_with(hash))
+    hash::algorithms(hash).sign_pkcs1.ok_or_else(|| unsupported_rsa_hash(hash))
 }

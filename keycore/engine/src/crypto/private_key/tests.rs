@@ -17,17 +17,17 @@ fn refusal(pkcs8: &[u8]) -> String {
 }
 
 #[test]
-fn an_rsa_key_is_known_by_its_numbers() {
-    let made = PrivateKey::generate(KeyAlgorithm::Rsa2048).unwrap();
-    let pkcs8 = made.to_pkcs8().unwrap();
+fn an_rsa_key_imports_with_or_without_null_parameters() {
+    let generated = PrivateKey::generate(KeyAlgorithm::Rsa2048).unwrap();
+    let pkcs8 = generated.to_pkcs8().unwrap();
     let key = PrivateKeyInfo::read(&pkcs8).unwrap().key;
     let oid = element(OBJECT_IDENTIFIER, &[RSA_ENCRYPTION]);
     let null = element(NULL, &[]);
 
     let usual = PrivateKey::import(&rsa_named(&[&oid, &null], key)).unwrap();
     let without_null = PrivateKey::import(&rsa_named(&[&oid], key)).unwrap();
-    assert_eq!(usual.spki().unwrap(), made.spki().unwrap());
-    assert_eq!(without_null.spki().unwrap(), made.spki().unwrap());
+    assert_eq!(usual.spki().unwrap(), generated.spki().unwrap());
+    assert_eq!(without_null.spki().unwrap(), generated.spki().unwrap());
     assert_eq!(without_null.to_pkcs8().unwrap(), pkcs8);
 
     let pss = element(OBJECT_IDENTIFIER, &[RSASSA_PSS]);
@@ -35,29 +35,29 @@ fn an_rsa_key_is_known_by_its_numbers() {
 }
 
 #[test]
-fn the_size_of_an_rsa_key_is_told() {
+fn an_unsupported_rsa_size_is_reported() {
     let oid = element(OBJECT_IDENTIFIER, &[RSA_ENCRYPTION]);
     for bits in [512, 1024, 2040, 2432, 8192] {
         let mut modulus = vec![0x80; bits / 8 + 1];
         modulus[0] = 0;
         let key = element(SEQUENCE, &[&element(INTEGER, &[&[0]]), &element(INTEGER, &[&modulus])]);
-        let told = refusal(&rsa_named(&[&oid], &key));
-        assert!(told.contains(&format!("this one has {bits}")), "{told}");
+        let message = refusal(&rsa_named(&[&oid], &key));
+        assert!(message.contains(&format!("this one has {bits}")), "{message}");
     }
     assert!(refusal(&rsa_named(&[&oid], b"no key")).contains("no RSA key"));
 }
 
 #[test]
-fn an_ml_dsa_key_without_its_seed_is_kept() {
+fn an_ml_dsa_key_without_its_seed_round_trips() {
     for algorithm in [KeyAlgorithm::MlDsa44, KeyAlgorithm::MlDsa65, KeyAlgorithm::MlDsa87] {
-        let made = PrivateKey::generate(algorithm).unwrap();
-        let Pair::MlDsa(pair) = made.pair() else { panic!("{algorithm}") };
-        let expanded = made.without_its_seed(pair).unwrap();
-        let taken = PrivateKey::import(&expanded).unwrap();
-        assert_eq!(taken.to_pkcs8().unwrap(), expanded);
+        let generated = PrivateKey::generate(algorithm).unwrap();
+        let Pair::MlDsa(pair) = generated.pair() else { panic!("{algorithm}") };
+        let expanded = generated.to_pkcs8_without_seed(pair).unwrap();
+        let imported = PrivateKey::import(&expanded).unwrap();
+        assert_eq!(imported.to_pkcs8().unwrap(), expanded);
         assert_eq!(
             PrivateKey::load(algorithm, &expanded).unwrap().spki().unwrap(),
-            made.spki().unwrap()
+            generated.spki().unwrap()
         );
     }
 }

@@ -16,7 +16,7 @@ const TRAILER: u8 = 0xbc;
 
 /// Whether `signature` is that of a digest by a public key, given as RSAPublicKey (RFC 8017,
 /// appendix A.1.1).
-pub(super) fn is_right(public: &[u8], hash: Hash, digest: &Digest, signature: &[u8]) -> bool {
+pub(super) fn verify(public: &[u8], hash: Hash, digest: &Digest, signature: &[u8]) -> bool {
     let Some(key) = read(public) else { return false };
     if signature.len() != key.size() {
         return false;

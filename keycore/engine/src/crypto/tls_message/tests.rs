@@ -24,13 +24,13 @@ fn accepts_tls13_server_handshakes() {
         let message = certificate_verify(b"TLS 1.3, server CertificateVerify", hash);
         for scheme in [EcdsaP256Sha256, RsaPssSha256] {
             assert_eq!(
-                TlsMessage::parse(TlsEnd::Server, &message, scheme),
+                TlsMessage::parse(Side::Server, &message, scheme),
                 Ok(TlsMessage::Tls13CertificateVerify)
             );
         }
         assert_eq!(
-            TlsMessage::parse(TlsEnd::Server, &message, RsaPkcs1Sha256),
-            Err(NotTls::Pkcs1InTls13)
+            TlsMessage::parse(Side::Server, &message, RsaPkcs1Sha256),
+            Err(TlsMessageError::Pkcs1InTls13)
         );
     }
 }
@@ -42,7 +42,7 @@ fn accepts_tls12_server_key_exchanges_on_each_group() {
         for scheme in [EcdsaP256Sha256, RsaPssSha256, RsaPkcs1Sha256] {
             let message = server_key_exchange(group, &point);
             assert_eq!(
-                TlsMessage::parse(TlsEnd::Server, &message, scheme),
+                TlsMessage::parse(Side::Server, &message, scheme),
                 Ok(TlsMessage::Tls12ServerKeyExchange)
             );
         }
@@ -51,31 +51,31 @@ fn accepts_tls12_server_key_exchanges_on_each_group() {
 
 #[test]
 fn refuses_everything_near_a_tls13_handshake() {
-    let good = certificate_verify(CONTEXT, 32);
+    let good = certificate_verify(SERVER_CONTEXT, 32);
     let mut seen = vec![
         certificate_verify(b"TLS 1.3, client CertificateVerify", 32),
         certificate_verify(b"TLS 1.3, server CertificateVerifz", 32),
-        certificate_verify(CONTEXT, 0),
-        certificate_verify(CONTEXT, 20),
-        certificate_verify(CONTEXT, 31),
-        certificate_verify(CONTEXT, 33),
-        certificate_verify(CONTEXT, 47),
-        certificate_verify(CONTEXT, 49),
-        certificate_verify(CONTEXT, 64),
+        certificate_verify(SERVER_CONTEXT, 0),
+        certificate_verify(SERVER_CONTEXT, 20),
+        certificate_verify(SERVER_CONTEXT, 31),
+        certificate_verify(SERVER_CONTEXT, 33),
+        certificate_verify(SERVER_CONTEXT, 47),
+        certificate_verify(SERVER_CONTEXT, 49),
+        certificate_verify(SERVER_CONTEXT, 64),
         good[1..].to_vec(),
         [b" ", &good[..]].concat(),
         [&good[..], &[0]].concat(),
         good[..good.len() - 1].to_vec(),
     ];
     // Each bit of the fixed part counts.
-    for byte in 0..PADDING + CONTEXT.len() + 1 {
+    for byte in 0..PADDING_LEN + SERVER_CONTEXT.len() + 1 {
         let mut flipped = good.clone();
         flipped[byte] ^= 1;
         seen.push(flipped);
     }
     for message in seen {
         assert!(
-            TlsMessage::parse(TlsEnd::Server, &message, EcdsaP256Sha256).is_err(),
+            TlsMessage::parse(Side::Server, &message, EcdsaP256Sha256).is_err(),
             "{message:02x?}"
         );
     }
@@ -92,8 +92,8 @@ fn refuses_everything_near_a_tls12_key_exchange() {
     };
     let mut another_form = point.clone();
     another_form[0] = 2;
-    let mut beside_the_curve = point.clone();
-    beside_the_curve[64] ^= 1;
+    let mut off_curve = point.clone();
+    off_curve[64] ^= 1;
     let mut no_sentinel = good.clone();
     no_sentinel[56..64].copy_from_slice(b"DOWNGRD\x00");
     for message in [
@@ -107,7 +107,7 @@ fn refuses_everything_near_a_tls12_key_exchange() {
         server_key_exchange(23, &another_form),
         server_key_exchange(23, &point[..33]),
         server_key_exchange(23, &point[..63]),
-        server_key_exchange(23, &beside_the_curve),
+        server_key_exchange(23, &off_curve),
         server_key_exchange(23, &point_of(&ECDH_P384)),
         server_key_exchange(29, &[5; 31]),
         server_key_exchange(29, &[5; 33]),
@@ -120,14 +120,14 @@ fn refuses_everything_near_a_tls12_key_exchange() {
         good[..64].to_vec(),
     ] {
         assert!(
-            TlsMessage::parse(TlsEnd::Server, &message, EcdsaP256Sha256).is_err(),
+            TlsMessage::parse(Side::Server, &message, EcdsaP256Sha256).is_err(),
             "{message:02x?}"
         );
     }
 }
 
 #[test]
-fn refuses_what_else_people_sign() {
+fn refuses_tokens_certificates_and_digests() {
     let token = b"eyJhbGciOiJFUzI1NiJ9.eyJzdWIiOiJhZG1pbiJ9".to_vec();
     let tbs_certificate =
         [&[0x30u8, 0x82, 0x01, 0x00, 0xa0, 0x03, 0x02, 0x01, 0x02][..], &[0x42; 251]].concat();
@@ -142,8 +142,8 @@ fn refuses_what_else_people_sign() {
         tbs_certificate,
     ] {
         assert_eq!(
-            TlsMessage::parse(TlsEnd::Server, &message, EcdsaP256Sha256),
-            Err(NotTls::Unrecognised)
+            TlsMessage::parse(Side::Server, &message, EcdsaP256Sha256),
+            Err(TlsMessageError::Unrecognised)
         );
     }
 }
@@ -179,46 +179,57 @@ fn refuses_a_certificate_in_the_shape_of_a_key_exchange() {
     let shape = server_key_exchange(24, &point_of(&ECDH_P384));
     assert_eq!((certificate.len(), &certificate[56..69]), (shape.len(), &shape[56..69]));
     assert_eq!(
-        TlsMessage::parse(TlsEnd::Server, &certificate, EcdsaP256Sha256),
-        Err(NotTls::Unrecognised)
+        TlsMessage::parse(Side::Server, &certificate, EcdsaP256Sha256),
+        Err(TlsMessageError::Unrecognised)
     );
 }
 
 proptest::proptest! {
     #[test]
-    fn never_panics_and_never_takes_chance_bytes(message in proptest::collection::vec(proptest::num::u8::ANY, 0..300)) {
-        proptest::prop_assert!(TlsMessage::parse(TlsEnd::Server, &message, EcdsaP256Sha256).is_err());
+    fn rejects_random_bytes_without_panicking(message in proptest::collection::vec(proptest::num::u8::ANY, 0..300)) {
+        proptest::prop_assert!(TlsMessage::parse(Side::Server, &message, EcdsaP256Sha256).is_err());
     }
 }
 
 #[test]
 fn a_client_signs_its_own_tls13_handshake_and_nothing_near_it() {
-    let parse = |message: &[u8]| TlsMessage::parse(TlsEnd::Client, message, EcdsaP256Sha256);
+    let parse = |message: &[u8]| TlsMessage::parse(Side::Client, message, EcdsaP256Sha256);
     for hash in [32, 48] {
         let message = certificate_verify(CLIENT_CONTEXT, hash);
         for scheme in [EcdsaP256Sha256, RsaPssSha256] {
-            let parsed = TlsMessage::parse(TlsEnd::Client, &message, scheme);
+            let parsed = TlsMessage::parse(Side::Client, &message, scheme);
             assert_eq!(parsed, Ok(TlsMessage::Tls13CertificateVerify));
         }
         assert_eq!(
-            TlsMessage::parse(TlsEnd::Client, &message, RsaPkcs1Sha256),
-            Err(NotTls::Pkcs1InTls13)
+            TlsMessage::parse(Side::Client, &message, RsaPkcs1Sha256),
+            Err(TlsMessageError::Pkcs1InTls13)
         );
-        assert!(TlsMessage::parse(TlsEnd::Server, &message, EcdsaP256Sha256).is_err());
+        assert!(TlsMessage::parse(Side::Server, &message, EcdsaP256Sha256).is_err());
     }
     for hash in [0, 20, 31, 33, 47, 49, 64] {
-        assert_eq!(parse(&certificate_verify(CLIENT_CONTEXT, hash)), Err(NotTls::TranscriptHash));
+        assert_eq!(
+            parse(&certificate_verify(CLIENT_CONTEXT, hash)),
+            Err(TlsMessageError::TranscriptHash)
+        );
     }
     let good = certificate_verify(CLIENT_CONTEXT, 32);
-    for byte in 0..PADDING + CLIENT_CONTEXT.len() + 1 {
+    for byte in 0..PADDING_LEN + CLIENT_CONTEXT.len() + 1 {
         let mut flipped = good.clone();
         flipped[byte] ^= 1;
-        assert_eq!(parse(&flipped), Err(NotTls::NotAClients), "byte {byte}");
+        assert_eq!(
+            parse(&flipped),
+            Err(TlsMessageError::NotClientCertificateVerify),
+            "byte {byte}"
+        );
     }
-    let servers = [certificate_verify(CONTEXT, 32), server_key_exchange(23, &point_of(&ECDH_P256))];
+    let servers =
+        [certificate_verify(SERVER_CONTEXT, 32), server_key_exchange(23, &point_of(&ECDH_P256))];
     for message in servers {
-        assert_eq!(parse(&message), Err(NotTls::NotAClients));
+        assert_eq!(parse(&message), Err(TlsMessageError::NotClientCertificateVerify));
     }
     // A TLS 1.2 client's: handshake messages, beginning with its hello.
-    assert_eq!(parse(&[&[1, 0, 0, 60, 3, 3][..], &[7; 300]].concat()), Err(NotTls::NotAClients));
+    assert_eq!(
+        parse(&[&[1, 0, 0, 60, 3, 3][..], &[7; 300]].concat()),
+        Err(TlsMessageError::NotClientCertificateVerify)
+    );
 }

@@ -105,7 +105,7 @@ fn variants_of_new_keys() -> Vec<Vec<u8>> {
         let (unwrapping, wrapped) = (key, &b"wrapped"[..]);
         body(&UnwrapKey { idempotency_key, unwrapping, mechanism, form, wrapped, template })
     };
-    let demanding = KeyTemplate {
+    let restrictive = KeyTemplate {
         quorum_management: 3,
         quorum_usage: 2,
         wrap_template: Some(AttributeTemplate { on: Attributes::ENCRYPT, off: Attributes::NONE }),
@@ -120,29 +120,30 @@ fn variants_of_new_keys() -> Vec<Vec<u8>> {
         derive(DeriveMechanism::EcdhX963 { peer: b"peer", hash: Hash::Sha256, info: b"" }),
         derive(DeriveMechanism::Ecdh { peer: b"peer" }),
         derive(DeriveMechanism::CounterKdf { hash: Hash::Sha512, fixed_input: b"input" }),
-        unwrap(WrapMechanism::AesGcm, KeyForm::Aes, demanding),
+        unwrap(WrapMechanism::AesGcm, KeyForm::Aes, restrictive),
         unwrap(WrapMechanism::RsaOaep(Hash::Sha256), KeyForm::GenericSecret, plain()),
     ]
 }
 
 #[test]
-fn the_words_of_records_and_approvals_stay_the_same() {
-    let known = Facts {
+fn audit_and_approval_texts_are_stable() {
+    let known = AuditFacts {
         user: Some(UserId([3; 16])),
         name: Some(Arc::new("asker".parse().unwrap())),
         // The key of the samples.
         key: Some(KeyId([0xaa; 16])),
         label: Some("found".to_owned()),
-        ..Facts::default()
+        ..AuditFacts::default()
     };
     let mut printed = String::new();
     for body in requests() {
         let request = Request::decode(&body).unwrap();
         printed += &format!("{}\n", request.name());
-        let (request, nothing) = (request.untimed(), Facts::default());
+        let (request, empty) = (request.untimed(), AuditFacts::default());
         let about = request.about(None);
-        for facts in [&nothing, &known] {
-            let (user, subject) = (user_of(about.target, facts), subject_of(about.target, facts));
+        for facts in [&empty, &known] {
+            let (user, subject) =
+                (audit_user(about.target, facts), audit_subject(about.target, facts));
             printed += &format!("  {:?} {:?}\n", user.map(|user| user.name), subject);
         }
         if !about.details.is_empty() {
@@ -180,8 +181,8 @@ fn a_rotation_begins_with_the_old_key_and_ends_with_the_new_one() {
     };
     let reply = Reply::from(made);
     for (reply, key) in [(None, [0xaa; 16]), (Some(&reply), [0xcc; 16])] {
-        let (target, nothing) = (request.about(reply).target, Facts::default());
-        let subject = subject_of(target, &nothing);
+        let (target, empty) = (request.about(reply).target, AuditFacts::default());
+        let subject = audit_subject(target, &empty);
         assert!(matches!(subject, Subject::Key { id: Some(id), .. } if id.0 == key), "{subject:?}");
     }
 }

@@ -57,9 +57,10 @@ fn every_attribute_is_chosen_and_changed_as_the_table_says() {
         };
         assert_eq!((rule.chosen, rule.change), (chosen == "chosen", expected), "{name}");
         if chosen == "engine" {
-            let asked = template(Attributes::SIGN.set(attribute, true));
+            let requested = template(Attributes::SIGN.set(attribute, true));
             assert!(
-                of_new(Origin::Generated, KeyAlgorithm::P256, &asked, RsaPurposes::One).is_err(),
+                for_new_key(Origin::Generated, KeyAlgorithm::P256, &requested, RsaPurposes::One)
+                    .is_err(),
                 "{name}"
             );
         }
@@ -100,7 +101,7 @@ const USAGES: &[(KeyAlgorithm, &str)] = &[
 /// Tries all 1024 sets of usages with each type of key, first as the engine is by default, then
 /// where RSA keys may sign and decrypt. Nothing else is allowed there in addition.
 #[test]
-fn a_key_has_usages_of_one_purpose_that_its_type_has() {
+fn usages_must_belong_to_one_purpose_of_the_key_type() {
     let more = set("sign verify encrypt decrypt pkcs1-decrypt");
     for (algorithm, purposes) in USAGES {
         let purposes: Vec<_> = purposes.split('|').map(set).collect();
@@ -110,8 +111,8 @@ fn a_key_has_usages_of_one_purpose_that_its_type_has() {
                 && !usage.has_any(set("encrypt decrypt wrap unwrap"));
             let one = purposes.iter().any(|purpose| purpose.has_all(usage)) && !is_pkcs1_alone;
             let both = algorithm.is_rsa() && more.has_all(usage) && !is_pkcs1_alone;
-            let asked = usage.with(Attributes::DEFAULT);
-            let is_allowed = |rsa| check_together(*algorithm, asked, rsa).is_ok();
+            let requested = usage.with(Attributes::DEFAULT);
+            let is_allowed = |rsa| check_compatible(*algorithm, requested, rsa).is_ok();
             assert_eq!(is_allowed(RsaPurposes::One), one, "{algorithm}: {usage}");
             assert_eq!(
                 is_allowed(RsaPurposes::SignAndDecrypt),
@@ -123,7 +124,7 @@ fn a_key_has_usages_of_one_purpose_that_its_type_has() {
 }
 
 #[test]
-fn keys_that_give_others_away_are_sensitive_and_stay() {
+fn wrapping_and_derivation_keys_are_sensitive_and_not_extractable() {
     for (usage, may_leave) in [
         ("sign verify", true),
         ("encrypt decrypt", true),
@@ -133,7 +134,7 @@ fn keys_that_give_others_away_are_sensitive_and_stay() {
         ("derive", false),
     ] {
         let check = |besides| {
-            check_together(KeyAlgorithm::Aes256, set(usage).with(set(besides)), RsaPurposes::One)
+            check_compatible(KeyAlgorithm::Aes256, set(usage).with(set(besides)), RsaPurposes::One)
                 .is_ok()
         };
         assert_eq!(check("sensitive extractable"), may_leave, "{usage}");
@@ -141,16 +142,16 @@ fn keys_that_give_others_away_are_sensitive_and_stay() {
         assert!(check("sensitive"), "{usage}");
     }
     for bound in ["tls-server sensitive extractable", "tls-client sensitive extractable"] {
-        assert!(check_together(KeyAlgorithm::P256, set(bound), RsaPurposes::One).is_err());
+        assert!(check_compatible(KeyAlgorithm::P256, set(bound), RsaPurposes::One).is_err());
     }
 }
 
 #[test]
-fn the_engine_tells_where_a_key_comes_from() {
+fn attributes_reflect_the_origin_of_a_key() {
     let of = |origin, names| {
-        of_new(origin, KeyAlgorithm::Aes256, &template(set(names)), RsaPurposes::One).ok()
+        for_new_key(origin, KeyAlgorithm::Aes256, &template(set(names)), RsaPurposes::One).ok()
     };
-    for (origin, asked, got) in [
+    for (origin, requested, got) in [
         (
             Origin::Generated,
             "sign sensitive",
@@ -165,25 +166,30 @@ fn the_engine_tells_where_a_key_comes_from() {
         (Origin::Imported, "sign sensitive", "sign sensitive private"),
         (Origin::Imported, "wrap sensitive", "wrap sensitive private"),
     ] {
-        assert_eq!(of(origin, asked), Some(set(got)), "{origin:?} {asked}");
+        assert_eq!(of(origin, requested), Some(set(got)), "{origin:?} {requested}");
     }
 }
 
 #[test]
 fn templates_are_for_keys_that_wrap() {
-    let asked = |usage: Attributes| KeyTemplate {
+    let requested = |usage: Attributes| KeyTemplate {
         wrap_template: Some(AttributeTemplate::default()),
         ..KeyTemplate::new("k".parse().unwrap(), usage)
     };
     assert!(
-        of_new(Origin::Generated, KeyAlgorithm::Aes256, &asked(Attributes::WRAP), RsaPurposes::One)
-            .is_ok()
-    );
-    assert!(
-        of_new(
+        for_new_key(
             Origin::Generated,
             KeyAlgorithm::Aes256,
-            &asked(Attributes::ENCRYPT),
+            &requested(Attributes::WRAP),
+            RsaPurposes::One
+        )
+        .is_ok()
+    );
+    assert!(
+        for_new_key(
+            Origin::Generated,
+            KeyAlgorithm::Aes256,
+            &requested(Attributes::ENCRYPT),
             RsaPurposes::One
         )
         .is_err()

@@ -4,31 +4,31 @@ use super::*;
 
 const USER: UserId = UserId([7; 16]);
 
-fn asker(role: Role) -> Asker {
-    Asker::User(Principal { user: USER, role, session: None })
+fn requester(role: Role) -> Requester {
+    Requester::User(Principal { user: USER, role, session: None })
 }
 
 #[test]
-fn a_refusal_tells_nobody_from_somebody() {
-    let code = |asker| authorize(Action::UserCreate, asker).err().unwrap().refusal.code;
-    assert_eq!(code(Asker::Nobody), RefusalCode::NotLoggedIn);
-    assert_eq!(code(Asker::PreOfficer), RefusalCode::NotLoggedIn);
-    assert_eq!(code(asker(Role::CryptoUser)), RefusalCode::PermissionDenied);
+fn the_refusal_depends_on_whether_the_client_is_logged_in() {
+    let code = |requester| authorize(Action::UserCreate, requester).err().unwrap().refusal.code;
+    assert_eq!(code(Requester::Anonymous), RefusalCode::NotLoggedIn);
+    assert_eq!(code(Requester::PreOfficer), RefusalCode::NotLoggedIn);
+    assert_eq!(code(requester(Role::CryptoUser)), RefusalCode::PermissionDenied);
 }
 
 #[test]
 fn a_permission_acts_for_the_user_it_was_given_to() {
-    let permission = |asker| Permission { asker, approval: None };
-    assert_eq!(permission(asker(Role::CryptoUser)).actor().unwrap(), USER);
-    for nobody in [Asker::Nobody, Asker::PreOfficer] {
+    let permission = |requester| Permission { requester, approval: None };
+    assert_eq!(permission(requester(Role::CryptoUser)).actor().unwrap(), USER);
+    for nobody in [Requester::Anonymous, Requester::PreOfficer] {
         assert_eq!(permission(nobody).actor().unwrap_err().refusal.code, RefusalCode::NotLoggedIn);
     }
 }
 
 #[test]
-fn only_an_activation_makes_nobody_the_pre_officer() {
-    assert_eq!(Asker::of(Action::ActivateCluster, None), Asker::PreOfficer);
-    assert_eq!(Asker::of(Action::UserCreate, None), Asker::Nobody);
+fn an_anonymous_activation_is_made_by_the_pre_officer() {
+    assert_eq!(Requester::new(Action::ActivateCluster, None), Requester::PreOfficer);
+    assert_eq!(Requester::new(Action::UserCreate, None), Requester::Anonymous);
     let admin = Principal { user: USER, role: Role::Admin, session: None };
-    assert_eq!(Asker::of(Action::ActivateCluster, Some(admin)), Asker::User(admin));
+    assert_eq!(Requester::new(Action::ActivateCluster, Some(admin)), Requester::User(admin));
 }

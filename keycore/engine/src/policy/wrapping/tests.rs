@@ -26,7 +26,7 @@ fn key(names: &str) -> KeyInfo {
     }
 }
 
-fn asked(names: &str) -> KeyTemplate {
+fn requested(names: &str) -> KeyTemplate {
     KeyTemplate {
         attributes: set(names),
         ..KeyTemplate::new("new".parse().unwrap(), Attributes::NONE)
@@ -34,7 +34,7 @@ fn asked(names: &str) -> KeyTemplate {
 }
 
 #[test]
-fn who_wraps_what() {
+fn wrapping_requires_compatible_attributes() {
     for (wrapping, target, may) in [
         ("wrap local", "extractable sensitive", true),
         ("wrap local", "extractable", true),
@@ -50,14 +50,14 @@ fn who_wraps_what() {
         assert_eq!(check_wrap(&key(wrapping), &key(target)).is_ok(), may, "{wrapping} | {target}");
     }
     let template = AttributeTemplate { on: Attributes::SIGN, off: set("decrypt") };
-    let choosy = KeyInfo { wrap_template: Some(template), ..key("wrap local") };
-    assert!(check_wrap(&choosy, &key("extractable sign verify")).is_ok());
-    assert!(check_wrap(&choosy, &key("extractable sign")).is_err());
+    let with_template = KeyInfo { wrap_template: Some(template), ..key("wrap local") };
+    assert!(check_wrap(&with_template, &key("extractable sign verify")).is_ok());
+    assert!(check_wrap(&with_template, &key("extractable sign")).is_err());
 }
 
 #[test]
-fn what_an_unwrapped_key_may_be() {
-    for (unwrapping, wanted, got) in [
+fn attributes_of_unwrapped_keys_are_restricted() {
+    for (unwrapping, wanted, expected) in [
         ("unwrap", "sign verify", Some("sign verify sensitive private")),
         ("unwrap", "decrypt extractable", Some("decrypt extractable sensitive private")),
         (
@@ -74,30 +74,30 @@ fn what_an_unwrapped_key_may_be() {
         ("wrap", "decrypt", None),
         ("decrypt", "decrypt", None),
     ] {
-        let got_now = attributes_of_unwrapped(
+        let actual = attributes_of_unwrapped(
             &key(unwrapping),
             KeyAlgorithm::Aes256,
-            &asked(wanted),
+            &requested(wanted),
             RsaPurposes::One,
         )
         .ok();
-        assert_eq!(got_now, got.map(set), "{unwrapping} | {wanted}");
+        assert_eq!(actual, expected.map(set), "{unwrapping} | {wanted}");
     }
     let template =
         AttributeTemplate { on: set("wrap-with-trusted"), off: set("extractable token") };
     let strict = KeyInfo { unwrap_template: Some(template), ..key("unwrap") };
-    let got = attributes_of_unwrapped(
+    let actual = attributes_of_unwrapped(
         &strict,
         KeyAlgorithm::Aes256,
-        &asked("decrypt token modifiable extractable"),
+        &requested("decrypt token modifiable extractable"),
         RsaPurposes::One,
     );
-    assert_eq!(got.ok(), Some(set("decrypt wrap-with-trusted sensitive private")));
+    assert_eq!(actual.ok(), Some(set("decrypt wrap-with-trusted sensitive private")));
 }
 
 #[test]
-fn what_a_derived_key_may_be() {
-    for (base, wanted, got) in [
+fn attributes_of_derived_keys_are_restricted() {
+    for (base, wanted, expected) in [
         ("derive", "sign", Some("sign sensitive private")),
         ("derive", "sign extractable", Some("sign extractable sensitive private")),
         ("derive", "wrap", None),
@@ -106,7 +106,8 @@ fn what_a_derived_key_may_be() {
         ("derive", "sign local", None),
         ("sign", "sign", None),
     ] {
-        let got_now = attributes_of_derived(&key(base), KeyAlgorithm::Aes256, &asked(wanted)).ok();
-        assert_eq!(got_now, got.map(set), "{base} | {wanted}");
+        let actual =
+            attributes_of_derived(&key(base), KeyAlgorithm::Aes256, &requested(wanted)).ok();
+        assert_eq!(actual, expected.map(set), "{base} | {wanted}");
     }
 }

@@ -9,9 +9,9 @@ use keycore_wire::{
 use super::*;
 use crate::{Connection, LoopLoad, Options, PasswordCost, Step, UnsealSecret};
 
-struct Nowhere;
+struct NullSink;
 
-impl Sink for Nowhere {
+impl Sink for NullSink {
     fn write(&mut self, _bytes: &[u8]) -> std::io::Result<()> {
         Ok(())
     }
@@ -43,29 +43,29 @@ fn call<T: Operation>(
 }
 
 #[test]
-fn the_anchors_of_64_machines_with_64_engines_are_all_told() {
+fn all_anchors_of_64_machines_with_64_engines_are_listed() {
     let directory = tempfile::tempdir().unwrap();
     let store = || Box::new(SqliteStore::open(&directory.path().join("store.db")).unwrap());
     let cost = PasswordCost::insecure_for_tests();
     let options = Options { password_cost: cost, unseal_cost: cost, ..Options::new(0, 1) };
-    let log = Log::new(Chain::new(0), Box::new(Nowhere));
+    let log = Log::new(Chain::new(0), Box::new(NullSink));
     let unseal = UnsealSecret::new(SecretBytes::copy_from(&mut [7; 32]).unwrap()).unwrap();
     let engine = Engine::open(store(), store(), log, unseal, options, NOW).unwrap();
     let mut connection = engine.connect(Peer::Local { uid: 1, gid: 1, pid: 1 });
     let mut client = (&engine, &mut connection);
-    fn ask<T: Operation>(
+    fn request<T: Operation>(
         client: &mut (&Engine, &mut Connection),
-        it: &T,
+        operation: &T,
     ) -> Result<T::Reply, Refusal> {
-        call(client.0, client.1, it)
+        call(client.0, client.1, operation)
     }
     let (admin, password) = ("root".parse::<keycore_wire::UserName>().unwrap(), || {
         Secret::new(b"correct horse battery".to_vec())
     });
-    ask(&mut client, &Hello::new("test")).unwrap();
-    ask(&mut client, &InitializeCluster).unwrap();
-    ask(&mut client, &ActivateCluster { admin: admin.clone(), password: password() }).unwrap();
-    ask(&mut client, &Login { user: admin, password: password() }).unwrap();
+    request(&mut client, &Hello::new("test")).unwrap();
+    request(&mut client, &InitializeCluster).unwrap();
+    request(&mut client, &ActivateCluster { admin: admin.clone(), password: password() }).unwrap();
+    request(&mut client, &Login { user: admin, password: password() }).unwrap();
 
     // The longest anchors that there can be.
     let anchor = |replica| AuditAnchor {
@@ -86,18 +86,18 @@ fn the_anchors_of_64_machines_with_64_engines_are_all_told() {
             .unwrap();
     };
     put(0..1024);
-    assert_eq!(ask(&mut client, &AuditAnchors).unwrap().anchors.len(), 1024);
+    assert_eq!(request(&mut client, &AuditAnchors).unwrap().anchors.len(), 1024);
     put(1024..4096);
-    let refusal = ask(&mut client, &AuditAnchors).unwrap_err();
+    let refusal = request(&mut client, &AuditAnchors).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::LimitReached, "none is left out silently");
-    let (mut told, mut after) = (Vec::new(), None);
+    let (mut listed, mut after) = (Vec::new(), None);
     loop {
-        let page = ask(&mut client, &ListAnchors { after, limit: u16::MAX }).unwrap();
-        told.extend(page.list.anchors.iter().map(|anchor| anchor.replica));
-        after = told.last().copied();
+        let page = request(&mut client, &ListAnchors { after, limit: u16::MAX }).unwrap();
+        listed.extend(page.list.anchors.iter().map(|anchor| anchor.replica));
+        after = listed.last().copied();
         if !page.more {
             break;
         }
     }
-    assert_eq!(told, (0..4096).collect::<Vec<_>>());
+    assert_eq!(listed, (0..4096).collect::<Vec<_>>());
 }

@@ -8,11 +8,11 @@ fn secret(fill: u8) -> UnsealSecret {
     UnsealSecret::new(SecretBytes::copy_from(&mut [fill; 32]).unwrap()).unwrap()
 }
 
-fn record(method: &NewMethod, version: u64) -> (Record, ClusterId) {
+fn record(method: &NewUnsealMethod, version: u64) -> (Record, ClusterId) {
     let ring = new_ring().unwrap();
     let cluster = ring.cluster();
     let sealed = method.wrap(&ring, Revision(version)).unwrap();
-    (Record { id: ONLY, version: Revision(version), sealed }, cluster)
+    (Record { id: SINGLETON_ID, version: Revision(version), sealed }, cluster)
 }
 
 fn open(secret: &[u8], record: &Record) -> Result<SealingKeys, UnsealError> {
@@ -20,8 +20,10 @@ fn open(secret: &[u8], record: &Record) -> Result<SealingKeys, UnsealError> {
 }
 
 #[test]
-fn opens_with_the_same_secret_only_and_where_it_was_written() {
-    for method in [NewMethod::secret(&secret(1)), NewMethod::passphrase(&secret(1), COST)] {
+fn opens_only_with_the_same_secret_and_version() {
+    for method in
+        [NewUnsealMethod::secret(&secret(1)), NewUnsealMethod::passphrase(&secret(1), COST)]
+    {
         let (record, cluster) = record(&method.unwrap(), 1);
         assert_eq!(open(&[1; 32], &record).ok().unwrap().cluster(), cluster);
         assert!(matches!(open(&[2; 32], &record), Err(UnsealError::WrongSecret)));
@@ -31,16 +33,16 @@ fn opens_with_the_same_secret_only_and_where_it_was_written() {
 }
 
 #[test]
-fn what_an_editor_adds_to_the_secret_makes_no_difference() {
-    const WORDS: &str = "correct horse battery staple";
-    let marked = format!("\u{feff}{WORDS}");
+fn byte_order_marks_and_trailing_whitespace_are_ignored() {
+    const PASSPHRASE: &str = "correct horse battery staple";
+    let marked = format!("\u{feff}{PASSPHRASE}");
     let given = |text: &str| {
         UnsealSecret::new(SecretBytes::copy_from(&mut text.as_bytes().to_vec()).unwrap())
     };
-    for initialized_with in [WORDS, &marked, "correct horse battery staple "] {
-        let method = NewMethod::passphrase(&given(initialized_with).unwrap(), COST).unwrap();
+    for initialized_with in [PASSPHRASE, &marked, "correct horse battery staple "] {
+        let method = NewUnsealMethod::passphrase(&given(initialized_with).unwrap(), COST).unwrap();
         let (record, _) = record(&method, 1);
-        for later in [WORDS, &marked, "correct horse battery staple \r"] {
+        for later in [PASSPHRASE, &marked, "correct horse battery staple \r"] {
             assert!(open(later.as_bytes(), &record).is_ok(), "{initialized_with:?} and {later:?}");
         }
     }
@@ -48,13 +50,13 @@ fn what_an_editor_adds_to_the_secret_makes_no_difference() {
     let salt = [4; 32];
     let method = Method::HighEntropySecret { salt };
     let wrapping = method.wrapping_key(marked.as_bytes()).unwrap();
-    let (record, _) = record(&NewMethod { method, wrapping, shares: Vec::new() }, 1);
+    let (record, _) = record(&NewUnsealMethod { method, wrapping, shares: Vec::new() }, 1);
     assert!(open(marked.as_bytes(), &record).is_ok());
 }
 
 #[test]
-fn what_the_record_says_of_its_method_is_authenticated() {
-    let shares = NewMethod::custodians(2, 3).unwrap();
+fn the_unseal_method_is_authenticated() {
+    let shares = NewUnsealMethod::custodians(2, 3).unwrap();
     let (record, _) = record(&shares, 1);
     let wrapped = WrappedRing::read(&record).unwrap();
     let parsed: Vec<_> = shares
@@ -72,7 +74,7 @@ fn what_the_record_says_of_its_method_is_authenticated() {
 }
 
 #[test]
-fn a_record_that_asks_for_too_much_memory_is_none() {
+fn a_record_that_requires_too_much_memory_is_rejected() {
     let method = Method::Passphrase { salt: [1; 16], memory_kib: MAX_MEMORY_KIB + 1, passes: 1 };
     assert!(matches!(method.wrapping_key(b"secret"), Err(UnsealError::Unreadable)));
 }
@@ -83,27 +85,28 @@ fn a_cluster_of_the_first_format_opens() {
     let method = Method::HighEntropySecret { salt };
     let wrapping = method.wrapping_key(&[1; 32]).unwrap();
     let mut wrapped =
-        WrappedRing { format: ONE_KEY, cluster, method, key: Vec::new(), version: Revision(5) };
-    let authenticated = wrapped.authenticated().unwrap();
-    encrypt(key_of(&wrapping).unwrap(), &authenticated, &key, &mut wrapped.key).unwrap();
+        WrappedRing { format: FORMAT_V1, cluster, method, key: Vec::new(), version: Revision(5) };
+    let aad = wrapped.aad().unwrap();
+    encrypt(as_key(&wrapping).unwrap(), &aad, &key, &mut wrapped.key).unwrap();
     let sealed = postcard::to_allocvec(&wrapped).unwrap();
-    let keys = open(&[1; 32], &Record { id: ONLY, version: Revision(5), sealed }).ok().unwrap();
+    let keys =
+        open(&[1; 32], &Record { id: SINGLETON_ID, version: Revision(5), sealed }).ok().unwrap();
     let same = SealingKeys::new(Keyring::first(cluster, &key).unwrap());
-    let address = Address { kind: CLUSTER, id: ONLY, version: Revision(1) };
+    let address = Address { kind: CLUSTER, id: SINGLETON_ID, version: Revision(1) };
     assert!(same.open(address, &keys.seal(address, b"content").unwrap()).is_ok());
 }
 
 #[test]
-fn an_engine_takes_back_no_older_record_and_no_dropped_generation() {
+fn older_records_and_dropped_generations_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let mut store = keycore_store::SqliteStore::open(&directory.path().join("store.db")).unwrap();
-    let method = NewMethod::secret(&secret(1)).unwrap();
+    let method = NewUnsealMethod::secret(&secret(1)).unwrap();
     let first = new_ring().unwrap();
     let both = first.with_next(&new_key().unwrap()).unwrap();
     let second = both.newest_only();
     let at = |ring: &Keyring, version| {
         let version = Revision(version);
-        Record { id: ONLY, version, sealed: method.wrap(ring, version).unwrap() }
+        Record { id: SINGLETON_ID, version, sealed: method.wrap(ring, version).unwrap() }
     };
     let keys = open(&[1; 32], &at(&first, 3)).ok().unwrap();
     let generations =
@@ -113,8 +116,8 @@ fn an_engine_takes_back_no_older_record_and_no_dropped_generation() {
     follow(&at(&second, 7)).unwrap();
     // An older record; and newer ones with what was dropped, which only who has the wrapping key
     // can make.
-    for put_back in [at(&first, 3), at(&both, 5), at(&both, 9), at(&first, 9)] {
-        let refused = follow(&put_back);
+    for outdated in [at(&first, 3), at(&both, 5), at(&both, 9), at(&first, 9)] {
+        let refused = follow(&outdated);
         assert!(matches!(refused, Err(FollowError::ClusterKeyPutBack { known: 2 })), "{refused:?}");
         assert_eq!(generations(&keys), (2, 2));
     }

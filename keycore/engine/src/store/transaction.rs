@@ -13,28 +13,28 @@ use crate::error::{FollowError, UnsealError};
 use crate::store::current_keys::catch_up;
 use crate::store::handles::Handles;
 use crate::store::keyring::DeriveError;
-use crate::store::read::{Opened, another_record, damaged, load, open};
-use crate::store::records::{CLUSTER, Content, ONLY};
+use crate::store::read::{PlainRecord, damaged, load, open, unexpected_record};
+use crate::store::records::{CLUSTER, Content, SINGLETON_ID};
 use crate::store::seal::{Address, SealingKeys, generation_of};
 use crate::store::wrapped_ring::WrappedRing;
 
 /// How often a transaction is repeated because another replica changed the store first.
-const ATTEMPTS: usize = 64;
+const MAX_ATTEMPTS: usize = 64;
 
 /// Changes after which a loop ends its transaction and goes on in the next one. A shared store
 /// takes 9,000 in a commit, and one key that 64 users share is some 300.
-const MANY: usize = 1_000;
+const MAX_CHANGES: usize = 1_000;
 
 /// Sealed bytes after which it does so. A shared store takes 8 MiB, and has each record twice: in
 /// the commit, and by itself.
-const LARGE: usize = 1 << 20;
+const MAX_SEALED_BYTES: usize = 1 << 20;
 
 thread_local! {
-    static REHEARSES: Cell<bool> = const { Cell::new(false) };
+    static IN_DRY_RUN: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The revision and the records that a transaction wrote.
-pub(crate) struct Committed {
+pub(crate) struct CommitSummary {
     pub(crate) revision: Revision,
     pub(crate) records: Vec<(Kind, RecordId)>,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Transaction<'a> {
 /// Runs transactions. The engine implements it, for the rooms below its state.
 pub(crate) trait Transact {
     /// Runs a transaction. `decide` runs again if another replica changed the store first.
-    fn carry_out(
+    fn run_transaction(
         &self,
         decide: &mut dyn FnMut(&mut Transaction<'_>) -> Result<(), Denial>,
     ) -> Result<(), Denial>;
@@ -68,7 +68,7 @@ impl dyn Transact + '_ {
         mut decide: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
     ) -> Result<T, Denial> {
         let mut decided = None;
-        self.carry_out(&mut |records| {
+        self.run_transaction(&mut |records| {
             decided = Some(decide(records)?);
             Ok(())
         })?;
@@ -76,18 +76,18 @@ impl dyn Transact + '_ {
     }
 }
 
-/// Runs `act`, but refuses its first change of the store with `QuorumRequired`. So an operation
+/// Runs `operation`, but refuses its first change of the store with `QuorumRequired`. So an operation
 /// that is only rehearsed changes nothing, even if its code forgot to look for approvals.
-pub(crate) fn rehearse<T>(act: impl FnOnce() -> T) -> T {
-    struct End;
-    impl Drop for End {
+pub(crate) fn dry_run<T>(operation: impl FnOnce() -> T) -> T {
+    struct ResetOnDrop;
+    impl Drop for ResetOnDrop {
         fn drop(&mut self) {
-            REHEARSES.set(false);
+            IN_DRY_RUN.set(false);
         }
     }
-    let _end = End;
-    REHEARSES.set(true);
-    act()
+    let _reset = ResetOnDrop;
+    IN_DRY_RUN.set(true);
+    operation()
 }
 
 /// Runs a transaction. `decide` runs again if another replica changed the store first, so it must
@@ -96,20 +96,20 @@ pub(crate) fn transact<T>(
     handles: &mut Handles<'_>,
     keys: &SealingKeys,
     mut decide: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
-) -> Result<(T, Option<Committed>), Denial> {
-    for _ in 0..ATTEMPTS {
+) -> Result<(T, Option<CommitSummary>), Denial> {
+    for _ in 0..MAX_ATTEMPTS {
         let store = handles.reader();
         let base = store.revision()?;
         // Uses the keys that the cluster has at this revision: records may be sealed with new ones,
         // and changes have to be.
-        let cluster = store.load(CLUSTER, ONLY)?;
+        let cluster = store.load(CLUSTER, SINGLETON_ID)?;
         if let Some(record) = &cluster {
             catch_up(store, keys, record).map_err(|error| match error {
                 FollowError::Unseal(UnsealError::AnotherCluster) => Denial::zeroized(),
                 other => Denial::store(&other),
             })?;
         }
-        let known = cluster.is_some();
+        let has_cluster = cluster.is_some();
         let mut transaction =
             Transaction { store: &mut *store, keys, base, cluster, changes: Vec::new() };
         let decided = decide(&mut transaction);
@@ -126,18 +126,18 @@ pub(crate) fn transact<T>(
         if changes.is_empty() {
             return Ok((decided, None));
         }
-        if REHEARSES.get() {
+        if IN_DRY_RUN.get() {
             let denial = Denial::new(RefusalCode::QuorumRequired, "this needs approval");
             return Err(denial.because("it is only rehearsed"));
         }
         // Changes of a destroyed cluster must not get into the store of the next one.
-        if !known {
+        if !has_cluster {
             return Err(Denial::zeroized());
         }
         match handles.commit(base, &changes) {
             Ok(revision) => {
                 let records = changes.iter().map(Change::record).collect();
-                return Ok((decided, Some(Committed { revision, records })));
+                return Ok((decided, Some(CommitSummary { revision, records })));
             }
             // A tag that was free when it was looked up can only be taken because another replica
             // was faster.
@@ -165,23 +165,26 @@ impl Transaction<'_> {
     }
 
     /// Returns the record with this id.
-    pub(crate) fn load<T: Content>(&mut self, id: RecordId) -> Result<Option<Opened<T>>, Denial> {
+    pub(crate) fn load<T: Content>(
+        &mut self,
+        id: RecordId,
+    ) -> Result<Option<PlainRecord<T>>, Denial> {
         Ok(load(self.store, self.keys, id)?)
     }
 
-    /// Returns the record with this tag. `is_it` has to check that the record belongs to the tag,
+    /// Returns the record with this tag. `is_match` has to check that the record belongs to the tag,
     /// because the store's index is not authenticated.
     pub(crate) fn find<T: Content>(
         &mut self,
         tag: &IndexTag,
-        is_it: impl FnOnce(&T) -> bool,
-    ) -> Result<Option<Opened<T>>, Denial> {
+        is_match: impl FnOnce(&T) -> bool,
+    ) -> Result<Option<PlainRecord<T>>, Denial> {
         let Some(record) = self.store.find(T::KIND, tag)? else { return Ok(None) };
-        let opened: Opened<T> = open(self.keys, record)?;
-        if is_it(&opened.content) {
+        let opened: PlainRecord<T> = open(self.keys, record)?;
+        if is_match(&opened.content) {
             Ok(Some(opened))
         } else {
-            Err(another_record::<T>(opened.id).into())
+            Err(unexpected_record::<T>(opened.id).into())
         }
     }
 
@@ -196,7 +199,7 @@ impl Transaction<'_> {
         group: Option<&GroupTag>,
         after: Option<RecordId>,
         limit: usize,
-    ) -> Result<Vec<Opened<T>>, Denial> {
+    ) -> Result<Vec<PlainRecord<T>>, Denial> {
         self.store
             .scan(T::KIND, group, after, limit)?
             .into_iter()
@@ -212,7 +215,7 @@ impl Transaction<'_> {
         since: Revision,
         after: Option<RecordId>,
         limit: usize,
-    ) -> Result<Vec<Opened<T>>, Denial> {
+    ) -> Result<Vec<PlainRecord<T>>, Denial> {
         self.store
             .scan_changed(T::KIND, group, since, after, limit)?
             .into_iter()
@@ -263,7 +266,14 @@ impl Transaction<'_> {
         let expect = self.cluster.as_ref().map(|record| record.version);
         let sealed = wrap(self.base.next()).map_err(|error| Denial::internal(error.to_string()))?;
         let (index, group) = (Vec::new(), None);
-        self.changes.push(Change::Put { kind: CLUSTER, id: ONLY, expect, sealed, index, group });
+        self.changes.push(Change::Put {
+            kind: CLUSTER,
+            id: SINGLETON_ID,
+            expect,
+            sealed,
+            index,
+            group,
+        });
         Ok(())
     }
 
@@ -312,7 +322,8 @@ impl Transaction<'_> {
             Change::Put { sealed, .. } | Change::Reseal { sealed, .. } => sealed.len(),
             Change::Delete { .. } => 0,
         };
-        self.changes.len() >= MANY || self.changes.iter().map(sealed).sum::<usize>() >= LARGE
+        self.changes.len() >= MAX_CHANGES
+            || self.changes.iter().map(sealed).sum::<usize>() >= MAX_SEALED_BYTES
     }
 
     /// Adds a change: deletes a record that was read at version `expect`.
@@ -333,22 +344,22 @@ mod tests {
     use keycore_store::SqliteStore;
 
     use super::*;
-    use crate::store::records::StrayLogins;
+    use crate::store::records::UnknownUserLogins;
     use crate::store::wrapped_ring::new_ring;
 
     #[test]
-    fn a_rehearsal_changes_nothing() {
+    fn a_dry_run_changes_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let store = SqliteStore::open(&directory.path().join("store.db")).unwrap();
         let store = std::sync::Mutex::new(Box::new(store) as Box<dyn Store>);
         let keys = SealingKeys::new(new_ring().unwrap());
         let change = || {
             let put = |records: &mut Transaction<'_>| {
-                records.put(ONLY, None, &StrayLogins { count: 1 }, Vec::new(), None)
+                records.put(SINGLETON_ID, None, &UnknownUserLogins { count: 1 }, Vec::new(), None)
             };
             transact(&mut Handles::new(&store, None), &keys, put).err().unwrap().refusal.code
         };
-        assert_eq!(rehearse(change), RefusalCode::QuorumRequired);
+        assert_eq!(dry_run(change), RefusalCode::QuorumRequired);
         // After the rehearsal a change fails for another reason: the store has no cluster.
         assert_ne!(change(), RefusalCode::QuorumRequired);
     }

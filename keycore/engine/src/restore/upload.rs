@@ -9,23 +9,23 @@ use keycore_wire::{BackupChunk, BackupContent, RefusalCode, Secret};
 use crate::denial::Denial;
 use crate::lock::locked;
 use crate::options::Now;
-use crate::restore::Failure;
-use crate::restore::content::{ContentCheck, content_of};
-use crate::restore::fill::{Restore, StoreArchive, UnsealedBy};
+use crate::restore::BackupTaskError;
+use crate::restore::content::{ContentCheck, summarize};
+use crate::restore::import::{Restore, StoreArchive, UnsealSource};
 
 /// Most backups that are read at the same time; each takes some 2 MiB.
-const MAX_FEEDS: usize = 4;
+const MAX_UPLOADS: usize = 4;
 
 /// The backups that connections are sending.
 #[derive(Default)]
-pub(crate) struct Feeds {
+pub(crate) struct Uploads {
     /// By the connection's number. Locked while a piece is processed.
-    open: Mutex<HashMap<u64, Feed>>,
+    open: Mutex<HashMap<u64, Upload>>,
     /// Connections that are sending a backup, for the event loop. Never locked for long.
     connections: Mutex<HashSet<u64>>,
 }
 
-struct Feed {
+struct Upload {
     offset: u64,
     reader: BackupReader,
     check: ContentCheck,
@@ -33,13 +33,13 @@ struct Feed {
     restore: Option<Restore>,
 }
 
-impl Feeds {
+impl Uploads {
     /// Whether the connection is sending a backup.
     pub(crate) fn has(&self, connection: u64) -> bool {
         locked(&self.connections).contains(&connection)
     }
 
-    /// Notes the end of the connection. The next [`Feeds::drop_orphans`] aborts its restore.
+    /// Notes the end of the connection. The next [`Uploads::drop_orphans`] aborts its restore.
     pub(crate) fn disconnect(&self, connection: u64) {
         locked(&self.connections).remove(&connection);
     }
@@ -61,15 +61,15 @@ impl Feeds {
         let mut open = locked(&self.open);
         // One restore at a time: a new one replaces one that was not finished, by this connection
         // or another.
-        open.retain(|&other, feed| {
-            let replaced = other == connection || (restore.is_some() && feed.restore.is_some());
+        open.retain(|&other, upload| {
+            let replaced = other == connection || (restore.is_some() && upload.restore.is_some());
             if replaced {
-                feed.abort(archive);
+                upload.abort(archive);
                 self.end(other);
             }
             !replaced
         });
-        if open.len() >= MAX_FEEDS {
+        if open.len() >= MAX_UPLOADS {
             return Err(Denial::new(
                 RefusalCode::Overloaded,
                 "other backups are being read; try again",
@@ -77,27 +77,27 @@ impl Feeds {
         }
         let reader = BackupReader::new(Opener::Identity(identity));
         let check = ContentCheck::default();
-        open.insert(connection, Feed { offset: 0, reader, check, restore });
+        open.insert(connection, Upload { offset: 0, reader, check, restore });
         locked(&self.connections).insert(connection);
         Ok(())
     }
 
     /// Takes a piece. After a refusal the client has to send the backup from its beginning.
-    pub(crate) fn take(
+    pub(crate) fn push(
         &self,
         archive: &StoreArchive,
         connection: u64,
         chunk: &BackupChunk<'_>,
     ) -> Result<(), Denial> {
         let mut open = locked(&self.open);
-        let feed = open.get_mut(&connection).ok_or_else(nothing_begun)?;
-        let taken = feed.take(archive, chunk);
-        if taken.is_err() {
-            feed.abort(archive);
+        let upload = open.get_mut(&connection).ok_or_else(no_upload)?;
+        let result = upload.push(archive, chunk);
+        if result.is_err() {
+            upload.abort(archive);
             open.remove(&connection);
             self.end(connection);
         }
-        Ok(taken?)
+        Ok(result?)
     }
 
     /// Checks the end of the backup, and completes its restore.
@@ -105,53 +105,57 @@ impl Feeds {
         &self,
         archive: &StoreArchive,
         connection: u64,
-        by: UnsealedBy<'_>,
+        unseal: UnsealSource<'_>,
         now: Now,
     ) -> Result<BackupContent, Denial> {
         let mut open = locked(&self.open);
         // Checked again, because the connection may have begun another backup meanwhile.
-        if matches!(by, UnsealedBy::Method(_))
-            && !open.get(&connection).is_some_and(Feed::is_to_stay)
+        if matches!(unseal, UnsealSource::Method(_))
+            && !open.get(&connection).is_some_and(Upload::is_real_restore)
         {
-            return Err(nothing_begun());
+            return Err(no_upload());
         }
-        let feed = open.remove(&connection).ok_or_else(nothing_begun)?;
+        let upload = open.remove(&connection).ok_or_else(no_upload)?;
         self.end(connection);
-        Ok(feed.finish(archive, by, now)?)
+        Ok(upload.finish(archive, unseal, now)?)
     }
 
     /// Whether the connection is restoring a backup, and not only rehearsing that.
-    pub(crate) fn restores(&self, connection: u64) -> bool {
-        locked(&self.open).get(&connection).is_some_and(Feed::is_to_stay)
+    pub(crate) fn is_restoring(&self, connection: u64) -> bool {
+        locked(&self.open).get(&connection).is_some_and(Upload::is_real_restore)
     }
 
     /// Aborts restores whose connection has ended.
     pub(crate) fn drop_orphans(&self, archive: &StoreArchive) {
         // If another thread is processing a piece, the next call does it: that comes soon.
         let Ok(mut open) = self.open.try_lock() else { return };
-        open.retain(|&connection, feed| {
-            let lives = self.has(connection);
-            if !lives {
-                feed.abort(archive);
+        open.retain(|&connection, upload| {
+            let is_open = self.has(connection);
+            if !is_open {
+                upload.abort(archive);
             }
-            lives
+            is_open
         });
     }
 }
 
-impl Feed {
-    fn take(&mut self, archive: &StoreArchive, chunk: &BackupChunk<'_>) -> Result<(), Failure> {
+impl Upload {
+    fn push(
+        &mut self,
+        archive: &StoreArchive,
+        chunk: &BackupChunk<'_>,
+    ) -> Result<(), BackupTaskError> {
         if chunk.offset != self.offset {
             let what = format!(
                 "the bytes at {} were expected, not those at {}",
                 self.offset, chunk.offset
             );
-            return Err(Failure::Content(what));
+            return Err(BackupTaskError::Content(what));
         }
         self.offset += chunk.bytes.len() as u64;
         let Self { reader, check, restore, .. } = self;
-        reader.push(chunk.bytes, |item| match (check.take(item)?, &mut *restore) {
-            (Some(record), Some(restore)) => restore.take(archive, check, record),
+        reader.push(chunk.bytes, |item| match (check.push(item)?, &mut *restore) {
+            (Some(record), Some(restore)) => restore.push(archive, check, record),
             _ => Ok(()),
         })
     }
@@ -159,20 +163,20 @@ impl Feed {
     fn finish(
         self,
         archive: &StoreArchive,
-        by: UnsealedBy<'_>,
+        unseal: UnsealSource<'_>,
         now: Now,
-    ) -> Result<BackupContent, Failure> {
+    ) -> Result<BackupContent, BackupTaskError> {
         let Self { reader, mut check, mut restore, .. } = self;
-        let finished = reader.finish(|item| match (check.take(item)?, &mut restore) {
-            (Some(record), Some(restore)) => restore.take(archive, &check, record),
-            _ => Ok::<_, Failure>(()),
+        let finished = reader.finish(|item| match (check.push(item)?, &mut restore) {
+            (Some(record), Some(restore)) => restore.push(archive, &check, record),
+            _ => Ok::<_, BackupTaskError>(()),
         });
         let finished = finished.and_then(|manifest| {
-            let opened = check.finish(&manifest)?;
+            let header = check.finish(&manifest)?;
             if let Some(restore) = &mut restore {
-                restore.finish(archive, &opened, &manifest, by, now)?;
+                restore.finish(archive, &header, &manifest, unseal, now)?;
             }
-            Ok(content_of(&manifest))
+            Ok(summarize(&manifest))
         });
         if let (Err(_), Some(restore)) = (&finished, &restore) {
             restore.abort(archive);
@@ -181,8 +185,8 @@ impl Feed {
     }
 
     /// Whether the backup is restored, and not only verified or rehearsed.
-    fn is_to_stay(&self) -> bool {
-        self.restore.as_ref().is_some_and(|restore| !restore.is_rehearsed())
+    fn is_real_restore(&self) -> bool {
+        self.restore.as_ref().is_some_and(|restore| !restore.is_dry_run())
     }
 
     fn abort(&self, archive: &StoreArchive) {
@@ -192,7 +196,7 @@ impl Feed {
     }
 }
 
-pub(crate) fn nothing_begun() -> Denial {
+pub(crate) fn no_upload() -> Denial {
     Denial::new(
         RefusalCode::BadBackup,
         "no backup is in progress on this connection, or it was refused",

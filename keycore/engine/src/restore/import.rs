@@ -11,19 +11,19 @@ use keycore_wire::AuditAnchor;
 use crate::denial::Denial;
 use crate::lock::locked;
 use crate::options::{Now, PasswordCost};
-use crate::restore::content::{ContentCheck, Opened};
-use crate::restore::{Failure, unavailable};
+use crate::restore::content::{BackupHeader, ContentCheck};
+use crate::restore::{BackupTaskError, unavailable};
 use crate::store::handover::Handover;
 use crate::store::read::open;
 use crate::store::records::{
-    AnchorElsewhere, BackupState, CLUSTER, Content, ONLY, Restored, Revocation,
+    BackupState, CLUSTER, Content, Restored, RestoredAnchor, Revocation, SINGLETON_ID,
 };
 use crate::store::seal::{Address, SealingKeys};
 use crate::store::unseal_secret::UnsealSecret;
-use crate::store::wrapped_ring::{NewMethod, PreparedShares};
+use crate::store::wrapped_ring::{NewUnsealMethod, PreparedShares};
 
 /// Records that are written at a time.
-const PAGE: usize = 256;
+const PAGE_SIZE: usize = 256;
 
 /// The handle of the store that only backups and restores use; `None` if this store can't be backed
 /// up. Its lock makes sure that there is one backup or restore at a time.
@@ -43,16 +43,16 @@ impl StoreArchive {
         }
     }
 
-    pub(crate) fn lock(&self) -> Result<MutexGuard<'_, Box<dyn Archive>>, Failure> {
-        self.0.as_ref().map(locked).ok_or(Failure::NotEmpty)
+    pub(crate) fn lock(&self) -> Result<MutexGuard<'_, Box<dyn Archive>>, BackupTaskError> {
+        self.0.as_ref().map(locked).ok_or(BackupTaskError::NotEmpty)
     }
 }
 
 /// How the restored cluster is unsealed.
 #[derive(Clone, Copy)]
-pub(crate) enum UnsealedBy<'a> {
+pub(crate) enum UnsealSource<'a> {
     /// By the method that was requested.
-    Method(&'a NewMethod),
+    Method(&'a NewUnsealMethod),
     /// By the unseal secret in this engine's configuration, if there is one. A passphrase is
     /// stretched at this cost.
     Configured(Option<&'a UnsealSecret>, PasswordCost),
@@ -61,45 +61,45 @@ pub(crate) enum UnsealedBy<'a> {
 /// A restore that is under way. It owns the import transaction of the store.
 pub(crate) struct Restore {
     /// The restore is only rehearsed: nothing is written.
-    rehearse: bool,
+    dry_run: bool,
     /// The empty store's revision, once the import has begun.
     base: Option<Revision>,
     page: Vec<ArchivedRecord>,
 }
 
 impl Restore {
-    pub(crate) fn new(rehearse: bool) -> Self {
-        Self { rehearse, base: None, page: Vec::new() }
+    pub(crate) fn new(dry_run: bool) -> Self {
+        Self { dry_run, base: None, page: Vec::new() }
     }
 
     /// Takes a record that `check` has checked.
-    pub(crate) fn take(
+    pub(crate) fn push(
         &mut self,
         archive: &StoreArchive,
         check: &ContentCheck,
         record: SealedRecord,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BackupTaskError> {
         // These kinds are not restored: the cluster key is wrapped again, all sessions have ended,
         // and this restore itself marks the anchors of audit logs.
-        let left_out =
+        let skipped =
             [CLUSTER, Restored::KIND, BackupState::KIND, Revocation::KIND, Handover::KIND];
-        let left_out = [&left_out[..], &[PreparedShares::KIND, AnchorElsewhere::KIND]].concat();
-        if left_out.contains(&Kind(record.kind)) {
+        let skipped = [&skipped[..], &[PreparedShares::KIND, RestoredAnchor::KIND]].concat();
+        if skipped.contains(&Kind(record.kind)) {
             return Ok(());
         }
         let record = archived(record);
-        let marker = match &check.opened {
-            Some(opened) if record.kind == AuditAnchor::KIND => {
-                Some(elsewhere(&opened.keys, &record)?)
+        let marker = match &check.header {
+            Some(header) if record.kind == AuditAnchor::KIND => {
+                Some(restored_anchor(&header.keys, &record)?)
             }
             _ => None,
         };
-        if self.rehearse {
+        if self.dry_run {
             return Ok(());
         }
         self.page.push(record);
         self.page.extend(marker);
-        if self.page.len() >= PAGE { self.write(archive) } else { Ok(()) }
+        if self.page.len() >= PAGE_SIZE { self.write(archive) } else { Ok(()) }
     }
 
     /// Writes the remaining records, the newly wrapped cluster key, and a note of the restore. Then
@@ -107,27 +107,28 @@ impl Restore {
     pub(crate) fn finish(
         &mut self,
         archive: &StoreArchive,
-        opened: &Opened,
+        header: &BackupHeader,
         manifest: &Manifest,
-        by: UnsealedBy<'_>,
+        unseal: UnsealSource<'_>,
         now: Now,
-    ) -> Result<(), Failure> {
-        if self.rehearse {
+    ) -> Result<(), BackupTaskError> {
+        if self.dry_run {
             return Ok(());
         }
-        let revision = Revision(opened.revision).max(self.begin(archive)?).next();
-        let keys = &opened.keys;
+        let revision = Revision(header.revision).max(self.begin(archive)?).next();
+        let keys = &header.keys;
         let failed = |what: &dyn core::fmt::Display| {
-            Failure::Content(format!("can't be sealed here: {what}"))
+            BackupTaskError::Content(format!("can't be sealed here: {what}"))
         };
         let configured;
-        let method = match by {
-            UnsealedBy::Method(method) => method,
-            UnsealedBy::Configured(secret, cost) => {
+        let method = match unseal {
+            UnsealSource::Method(method) => method,
+            UnsealSource::Configured(secret, cost) => {
                 let no_secret =
                     "this engine's configuration has no unseal secret; pass --custodians M/N";
                 let secret = secret.ok_or_else(|| failed(&no_secret))?;
-                configured = NewMethod::suitable(secret, cost).map_err(|error| failed(&error))?;
+                configured =
+                    NewUnsealMethod::for_secret(secret, cost).map_err(|error| failed(&error))?;
                 &configured
             }
         };
@@ -139,14 +140,14 @@ impl Restore {
             sessions: [0; 32],
         };
         aws_lc_rs::rand::fill(&mut restored.sessions).map_err(|error| failed(&error))?;
-        let address = Address { kind: Restored::KIND, id: ONLY, version: revision };
+        let address = Address { kind: Restored::KIND, id: SINGLETON_ID, version: revision };
         let content = postcard::to_allocvec(&restored).map_err(|error| failed(&error))?;
         let restored = keys.seal(address, &content).map_err(|error| failed(&error))?;
         for (kind, sealed) in [(CLUSTER, wrapped), (Restored::KIND, restored)] {
             let (index, group) = (Vec::new(), None);
             self.page.push(ArchivedRecord {
                 kind,
-                id: ONLY,
+                id: SINGLETON_ID,
                 version: revision,
                 index,
                 group,
@@ -158,8 +159,8 @@ impl Restore {
     }
 
     /// Whether the restore is only rehearsed.
-    pub(crate) fn is_rehearsed(&self) -> bool {
-        self.rehearse
+    pub(crate) fn is_dry_run(&self) -> bool {
+        self.dry_run
     }
 
     /// Leaves the store as it was.
@@ -173,7 +174,7 @@ impl Restore {
         }
     }
 
-    fn begin(&mut self, archive: &StoreArchive) -> Result<Revision, Failure> {
+    fn begin(&mut self, archive: &StoreArchive) -> Result<Revision, BackupTaskError> {
         if let Some(base) = self.base {
             return Ok(base);
         }
@@ -182,7 +183,7 @@ impl Restore {
         Ok(base)
     }
 
-    fn write(&mut self, archive: &StoreArchive) -> Result<(), Failure> {
+    fn write(&mut self, archive: &StoreArchive) -> Result<(), BackupTaskError> {
         self.begin(archive)?;
         archive.lock()?.import(&self.page)?;
         self.page.clear();
@@ -192,12 +193,16 @@ impl Restore {
 
 /// Makes the record which says that the audit log of this anchor is not expected here. It has the
 /// anchor's version, because the whole restore is one commit.
-fn elsewhere(keys: &SealingKeys, anchor: &ArchivedRecord) -> Result<ArchivedRecord, Failure> {
+fn restored_anchor(
+    keys: &SealingKeys,
+    anchor: &ArchivedRecord,
+) -> Result<ArchivedRecord, BackupTaskError> {
     let &ArchivedRecord { id, version, ref sealed, .. } = anchor;
-    let unusable = || Failure::Content("an anchor of an audit log in it can't be read".to_owned());
-    let opened = open::<AuditAnchor>(keys, Record { id, version, sealed: sealed.clone() });
-    let marker = AnchorElsewhere { head: opened.map_err(|_| unusable())?.content.head };
-    let address = Address { kind: AnchorElsewhere::KIND, id, version };
+    let unusable =
+        || BackupTaskError::Content("an anchor of an audit log in it can't be read".to_owned());
+    let header = open::<AuditAnchor>(keys, Record { id, version, sealed: sealed.clone() });
+    let marker = RestoredAnchor { head: header.map_err(|_| unusable())?.content.head };
+    let address = Address { kind: RestoredAnchor::KIND, id, version };
     let content = postcard::to_allocvec(&marker).map_err(|_| unusable())?;
     let sealed = keys.seal(address, &content).map_err(|_| unusable())?;
     Ok(ArchivedRecord { kind: address.kind, id, version, index: Vec::new(), group: None, sealed })

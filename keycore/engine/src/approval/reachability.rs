@@ -10,15 +10,15 @@ use keycore_wire::{KeyId, KeyInfo, RefusalCode, Role, UserId};
 use crate::approval::settings;
 use crate::denial::Denial;
 use crate::store::key_index::{self, pair_record};
-use crate::store::ledger::Transaction;
-use crate::store::read::Opened;
+use crate::store::read::PlainRecord;
 use crate::store::records::{KeyMember, PublicKeyPart, QuorumSettings, User};
-use crate::store::seal::TagOf;
+use crate::store::seal::TagKind;
 use crate::store::snapshot::user_record;
+use crate::store::transaction::Transaction;
 use crate::store::user_index::admins;
 
 /// Records that are read at a time.
-const PAGE: usize = 64;
+const PAGE_SIZE: usize = 64;
 
 /// The loss of an approver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,14 +40,14 @@ pub(crate) fn check_key(
     loss: Option<Loss>,
 ) -> Result<(), Denial> {
     let info = &key.info;
-    if !is_guarded(info) {
+    if !needs_approval(info) {
         return Ok(());
     }
-    let owner = signs(records, info.owner, loss)?;
+    let owner = can_approve(records, info.owner, loss)?;
     let mut sharees = Vec::with_capacity(key.shares.len());
     for &user in &key.shares {
         if loss != Some(Loss::User(user)) {
-            sharees.push(signs(records, user, loss)?);
+            sharees.push(can_approve(records, user, loss)?);
         }
     }
     check(info, owner, &sharees)
@@ -57,8 +57,8 @@ pub(crate) fn check_key(
 fn check(info: &KeyInfo, owner: bool, sharees: &[bool]) -> Result<(), Denial> {
     // Only the owner proposes changes of the key; each of its users can propose to use it.
     let managing = count(sharees);
-    let all_sign = owner && sharees.iter().all(|signs| *signs);
-    let using = (usize::from(owner) + count(sharees)).saturating_sub(usize::from(all_sign));
+    let all_can_approve = owner && sharees.iter().all(|can_approve| *can_approve);
+    let using = (usize::from(owner) + count(sharees)).saturating_sub(usize::from(all_can_approve));
     for (needed, reachable, what) in
         [(info.quorum_management, managing, "change"), (info.quorum_usage, using, "use")]
     {
@@ -85,15 +85,15 @@ pub(crate) fn check_keys_of(
 ) -> Result<(), Denial> {
     let mut after = None;
     loop {
-        let group = records.keys().group_tag(TagOf::KeyMember, &user.0);
-        let page = records.scan::<KeyMember>(Some(&group), after, PAGE)?;
+        let group = records.keys().group_tag(TagKind::KeyMember, &user.0);
+        let page = records.scan::<KeyMember>(Some(&group), after, PAGE_SIZE)?;
         for member in &page {
             if let Some(key) = key_index::load(records, member.content.key)? {
                 check_key(records, &key.content, Some(loss))?;
             }
         }
         match page.last() {
-            Some(last) if page.len() == PAGE => after = Some(last.id),
+            Some(last) if page.len() == PAGE_SIZE => after = Some(last.id),
             _ => return Ok(()),
         }
     }
@@ -101,15 +101,15 @@ pub(crate) fn check_keys_of(
 
 /// Adds a change: notes that a user may use a key that asks for approvals, so that the key is
 /// checked before the user is deleted.
-pub(crate) fn note(
+pub(crate) fn add_member(
     records: &mut Transaction<'_>,
     key: &KeyInfo,
     user: UserId,
 ) -> Result<(), Denial> {
-    if !is_guarded(key) {
+    if !needs_approval(key) {
         return Ok(());
     }
-    let group = records.keys().group_tag(TagOf::KeyMember, &user.0);
+    let group = records.keys().group_tag(TagKind::KeyMember, &user.0);
     records.put(
         member_record(key.id, user),
         None,
@@ -120,13 +120,13 @@ pub(crate) fn note(
 }
 
 /// Adds a change: deletes that note.
-pub(crate) fn forget(
+pub(crate) fn remove_member(
     records: &mut Transaction<'_>,
     key: &KeyInfo,
     user: UserId,
 ) -> Result<(), Denial> {
-    if is_guarded(key)
-        && let Some(Opened { id, version, .. }) =
+    if needs_approval(key)
+        && let Some(PlainRecord { id, version, .. }) =
             records.load::<KeyMember>(member_record(key.id, user))?
     {
         records.delete::<KeyMember>(id, version);
@@ -134,35 +134,39 @@ pub(crate) fn forget(
     Ok(())
 }
 
-fn is_guarded(key: &KeyInfo) -> bool {
+fn needs_approval(key: &KeyInfo) -> bool {
     key.quorum_management > 1 || key.quorum_usage > 1
 }
 
-fn signs(records: &mut Transaction<'_>, user: UserId, loss: Option<Loss>) -> Result<bool, Denial> {
+fn can_approve(
+    records: &mut Transaction<'_>,
+    user: UserId,
+    loss: Option<Loss>,
+) -> Result<bool, Denial> {
     let found = records.load::<User>(user_record(user))?;
-    let signs = found.is_some_and(|user| {
+    let can_approve = found.is_some_and(|user| {
         user.content.role == Role::CryptoUser && user.content.approval_key.is_some()
     });
-    Ok(signs && loss != Some(Loss::ApprovalKey(user)))
+    Ok(can_approve && loss != Some(Loss::ApprovalKey(user)))
 }
 
 fn count(signing: &[bool]) -> usize {
-    signing.iter().filter(|signs| **signs).count()
+    signing.iter().filter(|can_approve| **can_approve).count()
 }
 
 fn member_record(key: KeyId, user: UserId) -> RecordId {
     pair_record(key, user)
 }
 
-/// Checks that the cluster still has enough approvers once `gone` is no longer an admin.
+/// Checks that the cluster still has enough approvers once `removed` is no longer an admin.
 pub(crate) fn check_reachable_without(
     records: &mut Transaction<'_>,
-    gone: UserId,
+    removed: UserId,
 ) -> Result<(), Denial> {
     let settings = settings(records)?;
     let admins: Vec<_> = admins(records)?
         .iter()
-        .filter(|admin| admin.id.0 != gone.0)
+        .filter(|admin| admin.id.0 != removed.0)
         .map(|admin| admin.content.approval_key.is_some())
         .collect();
     check_reachable(&admins, &settings)
@@ -172,8 +176,8 @@ pub(crate) fn check_reachable_without(
 /// whether this admin has registered a key for approvals.
 pub(crate) fn check_reachable(admins: &[bool], settings: &QuorumSettings) -> Result<(), Denial> {
     let needed = usize::from(settings.highest());
-    let signers = admins.iter().filter(|signs| **signs).count();
-    let can_propose = |signs: &bool| settings.self_approval || !signs;
+    let signers = admins.iter().filter(|can_approve| **can_approve).count();
+    let can_propose = |can_approve: &bool| settings.self_approval || !can_approve;
     let reachable =
         if admins.iter().any(can_propose) { signers } else { signers.saturating_sub(1) };
     if needed > 1 && reachable < needed {

@@ -5,13 +5,16 @@ use keycore_wire::{Refusal, RefusalCode};
 use crate::denial::Denial;
 use crate::lock::locked;
 use crate::state::Engine;
-use crate::store::ledger::Committed;
-use crate::store::records::{ONLY, StrayLogins};
+use crate::store::records::{SINGLETON_ID, UnknownUserLogins};
+use crate::store::transaction::CommitSummary;
 
 impl Engine {
     /// Remembers whether the last change of the store succeeded.
-    pub(crate) fn note_store<T>(&self, outcome: &Result<(T, Option<Committed>), Denial>) {
-        let trouble: Option<Refusal> = match outcome {
+    pub(crate) fn record_store_outcome<T>(
+        &self,
+        outcome: &Result<(T, Option<CommitSummary>), Denial>,
+    ) {
+        let problem: Option<Refusal> = match outcome {
             Ok((_, Some(_))) => None,
             Err(denial) if denial.refusal.code == RefusalCode::StoreUnavailable => {
                 Some(denial.refusal.clone())
@@ -19,20 +22,20 @@ impl Engine {
             // A transaction that only reads proves nothing: it also succeeds on a full disk.
             _ => return,
         };
-        *locked(&self.store_trouble) = trouble;
+        *locked(&self.store_problem) = problem;
     }
 
     /// If the last change failed, writes a record unchanged, to find out whether the store works
     /// again.
-    pub(crate) fn try_store_again(&self) {
-        if locked(&self.store_trouble).is_none() {
+    pub(crate) fn probe_store(&self) {
+        if locked(&self.store_problem).is_none() {
             return;
         }
-        let _it_is_noted = self.transact(|records| {
-            let found = records.load::<StrayLogins>(ONLY)?;
+        let _ = self.transact(|records| {
+            let found = records.load::<UnknownUserLogins>(SINGLETON_ID)?;
             let version = found.as_ref().map(|found| found.version);
-            let same = found.map_or(StrayLogins { count: 0 }, |found| found.content);
-            records.put(ONLY, version, &same, Vec::new(), None)
+            let unchanged = found.map_or(UnknownUserLogins { count: 0 }, |found| found.content);
+            records.put(SINGLETON_ID, version, &unchanged, Vec::new(), None)
         });
     }
 }

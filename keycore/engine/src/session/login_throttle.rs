@@ -16,7 +16,7 @@ use crate::options::Now;
 /// Counts the failed logins of each peer. So no local user, and no machine, can lock other users
 /// out at will, or use up this engine's processor. The counts are in the memory of each engine. The
 /// limit for all replicas together is the lockout, whose counter is in the store.
-pub(crate) struct GuessLimit(Mutex<LruCache<Source, Bucket>>);
+pub(crate) struct LoginThrottle(Mutex<LruCache<Source, Bucket>>);
 
 /// The peer that failed logins are counted for.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -30,7 +30,7 @@ enum Source {
 }
 
 impl Source {
-    fn of(peer: Option<Peer>) -> Self {
+    fn new(peer: Option<Peer>) -> Self {
         match peer {
             None => Self::Engine,
             Some(Peer::Local { uid, .. }) => Self::Uid(uid),
@@ -39,26 +39,26 @@ impl Source {
     }
 }
 
-/// Counted failures. One is forgotten each [`GuessLimit::DRAIN`].
+/// Counted failures. One is forgotten each [`LoginThrottle::DRAIN_INTERVAL`].
 #[derive(Clone, Copy)]
 struct Bucket {
     failures: u32,
     since: Duration,
 }
 
-impl GuessLimit {
+impl LoginThrottle {
     /// Failures that a peer may have at once.
     const BURST: u32 = 32;
 
     /// How long one failure counts.
-    const DRAIN: Duration = Duration::from_secs(1);
+    const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 
     /// Number of peers that are counted.
-    const PEERS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+    const MAX_PEERS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
     /// Refuses a login if the peer has failed too often.
     pub(crate) fn admit(&self, peer: Option<Peer>, now: Now) -> Result<(), Denial> {
-        let bucket = locked(&self.0).peek(&Source::of(peer)).map(|bucket| bucket.drained(now));
+        let bucket = locked(&self.0).peek(&Source::new(peer)).map(|bucket| bucket.drained(now));
         if bucket.is_some_and(|bucket| bucket.failures >= Self::BURST) {
             return Err(Denial::new(
                 RefusalCode::LoginThrottled,
@@ -72,27 +72,28 @@ impl GuessLimit {
     pub(crate) fn count(&self, peer: Option<Peer>, now: Now) {
         let mut peers = locked(&self.0);
         let empty = Bucket { failures: 0, since: now.mono };
-        let bucket = peers.peek(&Source::of(peer)).map_or(empty, |bucket| bucket.drained(now));
+        let bucket = peers.peek(&Source::new(peer)).map_or(empty, |bucket| bucket.drained(now));
         peers.put(
-            Source::of(peer),
+            Source::new(peer),
             Bucket { failures: bucket.failures.saturating_add(1), ..bucket },
         );
     }
 }
 
-impl Default for GuessLimit {
+impl Default for LoginThrottle {
     fn default() -> Self {
-        Self(Mutex::new(LruCache::new(Self::PEERS)))
+        Self(Mutex::new(LruCache::new(Self::MAX_PEERS)))
     }
 }
 
 impl Bucket {
     fn drained(self, now: Now) -> Self {
-        let drained = now.mono.saturating_sub(self.since).as_secs() / GuessLimit::DRAIN.as_secs();
+        let drained =
+            now.mono.saturating_sub(self.since).as_secs() / LoginThrottle::DRAIN_INTERVAL.as_secs();
         let drained = u32::try_from(drained).unwrap_or(u32::MAX);
         Self {
             failures: self.failures.saturating_sub(drained),
-            since: self.since + GuessLimit::DRAIN.saturating_mul(drained),
+            since: self.since + LoginThrottle::DRAIN_INTERVAL.saturating_mul(drained),
         }
     }
 }

@@ -6,7 +6,7 @@ const KEY: bool = true;
 const NONE: bool = false;
 
 #[test]
-fn a_keys_values_can_be_reached_if_its_members_can_gather_them() {
+fn a_key_quorum_is_reachable_if_enough_of_its_users_can_approve() {
     // Whether the owner and the sharees have a registered key, then the most approvals that are
     // possible for changing and for using the key.
     for (owner, sharees, change, use_) in [
@@ -23,7 +23,7 @@ fn a_keys_values_can_be_reached_if_its_members_can_gather_them() {
     ] {
         for value in 0..=MAX_QUORUM {
             let members = format!("{value} of owner {owner}, sharees {sharees:?}");
-            let fits = |most: u8| value <= 1 || value <= most;
+            let fits = |max: u8| value <= 1 || value <= max;
             assert_eq!(
                 check(&key(value, 0), owner, sharees).is_ok(),
                 fits(change),
@@ -54,10 +54,10 @@ fn key(quorum_management: u8, quorum_usage: u8) -> KeyInfo {
 }
 
 #[test]
-fn a_value_can_be_reached_if_some_admin_finds_enough_others() {
+fn a_cluster_quorum_is_reachable_if_enough_admins_can_approve() {
     // Whether the admins have a registered key, whether self-approval is on, and the most approvals
     // that are possible.
-    for (admins, self_approval, most) in [
+    for (admins, self_approval, max) in [
         (&[KEY][..], false, 0),
         (&[KEY], true, 1),
         (&[KEY, NONE], false, 1),
@@ -74,7 +74,7 @@ fn a_value_can_be_reached_if_some_admin_finds_enough_others() {
             let reachable = check_reachable(admins, &settings).is_ok();
             assert_eq!(
                 reachable,
-                usize::from(value) <= most,
+                usize::from(value) <= max,
                 "{value} of {admins:?}, self {self_approval}"
             );
         }

@@ -16,10 +16,10 @@ pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> Engin
         engine.failed_self_test().map(Denial::self_test_failed),
         engine.left_behind().map(Denial::left_behind),
         is_sealed.then(Denial::sealed),
-        engine.audit.trouble(),
-        engine.contact_trouble(now),
-        engine.clock.trouble(),
+        engine.audit.problem(),
+        engine.contact_problem(now),
+        engine.clock.problem(),
     ];
     let denials = denials.into_iter().flatten().map(|denial| denial.refusal);
-    EngineTroubles { troubles: denials.chain(locked(&engine.store_trouble).clone()).collect() }
+    EngineTroubles { troubles: denials.chain(locked(&engine.store_problem).clone()).collect() }
 }

@@ -4,44 +4,44 @@ use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::{cmac, hmac};
 use keycore_wire::SignMechanism;
 
-use super::{hash, not_of};
+use super::{hash, unsupported_mechanism};
 use crate::crypto::material::SecretKey;
-use crate::crypto::signature::{not_prehashed, wrong};
+use crate::crypto::signature::{reject_prehashed, wrong_signature};
 use crate::denial::Denial;
 
 /// Computes the authentication code of `data`.
-pub(super) fn make(
+pub(super) fn compute(
     key: &SecretKey,
     mechanism: SignMechanism,
     prehashed: bool,
     data: &[u8],
 ) -> Result<Vec<u8>, Denial> {
-    not_prehashed(prehashed)?;
-    let made = with_key(
+    reject_prehashed(prehashed)?;
+    let computed = with_key(
         key,
         mechanism,
         |key| Ok(hmac::sign(key, data).as_ref().to_vec()),
-        |key| cmac::sign(key, data).map(|code| code.as_ref().to_vec()),
+        |key| cmac::sign(key, data).map(|tag| tag.as_ref().to_vec()),
     )?;
-    Ok(made?)
+    Ok(computed?)
 }
 
 /// Verifies an authentication code, in constant time.
-pub(crate) fn verify_code(
+pub(crate) fn verify_mac(
     key: &SecretKey,
     mechanism: SignMechanism,
     prehashed: bool,
     data: &[u8],
-    code: &[u8],
+    tag: &[u8],
 ) -> Result<(), Denial> {
-    not_prehashed(prehashed)?;
+    reject_prehashed(prehashed)?;
     let verified = with_key(
         key,
         mechanism,
-        |key| hmac::verify(key, data, code),
-        |key| cmac::verify(key, data, code),
+        |key| hmac::verify(key, data, tag),
+        |key| cmac::verify(key, data, tag),
     )?;
-    verified.map_err(|_| wrong())
+    verified.map_err(|_| wrong_signature())
 }
 
 /// Uses a secret key in the form that aws-lc-rs needs for its mechanism. That form stays where it is
@@ -52,12 +52,12 @@ fn with_key<T>(
     by_hmac: impl FnOnce(&hmac::Key) -> Result<T, Unspecified>,
     by_cmac: impl FnOnce(&cmac::Key) -> Result<T, Unspecified>,
 ) -> Result<Result<T, Unspecified>, Denial> {
-    use SignMechanism as By;
+    use SignMechanism as Mechanism;
     match mechanism {
-        By::Hmac(hash) if !key.algorithm().is_aes() => {
+        Mechanism::Hmac(hash) if !key.algorithm().is_aes() => {
             Ok(by_hmac(&hmac::Key::new(hash::hmac(hash)?, key.expose())))
         }
-        By::AesCmac if key.algorithm().is_aes() => {
+        Mechanism::AesCmac if key.algorithm().is_aes() => {
             let algorithm = match key.expose().len() {
                 16 => cmac::AES_128,
                 24 => cmac::AES_192,
@@ -65,13 +65,13 @@ fn with_key<T>(
             };
             Ok(by_cmac(&cmac::Key::new(algorithm, key.expose())?))
         }
-        By::Hmac(_)
-        | By::AesCmac
-        | By::RsaPkcs1(_)
-        | By::RsaPkcs1DigestInfo
-        | By::RsaPss(_)
-        | By::Ecdsa(..)
-        | By::Ed25519
-        | By::MlDsa => Err(not_of(key.algorithm(), mechanism)),
+        Mechanism::Hmac(_)
+        | Mechanism::AesCmac
+        | Mechanism::RsaPkcs1(_)
+        | Mechanism::RsaPkcs1DigestInfo
+        | Mechanism::RsaPss(_)
+        | Mechanism::Ecdsa(..)
+        | Mechanism::Ed25519
+        | Mechanism::MlDsa => Err(unsupported_mechanism(key.algorithm(), mechanism)),
     }
 }
