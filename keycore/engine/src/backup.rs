@@ -61,7 +61,8 @@ pub(crate) fn create(
 
 /// Makes a backup, and deletes the oldest ones if there are too many.
 fn run_backup(engine: &Engine, now: Now) -> Result<BackupInfo, Denial> {
-    let (plan, keys) = (engine.backups.plan()?, engine.sealing()?);
+    let plan = engine.backups.plan()?;
+    let keys = engine.sealing()?;
     engine.backups.archive.check()?;
     let mut archive = engine.backups.archive.lock()?;
     let written = write(engine, &mut **archive, plan, keys, now);
@@ -107,7 +108,8 @@ fn write(
         ring.keys().into_iter().map(|(generation, key)| ClusterKey { generation, key });
     let cluster_keys = core::iter::once(tags).chain(generations).collect();
     writer.add(&Item::Cluster { cluster, revision: inventory.revision.0, keys: cluster_keys })?;
-    let (mut records, mut after) = (0, None);
+    let mut records = 0;
+    let mut after = None;
     loop {
         let page = archive.export(after, PAGE_SIZE)?;
         let Some(last) = page.last() else { break };
@@ -132,7 +134,8 @@ fn write(
 
 /// Reads a whole backup, and decrypts every record of it.
 fn read_back(file: &mut dyn Read, opener: Opener) -> Result<Manifest, BackupTaskError> {
-    let (mut reader, mut check) = (BackupReader::new(opener), ContentCheck::default());
+    let mut reader = BackupReader::new(opener);
+    let mut check = ContentCheck::default();
     let mut buffer = vec![0; READ_BUFFER_LEN];
     loop {
         match file.read(&mut buffer) {

@@ -330,7 +330,9 @@ pub(crate) fn build_records(
         created_at: now.wall,
     };
     let session = new.session()?.map(|session| session.id);
-    let (spki, made_by, shares) = (spki.unwrap_or_default(), new.made_by, Vec::new());
+    let spki = spki.unwrap_or_default();
+    let made_by = new.made_by;
+    let shares = Vec::new();
     Ok((
         PublicKeyPart { info, spki, made_by, shares, session },
         SecretKeyPart { secret: material.to_stored()? },

@@ -32,7 +32,8 @@ pub(crate) fn create(
     request: &CreateObject,
     now: Now,
 ) -> Result<ObjectInfo, Denial> {
-    let (owner, made_by) = (permission.actor()?, request.idempotency_key);
+    let owner = permission.actor()?;
+    let made_by = request.idempotency_key;
     check_length(&request.content)?;
     let mut id = [0; 16];
     rand::fill(&mut id)?;
@@ -125,7 +126,8 @@ pub(crate) fn list(
     engine.transact(|records| {
         let group = owner_group(records.keys(), owner);
         let total = records.count::<StoredObject>(Some(&group))?;
-        let (mut page, mut revision) = (Page::new(request.limit), records.revision());
+        let mut page = Page::new(request.limit);
+        let mut revision = records.revision();
         let lists_changes = matches!(request.which, ObjectsWanted::ChangedSince(_));
         // The version and the id of the last object.
         let mut last = match request.which {
@@ -207,7 +209,8 @@ fn put(
     let tag = records.keys().index_tag(TagKind::ObjectRequest, &owner.0, &object.made_by.0);
     let group = owner_group(records.keys(), *owner);
     records.put(object_record(*id), expect, &object, vec![tag], Some(group))?;
-    let (given_id, label) = (content.id.as_bytes(), content.label.as_str().as_bytes());
+    let given_id = content.id.as_bytes();
+    let label = content.label.as_str().as_bytes();
     name_index::set(records, TagKind::ObjectGivenId, owner.0, id.0, Some(given_id))?;
     name_index::set(records, TagKind::ObjectGivenLabel, owner.0, id.0, Some(label))?;
     Ok(object.info)

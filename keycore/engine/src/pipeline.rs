@@ -242,7 +242,8 @@ fn execute(
             facts.reply(probe, Ok(health::list(engine, permission, now)))
         }
         Request::SelfTest(test) => {
-            let (tests, audit) = (&engine.self_tests, &engine.audit);
+            let tests = &engine.self_tests;
+            let audit = &engine.audit;
             facts.reply(test, Ok(self_test::on_demand(tests, audit, permission, caller, now)))
         }
         Request::StoreHealth(health) => {

@@ -313,7 +313,8 @@ impl NewProposal<'_> {
         let &Self { service, proposer, session, operation, now } = self;
         let mut id = [0; 16];
         rand::fill(&mut id)?;
-        let (token, cluster) = (QuorumTokenId(id), records.keys().cluster());
+        let token = QuorumTokenId(id);
+        let cluster = records.keys().cluster();
         let expires_at = now.wall.plus(Duration::from_secs(settings.timeout_secs.into()));
         let name = user_name(records, proposer)?;
         let text = format!(
@@ -321,7 +322,8 @@ impl NewProposal<'_> {
              expires: {}\n{description}",
             expires_at.0
         );
-        let (session, approvals) = (session.id, Vec::new());
+        let session = session.id;
+        let approvals = Vec::new();
         let stored =
             QuorumProposal { service, proposer, session, operation, text, expires_at, approvals };
         Ok((RecordId(id), stored))
@@ -376,7 +378,8 @@ fn prune(
     clock: ClockTrust,
     now: Now,
 ) -> Result<Vec<RecordId>, Denial> {
-    let (mut alive, mut kept) = (Vec::new(), 0);
+    let mut alive = Vec::new();
+    let mut kept = 0;
     for found in records.scan::<QuorumProposal>(None, None, 2 * MAX_PROPOSALS)? {
         match check_alive(records, &found.content, now) {
             Ok(()) => alive.push(found.id),

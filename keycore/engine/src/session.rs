@@ -174,7 +174,9 @@ impl Session {
         let (user, rest) = rest.split_first_chunk::<16>().ok_or_else(invalid)?;
         let mut numbers = rest.as_chunks::<8>().0.iter().map(|bytes| u64::from_be_bytes(*bytes));
         let mut next = || numbers.next().ok_or_else(invalid);
-        let (credential, issued_at, token_expires_at) = (next()?, next()?, next()?);
+        let credential = next()?;
+        let issued_at = next()?;
+        let token_expires_at = next()?;
         let used_at = next().unwrap_or(issued_at);
         // A clock that was set back meanwhile must not extend the session: it never lasts longer
         // than the lifetime from now.

@@ -246,7 +246,8 @@ impl Engine {
         let keys = self.sealing()?;
         let mut handles = Handles::new(&self.store, self.writer.as_ref());
         let store = handles.reader();
-        let (known, found) = (self.snapshot().revision, store.revision()?);
+        let known = self.snapshot().revision;
+        let found = store.revision()?;
         check_not_rolled_back(known, found).map_err(|error| Denial::store(&error))?;
         let outcome =
             transact(&mut handles, keys, decide).map_err(|denial| self.with_cause(denial));

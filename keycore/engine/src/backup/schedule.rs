@@ -123,7 +123,8 @@ mod tests {
 
     #[test]
     fn a_backup_is_due_when_the_last_one_is_old_and_none_is_running() {
-        let (every, hour) = (Duration::from_hours(24), 3_600_000);
+        let every = Duration::from_hours(24);
+        let hour = 3_600_000;
         let at = |hours: u64| Some(UnixMillis(hours * hour));
         let now = Now { wall: UnixMillis(100 * hour), mono: Duration::ZERO };
         let state = BackupState::default;

@@ -92,7 +92,8 @@ pub(crate) fn rotate(
     now: Now,
 ) -> Result<ClusterStatus, Denial> {
     engine.self_tests.check_rng_health()?;
-    let (key, admin) = (new_key()?, permission.actor()?);
+    let key = new_key()?;
+    let admin = permission.actor()?;
     engine.transact_as(permission, |records| {
         user_index::check_exists(records, admin)?;
         let earlier = records.load::<Handover>(SINGLETON_ID)?;

@@ -143,7 +143,8 @@ fn initialized(engine: &Engine, before: ClusterStatus, method: &NewUnsealMethod)
         generation: engine.sealing.get().map(|keys| keys.ring().newest().number),
         resealing: None,
     };
-    let (cluster, state) = (engine.cluster(), engine.cluster_state());
+    let cluster = engine.cluster();
+    let state = engine.cluster_state();
     ClusterStatus { cluster, state, unseal: Some(Box::new(unseal)), ..before }
 }
 

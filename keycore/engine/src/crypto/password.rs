@@ -33,7 +33,8 @@ pub(crate) fn hash(password: &[u8], cost: PasswordCost) -> Result<PasswordHash, 
     }
     let mut salt = [0; 16];
     rand::fill(&mut salt)?;
-    let (memory_kib, passes) = (cost.memory_kib(), cost.passes());
+    let memory_kib = cost.memory_kib();
+    let passes = cost.passes();
     Ok(PasswordHash {
         memory_kib,
         passes,
@@ -127,7 +128,9 @@ mod tests {
 
     #[test]
     fn a_password_hashed_without_normalization_still_works() {
-        let (memory_kib, passes, salt) = (8, 1, [7; 16]);
+        let memory_kib = 8;
+        let passes = 1;
+        let salt = [7; 16];
         let set = b"Abcdefgh-1234567\r";
         let stored = PasswordHash {
             memory_kib,

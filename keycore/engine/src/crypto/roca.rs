@@ -39,7 +39,8 @@ mod tests {
         for _ in 0..exponent {
             // n · 65537 is n plus n shifted left by two bytes.
             let shifted: Vec<u8> = number.iter().copied().chain([0, 0]).collect();
-            let (mut sum, mut carry) = (Vec::new(), 0);
+            let mut sum = Vec::new();
+            let mut carry = 0;
             for at in 0..shifted.len() {
                 let low = number.iter().rev().nth(at).copied().unwrap_or(0);
                 let total = u16::from(shifted[shifted.len() - 1 - at]) + u16::from(low) + carry;

@@ -177,7 +177,8 @@ pub(crate) fn zeroize_user(
             let user = user_index::find(records, &request.user)?.ok_or_else(Denial::no_user)?;
             let group = records.keys().group_tag(TagKind::KeyOwner, &user.id.0);
             let page = records.scan::<PublicKeyPart>(Some(&group), None, BATCH_SIZE)?;
-            let (found, mut deleted) = (page.len(), 0);
+            let found = page.len();
+            let mut deleted = 0;
             for key in page {
                 // A key that many users share is many records.
                 if records.is_full() {
@@ -198,7 +199,8 @@ pub(crate) fn zeroize_user(
 }
 
 fn zeroize_sessions(engine: &Engine, user: RecordId) -> Result<u64, Denial> {
-    let (mut after, mut deleted) = (None, 0);
+    let mut after = None;
+    let mut deleted = 0;
     loop {
         let sessions =
             engine.transact(|records| records.scan::<SessionKeys>(None, after, BATCH_SIZE))?;

@@ -43,10 +43,8 @@ pub(crate) fn list(
         _ => Vec::new(),
     };
     engine.transact(|records| {
-        let (own, shared) = (
-            records.keys().group_tag(TagKind::KeyOwner, &user.0),
-            records.keys().group_tag(TagKind::KeyShares, &user.0),
-        );
+        let own = records.keys().group_tag(TagKind::KeyOwner, &user.0);
+        let shared = records.keys().group_tag(TagKind::KeyShares, &user.0);
         let shares = records.count::<KeyShare>(Some(&shared))?;
         let total = records.count::<PublicKeyPart>(Some(&own))? + shares;
         let mut list = KeyLister { records, permission, user, after: request.after };
@@ -60,7 +58,8 @@ pub(crate) fn list(
             }
             KeysWanted::OfSession => list.session_keys()?,
         };
-        let (mut page, mut revision) = (Page::new(request.limit), records.revision());
+        let mut page = Page::new(request.limit);
+        let mut revision = records.revision();
         for ListEntry { version, id, key } in found {
             let key = match key {
                 Some(key) => key,
@@ -172,7 +171,8 @@ impl KeyLister<'_, '_> {
     }
 
     fn by_name(&mut self, kind: TagKind, name: &[u8]) -> Result<Vec<KeyId>, Denial> {
-        let (after, mut found) = (self.after.map(|after| after.0), Vec::new());
+        let after = self.after.map(|after| after.0);
+        let mut found = Vec::new();
         for scope in self.scopes() {
             found.extend(name_index::find(self.records, kind, scope, name, after, SCAN_LIMIT)?);
         }

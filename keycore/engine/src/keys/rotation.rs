@@ -60,7 +60,8 @@ pub(crate) fn rotate(
     request: &RotationRequest,
     query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
-    let (owner, now) = (permission.actor()?, query.now);
+    let owner = permission.actor()?;
+    let now = query.now;
     let selector = KeySelector::Id(request.key);
     let find = |records: &mut Transaction<'_>| {
         let old = keys::find_own(records, permission, &selector)?;

@@ -25,7 +25,8 @@ pub(crate) fn begin(records: &mut Transaction<'_>, session: &Session) -> Result<
     if records.load::<SessionKeys>(id)?.is_some() {
         return Ok(());
     }
-    let (user, credential) = (session.user, session.credential());
+    let user = session.user;
+    let credential = session.credential();
     let content =
         SessionKeys { user, credential, expires_at: session.token_expires_at, keys: Vec::new() };
     records.put(id, None, &content, Vec::new(), None)
@@ -51,7 +52,8 @@ pub(crate) fn note(
         return Err(Denial::new(RefusalCode::LimitReached, detail));
     }
     keys.push(key);
-    let (user, credential) = (session.user, session.credential());
+    let user = session.user;
+    let credential = session.credential();
     let expires_at = before.max(session.token_expires_at);
     let content = SessionKeys { user, credential, expires_at, keys };
     records.put(id, expect, &content, Vec::new(), None)

@@ -49,8 +49,8 @@ pub(crate) fn set(
             all.push(newest);
             schedule(records, request.key, &all, state)?;
             if let StateChange::ScheduleDeletion { after_secs } = request.change {
-                let (id, period) =
-                    (key_record(request.key), Duration::from_secs(after_secs.into()));
+                let id = key_record(request.key);
+                let period = Duration::from_secs(after_secs.into());
                 DeletionCountdown::start(engine, records, id, period, query.now)?;
             }
             KeyApproval::find_and_consume(records, query, &current)?;

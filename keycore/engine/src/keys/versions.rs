@@ -85,7 +85,8 @@ impl Lineage {
     pub(crate) fn load(records: &mut Transaction<'_>, version: &Version) -> Result<Self, Denial> {
         let mut lineage = Self { versions: Vec::new(), list: None };
         let mut unlisted = Vec::new();
-        let (mut info, mut lifecycle) = (version.info().clone(), version.lifecycle);
+        let mut info = version.info().clone();
+        let mut lifecycle = version.lifecycle;
         while unlisted.len() <= MAX_KEY_VERSIONS {
             if let Some(id) = lifecycle.list
                 && let Some(list) = load_unchanged::<VersionList>(records, id)?
@@ -156,7 +157,8 @@ pub(crate) fn list(
             None => None,
         };
         let newest = newest.ok_or_else(|| Denial::no_key("deleted while it was looked up"))?;
-        let (revision, info) = (newest.revision(), newest.key.content.info);
+        let revision = newest.revision();
+        let info = newest.key.content.info;
         let current = if is_owner { info } else { for_sharee(info) };
         Ok(KeyVersions { current, state: newest.lifecycle.state, revision, versions })
     })

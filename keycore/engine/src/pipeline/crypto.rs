@@ -179,7 +179,8 @@ pub(super) fn re_encrypt(
     request: &ReEncrypt<'_>,
     facts: &mut AuditFacts,
 ) -> Result<OperationOutcome, Denial> {
-    let (from, query) = (&request.from, context.query);
+    let from = &request.from;
+    let query = context.query;
     check_length(from.data, MAX_CRYPTO_INPUT + MAX_EXPANSION)?;
     let Some(old) = context.use_key(permission, from.key, Attribute::Decrypt, facts)? else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));

@@ -229,8 +229,8 @@ pub(crate) fn check_change(
         Change::Both => !by_admin,
         Change::Admin => by_admin,
     };
-    let (who, to) =
-        (if by_admin { "an admin" } else { "its owner" }, if on { "on" } else { "off" });
+    let who = if by_admin { "an admin" } else { "its owner" };
+    let to = if on { "on" } else { "off" };
     if allowed { Ok(()) } else { Err(fixed(format!("{who} can't turn {attribute} {to}"))) }
 }
 

@@ -21,7 +21,8 @@ const FORBIDDEN_USAGES: Attributes = Attributes::WRAP.with(Attributes::DERIVE);
 /// `KeyNotSuitable`, with the rule that was broken.
 pub(crate) fn check_wrap(wrapping: &KeyInfo, target: &KeyInfo) -> Result<(), Denial> {
     attributes::require(wrapping, Attribute::Wrap)?;
-    let (by, what) = (wrapping.attributes, target.attributes);
+    let by = wrapping.attributes;
+    let what = target.attributes;
     let refused = |detail: &str| Err(Denial::new(RefusalCode::KeyNotSuitable, detail));
     if !what.has(Attribute::Extractable) {
         return refused("the key to be wrapped is not extractable");

@@ -75,7 +75,9 @@ pub(super) fn propose(
             }
         }
         let needs = guarded.iter().map(|key| {
-            let (count, id, label) = (required_approvals(key, service), key.id, &key.label);
+            let count = required_approvals(key, service);
+            let id = key.id;
+            let label = &key.label;
             format!("needs: {count} approvals for {service} of key {id} {label}\n")
         });
         let needs = needs.collect::<String>();
@@ -198,7 +200,8 @@ fn token(
     settings: &QuorumSettings,
 ) -> Result<QuorumToken, Denial> {
     let KeyProposal { keys, proposal } = stored;
-    let (mut needed, mut names) = (0, Vec::new());
+    let mut needed = 0;
+    let mut names = Vec::new();
     for key in keys {
         let Some(key) = key_index::load(records, *key)? else { continue };
         needed = needed.max(required_approvals(&key.content.info, proposal.service));
@@ -224,7 +227,8 @@ fn prune(
     clock: ClockTrust,
     now: Now,
 ) -> Result<Vec<(RecordId, UserId)>, Denial> {
-    let (mut alive, mut kept) = (Vec::new(), 0);
+    let mut alive = Vec::new();
+    let mut kept = 0;
     for found in records.scan::<KeyProposal>(None, None, 2 * MAX_PROPOSALS)? {
         match check_alive(records, &found.content.proposal, now) {
             Ok(()) => alive.push((found.id, found.content.proposal.proposer)),

@@ -142,7 +142,8 @@ mod tests {
     }
 
     fn record(n: u8, version: u64) -> Item {
-        let (kind, id) = (Kind(4), RecordId([n; 16]));
+        let kind = Kind(4);
+        let id = RecordId([n; 16]);
         let address = Address { kind, id, version: Revision(version) };
         let sealed = SealingKeys::new(Keyring::first(CLUSTER_ID, &[7; 32]).unwrap())
             .seal(address, b"content")

@@ -144,7 +144,8 @@ impl Restore {
         let content = postcard::to_allocvec(&restored).map_err(|error| failed(&error))?;
         let restored = keys.seal(address, &content).map_err(|error| failed(&error))?;
         for (kind, sealed) in [(CLUSTER, wrapped), (Restored::KIND, restored)] {
-            let (index, group) = (Vec::new(), None);
+            let index = Vec::new();
+            let group = None;
             self.page.push(ArchivedRecord {
                 kind,
                 id: SINGLETON_ID,

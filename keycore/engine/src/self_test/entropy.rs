@@ -37,7 +37,8 @@ pub(super) const GENERATOR: &[KnownAnswer] = &[KnownAnswer {
     compute: || {
         let mut drawn = [0; STARTUP_SAMPLE_LEN];
         draw(&mut drawn)?;
-        let (mut biased, mut zeros) = (drawn, drawn);
+        let mut biased = drawn;
+        let mut zeros = drawn;
         biased.iter_mut().step_by(4).for_each(|byte| *byte = 0xa5);
         zeros[STARTUP_SAMPLE_LEN / 2..].fill(0);
         Ok(verdicts([drawn, zeros, biased].map(|bytes| EntropyHealth::default().feed(&bytes))))

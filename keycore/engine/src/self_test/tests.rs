@@ -74,8 +74,8 @@ impl Fixture {
     fn serving(directory: &std::path::Path) -> Self {
         let mut fixture = Self::open(directory);
         let password = || Secret::new(PASSWORD.to_vec());
-        let (root, web): (keycore_wire::UserName, keycore_wire::UserName) =
-            ("root".parse().unwrap(), "web".parse().unwrap());
+        let root: keycore_wire::UserName = "root".parse().unwrap();
+        let web: keycore_wire::UserName = "web".parse().unwrap();
         fixture.call(&InitializeCluster).unwrap();
         fixture.call(&ActivateCluster { admin: root.clone(), password: password() }).unwrap();
         fixture.call(&Login { user: root, password: password() }).unwrap();

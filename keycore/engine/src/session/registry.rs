@@ -103,7 +103,9 @@ impl SessionRegistry {
     ) -> Result<Registration, Denial> {
         let handle = SessionHandle(session.id);
         let mut entries = locked(&self.entries);
-        let (mut counted, mut others, mut last) = (false, 0, None);
+        let mut counted = false;
+        let mut others = 0;
+        let mut last = None;
         // A user with fewer connections than that has room for another session. So the sessions are
         // counted only near the limit: thousands of workers may connect at the same time.
         let is_below_limit = entries.per_user.get(&session.user).is_none_or(|&count| count < max);
@@ -132,7 +134,8 @@ impl SessionRegistry {
         let serial = self.serial.fetch_add(1, Ordering::Relaxed);
         let key = EntryKey { user: session.user, session: handle, serial };
         let last_use = Arc::new(LastUse::new(now));
-        let (connection, peer) = (caller.connection, caller.peer);
+        let connection = caller.connection;
+        let peer = caller.peer;
         *entries.per_user.entry(session.user).or_default() += 1;
         entries
             .all

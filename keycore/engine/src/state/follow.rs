@@ -156,7 +156,8 @@ impl Engine {
         keys: &SealingKeys,
         records: &[(Kind, RecordId)],
     ) -> Result<(), FollowError> {
-        let (mut update, mut identity) = (SnapshotUpdate::default(), None);
+        let mut update = SnapshotUpdate::default();
+        let mut identity = None;
         let outcome = with_current_keys(store, keys, |store| {
             // Records that an earlier attempt could not decrypt may be sealed with a newer key.
             (update, identity) = (SnapshotUpdate::default(), None);
@@ -299,7 +300,8 @@ fn read_cluster_view(
     let mut view = ClusterView::default();
     let outcome = with_current_keys(store, keys, |store| {
         view = ClusterView::default();
-        let (mut update, mut outcome) = (SnapshotUpdate::default(), Ok(()));
+        let mut update = SnapshotUpdate::default();
+        let mut outcome = Ok(());
         for_each_record::<User>(store, keys, &mut outcome, |user| {
             update.user(user.id, Some(&user.content));
         })?;

@@ -222,7 +222,8 @@ impl Engine {
                 }
                 false => ("AuditLoss", "accepted"),
             };
-            let (found, anchored) = (rollback.found, rollback.anchored);
+            let found = rollback.found;
+            let anchored = rollback.anchored;
             let detail =
                 format!("{why}: the log {found}, and was anchored at {anchored} with head {head}");
             self.audit.append_engine_entry(&engine_entry(operation, &detail, now))?;

@@ -112,8 +112,8 @@ impl WallClock {
         off.retain(|ahead| ahead.unsigned_abs() > MAX_DIFFERENCE_MILLIS);
         off.sort_unstable();
         let ahead = *off.get(off.len() / 2).filter(|_| 2 * off.len() > others.len())?;
-        let (secs, direction) =
-            (ahead.unsigned_abs() / 1000, if ahead < 0 { "ahead of" } else { "behind" });
+        let secs = ahead.unsigned_abs() / 1000;
+        let direction = if ahead < 0 { "ahead of" } else { "behind" };
         let detail = format!(
             "this machine's clock is {secs} s {direction} most others, so it neither schedules nor \
              carries out deletions: correct the clock"
@@ -169,7 +169,8 @@ impl WallClock {
     /// Returns how far the wall clock can be trusted now. After a jump the period of trust begins
     /// again.
     pub(crate) fn assess(&self, now: Now, records: &Transaction<'_>) -> ClockTrust {
-        let (revision, ring) = (records.revision(), records.keys().ring());
+        let revision = records.revision();
+        let ring = records.keys().ring();
         let generation = ring.newest().number;
         let mut steady = locked(&self.steady);
         let mut period = match *steady {
@@ -244,7 +245,8 @@ mod tests {
 
     #[test]
     fn a_time_too_far_ahead_is_treated_as_a_clock_error() {
-        let (now, hour) = (at(1000 * HOUR, 0), Duration::from_hours(1));
+        let now = at(1000 * HOUR, 0);
+        let hour = Duration::from_hours(1);
         let then = |hours: u64| UnixMillis(hours * HOUR);
         assert!(
             !now.has_passed(then(1000), hour) && !now.has_passed(UnixMillis(now.wall.0 + 1), hour)

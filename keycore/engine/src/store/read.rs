@@ -69,14 +69,16 @@ pub(crate) fn open<T: Content>(
 }
 
 pub(super) fn unexpected_record<T: Content>(id: RecordId) -> LoadError {
-    let (kind, id) = (T::KIND.0, data_encoding::HEXLOWER.encode(&id.0));
+    let kind = T::KIND.0;
+    let id = data_encoding::HEXLOWER.encode(&id.0);
     LoadError::Damaged(format!(
         "the store gave record {id} of kind {kind} when it was asked for another"
     ))
 }
 
 pub(super) fn damaged(kind: Kind, id: RecordId) -> LoadError {
-    let (kind, id) = (kind.0, data_encoding::HEXLOWER.encode(&id.0));
+    let kind = kind.0;
+    let id = data_encoding::HEXLOWER.encode(&id.0);
     LoadError::Damaged(format!(
         "the store's record {id} of kind {kind} is damaged, or not where it was written"
     ))

@@ -265,7 +265,8 @@ impl Transaction<'_> {
     ) -> Result<(), Denial> {
         let expect = self.cluster.as_ref().map(|record| record.version);
         let sealed = wrap(self.base.next()).map_err(|error| Denial::internal(error.to_string()))?;
-        let (index, group) = (Vec::new(), None);
+        let index = Vec::new();
+        let group = None;
         self.changes.push(Change::Put {
             kind: CLUSTER,
             id: SINGLETON_ID,

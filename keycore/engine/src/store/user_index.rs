@@ -74,7 +74,8 @@ pub(crate) fn find(
 
 /// Returns all admins.
 pub(crate) fn admins(records: &mut Transaction<'_>) -> Result<Vec<PlainRecord<User>>, Denial> {
-    let (mut found, mut after) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut after = None;
     loop {
         let page = records.scan::<User>(None, after, usize::from(MAX_PAGE))?;
         let full = page.len() == usize::from(MAX_PAGE);

@@ -135,7 +135,8 @@ impl NewUnsealMethod {
 
     /// Makes a method with new shares of custodians. The numbers were checked by [`Share::fits`].
     pub(crate) fn custodians(needed: u8, of: u8) -> Result<Self, UnsealError> {
-        let (secret, mut split) = (new_key()?, [0; 8]);
+        let secret = new_key()?;
+        let mut split = [0; 8];
         rand::fill(&mut split)?;
         let method = Method::Custodians { salt: *new_key()?, split, needed, of };
         let shares = Share::split(SharePurpose::Unseal, split, &secret, needed, of)?;

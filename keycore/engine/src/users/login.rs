@@ -94,7 +94,8 @@ pub(crate) fn log_in_peer(
             Err(Denial::new(RefusalCode::SecondFactorRequired, "this user has a second factor"))
         }
         Some((user, user_uid)) if uid.is_some() && user_uid == uid => {
-            let (id, credential) = (UserId(user.id.0), user.content.credential);
+            let id = UserId(user.id.0);
+            let credential = user.content.credential;
             Ok(Session::open(id, credential, now, engine.options.session_lifetime)?)
         }
         found => {
@@ -163,7 +164,8 @@ pub(crate) fn check_password(
     now: Now,
 ) -> Result<VerifiedUser, Denial> {
     refund_attempts(engine)?;
-    let (mut seen, mut stable) = (None, 0);
+    let mut seen = None;
+    let mut stable = 0;
     let required = if engine.is_shared() { STABLE_POLLS } else { 1 };
     for _ in 0..MAX_POLLS {
         let refused = match check_once(engine, name, password, now) {

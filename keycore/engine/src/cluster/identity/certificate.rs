@@ -140,7 +140,8 @@ fn verification(anchor: &X509Certificate<'_>) -> Option<&'static dyn Verificatio
 /// Checks that the certificate has names, and is for TLS servers.
 fn check_leaf(leaf: &X509Certificate<'_>, now: Now) -> Result<(), Denial> {
     check_validity(leaf, "the certificate", now)?;
-    let (mut has_name, mut for_servers) = (false, false);
+    let mut has_name = false;
+    let mut for_servers = false;
     for extension in leaf.extensions() {
         match extension.parsed_extension() {
             ParsedExtension::SubjectAlternativeName(names) => {

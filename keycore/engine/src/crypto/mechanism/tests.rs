@@ -109,7 +109,8 @@ fn rows<T: Copy>(
         }
     }
     rows.into_iter().fold(String::new(), |mut text, (name, keys, hashes)| {
-        let (keys, hashes) = (keys.join(", "), hashes.join(", "));
+        let keys = keys.join(", ");
+        let hashes = hashes.join(", ");
         let _ = writeln!(text, "| {operation} | `{name}` | {keys} | {hashes} |");
         text
     })

@@ -30,8 +30,8 @@ pub(super) fn verify(public: &[u8], hash: Hash, digest: &Digest, signature: &[u8
 fn read(public: &[u8]) -> Option<RsaPublicKey> {
     let parts = rsa::pkcs1::RsaPublicKey::try_from(public).ok()?;
     let number = |bytes: &[u8]| BigUint::from_bytes_be(bytes);
-    let (modulus, exponent) =
-        (number(parts.modulus.as_bytes()), number(parts.public_exponent.as_bytes()));
+    let modulus = number(parts.modulus.as_bytes());
+    let exponent = number(parts.public_exponent.as_bytes());
     if !MODULUS.contains(&modulus.bits()) {
         return None;
     }

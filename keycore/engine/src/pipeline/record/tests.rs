@@ -102,7 +102,8 @@ fn variants_of_new_keys() -> Vec<Vec<u8>> {
         body(&DeriveKey { idempotency_key, key, mechanism, algorithm, template: plain() })
     };
     let unwrap = |mechanism, form, template| {
-        let (unwrapping, wrapped) = (key, &b"wrapped"[..]);
+        let unwrapping = key;
+        let wrapped = &b"wrapped"[..];
         body(&UnwrapKey { idempotency_key, unwrapping, mechanism, form, wrapped, template })
     };
     let restrictive = KeyTemplate {
@@ -139,11 +140,12 @@ fn audit_and_approval_texts_are_stable() {
     for body in requests() {
         let request = Request::decode(&body).unwrap();
         printed += &format!("{}\n", request.name());
-        let (request, empty) = (request.untimed(), AuditFacts::default());
+        let request = request.untimed();
+        let empty = AuditFacts::default();
         let about = request.about(None);
         for facts in [&empty, &known] {
-            let (user, subject) =
-                (audit_user(about.target, facts), audit_subject(about.target, facts));
+            let user = audit_user(about.target, facts);
+            let subject = audit_subject(about.target, facts);
             printed += &format!("  {:?} {:?}\n", user.map(|user| user.name), subject);
         }
         if !about.details.is_empty() {
@@ -181,7 +183,8 @@ fn a_rotation_begins_with_the_old_key_and_ends_with_the_new_one() {
     };
     let reply = Reply::from(made);
     for (reply, key) in [(None, [0xaa; 16]), (Some(&reply), [0xcc; 16])] {
-        let (target, empty) = (request.about(reply).target, AuditFacts::default());
+        let target = request.about(reply).target;
+        let empty = AuditFacts::default();
         let subject = audit_subject(target, &empty);
         assert!(matches!(subject, Subject::Key { id: Some(id), .. } if id.0 == key), "{subject:?}");
     }

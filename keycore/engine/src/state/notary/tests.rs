@@ -28,7 +28,8 @@ fn call<T: Operation>(
     connection: &mut Connection,
     operation: &T,
 ) -> Result<T::Reply, Refusal> {
-    let (mut request, mut reply) = (Vec::new(), Vec::new());
+    let mut request = Vec::new();
+    let mut reply = Vec::new();
     encode_request(operation, &mut request).unwrap();
     let answer = match engine.begin(connection, NOW, &request, LoopLoad::Busy) {
         Step::Answer(answer) => answer,
@@ -59,9 +60,8 @@ fn all_anchors_of_64_machines_with_64_engines_are_listed() {
     ) -> Result<T::Reply, Refusal> {
         call(client.0, client.1, operation)
     }
-    let (admin, password) = ("root".parse::<keycore_wire::UserName>().unwrap(), || {
-        Secret::new(b"correct horse battery".to_vec())
-    });
+    let admin = "root".parse::<keycore_wire::UserName>().unwrap();
+    let password = || Secret::new(b"correct horse battery".to_vec());
     request(&mut client, &Hello::new("test")).unwrap();
     request(&mut client, &InitializeCluster).unwrap();
     request(&mut client, &ActivateCluster { admin: admin.clone(), password: password() }).unwrap();
@@ -90,7 +90,8 @@ fn all_anchors_of_64_machines_with_64_engines_are_listed() {
     put(1024..4096);
     let refusal = request(&mut client, &AuditAnchors).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::LimitReached, "none is left out silently");
-    let (mut listed, mut after) = (Vec::new(), None);
+    let mut listed = Vec::new();
+    let mut after = None;
     loop {
         let page = request(&mut client, &ListAnchors { after, limit: u16::MAX }).unwrap();
         listed.extend(page.list.anchors.iter().map(|anchor| anchor.replica));

@@ -81,7 +81,9 @@ fn a_record_that_requires_too_much_memory_is_rejected() {
 
 #[test]
 fn a_cluster_of_the_first_format_opens() {
-    let (cluster, key, salt) = (ClusterId([3; 16]), [9; 32], [4; 32]);
+    let cluster = ClusterId([3; 16]);
+    let key = [9; 32];
+    let salt = [4; 32];
     let method = Method::HighEntropySecret { salt };
     let wrapping = method.wrapping_key(&[1; 32]).unwrap();
     let mut wrapped =
