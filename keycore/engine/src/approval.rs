@@ -1,9 +1,9 @@
-//! M of N: checks that enough people approved an operation before it is carried out. How approvals
-//! are gathered: `quorum.rs`.
+//! M of N: checks that enough users approved an operation before it is executed. `quorum.rs`
+//! collects the approvals.
 //!
-//! An [`Approval`] is made here only, and `policy/permission.rs` makes no permission without it
-//! where the table asks for one. So is a [`KeyApproval`](key::KeyApproval), without which no key
-//! gives its secret out.
+//! Only this module can construct an [`Approval`], which `policy/permission.rs` requires wherever
+//! the table specifies one. The same holds for a [`KeyApproval`](key::KeyApproval), which is
+//! required to access a key's secret material.
 
 pub(crate) mod key;
 pub(crate) mod reachability;
@@ -27,27 +27,26 @@ use crate::store::snapshot::user_record;
 use crate::store::transaction::{Transact, Transaction};
 use crate::store::user_index;
 
-/// Most proposals at a time, in the whole cluster.
+/// Maximum number of proposals at a time, in the whole cluster.
 pub(crate) const MAX_PROPOSALS: usize = 256;
 
-/// Longest time that a token may last.
+/// Maximum lifetime of a token.
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(86_400);
 
-/// An operation whose approvals are looked for.
+/// A request whose approvals are to be looked up.
 pub(crate) struct ApprovalQuery<'a> {
     /// The engine whose store has the approvals.
     pub(crate) engine: &'a dyn Transact,
     pub(crate) request: &'a Request<'a>,
     pub(crate) caller: &'a Caller,
     pub(crate) now: Now,
-    /// Who approved the use or change of a key, once that is known; for the audit log.
+    /// The audit note that names the approvers of a key operation, set once they are known.
     pub(crate) approved: RefCell<Option<String>>,
-    /// The operation is only rehearsed, to see whether it could be carried out. No approvals count,
-    /// so that nothing is changed.
+    /// Whether this is a dry run. A dry run ignores all approvals, so that it changes nothing.
     pub(crate) is_dry_run: bool,
 }
 
-/// Proof that an operation has enough approvals, or needs none. Only this module can make it.
+/// Proof that an operation has enough approvals, or needs none. Only this module constructs it.
 pub(crate) struct Approval {
     service: QuorumService,
     now: Now,
@@ -69,7 +68,7 @@ impl Approval {
                 if let Request::UserCreate(create) = request
                     && user_index::was_created(records, session.user, create)?
                 {
-                    // The same request was carried out before: it gets the same reply, and creates
+                    // The same request was executed before: it gets the same reply, and creates
                     // nothing.
                     return Ok(approval);
                 }
@@ -89,8 +88,8 @@ impl Approval {
         })
     }
 
-    /// Uses the approvals up: deletes the proposal, in the transaction that does what was approved.
-    /// Refuses if they are not enough any more.
+    /// Consumes the approvals by deleting the proposal, in the transaction that executes the
+    /// operation. Refuses if they no longer suffice.
     pub(crate) fn consume(&self, records: &mut Transaction<'_>) -> Result<(), Denial> {
         if self.is_dry_run {
             return Err(required("it is only rehearsed"));
@@ -118,7 +117,7 @@ impl Approval {
 }
 
 impl QuorumSettings {
-    /// Returns how many approvals a service asks for; 1 means none.
+    /// Returns how many approvals a service requires; 1 means none.
     pub(crate) fn value(&self, service: QuorumService) -> u8 {
         match service {
             QuorumService::User => self.user,
@@ -129,7 +128,7 @@ impl QuorumSettings {
         }
     }
 
-    /// Returns the highest number of approvals that a service of the cluster asks for.
+    /// Returns the highest number of approvals that a service of the cluster requires.
     pub(crate) fn highest(&self) -> u8 {
         QuorumService::OF_CLUSTER.map(|service| self.value(service)).into_iter().max().unwrap_or(1)
     }
@@ -162,7 +161,7 @@ pub(crate) fn settings(records: &mut Transaction<'_>) -> Result<QuorumSettings, 
 }
 
 /// Checks that a proposal is still valid. It ends when it expires, when its proposer is deleted,
-/// and with the session that it was made in.
+/// and with the session that it was created in.
 pub(crate) fn check_alive(
     records: &mut Transaction<'_>,
     proposal: &QuorumProposal,
@@ -231,7 +230,7 @@ pub(crate) fn check_approvals(
     Ok(names)
 }
 
-/// Returns what approvers read and sign: the operation and its arguments, a line each.
+/// Returns the text that approvers read and sign: the operation and its arguments, one per line.
 pub(crate) fn approval_text(request: &Request<'_>) -> String {
     request.approval().print(sha256)
 }

@@ -34,10 +34,10 @@ use crate::store::keyring::Keyring;
 use crate::store::records::{CLUSTER, SINGLETON_ID};
 use crate::store::seal::SealingKeys;
 
-/// Records that are read at a time.
+/// Number of records read at a time.
 const PAGE_SIZE: usize = 256;
 
-/// Bytes that are read at a time when a new backup is verified.
+/// Number of bytes read at a time when a new backup is verified.
 const READ_BUFFER_LEN: usize = 64 * 1024;
 
 /// Makes a backup now.
@@ -52,7 +52,8 @@ pub(crate) fn create(
     engine.transact_as(permission, |_| Ok(()))?;
     let result = run_backup(engine, now);
     let recorded = schedule::record_result(engine, now, &result);
-    // A machine that is cut off can't tell the others of its backup, which is good all the same.
+    // A machine that is cut off can't record the result in the store, but the backup is still
+    // valid.
     if engine.contact_problem(now).is_none() {
         recorded?;
     }

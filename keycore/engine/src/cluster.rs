@@ -1,4 +1,5 @@
-//! The life of the cluster: beginning, unsealing, its key, its certificate, and its end.
+//! Operations on the cluster: initialization, unsealing, key rotation, its certificate, and
+//! zeroization.
 
 pub(crate) mod health;
 pub(crate) mod identity;

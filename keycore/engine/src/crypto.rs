@@ -1,4 +1,4 @@
-//! What keys do: mechanisms, key material, passwords, and the formats that they come in.
+//! Cryptography: mechanisms, key material, password hashes, and their encodings.
 
 pub(crate) mod certification_request;
 pub(crate) mod fault;
@@ -28,7 +28,7 @@ fn not_offered(detail: impl Into<String>) -> Denial {
     Denial::new(RefusalCode::MechanismNotOffered, detail)
 }
 
-/// Refuses a parameter that the mechanism can't have.
+/// Refuses a parameter that is invalid for the mechanism.
 fn bad_input(detail: impl Into<String>) -> Denial {
     Denial::new(RefusalCode::WrongInput, detail)
 }

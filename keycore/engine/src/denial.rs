@@ -1,4 +1,4 @@
-//! Refusals inside the engine: what the peer is sent, and the real reason for the audit log.
+//! Internal refusals: the response for the peer, and the real reason for the audit log.
 
 use std::borrow::Cow;
 
@@ -7,10 +7,10 @@ use keycore_wire::{MAX_PASSWORD, MIN_PASSWORD, Refusal, RefusalCode};
 
 use crate::error::LeftBehind;
 
-/// A refusal, with its real reason, which the peer need not know.
+/// A refusal together with its real reason, which is not sent to the peer.
 #[derive(Debug)]
 pub(crate) struct Denial {
-    /// What the peer is sent.
+    /// The response for the peer.
     pub(crate) refusal: Refusal,
     /// The real reason, for the audit log; empty if the refusal says everything.
     pub(crate) reason: Cow<'static, str>,
@@ -80,14 +80,14 @@ impl Denial {
         Self::new(RefusalCode::ShuttingDown, detail)
     }
 
-    /// Refuses because the engine can't follow its cluster any more.
+    /// Refuses because the engine can no longer follow its cluster.
     pub(crate) fn left_behind(why: &LeftBehind) -> Self {
         let detail = "this engine can't follow its cluster any more and does nothing until it is \
                       started anew; ask another one";
         Self::new(RefusalCode::ShuttingDown, detail).because(why.to_string())
     }
 
-    /// Refuses because the shared store is out of reach.
+    /// Refuses because the shared store is unreachable.
     pub(crate) fn unreachable() -> Self {
         Self::new(
             RefusalCode::StoreUnavailable,

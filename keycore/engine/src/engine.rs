@@ -21,9 +21,9 @@ use crate::state::Engine;
 use crate::store::unseal_secret::UnsealSecret;
 use crate::users::login;
 
-/// Longest request that waits for a worker before its connection is logged in, in bytes: logins,
-/// resumes and activations are shorter. The limit keeps clients that are not logged in from filling
-/// the memory with queued requests.
+/// Maximum length in bytes of a request that is queued for a worker before login. Logins, resumes
+/// and activations are shorter. The limit keeps unauthenticated clients from exhausting memory with
+/// queued requests.
 const MAX_JOB_LEN_BEFORE_LOGIN: usize = 1024;
 
 impl Engine {
@@ -75,8 +75,8 @@ impl Engine {
         }
     }
 
-    /// Takes the body of one request frame. Cheap requests are answered at once, with
-    /// [`LoopLoad::Idle`] also an RSA-2048 signature; the others become a job.
+    /// Handles the body of one request frame. Cheap requests are answered immediately, and with
+    /// [`LoopLoad::Idle`] so are RSA-2048 signatures. All other requests become a job.
     pub fn begin(
         &self,
         connection: &mut Connection,
@@ -125,8 +125,8 @@ impl Engine {
                 ))
             }
             PipelineOutcome::Deferred(cost) => {
-                // A change may wait for the network, and must not take the last worker from
-                // signatures meanwhile.
+                // A change may block on the network, so it must not occupy the last worker, which
+                // signatures need.
                 let cost =
                     if cost == Cost::Change && self.is_shared() { Cost::Heavy } else { cost };
                 Step::Job(Job { body: Zeroizing::new(body.to_vec()), caller, cost })
@@ -141,7 +141,7 @@ impl Engine {
         }
     }
 
-    /// Longest request that may wait for a worker before a login, in bytes.
+    /// Returns the maximum length in bytes of a request that may be queued before login.
     fn max_len_before_login(&self, request: &Request<'_>) -> usize {
         match request {
             // Requests by the pre-officer, who has no password yet.
@@ -157,7 +157,7 @@ impl Engine {
         }
     }
 
-    /// Carries out a job, on a worker thread. May take seconds.
+    /// Runs a job on a worker thread. May take seconds.
     #[expect(clippy::needless_pass_by_value, reason = "a job is run once")]
     pub fn run(&self, job: Job, now: Now) -> Finished {
         if self.sealing.get().is_none() {
@@ -237,8 +237,8 @@ impl Engine {
         if connection.hello { Answer::new(Err(refusal)) } else { Answer::closing(refusal) }
     }
 
-    /// A connection ended. If the client did not end it, call
-    /// [`Connection::keep_session_on_close`] before.
+    /// Removes a closed connection. If it was not the client that closed it, call
+    /// [`Connection::keep_session_on_close`] first.
     #[expect(clippy::needless_pass_by_value, reason = "the connection is closed")]
     pub fn disconnect(&self, connection: Connection, now: Now) {
         self.backups.uploads.disconnect(connection.number);
@@ -253,16 +253,17 @@ impl Engine {
         }
     }
 
-    /// Deletes rotated keys whose grace period is over, keys whose deletion is due, and the keys of
-    /// sessions that ended. Ends sessions whose clients have died, if they asked for that. The
-    /// daemon calls it every few seconds; without anything to delete it costs a few queries. After a
-    /// jump of the clock nothing is deleted (`clock.rs`). A rotated key stays if it is not
-    /// destroyable any more.
+    /// Performs periodic cleanup. Deletes rotated keys whose grace period is over (unless they are
+    /// no longer destroyable), keys whose deletion is due, and the keys of ended sessions. Ends
+    /// sessions that were tied to clients which have died. After a clock jump nothing is deleted
+    /// (`store/clock.rs`).
+    ///
+    /// The daemon calls it every few seconds. With nothing to delete it costs a few queries.
     ///
     /// # Errors
     ///
-    /// The reason, for the engine's log, if something could not be deleted, also because this
-    /// machine's clock differs from those of most others. The next call tries again.
+    /// A message for the engine's log if something could not be deleted, or if this machine's clock
+    /// differs from most others. The next call tries again.
     pub fn tidy(&self, now: Now) -> Result<(), String> {
         self.probe_store();
         if self.sealing.get().is_none()
@@ -300,7 +301,7 @@ impl Engine {
         self.audit.check_space(&self.options.audit_retention)
     }
 
-    /// Waits until the audit log is on the disk. The daemon calls it at shutdown.
+    /// Waits until the audit log is on disk. The daemon calls it at shutdown.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! The errors with which an engine does not start, or stops working.
+//! Errors that prevent an engine from starting, or stop it.
 
 use aws_lc_rs::error::Unspecified;
 use keycore_audit::AuditError;
@@ -21,15 +21,14 @@ pub enum OpenError {
     AuditRolledBack(RolledBack),
 }
 
-/// Changes by other replicas could not be taken over. Those that could be are; the next call tries
-/// the rest.
+/// Some changes of other replicas could not be applied. The next call retries them.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FollowError {
-    /// The store can't be read. The engine continues with what it knows.
+    /// The store can't be read. The engine continues with its current state.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The store is older than it was before: deleted users and keys would be back.
+    /// The store was rolled back, which would resurrect deleted users and keys.
     #[error(
         "the store is at revision {found} and was at {known}: it was rolled back to an \
          earlier state; if that was intended, restart the engine"
@@ -40,8 +39,7 @@ pub enum FollowError {
         /// The revision that the store has now.
         found: u64,
     },
-    /// The record of the cluster key is older than it was before: a dropped generation would be
-    /// back.
+    /// The record of the cluster key was rolled back, which would resurrect a dropped generation.
     #[error(
         "the store's record of the cluster key is older than generation {known}, which this \
          engine has: it was rolled back; if that was intended, restart the engine"
@@ -70,7 +68,7 @@ pub enum FollowError {
 /// The cluster can't be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum UnsealError {
-    /// The secret does not fit.
+    /// The secret is wrong.
     #[error(
         "the unseal secret does not open this cluster; use the one that it was initialized \
          with, or changed to, byte for byte: a space or a byte order mark may be part of it"
@@ -82,7 +80,7 @@ pub enum UnsealError {
     /// The store belongs to another cluster than when the engine started.
     #[error("the store now holds another cluster; restart the engine")]
     AnotherCluster,
-    /// The record is wrapped with another key than this engine knows.
+    /// The record is wrapped with a key that this engine does not have.
     #[error("what unseals the cluster was changed while this engine did not follow; start it anew")]
     MethodChanged,
     /// The cryptographic library or locked memory failed.
@@ -96,12 +94,12 @@ impl From<Unspecified> for UnsealError {
     }
 }
 
-/// Why an engine can't follow its cluster any more until its process is restarted.
+/// Why an engine can no longer follow its cluster until its process is restarted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LeftBehind {
-    /// The unseal secret or method was changed, and the engine was stopped for so long that it
-    /// missed the time in which the new wrapping key is handed over. After a restart the engine
-    /// opens the cluster with the new secret, or waits for shares.
+    /// The unseal secret or method was changed while the engine was paused, and it missed the
+    /// handover of the new wrapping key. After a restart the engine opens the cluster with the new
+    /// secret, or waits for shares.
     #[error("what unseals the cluster was changed while this engine did not follow")]
     MethodChanged,
     /// The store's record of the cluster key is older than the engine's key. A restarted process
@@ -111,8 +109,7 @@ pub enum LeftBehind {
     PutBack(String),
 }
 
-/// An audit log that does not contain the record that it was anchored at: it was cut off, restored
-/// to an earlier state, or replaced.
+/// The audit log does not contain its anchored record: it was truncated, rolled back or replaced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the audit log of replica {replica} is not the one that the store knows: it {found}, and was \
@@ -128,6 +125,6 @@ pub struct RolledBack {
     pub replica: u16,
     /// The last record that the anchor covers.
     pub anchored: u64,
-    /// What the log has instead, in words.
+    /// A description of what the log contains instead.
     pub(crate) found: String,
 }

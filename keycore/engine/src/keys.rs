@@ -1,5 +1,5 @@
-//! Keys of users. They are always looked up as the acting user's, who comes with the permission;
-//! other users' keys are not found.
+//! Operations on users' keys. Every lookup is scoped to the acting user, who is taken from the
+//! permission, so other users' keys are not found.
 
 pub(crate) mod changes;
 mod countdown;
@@ -44,7 +44,7 @@ use crate::store::seal::{SealingKeys, TagKind};
 use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
-/// How often a key is read again because another one was removed from the cache meanwhile.
+/// Maximum number of attempts to cache a key while other keys are being evicted.
 const MAX_LOAD_ATTEMPTS: usize = 4;
 
 /// Generates a key or a key pair.
@@ -67,7 +67,7 @@ pub(crate) fn generate(
         template: &request.template,
         approval: None,
     };
-    // Generating an RSA key takes seconds, so everything is checked before.
+    // Generating an RSA key takes seconds, so run all checks first.
     let earlier = engine.transact(|records| {
         let created = find_created(records, owner, request.idempotency_key)?;
         if created.is_none() {
@@ -134,7 +134,7 @@ pub(crate) fn public(
     Ok(PublicKeyReply { info, spki })
 }
 
-/// Deletes a key, and returns what is known of it.
+/// Deletes a key, and returns its metadata.
 pub(crate) fn delete(
     engine: &Engine,
     permission: &Permission,
@@ -154,7 +154,7 @@ pub(crate) fn delete(
     })
 }
 
-/// Adds changes: deletes a key, with everything that belongs to it.
+/// Stages changes: deletes a key, with everything that belongs to it.
 pub(crate) fn remove(
     records: &mut Transaction<'_>,
     key: PlainRecord<PublicKeyPart>,
@@ -172,7 +172,7 @@ pub(crate) fn remove(
     Ok(key.content.info)
 }
 
-/// Adds changes: deletes the two records of a key, and its names.
+/// Stages changes: deletes the two records of a key, and its names.
 pub(crate) fn delete_records(
     records: &mut Transaction<'_>,
     key: &PlainRecord<PublicKeyPart>,
@@ -230,8 +230,8 @@ pub(crate) struct NewKey<'a> {
     /// The attributes of the template, and those that the engine adds.
     pub(crate) attributes: Attributes,
     pub(crate) template: &'a KeyTemplate,
-    /// The approvals that are used up when the key is stored; `None` unless it is made from another
-    /// key.
+    /// The approvals that are consumed when the key is stored; `None` unless it is made from
+    /// another key.
     pub(crate) approval: Option<(&'a KeyApproval, &'a ApprovalQuery<'a>)>,
 }
 
@@ -286,7 +286,7 @@ pub(crate) fn check_pair_is_new(
     }
 }
 
-/// Describes the key that the user has already, and how to name it.
+/// Describes an existing key with the same key pair, and how to refer to it.
 fn describe_duplicate(key: &KeyInfo) -> String {
     match key.retired_until {
         None => format!("the user already has this key, with the label {}", key.label),
@@ -295,7 +295,7 @@ fn describe_duplicate(key: &KeyInfo) -> String {
     }
 }
 
-/// Checks that a new key has enough approvers, and notes its owner as one of them.
+/// Checks that a new key has enough approvers, and records its owner as one of them.
 pub(crate) fn check_quorum(
     records: &mut Transaction<'_>,
     key: &PublicKeyPart,
@@ -304,7 +304,7 @@ pub(crate) fn check_quorum(
     reachability::add_member(records, &key.info, key.info.owner)
 }
 
-/// Makes both records of a new key.
+/// Creates both records of a new key.
 pub(crate) fn build_records(
     new: &NewKey<'_>,
     material: &Material,
@@ -339,8 +339,8 @@ pub(crate) fn build_records(
     ))
 }
 
-/// Adds changes: writes both records of a key with all their tags. `expect` is the version that was
-/// read, or `None` for a new key.
+/// Stages changes: writes both records of a key with all their tags. `expect` is the version that
+/// was read, or `None` for a new key.
 pub(crate) fn put(
     records: &mut Transaction<'_>,
     expect: Option<Revision>,
@@ -365,8 +365,7 @@ pub(crate) fn put(
     records.put(record, expect, secret, Vec::new(), None)
 }
 
-/// Returns the scope in which labels and public keys are unique: the owner's keys, or those of the
-/// session.
+/// Returns the scope in which labels and public keys are unique: the owner, or the session.
 pub(crate) fn scope(owner: UserId, session: Option<[u8; 16]>) -> [u8; 16] {
     session.unwrap_or(owner.0)
 }
@@ -381,8 +380,8 @@ impl NewKey<'_> {
     }
 }
 
-/// Answers a repeated request: with the key that it made, or with a refusal if it differs from the
-/// first one. An imported key counts as the same if its check value is.
+/// Answers a retried request with the key that it created, or refuses if the parameters differ.
+/// Imported keys are compared by check value.
 fn replay(
     created: PlainRecord<PublicKeyPart>,
     new: &NewKey<'_>,
@@ -414,8 +413,8 @@ fn replay(
     }
 }
 
-/// Returns the key that the same request made before. Its approvals are used up, so they can't be
-/// checked again.
+/// Returns the key that an earlier attempt of this request created. That attempt consumed the
+/// approvals, so they can't be checked again.
 pub(crate) fn find_created_with_approvals(
     engine: &Engine,
     permission: &Permission,
@@ -494,8 +493,8 @@ pub(crate) fn check_limits(
     Ok(())
 }
 
-/// Finds a key that the user may use: an own one, or a shared one. Only the owner can name a key by
-/// its label.
+/// Finds a key that the user owns or that is shared with the user. Only the owner can select a key
+/// by label.
 pub(crate) fn find(
     records: &mut Transaction<'_>,
     permission: &Permission,

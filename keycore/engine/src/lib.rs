@@ -1,4 +1,4 @@
-//! The HSM's rules: sessions, users, policy, keys and audit; no sockets, no files, no clock.
+//! The core of the HSM: sessions, users, policy, keys and audit. It does no I/O and reads no clock.
 //!
 //! An [`Engine`] is shared by the daemon's event loop, its worker threads and its follower thread:
 //!
@@ -7,47 +7,45 @@
 //!                                       └▶ Step::Job ─▶ worker: run(job, now) ─▶ finish(connection, …) ─▶ send
 //! ```
 //!
-//! **Floors.** Each module here is a room. It imports from the rooms below it only, in this order
-//! from the top: `engine`, `pipeline`, the operations (`quorum`, `backup`, `cluster`, `keys`,
-//! `users`), `state`, `self_test`, `policy`, `approval`, `session`, `restore`, `store`, `crypto`,
-//! and `options`, `error`, `denial` and `lock` at the bottom. `cargo xtask layers` checks it.
+//! **Layers.** Each module imports only from the layers below it. From the top: `engine`,
+//! `pipeline`, the operations (`quorum`, `backup`, `cluster`, `keys`, `objects`, `users`), `state`,
+//! `self_test`, `policy`, `approval`, `session`, `restore`, `store`, `crypto`, and finally
+//! `options`, `error`, `denial`, `lock` and `page`. `cargo xtask layers` checks for cycles.
 //!
 //! **Two planes.** The data plane (handshake signatures, signatures, random bytes) uses a snapshot
-//! of users and sessions and a limited cache of decrypted keys, and is answered in `begin`. It
-//! needs a worker only for a key that is not cached, an RSA or P-521 key, or a long message. The
-//! control plane (logins, users, keys) runs on workers. Each of its changes is one compare-and-swap
-//! on the store's revision, so that replicas that share the store agree. [`Engine::follow`] takes
-//! over the changes by other replicas, and removes changed and deleted keys from the cache.
+//! of users and sessions and a bounded cache of decrypted keys, and is answered in `begin`. It
+//! needs a worker only for a cache miss, a slow algorithm such as RSA or P-521, or a long message.
+//! The control plane (logins, users, keys) runs on workers. Each of its changes is one
+//! compare-and-swap on the store's revision, so replicas that share the store agree.
+//! [`Engine::follow`] applies the changes of other replicas, and evicts changed and deleted keys
+//! from the cache.
 //!
 //! **One pipeline.** Every request goes through `pipeline.rs`: session → self-tests → authorize →
-//! quorum → execute → audit. Code that uses a key or changes a user needs a `Permission`, which
-//! only `policy/permission.rs` can make, after it looked the operation up in the table of
-//! operations. A private key signs only messages that `policy/signable.rs` accepts for the key's
-//! usage. For a TLS-bound key these are the messages of TLS handshake signatures, of which
-//! `crypto/tls_message.rs` checks every byte.
+//! quorum → execute → audit. Code that uses a key or changes a user needs a `Permission`. Only
+//! `policy/permission.rs` can construct one, after a lookup in the table of operations. A private
+//! key signs only messages that `policy/signable.rs` accepts for the key's usage. For a TLS-bound
+//! key these are TLS handshake messages, of which `crypto/tls_message.rs` checks every byte.
 //!
-//! **M of N.** The table says which operations need approvals by other people. Then
-//! `policy/permission.rs` makes the `Permission` only with an `Approval`, which only `approval.rs`
-//! can make. The transaction that does what was approved also uses the approvals up.
+//! **M of N.** The table specifies which operations need approvals from other users. For these,
+//! `policy/permission.rs` requires an `Approval`, which only `approval.rs` can construct. The
+//! transaction that executes the operation also consumes the approvals.
 //!
-//! **What the store sees.** Sealed records (`store/seal.rs`) and keyed tags. A record that was
-//! changed, moved, swapped, or put back under another version can't be decrypted. A record that was
-//! put back together with its version can, and so can a whole older copy of the store. A running
-//! engine notices if the store's revision went back, and then changes nothing any more. An engine
-//! that can't follow changes of the cluster key any more refuses everything
-//! (`state/left_behind.rs`).
+//! **The store.** It sees only sealed records (`store/seal.rs`) and keyed tags. A record that was
+//! modified, moved, swapped, or replayed under another version can't be decrypted. A record that
+//! was rolled back together with its version can, and so can a complete older copy of the store. A
+//! running engine detects a decreasing revision, and then refuses all changes. An engine that can
+//! no longer follow changes of the cluster key refuses all requests (`state/left_behind.rs`).
 //!
-//! **Audit.** Every operation, signatures included, is recorded before its answer is sent.
-//! Management is on the disk before that. If the log can't be written, nothing is done. Not
-//! recorded one by one are successful hellos, pings and cluster information, which reveal no secret
-//! and need no login; the pieces of a backup between its begin and its end; and floods of refusals
-//! that cost the peer nothing (malformed, not logged in). Those get one record per second and
-//! connection, and 32 per second in all, with the number of the others.
+//! **Audit.** Every operation, including signatures, is recorded before its answer is sent. Records
+//! of management operations are also synced to disk first. If the log can't be written, requests
+//! are refused. Not recorded individually are: successful hellos, pings and cluster information,
+//! which reveal no secret and need no login; the chunks of a backup upload; and floods of refusals
+//! that cost the peer nothing (malformed, not logged in). Such refusals get at most one record per
+//! second and connection, and 32 per second in total, with a count of the omitted ones.
 //!
-//! **Backups.** A backup is the store as it is at one revision, still sealed, with the cluster key.
-//! It is encrypted to recipients whose private keys the engine does not have (`backup.rs`). It can
-//! only be restored into an empty store, completely or not at all, and no earlier session is valid
-//! afterwards.
+//! **Backups.** A backup contains the sealed records at one revision, and the cluster key. It is
+//! encrypted to recipients whose private keys the engine does not have (`backup.rs`). It is
+//! restored atomically, and only into an empty store. A restore invalidates all earlier sessions.
 //!
 //! **Identity.** The cluster has one key pair for TLS between its engines and clients on the
 //! network. It is generated by an engine and never leaves the engines; the operator's CA certifies
@@ -55,7 +53,7 @@
 //!
 //! **Sealed.** The cluster key is unsealed by a secret in the engine's configuration, or by
 //! custodians' shares (`store/wrapped_ring.rs`, `cluster/unseal.rs`). Until then the engine only
-//! reports its state and takes the secret or shares.
+//! reports its state and accepts the secret or shares.
 //!
 //! **Self-tests.** Before anything is unsealed, every algorithm is tested. After a failed test the
 //! engine stops (`self_test.rs`).

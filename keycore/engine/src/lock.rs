@@ -1,10 +1,9 @@
-//! Locking that goes on after another thread has panicked.
+//! Mutex locking that ignores poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks a mutex, also if a thread panicked while it held the lock. What that thread left behind is
-/// consistent: the store has transactions, the audit log has whole records, and the rest are
-/// caches.
+/// Locks a mutex, even if a thread panicked while holding it. The data remains consistent: the
+/// store is transactional, the audit log appends whole records, and everything else is a cache.
 pub(crate) fn locked<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

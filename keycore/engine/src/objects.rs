@@ -1,5 +1,5 @@
-//! Objects of users that hold no secret: certificates, data, public keys. They are always looked up
-//! as the acting user's, who comes with the permission; other users' objects are not found.
+//! Users' objects that hold no secret: certificates, data and public keys. Every lookup is scoped
+//! to the acting user, who is taken from the permission, so other users' objects are not found.
 
 use aws_lc_rs::rand;
 use keycore_store::{GroupTag, RecordId, Revision};
@@ -19,10 +19,10 @@ use crate::store::seal::{SealingKeys, TagKind};
 use crate::store::transaction::Transaction;
 use crate::store::{name_index, user_index};
 
-/// Objects that are read at a time. Some seven of the longest fit into a reply.
+/// Number of objects read at a time. About seven of the largest fit into a reply.
 const CHUNK_SIZE: usize = 16;
 
-/// Most objects that one transaction deletes.
+/// Maximum number of objects that one transaction deletes.
 const BATCH_SIZE: usize = 64;
 
 /// Stores a new object, unless the same request has stored it already.
@@ -137,8 +137,8 @@ pub(crate) fn list(
         loop {
             let mut found = chunk(records, owner, &group, &request.which, last)?;
             if lists_changes {
-                // What has changed since this transaction began belongs to the next list. If it
-                // were in this one, the list would end behind changes that it does not have.
+                // Leave changes made since this transaction began to the next list. Otherwise the
+                // returned revision could skip changes that this list lacks.
                 found.retain(|object| object.version <= records.revision());
             }
             let is_last = found.len() < CHUNK_SIZE;
@@ -160,7 +160,7 @@ pub(crate) fn list(
     })
 }
 
-/// Reads objects behind the last one, [`CHUNK_SIZE`] at most. Fewer are the last ones.
+/// Reads up to [`CHUNK_SIZE`] objects after the given cursor. A shorter result ends the list.
 fn chunk(
     records: &mut Transaction<'_>,
     owner: UserId,
@@ -199,7 +199,7 @@ fn find(
     Ok(found.filter(|object| object.content.info.owner == owner))
 }
 
-/// Adds changes: writes an object with its tags and its names.
+/// Stages changes: writes an object with its tags and its names.
 fn put(
     records: &mut Transaction<'_>,
     expect: Option<Revision>,
@@ -216,7 +216,7 @@ fn put(
     Ok(object.info)
 }
 
-/// Adds changes: deletes an object with its names.
+/// Stages changes: deletes an object with its names.
 fn remove(records: &mut Transaction<'_>, object: &PlainRecord<StoredObject>) -> Result<(), Denial> {
     let ObjectInfo { id, owner, .. } = object.content.info;
     records.delete::<StoredObject>(object.id, object.version);
@@ -224,8 +224,7 @@ fn remove(records: &mut Transaction<'_>, object: &PlainRecord<StoredObject>) -> 
     name_index::set(records, TagKind::ObjectGivenLabel, owner.0, id.0, None)
 }
 
-/// Answers a repeated request: with the object that it made, or with a refusal if it differs from
-/// the first one.
+/// Answers a retried request with the object that it created, or refuses if the content differs.
 fn replay(created: StoredObject, requested: &ObjectContent) -> Result<ObjectInfo, Denial> {
     if created.replaced || created.info.content == *requested {
         return Ok(created.info);

@@ -1,4 +1,4 @@
-//! The engine's settings, and the current time: the daemon passes both in.
+//! The engine's settings and the current time, both supplied by the daemon.
 
 pub(crate) mod backup_plan;
 
@@ -13,69 +13,69 @@ use keycore_wire::{MAX_SHARES, UnixMillis, ZoneName};
 /// The current time by the caller's clocks: the engine reads no clock itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
-    /// Wall clock. It decides when sessions end on every replica, and dates audit records.
+    /// Wall clock. Used for session expiry across replicas, and for audit timestamps.
     pub wall: UnixMillis,
-    /// Monotonic clock: the time since some fixed point of this process. It ends a session even if
-    /// the wall clock is set back, and shows when the wall clock jumps: `clock.rs` has the rules.
+    /// Monotonic clock: the time since a fixed point in this process. It expires sessions even if
+    /// the wall clock is set back, and reveals jumps of the wall clock (see `store/clock.rs`).
     pub mono: Duration,
 }
 
 /// The engine's settings, from the daemon's configuration.
 ///
-/// Gains fields over time: construct it with `..Options::new(…)`.
+/// New fields may be added, so construct it with `..Options::new(…)`.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// This replica's number in the cluster: 0, 1, 2… on machine 0, 64, 65… on machine 1
     /// ([`keycore_link::replica_number`]).
     pub replica: u16,
-    /// The zone that it runs in, for cluster information.
+    /// The zone that the replica runs in, reported in cluster information.
     pub zone: Option<ZoneName>,
-    /// The process id that cluster information names.
+    /// The process id, reported in cluster information.
     pub pid: u32,
-    /// Most requests in flight on a connection, as announced in the hello; the daemon enforces it.
+    /// Maximum number of requests in flight on a connection, as announced in the hello; the daemon
+    /// enforces it.
     pub max_in_flight: u16,
-    /// Longest frame in bytes, as announced in the hello; the daemon enforces it. At most
+    /// Maximum frame length in bytes, as announced in the hello; the daemon enforces it. At most
     /// [`MAX_FRAME`].
     pub max_frame: u32,
-    /// Most unsealed private keys in memory; the least recently used makes room.
+    /// Maximum number of decrypted keys in memory. The least recently used key is evicted.
     pub key_cache: NonZeroUsize,
-    /// How long a login lasts.
+    /// Maximum lifetime of a session.
     pub session_lifetime: Duration,
-    /// How long a login lasts without being used. It has no effect if it is not shorter than the
-    /// lifetime, which is the default.
+    /// Idle timeout of a session. It has no effect unless it is shorter than the lifetime; by
+    /// default it is not.
     pub session_idle: Duration,
     /// The cost of hashing a password.
     pub password_cost: PasswordCost,
     /// The cost of stretching an unseal passphrase that is set from now on.
     pub unseal_cost: PasswordCost,
-    /// Most users in the cluster.
+    /// Maximum number of users in the cluster.
     pub max_users: u64,
-    /// Most keys in the cluster.
+    /// Maximum number of keys in the cluster.
     pub max_keys: u64,
-    /// Most keys of one user, including its session keys.
+    /// Maximum number of keys of one user, including its session keys.
     pub max_user_keys: u64,
-    /// Most objects in the cluster: certificates, data and public keys of users.
+    /// Maximum number of objects in the cluster: certificates, data and public keys of users.
     pub max_objects: u64,
-    /// Most objects of one user.
+    /// Maximum number of objects of one user.
     pub max_user_objects: u64,
-    /// Most users that a key is shared with; at most [`MAX_SHARES`].
+    /// Maximum number of users that a key is shared with; at most [`MAX_SHARES`].
     pub max_key_shares: usize,
-    /// Whether RSA keys may be made that both sign and decrypt. Keys that were made with both keep
-    /// them.
+    /// Whether new RSA keys may both sign and decrypt. Existing keys keep their usages.
     pub rsa_sign_and_decrypt: bool,
-    /// Most sessions of one user with connections to this replica. A login that would open one more
-    /// is refused.
+    /// Maximum number of sessions of one user with connections to this replica. A login that would
+    /// open one more is refused.
     pub max_user_sessions: usize,
-    /// Losses of audit records that the operator accepted, so that the engine starts all the same:
-    /// replica, and last record that its anchor covers.
+    /// Audit log losses that the operator accepted, so that the engine starts anyway. Each entry is
+    /// a replica and the last record that its anchor covers.
     pub accepted_audit_losses: Vec<(u16, u64)>,
-    /// How long this engine goes on signing when it learns nothing of changes on other machines.
+    /// How long this engine keeps signing without updates from other machines.
     pub stale_for: Duration,
     /// How much of this replica's audit log is kept; all by default.
     pub audit_retention: Retention,
 }
 
-// Clients tell by it which audit logs belong to a machine.
+// Clients rely on this to map audit logs to machines.
 const _: () = assert!(keycore_wire::ENGINES_OF_A_MACHINE == REPLICAS_OF_A_MACHINE);
 
 impl Options {
@@ -84,17 +84,16 @@ impl Options {
         self.replica / REPLICAS_OF_A_MACHINE
     }
 
-    /// How long a login lasts, with and without being used.
     pub(crate) fn session_limits(&self) -> SessionLimits {
         SessionLimits { lifetime: self.session_lifetime, idle: self.session_idle }
     }
 
-    /// What a new RSA key may be for.
+    /// Returns the purposes allowed for new RSA keys.
     pub(crate) fn rsa_purposes(&self) -> RsaPurposes {
         if self.rsa_sign_and_decrypt { RsaPurposes::SignAndDecrypt } else { RsaPurposes::One }
     }
 
-    /// The defaults, for a replica.
+    /// Returns the default settings for a replica.
     pub fn new(replica: u16, pid: u32) -> Self {
         Self {
             replica,
@@ -122,7 +121,7 @@ impl Options {
     }
 }
 
-/// What one RSA key may be for.
+/// The purposes that one RSA key may combine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RsaPurposes {
     /// One purpose, as all other keys.
@@ -131,24 +130,23 @@ pub(crate) enum RsaPurposes {
     SignAndDecrypt,
 }
 
-/// How long sessions last.
+/// Session lifetime and idle timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SessionLimits {
     pub(crate) lifetime: Duration,
-    /// How long they last without being used.
     pub(crate) idle: Duration,
 }
 
 impl SessionLimits {
-    /// Whether unused sessions end before their lifetime does. If not, a token is not renewed when
-    /// it is resumed.
+    /// Whether the idle timeout is shorter than the lifetime. If not, resuming a session does not
+    /// renew its token.
     pub(crate) fn has_idle_timeout(self) -> bool {
         self.idle < self.lifetime
     }
 }
 
 /// Argon2id's parameters (RFC 9106) for passwords set from now on; a stored hash keeps those that
-/// it was made with.
+/// it was created with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PasswordCost {
     memory_kib: u32,
@@ -156,15 +154,13 @@ pub struct PasswordCost {
 }
 
 impl PasswordCost {
-    /// Least memory that [`PasswordCost::new`] takes, in KiB: OWASP's recommendation for two
-    /// passes.
+    /// Minimum memory in KiB: OWASP's recommendation for two passes.
     pub const MIN_MEMORY_KIB: u32 = 19 * 1024;
 
-    /// Least number of passes that [`PasswordCost::new`] takes.
+    /// Minimum number of passes.
     pub const MIN_PASSES: u32 = 2;
 
-    /// A cost of `memory_kib` KiB and `passes` passes, raised to the floor if it is below. One
-    /// lane.
+    /// Creates a cost with one lane. Values below the minimum are raised to it.
     #[must_use]
     pub fn new(memory_kib: u32, passes: u32) -> Self {
         Self {
@@ -173,8 +169,7 @@ impl PasswordCost {
         }
     }
 
-    /// The cheapest that Argon2 allows: for tests, which hash hundreds of passwords that protect
-    /// nothing.
+    /// The lowest cost that Argon2 allows. Only for tests, which hash hundreds of passwords.
     #[must_use]
     pub const fn insecure_for_tests() -> Self {
         Self { memory_kib: 8, passes: 1 }

@@ -1,4 +1,4 @@
-//! Pages of lists. A page ends before the reply would grow longer than a frame.
+//! Pagination of lists. A page ends before the reply would exceed a frame.
 
 use keycore_wire::{MAX_PAGE, frame};
 use postcard::ser_flavors::Size;
@@ -10,15 +10,15 @@ const REPLY_OVERHEAD: usize = 64;
 /// A page that is being filled.
 pub(crate) struct Page<T> {
     pub(crate) entries: Vec<T>,
-    /// Whether an entry did not fit any more.
+    /// Whether further entries follow this page.
     pub(crate) more: bool,
     limit: usize,
-    /// Bytes that further entries may have.
+    /// Bytes left for further entries.
     remaining: usize,
 }
 
 impl<T: Serialize> Page<T> {
-    /// Makes an empty page for as many entries as a client asks for.
+    /// Creates an empty page for up to `limit` entries.
     pub(crate) fn new(limit: u16) -> Self {
         let limit = usize::from(limit.clamp(1, MAX_PAGE));
         Self {

@@ -37,12 +37,11 @@ use crate::state::{Engine, notary};
 use crate::store::transaction;
 use crate::users::{self, registered_keys, second_factor, sessions};
 
-/// Where a request is carried out.
+/// The thread on which a request is executed.
 pub(crate) enum Executor<'a> {
-    /// On the event loop, where requests that would take long are deferred. Has the throttle that
-    /// counts this connection's refusals.
+    /// The event loop, which defers slow requests. Carries the connection's refusal throttle.
     EventLoop(&'a mut ConnectionThrottle, LoopLoad),
-    /// On a worker thread.
+    /// A worker thread.
     Worker,
 }
 
@@ -64,7 +63,7 @@ pub(crate) fn serve(
     executor: Executor<'_>,
 ) -> PipelineOutcome {
     match request {
-        // The request for times makes no difference to permissions, approvals and the audit log.
+        // Asking for timings does not affect permissions, approvals or the audit log.
         Request::TlsSignTimed(TlsSignTimed(sign)) => {
             let sign = Request::TlsSign(*sign);
             let mut served = serve_untimed(engine, &sign, caller, now, executor);
@@ -75,8 +74,7 @@ pub(crate) fn serve(
     }
 }
 
-/// Takes the steps of the security argument, in their order. This is the only way to execute an
-/// operation.
+/// Runs the pipeline's stages in order. This is the only way to execute an operation.
 fn serve_untimed(
     engine: &Engine,
     request: &Request<'_>,
@@ -105,9 +103,9 @@ fn serve_untimed(
     let outcome = decided.as_ref().map(|(reply, _)| reply);
     let audited = record::audit(engine, request, caller, now, &mut executor, &facts, outcome);
     let audited = match &decided {
-        // The new shares are only in this reply, and the old ones no longer unseal the cluster. So
-        // the reply is sent even if this record can't be written. The log has the record that the
-        // change began, and the engine does nothing more until the log works again.
+        // The new shares exist only in this reply, and the old ones no longer unseal the cluster.
+        // So the reply is sent even if this record can't be written. The log already records that
+        // the change began, and the engine refuses further work until the log is writable again.
         Ok((Reply::NewUnseal(_), _)) => Ok(()),
         _ => audited,
     };
@@ -121,8 +119,8 @@ fn serve_untimed(
     PipelineOutcome::Finished(Finished { result, session })
 }
 
-/// Whether a request was refused for want of something that another machine may have made a moment
-/// ago. Changes have fetched the news before.
+/// Whether the refusal may be due to replication lag: another machine may have just created or
+/// enabled what is missing. This doesn't apply to changes, which fetch updates first.
 fn may_be_due_to_lag(engine: &Engine, request: &Request<'_>, denial: &Denial) -> bool {
     engine.is_shared()
         && matches!(request.row().effect, Effect::Read | Effect::Use)
@@ -143,17 +141,14 @@ fn decide(
     executor: &Executor<'_>,
     facts: &mut AuditFacts,
 ) -> Result<OperationOutcome, Denial> {
-    // Fetches the news of other machines first, so that all steps below know them.
+    // Fetch updates from other machines first, so that all stages below see them.
     if matches!(executor, Executor::Worker) {
         engine.check_contact(request, now)?;
     }
-    // Refuses if the cluster was destroyed.
     engine.check_not_zeroized(request)?;
-    // Refuses if this engine can no longer learn what changes in the cluster.
     engine.check_not_left_behind(request)?;
-    // Refuses if this engine is sealed, except requests for its state and those that unseal it.
     engine.check_not_sealed(request)?;
-    // Session: what counts is the user's current state, not that at the login.
+    // Session: check against the user's current state, not the state at login.
     let actor = facts.identify_user(engine, request, caller, now);
     let action = request.action(facts.name.as_deref());
     let requester = match actor {
@@ -180,11 +175,11 @@ fn decide(
     };
     let permission = authorized.approve(&query)?;
     facts.note = permission.approved_by().unwrap_or_default();
-    // Refuses an operation that could not be recorded afterwards.
+    // Refuse an operation that could not be recorded afterwards.
     if request.row().recorded != Recorded::Never {
         engine.audit.ready()?;
     }
-    // A change is recorded before it is made. So the log has it even if this process is killed.
+    // Record a change before making it, so that the log has it even if this process is killed.
     record::announce(engine, request, caller, now, executor, &permission, facts)?;
     let context = Context { engine, caller, now, executor, query: &query };
     let executed = execute(&context, &permission, action, request, facts);
@@ -195,13 +190,13 @@ fn decide(
     executed
 }
 
-/// What the operations need besides the request.
+/// The environment in which an operation is executed.
 struct Context<'a> {
     engine: &'a Engine,
     caller: &'a Caller,
     now: Now,
     executor: &'a Executor<'a>,
-    /// Finds the approvals that a key asks for, which are known only once the key is found.
+    /// Used to look up a key's approvals, which is possible only once the key is found.
     query: &'a ApprovalQuery<'a>,
 }
 
@@ -515,10 +510,9 @@ fn end_backup_by(
     facts.reply(&by, Ok(made))
 }
 
-/// Checks that an operation could be carried out if it were approved, so that nobody is asked to
-/// approve what can't work. Executes it without approvals: it must fail, and only because they are
-/// missing. Failures of the engine don't count, because they may be over when the operation is
-/// approved.
+/// Checks that an operation would succeed if it were approved, so that nobody is asked to approve
+/// one that can't. Executes it without approvals: it must fail, and only because they are missing.
+/// Engine failures are ignored, because they may be transient.
 fn dry_run(
     context: &Context<'_>,
     permission: &Permission,

@@ -1,4 +1,4 @@
-//! Who may do what, and what keys may be used for.
+//! Access control: permissions of users, and allowed uses of keys.
 
 pub(crate) mod attributes;
 pub(crate) mod key_cache;

@@ -1,10 +1,10 @@
-//! M of N: how approvals are gathered, and the values that say how many are needed. Whether they are
-//! enough: `approval.rs`. `docs/quorum.md` is its manual.
+//! M of N: collects approvals, and manages the thresholds. `approval.rs` checks whether they
+//! suffice. See `docs/quorum.md`.
 //!
 //! A proposal is made for one operation with its arguments, in one session. Approvers sign its
 //! text, which describes the operation. When there are enough signatures, the proposer sends the
-//! same operation in that session. The transaction that carries it out also deletes the proposal,
-//! so that it is used once.
+//! same operation in that session. The transaction that executes it also deletes the proposal, so
+//! that it is used once.
 
 use core::time::Duration;
 
@@ -40,8 +40,8 @@ pub(crate) mod key_proposals;
 /// Range of the time that a token lasts, in seconds.
 const TIMEOUT_RANGE: core::ops::RangeInclusive<u32> = 60..=86_400;
 
-/// Makes a proposal, or finds the one that this session made before for the same operation.
-/// `dry_run` refuses operations that could not be carried out with all approvals either.
+/// Creates a proposal, or returns this session's existing one for the same operation. `dry_run`
+/// refuses operations that would fail even with all approvals.
 pub(crate) fn propose(
     engine: &Engine,
     query: &ApprovalQuery<'_>,
@@ -303,7 +303,7 @@ struct NewProposal<'a> {
 }
 
 impl NewProposal<'_> {
-    /// Makes the proposal with its text, and its id.
+    /// Creates the proposal with its text, and its id.
     fn write(
         &self,
         records: &mut Transaction<'_>,

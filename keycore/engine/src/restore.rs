@@ -1,7 +1,7 @@
 //! Reading backups, to verify or to restore them.
 //!
-//! A connection sends the backup in pieces (`upload.rs`). Its content is checked (`content.rs`), and
-//! written to an empty store if it is restored (`import.rs`), completely or not at all.
+//! A connection uploads the backup in chunks (`upload.rs`). Its content is checked (`content.rs`)
+//! and, for a restore, written atomically to an empty store (`import.rs`).
 
 pub(crate) mod content;
 pub(crate) mod import;

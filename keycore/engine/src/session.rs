@@ -1,5 +1,4 @@
-//! Sessions: their tokens, which are valid on every replica, and what a connection remembers of its
-//! session.
+//! Sessions and their tokens, which are valid on every replica.
 //!
 //! ```text
 //! token = version (1) ‖ session (16) ‖ user (16) ‖ credential (8) ‖ issued (8) ‖ expires (8) [‖ used (8)] ‖ HMAC-SHA256 (32)
@@ -10,11 +9,11 @@
 //! extend that time. A replica with a shorter session lifetime ends sessions earlier, but leaves
 //! the expiry in the token as it is, and a revocation is kept until then.
 //!
-//! Where unused sessions end earlier (`session-idle`), resuming returns a new token with the time
-//! of this use, and the old token stays valid as long as it was. A replica does not know of uses at
-//! other replicas: an unused connection ends by its replica's own clock, and a token by the last
-//! time that it was renewed. Tokens of version 1 have no time of use: it is the time when they were
-//! issued. As long as the two are equal, tokens are of version 1.
+//! With an idle timeout (`session-idle`), resuming returns a new token that carries the time of
+//! this use. The old token keeps its validity. A replica does not see uses at other replicas: an
+//! idle connection expires by its replica's own clock, and a token by the time of its last renewal.
+//! Version 1 tokens have no time of use, which then equals the time of issue. Version 1 is issued
+//! as long as the two are equal.
 
 pub(crate) mod audit_writer;
 pub(crate) mod connection;
@@ -60,7 +59,7 @@ pub(crate) struct Session {
     pub(crate) token_expires_at: UnixMillis,
     /// When a token of the session was last issued, by the clock of the engine that issued it.
     used_at: UnixMillis,
-    /// Whether it ended because it was not used for too long.
+    /// Whether the idle timeout has expired.
     idle_expired: bool,
     /// When the session expires, on this process's monotonic clock.
     deadline: Duration,
@@ -90,12 +89,12 @@ pub(crate) struct Caller {
 /// How a reply changes the session of its connection.
 pub(crate) enum SessionChange {
     Keep,
-    /// A session begins. The seat is the connection's entry in the registry of sessions.
+    /// A session begins, with the connection's entry in the session registry.
     Begin(Session, Registration),
     /// The session ends with this connection from now on.
     Tie(Tie),
-    /// A token was refused because it was not used for too long. If the connection has no other
-    /// session, it can log this one out, and nothing else.
+    /// A token was refused because of the idle timeout. If the connection has no other session, it
+    /// may log this one out, and nothing else.
     IdleExpired(Session),
     /// The session continues with other credentials, unless another one began meanwhile.
     Renew(Session),
@@ -133,7 +132,7 @@ impl Session {
     /// replaced could get a token of the new one.
     pub(crate) fn token(&self, keys: &SealingKeys) -> Result<SessionToken, Denial> {
         let mut token = Vec::with_capacity(SIGNED_LEN + MAC_LEN);
-        // Without a later use the token has version 1, which older replicas know, too.
+        // Use version 1 if possible, because older replicas understand it.
         let was_used_later = self.used_at != self.issued_at;
         token.push(if was_used_later { VERSION } else { VERSION_1 });
         token.extend_from_slice(&self.id);
@@ -154,9 +153,9 @@ impl Session {
         Ok(SessionToken(Secret::new(token)))
     }
 
-    /// Reads a token that this cluster issued. Whatever the token says, the session ends at most
-    /// one session lifetime from now. This counts as a use, unless the session was unused for too
-    /// long before.
+    /// Parses and verifies a token of this cluster. Regardless of the token's expiry, the session
+    /// ends at most one session lifetime from now. This counts as a use, unless the idle timeout
+    /// has already expired.
     pub(crate) fn resume(
         token: &SessionToken,
         keys: &SealingKeys,
@@ -210,9 +209,8 @@ impl Session {
         Ok(user)
     }
 
-    /// Returns the user, if the session is valid apart from being unused for too long. That
-    /// suffices for a logout and for nothing else: a copy of the token may have been renewed at
-    /// another replica, and the holder of any copy may end the session.
+    /// Like [`Session::check`], but ignores the idle timeout. Only for logouts: a copy of the token
+    /// may have been renewed at another replica, and the holder of any copy may end the session.
     pub(crate) fn check_ignoring_idle(
         &self,
         snapshot: &Snapshot,
@@ -253,17 +251,17 @@ impl Session {
         self.credential
     }
 
-    /// Marks the session as unused for too long.
+    /// Marks the session's idle timeout as expired.
     pub(crate) fn into_idle_expired(self) -> Self {
         Self { idle_expired: true, ..self }
     }
 
-    /// Returns the session after its user changed the password in it.
+    /// Returns the session with a new `credential` counter, after its user changed credentials.
     pub(crate) fn with_credential(self, credential: u64) -> Self {
         Self { credential, ..self }
     }
 
-    /// How long it still lasts, in whole seconds.
+    /// Returns the remaining lifetime in whole seconds.
     pub(crate) fn seconds_left(&self, now: Now) -> u32 {
         u32::try_from(self.expires_at.0.saturating_sub(now.wall.0) / 1000).unwrap_or(u32::MAX)
     }

@@ -1,5 +1,5 @@
-//! The state of one replica: what it keeps in memory of its cluster, and how that is kept up to
-//! date. Operations read it, and change the store by [`Engine::transact`].
+//! The in-memory state of one replica, and its synchronization with the store. Operations read it,
+//! and change the store through [`Engine::transact`].
 
 pub(crate) mod backups;
 pub(crate) mod contact;
@@ -46,7 +46,7 @@ use crate::store::snapshot::Snapshot;
 use crate::store::transaction::{Transact, Transaction, transact};
 use crate::store::unseal_secret::UnsealSecret;
 
-/// Most logins of different users that are checked at the same time.
+/// Maximum number of logins of different users that are checked at the same time.
 const LOGIN_LOCKS: usize = 16;
 
 /// One replica of the engine, shared by all threads of the daemon.
@@ -58,8 +58,7 @@ pub struct Engine {
     pub(crate) unsealing: Unsealing,
     pub(crate) clock: WallClock,
     pub(crate) handover: HandoverTimer,
-    /// The last rotated key that was checked for the end of its grace period, if there are more
-    /// after it.
+    /// Where the next scan for rotated keys with an expired grace period resumes.
     pub(crate) retired_cursor: Mutex<Option<RecordId>>,
     /// The same for keys whose deletion is scheduled.
     pub(crate) scheduled_cursor: Mutex<Option<RecordId>>,
@@ -75,7 +74,7 @@ pub struct Engine {
     freshness: Freshness,
     /// The revision of this engine's last commit.
     own_commit: AtomicU64,
-    /// The way to other machines; `None` if the store is this machine's own.
+    /// The link to other machines; `None` if the store is local.
     pub(crate) sharing: Option<Arc<Sharing>>,
     pub(crate) watch: Mutex<StoreWatcher>,
     pub(crate) snapshot: RwLock<Snapshot>,
@@ -84,7 +83,7 @@ pub struct Engine {
     pub(crate) audit: AuditWriter,
     /// Set when the cluster was destroyed. The engine then refuses everything.
     pub(crate) zeroized: AtomicBool,
-    /// Set when this engine can't follow the cluster any more.
+    /// Set when this engine can no longer follow the cluster.
     pub(crate) left_behind: OnceLock<LeftBehind>,
     pub(crate) self_tests: SelfTests,
     pub(crate) notary: Notary,
@@ -92,15 +91,15 @@ pub struct Engine {
     /// The cluster's certificate and key for the network; `None` until a certificate is set.
     pub(crate) identity: RwLock<Option<Arc<ClusterIdentity>>>,
     /// Locks by user name. The passwords of one user are checked one after the other, so that
-    /// concurrent right passwords are not counted as wrong attempts.
+    /// concurrent correct passwords are not counted as wrong attempts.
     pub(crate) logins: [Mutex<()>; LOGIN_LOCKS],
     pub(crate) login_throttle: LoginThrottle,
-    /// Users whose right password still counts as an attempt, because the store failed after it was
-    /// checked; each with its `credential` counter.
+    /// Users whose correct password still counts as a failed attempt, because the store failed
+    /// after the check. The value is the user's `credential` counter.
     pub(crate) pending_refunds: Mutex<HashMap<UserId, u64>>,
     /// The sessions with connections to this replica.
     pub(crate) sessions: Arc<SessionRegistry>,
-    /// Connections that sessions end with, and that have ended.
+    /// Ties whose connections have closed.
     pub(crate) closed_ties: Arc<ClosedTies>,
     /// Number of passwords that were checked against a user's.
     pub(crate) password_checks: AtomicU64,
@@ -125,7 +124,7 @@ impl ConnectionCounts {
         self.logged_in.fetch_sub(logged_in.into(), Ordering::Relaxed);
     }
 
-    /// Notes whether a connection was logged in before, and whether it is now.
+    /// Updates the count from a connection's previous and current login state.
     pub(crate) fn on_login_change(&self, before: bool, after: bool) {
         self.logged_in.fetch_add(after.into(), Ordering::Relaxed);
         self.logged_in.fetch_sub(before.into(), Ordering::Relaxed);
@@ -133,7 +132,7 @@ impl ConnectionCounts {
 }
 
 impl Engine {
-    /// Makes an engine that has not read its store yet.
+    /// Creates an engine that has not read its store yet.
     pub(crate) fn new(
         store: Box<dyn Store>,
         watch: Box<dyn Store>,
@@ -199,8 +198,8 @@ impl Engine {
         self.password_checks.load(Ordering::Relaxed)
     }
 
-    /// The latest revision of the store whose changes this engine knows: it uses no key, user or
-    /// session that was deleted, changed or ended up to there.
+    /// The latest store revision that this engine has applied. It uses no key, user or session that
+    /// was deleted, changed or ended up to that revision.
     pub fn followed(&self) -> Revision {
         self.snapshot().revision
     }
@@ -265,8 +264,8 @@ impl Engine {
         Ok(decided)
     }
 
-    /// Runs a transaction that uses up the approvals of `permission`. They are checked last, so
-    /// that a proposal can be rehearsed without any: every other error is reported before.
+    /// Runs a transaction that consumes the approvals of `permission`. They are checked last, so
+    /// that a dry run without approvals reports every other error first.
     pub(crate) fn transact_as<T>(
         &self,
         permission: &Permission,
@@ -279,7 +278,7 @@ impl Engine {
         })
     }
 
-    /// Notes that this engine's own change brought the store to `revision`.
+    /// Records that this engine's own change brought the store to `revision`.
     pub(crate) fn note_own_commit(&self, revision: Revision) {
         self.own_commit.fetch_max(revision.0, Ordering::Relaxed);
         let mut snapshot = self.snapshot.write().unwrap_or_else(PoisonError::into_inner);

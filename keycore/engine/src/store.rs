@@ -1,4 +1,4 @@
-//! What is in the store: sealed records, their transactions, and the cluster key that seals them.
+//! The contents of the store: sealed records, transactions, and the cluster key.
 
 pub(crate) mod clock;
 pub(crate) mod current_keys;

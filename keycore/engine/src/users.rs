@@ -238,7 +238,7 @@ pub(crate) fn log_out(
     })
 }
 
-/// Adds a change: sets a password. Returns the new `credential` counter.
+/// Stages a change: sets a password. Returns the new `credential` counter.
 fn set_password(
     records: &mut Transaction<'_>,
     mut user: PlainRecord<User>,
@@ -261,12 +261,12 @@ fn no_credential() -> Denial {
     Denial::new(RefusalCode::NoCredential, "a user needs a password or a peer uid")
 }
 
-/// A user whom a request has created before.
+/// A user that an earlier attempt of the request created.
 struct CreatedUser {
     user: PlainRecord<User>,
-    /// What the request is answered with.
+    /// The reply to the request.
     info: UserInfo,
-    /// The uids that log in as the user. The request may have been carried out on another machine.
+    /// The uids that log in as the user. The request may have been executed on another machine.
     uids: Vec<(u16, u32)>,
 }
 

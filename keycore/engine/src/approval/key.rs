@@ -19,8 +19,8 @@ use crate::store::records::{KeyProposal, PublicKeyPart, QuorumProposal, QuorumSe
 use crate::store::seal::{SealingKeys, TagKind};
 use crate::store::transaction::Transaction;
 
-/// Most proposals about keys that one user has at a time, so that no user can use up the cluster's
-/// limit.
+/// Maximum number of proposals about keys that one user has at a time, so that no user can use up
+/// the cluster's limit.
 pub(crate) const MAX_USER_PROPOSALS: usize = 16;
 
 /// Returns which of a key's values applies to an operation, as the table in docs/quorum.md says.
@@ -35,8 +35,8 @@ pub(crate) fn needs_approval(request: &Request<'_>, key: &KeyInfo) -> bool {
         && service_of(request).is_some_and(|service| required_approvals(key, service) > 1)
 }
 
-/// Proof that an operation on keys has enough approvals, or needs none. Only this module can make
-/// it, and a key's secret material can't be had without it.
+/// Proof that an operation on keys has enough approvals, or needs none. Only this module can
+/// construct it, and it is required to access a key's secret material.
 pub(crate) struct KeyApproval {
     keys: Vec<KeyId>,
     proposal: Option<RecordId>,
@@ -56,7 +56,7 @@ impl KeyApproval {
         }
     }
 
-    /// Finds the approvals and uses them up, in the transaction that changes the key.
+    /// Finds and consumes the approvals, in the transaction that changes the key.
     pub(crate) fn find_and_consume(
         records: &mut Transaction<'_>,
         query: &ApprovalQuery<'_>,
@@ -100,7 +100,7 @@ impl KeyApproval {
         self
     }
 
-    /// Uses the approvals up. Checks them again, because they may have been used or withdrawn
+    /// Consumes the approvals. Checks them again, because they may have been used or withdrawn
     /// since.
     pub(crate) fn consume(
         &self,
@@ -118,7 +118,7 @@ impl KeyApproval {
         Ok(())
     }
 
-    /// Uses the approvals up in a transaction of its own, before the result is returned.
+    /// Consumes the approvals in a separate transaction, before the result is returned.
     pub(crate) fn consume_now(&self, query: &ApprovalQuery<'_>) -> Result<(), Denial> {
         match self.proposal {
             Some(_) => query.engine.transact(|records| self.consume(records, query)),
@@ -167,7 +167,7 @@ pub(crate) fn may_use(key: &PublicKeyPart, user: UserId) -> bool {
     key.info.owner == user || key.shares.contains(&user)
 }
 
-/// Returns how many approvals the key asks for.
+/// Returns how many approvals the key requires.
 pub(crate) fn required_approvals(key: &KeyInfo, service: QuorumService) -> u8 {
     match service {
         QuorumService::KeyManagement => key.quorum_management,

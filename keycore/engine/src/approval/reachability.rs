@@ -1,5 +1,5 @@
-//! Checks that enough approvers exist for the approvals that are asked for: when a value is set,
-//! when a key is made, and before an approver is deleted.
+//! Checks that a quorum can be reached with the existing approvers: when a threshold is set, when a
+//! key is created, and before an approver is deleted.
 //!
 //! For keys it assumes that proposers can't approve their own proposals, whatever the cluster's
 //! policy is. So no key becomes unusable when self-approval is turned off.
@@ -17,7 +17,7 @@ use crate::store::snapshot::user_record;
 use crate::store::transaction::Transaction;
 use crate::store::user_index::admins;
 
-/// Records that are read at a time.
+/// Number of records read at a time.
 const PAGE_SIZE: usize = 64;
 
 /// The loss of an approver.
@@ -53,7 +53,8 @@ pub(crate) fn check_key(
     check(info, owner, &sharees)
 }
 
-/// Checks the numbers. `owner` and `sharees` say who has registered a key for approvals.
+/// Checks the key's thresholds. `owner` and `sharees` are true for those who have registered an
+/// approval key.
 fn check(info: &KeyInfo, owner: bool, sharees: &[bool]) -> Result<(), Denial> {
     // Only the owner proposes changes of the key; each of its users can propose to use it.
     let managing = count(sharees);
@@ -76,7 +77,7 @@ fn check(info: &KeyInfo, owner: bool, sharees: &[bool]) -> Result<(), Denial> {
     Ok(())
 }
 
-/// Checks all keys that a user may use and that ask for approvals: each must have enough approvers
+/// Checks all keys that a user may use and that require approvals: each must have enough approvers
 /// after the loss.
 pub(crate) fn check_keys_of(
     records: &mut Transaction<'_>,
@@ -99,7 +100,7 @@ pub(crate) fn check_keys_of(
     }
 }
 
-/// Adds a change: notes that a user may use a key that asks for approvals, so that the key is
+/// Stages a change: records that a user may use a key that requires approvals, so that the key is
 /// checked before the user is deleted.
 pub(crate) fn add_member(
     records: &mut Transaction<'_>,
@@ -119,7 +120,7 @@ pub(crate) fn add_member(
     )
 }
 
-/// Adds a change: deletes that note.
+/// Stages a change: deletes the record written by [`add_member`].
 pub(crate) fn remove_member(
     records: &mut Transaction<'_>,
     key: &KeyInfo,
@@ -158,7 +159,7 @@ fn member_record(key: KeyId, user: UserId) -> RecordId {
     pair_record(key, user)
 }
 
-/// Checks that the cluster still has enough approvers once `removed` is no longer an admin.
+/// Checks that the cluster still has enough approvers without the admin `removed`.
 pub(crate) fn check_reachable_without(
     records: &mut Transaction<'_>,
     removed: UserId,
@@ -172,8 +173,8 @@ pub(crate) fn check_reachable_without(
     check_reachable(&admins, &settings)
 }
 
-/// Checks that some admin can gather the highest number of approvals. `admins` says of each admin
-/// whether this admin has registered a key for approvals.
+/// Checks that some admin can collect the highest number of approvals. `admins` has one entry per
+/// admin, which is true if the admin has registered an approval key.
 pub(crate) fn check_reachable(admins: &[bool], settings: &QuorumSettings) -> Result<(), Denial> {
     let needed = usize::from(settings.highest());
     let signers = admins.iter().filter(|can_approve| **can_approve).count();

@@ -1,3 +1,5 @@
+//! Checks approval texts and `docs/quorum.md` against the table of operations.
+
 use data_encoding::HEXLOWER;
 use keycore_wire::{Action, Request, Role, UserId, frame};
 

@@ -5,8 +5,8 @@ use keycore_wire::{ClusterId, UnixMillis};
 
 const SUFFIX: &str = ".age";
 
-/// Returns the name of a backup. It begins with the cluster and the time in milliseconds since
-/// 1970, with as many digits as suffice for 300 years, so that names sort by time.
+/// Returns the file name of a backup. It begins with the cluster and the Unix time in milliseconds,
+/// zero-padded so that names sort by time for 300 years.
 pub(super) fn name(cluster: ClusterId, at: UnixMillis, revision: Revision) -> String {
     format!("{}{:013}-r{revision}{SUFFIX}", prefix(cluster), at.0)
 }

@@ -1,4 +1,4 @@
-//! The requests that send a backup in pieces, to be verified or restored.
+//! Requests that upload a backup in chunks, to verify or restore it.
 
 use keycore_wire::{
     BackupChunk, BackupContent, MAX_BACKUP_CHUNK, NewUnseal, RefusalCode, Secret, UnsealMethod,
@@ -24,7 +24,7 @@ pub(crate) fn verify(
     backups.uploads.begin(&backups.archive, connection, identity, None)
 }
 
-/// Begins to restore a backup, or to rehearse that.
+/// Begins to restore a backup, or a dry run of the restore.
 pub(crate) fn restore(
     engine: &Engine,
     _permission: &Permission,
@@ -40,7 +40,7 @@ pub(crate) fn restore(
     backups.uploads.begin(&backups.archive, connection, identity, Some(Restore::new(dry_run)))
 }
 
-/// Takes a piece. After a refusal the client has to send the backup from its beginning.
+/// Accepts a chunk. After a refusal the client has to restart the upload.
 pub(crate) fn chunk(
     engine: &Engine,
     _permission: &Permission,
@@ -78,8 +78,8 @@ pub(crate) fn end_by(
         ));
     }
     let mut method = unseal::new_method_from_config(engine, method)?;
-    // Once the cluster is restored, the reply with the shares must not fail. So what can fail is
-    // done before.
+    // Once the cluster is restored, the reply with the shares must not fail. So do everything
+    // fallible first.
     let before = lifecycle::status(engine, permission)?;
     let content = finish(engine, connection, Some(&method), now)?;
     let status = Box::new(lifecycle::status(engine, permission).unwrap_or(before));
@@ -97,12 +97,12 @@ fn finish(
     let by = method.map_or(configured, UnsealSource::Method);
     let backups = &engine.backups;
     let finished = backups.uploads.finish(&backups.archive, connection, by, now);
-    // Takes over what was restored. If that fails now, the next request does it.
+    // Load the restored state. If that fails now, the next request does it.
     let _followed = engine.follow(now);
     finished
 }
 
-/// Whether the connection is restoring a backup, and not only rehearsing that.
+/// Whether the connection is restoring a backup, other than in a dry run.
 pub(crate) fn is_restoring(engine: &Engine, connection: u64) -> bool {
     engine.backups.uploads.is_restoring(connection)
 }

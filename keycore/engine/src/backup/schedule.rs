@@ -16,7 +16,7 @@ use crate::store::transaction::Transaction;
 /// If a replica has not finished a backup after this time, another one makes it.
 const LEASE_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// Longest time until a failed backup is tried again.
+/// Maximum delay before a failed backup is retried.
 const MAX_RETRY_DELAY: Duration = Duration::from_mins(15);
 
 impl BackupState {
@@ -79,7 +79,7 @@ fn claim(records: &mut Transaction<'_>, every: Duration, now: Now) -> Result<boo
     Ok(true)
 }
 
-/// Notes the result of a backup in the store, for all replicas.
+/// Records the result of a backup in the store, for all replicas.
 pub(super) fn record_result(
     engine: &Engine,
     now: Now,

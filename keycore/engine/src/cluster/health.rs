@@ -1,4 +1,4 @@
-//! Reports what keeps this engine from serving requests, for health checks.
+//! Reports the problems that keep this engine from serving requests, for health checks.
 
 use keycore_wire::EngineTroubles;
 
@@ -8,8 +8,8 @@ use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
 
-/// Returns each problem as the refusal that requests get because of it. A clock that is off is
-/// told, too, though only deletion dates are refused for it.
+/// Returns each problem as the refusal that it causes. A wrong clock is included, although it only
+/// affects deletions.
 pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> EngineTroubles {
     let is_sealed = engine.sealing.get().is_none() && engine.unsealing.is_sealed();
     let denials = [

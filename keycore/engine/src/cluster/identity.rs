@@ -19,7 +19,7 @@ use crate::store::transaction::Transaction;
 mod certificate;
 mod request;
 
-/// Longest request about the identity, in bytes: the certificates and their lengths.
+/// Maximum length of a request about the identity, in bytes: the certificates and their lengths.
 pub(crate) const MAX_REQUEST: usize = MAX_CLUSTER_CERTIFICATES + 64;
 
 /// Returns the certification request for the operator's CA. Generates the key if there is none yet.

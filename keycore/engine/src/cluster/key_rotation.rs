@@ -1,12 +1,12 @@
 //! Rotating the cluster key. A new generation seals all changes at once. Records that the older one
-//! sealed are sealed again in the background; then the older generation is dropped.
+//! sealed are resealed in the background; then the older generation is dropped.
 //!
 //! The keyring with both generations is committed first. Every transaction reads the keyring first
 //! (`transaction.rs`) and is a compare-and-swap, so from then on no replica writes with the old
 //! generation. One replica at a time goes through all records in batches. Each batch is a commit
-//! that also notes the progress: if the replica is killed, another one continues after the last
+//! that also stores the progress: if the replica is killed, another one continues after the last
 //! batch. When a pass finds no old record, the rotation is complete, and the old generation is
-//! removed in the same commit as the note.
+//! removed in the same commit as the progress record.
 
 use core::time::Duration;
 
@@ -28,10 +28,10 @@ use crate::store::records::{CLUSTER, Content, PublicKeyPart, SINGLETON_ID, Secre
 use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
-/// Records that are sealed again in one commit. Other changes wait for it, some ten milliseconds.
+/// Number of records resealed per commit. Other changes wait for it, about ten milliseconds.
 const BATCH_SIZE: usize = 128;
 
-/// Records that are checked in one commit in later passes, where hardly any has to be sealed again.
+/// Number of records checked per commit in later passes, where few need resealing.
 const RESCAN_BATCH_SIZE: usize = 1024;
 
 /// After this time without a batch, another replica continues.
@@ -172,7 +172,7 @@ impl Engine {
     }
 }
 
-/// Does one batch. Returns also the number of all records.
+/// Processes one batch. Also returns the total number of records.
 fn step(records: &mut Transaction<'_>, replica: u16, now: Now) -> Result<(Resealed, u64), Denial> {
     let ring = records.keys().ring();
     if ring.has_one_generation() {
@@ -235,7 +235,8 @@ fn reseal_page(
             rotation.done += 1;
         }
         rotation.after = Some((kind.0, record.id.0));
-        // So a later pass that finds old records after all does not block other changes for longer.
+        // Bound the commit even if a later pass finds many old records, because it blocks other
+        // changes.
         if resealed == BATCH_SIZE || records.is_full() {
             break;
         }

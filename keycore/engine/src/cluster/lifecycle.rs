@@ -84,8 +84,8 @@ pub(crate) fn initialize_by(
     now: Now,
 ) -> Result<ClusterStatus, Denial> {
     engine.self_tests.check_rng_health()?;
-    // Once the key exists, the reply with the custodians' shares must not fail. So what can fail is
-    // done before.
+    // Once the key exists, the reply with the custodians' shares must not fail. So do everything
+    // fallible first.
     let before = status(engine, permission)?;
     let already_initialized = || Denial::cluster_state("the cluster is already initialized");
     let mut store = locked(&engine.store);

@@ -1,4 +1,4 @@
-//! The machines of a cluster with a shared store: which there are, and how far each is.
+//! The machines of a cluster with a shared store, and their replication status.
 
 use keycore_link::{MAX_MACHINE, REPLICAS_OF_A_MACHINE, Seen, replica_number};
 use keycore_wire::{ForgetMachine, MachineList, MachineStatus, RefusalCode, StoreStatus};
@@ -27,7 +27,7 @@ pub(crate) fn store_health(engine: &Engine, _permission: &Permission, now: Now) 
     engine.store_status(now)
 }
 
-/// Forgets a machine that is gone for good.
+/// Forgets a machine that was permanently removed.
 pub(crate) fn forget(
     engine: &Engine,
     permission: &Permission,

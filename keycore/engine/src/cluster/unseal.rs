@@ -1,5 +1,5 @@
-//! Unsealing engines by a secret that an operator sends, or by custodians' shares; and the methods
-//! for that.
+//! Unseals an engine with an operator's secret or with custodians' shares, and creates unseal
+//! methods.
 
 use keycore_audit::Peer;
 use keycore_backup::{Share, SharePurpose};
@@ -56,7 +56,7 @@ pub(crate) fn initialize_by(
     Ok(NewUnseal { status, shares: core::mem::take(&mut method.shares) })
 }
 
-/// Makes an unseal method. If it needs a secret, that is the one in this engine's configuration.
+/// Creates an unseal method. If it needs a secret, that is the one in this engine's configuration.
 pub(crate) fn new_method_from_config(
     engine: &Engine,
     method: UnsealMethod,
@@ -68,7 +68,7 @@ pub(crate) fn new_method_from_config(
     new_method(method, secret, engine.options.unseal_cost)
 }
 
-/// Makes an unseal method, with the secret if it needs one.
+/// Creates an unseal method, with the secret if it needs one.
 fn new_method(
     method: UnsealMethod,
     secret: Option<&UnsealSecret>,
@@ -100,7 +100,7 @@ fn new_method(
     made.map_err(|error| Denial::internal(error.to_string()))
 }
 
-/// Takes a share or the whole secret, and unseals this engine if that is enough.
+/// Accepts a share or the whole secret, and unseals this engine if that suffices.
 pub(crate) fn unseal(
     engine: &Engine,
     permission: &Permission,

@@ -14,8 +14,7 @@ use crate::store::user_index;
 /// second.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Deletes everything in the store, and what this engine knows. The other replicas do the same when
-/// they notice.
+/// Erases the store and this engine's state. The other replicas wipe theirs when they notice.
 pub(crate) fn zeroize_cluster(
     engine: &Engine,
     permission: &Permission,

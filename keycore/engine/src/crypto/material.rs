@@ -90,8 +90,8 @@ impl Material {
         }
     }
 
-    /// Returns the check value, by which people tell keys apart: the first bytes of a zero block
-    /// encrypted by an AES key, of the SHA-1 of a generic secret, or of the SHA-1 of a public key.
+    /// Returns the key check value: the first three bytes of a zero block encrypted with an AES
+    /// key, of the SHA-1 of a generic secret, or of the SHA-1 of a public key.
     pub(crate) fn check_value(&self) -> Result<[u8; 3], Unspecified> {
         match self {
             Self::Private(private) => sha1_prefix(private.public()),

@@ -1,5 +1,5 @@
-//! Cryptographic mechanisms, by aws-lc-rs. Whether the user may use them with this key was checked
-//! before.
+//! Cryptographic mechanisms, implemented with aws-lc-rs. Callers must already have checked that the
+//! user may use the key.
 
 mod cipher;
 mod derive;

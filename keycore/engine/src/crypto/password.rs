@@ -120,7 +120,7 @@ mod tests {
             &utf16,
         ] {
             assert!(verify(&clean, given).unwrap(), "{given:02x?}");
-            // What is set in any of these forms is the same password.
+            // Setting the password in any of these forms gives the same password.
             assert!(verify(&hash(given, cost).unwrap(), "Schl\u{fc}ssel-1234".as_bytes()).unwrap());
         }
         assert!(!verify(&clean, b"Schlussel-1234\r\n").unwrap());

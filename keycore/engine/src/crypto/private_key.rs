@@ -152,7 +152,7 @@ impl PrivateKey {
         }
     }
 
-    /// Whether a signature takes so long that the event loop should not make it.
+    /// Whether signing is too slow for a busy event loop.
     pub(crate) fn is_slow(&self) -> bool {
         // P-521 takes as long as RSA-2048, a third of a millisecond; secp256k1 and ML-DSA take
         // nearly as long.
@@ -160,8 +160,8 @@ impl PrivateKey {
             || matches!(self.algorithm, KeyAlgorithm::P521 | KeyAlgorithm::Secp256k1)
     }
 
-    /// Whether a signature takes a third of a millisecond at most. That is so except for RSA of
-    /// more than 2048 bits, and for ML-DSA, which needs a random number of attempts.
+    /// Whether signing takes at most a third of a millisecond. That holds except for RSA above 2048
+    /// bits, and for ML-DSA, which needs a random number of attempts.
     pub(crate) fn can_sign_inline(&self) -> bool {
         match &self.pair {
             Pair::Rsa(pair) => pair.public_modulus_len() <= 2048 / 8,
@@ -204,8 +204,7 @@ impl PrivateKey {
         let length =
             [&version, &algorithm, &outer, &inner].iter().map(|part| part.len()).sum::<usize>();
         let whole = header(SEQUENCE, length + expanded.len());
-        // The capacity suffices from the beginning: a vector that grows leaves copies of the key
-        // behind.
+        // Reserve the full length, because reallocation would leave copies of the key in memory.
         let mut pkcs8 = Zeroizing::new(Vec::with_capacity(whole.len() + length + expanded.len()));
         for part in [&*whole, &*version, &*algorithm, &*outer, &*inner, expanded] {
             pkcs8.extend_from_slice(part);
@@ -290,7 +289,7 @@ fn algorithm_of(pkcs8: &[u8]) -> Result<KeyAlgorithm, Denial> {
     }
 }
 
-/// Reads a PrivateKeyInfo: the OID of its algorithm, that of its curve if it has one, and the key
+/// A parsed PrivateKeyInfo: the OID of its algorithm, that of its curve if it has one, and the key
 /// in the algorithm's own encoding.
 struct PrivateKeyInfo<'a> {
     algorithm: &'a [u8],

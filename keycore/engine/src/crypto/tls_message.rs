@@ -1,9 +1,9 @@
-//! What a TLS-bound key may sign: the message of a TLS handshake signature, by the server or by the
-//! client. All bytes of the message are checked.
+//! Validates the messages that a TLS-bound key may sign: the input of a server's or client's
+//! handshake signature. All bytes of the message are checked.
 //!
-//! The engine gets the whole message, not its hash, so it can tell a handshake from anything else,
-//! such as a certificate, a token, or the signature of the other end. An attacker inside the proxy
-//! can have handshakes signed as long as the attack lasts, and nothing else.
+//! The engine receives the whole message, not its hash, so it can distinguish a handshake from
+//! anything else, such as a certificate, a token, or the other side's handshake. An attacker inside
+//! the proxy can get handshakes signed while the attack lasts, and nothing else.
 
 use aws_lc_rs::agreement::{
     Algorithm, ECDH_P256, ECDH_P384, ECDH_P521, ParsedPublicKey, UnparsedPublicKey,
@@ -20,7 +20,7 @@ const CLIENT_CONTEXT: &[u8] = b"TLS 1.3, client CertificateVerify";
 /// Number of spaces before the context string.
 const PADDING_LEN: usize = 64;
 
-/// How the random of a TLS 1.2 handshake ends if the server also speaks TLS 1.3 (RFC 8446, section
+/// The last bytes of a TLS 1.2 server random if the server also supports TLS 1.3 (RFC 8446, section
 /// 4.1.3).
 const DOWNGRADE_SENTINEL: &[u8] = b"DOWNGRD\x01";
 
@@ -33,7 +33,7 @@ const NAMED_CURVE: u8 = 3;
 /// First byte of an uncompressed point (SEC 1, section 2.3.3).
 const UNCOMPRESSED: u8 = 4;
 
-/// The end of the connection whose handshakes a key signs.
+/// The side of the connection whose handshakes a key signs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Server,
@@ -68,7 +68,7 @@ pub(crate) enum TlsMessageError {
 }
 
 impl TlsMessage {
-    /// Checks that `message` is the message of a handshake signature by this end, with `scheme`.
+    /// Checks that `message` is the input of a handshake signature by `side` with `scheme`.
     pub(crate) fn parse(
         side: Side,
         message: &[u8],
@@ -100,9 +100,9 @@ impl TlsMessage {
 /// `client_random ‖ server_random ‖ ServerECDHParams` (RFC 8422, section 5.4).
 ///
 /// The proxy may choose the randoms and the point, but not the length and the sentinel between
-/// them. A point has to be on its NIST curve, so half of its bytes follow from the others, and a
-/// forger has no room behind the sentinel. X25519 accepts any 32 bytes, which are too few to forge
-/// anything.
+/// them. A point must be on its NIST curve, so half of its bytes are determined by the others, and
+/// a forger controls too few bytes after the sentinel. X25519 accepts any 32 bytes, which are too
+/// few to forge anything.
 fn is_server_key_exchange(message: &[u8]) -> bool {
     let Some((randoms, parameters)) = message.split_at_checked(2 * RANDOM_LEN) else {
         return false;

@@ -27,7 +27,7 @@ pub(crate) fn set_attribute(
         user_index::check_exists(records, owner)?;
         let key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
         let mut version = Version::from_key(records, key)?;
-        // The attribute would promise what the deletion does not keep.
+        // The scheduled deletion would destroy the key despite the attribute.
         if matches!(version.lifecycle.state, KeyState::PendingDeletion { .. })
             && request.change == AttributeChange::Set(Attribute::Destroyable, false)
         {
@@ -52,7 +52,7 @@ pub(crate) fn set_attribute(
                 key.content.info.label = label.clone();
             }
         }
-        // Usages can only be given up, so a key signs and decrypts only if it was made so.
+        // Usages can only be removed, so a key signs and decrypts only if it was created with both.
         let KeyInfo { algorithm, attributes, .. } = key.content.info;
         attributes::check_compatible(algorithm, attributes, RsaPurposes::SignAndDecrypt)?;
         if is_unchanged {
@@ -83,7 +83,7 @@ pub(crate) fn set_trusted(
     })
 }
 
-/// Adds changes: writes both records of a key that was changed.
+/// Stages changes: writes both records of a key that was changed.
 pub(crate) fn rewrite(
     records: &mut crate::store::transaction::Transaction<'_>,
     key: &crate::store::read::PlainRecord<PublicKeyPart>,

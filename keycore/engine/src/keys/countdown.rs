@@ -1,4 +1,4 @@
-//! Keeps the waiting period before a key's deletion, even if a wall clock is wrong.
+//! Enforces the waiting period before a key's deletion, even if a wall clock is wrong.
 //!
 //! A deletion date is only as good as the clock that set it. So each date has a [`Countdown`] with
 //! the length of the period. An engine that was running when it was written measures the period on
@@ -18,10 +18,10 @@ use crate::state::Engine;
 use crate::store::records::Content;
 use crate::store::transaction::Transaction;
 
-/// A date that is off by less than this stays.
+/// A date that is off by less than this is not corrected.
 const TOLERANCE: Duration = Duration::from_mins(1);
 
-/// Countdowns that one call checks; the next continues behind them.
+/// Number of countdowns checked per call. The next call resumes after them.
 const PAGE_SIZE: usize = 512;
 
 /// Accompanies a `Retirement`.
@@ -47,7 +47,7 @@ impl<const KIND: u8> Content for Countdown<KIND> {
 }
 
 impl<const KIND: u8> Countdown<KIND> {
-    /// Adds a change: starts the countdown. Refuses if this machine's clock is known to be wrong.
+    /// Stages a change: starts the countdown. Refuses if this machine's clock is known to be wrong.
     pub(crate) fn start(
         engine: &Engine,
         records: &mut Transaction<'_>,
@@ -60,7 +60,7 @@ impl<const KIND: u8> Countdown<KIND> {
         Self::write(engine, records, id, period, now)
     }
 
-    /// Adds a change: deletes the countdown, if there is one.
+    /// Stages a change: deletes the countdown, if there is one.
     pub(crate) fn cancel(records: &mut Transaction<'_>, id: RecordId) -> Result<(), Denial> {
         if let Some(found) = records.load::<Self>(id)? {
             records.delete::<Self>(id, found.version);
@@ -105,7 +105,7 @@ impl<const KIND: u8> Countdown<KIND> {
         Ok(())
     }
 
-    /// Returns the time that is really left, if the date says otherwise.
+    /// Returns the actual remaining time, if the stored date disagrees with it.
     fn correction(&self, engine: &Engine, now: Now) -> Option<Duration> {
         let by_date = |shift: Duration| {
             Duration::from_millis(self.ends_at.plus(shift).0.saturating_sub(now.wall.0))
@@ -145,7 +145,7 @@ impl<const KIND: u8> Countdown<KIND> {
 }
 
 impl Engine {
-    /// Notes how far the store is, and corrects deletion dates that a wrong clock has set.
+    /// Samples the store's revision, and corrects deletion dates that a wrong clock has set.
     pub(crate) fn correct_deletion_dates(&self, now: Now) -> Result<(), Denial> {
         if self.contact_problem(now).is_some() {
             return Ok(());

@@ -20,10 +20,10 @@ use crate::store::seal::TagKind;
 use crate::store::transaction::Transaction;
 use crate::store::{key_index, user_index};
 
-/// Most keys that one transaction deletes, and sessions that are read at a time.
+/// Number of keys deleted per transaction, and of sessions read at a time.
 const BATCH_SIZE: usize = 64;
 
-/// Keys with a date that are looked at in one go; the next one continues behind them.
+/// Number of deletion dates checked per call. The next call resumes after them.
 const SCAN_BATCH_SIZE: usize = 1024;
 
 /// The engine itself, as the caller in audit records.
@@ -134,8 +134,8 @@ impl Engine {
     }
 }
 
-/// Adds changes: deletes as many versions of a key as a transaction takes, and returns them. The
-/// newest is the last to go, because the others are found by it.
+/// Stages changes: deletes as many versions of a key as fit into the transaction, and returns them.
+/// The newest is deleted last, because the others are found through it.
 fn delete_oldest(
     records: &mut Transaction<'_>,
     due: &PlainRecord<ScheduledDeletion>,
@@ -159,7 +159,7 @@ fn delete_oldest(
 }
 
 /// Deletes all keys and objects of a user, as an admin, a page at a time. If it is interrupted, the
-/// next call deletes the rest. Returns also the number of objects.
+/// next call deletes the rest. Also returns the number of deleted objects.
 pub(crate) fn zeroize_user(
     engine: &Engine,
     permission: &Permission,
@@ -180,7 +180,7 @@ pub(crate) fn zeroize_user(
             let found = page.len();
             let mut deleted = 0;
             for key in page {
-                // A key that many users share is many records.
+                // A key that is shared with many users has many records.
                 if records.is_full() {
                     break;
                 }

@@ -1,4 +1,4 @@
-//! Names that programs give to keys. Whoever may use a key finds it by them.
+//! Application-assigned names of keys. Every user of a key can find it by them.
 
 use keycore_wire::{GivenId, GivenNames, KeyId, KeyInfo, KeySelector, SetGivenNames};
 
@@ -17,7 +17,7 @@ use crate::store::seal::TagKind;
 use crate::store::transaction::Transaction;
 use crate::store::{name_index, user_index};
 
-/// Names a key, and returns what is known of it.
+/// Sets a key's names, and returns its metadata.
 pub(crate) fn set(
     engine: &Engine,
     permission: &Permission,
@@ -36,8 +36,8 @@ pub(crate) fn set(
         KeyApproval::find_and_consume(records, query, &key.content.info)?;
         put(records, &key.content, &request.names)?;
         note_change(records, &key.content)?;
-        // The key's record stays as it was, but gets a new version, by which lists of changes find
-        // it.
+        // Rewrite the unchanged record to give it a new version, so that it appears in lists of
+        // changes.
         rewrite(records, &key)
     })
 }
@@ -48,7 +48,7 @@ pub(crate) fn load(records: &mut Transaction<'_>, key: KeyId) -> Result<GivenNam
     Ok(found.map(|found| found.content).unwrap_or_default())
 }
 
-/// Adds changes: gives a key these names and no others.
+/// Stages changes: replaces the names of a key.
 pub(crate) fn put(
     records: &mut Transaction<'_>,
     key: &PublicKeyPart,
@@ -69,7 +69,7 @@ pub(crate) fn put(
     Ok(())
 }
 
-/// Adds changes: a user, or a session, finds the key by these names and no others.
+/// Stages changes: replaces the names by which a user or a session finds the key.
 pub(crate) fn index(
     records: &mut Transaction<'_>,
     scope: [u8; 16],

@@ -1,4 +1,4 @@
-//! Lists keys as programs find them: own and shared ones, with given names and public keys.
+//! Lists a user's own and shared keys, with their given names and public keys.
 
 use keycore_store::{RecordId, Revision};
 use keycore_wire::{
@@ -19,15 +19,15 @@ use crate::store::records::{KeyShare, PublicKeyPart, SessionKeys};
 use crate::store::seal::TagKind;
 use crate::store::transaction::Transaction;
 
-/// Entries that are read for a page: one more than it has shows that more follow.
+/// One more than a page holds, to detect whether more entries follow.
 const SCAN_LIMIT: usize = MAX_PAGE as usize + 1;
 
-/// A key that belongs to a list.
+/// A key that matches a list request.
 struct ListEntry {
     /// The version of the record by which it was found.
     version: Revision,
     id: KeyId,
-    /// What is known of it, if that is read already.
+    /// The key's public record, if it is already loaded.
     key: Option<PublicKeyPart>,
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn list(
     })
 }
 
-/// Finds the keys of a list behind the last one of the page before.
+/// Finds the keys that match a list request, starting after the previous page.
 struct KeyLister<'a, 'b> {
     records: &'a mut Transaction<'b>,
     permission: &'a Permission,
@@ -120,14 +120,14 @@ impl KeyLister<'_, '_> {
         found.extend(
             shares.into_iter().map(|share| ListEntry::unloaded(share.version, share.content.key)),
         );
-        // What has changed since this transaction began belongs to the next list. If it were in
-        // this one, the list would end behind changes that it does not have.
+        // Leave changes made since this transaction began to the next list. Otherwise the returned
+        // revision could skip changes that this list lacks.
         found.retain(|listed| listed.version <= records.revision());
         found.sort_by_key(|listed| (listed.version, listed.id));
         Ok(found)
     }
 
-    /// Finds keys by an id that a program gave them, and the key that has this id itself.
+    /// Finds keys by their given id, and the key with this key id if it has no given id.
     fn with_id(&mut self, id: &GivenId) -> Result<Vec<ListEntry>, Denial> {
         let mut found = self.by_name(TagKind::KeyGivenId, id.as_bytes())?;
         if let Ok(own_id) = <[u8; 16]>::try_from(id.as_bytes())
@@ -138,8 +138,8 @@ impl KeyLister<'_, '_> {
         self.visible(found)
     }
 
-    /// Finds keys by a label that a program gave them, and those whose own label it is. Each owner
-    /// has one of these at most, so keys that `others` share are found by asking for each.
+    /// Finds keys by their given label, or by their own label if they have no given one. Own labels
+    /// are unique per owner, so shared keys are found with one lookup for each of `others`.
     fn with_label(
         &mut self,
         label: &GivenLabel,
@@ -165,7 +165,7 @@ impl KeyLister<'_, '_> {
         self.visible(stored.map(|stored| stored.content.keys).unwrap_or_default())
     }
 
-    /// Returns where names are looked for: among the keys of the session, and among the user's.
+    /// Returns the scopes to search: the session, then the user.
     fn scopes(&self) -> impl Iterator<Item = [u8; 16]> + use<> {
         self.permission.session_id().into_iter().chain([self.user.0])
     }
@@ -179,7 +179,7 @@ impl KeyLister<'_, '_> {
         Ok(found.into_iter().map(KeyId).collect())
     }
 
-    /// Reads those of the keys that the user may use, and that are no other session's.
+    /// Loads the keys that the user may use, except those of other sessions.
     fn visible(&mut self, ids: impl IntoIterator<Item = KeyId>) -> Result<Vec<ListEntry>, Denial> {
         let mut ids: Vec<_> = ids.into_iter().filter(|id| Some(*id) > self.after).collect();
         ids.sort_unstable();
@@ -213,7 +213,7 @@ fn load(records: &mut Transaction<'_>, id: KeyId) -> Result<PublicKeyPart, Denia
     Ok(key.ok_or_else(missing)?.content)
 }
 
-/// Returns what the user may know of a key.
+/// Returns the key as this user may see it.
 fn named(
     records: &mut Transaction<'_>,
     user: UserId,

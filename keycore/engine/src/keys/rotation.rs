@@ -1,5 +1,5 @@
-//! Rotation: replaces a key by a new one. The old key can still be used in a limited way, until its
-//! grace period ends or for ever.
+//! Key rotation: replaces a key with a new one. The old key keeps limited usages, either until its
+//! grace period ends or permanently.
 
 use core::time::Duration;
 
@@ -25,7 +25,7 @@ use crate::store::records::{KeyLifecycle, Retirement, VersionList};
 use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
-/// Usages that the old key loses at once.
+/// Usages that the old key loses immediately.
 const REVOKED_USAGES: Attributes =
     Attributes::of(&[Attribute::Sign, Attribute::Encrypt, Attribute::Wrap]);
 
@@ -37,7 +37,7 @@ const REQUIRED_ATTRIBUTES: Attributes =
 pub(crate) struct RotationRequest {
     idempotency_key: IdempotencyKey,
     key: KeyId,
-    /// How long the old key is kept; `None` for ever.
+    /// How long the old key is kept; `None` keeps it permanently.
     grace: Option<Duration>,
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn rotate(
         None => find(records).map(Ok),
     })?;
     if let Ok(old) = &old {
-        // Checked before the new key is generated, which takes long.
+        // Checked before the new key is generated, which is slow.
         KeyApproval::find(query, old.info())?;
     }
     let old = match old {
@@ -81,7 +81,7 @@ pub(crate) fn rotate(
         Err(created) => return replay(created, request),
     };
     let seen = old.attributes;
-    // The template that the old key was made with. `trusted` is not inherited.
+    // The template that the old key was created with. `trusted` is not inherited.
     let assigned_by_engine =
         [Attribute::Local, Attribute::AlwaysSensitive, Attribute::NeverExtractable]
             .into_iter()
@@ -156,7 +156,7 @@ pub(crate) fn rotate(
     }
 }
 
-/// Adds changes: writes the list of versions, with `new` at its end, and returns its id. With
+/// Stages changes: writes the list of versions, with `new` at its end, and returns its id. With
 /// `keep`, the versions before `old` are kept, too: otherwise the numbers of all would change when
 /// a grace period ends.
 fn list_versions(
@@ -189,7 +189,7 @@ fn list_versions(
     Ok(Some(id))
 }
 
-/// Adds changes: deletes the date at which a rotated key would be deleted.
+/// Stages changes: deletes the date at which a rotated key would be deleted.
 pub(super) fn cancel_retirement(
     records: &mut Transaction<'_>,
     key: RecordId,
@@ -199,7 +199,7 @@ pub(super) fn cancel_retirement(
     GraceCountdown::cancel(records, key)
 }
 
-/// Refuses to keep a version whose grace period is over. Its owner takes it for deleted, and
+/// Refuses to keep a version whose grace period is over. Its owner considers it deleted, and
 /// another engine may be deleting it.
 fn check_not_due(version: &KeyInfo, now: UnixMillis) -> Result<(), Denial> {
     let KeyInfo { id, attributes, retired_until, .. } = version;

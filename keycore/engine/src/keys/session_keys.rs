@@ -19,7 +19,7 @@ use crate::store::snapshot::{Snapshot, user_record};
 use crate::store::transaction::Transaction;
 use crate::store::{key_index, user_index};
 
-/// Adds a change: makes the record for the keys of a session that has none yet.
+/// Stages a change: creates the record for the keys of a session that has none yet.
 pub(crate) fn begin(records: &mut Transaction<'_>, session: &Session) -> Result<(), Denial> {
     let id = RecordId(session.id);
     if records.load::<SessionKeys>(id)?.is_some() {
@@ -32,7 +32,7 @@ pub(crate) fn begin(records: &mut Transaction<'_>, session: &Session) -> Result<
     records.put(id, None, &content, Vec::new(), None)
 }
 
-/// Adds a change: notes a new key under its session. The key lasts as long as a token of the
+/// Stages a change: records a new key under its session. The key lasts as long as a token of the
 /// session may be valid on any replica, because a replica with a shorter session lifetime ends the
 /// session only for itself.
 pub(crate) fn note(
@@ -59,7 +59,7 @@ pub(crate) fn note(
     records.put(id, expect, &content, Vec::new(), None)
 }
 
-/// Adds a change: removes a key from those of its session.
+/// Stages a change: removes a key from those of its session.
 pub(crate) fn forget(
     records: &mut Transaction<'_>,
     session: [u8; 16],
@@ -109,7 +109,7 @@ pub(crate) fn keep(
     })
 }
 
-/// Returns the keys of the session that asks.
+/// Returns the keys of the requesting session.
 pub(crate) fn list(engine: &Engine, permission: &Permission) -> Result<SessionKeyList, Denial> {
     let Some(session) = permission.session_id() else {
         return Ok(SessionKeyList { keys: Vec::new() });
@@ -123,7 +123,7 @@ pub(crate) fn list(engine: &Engine, permission: &Permission) -> Result<SessionKe
     })
 }
 
-/// Adds changes: deletes all keys of a session. Returns their number.
+/// Stages changes: deletes all keys of a session. Returns their number.
 pub(crate) fn end(records: &mut Transaction<'_>, session: RecordId) -> Result<u64, Denial> {
     let Some(PlainRecord { id, version, content }) = records.load::<SessionKeys>(session)? else {
         return Ok(0);

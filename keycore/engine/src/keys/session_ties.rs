@@ -1,5 +1,5 @@
-//! Sessions that end with the processes that use them, and their keys with them. `session/tie.rs`
-//! has what is in memory of it.
+//! Ends sessions, and deletes their keys, when the processes that use them are gone. The in-memory
+//! part is in `session/tie.rs`.
 
 use aws_lc_rs::rand;
 use keycore_store::RecordId;
@@ -16,10 +16,10 @@ use crate::state::Engine;
 use crate::store::read::PlainRecord;
 use crate::store::records::{Revocation, SessionKeys, SessionTies};
 
-/// Most processes that one session ends with.
+/// Maximum number of processes that one session can be tied to.
 const MAX_PROCESSES: usize = 64;
 
-/// Ties the session that asks to its connection.
+/// Ties the requesting session to its connection.
 pub(crate) fn tie(
     engine: &Engine,
     permission: &Permission,

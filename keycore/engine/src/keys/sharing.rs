@@ -24,7 +24,7 @@ use crate::store::seal::{SealingKeys, TagKind};
 use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
-/// Shares a key with its older versions, and returns what is known of it.
+/// Shares a key and its older versions, and returns its metadata.
 pub(crate) fn share(
     engine: &Engine,
     permission: &Permission,
@@ -60,7 +60,7 @@ pub(crate) fn share(
     })
 }
 
-/// Ends a share, also of the older versions, and returns what is known of the key.
+/// Revokes a share of a key and of its older versions, and returns the key's metadata.
 pub(crate) fn unshare(
     engine: &Engine,
     permission: &Permission,
@@ -89,7 +89,7 @@ pub(crate) fn unshare(
     })
 }
 
-/// Adds changes: shares one version, which the caller has to write.
+/// Stages changes: shares one version, which the caller has to write.
 fn begin_share(
     records: &mut Transaction<'_>,
     key: &mut PublicKeyPart,
@@ -101,7 +101,7 @@ fn begin_share(
     given_names::index(records, user.0, key.info.id, &names)
 }
 
-/// Adds changes: ends a share of one version, which the caller has to write.
+/// Stages changes: ends a share of one version, which the caller has to write.
 fn end_share(
     records: &mut Transaction<'_>,
     key: &mut PublicKeyPart,
@@ -170,7 +170,7 @@ pub(crate) fn list_shares(
                 }
             }
         }
-        // The reply has room for the shares of one version.
+        // The reply holds only as many shares as one version can have.
         shares.truncate(MAX_SHARES);
         Ok(shares)
     })?;
@@ -204,7 +204,7 @@ pub(crate) fn list_shared(
     })
 }
 
-/// Removes what a sharee may not know of a key. The algorithm and the usages stay.
+/// Removes the metadata that a sharee may not see. The algorithm and the usages remain.
 pub(crate) fn for_sharee(info: KeyInfo) -> KeyInfo {
     let public = Attributes::USAGES.set(Attribute::Local, true);
     KeyInfo {
@@ -230,7 +230,7 @@ pub(crate) fn find_shared_pair(
     Ok(share.map(|share| share.content.key))
 }
 
-/// Adds a change: writes the record by which the sharee finds the key.
+/// Stages a change: writes the record by which the sharee finds the key.
 pub(crate) fn put_share(
     records: &mut Transaction<'_>,
     info: &KeyInfo,
@@ -246,8 +246,8 @@ pub(crate) fn put_share(
     reachability::add_member(records, info, user)
 }
 
-/// Adds changes: writes the shares of a key again that was changed, so that it is in its sharees'
-/// lists of changes, too.
+/// Stages changes: rewrites the shares of a changed key, so that it also appears in its sharees'
+/// lists of changes.
 pub(crate) fn note_change(
     records: &mut Transaction<'_>,
     key: &PublicKeyPart,
@@ -276,7 +276,7 @@ fn spki_tag(keys: &SealingKeys, user: UserId, spki: &SpkiSha256) -> IndexTag {
     keys.index_tag(TagKind::SharedSpki, &user.0, &spki.0)
 }
 
-/// Adds a change: deletes the record by which the sharee finds the key.
+/// Stages a change: deletes the record by which the sharee finds the key.
 pub(crate) fn delete_share(
     records: &mut Transaction<'_>,
     info: &KeyInfo,

@@ -55,8 +55,8 @@ pub(crate) fn set(
             }
             KeyApproval::find_and_consume(records, query, &current)?;
             for mut version in all.into_iter().rev() {
-                // The shares of very many versions don't fit into a commit. They only tell
-                // sharees' lists of changes: the state holds without them.
+                // With very many versions, the shares don't all fit into one commit. They are
+                // rewritten only for the sharees' lists of changes; the state applies without them.
                 if !records.is_full() {
                     note_change(records, &version.key.content)?;
                 }
@@ -133,7 +133,7 @@ fn next_state(state: KeyState, change: StateChange, now: UnixMillis) -> Result<K
     })
 }
 
-/// Adds a change: schedules or cancels the deletion, as the new state says.
+/// Stages a change: schedules or cancels the deletion, as the new state says.
 fn schedule(
     records: &mut Transaction<'_>,
     newest: KeyId,

@@ -1,8 +1,8 @@
-//! The versions of a key. Each is a key of its own in the store, with a [`KeyLifecycle`] beside it.
+//! The versions of a key. Each is stored as a separate key, with a [`KeyLifecycle`] record.
 //!
-//! What a version must not do for now is taken out of the attributes in its own record. So using an
-//! enabled key needs no further check, and engines that know neither states nor kept versions
-//! refuse the same things.
+//! Attributes that a version must not use at present are removed from its own record. So using an
+//! enabled key needs no further check, and older engines, which know neither states nor kept
+//! versions, refuse the same operations.
 
 use keycore_store::Revision;
 use keycore_wire::{
@@ -23,21 +23,22 @@ use crate::store::read::PlainRecord;
 use crate::store::records::{Content, KeyLifecycle, PublicKeyPart, ScheduledDeletion, VersionList};
 use crate::store::transaction::Transaction;
 
-/// What is withheld from a key that is not enabled: it is neither used, wrapped nor rotated.
+/// Attributes withheld from a key that is not enabled, so that it can't be used, wrapped or
+/// rotated.
 const ONLY_WHILE_ENABLED: Attributes =
     Attributes::USAGES.with(Attributes::of(&[Attribute::Extractable, Attribute::Modifiable]));
 
 /// One version of a key.
 pub(crate) struct Version {
-    /// Has all its attributes, the withheld ones, too. So only [`Version::write`] may store it.
+    /// The key with all attributes, including withheld ones. Only [`Version::write`] may store it.
     pub(crate) key: PlainRecord<PublicKeyPart>,
     pub(crate) lifecycle: KeyLifecycle,
-    /// The revision of the standing's record, if there is one.
+    /// The revision of the lifecycle record, if there is one.
     stored: Option<Revision>,
 }
 
 impl Version {
-    /// Reads the standing of a key.
+    /// Loads the lifecycle record of `key`, and restores the withheld attributes.
     pub(crate) fn from_key(
         records: &mut Transaction<'_>,
         mut key: PlainRecord<PublicKeyPart>,
@@ -57,12 +58,13 @@ impl Version {
         &self.key.content.info
     }
 
-    /// The revision of the store at which the standing was last written; 0 if it never was.
+    /// The store revision at which the lifecycle record was last written; 0 if it never was.
     pub(crate) fn revision(&self) -> u64 {
         self.stored.map_or(0, |revision| revision.0)
     }
 
-    /// Adds changes: writes the key and its standing. Returns the key with all its attributes.
+    /// Stages changes: writes the key and its lifecycle record. Returns the key with all its
+    /// attributes.
     pub(crate) fn write(mut self, records: &mut Transaction<'_>) -> Result<KeyInfo, Denial> {
         let full_info = self.info().clone();
         put_lifecycle(records, self.stored, &mut self.key.content.info, self.lifecycle)?;
@@ -71,7 +73,7 @@ impl Version {
     }
 }
 
-/// The versions that exist of one key.
+/// The existing versions of one key.
 pub(crate) struct Lineage {
     /// The oldest first. If they are more than [`MAX_KEY_VERSIONS`], the oldest may be missing.
     pub(crate) versions: Vec<KeyVersion>,
@@ -80,8 +82,8 @@ pub(crate) struct Lineage {
 }
 
 impl Lineage {
-    /// Finds all versions by one of them. Those that an earlier release made are in no list: they
-    /// are found as the predecessors of newer ones.
+    /// Finds all versions, starting from any one. Versions created by an earlier release are in no
+    /// list, and are found as predecessors of newer ones.
     pub(crate) fn load(records: &mut Transaction<'_>, version: &Version) -> Result<Self, Denial> {
         let mut lineage = Self { versions: Vec::new(), list: None };
         let mut unlisted = Vec::new();
@@ -114,8 +116,8 @@ impl Lineage {
         self.versions.last().is_some_and(|newest| newest.id == key)
     }
 
-    /// Checks that all versions can be written in one commit of a shared store, which takes 8 MiB
-    /// and has each record twice.
+    /// Checks that all versions fit into one commit of a shared store, which accepts 8 MiB and
+    /// holds each record twice.
     pub(crate) fn check_length(&self, algorithm: KeyAlgorithm) -> Result<(), Denial> {
         use KeyAlgorithm::{MlDsa44, MlDsa65, MlDsa87, Rsa3072, Rsa4096};
         let is_large = matches!(algorithm, Rsa3072 | Rsa4096 | MlDsa44 | MlDsa65 | MlDsa87);
@@ -174,7 +176,7 @@ pub(crate) fn older_than(
     if lineage.ends_with(key) { lineage.older(records) } else { Ok(Vec::new()) }
 }
 
-/// Returns the standing of a key.
+/// Returns the lifecycle record of a key, or the default if it has none.
 pub(crate) fn load_lifecycle(
     records: &mut Transaction<'_>,
     key: KeyId,
@@ -182,8 +184,8 @@ pub(crate) fn load_lifecycle(
     Ok(load_unchanged::<KeyLifecycle>(records, key)?.map(|found| found.content).unwrap_or_default())
 }
 
-/// Adds a change: writes a standing, and takes what it withholds out of `info`, which the caller
-/// has to write.
+/// Stages a change: writes a lifecycle record, and removes the withheld attributes from `info`. The
+/// caller has to write `info`.
 pub(crate) fn put_lifecycle(
     records: &mut Transaction<'_>,
     expect: Option<Revision>,
@@ -205,7 +207,7 @@ pub(crate) fn put_lifecycle(
     records.put(key_record(info.id), expect, &lifecycle, Vec::new(), None)
 }
 
-/// Adds changes: deletes what is known of the state and the versions of a key that is deleted.
+/// Stages changes: deletes the lifecycle and version records of a deleted key.
 pub(crate) fn forget(records: &mut Transaction<'_>, key: KeyId) -> Result<(), Denial> {
     let Some(lifecycle) = records.load::<KeyLifecycle>(key_record(key))? else { return Ok(()) };
     records.delete::<KeyLifecycle>(lifecycle.id, lifecycle.version);
@@ -236,7 +238,7 @@ fn existing(
     listed: Vec<KeyVersion>,
     lifecycle: KeyLifecycle,
 ) -> Result<Vec<KeyVersion>, Denial> {
-    // Kept versions are only deleted together, so one that exists answers for all before it.
+    // Kept versions are only deleted together, so if one exists, all older ones do.
     let are_together =
         lifecycle.kept && !matches!(lifecycle.state, KeyState::PendingDeletion { .. });
     let mut found = Vec::with_capacity(listed.len());
@@ -251,8 +253,8 @@ fn existing(
     Ok(found)
 }
 
-/// Reads a record that has to fit those that were read before. If another replica has written it
-/// since the transaction began, the transaction runs again.
+/// Loads a record that must be consistent with those already read. If another replica has written
+/// it since the transaction began, the transaction is retried.
 fn load_unchanged<T: Content>(
     records: &mut Transaction<'_>,
     id: KeyId,

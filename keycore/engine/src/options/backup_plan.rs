@@ -1,5 +1,4 @@
-//! How backups are made, and the directory that they are written to. The daemon decides the one and
-//! provides the other.
+//! Backup settings and the interface to the backup directory, both supplied by the daemon.
 
 use core::time::Duration;
 use std::io::{self, Read, Seek, Write};
@@ -24,44 +23,44 @@ pub trait BackupPlace: Send + Sync {
     ///
     /// # Errors
     ///
-    /// What the operating system says.
+    /// Any I/O error.
     fn create(&self) -> io::Result<Box<dyn BackupFile>>;
 
     /// Lists the names of all files, in any order.
     ///
     /// # Errors
     ///
-    /// What the operating system says.
+    /// Any I/O error.
     fn names(&self) -> io::Result<Vec<String>>;
 
     /// Opens a file that [`BackupPlace::names`] listed, and returns its length too.
     ///
     /// # Errors
     ///
-    /// What the operating system says.
+    /// Any I/O error.
     fn open(&self, name: &str) -> io::Result<(Box<dyn Read>, u64)>;
 
     /// Deletes a file that [`BackupPlace::names`] listed.
     ///
     /// # Errors
     ///
-    /// What the operating system says.
+    /// Any I/O error.
     fn remove(&self, name: &str) -> io::Result<()>;
 }
 
 /// A backup that is being written. It is deleted if it is dropped before it is published.
 pub trait BackupFile: Read + Write + Seek + Send {
-    /// Waits until everything written is on the disk.
+    /// Waits until everything written is on disk.
     ///
     /// # Errors
     ///
-    /// What the operating system says.
+    /// Any I/O error.
     fn sync(&mut self) -> io::Result<()>;
 
     /// Gives the file its name, atomically and durably.
     ///
     /// # Errors
     ///
-    /// What the operating system says.
+    /// Any I/O error.
     fn publish(self: Box<Self>, name: &str) -> io::Result<()>;
 }

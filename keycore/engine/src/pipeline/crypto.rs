@@ -23,7 +23,7 @@ use crate::session::SessionChange;
 use crate::session::job::Cost;
 use crate::state::Engine;
 
-/// How much longer than its plaintext a ciphertext may be, in bytes: a block or a tag.
+/// Maximum number of bytes by which a ciphertext exceeds its plaintext: a block or a tag.
 const MAX_EXPANSION: usize = 16;
 
 /// Signs with any mechanism.
@@ -95,7 +95,6 @@ pub(super) fn verify(
     Ok(replied(Reply::Done(Done)))
 }
 
-/// Encrypts.
 pub(super) fn encrypt(
     context: &Context<'_>,
     permission: &Permission,
@@ -120,7 +119,6 @@ pub(super) fn encrypt(
     Ok(replied(Reply::Ciphertext(encrypted)))
 }
 
-/// Decrypts.
 pub(super) fn decrypt(
     context: &Context<'_>,
     permission: &Permission,
@@ -145,7 +143,7 @@ pub(super) fn decrypt(
     Ok(replied(Reply::Plaintext(Plaintext { bytes })))
 }
 
-/// Makes a data key, and encrypts it.
+/// Generates a data key and encrypts it.
 pub(super) fn data_key(
     context: &Context<'_>,
     permission: &Permission,
@@ -270,9 +268,9 @@ impl Context<'_> {
     }
 }
 
-/// Adds a hint to a failed decryption or verification: if the key replaced another one by a
-/// rotation, the data may belong to the old key. The hint depends only on the key, so it says
-/// nothing about the data.
+/// Adds a hint to a failed decryption or verification: if the key is the result of a rotation, the
+/// data may belong to its predecessor. The hint depends only on the key, so it reveals nothing
+/// about the data.
 pub(super) fn with_predecessor_hint(denial: Denial, key: &LoadedKey) -> Denial {
     let code = denial.refusal.code;
     match key.info.predecessor {

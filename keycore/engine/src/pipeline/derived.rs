@@ -1,4 +1,4 @@
-//! Makes keys from other keys: derivation, wrapping and unwrapping. All of this runs on workers.
+//! Key derivation, wrapping and unwrapping. These operations always run on workers.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ use crate::lock::locked;
 use crate::policy::key_cache::LoadedKey;
 use crate::policy::{Permission, wrapping};
 
-/// Shortest derived key, in bytes: 112 bits (SP 800-131A). An attacker could guess a shorter one,
-/// and then, byte by byte, a longer one that begins with it.
+/// Minimum length of a derived key, in bytes: 112 bits (SP 800-131A). An attacker could guess a
+/// shorter one, and then, byte by byte, a longer one that begins with it.
 const MIN_DERIVED_LEN: usize = 14;
 
 /// Derives a key and stores it.
@@ -145,8 +145,8 @@ pub(super) fn unwrap(
     keys::store_new(context.engine, &new, material, context.now)
 }
 
-/// Returns the key that the same request made before, if it is refused now only because its
-/// approvals are used up.
+/// Returns the key that an earlier attempt of this request created, if the retry is refused only
+/// because that attempt consumed the approvals.
 fn find_earlier_result(
     context: &Context<'_>,
     permission: &Permission,
@@ -161,9 +161,9 @@ fn find_earlier_result(
 }
 
 impl Context<'_> {
-    /// Checks in a rehearsal that there is room for a key with this template. Without a rehearsal
-    /// this is checked when the key is stored, because the same request may already have made a key
-    /// with this label.
+    /// In a dry run, checks that a key with this template could be stored. Otherwise the check is
+    /// made when the key is stored, because an earlier attempt of the request may already have
+    /// created a key with this label.
     fn check_can_store(
         &self,
         permission: &Permission,

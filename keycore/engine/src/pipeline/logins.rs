@@ -15,7 +15,7 @@ use crate::session::{Session, SessionChange};
 use crate::state::Engine;
 use crate::users::{self, login, registered_keys, second_factor, sessions};
 
-/// Agrees with the client on a version of the protocol.
+/// Negotiates the protocol version.
 pub(super) fn hello(engine: &Engine, hello: &Hello<'_>) -> Result<HelloReply, Denial> {
     if hello.magic != MAGIC {
         return Err(Denial::new(
@@ -79,8 +79,8 @@ pub(super) fn log_in_signed(
     begin_session(context, session, facts)
 }
 
-/// Logs in with a token. A new token is valid on all replicas at once. So before this replica
-/// refuses one, it reads what other replicas changed.
+/// Logs in with a token. A new token is valid on all replicas immediately, so this replica fetches
+/// updates before it refuses one.
 pub(super) fn resume(
     context: &Context<'_>,
     resume: &Resume,
@@ -112,7 +112,8 @@ pub(super) fn resume(
     match executor {
         Executor::EventLoop(..) if !is_valid => Ok(OperationOutcome::Deferred(Cost::Lookup)),
         Executor::Worker if !is_valid => {
-            // A client throws away a token that is said to have ended.
+            // Clients discard a token that is reported as ended, so first rule out that the
+            // snapshot is stale.
             let fetched = engine.fetch_updates_after_miss(now);
             if session.may_be_newer_than(&engine.snapshot()) {
                 fetched?;
@@ -187,7 +188,7 @@ pub(super) fn end_session(
     Ok(OperationOutcome::Replied(Reply::Done(Done), SessionChange::End(session.id)))
 }
 
-/// Sets the acting user's password. The session that sent the request goes on.
+/// Sets the acting user's password. The requesting session stays valid.
 pub(super) fn change_own_password(
     context: &Context<'_>,
     permission: &Permission,
@@ -198,7 +199,7 @@ pub(super) fn change_own_password(
     Ok(OperationOutcome::Replied(Reply::Done(Done), SessionChange::Renew(session)))
 }
 
-/// Registers a public key of the acting user. The session that sent the request goes on.
+/// Registers a public key of the acting user. The requesting session stays valid.
 pub(super) fn register_key(
     context: &Context<'_>,
     permission: &Permission,

@@ -19,21 +19,20 @@ use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Caller, Principal, Session, SessionChange, audit_writer};
 use crate::state::Engine;
 
-/// What is learned about a request while it is handled, for its audit record.
+/// Data for a request's audit record, collected while the request is handled.
 #[derive(Default)]
 pub(super) struct AuditFacts {
     pub(super) user: Option<UserId>,
     pub(super) name: Option<Arc<UserName>>,
     pub(super) key: Option<KeyId>,
     pub(super) label: Option<String>,
-    /// What the record of a success says besides the operation's own words, mostly who approved it.
-    /// May be empty.
+    /// Text appended to the operation's description on success, usually the approvers. May be
+    /// empty.
     pub(super) note: String,
-    /// The session of a token that was refused because it was not used for too long. The client can
-    /// still log out of this session.
+    /// The session of a token that was refused because of the idle timeout. The client can still
+    /// log out of it.
     pub(super) idle_session: Option<Session>,
-    /// Whether the log has a record that the change begins. Then it needs another one that says how
-    /// the change ended.
+    /// Whether the start of the change was logged. If so, its outcome must be logged too.
     pub(super) announced: bool,
 }
 
@@ -57,7 +56,7 @@ impl AuditFacts {
         Ok(Some(principal))
     }
 
-    /// Makes the reply to an operation, and notes what the audit record needs of it.
+    /// Builds the reply to an operation, and records the key that it refers to.
     pub(super) fn reply<O: Operation, R: Into<O::Reply>>(
         &mut self,
         _operation: &O,
@@ -74,7 +73,7 @@ impl AuditFacts {
         Ok(OperationOutcome::Replied(reply, SessionChange::Keep))
     }
 
-    /// Makes the reply to an operation that changed a key and returns nothing.
+    /// Builds the reply to an operation that changed a key and returns nothing.
     pub(super) fn reply_done(
         &mut self,
         result: Result<KeyInfo, Denial>,
@@ -88,7 +87,7 @@ impl AuditFacts {
         self.label = Some(key.label.clone().into());
     }
 
-    /// Returns the details of a record: the operation's own words, then the note.
+    /// Returns the record's detail: the operation's description, followed by the note.
     fn details(&self, description: &Words<'_>) -> Cow<'_, str> {
         match (description.is_empty(), &*self.note) {
             (true, note) => Cow::Borrowed(note),
@@ -98,9 +97,9 @@ impl AuditFacts {
     }
 }
 
-/// Records that a change is about to be made, and returns when this record is on the disk. A second
-/// record says how the change ended. If there is none, the engine was killed in between. Requests
-/// that can't change anything are not announced, so that nobody fills the disk with them.
+/// Logs that a change is about to be made, and syncs the record to disk. A second record holds the
+/// outcome; if it is missing, the engine was killed in between. Requests that can't change anything
+/// are not announced, so that they can't be used to fill the disk.
 pub(super) fn announce(
     engine: &Engine,
     request: &Request<'_>,
@@ -119,7 +118,7 @@ pub(super) fn announce(
             backup::is_restoring(engine, caller.connection)
         }
         _ if permission.principal().is_some() => true,
-        // Without a login only the first steps of a cluster are possible, each in its own state.
+        // Without a login only cluster setup is possible, each step in its own state.
         _ => match engine.cluster_state() {
             ClusterState::Uninitialized => rule.nobody,
             ClusterState::Initialized => rule.pre_officer,
@@ -141,7 +140,7 @@ pub(super) fn announce(
     written
 }
 
-/// Writes the record of a request. The record of a management operation is on the disk when this
+/// Writes the record of a request. The record of a management operation is on disk when this
 /// returns.
 pub(super) fn audit(
     engine: &Engine,
@@ -242,8 +241,8 @@ fn audit_user<'a>(target: Target<'a>, facts: &'a AuditFacts) -> Option<User<'a>>
     }
 }
 
-/// Returns the subject of a record: the request's target, with what was learned about it. If the
-/// request names a key by its id, that key is the subject, whatever other keys were looked up.
+/// Returns the subject of a record: the request's target, completed from `facts`. If the request
+/// names a key by its id, that key is the subject, whichever other keys were looked up.
 fn audit_subject<'a>(target: Target<'a>, facts: &'a AuditFacts) -> Subject<'a> {
     match target {
         Target::Nothing => Subject::None,

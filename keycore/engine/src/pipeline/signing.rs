@@ -19,8 +19,8 @@ use crate::policy::signable::Signable;
 use crate::session::SessionChange;
 use crate::session::job::{Cost, Finished, LoopLoad};
 
-/// Longest message that is hashed on the event loop, in bytes. Hashing a longer one takes longer
-/// than signing the hash.
+/// Maximum length in bytes of a message that is hashed on the event loop. Beyond that, hashing
+/// takes longer than signing.
 pub(super) const MAX_INLINE_MESSAGE: usize = 4 * 1024;
 
 /// Signs a handshake with a TLS-bound key.
@@ -125,8 +125,8 @@ impl Context<'_> {
                 || needs_approval(self.query.request, &key.info))
     }
 
-    /// Runs `work` with the key's secret material. If the key asks for approvals, they are found
-    /// before and used up before the result is returned. If `work` fails, they are kept.
+    /// Runs `work` with the key's secret material. If the key requires approvals, they are checked
+    /// first, and consumed before the result is returned. If `work` fails, they are not consumed.
     pub(super) fn with_material<T>(
         &self,
         permission: &Permission,

@@ -7,9 +7,9 @@
 //! with more rights*: keys that wrap, unwrap or derive are not extractable, so none of them can be
 //! unwrapped again as a key that decrypts; and an unwrapped key does none of the three.
 //!
-//! There is one exception to the first rule, which an operator has to allow: an RSA key that signs
-//! and decrypts ([`RsaPurposes`]). It gives no key away, because it neither wraps, unwraps nor
-//! derives. What it risks is in `docs/keys.md`.
+//! There is one exception to the first rule, which an operator has to enable: an RSA key that signs
+//! and decrypts ([`RsaPurposes`]). It can't leak other keys, because it neither wraps, unwraps nor
+//! derives. `docs/keys.md` describes the risks.
 
 use keycore_wire::{
     Attribute, Attributes, KeyAlgorithm, KeyInfo, KeyTemplate, MAX_QUORUM, RefusalCode,
@@ -27,7 +27,7 @@ pub(crate) enum Origin {
     Imported,
 }
 
-/// How an attribute may change after the key was made.
+/// How an attribute may change after the key was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
     /// Never.
@@ -45,7 +45,7 @@ pub(crate) enum Change {
 /// One row of the table of attributes.
 pub(crate) struct AttributeRule {
     pub(crate) attribute: Attribute,
-    /// Whether the user who makes the key chooses it.
+    /// Whether the user sets it when creating the key.
     pub(crate) chosen: bool,
     pub(crate) change: Change,
 }

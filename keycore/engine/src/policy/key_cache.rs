@@ -1,4 +1,4 @@
-//! A cache of decrypted keys that are ready to be used. Its size is limited.
+//! A bounded cache of decrypted keys.
 
 use core::num::NonZeroUsize;
 use std::collections::HashMap;
@@ -29,12 +29,13 @@ impl LoadedKey {
         Self { info, spki, shares, session, material }
     }
 
-    /// Whether a signature takes so long that the event loop should not make it.
+    /// Whether signing is too slow for a busy event loop.
     pub(crate) fn is_slow(&self) -> bool {
         matches!(&self.material, Material::Private(private) if private.is_slow())
     }
 
-    /// Whether a slow signature takes a third of a millisecond at most.
+    /// Whether signing takes at most a third of a millisecond, so that an idle event loop may do
+    /// it.
     pub(crate) fn can_sign_inline(&self) -> bool {
         matches!(&self.material, Material::Private(private) if private.can_sign_inline())
     }
@@ -44,8 +45,8 @@ impl LoadedKey {
         matches!(&self.material, Material::Private(_))
     }
 
-    /// Returns the secret material, for an operation by a user who may use the key. The approvals
-    /// that the key asks for have to be there.
+    /// Returns the secret material, if the acting user may use the key. `_approval` proves that the
+    /// key's required approvals are present.
     pub(crate) fn material(
         &self,
         permission: &Permission,
@@ -66,7 +67,7 @@ impl LoadedKey {
         user == self.info.owner || self.shares.contains(&user)
     }
 
-    /// Returns the users and the public key by which it is found, besides its id.
+    /// Returns the pairs of user and public key under which the key is indexed.
     fn names(&self) -> impl Iterator<Item = (UserId, SpkiSha256)> {
         let users = core::iter::once(self.info.owner).chain(self.shares.iter().copied());
         self.info

@@ -1,11 +1,10 @@
 //! Permissions: proof that the table of operations allows a request. The table is
 //! `keycore/wire/src/message/operations.rs`, with the columns *who may* and *approvals*.
 //!
-//! A [`Permission`] can only be made in this file, by [`authorize`] and then
-//! [`Authorized::approve`]. Functions that use a key or change a user demand one, and take the
-//! acting user from it. So keys are always looked up for the user whom the table allowed the
-//! operation. Apart from its tests the file has no submodules, because they could make permissions,
-//! too.
+//! A [`Permission`] can only be constructed in this file, by [`authorize`] followed by
+//! [`Authorized::approve`]. Functions that use a key or change a user require one, and take the
+//! acting user from it. So keys are always looked up for the user who was authorized. The file has
+//! no submodules except its tests, because they could construct permissions too.
 
 use crate::approval::{Approval, ApprovalQuery};
 use crate::denial::Denial;
@@ -13,7 +12,7 @@ use crate::session::{Principal, Session};
 use crate::store::transaction::Transaction;
 use keycore_wire::{Action, QuorumService, Role, UserId};
 
-/// Who sent a request, in the categories of the table's columns.
+/// The sender of a request, classified as in the table's columns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Requester {
     /// A client without a login: anybody who can open the socket.
@@ -26,8 +25,8 @@ pub(crate) enum Requester {
 }
 
 impl Requester {
-    /// Returns who sent a request for `action`. `principal` is the user who is logged in, if any.
-    /// Whether the cluster still has a pre-officer is checked by the operation in its transaction
+    /// Classifies the sender of a request for `action`. `principal` is the logged-in user, if any.
+    /// The operation checks in its transaction whether the cluster still has a pre-officer
     /// (`lifecycle.rs`, `identity.rs`).
     pub(crate) fn new(action: Action, principal: Option<Principal>) -> Self {
         let rule = action.rule();
@@ -51,9 +50,9 @@ pub(crate) struct Permission {
     approval: Option<Approval>,
 }
 
-/// Whether a client whose session ended may still do `action`, as a client without a login may.
-/// Some actions are refused all the same, so that the client learns that it is logged out: listing
-/// users, and the admins' actions that are also the pre-officer's.
+/// Whether a client whose session ended may still perform `action` as an anonymous client. Some
+/// actions are refused anyway, so that the client learns that it is logged out: listing users, and
+/// those that are open to both admins and the pre-officer.
 pub(crate) fn is_allowed_after_session_end(action: Action) -> bool {
     let rule = action.rule();
     let must_log_in =
@@ -135,9 +134,9 @@ impl Permission {
         }
     }
 
-    /// Uses the approvals up, in the transaction that does what was approved. Checks them again:
-    /// since the permission was given they may have been used or withdrawn, or the service may need
-    /// more.
+    /// Consumes the approvals, in the transaction that executes the operation. Checks them again:
+    /// since the permission was granted they may have been used or withdrawn, or the threshold may
+    /// have been raised.
     pub(crate) fn consume(&self, records: &mut Transaction<'_>) -> Result<(), Denial> {
         self.approval.as_ref().map_or(Ok(()), |approval| approval.consume(records))
     }

@@ -59,9 +59,10 @@ impl<'a> Signable<'a> {
         Self::with_exact_scheme(key, scheme, message)
     }
 
-    /// Takes only the hash from a scheme of ECDSA, not the curve. TLS 1.2 has them apart (RFC 8446,
-    /// section 4.2.3), and so have certification requests: OpenSSL signs both with SHA-256 by keys
-    /// on P-384.
+    /// Checks only that an ECDSA scheme is used with an EC key, and ignores the scheme's curve. TLS
+    /// 1.2 does not bind the curve to the hash (RFC 8446, section 4.2.3), nor do certification
+    /// requests: OpenSSL signs both with SHA-256 using P-384 keys. Other schemes must match the
+    /// key.
     fn with_any_curve(
         key: &LoadedKey,
         scheme: SignatureScheme,

@@ -1,4 +1,4 @@
-//! Which keys may be wrapped, and which attributes a key may have that was unwrapped or derived.
+//! Rules for wrapping keys, and for the attributes of unwrapped and derived keys.
 //!
 //! A wrapped key has no attributes with it, and the same derivation yields the same key again. So a
 //! user could have one key under two handles, with rights that exclude each other (Clulow 2003,
@@ -73,8 +73,8 @@ pub(crate) fn attributes_of_unwrapped(
     finalize_attributes(algorithm, requested, given.set(Attribute::WrapWithTrusted, protected), rsa)
 }
 
-/// Returns the attributes of a key that is derived from `base`, for the template `requested`. It is not
-/// `local`, because the other party of a key agreement knows it, too.
+/// Returns the attributes of a key that is derived from `base`, for the template `requested`. It is
+/// not `local`, because the other party of a key agreement knows it, too.
 ///
 /// # Errors
 ///
@@ -102,7 +102,8 @@ pub(crate) fn check_purpose(attributes: Attributes) -> Result<(), Denial> {
     Ok(())
 }
 
-/// Marks a key that was not generated as an independent key.
+/// Returns the final attributes of an unwrapped or derived key: it is sensitive, and otherwise
+/// treated as imported.
 fn finalize_attributes(
     algorithm: KeyAlgorithm,
     requested: &KeyTemplate,

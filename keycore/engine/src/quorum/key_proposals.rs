@@ -1,4 +1,4 @@
-//! Proposals to use or change single keys: made, signed and listed by those who may use them.
+//! Proposals to use or change individual keys. The users of a key create, sign and list them.
 
 use keycore_store::RecordId;
 use keycore_wire::{
@@ -24,10 +24,10 @@ use crate::store::records::{KeyProposal, QuorumSettings, User};
 use crate::store::transaction::Transaction;
 use crate::store::{key_index, user_index};
 
-/// Most proposals about keys at a time, in the whole cluster.
+/// Maximum number of proposals about keys at a time, in the whole cluster.
 const MAX_PROPOSALS: usize = 1024;
 
-/// Makes a proposal to use or change keys, or finds the one that this session made before for the
+/// Creates a proposal to use or change keys, or finds the one that this session made before for the
 /// same operation.
 pub(super) fn propose(
     engine: &Engine,
@@ -141,7 +141,7 @@ pub(super) fn list(
     Ok(tokens)
 }
 
-/// Returns the keys of an operation that ask for approvals. Refuses keys that the proposer may not
+/// Returns the keys of an operation that require approvals. Refuses keys that the proposer may not
 /// use, or not manage, as the operation itself would.
 fn keys_needing_approval(
     records: &mut Transaction<'_>,

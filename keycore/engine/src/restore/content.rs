@@ -78,7 +78,7 @@ impl ContentCheck {
     }
 }
 
-/// Summarizes a backup's content for people.
+/// Summarizes a backup's content for display.
 pub(crate) fn summarize(manifest: &Manifest) -> BackupContent {
     let counts: BTreeMap<_, _> = manifest.counts.iter().copied().collect();
     let count = |kind: Kind| counts.get(&kind.0).copied().unwrap_or(0);
@@ -93,7 +93,7 @@ pub(crate) fn summarize(manifest: &Manifest) -> BackupContent {
     }
 }
 
-/// Makes the keyring. The key of the index tags comes first, as generation 0.
+/// Creates the keyring. The key of the index tags comes first, as generation 0.
 fn build_ring(cluster: ClusterId, keys: &[ClusterKey]) -> Result<Keyring, BackupTaskError> {
     let (tags, generations) = match keys {
         [ClusterKey { generation: 0, key }, rest @ ..] => (Some(key.expose()), rest),
@@ -162,7 +162,7 @@ mod tests {
         Item::End { records }
     }
 
-    /// What is wrong with these items under a manifest that counts `counted` records.
+    /// Checks these items against a manifest that lists `counted` records.
     fn verdict(items: Vec<Item>, counted: u64) -> Result<(), String> {
         let manifest = Manifest {
             cluster: CLUSTER_ID,

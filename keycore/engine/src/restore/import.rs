@@ -22,7 +22,7 @@ use crate::store::seal::{Address, SealingKeys};
 use crate::store::unseal_secret::UnsealSecret;
 use crate::store::wrapped_ring::{NewUnsealMethod, PreparedShares};
 
-/// Records that are written at a time.
+/// Number of records written at a time.
 const PAGE_SIZE: usize = 256;
 
 /// The handle of the store that only backups and restores use; `None` if this store can't be backed
@@ -58,9 +58,9 @@ pub(crate) enum UnsealSource<'a> {
     Configured(Option<&'a UnsealSecret>, PasswordCost),
 }
 
-/// A restore that is under way. It owns the import transaction of the store.
+/// A restore that is in progress. It owns the import transaction of the store.
 pub(crate) struct Restore {
-    /// The restore is only rehearsed: nothing is written.
+    /// In a dry run nothing is written.
     dry_run: bool,
     /// The empty store's revision, once the import has begun.
     base: Option<Revision>,
@@ -72,7 +72,7 @@ impl Restore {
         Self { dry_run, base: None, page: Vec::new() }
     }
 
-    /// Takes a record that `check` has checked.
+    /// Adds a record that `check` has accepted.
     pub(crate) fn push(
         &mut self,
         archive: &StoreArchive,
@@ -102,7 +102,7 @@ impl Restore {
         if self.page.len() >= PAGE_SIZE { self.write(archive) } else { Ok(()) }
     }
 
-    /// Writes the remaining records, the newly wrapped cluster key, and a note of the restore. Then
+    /// Writes the remaining records, the newly wrapped cluster key, and the `Restored` record. Then
     /// commits everything at once.
     pub(crate) fn finish(
         &mut self,
@@ -159,7 +159,6 @@ impl Restore {
         Ok(archive.lock()?.commit_import(revision)?)
     }
 
-    /// Whether the restore is only rehearsed.
     pub(crate) fn is_dry_run(&self) -> bool {
         self.dry_run
     }
@@ -192,8 +191,8 @@ impl Restore {
     }
 }
 
-/// Makes the record which says that the audit log of this anchor is not expected here. It has the
-/// anchor's version, because the whole restore is one commit.
+/// Creates the record that marks this anchor as restored, so that its audit log is not expected
+/// here. It has the anchor's version, because the whole restore is one commit.
 fn restored_anchor(
     keys: &SealingKeys,
     anchor: &ArchivedRecord,

@@ -1,4 +1,4 @@
-//! Backups that connections send in pieces.
+//! Backups that connections upload in chunks.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
@@ -13,13 +13,13 @@ use crate::restore::BackupTaskError;
 use crate::restore::content::{ContentCheck, summarize};
 use crate::restore::import::{Restore, StoreArchive, UnsealSource};
 
-/// Most backups that are read at the same time; each takes some 2 MiB.
+/// Maximum number of concurrent uploads. Each uses about 2 MiB.
 const MAX_UPLOADS: usize = 4;
 
 /// The backups that connections are sending.
 #[derive(Default)]
 pub(crate) struct Uploads {
-    /// By the connection's number. Locked while a piece is processed.
+    /// Keyed by connection number. Locked while a chunk is processed.
     open: Mutex<HashMap<u64, Upload>>,
     /// Connections that are sending a backup, for the event loop. Never locked for long.
     connections: Mutex<HashSet<u64>>,
@@ -39,7 +39,7 @@ impl Uploads {
         locked(&self.connections).contains(&connection)
     }
 
-    /// Notes the end of the connection. The next [`Uploads::drop_orphans`] aborts its restore.
+    /// Records the end of the connection. The next [`Uploads::drop_orphans`] aborts its restore.
     pub(crate) fn disconnect(&self, connection: u64) {
         locked(&self.connections).remove(&connection);
     }
@@ -47,6 +47,7 @@ impl Uploads {
     fn end(&self, connection: u64) {
         locked(&self.connections).remove(&connection);
     }
+
     /// Begins to read a backup, and to restore it if `restore` is given.
     pub(crate) fn begin(
         &self,
@@ -82,7 +83,7 @@ impl Uploads {
         Ok(())
     }
 
-    /// Takes a piece. After a refusal the client has to send the backup from its beginning.
+    /// Accepts a chunk. After a refusal the client has to restart the upload.
     pub(crate) fn push(
         &self,
         archive: &StoreArchive,
@@ -120,14 +121,14 @@ impl Uploads {
         Ok(upload.finish(archive, unseal, now)?)
     }
 
-    /// Whether the connection is restoring a backup, and not only rehearsing that.
+    /// Whether the connection is restoring a backup, other than in a dry run.
     pub(crate) fn is_restoring(&self, connection: u64) -> bool {
         locked(&self.open).get(&connection).is_some_and(Upload::is_real_restore)
     }
 
     /// Aborts restores whose connection has ended.
     pub(crate) fn drop_orphans(&self, archive: &StoreArchive) {
-        // If another thread is processing a piece, the next call does it: that comes soon.
+        // If another thread is processing a chunk, leave it to the next call, which follows soon.
         let Ok(mut open) = self.open.try_lock() else { return };
         open.retain(|&connection, upload| {
             let is_open = self.has(connection);
@@ -184,7 +185,7 @@ impl Upload {
         finished
     }
 
-    /// Whether the backup is restored, and not only verified or rehearsed.
+    /// Whether this is a restore, as opposed to a verification or a dry run.
     fn is_real_restore(&self) -> bool {
         self.restore.as_ref().is_some_and(|restore| !restore.is_dry_run())
     }

@@ -97,7 +97,7 @@ pub(super) fn draw(bytes: &mut [u8]) -> Result<(), Unspecified> {
 mod tests {
     use super::*;
 
-    /// How many bytes of `source` are taken until the alarm; none if 1,000,000 are.
+    /// Returns the number of bytes of `source` until the alarm, or `None` if 1,000,000 pass.
     fn alarm_after(source: impl FnMut(usize) -> u8) -> Option<usize> {
         let mut health = EntropyHealth::default();
         (0..1_000_000)

@@ -142,7 +142,7 @@ pub(super) const HASHES: &[KnownAnswer] = &[
     },
 ];
 
-/// The code of RFC 4231's second test case, which is RFC 2202's, too.
+/// Computes the HMAC of test case 2 in RFC 2202 and RFC 4231.
 fn hmac(hash: Hash) -> Result<Vec<u8>, Unspecified> {
     let mechanism = SignMechanism::Hmac(hash);
     mac(KeyAlgorithm::GenericSecret(4), b"Jefe", mechanism, b"what do ya want for nothing?")

@@ -6,7 +6,7 @@ use crate::crypto::fault::is_broken;
 
 /// A computation whose result is known.
 pub(crate) struct KnownAnswer {
-    /// The name of the test, for people.
+    /// The name shown in reports.
     pub(crate) name: &'static str,
     /// The source of the answer.
     pub(crate) source: &'static str,

@@ -1,4 +1,4 @@
-//! The self-tests that aws-lc brings.
+//! AWS-LC's built-in self-tests.
 
 use super::known_answer::{ACCEPTED, KnownAnswer, REFUSED, verdicts};
 
@@ -17,7 +17,7 @@ pub(super) const LIBRARY: &[KnownAnswer] = &[
     },
 ];
 
-/// Returns the name and the version of the library.
+/// Returns the name and version of AWS-LC.
 pub(super) fn name() -> String {
     format!("AWS-LC {}", aws_lc_rs::awslc_version())
 }

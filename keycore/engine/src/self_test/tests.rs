@@ -1,4 +1,4 @@
-//! Each self-test is broken, and is then seen to stop the engine.
+//! Breaks each self-test in turn, and checks that the engine stops.
 
 use std::collections::HashSet;
 use std::io;
@@ -27,7 +27,7 @@ use crate::crypto::private_key::PAIRWISE_CONSISTENCY;
 
 const PASSWORD: &[u8] = b"correct horse battery";
 
-/// What an audit log wrote.
+/// An audit sink that collects the written bytes.
 #[derive(Clone, Default)]
 struct MemorySink(Arc<Mutex<Vec<u8>>>);
 
@@ -51,8 +51,8 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Opens an engine on the store in `directory`. What a test broke on this thread is broken for
-    /// it.
+    /// Opens an engine on the store in `directory`. It is affected by [`break_test`] on this
+    /// thread.
     fn open(directory: &std::path::Path) -> Self {
         let audit = MemorySink::default();
         let store = || Box::new(SqliteStore::open(&directory.join("store.db")).unwrap());
@@ -119,7 +119,7 @@ impl Fixture {
         self.call(&GenerateKey { idempotency_key, algorithm, template }).map(|_| ())
     }
 
-    /// The state that a failure of `test` must lead to.
+    /// Asserts that the engine is in the error state caused by `test`.
     fn assert_stopped_by(&mut self, test: &str) {
         assert_eq!(self.engine.failed_self_test(), Some(test));
         self.call(&Ping).unwrap();

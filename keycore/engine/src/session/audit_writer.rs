@@ -15,14 +15,13 @@ use crate::options::Now;
 use crate::session::Caller;
 use crate::session::refusal_throttle::GlobalThrottle;
 
-/// Most entries that wait while the log is being synced. Requests that would add more are refused.
+/// Maximum number of entries queued while the log is being synced. Further requests are refused.
 const MAX_QUEUED: usize = 1 << 16;
 
 /// The audit log, shared by the event loop and the workers.
 ///
-/// A worker that syncs the log locks it as long as the disk takes. The event loop does not wait for
-/// that: its entries go into a queue, and from there into the log, before any other entry, as soon
-/// as the log is free.
+/// A worker holds the log's lock for the duration of a sync. The event loop does not block on it:
+/// it queues its entries, and the queue is drained before any other entry is appended.
 pub(crate) struct AuditWriter {
     log: Mutex<Log>,
     waiting: Mutex<VecDeque<Vec<u8>>>,
@@ -66,7 +65,7 @@ impl AuditWriter {
         }
     }
 
-    /// Appends an entry, without waiting for a sync that is under way.
+    /// Appends an entry, without waiting for a sync that is in progress.
     pub(crate) fn append(&self, entry: &Entry<'_>) -> Result<(), Denial> {
         self.check_open()?;
         match self.log.try_lock() {
@@ -82,7 +81,7 @@ impl AuditWriter {
         .map_err(|error| unwritable(&error))
     }
 
-    /// Appends an entry, and returns when it and all earlier ones are on the disk.
+    /// Appends an entry, and returns when it and all earlier ones are on disk.
     pub(crate) fn append_and_sync(&self, entry: &Entry<'_>) -> Result<(), Denial> {
         self.check_open()?;
         let mut log = locked(&self.log);
@@ -92,9 +91,9 @@ impl AuditWriter {
             .map_err(|error| unwritable(&error))
     }
 
-    /// Appends the announcement of a change, and returns when it is on the disk. Sets `appended` if
-    /// the log has the announcement, or will have it as soon as it can be written. Then the outcome
-    /// has to be recorded by [`AuditWriter::conclude`], even if this function fails.
+    /// Appends the announcement of a change and syncs it. Sets `accepted` if the log has the entry,
+    /// or will have it once it is writable. The outcome must then be recorded with
+    /// [`AuditWriter::conclude`], even if this function fails.
     pub(crate) fn announce(&self, entry: &Entry<'_>, accepted: &mut bool) -> Result<(), Denial> {
         self.check_open()?;
         let mut log = locked(&self.log);
@@ -105,8 +104,8 @@ impl AuditWriter {
         log.sync().map_err(|error| unwritable(&error))
     }
 
-    /// Appends the outcome of an announced change, and returns when it is on the disk. If it can't
-    /// be written now, it is written when the log works again.
+    /// Appends the outcome of an announced change, and returns when it is on disk. If it can't be
+    /// written now, it is written when the log works again.
     pub(crate) fn conclude(&self, entry: &Entry<'_>) -> Result<(), Denial> {
         self.check_open()?;
         let mut log = locked(&self.log);
@@ -152,7 +151,7 @@ impl AuditWriter {
         locked(&self.log).head_at(sequence)
     }
 
-    /// Appends a checkpoint, which signs the log up to there, and returns when it is on the disk.
+    /// Appends a checkpoint, which signs the log up to there, and returns when it is on disk.
     pub(crate) fn checkpoint(
         &self,
         origin: (ClusterId, u16),
@@ -204,7 +203,7 @@ impl AuditWriter {
         log.flush()
     }
 
-    /// Flushes, and waits until all records are on the disk.
+    /// Flushes, and waits until all records are on disk.
     pub(crate) fn sync(&self) -> Result<(), AuditError> {
         let mut log = locked(&self.log);
         log.flush()?;
@@ -212,10 +211,9 @@ impl AuditWriter {
         log.sync()
     }
 
-    /// Asks whether a refusal that cost the peer nothing may have a record, with `unrecorded`
-    /// refusals before it. Returns how many refusals had no record before it, on all connections.
-    /// Returns `None` if there are too many such records already: then this refusal is only
-    /// counted.
+    /// Applies the global limit to the record of a throttled refusal, which `unrecorded` others
+    /// preceded on its connection. Returns the number of unrecorded refusals to report in the
+    /// record, or `None` if the limit is reached and the refusal is only counted.
     pub(crate) fn admit_refusal(&self, now: Now, unrecorded: u64) -> Option<u64> {
         locked(&self.refusals).admit(now, unrecorded)
     }
@@ -242,7 +240,7 @@ impl AuditWriter {
     }
 }
 
-/// Makes an entry for the outcome of a request, without a user or a subject.
+/// Creates an entry for the outcome of a request, without a user or a subject.
 pub(crate) fn entry<'a>(
     operation: &'a str,
     caller: &Caller,
@@ -294,7 +292,7 @@ mod tests {
 
     const NOW: Now = Now { wall: UnixMillis(1), mono: Duration::ZERO };
 
-    /// A disk that reports when a sync begins, and syncs until it is told to end.
+    /// A sink that signals the start of a sync, and then blocks until it is released.
     struct SlowDisk {
         written: Arc<Mutex<Vec<u8>>>,
         began: Sender<()>,

@@ -29,13 +29,13 @@ impl Connection {
         self.number
     }
 
-    /// Longest frame that the client may send now, in bytes, with its header. It is short until the
-    /// hello is answered.
+    /// Maximum length of a frame that the client may send now, in bytes, with its header. It is
+    /// short until the hello is answered.
     pub fn max_frame(&self) -> usize {
         if self.hello { self.max_frame } else { MAX_HELLO_FRAME }
     }
 
-    /// Whether the hello is answered.
+    /// Whether the hello exchange has completed.
     #[deprecated(note = "unused; `Engine::begin` enforces the hello")]
     pub fn said_hello(&self) -> bool {
         self.hello
@@ -56,8 +56,8 @@ impl Connection {
         self.peer
     }
 
-    /// Notes that this connection ends although its client may be alive: the engine ends it, or the
-    /// network failed. So no session ends with it.
+    /// Keeps a session that is tied to this connection alive when the connection closes. Call it if
+    /// the client may still be running: the engine closes the connection, or the network failed.
     pub fn keep_session_on_close(&mut self) {
         if let Some(tie) = &mut self.tie {
             tie.disarm();

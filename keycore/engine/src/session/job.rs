@@ -1,4 +1,4 @@
-//! Requests on their way between the event loop and the workers, and their answers.
+//! Requests and answers that pass between the event loop and the workers.
 
 use core::time::Duration;
 
@@ -12,14 +12,13 @@ use crate::session::{Caller, SessionChange};
 pub enum Step {
     /// The request is answered.
     Answer(Answer),
-    /// The request takes long: a worker thread has to pass it to
-    /// [`Engine::run`](crate::Engine::run).
+    /// The request is slow: a worker thread has to pass it to [`Engine::run`](crate::Engine::run).
     Job(Job),
 }
 
 /// The answer to one request.
 pub struct Answer {
-    /// What to send.
+    /// The reply or refusal to send.
     pub result: Result<Reply, Refusal>,
     /// Whether to close the connection after sending it, because the peer does not speak this
     /// protocol.
@@ -36,8 +35,7 @@ impl Answer {
         matches!(self.result, Ok(Reply::TimedSignature(_)))
     }
 
-    /// Notes in the reply how long the request waited, and how long the engine worked on it, if the
-    /// reply has fields for that.
+    /// Sets the queueing and processing times, if the reply has fields for them.
     pub fn note_time(&mut self, queued: Duration, computing: Duration) {
         let micros = |time: Duration| u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
         if let Ok(Reply::TimedSignature(timed)) = &mut self.result {
@@ -55,9 +53,9 @@ impl Answer {
 pub enum LoopLoad {
     /// Other requests wait, or may be running on workers.
     Busy,
-    /// Nothing else waits or runs, so the event loop itself may make a signature that takes a third
-    /// of a millisecond. Passing it to a worker and back would cost two thread switches, half as
-    /// much as the rest of the request.
+    /// Nothing else is waiting or running, so the event loop may itself compute a signature that
+    /// takes a third of a millisecond. A round trip to a worker would cost two thread switches,
+    /// half as much as the rest of the request.
     Idle,
 }
 
@@ -74,7 +72,7 @@ pub struct Job {
 }
 
 impl Job {
-    /// The kind of work that makes it slow.
+    /// The kind of slow work that the job requires.
     pub fn cost(&self) -> Cost {
         self.cost
     }

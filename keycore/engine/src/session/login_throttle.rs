@@ -13,12 +13,12 @@ use crate::denial::Denial;
 use crate::lock::locked;
 use crate::options::Now;
 
-/// Counts the failed logins of each peer. So no local user, and no machine, can lock other users
-/// out at will, or use up this engine's processor. The counts are in the memory of each engine. The
-/// limit for all replicas together is the lockout, whose counter is in the store.
+/// Counts failed logins per peer, so that no local user or remote machine can lock out other users
+/// at will, or exhaust the engine's CPU. The counts are local to each engine. The cluster-wide
+/// limit is the account lockout, whose counter is in the store.
 pub(crate) struct LoginThrottle(Mutex<LruCache<Source, Bucket>>);
 
-/// The peer that failed logins are counted for.
+/// The key under which failed logins are counted.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Source {
     /// The engine itself.
@@ -39,7 +39,7 @@ impl Source {
     }
 }
 
-/// Counted failures. One is forgotten each [`LoginThrottle::DRAIN_INTERVAL`].
+/// A leaky bucket that drains one failure per [`LoginThrottle::DRAIN_INTERVAL`].
 #[derive(Clone, Copy)]
 struct Bucket {
     failures: u32,
@@ -47,13 +47,13 @@ struct Bucket {
 }
 
 impl LoginThrottle {
-    /// Failures that a peer may have at once.
+    /// Capacity of a peer's bucket.
     const BURST: u32 = 32;
 
-    /// How long one failure counts.
+    /// Time in which one failure drains from the bucket.
     const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 
-    /// Number of peers that are counted.
+    /// Maximum number of tracked peers.
     const MAX_PEERS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
     /// Refuses a login if the peer has failed too often.

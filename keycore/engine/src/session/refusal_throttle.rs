@@ -7,7 +7,7 @@ use keycore_wire::RefusalCode;
 
 use crate::options::Now;
 
-/// A connection may cause one such record in this time, and all connections together
+/// In this interval each connection may cause one record, and all connections together
 /// [`GlobalThrottle::MAX_RECORDS`].
 const THROTTLE_WINDOW: Duration = Duration::from_secs(1);
 
@@ -21,7 +21,7 @@ pub(super) struct GlobalThrottle {
 }
 
 impl GlobalThrottle {
-    /// Most records in one window.
+    /// Maximum number of records in one window.
     const MAX_RECORDS: u32 = 32;
 
     pub(super) fn admit(&mut self, now: Now, unrecorded: u64) -> Option<u64> {
@@ -64,7 +64,7 @@ impl ConnectionThrottle {
                 | RefusalCode::Sealed
                 | RefusalCode::CutOff
                 | RefusalCode::ReadOnly
-                // A client may send pieces of a backup without having begun one.
+                // A client may send chunks of a backup without having begun an upload.
                 | RefusalCode::BadBackup
         )
     }
@@ -80,7 +80,7 @@ impl ConnectionThrottle {
         Some(core::mem::take(&mut self.unrecorded))
     }
 
-    /// How many refusals have no record yet, when the connection ends.
+    /// Returns the number of refusals since the last record.
     pub(crate) fn unrecorded(&self) -> u64 {
         self.unrecorded
     }

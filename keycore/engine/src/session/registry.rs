@@ -1,9 +1,9 @@
-//! The sessions that have connections to this replica. Others can't be listed, because tokens are
-//! not stored.
+//! The registry of sessions that have connections to this replica. Other sessions can't be listed,
+//! because tokens are not stored.
 //!
-//! A connection that logs in gets a [`Registration`]. The registry forgets the connection when the seat is
-//! dropped: at the end of the connection, at a logout, or with a reply that never reached its
-//! connection. So no entry is left over, whichever thread had the seat.
+//! A connection that logs in gets a [`Registration`]. Dropping it removes the entry: on disconnect,
+//! on logout, or when a reply never reaches its connection. So entries can't leak, whichever thread
+//! holds the registration.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, HashMap};
@@ -21,8 +21,8 @@ use crate::options::{Now, SessionLimits};
 use crate::session::{Caller, Session};
 use crate::store::snapshot::Snapshot;
 
-/// All seats of this replica. Its lock may be taken while the snapshot is locked. No other lock is
-/// taken while it is held.
+/// The logged-in connections of this replica. Its lock may be taken while the snapshot is locked.
+/// No other lock is taken while it is held.
 #[derive(Default)]
 pub(crate) struct SessionRegistry {
     entries: Mutex<Entries>,
@@ -32,11 +32,11 @@ pub(crate) struct SessionRegistry {
 #[derive(Default)]
 struct Entries {
     all: BTreeMap<EntryKey, Entry>,
-    /// How many of them each user has.
+    /// Number of entries per user.
     per_user: HashMap<UserId, usize>,
 }
 
-/// Ordered so that the seats of a user, and those of a session, are neighbours.
+/// Ordered so that the entries of a user, and those of a session, are adjacent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct EntryKey {
     user: UserId,
@@ -46,8 +46,8 @@ struct EntryKey {
 
 /// One connection that is logged in.
 struct Entry {
-    /// The session as this connection has it. When a password is changed, the connection that
-    /// changed it continues, and the other connections of the session are logged out.
+    /// This connection's copy of the session. After a password change, the connection that made the
+    /// change continues, and the session's other connections are logged out.
     session: Session,
     connection: u64,
     peer: Option<Peer>,
@@ -62,7 +62,7 @@ struct LastUse {
     mono: AtomicU64,
 }
 
-/// A connection's entry in the registry, which ends when this is dropped.
+/// A guard that removes a connection's entry from the registry when dropped.
 pub(crate) struct Registration {
     registry: Arc<SessionRegistry>,
     key: EntryKey,
@@ -74,8 +74,8 @@ impl LastUse {
         Self { wall: AtomicU64::new(now.wall.0), mono: AtomicU64::new(millis(now.mono)) }
     }
 
-    /// Whether more time has passed by either clock. The monotonic clock stops while the machine is
-    /// suspended, and the wall clock may be set back.
+    /// Whether at least `limit` has passed by either clock. The monotonic clock stops while the
+    /// machine is suspended, and the wall clock may be set back.
     fn is_older_than(&self, now: Now, limit: Duration) -> bool {
         let mono = millis(now.mono).saturating_sub(self.mono.load(Ordering::Relaxed));
         let wall = now.wall.0.saturating_sub(self.wall.load(Ordering::Relaxed));
@@ -88,10 +88,10 @@ fn millis(time: Duration) -> u64 {
 }
 
 impl SessionRegistry {
-    /// Enters a connection that logs in.
+    /// Registers a connection that logs in.
     ///
-    /// Refuses if the user has `max` other sessions here. Sessions that have ended are not
-    /// counted, and neither is the session that this connection had before.
+    /// Refuses if the user has `max` other sessions on this replica. Ended sessions are not
+    /// counted, nor is this connection's previous session.
     pub(crate) fn register(
         self: &Arc<Self>,
         session: Session,
@@ -106,8 +106,8 @@ impl SessionRegistry {
         let mut counted = false;
         let mut others = 0;
         let mut last = None;
-        // A user with fewer connections than that has room for another session. So the sessions are
-        // counted only near the limit: thousands of workers may connect at the same time.
+        // A user with fewer than `max` connections can't have `max` sessions. So sessions are
+        // counted only near the limit, because thousands of clients may connect at once.
         let is_below_limit = entries.per_user.get(&session.user).is_none_or(|&count| count < max);
         for (key, entry) in
             user_entries(&entries.all, Some(session.user)).filter(|_| !is_below_limit)
@@ -202,8 +202,7 @@ impl SessionRegistry {
 }
 
 impl Registration {
-    /// Notes a request on the connection. Returns true if the session was unused for so long before
-    /// that it has ended.
+    /// Records a request on the connection. Returns true if the idle timeout had already expired.
     pub(crate) fn touch(&self, now: Now, limits: SessionLimits) -> bool {
         if limits.has_idle_timeout() && self.last_use.is_older_than(now, limits.idle) {
             return true;
@@ -253,7 +252,7 @@ fn to_session_peer(peer: Peer) -> SessionPeer {
     }
 }
 
-/// Returns the seats of one user, or all.
+/// Returns the entries of one user, or of all users.
 fn user_entries(
     entries: &BTreeMap<EntryKey, Entry>,
     user: Option<UserId>,

@@ -1,12 +1,13 @@
-//! Connections that a session ends with (`EndWithConnection`).
+//! Ties between sessions and connections (`EndWithConnection`): a tied session ends when its
+//! connections close.
 //!
-//! A process ties its session to one of its connections. The store notes which one it is
-//! (`SessionTies`), and the connection has the [`Tie`]. When the connection ends, the tie comes to
-//! [`ClosedTies`]. A minute later `keys/session_ties.rs` looks into the store: if the process has
+//! A process ties its session to one of its connections. The store records which one
+//! (`SessionTies`), and the connection holds the [`Tie`]. When the connection closes, the tie moves
+//! to [`ClosedTies`]. A minute later `keys/session_ties.rs` checks the store: if the process has
 //! tied the session to another connection meanwhile, at any replica, nothing happens.
 //!
-//! The ties of a replica that was killed are left in the store, and nobody acts on them. So its
-//! death ends no session.
+//! The ties of a killed replica stay in the store and are never acted on, so killing a replica ends
+//! no session.
 
 use core::time::Duration;
 use std::sync::{Arc, Mutex};
@@ -14,31 +15,31 @@ use std::sync::{Arc, Mutex};
 use crate::lock::locked;
 use crate::options::Now;
 
-/// A connection that a session ends with.
+/// Identifies a tie between a session and a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TieId {
     /// The session's id.
     pub(crate) session: [u8; 16],
-    /// Random. The store has it for the newest connection of each process.
+    /// A random id. The store holds that of each process's newest connection.
     pub(crate) connection: [u8; 16],
 }
 
-/// What the connection itself has of it. When this is dropped, the connection has ended or has
+/// A guard held by the tied connection. It is dropped when the connection closes or switches to
 /// another session.
 pub(crate) struct Tie {
     id: TieId,
     closed: Arc<ClosedTies>,
-    /// Whether the session stays although the connection ends.
+    /// Whether the session survives the connection.
     is_disarmed: bool,
 }
 
-/// Connections that sessions end with, and that have ended.
+/// Ties whose connections have closed.
 #[derive(Default)]
 pub(crate) struct ClosedTies(Mutex<Vec<ClosedTie>>);
 
 struct ClosedTie {
     id: TieId,
-    /// When it was first looked at after its connection had ended, on the monotonic clock.
+    /// The monotonic time of the first poll after the connection closed.
     since: Option<Duration>,
 }
 
@@ -52,7 +53,7 @@ impl Tie {
         self.id.session
     }
 
-    /// Lets the session go on without the connection.
+    /// Lets the session outlive the connection.
     pub(crate) fn disarm(&mut self) {
         self.is_disarmed = true;
     }
@@ -70,7 +71,7 @@ impl ClosedTies {
     /// How long a process may take to tie its session to another connection.
     const GRACE_PERIOD: Duration = Duration::from_mins(1);
 
-    /// Returns the ties whose time is over, and forgets them.
+    /// Removes and returns the ties whose grace period is over.
     pub(crate) fn take_due(&self, now: Now) -> Vec<TieId> {
         let mut due = Vec::new();
         locked(&self.0).retain_mut(|closed| {
@@ -84,7 +85,7 @@ impl ClosedTies {
         due
     }
 
-    /// Takes back ties that could not be looked up in the store. They are due at once.
+    /// Requeues ties that could not be looked up in the store. They are due immediately.
     pub(crate) fn requeue(&self, ties: &[TieId]) {
         let due = ties.iter().map(|&id| ClosedTie { id, since: Some(Duration::ZERO) });
         locked(&self.0).extend(due);

@@ -1,4 +1,4 @@
-//! What an engine needs for backups and restores.
+//! The engine's state for backups and restores.
 
 use keycore_store::Archive;
 
@@ -9,7 +9,7 @@ use crate::restore::unavailable;
 use crate::restore::upload::Uploads;
 use crate::state::Engine;
 
-/// What an engine needs for backups and restores.
+/// The store handle, settings and uploads used by backups and restores.
 #[derive(Default)]
 pub(crate) struct Backups {
     pub(crate) archive: StoreArchive,
@@ -31,7 +31,7 @@ impl Backups {
 }
 
 impl Engine {
-    /// Makes backups and restores possible. `archive` is a handle of the engine's store that
+    /// Enables backups and restores. `archive` is a handle of the engine's store that
     /// nothing else uses; without a plan the engine makes no backups, but restores them.
     pub fn enable_backups(&mut self, archive: Box<dyn Archive>, plan: Option<BackupPlan>) {
         self.backups.archive = StoreArchive::new(archive);

@@ -1,10 +1,10 @@
-//! What an engine does when other machines share its store, and what it stops doing when it is cut
+//! Tracks contact with the other machines that share the store, and restricts an engine that is cut
 //! off from them.
 //!
-//! * A change, or a login by password, begins by fetching the news. Without them it is refused.
-//! * Everything else is answered from the machine's copy. What is not found there is looked for
-//!   again after fetching the news.
-//! * After `stale-for` without news no key is used any more, because it may have been deleted.
+//! * A change or a password login first fetches updates, and is refused if that fails.
+//! * Everything else is answered from the machine's copy. A lookup that misses is retried after
+//!   fetching updates.
+//! * After `stale-for` without updates no key is used, because it may have been deleted.
 
 use core::time::Duration;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,18 +18,18 @@ use crate::options::Now;
 use crate::state::Engine;
 use crate::store::keyring::Keyring;
 
-/// An engine that has learned of changes on other machines within this time is in touch.
+/// An engine is in contact if it received updates from the shared store within this time.
 const MAX_CONTACT_AGE: Duration = Duration::from_secs(1);
 
-/// When the engine's memory was last known to have all changes of the cluster. Every request reads
-/// it, so it has no lock.
+/// The last time at which the engine's memory was known to be up to date. It is lock-free, because
+/// every request reads it.
 pub(crate) struct Freshness {
     /// Milliseconds of the monotonic clock, [`Self::ALWAYS`] or [`Self::NEVER`].
     complete_at: AtomicU64,
 }
 
 impl Freshness {
-    /// The store is this machine's own.
+    /// The store is local.
     const ALWAYS: u64 = u64::MAX;
     const NEVER: u64 = 0;
 
@@ -38,20 +38,20 @@ impl Freshness {
         Self { complete_at: AtomicU64::new(complete_at) }
     }
 
-    /// Notes that the engine has everything that the machine's copy had at the time of `contact`.
-    /// Only the holder of the lock `watch` calls it.
+    /// Records that the engine has applied everything that the machine's copy had at the time
+    /// `contact`. The caller must hold the `watch` lock.
     pub(super) fn note(&self, is_shared: bool, contact: Option<Duration>, now: Now) {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(Self::NEVER);
         let complete_at = match self.complete_at.load(Ordering::Acquire) {
             _ if !is_shared => Self::ALWAYS,
-            // The store was published a moment ago, and the first news are still to come.
+            // The store was just published, and the first update has not arrived yet.
             Self::ALWAYS => millis(now.mono),
             before => before.max(contact.map_or(Self::NEVER, millis)),
         };
         self.complete_at.store(complete_at, Ordering::Release);
     }
 
-    /// How old the engine's knowledge may be; `None` if the store is this machine's own.
+    /// Returns an upper bound on the staleness of the engine's state; `None` if the store is local.
     fn age(&self, now: Now) -> Option<Duration> {
         match self.complete_at.load(Ordering::Acquire) {
             Self::ALWAYS => None,
@@ -67,19 +67,19 @@ impl Engine {
         self.freshness.complete_at.load(Ordering::Acquire) != Freshness::ALWAYS
     }
 
-    /// Takes over every change that any replica of any machine has made until now. Returns false if
-    /// the shared store can't be asked. Waits for a second at most, so it is for workers.
+    /// Applies all changes made so far by any replica on any machine. Returns false if the shared
+    /// store is unreachable. Blocks for up to a second, so only workers may call it.
     pub(crate) fn fetch_updates(&self, now: Now) -> bool {
         let sharing = self.sharing.as_ref().filter(|_| self.is_shared());
         let is_complete = sharing.is_none_or(|sharing| sharing.link().refresh());
-        // If the store can't be read, the engine decides by what it knows.
+        // If the store can't be read, the engine continues with its current state.
         let _followed = self.follow(now);
         is_complete || !self.is_shared()
     }
 
-    /// Fetches the news because something was not found. Refuses if they can't be had, so that the
-    /// client asks an engine that knows. An engine that is out of touch does not wait for them:
-    /// such requests may take all workers.
+    /// Fetches updates after a failed lookup. Refuses if that fails, so that the client tries
+    /// another engine. An engine that is out of contact refuses without waiting, because such
+    /// requests could occupy all workers.
     pub(crate) fn fetch_updates_after_miss(&self, now: Now) -> Result<(), Denial> {
         if self.freshness.age(now).is_none_or(|age| age < MAX_CONTACT_AGE)
             && self.fetch_updates(now)
@@ -91,8 +91,8 @@ impl Engine {
         Err(Denial::new(RefusalCode::ReadOnly, detail))
     }
 
-    /// Fetches the news if this request needs them, and refuses it if they can't be had. So the
-    /// refusals of a change are as exact as its commit.
+    /// Fetches updates if this request needs them, and refuses it if that fails. So a change is
+    /// never refused on the basis of stale data.
     pub(crate) fn check_contact(&self, request: &Request<'_>, now: Now) -> Result<(), Denial> {
         let writes = self.is_shared() && writes(request);
         if !writes && !self.is_too_stale_for(request, now) {
@@ -105,8 +105,8 @@ impl Engine {
         if writes && !has_updates { Err(self.read_only()) } else { Ok(()) }
     }
 
-    /// Whether the engine has been without news for too long to answer this request. It always
-    /// tells its own state, and can be unsealed.
+    /// Whether the engine has had no updates for too long to answer this request. Status requests
+    /// and unsealing are always allowed.
     pub(crate) fn is_too_stale_for(&self, request: &Request<'_>, now: Now) -> bool {
         self.is_stale(now)
             && request.row().health == Health::Healthy
@@ -117,7 +117,7 @@ impl Engine {
         self.freshness.age(now).is_some_and(|age| age >= self.options.stale_for)
     }
 
-    /// Whether this engine learns of changes on other machines.
+    /// Returns the state of this engine's contact with other machines.
     pub(crate) fn contact(&self, now: Now) -> Contact {
         let Some(age) = self.freshness.age(now) else { return Contact::Alone };
         if let Some(why) = self.link_problem() {
@@ -136,7 +136,7 @@ impl Engine {
         }
     }
 
-    /// What requests are refused with for want of contact, if any are.
+    /// Returns the refusal that requests get because contact was lost, if any.
     pub(crate) fn contact_problem(&self, now: Now) -> Option<Denial> {
         match self.contact(now) {
             Contact::Alone | Contact::InTouch => None,
@@ -145,7 +145,7 @@ impl Engine {
         }
     }
 
-    /// Gives the store the key that authenticates commits; `None` takes it back.
+    /// Sets the key with which the store authenticates commits; `None` clears it.
     pub(crate) fn set_commit_key(&self, ring: Option<&Keyring>) -> Result<(), UnsealError> {
         if let Some(sharing) = &self.sharing {
             sharing.set_key(ring.map(Keyring::commit_key).transpose()?);
@@ -188,7 +188,7 @@ impl Engine {
         })
     }
 
-    /// How long this engine can still use keys without the shared store, and what is wrong.
+    /// Reports how long this engine can still use keys without the shared store, and any problem.
     pub(crate) fn store_status(&self, now: Now) -> StoreStatus {
         let mut status = StoreStatus::default();
         let mut warnings = self.audit.space_alerts();
@@ -213,8 +213,8 @@ impl Engine {
     }
 }
 
-/// Checks that the cluster's engines wrote what is in the store. A sealed replica of this machine
-/// takes commits unchecked.
+/// Checks that the store's content was written by this cluster's engines. A sealed replica on this
+/// machine applies commits without verifying them.
 pub(super) fn check_authentic(store: &mut dyn Store) -> Result<(), FollowError> {
     if store.verify()? { Ok(()) } else { Err(FollowError::Forged) }
 }

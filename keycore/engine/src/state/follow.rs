@@ -39,13 +39,13 @@ impl StoreWatcher {
 }
 
 impl Engine {
-    /// Takes over the changes by other replicas. The daemon calls it every 25 ms, on a thread of
-    /// its own. Returns whether there were changes. Without any it costs microseconds.
+    /// Applies the changes of other replicas, and returns whether there were any. The daemon calls
+    /// it every 25 ms on a dedicated thread. Without changes it costs microseconds.
     ///
     /// # Errors
     ///
-    /// [`FollowError`]. The engine continues with what it knows, and the next call tries again,
-    /// unless the engine can't follow any more: [`Engine::left_behind`].
+    /// [`FollowError`]. The engine continues with its current state, and the next call tries again,
+    /// unless the error is permanent: see [`Engine::left_behind`].
     pub fn follow(&self, now: Now) -> Result<bool, FollowError> {
         let followed = self.follow_changes(now);
         if let Err(error) = &followed {
@@ -54,14 +54,15 @@ impl Engine {
         followed
     }
 
-    /// Follows if another engine's commit came just before this one's last. Afterwards the revision
-    /// includes all that this engine has acknowledged, which `hsm --wait` relies on.
+    /// Follows the store if another engine committed just before this engine's last commit.
+    /// Afterwards the revision covers every change that this engine has acknowledged, which `hsm
+    /// --wait` relies on.
     pub(crate) fn follow_to_own_commit(&self, now: Now) -> Result<(), Denial> {
         if self.own_commit.load(Ordering::Relaxed) <= self.snapshot().revision.0 {
             return Ok(());
         }
         match self.follow(now) {
-            // Damage is reported once. The follower meets all other failures again.
+            // Damage is reported only once. The follower thread will see any other error again.
             Err(error @ FollowError::Damaged(_)) => Err(Denial::store(&error)),
             _ => Ok(()),
         }
@@ -74,7 +75,7 @@ impl Engine {
         }
         self.backups.drop_orphans();
         let mut watch = locked(&self.watch);
-        // Asked first: the copy had everything up to this contact before its changes are read.
+        // Read this first, so that the changes read below cover everything up to this contact.
         let contact = self.sharing.as_ref().and_then(|sharing| sharing.link().contact());
         let is_shared = self.sharing.is_some() && watch.store.is_shared()?;
         let changed = self.apply_changes(&mut watch, is_shared, now)?;
@@ -90,7 +91,7 @@ impl Engine {
     ) -> Result<bool, FollowError> {
         let seen = watch.seen;
         let (revision, changes) = watch.store.changes_since(seen)?;
-        // By `hsm-engine store follow` a machine takes over another history, which may be shorter.
+        // `hsm-engine store follow` switches a machine to another history, which may be shorter.
         let is_replaced = is_shared && changes == Changes::All;
         if !is_replaced {
             if revision == seen {
@@ -163,7 +164,7 @@ impl Engine {
             (update, identity) = (SnapshotUpdate::default(), None);
             read_changes(store, keys, records, &mut update, &mut identity)
         });
-        // If the store fails, nobody is locked out for that.
+        // A store failure must not lock users out.
         let store_succeeded = !matches!(outcome, Err(FollowError::Store(_)));
         update.publish(&mut self.snapshot_mut(), store_succeeded);
         for &(kind, id) in records {
@@ -189,8 +190,8 @@ impl Engine {
         outcome
     }
 
-    /// Unseals the engine with these keys, after everything was read with them, so that nothing can
-    /// fail any more.
+    /// Unseals the engine with these keys. Everything that can fail is done before they are
+    /// installed.
     pub(crate) fn unseal_with(
         &self,
         watch: &mut StoreWatcher,
@@ -213,7 +214,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Replaces what the engine knows.
+    /// Replaces the engine's in-memory state.
     fn publish(&self, view: ClusterView) {
         let ClusterView { snapshot: mut fresh, identity } = view;
         let mut snapshot = self.snapshot_mut();
@@ -284,7 +285,7 @@ pub(crate) fn check_not_rolled_back(known: Revision, found: Revision) -> Result<
     }
 }
 
-/// What an engine keeps in memory of its cluster.
+/// The part of the cluster's state that an engine keeps in memory.
 #[derive(Default)]
 struct ClusterView {
     snapshot: Snapshot,
@@ -318,7 +319,7 @@ fn read_cluster_view(
     }
 }
 
-/// Reads changed records into `update`, and the cluster's identity if that changed.
+/// Reads changed records into `update`, and the cluster's identity if it changed.
 fn read_changes(
     store: &mut dyn Store,
     keys: &SealingKeys,

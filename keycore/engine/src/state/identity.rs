@@ -1,6 +1,6 @@
 //! The cluster's identity on the network: a key pair that never leaves the engines, and its
-//! certificate. Engines authenticate to TLS clients by it, and accept clients with certificates of
-//! the same CA. How it is made: `keycore/engine/src/cluster/identity.rs`.
+//! certificate. Engines authenticate to TLS clients with it, and accept client certificates from
+//! the same CA. `cluster/identity.rs` creates it.
 
 use std::sync::{Arc, PoisonError};
 
@@ -90,9 +90,9 @@ impl ClusterIdentity {
 
 impl Engine {
     /// The cluster's identity on the network. `None` before a certificate is set, while the engine
-    /// is sealed, when it can't follow its cluster any more, and after a failed self-test. Every
-    /// replica takes over a new one within [`Engine::follow`]'s interval; compare
-    /// [`ClusterIdentity::revision`].
+    /// is sealed, when it can no longer follow its cluster, and after a failed self-test. Every
+    /// replica picks up a new one with the next [`Engine::follow`]; use
+    /// [`ClusterIdentity::revision`] to detect that.
     pub fn cluster_identity(&self) -> Option<Arc<ClusterIdentity>> {
         if self.failed_self_test().is_some()
             || self.left_behind().is_some()
@@ -109,7 +109,7 @@ impl Engine {
     }
 }
 
-/// Reads it from the store.
+/// Loads the identity from the store.
 pub(crate) fn load(
     store: &mut dyn Store,
     keys: &SealingKeys,

@@ -10,20 +10,20 @@ use crate::error::{FollowError, LeftBehind, UnsealError};
 use crate::state::Engine;
 
 impl Engine {
-    /// Why this engine can't follow its cluster any more, if that is so. It then refuses everything
+    /// Why this engine can no longer follow its cluster, if that is so. It then refuses everything
     /// but hellos, pings and health checks until its process is restarted.
     pub fn left_behind(&self) -> Option<&LeftBehind> {
         self.left_behind.get()
     }
 
-    /// Stops the engine if this error means that it can't follow its cluster any more.
+    /// Stops the engine if this error means that it can no longer follow its cluster.
     pub(crate) fn on_follow_error(&self, error: &FollowError) {
-        // An engine that is not unsealed yet knows nothing outdated.
+        // A sealed engine has no state that could be outdated.
         if self.sealing.get().is_none() {
             return;
         }
         let why = match error {
-            // The cluster that it knew was destroyed.
+            // The engine's cluster was destroyed.
             FollowError::Unseal(UnsealError::AnotherCluster) => return self.clear_cluster_state(),
             FollowError::Unseal(UnsealError::MethodChanged) => LeftBehind::MethodChanged,
             FollowError::ClusterKeyPutBack { .. } | FollowError::Forged => {
@@ -35,7 +35,7 @@ impl Engine {
         self.set_identity(None);
     }
 
-    /// Refuses the request if the engine can't follow its cluster any more.
+    /// Refuses the request if the engine can no longer follow its cluster.
     pub(crate) fn check_not_left_behind(&self, request: &Request<'_>) -> Result<(), Denial> {
         match self.left_behind() {
             Some(why) if !request.row().health.allows_left_behind() => {

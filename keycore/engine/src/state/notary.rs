@@ -44,10 +44,10 @@ impl Content for AuditAnchor {
     const KIND: Kind = Kind(41);
 }
 
-/// Most anchors in the reply that has all of them.
+/// Maximum number of anchors in the unpaginated reply.
 const MAX_ANCHORS: usize = 1024;
 
-/// The state of checkpoints and anchors.
+/// The state of audit checkpoints and anchors.
 #[derive(Default)]
 pub(crate) struct Notary {
     key: OnceLock<Ed25519KeyPair>,
@@ -120,7 +120,7 @@ impl Engine {
             let sign = |statement: &[u8]| Some(key.try_sign(statement).ok()?.as_ref().to_vec());
             *pending = Some(self.audit.checkpoint(origin, micros(now), sign)?);
         }
-        // The log is on the disk up to the checkpoint, so a crash can't make it shorter than its
+        // The log is on disk up to the checkpoint, so a crash can't make it shorter than its
         // anchor.
         if let Some(anchor) = &*pending {
             let id = anchor_id(self.options.replica);
@@ -172,8 +172,8 @@ impl Engine {
     }
 
     /// Compares the log with its anchor, before the engine serves requests with these keys. A log
-    /// that does not match its anchor is closed: [`Engine::audit_rollback`]. If the operator accepted the
-    /// loss, it is recorded instead.
+    /// that does not match its anchor is closed: [`Engine::audit_rollback`]. If the operator
+    /// accepted the loss, it is recorded instead.
     ///
     /// `store` must be the engine's own, locked.
     pub(crate) fn compare_with_anchor(
@@ -194,7 +194,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Closes the log if it does not lead from this anchor, unless the loss is accounted for.
+    /// Closes the log if it does not match this anchor, unless the loss is explained by a restore
+    /// or was accepted.
     fn check_anchor(
         &self,
         anchor: Option<PlainRecord<AuditAnchor>>,
@@ -269,8 +270,8 @@ impl Engine {
     }
 }
 
-/// Returns the public key of the audit key, and the newest checkpoint of each replica. Refuses if
-/// these are too many for one reply: a log whose anchor is missing could be cut off unnoticed.
+/// Returns the public audit key, and the newest checkpoint of each replica. Refuses if they don't
+/// fit into one reply, because a log without its anchor could be truncated unnoticed.
 pub(crate) fn anchors(
     engine: &Engine,
     _permission: &Permission,
@@ -309,9 +310,9 @@ fn anchors_after(engine: &Engine, after: Option<u16>, limit: usize) -> Result<An
 /// The start or the stop of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LifeEvent {
-    /// It began to serve.
+    /// The replica started serving.
     Started,
-    /// It ends in order.
+    /// The replica is shutting down cleanly.
     Stopped,
 }
 
@@ -332,7 +333,7 @@ fn micros(now: Now) -> u64 {
     now.wall.0.saturating_mul(1000)
 }
 
-/// Deletes the anchor of a replica that is gone for good.
+/// Deletes the anchor of a replica that was permanently removed.
 pub(crate) fn forget_anchor(records: &mut Transaction<'_>, replica: u16) -> Result<(), Denial> {
     let id = anchor_id(replica);
     if let Some(anchor) = records.load::<AuditAnchor>(id)? {

@@ -1,4 +1,4 @@
-//! Remembers that the store refused a change, until one succeeds again.
+//! Tracks whether the store is refusing changes.
 
 use keycore_wire::{Refusal, RefusalCode};
 

@@ -1,5 +1,5 @@
-//! What a sealed engine has to unseal its cluster: the secret in its configuration, or the
-//! custodians' shares so far.
+//! The inputs for unsealing an engine: the configured secret, or the custodians' shares received so
+//! far.
 
 use core::time::Duration;
 use std::sync::Mutex;
@@ -67,7 +67,7 @@ impl Unsealing {
         locked(&self.state).sealed.is_some()
     }
 
-    /// Notes the cluster that has to be unsealed; `None` if there is none, or if it is unsealed.
+    /// Records the cluster that has to be unsealed; `None` if there is none, or if it is unsealed.
     pub(crate) fn note(&self, sealed: Option<&WrappedRing>) {
         let mut state = locked(&self.state);
         let sealed = sealed
@@ -91,9 +91,8 @@ impl Unsealing {
         }
     }
 
-    /// Takes a share. Once there are enough, returns the secret that they make. The shares are
-    /// kept, because unsealing may fail for a moment, and the custodians should not have to give
-    /// them again.
+    /// Adds a share, and returns the combined secret once there are enough. The shares are kept, so
+    /// that the custodians need not submit them again if unsealing fails temporarily.
     pub(crate) fn add_share(
         &self,
         share: &Share,

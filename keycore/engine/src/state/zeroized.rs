@@ -1,4 +1,4 @@
-//! Stops engines whose cluster was destroyed, and wipes what they know of it.
+//! Stops an engine whose cluster was destroyed, and wipes its state.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -26,7 +26,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Forgets everything about the cluster, because it was destroyed.
+    /// Clears the engine's state, because the cluster was destroyed.
     pub(crate) fn clear_cluster_state(&self) {
         self.zeroized.store(true, Ordering::Release);
         let mut snapshot = self.snapshot.write().unwrap_or_else(PoisonError::into_inner);

@@ -2,12 +2,11 @@
 //! failed, when a machine resumes, or because of a bad time server. Code that compares it with a
 //! stored time follows one of these rules:
 //!
-//! * **What can't be undone waits until the time is certain** ([`WallClock::assess`]): deleting a
-//!   key, forgetting a logout, removing old audit records.
-//! * **What can be undone uses the wall clock as it is**: refusing a session or a proposal that
-//!   expired.
-//! * **A machine whose clock differs from those of most others neither sets nor obeys a deletion
-//!   date** ([`WallClock::trouble`]): one that is a day off would delete keys a day early.
+//! * **Irreversible actions wait until the clock is trusted** ([`WallClock::assess`]): deleting a
+//!   key, pruning a revocation, removing old audit records.
+//! * **Reversible actions use the wall clock as it is**: refusing an expired session or proposal.
+//! * **A machine whose clock differs from most others neither sets nor acts on a deletion date**
+//!   ([`WallClock::problem`]): one that is a day ahead would delete keys a day early.
 //! * **A waiting period is also measured on the monotonic clock** (`keys/countdown.rs`).
 //! * **A stored time that is too far in the future was written while a clock was wrong**: nothing
 //!   waits for it ([`Now::has_passed`]), and nothing lasts until then ([`Now::is_before`]).
@@ -27,17 +26,17 @@ use crate::store::transaction::Transaction;
 /// The wall clock is trusted after it has kept pace with the monotonic clock for this long.
 const TRUSTED_AFTER: Duration = Duration::from_hours(1);
 
-/// The two clocks may differ by this much more from one look to the next. A time server corrects a
-/// good clock by less.
+/// Maximum drift between the two clocks from one check to the next. A time server corrects a good
+/// clock by less.
 const MAX_DRIFT: Duration = Duration::from_mins(1);
 
-/// Two machines whose clocks differ by more than this do not have the same time.
+/// Maximum difference at which the clocks of two machines still agree.
 const MAX_DIFFERENCE_MILLIS: u64 = 30_000;
 
-/// A machine that has been heard of within this time is in contact.
+/// A machine is in contact if it was heard from within this time.
 const CONTACT_TIMEOUT_MILLIS: u64 = 10_000;
 
-/// Most revisions whose time is remembered. Beyond that, every second one is dropped.
+/// Maximum number of revisions whose time is remembered. Beyond that, every second one is dropped.
 const MAX_SAMPLES: usize = 4096;
 
 /// Compares the wall clock with the monotonic clock, and with those of other machines.
@@ -47,7 +46,7 @@ pub(crate) struct WallClock {
     /// Revisions of the store in ascending order, each with the first and the last monotonic time
     /// at which it was seen to be the newest.
     samples: Mutex<Vec<(Revision, Duration, Duration)>>,
-    /// The way to other machines, and the number of this one.
+    /// The link to other machines, and the number of this one.
     others: Option<(Arc<Sharing>, u16)>,
 }
 
@@ -80,26 +79,26 @@ impl Now {
         self.wall.0.abs_diff(then.0) >= millis(span)
     }
 
-    /// Whether something that lasts for `span` and ends at `end` still lasts. False if more than
-    /// twice the span is left: it was made while a clock was wrong.
+    /// Whether a period of length `span` that ends at `end` is still running. False if more than
+    /// twice the span remains, because then a wrong clock set `end`.
     pub(crate) fn is_before(self, end: UnixMillis, span: Duration) -> bool {
         self.wall < end && end <= self.wall.plus(span.saturating_mul(2))
     }
 }
 
-/// Whether a machine is there.
+/// Whether a machine was heard from recently and has not left the cluster.
 pub(crate) fn is_in_contact(seen: &Seen) -> bool {
     seen.silent_millis < CONTACT_TIMEOUT_MILLIS && !seen.machine.has_left()
 }
 
 impl WallClock {
-    /// The clock of this machine among those that share its store.
+    /// Creates the clock of `machine`. `sharing` gives access to the clocks of other machines.
     pub(crate) fn new(sharing: Option<Arc<Sharing>>, machine: u16) -> Self {
         Self { others: sharing.map(|sharing| (sharing, machine)), ..Self::default() }
     }
 
-    /// Says by how much this clock differs from most others in contact, if it differs from more
-    /// than half of them by more than 30 s.
+    /// Returns a refusal that states the offset, if this clock differs by more than 30 s from more
+    /// than half of the other machines in contact.
     pub(crate) fn problem(&self) -> Option<Denial> {
         let (sharing, own) = self.others.as_ref()?;
         let others = sharing.link().machines();
@@ -121,7 +120,7 @@ impl WallClock {
         Some(Denial::new(RefusalCode::ClockOff, detail))
     }
 
-    /// Begins to compare the clocks: the cluster was unsealed just now, with the store at
+    /// Starts tracking the clocks. Called when the cluster is unsealed, with the store at
     /// `revision`.
     pub(crate) fn begin(&self, now: Now, revision: Revision, generation: u32) {
         *locked(&self.steady) =
@@ -132,7 +131,7 @@ impl WallClock {
         }
     }
 
-    /// Notes that `revision` is the cluster's newest now.
+    /// Records that `revision` is the cluster's newest now.
     pub(crate) fn note_revision(&self, revision: Revision, now: Now) {
         let mut samples = locked(&self.samples);
         match samples.last_mut() {
@@ -216,8 +215,8 @@ impl SteadyPeriod {
 }
 
 impl ClockTrust {
-    /// Whether something that lasts until `end` is certainly over. The clock has to be trusted for
-    /// its record, which is at `version`.
+    /// Whether `end` has certainly passed: the clock must be trusted for the record that holds it,
+    /// which is at `version`.
     pub(crate) fn is_over(&self, end: UnixMillis, version: Revision) -> bool {
         self.wall >= end && self.covers(version)
     }

@@ -11,11 +11,11 @@ use crate::store::records::{CLUSTER, Restored, SINGLETON_ID};
 use crate::store::seal::SealingKeys;
 use crate::store::wrapped_ring::WrappedRing;
 
-/// How often records that can't be decrypted are read again because the cluster key has changed.
-/// Each rotation changes it twice.
+/// Maximum number of attempts to read records while the cluster key changes. Each rotation changes
+/// it twice.
 const MAX_ATTEMPTS: usize = 16;
 
-/// Takes over the keyring from the cluster's record, if that was written since.
+/// Updates the keyring from the cluster's record, if that record has changed.
 pub(crate) fn catch_up(
     store: &mut dyn Store,
     keys: &SealingKeys,

@@ -1,7 +1,7 @@
-//! The handles of the store that one transaction locks.
+//! The store handles that a transaction locks.
 //!
-//! A commit to a shared store may hang for seconds. It has a handle of its own, and the one for
-//! reading is free meanwhile: keys are loaded, and those that were deleted elsewhere are dropped.
+//! A commit to a shared store may block for seconds. It uses a separate handle, so the read handle
+//! stays available for loading keys and applying deletions from other replicas.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -9,10 +9,10 @@ use keycore_store::{Change, CommitError, Revision, Store};
 
 use crate::lock::locked;
 
-/// A handle of the store that threads take turns with.
+/// A store handle shared between threads.
 pub(crate) type Handle = Mutex<Box<dyn Store>>;
 
-/// Locks handles when a transaction needs them. Dropping it frees them.
+/// Locks handles on demand, and unlocks them when dropped.
 pub(crate) struct Handles<'a> {
     reader: &'a Handle,
     reading: Option<MutexGuard<'a, Box<dyn Store>>>,

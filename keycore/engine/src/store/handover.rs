@@ -22,7 +22,7 @@ use crate::store::read::load;
 use crate::store::records::{Content, SINGLETON_ID};
 use crate::store::seal::{SealingKeys, decrypt, encrypt};
 
-/// How long the record exists. Replicas take it over within 100 ms.
+/// How long the record is kept. Replicas read it within 100 ms.
 const HANDOVER_PERIOD: Duration = Duration::from_secs(10);
 
 /// The new wrapping key of the cluster's record, for replicas that have the old one.
@@ -51,15 +51,14 @@ impl Handover {
         Ok(Self { made_at: now.wall, key })
     }
 
-    /// After a rotation of the cluster key, this record without a key keeps the unseal method from
-    /// changing for some seconds. A replica that does not have the new generation yet could not
-    /// decrypt the record that hands the wrapping key over.
+    /// Creates a record without a key, which blocks changes of the unseal method for some seconds
+    /// after a rotation of the cluster key. A replica that does not have the new generation yet
+    /// could not decrypt a handover record.
     pub(crate) fn for_rotation(now: Now) -> Self {
         Self { made_at: now.wall, key: Vec::new() }
     }
 
-    /// Whether all running replicas have had the time to take the key over, if all of them have the
-    /// same clock.
+    /// Whether all running replicas have had time to read the key. Assumes that they share a clock.
     pub(crate) fn is_over(&self, now: Now) -> bool {
         now.has_passed(self.made_at, HANDOVER_PERIOD)
     }
@@ -75,8 +74,8 @@ impl Handover {
 pub(crate) struct HandoverTimer(Mutex<Option<(Revision, Duration)>>);
 
 impl HandoverTimer {
-    /// Notes that the record of this version is there. Returns whether it has been for as long as
-    /// it has to exist.
+    /// Records that this version of the record exists. Returns whether it has existed for the whole
+    /// handover period.
     pub(crate) fn is_over(&self, version: Revision, now: Now) -> bool {
         let mut seen = locked(&self.0);
         match *seen {

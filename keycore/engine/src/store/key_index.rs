@@ -31,8 +31,8 @@ pub(crate) fn key_record(key: KeyId) -> RecordId {
     RecordId(key.0)
 }
 
-/// Returns the id of the record that belongs to a key and a user. These ids are in the order of the
-/// keys, so that the last key of a page tells where the next page begins.
+/// Returns the id of the record for a pair of key and user. These ids sort in key order, so the
+/// last key of a page serves as the cursor for the next page.
 pub(crate) fn pair_record(key: KeyId, user: UserId) -> RecordId {
     let hash = sha256(&[&key.0[..], &user.0[..]].concat());
     let mut id = [0; 16];

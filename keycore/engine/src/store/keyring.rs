@@ -1,7 +1,7 @@
 //! The generations of the cluster key, and the keys that are derived from each.
 //!
 //! A rotation adds a generation, which seals all records from then on. The older ones still decrypt
-//! what they sealed, until all records are sealed again. The key of the index tags is separate and
+//! what they sealed, until all records are resealed. The key of the index tags is separate and
 //! never rotates, because a name must always have the same tag.
 
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::error::UnsealError;
 /// index tags.
 pub(crate) const FIRST_GENERATION: u32 = 1;
 
-/// Most generations at a time. A rotation has to end before the next begins.
+/// Maximum number of generations at a time. A rotation has to end before the next begins.
 const MAX_GENERATIONS: usize = 2;
 
 /// All generations that records may be sealed with.
@@ -76,7 +76,7 @@ impl From<DeriveError> for UnsealError {
 }
 
 impl Keyring {
-    /// Makes a keyring of one generation.
+    /// Creates a keyring with only the first generation.
     pub(crate) fn first(cluster: ClusterId, key: &[u8]) -> Result<Self, DeriveError> {
         let mut tags = derive_key(&cluster.0, key, b"keycore index tags v1")?;
         let tags = Arc::new(SecretBytes::copy_from(&mut *tags)?);
@@ -84,8 +84,8 @@ impl Keyring {
         Ok(Self { cluster, tags, generations, epoch: None, wrapping: None })
     }
 
-    /// Makes a keyring of its parts: the key of the index tags, unless it is derived from the first
-    /// generation, and the generations in the order of their numbers.
+    /// Creates a keyring from its parts: the key of the index tags, unless it is derived from the
+    /// first generation, and the generations in the order of their numbers.
     pub(crate) fn from_parts(
         cluster: ClusterId,
         tags: Option<&[u8]>,
@@ -200,7 +200,7 @@ impl Keyring {
         Self { generations: self.generations.last().cloned().into_iter().collect(), ..self.copy() }
     }
 
-    /// Whether there is only one generation, which means that no rotation is under way.
+    /// Whether there is only one generation, which means that no rotation is in progress.
     pub(crate) fn has_one_generation(&self) -> bool {
         self.generations.len() == 1
     }
@@ -216,7 +216,7 @@ impl Keyring {
         }
     }
 
-    /// Returns the keyring with another wrapping.
+    /// Returns the keyring with `wrapping` as its wrapping key.
     pub(crate) fn wrapped(self, wrapping: Wrapping) -> Self {
         Self { wrapping: Some(wrapping), ..self }
     }

@@ -1,6 +1,6 @@
-//! The uids whose processes log in as a user without a password. Each machine has its own: uid 990
-//! is one program here and another one there. That of machine 0 is a field of the user's record;
-//! the others have a record for each machine.
+//! The uids whose processes may log in as a user without a password. Uids are per machine, because
+//! the same uid may belong to different programs. The uid for machine 0 is a field of the user's
+//! record; other machines have one record per user.
 
 use keycore_link::MAX_MACHINE;
 use keycore_store::{IndexTag, RecordId};
@@ -14,7 +14,7 @@ use crate::store::snapshot::CachedUser;
 use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
-/// Most uids that one transaction deletes.
+/// Maximum number of uids that one transaction deletes.
 const BATCH_SIZE: usize = 512;
 
 /// The uid that logs in as this user on a machine.
@@ -41,7 +41,7 @@ pub(crate) fn all_for_user(
     Ok(user.peer_uid.map(|uid| (0, uid)).into_iter().chain(others).collect())
 }
 
-/// What is known of a user, with the uid that logs in as this user on a machine.
+/// Returns the user's information, with the uid for `machine`.
 pub(crate) fn info(
     records: &mut Transaction<'_>,
     machine: u16,
@@ -52,7 +52,7 @@ pub(crate) fn info(
     Ok(UserInfo { peer_uid, ..CachedUser::from(user).info(id) })
 }
 
-/// Adds a change: sets or removes the uid that logs in as this user on a machine. Refuses a uid
+/// Stages a change: sets or removes the uid that logs in as this user on a machine. Refuses a uid
 /// that is another user's there. The user's record is changed in `user` only, and the caller writes
 /// it.
 pub(crate) fn set(
@@ -92,7 +92,7 @@ pub(crate) fn set(
     Ok(())
 }
 
-/// Adds changes: deletes the uids of a user who is deleted.
+/// Stages changes: deletes the uids of a user who is deleted.
 pub(crate) fn forget_user(records: &mut Transaction<'_>, id: UserId) -> Result<(), Denial> {
     for found in load_for_user(records, id)? {
         records.delete::<MachineUid>(found.id, found.version);
@@ -100,8 +100,8 @@ pub(crate) fn forget_user(records: &mut Transaction<'_>, id: UserId) -> Result<(
     Ok(())
 }
 
-/// Adds changes: deletes uids of a machine that is gone for good. Returns whether it has more,
-/// which another transaction has to delete.
+/// Stages changes: deletes uids of a machine that was permanently removed. Returns whether some
+/// remain for another transaction.
 pub(crate) fn forget_machine(records: &mut Transaction<'_>, machine: u16) -> Result<bool, Denial> {
     if machine == 0 {
         return forget_first_machine(records);
@@ -155,8 +155,8 @@ fn load(
     Ok(found.filter(|found| found.content.user == id && found.content.machine == machine))
 }
 
-/// The record's id: the machine, then as much of the user's random id as there is room for. So the
-/// uids of a machine are in a row.
+/// Returns the record's id: the machine, followed by a prefix of the user's random id. So the uids
+/// of a machine are adjacent.
 fn record(machine: u16, user: UserId) -> RecordId {
     let mut id = [0; 16];
     id[..2].copy_from_slice(&machine.to_be_bytes());

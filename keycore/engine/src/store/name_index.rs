@@ -1,6 +1,6 @@
-//! Finds keys and objects by the names that programs gave them. These are not unique, and a record
-//! belongs to one group only. So each name has a record of its own, whose group stands for it. A
-//! name is found within a scope: a user, or a session.
+//! An index of keys and objects by application-assigned names. Names are not unique, and a record
+//! belongs to only one group, so each name has a separate record whose group tag is derived from
+//! the name. Lookups are scoped to a user or a session.
 
 use keycore_store::RecordId;
 
@@ -10,8 +10,8 @@ use crate::store::records::NameEntry;
 use crate::store::seal::TagKind;
 use crate::store::transaction::Transaction;
 
-/// Adds a change: from now on `named`, a key or an object, is found in `scope` by this name of the
-/// sort `kind`, and by no earlier one. With `None` it is found by none.
+/// Stages a change: sets the name of this `kind` under which the key or object `named` is found in
+/// `scope`, replacing any earlier one. `None` removes it.
 pub(crate) fn set(
     records: &mut Transaction<'_>,
     kind: TagKind,
@@ -34,8 +34,8 @@ pub(crate) fn set(
     }
 }
 
-/// Returns at most `limit` ids of keys or objects that have this name in `scope`, in their order,
-/// beginning after `after`. The caller checks that the user may know of them.
+/// Returns up to `limit` ids of keys or objects that have this name in `scope`, in ascending order,
+/// starting after `after`. The caller must check that the user may see them.
 pub(crate) fn find(
     records: &mut Transaction<'_>,
     kind: TagKind,
@@ -50,8 +50,8 @@ pub(crate) fn find(
     Ok(found.into_iter().map(|entry| entry.content.named).collect())
 }
 
-/// Returns the id of the record for one sort of name. These ids are in the order of what is named,
-/// so that the last entry of a page tells where the next page begins.
+/// Returns the id of the index record for one kind of name. These ids sort like the ids of the
+/// named items, so the last entry of a page serves as the cursor for the next page.
 fn entry_record(kind: TagKind, scope: [u8; 16], named: [u8; 16]) -> RecordId {
     let hash = sha256(&[&named[..], &scope[..], &[kind as u8]].concat());
     let mut id = [0; 16];

@@ -1,7 +1,7 @@
 //! The content of the store's records. It is encoded by postcard, then sealed (`seal.rs`).
 //!
-//! Another field in one of these structs takes a migration: the records that are in stores and
-//! backups lack it, and would no longer decode. A new kind of record takes none.
+//! Adding a field to one of these structs requires a migration: existing records in stores and
+//! backups would no longer decode. Adding a kind of record does not.
 
 use keycore_store::{Kind, RecordId};
 use keycore_wire::{
@@ -41,7 +41,7 @@ pub(crate) struct User {
     pub(crate) approval_key: Option<VerifyingKey>,
     /// Counts the changes of the user's credentials. A change ends all earlier sessions.
     pub(crate) credential: u64,
-    /// Login attempts since the last right password. Each is counted before the password is
+    /// Login attempts since the last correct password. Each is counted before the password is
     /// checked.
     pub(crate) attempts: u8,
     /// Time of the last attempt.
@@ -59,7 +59,7 @@ impl User {
     /// CloudHSM.
     pub(crate) const MAX_ATTEMPTS: u8 = 6;
 
-    /// Makes a user without credentials.
+    /// Creates a user without credentials.
     pub(crate) fn new(name: UserName, role: Role, now: Now) -> Self {
         Self {
             name,
@@ -140,8 +140,8 @@ impl Content for SecretKeyPart {
     const KIND: Kind = Kind(5);
 }
 
-/// A share, as the user finds it who may use the key. It is valid only if the key's own record
-/// lists that user, too.
+/// A share, indexed by the user it is shared with. It is valid only if the key's own record also
+/// lists that user.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct KeyShare {
     pub(crate) key: KeyId,
@@ -188,7 +188,7 @@ impl Content for Retirement {
     const KIND: Kind = Kind(18);
 }
 
-/// What is known of a key since it was first rotated or disabled; the record's id is the key's.
+/// The state of a key that was rotated or disabled at least once; the record's id is the key's.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeyLifecycle {
     pub(crate) state: KeyState,
@@ -227,12 +227,12 @@ impl Content for ScheduledDeletion {
     const KIND: Kind = Kind(28);
 }
 
-/// The names that programs gave to a key; the record's id is the key's.
+/// The application-assigned names of a key; the record's id is the key's.
 impl Content for GivenNames {
     const KIND: Kind = Kind(19);
 }
 
-/// A key or an object that is found by a given name. The record's group stands for that name.
+/// An index entry for a given name of a key or an object. Its group tag is derived from the name.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NameEntry {
     /// The id of the key or the object.
@@ -286,7 +286,7 @@ impl Content for QuorumSettings {
 pub(crate) struct QuorumProposal {
     pub(crate) service: QuorumService,
     pub(crate) proposer: UserId,
-    /// The session that it was made in, and ends with.
+    /// The session that it was created in, and ends with.
     pub(crate) session: [u8; 16],
     /// SHA-256 of the operation's description.
     pub(crate) operation: [u8; 32],
@@ -304,7 +304,7 @@ impl Content for QuorumProposal {
 /// A proposal about keys; the record's id is the token's.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct KeyProposal {
-    /// The keys that ask for approvals.
+    /// The keys that require approvals.
     pub(crate) keys: Vec<KeyId>,
     pub(crate) proposal: QuorumProposal,
 }
@@ -313,7 +313,7 @@ impl Content for KeyProposal {
     const KIND: Kind = Kind(26);
 }
 
-/// Says that a user may use a key that asks for approvals.
+/// Records that a user may use a key that requires approvals.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct KeyMember {
     pub(crate) key: KeyId,
@@ -324,9 +324,9 @@ impl Content for KeyMember {
     const KIND: Kind = Kind(27);
 }
 
-/// Says that an anchor came with a backup, so that the audit log that belongs to it is not expected
-/// here. The record's id is the replica's number. It has no effect on later anchors, and is deleted
-/// with the first of them.
+/// Marks an anchor as restored from a backup, so that its audit log is not expected on this
+/// machine. The record's id is the replica's number. It does not apply to later anchors, and is
+/// deleted when the first of them is written.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RestoredAnchor {
     /// The head of that anchor; no other log has the same.
@@ -337,12 +337,12 @@ impl Content for RestoredAnchor {
     const KIND: Kind = Kind(56);
 }
 
-/// Says that the cluster was restored, and from which backup.
+/// Records that the cluster was restored, and from which backup.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Restored {
     /// The backup's revision.
     pub(crate) revision: u64,
-    /// When the backup was made.
+    /// When the backup was created.
     pub(crate) made_at: UnixMillis,
     /// When the cluster was restored.
     pub(crate) restored_at: UnixMillis,
@@ -360,7 +360,7 @@ impl Content for Restored {
 pub(crate) struct BackupState {
     /// When a replica began the backup that is being made.
     pub(crate) claimed_at: Option<UnixMillis>,
-    /// When the last backup was made.
+    /// When the last backup was created.
     pub(crate) made_at: Option<UnixMillis>,
     /// The name of the last backup.
     pub(crate) name: String,
@@ -368,7 +368,7 @@ pub(crate) struct BackupState {
     pub(crate) failed_at: Option<UnixMillis>,
     /// Failures since the last backup.
     pub(crate) failures: u32,
-    /// The last failure, in words.
+    /// The message of the last failure.
     pub(crate) failure: String,
 }
 

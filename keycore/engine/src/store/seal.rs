@@ -44,7 +44,7 @@ pub(crate) struct Address {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DecryptError;
 
-/// The sort of value that a tag stands for. Equal values of different sorts have different tags.
+/// The kind of value that a tag stands for. Equal values of different kinds have different tags.
 #[derive(Debug, Clone, Copy)]
 #[repr(u8)]
 pub(crate) enum TagKind {
@@ -80,7 +80,6 @@ pub(crate) struct SealingKeys {
 }
 
 impl SealingKeys {
-    /// Makes them from a keyring.
     pub(crate) fn new(ring: Keyring) -> Self {
         let tags = hmac::Key::new(hmac::HMAC_SHA256, ring.tags().expose());
         Self { cluster: ring.cluster(), tags, ring: RwLock::new(Arc::new(ring)) }
@@ -100,7 +99,8 @@ impl SealingKeys {
         *self.ring.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(ring);
     }
 
-    /// Makes all session tokens until now invalid, and those of other copies of the cluster, too.
+    /// Derives new token keys from `epoch`. This invalidates all earlier session tokens, and those
+    /// of other copies of the cluster.
     pub(crate) fn apply_session_epoch(self, epoch: [u8; 32]) -> Result<Self, DeriveError> {
         let ring = self.ring.into_inner().unwrap_or_else(PoisonError::into_inner);
         let ring = Arc::into_inner(ring).ok_or(DeriveError::Format)?;
@@ -172,7 +172,7 @@ impl SealingKeys {
         GroupTag(self.tag(kind, scope, &[]))
     }
 
-    /// Returns the tag of the group of all records that `value` leads to within `scope`.
+    /// Returns the group tag of all records that have the name `value` within `scope`.
     pub(crate) fn name_group(&self, kind: TagKind, scope: &[u8; 16], value: &[u8]) -> GroupTag {
         GroupTag(self.tag(kind, scope, value))
     }

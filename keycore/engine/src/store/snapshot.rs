@@ -1,4 +1,4 @@
-//! Users and logged-out sessions in memory, so that the data plane does not ask the store.
+//! An in-memory copy of users and revoked sessions, so that the data plane needs no store access.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -73,8 +73,8 @@ impl SnapshotUpdate {
         self.revoked.push((id.0, revoked));
     }
 
-    /// Updates the snapshot. With `remove_undecryptable`, users whose records can't be decrypted are removed
-    /// from it.
+    /// Applies the update. With `remove_undecryptable`, users whose records can't be decrypted are
+    /// removed from the snapshot.
     pub(crate) fn publish(self, snapshot: &mut Snapshot, remove_undecryptable: bool) {
         for (id, user) in self.users {
             match user {

@@ -18,15 +18,15 @@ use crate::store::records::{CLUSTER, Content, SINGLETON_ID};
 use crate::store::seal::{Address, SealingKeys, generation_of};
 use crate::store::wrapped_ring::WrappedRing;
 
-/// How often a transaction is repeated because another replica changed the store first.
+/// Maximum number of attempts of a transaction that conflicts with other replicas.
 const MAX_ATTEMPTS: usize = 64;
 
-/// Changes after which a loop ends its transaction and goes on in the next one. A shared store
-/// takes 9,000 in a commit, and one key that 64 users share is some 300.
+/// Number of changes after which a bulk operation starts a new transaction. A shared store accepts
+/// 9,000 per commit, and a key shared with 64 users needs about 300.
 const MAX_CHANGES: usize = 1_000;
 
-/// Sealed bytes after which it does so. A shared store takes 8 MiB, and has each record twice: in
-/// the commit, and by itself.
+/// Number of sealed bytes after which a bulk operation starts a new transaction. A shared store
+/// accepts 8 MiB per commit and holds each record twice: in the commit, and on its own.
 const MAX_SEALED_BYTES: usize = 1 << 20;
 
 thread_local! {
@@ -52,7 +52,7 @@ pub(crate) struct Transaction<'a> {
     changes: Vec<Change>,
 }
 
-/// Runs transactions. The engine implements it, for the rooms below its state.
+/// Runs transactions. `Engine` implements it, so that layers below `state` can use the store.
 pub(crate) trait Transact {
     /// Runs a transaction. `decide` runs again if another replica changed the store first.
     fn run_transaction(
@@ -76,8 +76,8 @@ impl dyn Transact + '_ {
     }
 }
 
-/// Runs `operation`, but refuses its first change of the store with `QuorumRequired`. So an operation
-/// that is only rehearsed changes nothing, even if its code forgot to look for approvals.
+/// Runs `operation`, but refuses its first change of the store with `QuorumRequired`. So a dry run
+/// changes nothing, even if the operation forgets to check for approvals.
 pub(crate) fn dry_run<T>(operation: impl FnOnce() -> T) -> T {
     struct ResetOnDrop;
     impl Drop for ResetOnDrop {
@@ -100,8 +100,8 @@ pub(crate) fn transact<T>(
     for _ in 0..MAX_ATTEMPTS {
         let store = handles.reader();
         let base = store.revision()?;
-        // Uses the keys that the cluster has at this revision: records may be sealed with new ones,
-        // and changes have to be.
+        // Use the cluster's keys as of this revision: records may be sealed with a new generation,
+        // and changes must be.
         let cluster = store.load(CLUSTER, SINGLETON_ID)?;
         if let Some(record) = &cluster {
             catch_up(store, keys, record).map_err(|error| match error {
@@ -172,7 +172,7 @@ impl Transaction<'_> {
         Ok(load(self.store, self.keys, id)?)
     }
 
-    /// Returns the record with this tag. `is_match` has to check that the record belongs to the tag,
+    /// Returns the record with this tag. `is_match` must check that the record belongs to the tag,
     /// because the store's index is not authenticated.
     pub(crate) fn find<T: Content>(
         &mut self,
@@ -207,8 +207,8 @@ impl Transaction<'_> {
             .collect()
     }
 
-    /// Returns a page of a group's records that were written after `since`, in the order of their
-    /// versions and ids. With `after` it begins behind that record, which has the version `since`.
+    /// Returns a page of a group's records that were written after `since`, ordered by version and
+    /// id. With `after`, the page starts after that record, whose version is `since`.
     pub(crate) fn scan_changed<T: Content>(
         &mut self,
         group: &GroupTag,
@@ -228,7 +228,7 @@ impl Transaction<'_> {
         Ok(self.store.count(T::KIND, group)?)
     }
 
-    /// Adds a change: writes a record. `expect` is the version that was read, or `None` for a new
+    /// Stages a change: writes a record. `expect` is the version that was read, or `None` for a new
     /// record. `index` and `group` replace all its tags.
     pub(crate) fn put<T: Content>(
         &mut self,
@@ -238,8 +238,7 @@ impl Transaction<'_> {
         index: Vec<IndexTag>,
         group: Option<GroupTag>,
     ) -> Result<(), Denial> {
-        // A buffer that grows leaves copies of its content behind, so it has room for a private key
-        // from the beginning.
+        // Reserve enough for a private key, because reallocation would leave copies in memory.
         let buffer = Vec::with_capacity(8 * 1024);
         let plain = Zeroizing::new(
             postcard::to_extend(content, buffer)
@@ -257,8 +256,8 @@ impl Transaction<'_> {
         WrappedRing::read(record).map_err(|error| Denial::internal(error.to_string()))
     }
 
-    /// Adds a change: writes the record of the cluster key. `wrap` gets the version that the record
-    /// will have.
+    /// Stages a change: writes the record of the cluster key. `wrap` gets the version that the
+    /// record will have.
     pub(crate) fn put_cluster(
         &mut self,
         wrap: impl FnOnce(Revision) -> Result<Vec<u8>, DeriveError>,
@@ -301,7 +300,7 @@ impl Transaction<'_> {
         Ok(self.store.load(kind, id)?)
     }
 
-    /// Adds a change: seals a record again with the newest generation of the cluster key. Returns
+    /// Stages a change: seals a record again with the newest generation of the cluster key. Returns
     /// false if that is not necessary.
     pub(crate) fn reseal(&mut self, kind: Kind, record: &Record) -> Result<bool, Denial> {
         let &Record { id, version, ref sealed } = record;
@@ -316,8 +315,8 @@ impl Transaction<'_> {
         Ok(true)
     }
 
-    /// Whether a loop that changes many records has to leave the rest to another transaction. All
-    /// that one step of it adds still fits.
+    /// Whether a bulk operation has to continue in another transaction. If not, one more step still
+    /// fits.
     pub(crate) fn is_full(&self) -> bool {
         let sealed = |change: &Change| match change {
             Change::Put { sealed, .. } | Change::Reseal { sealed, .. } => sealed.len(),
@@ -327,7 +326,7 @@ impl Transaction<'_> {
             || self.changes.iter().map(sealed).sum::<usize>() >= MAX_SEALED_BYTES
     }
 
-    /// Adds a change: deletes a record that was read at version `expect`.
+    /// Stages a change: deletes a record that was read at version `expect`.
     pub(crate) fn delete<T: Content>(&mut self, id: RecordId, expect: Revision) {
         self.changes.push(Change::Delete { kind: T::KIND, id, expect });
     }
@@ -361,7 +360,7 @@ mod tests {
             transact(&mut Handles::new(&store, None), &keys, put).err().unwrap().refusal.code
         };
         assert_eq!(dry_run(change), RefusalCode::QuorumRequired);
-        // After the rehearsal a change fails for another reason: the store has no cluster.
+        // After the dry run, a change fails for another reason: the store has no cluster.
         assert_ne!(change(), RefusalCode::QuorumRequired);
     }
 }

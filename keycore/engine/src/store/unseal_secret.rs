@@ -1,5 +1,4 @@
-//! The unseal secret: whether it is a random key or a passphrase, and its text without what an
-//! editor may have added.
+//! The unseal secret: its normalization, and whether it is a random key or a passphrase.
 
 use data_encoding::{BASE64, BASE64URL, HEXLOWER_PERMISSIVE};
 use keycore_secmem::SecretBytes;
@@ -9,7 +8,7 @@ use zeroize::Zeroizing;
 /// the same.
 pub struct UnsealSecret(SecretBytes);
 
-/// The unseal secret is too short to be one.
+/// The unseal secret is too short.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the unseal secret has {length} bytes, at least 16 are needed")]
 pub struct UnsealTooShort {
@@ -18,17 +17,17 @@ pub struct UnsealTooShort {
 }
 
 impl UnsealSecret {
-    /// Shortest secret, in bytes.
+    /// Minimum length in bytes.
     pub const MIN: usize = 16;
 
-    /// Fewest bytes of a random key.
+    /// Minimum length of a random key in bytes.
     const MIN_KEY_LEN: usize = 32;
 
-    /// Fewest different values among the bytes of a random key. 32 random bytes have about 30, and
+    /// Minimum number of distinct byte values in a random key. 32 random bytes have about 30, and
     /// practically never fewer than 16.
     const MIN_DISTINCT_BYTES: usize = 16;
 
-    /// Takes over the secret.
+    /// Wraps the secret, after checking its length.
     ///
     /// # Errors
     ///
@@ -38,8 +37,8 @@ impl UnsealSecret {
         if length < Self::MIN { Err(UnsealTooShort { length }) } else { Ok(Self(secret)) }
     }
 
-    /// Describes what may not belong to the secret, such as a byte order mark, for the case that it
-    /// does not open the cluster. The text says nothing about the secret itself.
+    /// Returns a hint for the error message if the secret does not open the cluster, for example
+    /// that it has a byte order mark. The hint does not reveal the secret.
     pub fn hint(&self) -> Option<&'static str> {
         let secret = self.normalized();
         if self.is_random_key() { None } else { keycore_files::password_hint(&secret) }
@@ -56,7 +55,7 @@ impl UnsealSecret {
         self.0.expose()
     }
 
-    /// Returns the form that wraps new clusters: its [`plain`] text.
+    /// Returns the form that is used for new clusters; see [`normalize`].
     pub(crate) fn normalized(&self) -> Zeroizing<Vec<u8>> {
         normalize(self.expose()).unwrap_or_else(|| Zeroizing::new(self.expose().to_vec()))
     }
@@ -85,12 +84,12 @@ impl UnsealSecret {
     }
 }
 
-/// Returns the text of a secret without what editors and shells add: a byte order mark, UTF-16,
-/// blanks and line ends around it, decomposed letters. `None` if the secret is not text, if nothing
-/// was added, or if the rest would be too short.
+/// Undoes what editors and shells do to text: a byte order mark, UTF-16, surrounding whitespace,
+/// decomposed letters. Returns `None` if the secret is not text, is already normalized, or would
+/// become too short.
 ///
-/// Clusters of earlier versions may have such an addition as a part of their secret, so the secret
-/// is first tried as it was given.
+/// In clusters of earlier versions such bytes may be part of the secret, so it is first tried as
+/// given.
 pub(crate) fn normalize(secret: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     let text = keycore_files::password(secret);
     let plain = core::str::from_utf8(&text).ok()?.trim().as_bytes();
@@ -123,7 +122,7 @@ mod tests {
             assert!(secret.is_random_key());
             assert_eq!(*secret.normalized(), key.as_bytes());
         }
-        // Nothing to take away, no text, and too little left.
+        // Already normalized, not text, and too short after trimming.
         for given in [key.as_bytes(), &[0xfe; 32], b"only 14 bytes    "] {
             assert!(normalize(given).is_none());
             assert_eq!(*secret(given).normalized(), given);

@@ -22,7 +22,7 @@ pub(crate) fn new_id() -> Result<UserId, Denial> {
     Ok(UserId(id))
 }
 
-/// Adds a change: writes a user, with all tags.
+/// Stages a change: writes a user, with all tags.
 pub(crate) fn put(
     records: &mut Transaction<'_>,
     id: UserId,

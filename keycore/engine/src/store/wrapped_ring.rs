@@ -1,9 +1,8 @@
 //! The record of the cluster key: the keyring, encrypted under a wrapping key.
 //!
-//! The wrapping key is derived from a secret that people or their configuration have, by the
-//! record's method: HKDF of a random key, Argon2id and HKDF of a passphrase, or HKDF of the secret
-//! that M of N custodians' shares make. An engine keeps the wrapping key while it runs, to follow
-//! changes of the keyring.
+//! The wrapping key is derived according to the record's method: HKDF of a random key, Argon2id and
+//! HKDF of a passphrase, or HKDF of the secret combined from M of N custodians' shares. An engine
+//! keeps the wrapping key while it runs, to follow changes of the keyring.
 
 use std::sync::Arc;
 
@@ -27,8 +26,8 @@ const FORMAT: u8 = 2;
 /// The older format, with one cluster key, of the first generation.
 const FORMAT_V1: u8 = 1;
 
-/// Highest cost of Argon2id that a record may ask for. The record is authenticated only after that
-/// cost was paid.
+/// Maximum Argon2id cost that a record may specify. The record can be authenticated only after
+/// Argon2id has run.
 const MAX_MEMORY_KIB: u32 = 4 * 1024 * 1024;
 const MAX_PASSES: u32 = 64;
 
@@ -53,7 +52,7 @@ enum Method {
     HighEntropySecret { salt: [u8; 32] },
     /// HKDF-SHA256 of a passphrase that Argon2id stretched.
     Passphrase { salt: [u8; 16], memory_kib: u32, passes: u32 },
-    /// HKDF-SHA256 of the 32 bytes that `needed` of `of` shares of one split make.
+    /// HKDF-SHA256 of a 32-byte secret that was split into `of` shares, with threshold `needed`.
     Custodians { salt: [u8; 32], split: [u8; 8], needed: u8, of: u8 },
 }
 
@@ -92,22 +91,21 @@ impl Method {
     }
 }
 
-/// A new method to unseal the cluster. It is made before the store is locked, because Argon2id
-/// takes long.
+/// A new unseal method. It is created before the store is locked, because Argon2id is slow.
 pub(crate) struct NewUnsealMethod {
     method: Method,
     wrapping: Arc<SecretBytes>,
-    /// The custodians' shares, which are in one reply only.
+    /// The custodians' shares. They are sent in one reply and never stored.
     pub(crate) shares: Vec<Secret>,
 }
 
 impl NewUnsealMethod {
-    /// Returns the method, for people.
+    /// Returns the method without its parameters for key derivation.
     pub(crate) fn method(&self) -> UnsealMethod {
         self.method.summary()
     }
 
-    /// Makes a method with a random key; see [`UnsealSecret::is_random_key`].
+    /// Creates a method with a random key; see [`UnsealSecret::is_random_key`].
     pub(crate) fn secret(secret: &UnsealSecret) -> Result<Self, UnsealError> {
         let method = Method::HighEntropySecret { salt: *new_key()? };
         Ok(Self {
@@ -117,7 +115,7 @@ impl NewUnsealMethod {
         })
     }
 
-    /// Makes a method with a passphrase, stretched at this cost.
+    /// Creates a method with a passphrase, stretched at this cost.
     pub(crate) fn passphrase(
         secret: &UnsealSecret,
         cost: PasswordCost,
@@ -133,7 +131,7 @@ impl NewUnsealMethod {
         })
     }
 
-    /// Makes a method with new shares of custodians. The numbers were checked by [`Share::fits`].
+    /// Creates a method with new shares of custodians. The numbers were checked by [`Share::fits`].
     pub(crate) fn custodians(needed: u8, of: u8) -> Result<Self, UnsealError> {
         let secret = new_key()?;
         let mut split = [0; 8];
@@ -159,7 +157,7 @@ impl NewUnsealMethod {
         }
     }
 
-    /// Makes the method that suits the secret: it is stretched unless it is a random key.
+    /// Chooses the method by the secret: it is stretched unless it is a random key.
     pub(crate) fn for_secret(
         secret: &UnsealSecret,
         cost: PasswordCost,
@@ -178,7 +176,7 @@ impl NewUnsealMethod {
     }
 }
 
-/// A method whose secret no engine has, but people.
+/// An unseal method that awaits confirmation. Only the custodians have its secret.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PreparedMethod {
     method: Method,
@@ -193,7 +191,7 @@ impl PreparedMethod {
         self.method.split()
     }
 
-    /// Completes the method with its secret; `None` if the secret is another one.
+    /// Completes the method with its secret. Returns `None` if the secret is wrong.
     pub(crate) fn complete(
         &self,
         secret: &[u8; 32],
@@ -206,7 +204,7 @@ impl PreparedMethod {
     }
 }
 
-/// Shares that were made and do not unseal anything yet.
+/// Shares that were issued but not yet confirmed.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PreparedShares {
     pub(crate) made_at: UnixMillis,
@@ -258,7 +256,7 @@ pub fn commit_key(cluster: &ArchivedRecord, secret: &UnsealSecret) -> Option<Com
     keys.ring().commit_key().ok()
 }
 
-/// Makes the keyring of a new cluster.
+/// Creates the keyring of a new cluster.
 pub(crate) fn new_ring() -> Result<Keyring, DeriveError> {
     let mut id = [0; 16];
     rand::fill(&mut id)?;
@@ -311,7 +309,7 @@ impl WrappedRing {
         wrap(self.method.clone(), &wrapping.key, ring, version)
     }
 
-    /// Opens it with a secret: as it is, and otherwise without what an editor added to its text.
+    /// Decrypts the keyring with a secret: first as given, then normalized.
     pub(crate) fn open(&self, secret: &[u8]) -> Result<SealingKeys, UnsealError> {
         let open = |secret: &[u8]| {
             self.open_with(&self.method.wrapping_key(secret)?).map(SealingKeys::new)

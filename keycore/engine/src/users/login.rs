@@ -23,27 +23,27 @@ use crate::store::user_index::{check_exists, find, put};
 /// each further one.
 const ADMIN_LOCKOUT: Duration = Duration::from_mins(15);
 
-/// The longest time that an admin's account is locked.
+/// Maximum time for which an admin's account is locked.
 const MAX_ADMIN_LOCKOUT: Duration = Duration::from_hours(24);
 
-/// How often an account is looked at that seems to be locked, as long as its attempts change.
+/// Maximum number of polls of an apparently locked account whose attempt counter keeps changing.
 const MAX_POLLS: usize = 32;
 
-/// How often in a row its attempts must be unchanged where machines share the store. Another
-/// machine may be slower than this one, and its commit crosses the network.
+/// Number of consecutive polls without a change that confirm a lockout, if the store is shared.
+/// Another machine may be slower than this one, and its commit crosses the network.
 const STABLE_POLLS: usize = 6;
 
-/// A password that was tried longer ago is not being checked any more.
+/// Time after which a login attempt is assumed to have finished.
 const PASSWORD_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Number of old revocations that one logout deletes, if their tokens expired longer than
-/// [`REVOCATION_GRACE`] ago.
+/// Maximum number of revocations that one logout deletes, once their tokens have been expired for
+/// [`REVOCATION_GRACE`].
 const MAX_PRUNED_PER_LOGOUT: usize = 64;
 
 /// How long a revocation outlives its token, for replicas whose clocks are behind.
 const REVOCATION_GRACE: Duration = Duration::from_hours(1);
 
-/// The user whose password was right.
+/// A user whose password was verified.
 pub(crate) struct VerifiedUser {
     pub(crate) id: UserId,
     pub(crate) credential: u64,
@@ -152,11 +152,10 @@ pub(crate) fn revoke(
     })
 }
 
-/// Checks a password as [`check_once`] does. If the account seems to be locked, looks again once
-/// the passwords that other replicas are checking just now must be done: each of them counts as an
-/// attempt until it is found to be right. Otherwise the workers of a web server that log in at the
-/// same time, at more than [`User::MAX_ATTEMPTS`] replicas, would be told that the account is
-/// locked.
+/// Checks a password as [`check_once`] does. If the account appears locked, retries until the
+/// checks in progress on other replicas must have finished: each counts as a failed attempt until
+/// it succeeds. Otherwise the workers of a web server that log in concurrently at more than
+/// [`User::MAX_ATTEMPTS`] replicas would find the account locked.
 pub(crate) fn check_password(
     engine: &Engine,
     name: &UserName,
@@ -181,8 +180,8 @@ pub(crate) fn check_password(
         else {
             return Err(refused);
         };
-        // The refusal took as long as checking a password. Nobody has found one to be right in that
-        // time, or tried another.
+        // The refusal took as long as a password check. An unchanged version means that no attempt
+        // succeeded or started in that time.
         stable = if seen.replace(user.version) == Some(user.version) { stable + 1 } else { 0 };
         if stable == required {
             return Err(refused);
@@ -266,8 +265,8 @@ fn check_once(
     Ok(VerifiedUser { id: UserId(user.id.0), credential, second_factor })
 }
 
-/// Takes back the attempts whose passwords were right, where the store has failed before they were
-/// reset. Otherwise an outage during a rush of logins would lock the user.
+/// Refunds attempts whose password was correct, but whose counter could not be reset because the
+/// store failed. Otherwise an outage during a burst of logins would lock the user out.
 pub(crate) fn refund_attempts(engine: &Engine) -> Result<(), Denial> {
     loop {
         let next = locked(&engine.pending_refunds).extract_if(|_, _| true).next();

@@ -36,7 +36,7 @@ use crate::users::login::{self, VerifiedUser};
 /// How long a challenge is valid.
 const LIFETIME: Duration = Duration::from_mins(5);
 
-/// Longest challenge that is accepted, in bytes.
+/// Maximum length of a challenge in bytes.
 const MAX_CHALLENGE_LEN: usize = 512;
 
 const HEADER: &str = "hsm login challenge v1";

@@ -1,3 +1,5 @@
+//! Tests of quorum reachability.
+
 use keycore_wire::{Attributes, KeyAlgorithm, MAX_QUORUM, UnixMillis};
 
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests of backup uploads.
+
 use keycore_audit::{Chain, Log, Sink};
 use keycore_backup::Identity;
 use keycore_store::SqliteStore;
@@ -19,8 +21,8 @@ impl Sink for NullSink {
     }
 }
 
-/// While the shares are made, the connection may begin something else: it must not be ended in the
-/// restore's place.
+/// The connection may begin another upload while the shares are generated. That upload must not be
+/// finished in place of the restore.
 #[test]
 fn a_dry_run_that_replaced_a_restore_is_not_finished_as_a_restore() {
     const CONNECTION: u64 = 1;

@@ -18,7 +18,7 @@ use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
 use crate::options::Now;
 
-/// Longest subject in cluster information, in characters.
+/// Maximum length of a subject in cluster information, in characters.
 const MAX_SUBJECT_LEN: usize = 128;
 
 /// Sizes of the modulus that a trust anchor may have, in bits.
@@ -31,7 +31,7 @@ const RSA_SHA512: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0d
 const ECDSA_SHA256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
 const ECDSA_SHA384: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x03];
 
-/// A valid certificate. That it is for the cluster's key has still to be checked.
+/// A valid certificate. The caller must still check that it is for the cluster's key.
 pub(super) struct ValidCertificate {
     pub(super) status: ClusterCertificateStatus,
     /// The SubjectPublicKeyInfo in the certificate.

@@ -1,5 +1,5 @@
-//! Changing the unseal method of a running cluster to a secret or a passphrase. To custodians:
-//! `custodians.rs`.
+//! Changes the unseal method of a running cluster to a secret or a passphrase. `custodians.rs`
+//! handles the change to custodians.
 
 use keycore_secmem::SecretBytes;
 use keycore_wire::{
@@ -56,7 +56,7 @@ pub(crate) fn change(
     }
     let method = new_method(request.method, secret.as_ref(), engine.options.unseal_cost)?;
     let admin = permission.actor()?;
-    // Once the method has changed, the reply must not fail. So what can fail is done before.
+    // Once the method has changed, the reply must not fail. So do everything fallible first.
     let before = lifecycle::status(engine, permission)?;
     engine.transact_as(permission, |records| {
         user_index::check_exists(records, admin)?;
@@ -68,7 +68,7 @@ pub(crate) fn change(
     Ok(NewUnseal { status: Box::new(status), shares: Vec::new() })
 }
 
-/// Adds changes: wraps the keyring by another method, and hands the wrapping key to the running
+/// Stages changes: wraps the keyring by another method, and hands the wrapping key to the running
 /// replicas.
 pub(super) fn rewrap_with(
     records: &mut Transaction<'_>,
@@ -94,8 +94,8 @@ fn changed(mut before: ClusterStatus, method: UnsealMethod) -> ClusterStatus {
     before
 }
 
-/// Refuses while an earlier change of the method or of the cluster key is handed over. A replica
-/// that has not taken it over yet could not follow a second one.
+/// Refuses while an earlier change of the method or of the cluster key is being handed over. A
+/// replica that has not applied it yet could not follow a second one.
 fn check_no_handover(records: &mut Transaction<'_>) -> Result<(), Denial> {
     match records.load::<Handover>(SINGLETON_ID)? {
         None => Ok(()),
@@ -123,9 +123,10 @@ impl Engine {
         })
     }
 
-    /// Whether all running replicas have taken over what this record hands over. The clocks of
-    /// several machines differ, so a machine can't tell by the time in the record: it counts the
-    /// seconds since it saw the record, and asks how far the others are.
+    /// Whether all running replicas have applied this handover. Clocks differ between machines, so
+    /// the record's timestamp can't be used with a shared store. Instead the engine measures the
+    /// time since it first saw the record, and checks the revisions that the other machines have
+    /// applied.
     fn is_handed_over(&self, found: &PlainRecord<Handover>, now: Now) -> bool {
         let Some(sharing) = &self.sharing else { return found.content.is_over(now) };
         self.handover.is_over(found.version, now)

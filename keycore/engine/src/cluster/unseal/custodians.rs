@@ -1,7 +1,7 @@
-//! Changing the unseal method to custodians, in two steps. First the shares are made and handed
+//! Changes the unseal method to custodians, in two steps. First the shares are created and handed
 //! out, while the old method is still in force. Then an admin confirms with enough shares that the
-//! custodians have them, and the method changes. So at any moment, also after a crash, somebody has
-//! what unseals the cluster.
+//! custodians have them, and the method changes. So the cluster can be unsealed at any moment, even
+//! after a crash.
 //!
 //! Between the two steps the store keeps no secret: the wrapping key is derived from the shares
 //! that confirm.
@@ -35,7 +35,7 @@ impl PreparedShares {
     }
 }
 
-/// Makes shares. They replace shares that were prepared before.
+/// Creates shares. They replace shares that were prepared before.
 pub(crate) fn prepare(
     engine: &Engine,
     permission: &Permission,
@@ -115,7 +115,7 @@ fn parse(shares: &[keycore_wire::Secret]) -> Result<Vec<Share>, Denial> {
     parsed.collect::<Result<_, _>>().map_err(|error| wrong_part(error.to_string()))
 }
 
-/// Adds a change: forgets shares that were prepared, if there are any.
+/// Stages a change: forgets shares that were prepared, if there are any.
 pub(super) fn forget(records: &mut Transaction<'_>) -> Result<(), Denial> {
     if let Some(prepared) = records.load::<PreparedShares>(SINGLETON_ID)? {
         records.delete::<PreparedShares>(SINGLETON_ID, prepared.version);

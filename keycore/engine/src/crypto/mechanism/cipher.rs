@@ -79,8 +79,8 @@ pub(crate) fn encrypt(
     Ok(Ciphertext { iv, bytes: core::mem::take(&mut *bytes) })
 }
 
-/// Decrypts. All errors that depend on the content of the ciphertext are the same, so that they
-/// tell an attacker nothing.
+/// Decrypts. All errors that depend on the content of the ciphertext are identical, so that they
+/// reveal nothing to an attacker.
 pub(crate) fn decrypt(
     key: &Material,
     mechanism: CipherMechanism<'_>,

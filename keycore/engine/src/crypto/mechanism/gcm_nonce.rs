@@ -8,9 +8,10 @@ use keycore_wire::{KeyId, RefusalCode};
 
 use crate::denial::Denial;
 
-/// Most encryptions by this engine under one key until its process is restarted. SP 800-38D,
-/// section 8.3, allows this number for random nonces in all: then two nonces are equal with a
-/// probability of 2^-33. The encryptions of other engines and of earlier processes are not counted.
+/// Maximum number of encryptions by this engine under one key until its process is restarted. SP
+/// 800-38D, section 8.3, allows this number for random nonces in all: then two nonces are equal
+/// with a probability of 2^-33. The encryptions of other engines and of earlier processes are not
+/// counted.
 const MAX_INVOCATIONS: u64 = 1 << 32;
 
 /// The construction of SP 800-38D, section 8.2.2: 96 random bits for each nonce.

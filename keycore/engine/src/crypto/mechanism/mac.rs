@@ -44,8 +44,9 @@ pub(crate) fn verify_mac(
     verified.map_err(|_| wrong_signature())
 }
 
-/// Uses a secret key in the form that aws-lc-rs needs for its mechanism. That form stays where it is
-/// made: it holds what the key was expanded to, and is wiped only there. A move would leave a copy.
+/// Calls `by_hmac` or `by_cmac` with the aws-lc-rs key for `mechanism`. That key is passed by
+/// reference and never moved: it holds the expanded secret, and a move would leave a copy that is
+/// not wiped.
 fn with_key<T>(
     key: &SecretKey,
     mechanism: SignMechanism,

@@ -14,7 +14,7 @@ use super::{bad_input, decryption_failed, hash, not_offered};
 use crate::crypto::private_key::{Pair, PrivateKey, sha256};
 use crate::denial::Denial;
 
-/// Fewest bytes that the padding of PKCS#1 v1.5 adds.
+/// Minimum number of bytes that the padding of PKCS#1 v1.5 adds.
 const PKCS1_OVERHEAD: usize = 11;
 
 /// Padding of an RSA encryption.
@@ -69,8 +69,8 @@ pub(super) fn encrypt(
     Ok(out)
 }
 
-/// Decrypts with the private half. With OAEP all errors are the same. With PKCS#1 v1.5 a wrong
-/// padding is no error.
+/// Decrypts with the private key. With OAEP all errors are identical. With PKCS#1 v1.5 invalid
+/// padding yields a substitute plaintext instead of an error.
 pub(super) fn decrypt(
     key: &PrivateKey,
     padding: Padding<'_>,
@@ -107,10 +107,10 @@ pub(super) fn decrypt(
     }
 }
 
-/// Returns what a ciphertext with a wrong padding decrypts to (implicit rejection,
-/// draft-irtf-cfrg-rsa-guidance, section 7): bytes that depend on the key and the ciphertext only,
-/// and that an attacker can't tell from a plaintext. They are computed for every ciphertext, so
-/// that the time does not show whether the padding was right, except for the nanoseconds of a copy.
+/// Returns the plaintext for a ciphertext with invalid padding (implicit rejection,
+/// draft-irtf-cfrg-rsa-guidance, section 7). It depends only on the key and the ciphertext, and an
+/// attacker can't distinguish it from a real plaintext. It is computed for every ciphertext, so
+/// that timing does not reveal whether the padding was valid, except for the nanoseconds of a copy.
 fn substitute(pkcs8: &[u8], ciphertext: &[u8], max_len: usize) -> Zeroizing<Vec<u8>> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, &sha256(pkcs8));
     let block = |number: u16| {

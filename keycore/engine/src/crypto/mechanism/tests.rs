@@ -1,4 +1,5 @@
-//! Compares what keys really do with what `keycore_wire` and docs/mechanisms.md say.
+//! Compares the implemented mechanisms with those declared in `keycore_wire` and
+//! docs/mechanisms.md.
 
 use std::fmt::Write as _;
 
@@ -9,7 +10,7 @@ use crate::crypto::material::Material;
 
 const PAGE: &str = include_str!("../../../../../docs/mechanisms.md");
 
-/// Why a comparison failed: the two places to look at.
+/// The assertion message for a mismatch.
 const DIFFERS: &str = "keycore_wire's is_of and what the key does differ";
 
 fn is_offered<T>(outcome: &Result<T, Denial>) -> bool {

@@ -12,7 +12,7 @@ use crate::crypto::material::{Material, SecretKey};
 use crate::crypto::private_key::PrivateKey;
 use crate::denial::Denial;
 
-/// Most bytes that AES key wrap adds: eight, and seven of padding.
+/// Maximum number of bytes that AES key wrap adds: eight, and seven of padding.
 const KW_OVERHEAD: usize = 15;
 
 /// Length of a GCM nonce, in bytes.
@@ -50,8 +50,8 @@ pub(crate) fn wrap(
     }
 }
 
-/// Unwraps a key. All errors that depend on the wrapped bytes are the same, so that they tell an
-/// attacker nothing.
+/// Unwraps a key. All errors that depend on the wrapped bytes are identical, so that they reveal
+/// nothing to an attacker.
 pub(crate) fn unwrap(
     key: &Material,
     mechanism: WrapMechanism,

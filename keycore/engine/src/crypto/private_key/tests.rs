@@ -1,9 +1,9 @@
-//! Keys as other programs write them.
+//! Tests with keys encoded as other programs encode them.
 
 use super::*;
 use keycore_wire::der::NULL;
 
-/// PKCS#8 of an RSA key whose algorithm is written like this.
+/// Encodes an RSA key as PKCS#8 with this AlgorithmIdentifier.
 fn rsa_named(identifier: &[&[u8]], key: &[u8]) -> Vec<u8> {
     let parts =
         [element(INTEGER, &[&[0]]), element(SEQUENCE, identifier), element(OCTET_STRING, &[key])];

@@ -39,7 +39,7 @@ fn read(public: &[u8]) -> Option<RsaPublicKey> {
 }
 
 /// Returns the length of the salt in an encoded message (RFC 8017, section 9.1.2, steps 4 to 10).
-/// The library then checks the message itself.
+/// The `rsa` crate then verifies the message.
 fn salt_length(key: &RsaPublicKey, hash: Hash, signature: &[u8]) -> Option<usize> {
     let signature = BigUint::from_bytes_be(signature);
     if signature >= *key.n() {

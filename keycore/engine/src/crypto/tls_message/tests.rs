@@ -1,3 +1,5 @@
+//! Tests of handshake message validation.
+
 use aws_lc_rs::agreement::{PrivateKey, X25519};
 use keycore_wire::SignatureScheme::{EcdsaP256Sha256, RsaPkcs1Sha256, RsaPssSha256};
 
@@ -148,8 +150,8 @@ fn refuses_tokens_certificates_and_digests() {
     }
 }
 
-/// The randoms and the point of a key exchange are the proxy's to choose: a whole certificate fits
-/// in, with the sentinel and the curve inside of a name, if any bytes are a point.
+/// The proxy chooses the randoms and the point of a key exchange. If any bytes were accepted as a
+/// point, a whole certificate would fit, with the sentinel and the curve inside a name.
 #[test]
 fn refuses_a_certificate_in_the_shape_of_a_key_exchange() {
     let element = |tag: u8, content: &[u8]| {
@@ -227,7 +229,7 @@ fn a_client_signs_its_own_tls13_handshake_and_nothing_near_it() {
     for message in servers {
         assert_eq!(parse(&message), Err(TlsMessageError::NotClientCertificateVerify));
     }
-    // A TLS 1.2 client's: handshake messages, beginning with its hello.
+    // The input of a TLS 1.2 client's signature: handshake messages, starting with ClientHello.
     assert_eq!(
         parse(&[&[1, 0, 0, 60, 3, 3][..], &[7; 300]].concat()),
         Err(TlsMessageError::NotClientCertificateVerify)

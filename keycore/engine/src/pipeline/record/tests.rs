@@ -1,3 +1,5 @@
+//! Tests of audit records and approval texts.
+
 use data_encoding::HEXLOWER;
 use keycore_wire::{
     Attribute, AttributeChange, AttributeTemplate, Attributes, ChangeUnseal, CipherMechanism,
@@ -155,9 +157,8 @@ fn audit_and_approval_texts_are_stable() {
             printed += &format!("    {line}\n");
         }
     }
-    // Approvals are signatures of these texts, and some are under way while engines are updated. So
-    // never change the texts of an operation that is released. `UPDATE_EXPECT=1` writes those of a
-    // new one.
+    // Approvals are signatures over these texts, and may be pending during an upgrade. So never
+    // change the text of a released operation. `UPDATE_EXPECT=1` writes those of a new one.
     expect_test::expect_file!["words.txt"].assert_eq(&printed);
 }
 

@@ -1,3 +1,5 @@
+//! Tests of the attribute tables.
+
 use keycore_wire::{AttributeTemplate, KeyTemplate};
 
 use super::*;
@@ -98,8 +100,8 @@ const USAGES: &[(KeyAlgorithm, &str)] = &[
     (KeyAlgorithm::GenericSecret(20), "sign verify | derive"),
 ];
 
-/// Tries all 1024 sets of usages with each type of key, first as the engine is by default, then
-/// where RSA keys may sign and decrypt. Nothing else is allowed there in addition.
+/// Tries all 1024 sets of usages with each key type, both with the default settings and with RSA
+/// keys that may sign and decrypt. That setting must allow nothing else.
 #[test]
 fn usages_must_belong_to_one_purpose_of_the_key_type() {
     let more = set("sign verify encrypt decrypt pkcs1-decrypt");

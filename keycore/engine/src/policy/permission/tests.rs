@@ -1,3 +1,5 @@
+//! Tests of authorization.
+
 use keycore_wire::RefusalCode;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests of the rules for wrapping, unwrapping and derivation.
+
 use keycore_wire::{AttributeTemplate, KeyId, UnixMillis, UserId};
 
 use super::*;

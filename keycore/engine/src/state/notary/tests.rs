@@ -1,3 +1,5 @@
+//! Tests of listing audit anchors.
+
 use keycore_audit::{Chain, Log, Peer, Sink};
 use keycore_secmem::SecretBytes;
 use keycore_store::SqliteStore;

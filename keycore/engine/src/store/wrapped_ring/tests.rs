@@ -1,3 +1,5 @@
+//! Tests of wrapping and unwrapping the keyring.
+
 use super::*;
 use crate::error::FollowError;
 use crate::store::current_keys::catch_up;
@@ -46,7 +48,7 @@ fn byte_order_marks_and_trailing_whitespace_are_ignored() {
             assert!(open(later.as_bytes(), &record).is_ok(), "{initialized_with:?} and {later:?}");
         }
     }
-    // As earlier versions made it: the mark is a part of the secret.
+    // Earlier versions kept the byte order mark as part of the secret.
     let salt = [4; 32];
     let method = Method::HighEntropySecret { salt };
     let wrapping = method.wrapping_key(marked.as_bytes()).unwrap();
@@ -116,8 +118,8 @@ fn older_records_and_dropped_generations_are_rejected() {
     let mut follow = |record: &Record| catch_up(&mut store, &keys, record);
     follow(&at(&both, 5)).unwrap();
     follow(&at(&second, 7)).unwrap();
-    // An older record; and newer ones with what was dropped, which only who has the wrapping key
-    // can make.
+    // Older records, and newer ones that contain a dropped generation. Creating the latter requires
+    // the wrapping key.
     for outdated in [at(&first, 3), at(&both, 5), at(&both, 9), at(&first, 9)] {
         let refused = follow(&outdated);
         assert!(matches!(refused, Err(FollowError::ClusterKeyPutBack { known: 2 })), "{refused:?}");
