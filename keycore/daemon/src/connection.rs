@@ -10,6 +10,7 @@ use mio::event::Source;
 
 use crate::client_group::ClientGroup;
 use crate::clock::Clock;
+use crate::connection_id::ConnectionId;
 use crate::timed_job::{TimeSpent, TimedJob, TimedResult};
 use crate::worker_pool::{Panicked, Task, WorkerPool};
 
@@ -20,16 +21,6 @@ mod stream;
 use buffer::{Inbox, Outbox};
 use deadlines::Deadlines;
 pub(crate) use stream::Stream;
-
-/// Identifies a connection for as long as the process lives. Slots are used again, serial numbers
-/// are not, so no job's result goes to another client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct ConnectionId {
-    /// Index in the event loop's table of clients.
-    pub(crate) slot: usize,
-    /// Counts the connections of this process.
-    pub(crate) serial: u64,
-}
 
 /// What the event loop lends to a connection for one turn.
 pub(crate) struct Services<'a> {

@@ -19,7 +19,8 @@ use mio::{Events, Interest, Poll, Token};
 use slab::Slab;
 
 use crate::clock::Clock;
-use crate::connection::{CloseReason, Connection, ConnectionId, Services, Stream, Turn};
+use crate::connection::{CloseReason, Connection, Services, Stream, Turn};
+use crate::connection_id::ConnectionId;
 use crate::listener::{Listener, Listeners};
 use crate::peer::PeerFilter;
 use crate::shutdown::{self, Shutdown};

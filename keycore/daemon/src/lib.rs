@@ -30,6 +30,7 @@ mod client_group;
 mod clock;
 mod config;
 mod connection;
+mod connection_id;
 mod directory;
 mod event_loop;
 mod exit;

@@ -22,7 +22,7 @@ mod schedule;
 use schedule::Schedule;
 
 use crate::client_group::ClientGroup;
-use crate::connection::ConnectionId;
+use crate::connection_id::ConnectionId;
 use crate::priority;
 
 /// A worker gets a ninth of what the event loop gets of a busy processor. A nice value of 15 makes

@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 
 use super::Task;
 use crate::client_group::ClientGroup;
-use crate::connection::ConnectionId;
+use crate::connection_id::ConnectionId;
 
 /// Takes one job of each group in turn, regardless of the number of its connections; among the
 /// connections of a group, one job of each in turn; and from one connection, first in, first out.

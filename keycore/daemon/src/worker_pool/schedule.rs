@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 
 use super::Task;
 use super::fair_queue::FairQueue;
-use crate::connection::ConnectionId;
+use crate::connection_id::ConnectionId;
 
 /// Two queues with a common limit. Heavy jobs may take all threads but one (if there is only one,
 /// that one), so that many logins at a time never stop signatures. A thread that may take both
