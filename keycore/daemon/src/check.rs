@@ -59,7 +59,7 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
             Ok(_closed_at_once) => {}
         }
     }
-    problems.extend(sandbox::check(config).err());
+    problems.extend(sandbox::check(config).err().map(StartError::from));
     if problems.is_empty() { Ok(remarks) } else { Err(StartError::WouldNotStart(problems)) }
 }
 

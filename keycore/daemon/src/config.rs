@@ -11,18 +11,19 @@ use keycore_wire::ZoneName;
 use serde::Deserialize;
 
 use crate::exit::StartError;
-use crate::sandbox::Sandbox;
 
 mod audit_retention;
 mod backup;
 mod cluster;
 mod error;
+mod sandbox;
 mod value;
 
 pub use audit_retention::AuditRetention;
 pub use backup::BackupConfig;
 pub use cluster::ClusterConfig;
 pub use error::ConfigError;
+pub use sandbox::Sandbox;
 
 /// The content of the file, with defaults for missing keys. Each value is within its bounds.
 ///

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use keycore_engine::{OpenError, UnsealError};
 
 use crate::config::ConfigError;
+use crate::sandbox::SandboxError;
 
 /// `EX_USAGE` of sysexits.h: the command line or the configuration must be corrected.
 pub(crate) const CONFIG: u8 = 64;
@@ -110,8 +111,8 @@ pub(crate) enum StartError {
     WrongUnseal { source: OpenError, doubt: &'static str },
     #[error("{what}: {source}")]
     System { what: &'static str, source: io::Error },
-    #[error("the engine can't be confined by {means}, and sandbox = \"required\": {gap}")]
-    Sandbox { means: &'static str, gap: crate::sandbox::Gap },
+    #[error(transparent)]
+    Sandbox(#[from] SandboxError),
     #[error("{0}")]
     Unfulfilled(String),
     #[error("this machine can't use the shared store")]

@@ -51,7 +51,6 @@ mod worker_pool;
 
 pub use cli::{Cli, run};
 pub use config::{
-    AuditRetention, BackupConfig, ClusterConfig, Config, ConfigError, LogFormat, SocketAccess,
-    Unseal,
+    AuditRetention, BackupConfig, ClusterConfig, Config, ConfigError, LogFormat, Sandbox,
+    SocketAccess, Unseal,
 };
-pub use sandbox::Sandbox;

@@ -14,10 +14,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
-
-use crate::config::Config;
-use crate::exit::StartError;
+use crate::config::{Config, Sandbox};
 
 mod files;
 mod syscalls;
@@ -26,18 +23,6 @@ mod syscalls;
 /// machine was restored from a snapshot. If the second exists and can't be opened, each random
 /// number costs a new seed (AWS-LC, `vm_ube_detect.c`).
 const RANDOMNESS: [&str; 2] = ["/dev/urandom", "/dev/sysgenid"];
-
-/// How a replica confines itself.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Sandbox {
-    /// Landlock and seccomp; without them the replica does not start.
-    Required,
-    /// As much as the kernel supports; what is missing is logged as an error.
-    BestEffort,
-    /// No sandbox, for debugging.
-    Off,
-}
 
 /// The files and the port that a replica needs, as its configuration says.
 #[derive(Debug, PartialEq, Eq)]
@@ -72,7 +57,7 @@ impl Needs {
 /// # Errors
 ///
 /// If the sandbox is required and the kernel has no landlock.
-pub(crate) fn confine_files(config: &Config, index: u16) -> Result<(), StartError> {
+pub(crate) fn confine_files(config: &Config, index: u16) -> Result<(), SandboxError> {
     match config.sandbox {
         Sandbox::Off => {
             tracing::warn!("sandbox = \"off\": this engine is not confined");
@@ -88,7 +73,7 @@ pub(crate) fn confine_files(config: &Config, index: u16) -> Result<(), StartErro
 /// # Errors
 ///
 /// As [`confine_files`] and [`confine_system_calls`].
-pub(crate) fn check(config: &Config) -> Result<(), StartError> {
+pub(crate) fn check(config: &Config) -> Result<(), SandboxError> {
     if config.sandbox != Sandbox::Required {
         return Ok(());
     }
@@ -106,7 +91,7 @@ pub(crate) fn check(config: &Config) -> Result<(), StartError> {
 /// # Errors
 ///
 /// If the sandbox is required and the kernel has no seccomp.
-pub(crate) fn confine_system_calls(config: &Config) -> Result<(), StartError> {
+pub(crate) fn confine_system_calls(config: &Config) -> Result<(), SandboxError> {
     match config.sandbox {
         Sandbox::Off => Ok(()),
         level => tolerate(level, "seccomp", syscalls::confine()),
@@ -117,15 +102,23 @@ fn tolerate(
     level: Sandbox,
     means: &'static str,
     outcome: Result<(), Gap>,
-) -> Result<(), StartError> {
+) -> Result<(), SandboxError> {
     match (outcome, level) {
         (Ok(()), _) => Ok(()),
-        (Err(gap), Sandbox::Required) => Err(StartError::Sandbox { means, gap }),
+        (Err(gap), Sandbox::Required) => Err(SandboxError { means, gap }),
         (Err(gap), _) => {
             tracing::error!("this engine is less confined than it should be: {means}: {gap}");
             Ok(())
         }
     }
+}
+
+/// The sandbox is required, but one of its mechanisms can't be applied.
+#[derive(Debug, thiserror::Error)]
+#[error("the engine can't be confined by {means}, and sandbox = \"required\": {gap}")]
+pub(crate) struct SandboxError {
+    means: &'static str,
+    gap: Gap,
 }
 
 /// Why a sandbox is not complete.
