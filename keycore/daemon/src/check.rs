@@ -65,7 +65,7 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
 
 /// Whether the store can be used, and the secret opens the cluster in it.
 fn check_store(config: &Config, secret: Option<&UnsealSecret>) -> Result<(), StartError> {
-    let path = &replica::store_path(config);
+    let path = &config.store_path();
     SqliteStore::look(path)?;
     if !path.exists() {
         return Ok(());

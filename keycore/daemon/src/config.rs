@@ -292,6 +292,11 @@ impl Config {
         Ok(config)
     }
 
+    /// The store that all replicas of this machine share.
+    pub(crate) fn store_path(&self) -> PathBuf {
+        self.state_dir.join("store.db")
+    }
+
     /// The socket at which replica `index` listens.
     pub(crate) fn socket_path(&self, index: u16) -> PathBuf {
         self.socket_dir.join(format!("engine-{index}.sock"))

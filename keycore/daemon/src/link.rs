@@ -47,7 +47,6 @@ use crate::clock::Clock;
 use crate::config::Config;
 use crate::exit::StartError;
 use crate::listener::SocketFile;
-use crate::replica::store_path;
 
 /// A link that has been silent for so long is out of reach: it reports every look at the shared
 /// store, many times a second.
@@ -205,7 +204,7 @@ impl StoreLink {
         let (link, sharing, copy) = Self::open(config, introduction, clock)?;
         let number = replica_number(link.0.introduction.machine, index);
         let (socket, file) = listener::bind(config, index)?;
-        let copiers = SharedCopy::open(&store_path(config), Arc::clone(&sharing))?;
+        let copiers = SharedCopy::open(&config.store_path(), Arc::clone(&sharing))?;
         let allowed = listener::filter(cluster.link_uid, overflow_uid);
         let parted = parted::Parted::read(&config.state_dir, index);
         let started = listener::start(socket, allowed, &link)
@@ -227,7 +226,7 @@ impl StoreLink {
             stale_for: Duration::ZERO,
         };
         let sharing = Sharing::new(Box::new(Self::new(nobody, Clock)));
-        let mut copy = SharedCopy::open(&store_path(config), sharing)?;
+        let mut copy = SharedCopy::open(&config.store_path(), sharing)?;
         Ok((copy.standing()?, copy.last_contact()?))
     }
 
@@ -237,7 +236,7 @@ impl StoreLink {
         introduction: Introduction,
         clock: Clock,
     ) -> Result<(Self, Arc<Sharing>, SharedCopy), StoreError> {
-        let path = &store_path(config);
+        let path = &config.store_path();
         // The copy wants the link, and the link the number in the copy: a link without a connection
         // is enough for that.
         let unconnected = Self::new(introduction.clone(), clock);

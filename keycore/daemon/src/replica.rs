@@ -1,7 +1,7 @@
 //! Runs one replica: opens its files and sockets in order, serves, and ends cleanly.
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use keycore_engine::{Engine, LifeEvent, NotaryError, OpenError, Options, UnsealSecret};
@@ -116,11 +116,6 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
     served
 }
 
-/// The store that all replicas share.
-pub(crate) fn store_path(config: &Config) -> PathBuf {
-    config.state_dir.join("store.db")
-}
-
 /// Does the work that takes most of a start on a thread of its own, so that only this thread has a
 /// lower priority from then on. That work is testing the cryptography, getting the first random
 /// number and reading the end of the audit log.
@@ -170,7 +165,7 @@ fn raise_file_limit(max_connections: usize) {
 /// [`StartError::Alone`] if the store is a copy of a shared one, and the configuration does not say
 /// so.
 pub(crate) fn open_own_store(config: &Config) -> Result<SqliteStore, StartError> {
-    let path = store_path(config);
+    let path = config.store_path();
     let mut store = SqliteStore::open(&path)?;
     if config.cluster.is_none() && store.is_shared()? {
         return Err(StartError::Alone { path });
@@ -180,7 +175,7 @@ pub(crate) fn open_own_store(config: &Config) -> Result<SqliteStore, StartError>
 
 /// Another handle of the machine's store.
 fn open_store(config: &Config, link: Option<&LinkOfReplica>) -> Result<Box<dyn Store>, StoreError> {
-    let path = store_path(config);
+    let path = config.store_path();
     Ok(match link {
         Some(link) => Box::new(SharedStore::open(&path, Arc::clone(&link.sharing))?),
         None => Box::new(SqliteStore::open(&path)?),
@@ -253,7 +248,7 @@ fn open_engine(
     let doubt = unseal.as_ref().and_then(UnsealSecret::hint);
     let mut engine = Engine::open(store, watch, log, unseal, options, clock.now())
         .map_err(|error| StartError::opening(error, doubt))?;
-    let path = store_path(config);
+    let path = config.store_path();
     let archive: Box<dyn Archive> = match link {
         Some(link) => Box::new(SharedStore::open(&path, Arc::clone(&link.sharing))?),
         None => Box::new(SqliteStore::open(&path)?),

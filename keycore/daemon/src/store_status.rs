@@ -10,7 +10,6 @@ use serde_json::json;
 use crate::config::Config;
 use crate::exit::StartError;
 use crate::link::{self, StoreLink, status};
-use crate::replica::store_path;
 
 /// The last contact is stored at least this often. An older one exposes a frozen replica, whose
 /// status file still claims contact.
@@ -54,7 +53,7 @@ struct StoreStatus {
 
 impl StoreStatus {
     fn read(config: &Config) -> Result<Self, StartError> {
-        let (standing, contact) = match store_path(config).exists() {
+        let (standing, contact) = match config.store_path().exists() {
             true => StoreLink::look(config)?,
             false => (Standing::Own { revision: keycore_store::Revision(0) }, None),
         };

@@ -13,7 +13,7 @@ use crate::link::news::{self, Finding};
 use crate::link::number;
 use crate::link::peers::Membership;
 use crate::link::wish::{Progress, Want, Wish};
-use crate::replica::{read_unseal_secret, store_path};
+use crate::replica::read_unseal_secret;
 
 /// Longest wait for an answer that concerns all records. The link itself gives up after ten
 /// minutes.
@@ -91,7 +91,7 @@ impl Copier {
     fn try_secret(&self) -> Option<String> {
         let secret = read_unseal_secret(&self.config).ok()??;
         let sharing = Arc::clone(&self.sharing);
-        let mut store = SharedStore::open(&store_path(&self.config), sharing).ok()?;
+        let mut store = SharedStore::open(&self.config.store_path(), sharing).ok()?;
         let error = keycore_engine::try_secret(&mut store, &secret).err()?;
         Some(format!(
             ". Its engines can't use them yet ({error}): give this machine the cluster's unseal \
