@@ -4,7 +4,7 @@
 //! | thread | what it does |
 //! |---|---|
 //! | `link-accept` | lets one `hsm-store-link` in: [`listener`] |
-//! | `link` | reads its messages and applies news to the machine's copy: [`reader`], [`news`] |
+//! | `link` | reads its messages and applies news to the machine's copy: [`reader`], [`follower`] |
 //! | `copier` | whatever takes long, one replica at a time: [`copier`] |
 //!
 //! Commits wait on the thread that asks for them, without a lock. All replicas of a machine apply
@@ -26,20 +26,20 @@ use keycore_store::{Carried, Link, SharedCopy, Sharing, Standing, StoreError};
 mod copier;
 mod diagnosis;
 mod listener;
-mod news;
+mod follower;
 pub(crate) mod number;
-mod parted;
+mod divergence;
 mod peers;
 mod reader;
 pub(crate) mod startup;
 pub(crate) mod status;
 mod stream;
-pub(crate) mod wish;
+pub(crate) mod request;
 
 pub(crate) use copier::lock_path;
-pub(crate) use news::machine;
+pub(crate) use follower::machine;
 
-use news::Finding;
+use follower::Finding;
 use peers::Peers;
 use stream::Writer;
 
@@ -206,7 +206,7 @@ impl StoreLink {
         let (socket, file) = listener::bind(config, index)?;
         let copiers = SharedCopy::open(&config.store_path(), Arc::clone(&sharing))?;
         let allowed = listener::filter(cluster.link_uid, overflow_uid);
-        let parted = parted::Parted::read(&config.state_dir, index);
+        let parted = divergence::Parted::read(&config.state_dir, index);
         let started = listener::start(socket, allowed, &link)
             .and_then(|streams| reader::start(link.clone(), copy, parted, config, streams))
             .and_then(|()| copier::start(link.clone(), copiers, Arc::clone(&sharing), config));
@@ -248,7 +248,7 @@ impl StoreLink {
         {
             let mut state = link.state();
             state.saved_contact = contact.and_then(|wall| link.0.contact_before(wall));
-            state.copy = news::head(&standing);
+            state.copy = follower::head(&standing);
         }
         let sharing = Sharing::new(Box::new(link.clone()));
         let copy = SharedCopy::open(path, Arc::clone(&sharing))?;

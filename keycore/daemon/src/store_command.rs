@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use crate::config::Config;
 use crate::directory::{Lock, read_pid};
 use crate::exit::StartError;
-use crate::link::wish::{Progress, Want, Wish, Wishes};
+use crate::link::request::{Progress, Want, Wish, Wishes};
 use crate::{link, store_status};
 
 /// How often to look what the engines have said.

@@ -11,7 +11,7 @@ mod identity;
 mod layout;
 mod messages;
 mod protobuf;
-mod survey;
+mod inspect;
 
 use core::ops::RangeInclusive;
 use core::time::Duration;

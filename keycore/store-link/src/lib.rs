@@ -24,7 +24,7 @@ mod remove;
 mod resolver;
 mod sandbox;
 mod shared;
-mod slowdown;
+mod adaptive_timeout;
 mod stored_value;
 mod tls;
 

@@ -20,18 +20,18 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::shared::{Look, SharedStore, Unreachable};
-pub(crate) use about::{About, random_id};
+pub(crate) use process_info::{About, random_id};
 use engine::Engine;
 use machines::Machines;
 use own_entry::OwnEntry;
-use recent::Recent;
+use commit_cache::Recent;
 
-mod about;
+mod process_info;
 mod clock;
 mod engine;
 mod machines;
 mod own_entry;
-mod recent;
+mod commit_cache;
 mod requests;
 mod sockets;
 

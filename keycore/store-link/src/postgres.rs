@@ -7,14 +7,14 @@
 //! wait for the standby was cancelled is visible though the standby lacks it. So each transaction
 //! that reads the head also writes: its answer comes only once the standby has all that it saw.
 
-mod failure;
+mod error;
 mod host;
 mod primary;
 mod rows;
 mod session;
 mod statements;
 mod stream;
-mod survey;
+mod inspect;
 
 use core::time::Duration;
 use std::path::PathBuf;
@@ -30,14 +30,14 @@ use tokio_postgres::types::Type;
 
 pub use self::host::{Host, InvalidHost};
 
-use self::failure::Failure;
+use self::error::Failure;
 use self::primary::Primary;
 use self::rows::{Changes, Records, bigint};
 use self::session::{Login, Parameter, Session};
 use crate::cluster_name::ClusterName;
 use crate::credentials::{Password, Tls};
 use crate::shared::{Decided, KEPT_COMMITS, Look, SharedStore, Unreachable};
-use crate::slowdown::Slowdown;
+use crate::adaptive_timeout::Slowdown;
 use crate::stored_value::encode;
 use crate::tls::{TlsError, TlsFiles};
 

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use keycore_link::{Answer, FromEngine, Revision};
 use keycore_store::{Lost, SharedCopy, Sharing, Standing, StoreError};
 
-use super::wish::{Progress, Want, Wish, Wishes};
-use super::{StoreLink, Task, news, number, status};
+use super::request::{Progress, Want, Wish, Wishes};
+use super::{StoreLink, Task, follower, number, status};
 use crate::config::Config;
 use crate::directory::Lock;
 use crate::exit::ExitOnPanic;
@@ -18,7 +18,7 @@ use crate::logging::RateLimit;
 
 mod full_copy;
 mod publication;
-mod wishes;
+mod requests;
 
 use full_copy::Purpose;
 
@@ -113,7 +113,7 @@ impl Copier {
     fn work(&mut self, task: Option<Task>) -> Result<(), CopyError> {
         let standing = self.copy.standing()?;
         let own = number::kept(&self.config.state_dir);
-        let number = news::machine(&standing).map_or(own, |(number, _)| number);
+        let number = follower::machine(&standing).map_or(own, |(number, _)| number);
         if number != self.link.0.introduction.machine {
             self.link.note_renumbered();
             return Ok(());
@@ -148,7 +148,7 @@ impl Copier {
     /// Copies all records, unless another replica does.
     fn catch_up(&mut self, standing: Standing, purpose: Purpose) -> Result<(), CopyError> {
         let is_due = Instant::now() >= self.next_copy && self.all_know_the_number(&standing);
-        let Some(machine) = news::machine(&standing) else { return Ok(()) };
+        let Some(machine) = follower::machine(&standing) else { return Ok(()) };
         if !is_due || !self.link.is_in_reach() {
             return Ok(());
         }

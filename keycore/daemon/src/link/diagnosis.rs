@@ -4,7 +4,7 @@
 
 use keycore_link::Condition;
 
-use super::news::Finding;
+use super::follower::Finding;
 use super::peers::Peers;
 
 /// Returns the problem, if there is one.

@@ -11,8 +11,8 @@ use keycore_link::{Answer, Commit, CommitId, FromEngine, FromLink, Head, VERSION
 use keycore_store::{SharedCopy, StoreError};
 
 use super::diagnosis::diagnose;
-use super::news::{Finding, Follower};
-use super::parted::Parted;
+use super::follower::{Finding, Follower};
+use super::divergence::Parted;
 use super::peers::{Membership, Peers};
 use super::stream::Writer;
 use super::{Reply, State, StoreLink, Task};

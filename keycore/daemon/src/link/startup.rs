@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::news::Finding;
+use super::follower::Finding;
 use super::{State, StoreLink};
 
 /// How long a replica waits for `hsm-store-link` to connect.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::news::Finding;
-use super::{StoreLink, wish};
+use super::follower::Finding;
+use super::{StoreLink, request};
 use crate::config::Config;
 use crate::directory::read_pid;
 
@@ -63,7 +63,7 @@ pub(super) fn path(config: &Config, index: u16) -> PathBuf {
 }
 
 pub(super) fn write(config: &Config, index: u16, status: &OfReplica) -> io::Result<()> {
-    wish::write(&path(config, index), status)
+    request::write(&path(config, index), status)
 }
 
 /// What the replicas that run say.
@@ -71,7 +71,7 @@ pub(crate) fn of_all(config: &Config) -> Vec<OfReplica> {
     let runs = |index, status: &OfReplica| read_pid(&config.pid_path(index)) == Some(status.pid);
     (0..config.replicas)
         .filter_map(|index| {
-            wish::read::<OfReplica>(&path(config, index)).filter(|status| runs(index, status))
+            request::read::<OfReplica>(&path(config, index)).filter(|status| runs(index, status))
         })
         .collect()
 }

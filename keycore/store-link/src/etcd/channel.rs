@@ -23,7 +23,7 @@ use super::protobuf::Malformed;
 use crate::credentials::Tls;
 use crate::printable::printable;
 use crate::resolver::{Resolver, connect_any};
-use crate::slowdown::Slowdown;
+use crate::adaptive_timeout::Slowdown;
 use crate::stored_value::UnknownValue;
 
 /// Time limit for a connection with its TLS handshake.

@@ -16,7 +16,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::recent::first_of;
+use super::commit_cache::first_of;
 use super::{Link, View, clock};
 use crate::shared::{SharedStore, Unreachable};
 

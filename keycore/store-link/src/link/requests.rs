@@ -10,7 +10,7 @@ use keycore_link::{
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::about::random_id;
+use super::process_info::random_id;
 use super::engine::{Engine, Request};
 use super::{Link, Shut, View, clock};
 use crate::shared::{Decided, SharedStore, Unreachable};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::failure::Failure;
+use super::error::Failure;
 use super::host::Host;
 use super::session::{Login, Session, Timeline};
 use super::stream::Server;

@@ -4,7 +4,7 @@ use keycore_link::{ArchivedRecord, Commit, CommitId, Content, Head, Kind, Record
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::failure::Failure;
+use super::error::Failure;
 use super::session::Parameter;
 use crate::last_changes::{After, last_changes};
 use crate::shared::Look;

@@ -12,12 +12,12 @@ use tokio_postgres::error::Severity;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, NoTls, Row};
 
-use super::failure::Failure;
+use super::error::Failure;
 use super::host::Host;
 use super::stream::{Server, Stream};
 use crate::credentials::{Password, Tls};
 use crate::printable::printable;
-use crate::slowdown::Slowdown;
+use crate::adaptive_timeout::Slowdown;
 
 /// Time limit for a connection with its TLS handshake and login.
 const CONNECT: Duration = Duration::from_millis(1500);

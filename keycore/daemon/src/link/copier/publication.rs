@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use keycore_link::{Answer, ArchivedRecord, Commit, FromEngine, Head};
 use keycore_store::Standing;
 
-use super::wishes::{LONG, random};
+use super::requests::{LONG, random};
 use super::{Copier, CopyError, refused};
-use crate::link::news::{self, Finding};
+use crate::link::follower::{self, Finding};
 use crate::link::number;
 use crate::link::peers::Membership;
 
@@ -54,7 +54,7 @@ impl Copier {
             }
             (Standing::Publishing { .. }, None) => {}
         }
-        let (machine, mark) = match news::machine(&standing) {
+        let (machine, mark) = match follower::machine(&standing) {
             Some(known) => known,
             None => (number::kept(&self.config.state_dir), random()?),
         };

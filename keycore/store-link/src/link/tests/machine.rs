@@ -14,7 +14,7 @@ use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::timeout;
 
 use super::super::Link;
-use super::super::about::{About, random_id};
+use super::super::process_info::{About, random_id};
 use super::memory::{Memory, Network};
 
 /// Limit for everything that a test waits for.

@@ -9,10 +9,10 @@ use keycore_store::{Link, SharedStore, Standing};
 
 use super::{Copier, CopyError, JOINING, Purpose, refused};
 use crate::directory::Lock;
-use crate::link::news::{self, Finding};
+use crate::link::follower::{self, Finding};
 use crate::link::number;
 use crate::link::peers::Membership;
-use crate::link::wish::{Progress, Want, Wish};
+use crate::link::request::{Progress, Want, Wish};
 use crate::replica::read_unseal_secret;
 
 /// Longest wait for an answer that concerns all records. The link itself gives up after ten
@@ -101,7 +101,7 @@ impl Copier {
 
     fn leave(&mut self, last: bool) -> Result<String, CopyError> {
         let standing = self.copy.standing()?;
-        let Some((machine, _)) = news::machine(&standing) else {
+        let Some((machine, _)) = follower::machine(&standing) else {
             return Ok("this machine's store is already standalone".to_owned());
         };
         // The records are about to be erased, so the shared store must have them all.

@@ -1,6 +1,6 @@
 //! Whether the servers are set up so that no commit is lost.
 
-use super::failure::Failure;
+use super::error::Failure;
 use super::host::Host;
 use super::session::Session;
 use super::{PATIENCE, Postgres, rows, statements};

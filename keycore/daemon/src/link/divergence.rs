@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use keycore_link::Head;
 
-use super::news::Finding;
-use super::wish;
+use super::follower::Finding;
+use super::request;
 
 /// The copy's last commit at the time when it was found to have parted.
 pub(super) struct Parted {
@@ -22,7 +22,7 @@ pub(super) struct Parted {
 impl Parted {
     pub(super) fn read(state_dir: &Path, index: u16) -> Self {
         let file = state_dir.join(format!("parted-{index}"));
-        Self { at: wish::read(&file), file, is_provisional: false }
+        Self { at: request::read(&file), file, is_provisional: false }
     }
 
     /// Completes what news have shown of the copy that ends at `copy`.
@@ -65,7 +65,7 @@ impl Parted {
         if std::mem::replace(&mut self.at, at) == at {
             return Ok(());
         }
-        match at.map_or_else(|| std::fs::remove_file(&self.file), |at| wish::write(&self.file, &at))
+        match at.map_or_else(|| std::fs::remove_file(&self.file), |at| request::write(&self.file, &at))
         {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
