@@ -4,16 +4,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::{Change, CommitId, Revision};
 
-/// The end of a chain of commits: its last one.
+/// The last commit of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Head {
     /// Its number.
     pub revision: Revision,
-    /// Its id. Two stores of the same revision with other ids have gone different ways.
+    /// Its id. Two stores with the same revision but different ids have diverged.
     pub id: CommitId,
 }
 
-/// The authentication code of a commit: HMAC-SHA256 by a key that only the cluster's engines have.
+/// The authentication code of a commit: HMAC-SHA256 under a key that only the cluster's engines
+/// have.
 pub type Mac = [u8; 32];
 
 /// A commit of a shared store.
@@ -25,16 +26,16 @@ pub struct Commit {
     pub head: Head,
     /// The number of the machine that made it.
     pub machine: u16,
-    /// What it changes.
+    /// The changes.
     pub content: Content,
-    /// Covers everything above, and all records as they are after it.
+    /// Authenticates all fields above, and the state of all records after this commit.
     pub mac: Mac,
 }
 
-/// What a commit changes.
+/// The changes of a commit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Content {
-    /// These records.
+    /// Changes to individual records.
     Changes(Vec<Change>),
     /// All records are deleted.
     Erasure,
@@ -49,18 +50,18 @@ impl Commit {
     /// First byte of an encoded commit.
     const FORMAT: u8 = 1;
 
-    /// The head that it was decided on, which is the only one that it can follow.
+    /// Returns the head that this commit is based on. It can follow no other.
     pub fn base(&self) -> Head {
         Head { revision: Revision(self.head.revision.0.saturating_sub(1)), id: self.before }
     }
 
-    /// Encodes it as shared stores keep it: the format, then postcard.
+    /// Encodes the commit for a shared store: the format byte, then postcard.
     pub fn encode(&self) -> Vec<u8> {
-        // Only a type that postcard does not know would fail, and then every test does.
+        // Fails only for types that postcard does not support, which any test would reveal.
         postcard::to_extend(self, vec![Self::FORMAT]).unwrap_or_default()
     }
 
-    /// Reads what [`Commit::encode`] wrote.
+    /// Decodes the output of [`Commit::encode`].
     ///
     /// # Errors
     ///
@@ -80,10 +81,11 @@ mod tests {
     use super::*;
     use crate::record::{Kind, RecordId};
 
-    /// Shared stores keep these bytes.
+    /// Shared stores persist these bytes.
     #[test]
-    fn a_commit_keeps_its_format() {
-        let (id, record) = (CommitId([2; 16]), RecordId([3; 16]));
+    fn the_commit_encoding_is_stable() {
+        let id = CommitId([2; 16]);
+        let record = RecordId([3; 16]);
         let delete = Change::Delete { kind: Kind(4), id: record, expect: Revision(300) };
         let commit = Commit {
             before: CommitId([1; 16]),

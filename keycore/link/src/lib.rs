@@ -1,4 +1,4 @@
-//! What engines of several machines tell each other through a shared store, etcd or a database.
+//! The data that engines on several machines exchange through a shared store (etcd or a database).
 //!
 //! Each machine has a full copy of the sealed records. Every change is a [`Commit`]: they are
 //! numbered without a gap, and each names the one before it. `hsm-store-link` carries commits
@@ -7,7 +7,7 @@
 //!
 //! * [`Kind`], [`Change`], [`ArchivedRecord`]: sealed records, and changes to them
 //! * [`Commit`], [`Head`]: the chain of commits
-//! * [`Machine`]: what each machine tells the others about itself
+//! * [`Machine`]: the entry that each machine publishes about itself
 //! * [`FromEngine`], [`FromLink`]: the messages between an engine and `hsm-store-link`
 
 mod commit;

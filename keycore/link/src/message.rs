@@ -1,9 +1,9 @@
 //! The messages between an engine and `hsm-store-link`, on a Unix socket at which the engine
 //! listens.
 //!
-//! Each is a length (4 bytes, big-endian) and the message in postcard. The link connects, and both
-//! sides begin with their `Hello`. Then the engine says what it [has](FromEngine::Have), and the
-//! link sends what follows, again and again: it knows nothing that it can't ask for again.
+//! Each message is a length (4 bytes, big-endian) followed by postcard. The link connects, and both
+//! sides send `Hello`. The engine then reports its position with [`FromEngine::Have`], and the link
+//! keeps sending the commits that follow. The link has no state that it can't fetch again.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -13,18 +13,17 @@ use crate::condition::Condition;
 use crate::machine::Seen;
 use crate::record::{ArchivedRecord, CommitId, Revision};
 
-/// The version of these messages. Programs of different versions don't work together: they are
-/// installed together.
+/// The protocol version. The two programs are installed together, and must have the same version.
 pub const VERSION: u16 = 2;
 
-/// Longest message in bytes. A shared store's largest commit fits.
+/// The maximum message length in bytes. The largest commit of a shared store fits.
 pub const MAX_MESSAGE: usize = 64 << 20;
 
-/// What an engine tells the link.
+/// A message from an engine to the link.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum FromEngine {
-    /// Comes first.
+    /// The first message.
     Hello {
         /// [`VERSION`].
         version: u16,
@@ -32,82 +31,81 @@ pub enum FromEngine {
         machine: Option<(u16, CommitId)>,
         /// The replica's index on its machine.
         replica: u16,
-        /// Its zone, if its configuration says so.
+        /// Its zone, if its configuration sets one.
         zone: Option<String>,
         /// Its address for clients on other machines, if it has one.
         address: Option<String>,
         /// How long it signs without the shared store, in seconds.
         stale_for_secs: u32,
     },
-    /// Where the machine's copy ends, and up to which commit this engine has applied it. Sent once
-    /// at the beginning, and after each change.
+    /// Reports the head of the machine's copy, and the last commit that this engine has applied.
+    /// Sent at the start and after each change.
     Have {
         /// The copy's last commit; `None` if there is no copy yet.
         copy: Option<Head>,
-        /// The engine's memory has everything up to here.
+        /// The last commit that the engine has applied to its in-memory state.
         applied: Revision,
     },
-    /// Make this commit, if the shared store still ends at its base.
+    /// Applies this commit, if the shared store's head is still its base.
     Commit {
-        /// The answer has the same number.
+        /// The request id, which the answer repeats.
         request: u64,
         /// The commit.
         commit: Commit,
     },
-    /// Look at the shared store now. The answer comes behind the commits that were found.
+    /// Polls the shared store now. The answer follows the commits that were found.
     Refresh {
-        /// The answer has the same number.
+        /// The request id, which the answer repeats.
         request: u64,
     },
-    /// Send all records, because the copy is too old for the commits that are kept. They come as
-    /// [`FromLink::Records`]; an answer comes only if that fails.
+    /// Requests all records, because the copy is older than the retained commits. They arrive as
+    /// [`FromLink::Records`]; an answer is sent only on failure.
     SendAll {
-        /// The records and the answer have the same number.
+        /// The request id, which the records and the answer repeat.
         request: u64,
     },
-    /// Make these commits again, which the shared store has lost, in this order and as they are.
+    /// Reapplies commits that the shared store has lost, unchanged and in this order.
     Restore {
-        /// The answer has the same number.
+        /// The request id, which the answer repeats.
         request: u64,
         /// The missing commits.
         commits: Vec<Commit>,
     },
-    /// Give this machine a free number in the cluster. The same mark gets the same number again.
+    /// Assigns this machine a free number in the cluster. The same mark gets the same number again.
     Claim {
-        /// The answer has the same number.
+        /// The request id, which the answer repeats.
         request: u64,
         /// A random mark, which the machine keeps with its number.
         mark: CommitId,
     },
-    /// Fill the shared store, which must have no head: these records first, in any number of
-    /// messages. Each is answered. The machine must have a number.
+    /// Writes records to the shared store, which must have no head. A publication has any number of
+    /// these messages, and each is answered. The machine must have a number.
     Publish {
-        /// The answer has the same number.
+        /// The request id, which the answer repeats.
         request: u64,
-        /// These are the first ones: what an earlier attempt has left is removed before.
+        /// Marks the first message. Leftovers of an earlier attempt are removed beforehand.
         first: bool,
-        /// Some of the records.
+        /// A batch of records.
         records: Vec<ArchivedRecord>,
     },
-    /// All records were published, and each message with them was answered with [`Answer::Done`]:
-    /// make this the head.
+    /// Sets the head, after every `Publish` message was answered with [`Answer::Done`].
     EndPublish {
-        /// The answer has the same number.
+        /// The request id, which the answer repeats.
         request: u64,
         /// The last commit. A copy that never was shared has none, so its engine makes an empty
         /// one.
         commit: Commit,
     },
-    /// Remove the entry of a machine that is gone for good.
+    /// Removes the entry of a machine that is permanently gone.
     Forget {
-        /// The answer has the same number.
+        /// The request id, which the answer repeats.
         request: u64,
         /// Its number.
         machine: u16,
     },
-    /// This machine leaves the cluster. `last`: remove the cluster from the shared store, too.
+    /// Leaves the cluster. With `last`, also removes the cluster from the shared store.
     Leave {
-        /// The answer has the same number.
+        /// The request id, which the answer repeats.
         request: u64,
         /// Whether the shared store is emptied.
         last: bool,
@@ -119,65 +117,65 @@ pub enum FromEngine {
         /// The [`Condition::identity`] that the machine has accepted. No other store gets commits.
         store: Option<String>,
     },
-    /// Count the records. The answer is [`Answer::Count`].
+    /// Counts the records. The answer is [`Answer::Count`].
     Count {
-        /// The answer has the same number.
+        /// The request id, which the answer repeats.
         request: u64,
     },
-    /// Remove the cluster from the shared store, so that it can be published again.
+    /// Removes the cluster from the shared store, so that it can be published again.
     Clear {
-        /// The answer has the same number.
+        /// The request id, which the answer repeats.
         request: u64,
         /// Nothing is removed if the store has another head.
         head: Head,
     },
 }
 
-/// What the link tells an engine.
+/// A message from the link to an engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum FromLink {
-    /// Comes first.
+    /// The first message.
     Hello {
         /// [`VERSION`].
         version: u16,
-        /// The shared store, for people: `etcd, cluster "web"`.
+        /// A description of the shared store for messages: `etcd, cluster "web"`.
         store: String,
     },
-    /// What the shared store had at a moment.
+    /// An update: the result of one poll of the shared store.
     News {
-        /// When the question was sent, in milliseconds of `CLOCK_BOOTTIME`: the answer is not
-        /// older.
+        /// When the poll began, in milliseconds of `CLOCK_BOOTTIME`. The result is at least this
+        /// recent.
         asked_at: u64,
-        /// Its head; `None` if the shared store has no such cluster. The copy was complete at that
-        /// time if it ends here once the commits are applied.
+        /// The store's head; `None` if it has no such cluster. If the copy has this head after
+        /// applying the commits, it was current at `asked_at`.
         head: Option<Head>,
-        /// What follows the engine's copy, in order, beginning with the next commit. If the first
-        /// one is a later one, the copy is too old. More come once the engine
-        /// [has](FromEngine::Have) these; until then, the first one is repeated.
+        /// The commits that follow the engine's copy, in order. A gap before the first one means
+        /// that the copy is too old. More are sent once the engine acknowledges these with
+        /// [`FromEngine::Have`]; until then, the first one is repeated.
         commits: Vec<Commit>,
     },
-    /// What is known of all machines, sent when it has changed.
+    /// The entries of all machines. Sent when they have changed.
     Machines(Vec<Seen>),
-    /// The shared store does not answer, for this reason. Sent once; the next news end it.
+    /// The shared store does not answer, for this reason. Sent once; applies until the next update.
     Unreachable(String),
-    /// This machine can't take part, for this reason: another one uses its number. Sent once; the
-    /// next news end it.
+    /// This machine is excluded for this reason, for example because another machine uses its
+    /// number. Sent once; applies until the next update.
     Excluded(String),
     /// The answer to a request.
     Answer {
-        /// The request's number.
+        /// The request id.
         request: u64,
         /// The answer.
         answer: Answer,
     },
-    /// Some of all records, as they were at one moment.
+    /// A page of a consistent snapshot of all records.
     Records {
-        /// The number of the request for them.
+        /// The request id.
         request: u64,
         /// The records.
         records: Vec<ArchivedRecord>,
-        /// Comes behind all records, with none or some: the commit that they end with.
+        /// Set on the last page, which may be empty: the commit that the snapshot corresponds to.
         last: Option<Commit>,
     },
     /// Applies to the following `News`. Sent when it has changed.
@@ -188,13 +186,13 @@ pub enum FromLink {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Answer {
-    /// It is done.
+    /// The request succeeded.
     Done,
-    /// The shared store has this head, so nothing was done and nothing will be.
+    /// The shared store has this other head, so the request had no effect and never will.
     Conflict(Option<Head>),
-    /// Nothing was done, for this reason.
+    /// The request had no effect, for this reason.
     Refused(String),
-    /// It may be done or not: the shared store did not answer in time.
+    /// The outcome is unknown, because the shared store did not answer in time.
     Unknown,
     /// The machine has this number now.
     Number(u16),
@@ -213,19 +211,19 @@ pub struct FrameTooLong(pub usize);
 ///
 /// [`FrameTooLong`].
 pub fn frame(message: &impl Serialize) -> Result<Vec<u8>, FrameTooLong> {
-    // Only a type that postcard does not know would fail, and then every test does.
+    // Fails only for types that postcard does not support, which any test would reveal.
     let mut bytes = postcard::to_extend(message, vec![0; 4]).unwrap_or_default();
     let length = bytes.len().saturating_sub(4);
     match u32::try_from(length) {
-        Ok(short) if length <= MAX_MESSAGE => {
-            bytes[..4].copy_from_slice(&short.to_be_bytes());
+        Ok(prefix) if length <= MAX_MESSAGE => {
+            bytes[..4].copy_from_slice(&prefix.to_be_bytes());
             Ok(bytes)
         }
         _ => Err(FrameTooLong(length)),
     }
 }
 
-/// The length of the message behind these four bytes.
+/// Decodes a message's length prefix.
 ///
 /// # Errors
 ///
@@ -235,7 +233,7 @@ pub fn frame_length(bytes: [u8; 4]) -> Result<usize, FrameTooLong> {
     if length <= MAX_MESSAGE { Ok(length) } else { Err(FrameTooLong(length)) }
 }
 
-/// Decodes a message without its length; `None` if it is none.
+/// Decodes a message without its length prefix. Returns `None` if it is invalid.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
@@ -245,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_read_as_it_was_written() {
+    fn a_message_round_trips() {
         let message = FromLink::Answer { request: 7, answer: Answer::Number(2) };
         let bytes = frame(&message).unwrap();
         let (length, rest) = bytes.split_first_chunk::<4>().unwrap();

@@ -59,7 +59,8 @@ bytes! {
 }
 
 bytes! {
-    /// Tells a commit from every other, also from one of the same number that another machine made.
+    /// A unique commit id. It also distinguishes commits that different machines made at one
+    /// revision.
     CommitId, 16
 }
 
@@ -83,7 +84,7 @@ pub struct Record {
     pub sealed: Vec<u8>,
 }
 
-/// A record with everything that the store keeps about it.
+/// A record with all of its metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchivedRecord {
     /// Its kind.
@@ -158,8 +159,8 @@ impl Change {
 /// The records that have changed since a revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Changes {
-    /// These were written or deleted. Each is named once.
+    /// These records were written or deleted. Each is listed once.
     These(Vec<(Kind, RecordId)>),
-    /// The revision is too old to know: assume that every record has changed.
+    /// The revision is older than the change log. Assume that every record has changed.
     All,
 }
