@@ -11,9 +11,9 @@ const FAST: Duration = Duration::from_millis(100);
 
 /// Short timeouts find a dead server quickly, but would never let a slow one answer.
 #[derive(Default)]
-pub(crate) struct Slowdown(AtomicU32);
+pub(crate) struct AdaptiveTimeout(AtomicU32);
 
-impl Slowdown {
+impl AdaptiveTimeout {
     pub(crate) fn scale(&self, base: Duration) -> Duration {
         base * (1 + self.0.load(Ordering::Relaxed))
     }

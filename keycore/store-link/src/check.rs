@@ -1,4 +1,4 @@
-//! `hsm-store-link check`: whether the engines of this machine would reach the shared store.
+//! `hsm-store-link check`: tests whether this machine's engines can use the shared store.
 
 use std::io::ErrorKind;
 
@@ -6,27 +6,28 @@ use keycore_link::{Content, Revision};
 
 use crate::config::Config;
 use crate::exit::StartError;
-use crate::shared::{Survey, Surveyed};
+use crate::shared::{Inspect, Inspection};
 
-/// Checks what a configuration refers to; returns lines to print about one that works.
+/// Checks the resources that a configuration refers to. On success, returns the lines to print.
 ///
 /// # Errors
 ///
 /// [`StartError::WouldNotServe`] with everything that has to be corrected.
-pub(crate) async fn check<S: Surveyed>(
+pub(crate) async fn check<S: Inspect>(
     config: &Config,
     store: &S,
 ) -> Result<Vec<String>, StartError> {
-    let Survey { look, mut problems, mut risks, mut remarks } = store.survey().await;
-    risks.extend(store.expiring().await);
-    if look.as_ref().is_some_and(|look| look.head.is_some()) {
+    let Inspection { poll, mut problems, mut warnings, mut notes } = store.inspect().await;
+    warnings.extend(store.expiry_warnings().await);
+    if poll.as_ref().is_some_and(|poll| poll.head.is_some()) {
         problems.extend(check_records(store).await);
     }
-    let (store, cluster) = (S::NAME, &config.cluster);
-    remarks.extend(look.map(|look| match look.head {
+    let store = S::NAME;
+    let cluster = &config.cluster;
+    notes.extend(poll.map(|poll| match poll.head {
         Some(head) => format!(
             "{store} has the cluster \"{cluster}\": machines {}, last change {}",
-            look.machines.len(),
+            poll.machines.len(),
             head.revision
         ),
         None => {
@@ -37,7 +38,7 @@ pub(crate) async fn check<S: Surveyed>(
     match std::fs::read_dir(directory) {
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            remarks.push(format!("{} does not exist: the engines create it", directory.display()));
+            notes.push(format!("{} does not exist: the engines create it", directory.display()));
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => problems.push(format!(
             "{} is not accessible to this user, who must be in the engines' group",
@@ -48,13 +49,13 @@ pub(crate) async fn check<S: Surveyed>(
     if !problems.is_empty() {
         return Err(StartError::WouldNotServe(problems));
     }
-    let notes = remarks.iter().map(|remark| format!("note: {remark}"));
-    Ok(notes.chain(risks.iter().map(|risk| format!("warning: {risk}"))).collect())
+    let notes = notes.iter().map(|note| format!("note: {note}"));
+    Ok(notes.chain(warnings.iter().map(|risk| format!("warning: {risk}"))).collect())
 }
 
 /// Returns a problem if the store has a head without the records that go with it. Only engines
 /// know how many there should be: `hsm-engine store status` reports smaller losses.
-async fn check_records(store: &impl Surveyed) -> Option<String> {
+async fn check_records(store: &impl Inspect) -> Option<String> {
     if store.cluster_id().await.ok()?.is_some() {
         return None;
     }

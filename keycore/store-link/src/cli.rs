@@ -17,9 +17,9 @@ use crate::config::{Config, ConfigError};
 use crate::credentials::Tls;
 use crate::etcd::Etcd;
 use crate::exit::StartError;
-use crate::link::{About, Link};
+use crate::link::{Link, ProcessInfo};
 use crate::postgres::Postgres;
-use crate::shared::Surveyed;
+use crate::shared::Inspect;
 use crate::{check, remove, sandbox};
 
 /// How often certificates and passwords are checked for their expiry.
@@ -130,7 +130,7 @@ fn execute(command: &Command) -> Result<(), StartError> {
 fn execute_with(
     command: &Command,
     config: &Config,
-    store: impl Surveyed + 'static,
+    store: impl Inspect + 'static,
 ) -> Result<(), StartError> {
     match command {
         Command::Run { .. } => serve(config, store),
@@ -142,7 +142,7 @@ fn execute_with(
     }
 }
 
-fn checked(path: &Path, config: &Config, store: &impl Surveyed) -> Result<(), StartError> {
+fn checked(path: &Path, config: &Config, store: &impl Inspect) -> Result<(), StartError> {
     for line in runtime()?.block_on(check::check(config, store))? {
         println!("{line}");
     }
@@ -150,8 +150,8 @@ fn checked(path: &Path, config: &Config, store: &impl Surveyed) -> Result<(), St
     Ok(())
 }
 
-fn serve<S: Surveyed + 'static>(config: &Config, store: S) -> Result<(), StartError> {
-    let about = About::new(
+fn serve<S: Inspect + 'static>(config: &Config, store: S) -> Result<(), StartError> {
+    let info = ProcessInfo::new(
         format!("{}, cluster \"{}\"", S::NAME, config.cluster),
         config.socket_dir.clone(),
     );
@@ -167,23 +167,23 @@ fn serve<S: Surveyed + 'static>(config: &Config, store: S) -> Result<(), StartEr
         if let Err(error) = notifier.and_then(|notifier| notifier.send(notify::READY)) {
             tracing::warn!("can't notify the service manager of startup: {error}");
         }
-        let link = Link::new(store, about);
+        let link = Link::new(store, info);
         // A store that is badly set up still does most of its work, so this does not end the
         // program.
-        let survey = async {
+        let inspection = async {
             link.answered().await;
-            let survey = link.store().survey().await;
-            for problem in survey.problems {
+            let inspection = link.store().inspect().await;
+            for problem in inspection.problems {
                 tracing::error!("{problem}");
             }
-            for risk in survey.risks {
+            for risk in inspection.warnings {
                 tracing::warn!("{risk}");
             }
             warn_of_expiry(&link, hangup).await;
         };
         tokio::select! {
             () = Rc::clone(&link).run() => {}
-            () = survey => {}
+            () = inspection => {}
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
@@ -194,10 +194,10 @@ fn serve<S: Surveyed + 'static>(config: &Config, store: S) -> Result<(), StartEr
 
 /// Logs certificates and passwords that expire soon, and passes the warnings to the engines.
 /// SIGHUP repeats the check at once.
-async fn warn_of_expiry<S: Surveyed + 'static>(link: &Link<S>, mut hangup: Signal) {
+async fn warn_of_expiry<S: Inspect + 'static>(link: &Link<S>, mut hangup: Signal) {
     let mut logged = (Vec::new(), Instant::now());
     loop {
-        let warnings = link.store().expiring().await;
+        let warnings = link.store().expiry_warnings().await;
         if warnings != logged.0 || logged.1.elapsed() >= REMINDER_INTERVAL {
             for warning in &warnings {
                 tracing::warn!("{warning}");

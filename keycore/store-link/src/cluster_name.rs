@@ -11,7 +11,7 @@ use serde::Deserialize;
 #[serde(try_from = "String")]
 pub struct ClusterName(String);
 
-/// A text that names no cluster.
+/// A string that is not a valid cluster name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid cluster name `{0}`: use 1 to 64 letters, digits, `-`, `_` or `.`")]
 pub struct InvalidClusterName(String);
@@ -55,7 +55,7 @@ mod tests {
 
     /// A slash would put one cluster's keys among another's.
     #[test]
-    fn a_name_is_one_part_of_a_key() {
+    fn a_name_is_a_single_key_segment() {
         for name in ["web", "web-2.example_org", &"x".repeat(64)] {
             assert_eq!(name.parse::<ClusterName>().unwrap().to_string(), name);
         }

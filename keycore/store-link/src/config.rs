@@ -21,7 +21,7 @@ pub use error::ConfigError;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Config {
-    /// Tells this cluster from others in the same shared store.
+    /// Distinguishes this cluster from others in the same shared store.
     pub cluster: ClusterName,
     /// The engines' directory, in which each replica has `link-<n>.sock`.
     #[serde(deserialize_with = "value::path")]
@@ -37,12 +37,12 @@ pub struct Config {
     pub postgres: Option<PostgresConfig>,
 }
 
-/// Where etcd is, and how it knows this machine.
+/// The endpoints of etcd, and this machine's credentials for it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct EtcdConfig {
     /// Its members. One that answers is enough.
-    #[serde(deserialize_with = "value::some_of")]
+    #[serde(deserialize_with = "value::non_empty_list")]
     pub endpoints: Vec<Endpoint>,
     /// Certificates of the authorities that sign the members' certificates.
     #[serde(default, deserialize_with = "value::some_path")]
@@ -62,12 +62,12 @@ impl EtcdConfig {
     }
 }
 
-/// Where PostgreSQL is, and how it knows this machine.
+/// The hosts of PostgreSQL, and this machine's credentials for it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct PostgresConfig {
     /// The primary and the standbys that may become it. Only the primary is used.
-    #[serde(deserialize_with = "value::some_of")]
+    #[serde(deserialize_with = "value::non_empty_list")]
     pub hosts: Vec<Host>,
     /// The database with the tables.
     #[serde(default = "PostgresConfig::default_name", deserialize_with = "value::sql_name")]
@@ -90,7 +90,7 @@ pub struct PostgresConfig {
 }
 
 impl PostgresConfig {
-    /// What logging in takes.
+    /// Returns the login settings.
     pub fn account(&self) -> Account {
         Account {
             database: self.database.clone(),
@@ -106,7 +106,7 @@ impl PostgresConfig {
 }
 
 impl Default for Config {
-    /// All defaults are defined here, but for the shared store, which has none.
+    /// All defaults are defined here. The shared store has none.
     fn default() -> Self {
         Self {
             cluster: ClusterName::default(),

@@ -18,7 +18,7 @@ use crate::tls::{self, TlsError, TlsFiles};
 /// Warnings start this long before a certificate or password expires.
 const WARNING_PERIOD: Duration = Duration::from_hours(30 * 24);
 
-/// A value from files, and the last one that could be read.
+/// The last value that was loaded successfully from files, and the latest load error.
 struct Reloaded<T> {
     value: T,
     error: Option<String>,
@@ -60,7 +60,7 @@ impl Tls {
     }
 
     fn config(&self) -> Arc<ClientConfig> {
-        let mut config = locked(&self.config);
+        let mut config = lock(&self.config);
         match &self.files {
             Some(files) => config.update(files.load()),
             None => Arc::clone(&config.value),
@@ -79,8 +79,8 @@ impl Tls {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
         let stream = stream.map_err(|error| io::Error::other(tls::explain(&error)))?;
-        if let Some(end) = stream.get_ref().1.peer_certificates().and_then(earliest_expiry) {
-            locked(&self.servers).insert(host.to_owned(), end);
+        if let Some(expires_at) = stream.get_ref().1.peer_certificates().and_then(earliest_expiry) {
+            lock(&self.servers).insert(host.to_owned(), expires_at);
         }
         Ok(stream)
     }
@@ -88,22 +88,23 @@ impl Tls {
     /// Returns a warning for each certificate that expires soon, or file that can't be read.
     pub(crate) fn warnings(&self) -> Vec<String> {
         self.config();
-        let mut warnings = Vec::from_iter(locked(&self.config).error.clone());
+        let mut warnings = Vec::from_iter(lock(&self.config).error.clone());
         if let Some(files) = &self.files {
-            // During a change of the CA, its file has the old certificate and the new one.
+            // During a CA rotation, the file has both the old and the new certificate.
             let anchors = tls::certificates(&files.ca).unwrap_or_default();
             let ca = (&files.ca, anchors.iter().filter_map(expiry).max());
             let own = files.client.as_ref().map(|client| {
                 let chain = tls::certificates(&client.certificate).unwrap_or_default();
                 (&client.certificate, earliest_expiry(&chain))
             });
-            for (path, end) in own.into_iter().chain([ca]) {
+            for (path, expires_at) in own.into_iter().chain([ca]) {
                 let what = format!("the certificate in {}", path.display());
-                warnings.extend(end.and_then(|end| expiry_warning(&what, end)));
+                warnings
+                    .extend(expires_at.and_then(|expires_at| expiry_warning(&what, expires_at)));
             }
         }
-        for (host, &end) in &*locked(&self.servers) {
-            warnings.extend(expiry_warning(&format!("the certificate of {host}"), end));
+        for (host, &expires_at) in &*lock(&self.servers) {
+            warnings.extend(expiry_warning(&format!("the certificate of {host}"), expires_at));
         }
         warnings
     }
@@ -121,20 +122,20 @@ impl Password {
     }
 
     pub(crate) fn current(&self) -> Zeroizing<Vec<u8>> {
-        locked(&self.last).update(tls::read_password(&self.path))
+        lock(&self.last).update(tls::read_password(&self.path))
     }
 
     /// Returns a warning if the file can't be read any more.
     pub(crate) fn warning(&self) -> Option<String> {
         self.current();
-        locked(&self.last).error.clone()
+        lock(&self.last).error.clone()
     }
 }
 
 /// Returns a warning if `what` expires within 30 days. `end` is in seconds since 1970.
-pub(crate) fn expiry_warning(what: &str, end: i64) -> Option<String> {
+pub(crate) fn expiry_warning(what: &str, expires_at: i64) -> Option<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let when = match u64::try_from(end).unwrap_or(0).saturating_sub(now) {
+    let when = match u64::try_from(expires_at).unwrap_or(0).saturating_sub(now) {
         left if left > WARNING_PERIOD.as_secs() => return None,
         0 => "has expired".to_owned(),
         1..86_400 => "expires within a day".to_owned(),
@@ -152,6 +153,6 @@ fn expiry(certificate: &CertificateDer<'_>) -> Option<i64> {
     Some(parsed.validity().not_after.timestamp())
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,17 +1,17 @@
 //! etcd as the shared store.
 //!
-//! Every change is one transaction that compares the head, or the entry that it replaces, with what
-//! the caller knows. So each can be sent again after a lost answer, also to another member: it is
-//! made once at most, and where a condition is not met, etcd shows whether that is because it was
-//! made before. No leases, locks or watches are used.
+//! Every change is one transaction that compares the head, or the entry that it replaces, with the
+//! caller's expected value. It can therefore be resent after a lost response, even to another
+//! member. It applies at most once, and if a condition fails, the response shows whether an earlier
+//! attempt succeeded. No leases, locks or watches are used.
 
 mod channel;
 mod endpoint;
 mod identity;
+mod inspect;
 mod layout;
 mod messages;
 mod protobuf;
-mod inspect;
 
 use core::ops::RangeInclusive;
 use core::time::Duration;
@@ -28,73 +28,74 @@ use tokio::time::{Instant, timeout};
 
 pub use self::endpoint::{Endpoint, InvalidEndpoint};
 
-use self::channel::{Call, Channel, Failure, OTHER_CLUSTER, Status};
+use self::channel::{Call, CallError, Channel, OTHER_CLUSTER, Status};
 use self::layout::{
     Keys, decode_commit, decode_head, decode_machine, decode_record, encode_head, encode_machine,
     encode_record,
 };
-use self::messages::{Found, Outcome, Range, Transaction};
+use self::messages::{RangeRequest, RangeResponse, Transaction, TxnResponse};
 use crate::cluster_name::ClusterName;
 use crate::credentials::Tls;
-use crate::last_changes::{After, last_changes};
-use crate::shared::{Decided, KEPT_COMMITS, Look, SharedStore, Unreachable};
+use crate::last_changes::{FinalState, last_changes};
+use crate::shared::{KEPT_COMMITS, PollResult, SharedStore, Unreachable, WriteOutcome};
 
-/// Time limit for a look.
-const LOOK: Duration = Duration::from_secs(1);
+/// Timeout for a poll, across all members.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A member that leaves a look unanswered for so long is given up.
-const SILENCE: Duration = Duration::from_millis(300);
+/// Timeout for one member to answer a poll, after which the next member is tried.
+const MEMBER_POLL_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The same for other calls; longer ones get more.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for one member to answer other calls. Large transactions get more.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same where etcd reads or deletes many keys.
-const LONG_PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for calls that read or delete many keys.
+const BULK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often all endpoints are compared while the one in use lacks the cluster.
 const IDENTIFY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Most changes of a transaction. etcd needs `--max-txn-ops`.
-const MOST_CHANGES: usize = 9_000;
+/// Maximum number of changes per transaction. etcd needs `--max-txn-ops` for this.
+const MAX_CHANGES: usize = 9_000;
 
-/// Longest transaction in bytes. etcd adds a little before it compares with `--max-request-bytes`.
-const LONGEST_TRANSACTION: usize = (8 << 20) - 1024;
+/// Maximum transaction size in bytes. etcd adds some overhead before it compares the size with
+/// `--max-request-bytes`.
+const MAX_TRANSACTION_SIZE: usize = (8 << 20) - 1024;
 
-/// Longer transactions go over a connection of their own, so that no look waits behind them.
-const LONG: usize = 64 << 10;
+/// Transactions of at least this size use the bulk connection, so that they don't delay polls.
+const BULK_THRESHOLD: usize = 64 << 10;
 
-/// A page of records or commits has about so many bytes.
-const PAGE: u64 = 1 << 20;
+/// Target size of a page of records or commits, in bytes.
+const PAGE_SIZE: u64 = 1 << 20;
 
-/// So many bytes of commits are enough for one answer.
-const ENOUGH_COMMITS: u64 = 4 << 20;
+/// No further page of commits is read once a result has this many bytes.
+const MAX_COMMITS_SIZE: u64 = 4 << 20;
 
 /// The flags that etcd needs, for messages.
-const FLAGS: [&str; 2] = ["--max-txn-ops=10000", "--max-request-bytes=8388608"];
+const REQUIRED_FLAGS: [&str; 2] = ["--max-txn-ops=10000", "--max-request-bytes=8388608"];
 
 /// A cluster in etcd.
 pub struct Etcd {
     keys: Keys,
-    /// For what is short.
+    /// The connection for polls and small requests.
     quick: Channel,
-    /// For what is long. Connected when it is needed.
+    /// The connection for large requests, opened on demand.
     bulk: Channel,
     /// When the endpoints were last compared, and with which result.
     identified: Mutex<Option<(Instant, Result<(), Unreachable>)>>,
 }
 
-/// etcd can't be used as it is configured here.
+/// The etcd settings are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EtcdConfigError {
     /// There is no endpoint.
     #[error("no etcd endpoint is configured")]
     NoEndpoint,
-    /// An endpoint wants TLS.
+    /// An endpoint requires TLS, but no CA is configured.
     #[error("{0} needs a CA to verify its certificate, and none is given")]
     NoTls(Endpoint),
 }
 
-/// etcd can't be used as it was started.
+/// The check of etcd's request limits failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LimitsError {
     /// It refuses transactions that clusters need.
@@ -106,7 +107,7 @@ pub enum LimitsError {
 }
 
 impl Etcd {
-    /// Connects at the first call. `tls` is for endpoints with `https`.
+    /// Creates a client that connects on first use. `tls` applies to `https` endpoints.
     ///
     /// # Errors
     ///
@@ -131,36 +132,35 @@ impl Etcd {
             return Err(EtcdConfigError::NoTls(endpoint.clone()));
         }
         let quick = Channel::new(endpoints, tls);
-        let bulk = quick.another();
-        Ok(Self { keys: Keys::of(cluster), quick, bulk, identified: Mutex::default() })
+        let bulk = quick.fork();
+        Ok(Self { keys: Keys::new(cluster), quick, bulk, identified: Mutex::default() })
     }
 
-    /// Tries transactions that are as large as a cluster's largest commits, and change nothing. To
-    /// be called once, at the start.
+    /// Sends no-op transactions as large as a cluster's largest commits. Call this once at startup.
     ///
     /// # Errors
     ///
     /// [`LimitsError`], which names the flags that etcd lacks.
     pub async fn check_limits(&self) -> Result<(), LimitsError> {
         let mut many = Transaction::default();
-        for _ in 0..MOST_CHANGES {
+        for _ in 0..MAX_CHANGES {
             many.if_absent("-");
         }
         let mut long = Transaction::default();
-        long.if_value("-", &vec![0; LONGEST_TRANSACTION]);
+        long.if_value("-", &vec![0; MAX_TRANSACTION_SIZE]);
         let mut missing = Vec::new();
-        for (transaction, flag) in [many, long].into_iter().zip(FLAGS) {
-            match self.bulk.call(Call::Txn, &transaction.encode(), LONG_PATIENCE).await {
-                Err(Failure::Refused(status)) if status.is_limit() => missing.push(flag),
-                // A full etcd refuses this, too, and does so later with a better reason.
-                Ok(_) | Err(Failure::Refused(_)) => {}
+        for (transaction, flag) in [many, long].into_iter().zip(REQUIRED_FLAGS) {
+            match self.bulk.call(Call::Txn, &transaction.encode(), BULK_TIMEOUT).await {
+                Err(CallError::Refused(status)) if status.is_limit() => missing.push(flag),
+                // A full etcd also refuses this. Later writes report that with better advice.
+                Ok(_) | Err(CallError::Refused(_)) => {}
                 Err(failure) => return Err(Unreachable::from(failure).into()),
             }
         }
         if missing.is_empty() { Ok(()) } else { Err(LimitsError::TooLow(missing.join(" "))) }
     }
 
-    /// Compares all endpoints, and pins the etcd cluster that they stand for.
+    /// Probes all endpoints, and pins the etcd cluster that they belong to.
     async fn identify(&self) -> Result<(), Unreachable> {
         let identified = || self.identified.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((at, result)) = &*identified()
@@ -169,7 +169,8 @@ impl Etcd {
         {
             return result.clone();
         }
-        let probes = identity::probe(&self.quick, &self.keys.head, SILENCE, false).await;
+        let probes =
+            identity::probe(&self.quick, &self.keys.head, MEMBER_POLL_TIMEOUT, false).await;
         let chosen = identity::choose(&probes, self.quick.cluster_id());
         let result = chosen.map(|id| self.quick.pin(id)).map_err(Unreachable);
         *identified() = Some((Instant::now(), result.clone()));
@@ -177,138 +178,158 @@ impl Etcd {
     }
 
     /// Reads the head and the machines from the right etcd cluster.
-    async fn identified_look(&self) -> Result<Look, Unreachable> {
+    async fn poll_verified(&self) -> Result<PollResult, Unreachable> {
         let pinned = self.quick.cluster_id();
         if pinned == 0 {
             self.identify().await?;
-            return self.read_look().await;
+            return self.poll_once().await;
         }
-        let look = self.read_look().await;
-        let is_in_doubt = match &look {
-            Ok(look) => look.head.is_none(),
+        let result = self.poll_once().await;
+        let needs_probe = match &result {
+            Ok(result) => result.head.is_none(),
             Err(Unreachable(why)) => why.contains(OTHER_CLUSTER),
         };
-        if is_in_doubt {
+        if needs_probe {
             self.identify().await?;
         }
-        if self.quick.cluster_id() == pinned { look } else { self.read_look().await }
+        if self.quick.cluster_id() == pinned { result } else { self.poll_once().await }
     }
 
-    async fn read_look(&self) -> Result<Look, Unreachable> {
+    async fn poll_once(&self) -> Result<PollResult, Unreachable> {
         let (_, end) = self.keys.all("machine");
-        let range = Range { first: &self.keys.head, end: Some(&end), ..Range::default() }.encode();
-        let limit = self.quick.slowdown().scale(LOOK);
-        let answer = timeout(limit, self.quick.call(Call::Range, &range, SILENCE)).await.map_err(
-            |_| Unreachable(format!("etcd did not answer within {} s", limit.as_secs())),
-        )??;
-        let mut look = Look { head: None, machines: Vec::new() };
-        for entry in Found::decode(&answer).map_err(Failure::from)?.entries {
+        let range =
+            RangeRequest { first: &self.keys.head, end: Some(&end), ..RangeRequest::default() }
+                .encode();
+        let limit = self.quick.timeouts().scale(POLL_TIMEOUT);
+        let response =
+            timeout(limit, self.quick.call(Call::RangeRequest, &range, MEMBER_POLL_TIMEOUT))
+                .await
+                .map_err(|_| {
+                    Unreachable(format!("etcd did not answer within {} s", limit.as_secs()))
+                })??;
+        let mut result = PollResult { head: None, machines: Vec::new() };
+        for entry in RangeResponse::decode(&response).map_err(CallError::from)?.entries {
             if entry.key == self.keys.head.as_bytes() {
-                look.head = Some(decode_head(entry.value).map_err(Failure::from)?);
+                result.head = Some(decode_head(entry.value).map_err(CallError::from)?);
             } else if let Ok(machine) = decode_machine(entry.value) {
-                // One that a newer version wrote must not stop the others.
-                look.machines.push(machine);
+                // An entry written by a newer version must not hide the others.
+                result.machines.push(machine);
             }
         }
-        look.machines.sort_by_key(|machine| machine.number);
-        Ok(look)
+        result.machines.sort_by_key(|machine| machine.number);
+        Ok(result)
     }
 
-    /// Makes a transaction.
-    async fn transact(&self, transaction: Transaction) -> Result<Bytes, Failure> {
+    /// Executes a transaction on the connection that suits its size.
+    async fn transact(&self, transaction: Transaction) -> Result<Bytes, CallError> {
         let message = transaction.encode();
-        let channel = if message.len() < LONG { &self.quick } else { &self.bulk };
-        // A second for each 4 MiB, which a slow network needs.
-        let more = Duration::from_millis(message.len() as u64 >> 12);
-        channel.call(Call::Txn, &message, PATIENCE + more).await
+        let channel = if message.len() < BULK_THRESHOLD { &self.quick } else { &self.bulk };
+        // Add one second per 4 MiB, for slow networks.
+        let extra = Duration::from_millis(message.len() as u64 >> 12);
+        channel.call(Call::Txn, &message, CALL_TIMEOUT + extra).await
     }
 
-    /// Makes a transaction that makes a commit. Where a condition is not met, it reads the head and
-    /// the commit of that number.
-    async fn decide(&self, mut transaction: Transaction, head: Head) -> Result<Decided, Failure> {
-        transaction.otherwise_get(&self.keys.head);
-        transaction.otherwise_get(&self.keys.commit(head.revision));
-        let answer = match self.transact(transaction).await {
-            Err(Failure::Refused(status)) => {
-                // etcd may make the transaction that fills it, and still answer that it is full. Or
-                // an earlier try, at another member, was made.
+    /// Executes a transaction that writes a commit. If a condition fails, reads the head and the
+    /// commit at that revision to determine the outcome.
+    async fn transact_commit(
+        &self,
+        mut transaction: Transaction,
+        head: Head,
+    ) -> Result<WriteOutcome, CallError> {
+        transaction.else_get(&self.keys.head);
+        transaction.else_get(&self.keys.commit(head.revision));
+        let response = match self.transact(transaction).await {
+            Err(CallError::Refused(status)) => {
+                // etcd may apply the transaction that fills it and still report that it is full. An
+                // earlier attempt on another member may also have succeeded.
                 let key = self.keys.commit(head.revision);
-                let range = Range { first: &key, ..Range::default() }.encode();
-                let answer = self.bulk.call(Call::Range, &range, PATIENCE).await?;
-                let there = Found::decode(&answer)?.value().map(decode_commit).transpose()?;
-                let is_made = there.is_some_and(|commit| commit.head == head);
-                return Ok(if is_made { Decided::Made } else { Decided::Refused(status.advice()) });
+                let range = RangeRequest { first: &key, ..RangeRequest::default() }.encode();
+                let response = self.bulk.call(Call::RangeRequest, &range, CALL_TIMEOUT).await?;
+                let stored =
+                    RangeResponse::decode(&response)?.value().map(decode_commit).transpose()?;
+                let is_applied = stored.is_some_and(|commit| commit.head == head);
+                return Ok(if is_applied {
+                    WriteOutcome::Made
+                } else {
+                    WriteOutcome::Refused(status.advice())
+                });
             }
-            answer => answer?,
+            response => response?,
         };
-        let outcome = Outcome::decode(&answer)?;
-        if outcome.met {
-            return Ok(Decided::Made);
+        let outcome = TxnResponse::decode(&response)?;
+        if outcome.succeeded {
+            return Ok(WriteOutcome::Made);
         }
-        let there = outcome.value(1).map(decode_commit).transpose()?;
-        if there.is_some_and(|commit| commit.head == head) {
-            return Ok(Decided::Made);
+        let stored = outcome.value(1).map(decode_commit).transpose()?;
+        if stored.is_some_and(|commit| commit.head == head) {
+            return Ok(WriteOutcome::Made);
         }
-        Ok(Decided::Conflict(outcome.value(0).map(decode_head).transpose()?))
+        Ok(WriteOutcome::Conflict(outcome.value(0).map(decode_head).transpose()?))
     }
 
-    /// Makes a transaction that wants this publication to go on.
-    async fn publish_by(
+    /// Executes a transaction on the condition that `publication` is still the current one.
+    async fn transact_in_publication(
         &self,
         publication: CommitId,
         write: impl FnOnce(&mut Transaction),
-    ) -> Result<Decided, Failure> {
+    ) -> Result<WriteOutcome, CallError> {
         let mut transaction = Transaction::default();
         transaction.if_value(&self.keys.publication, &publication.0);
         write(&mut transaction);
-        transaction.otherwise_get(&self.keys.head);
-        let answer = match self.bulk.call(Call::Txn, &transaction.encode(), LONG_PATIENCE).await {
-            Err(Failure::Refused(status)) => {
-                return Ok(Decided::Refused(status.advice()));
+        transaction.else_get(&self.keys.head);
+        let response = match self.bulk.call(Call::Txn, &transaction.encode(), BULK_TIMEOUT).await {
+            Err(CallError::Refused(status)) => {
+                return Ok(WriteOutcome::Refused(status.advice()));
             }
-            answer => answer?,
+            response => response?,
         };
-        let outcome = Outcome::decode(&answer)?;
-        if outcome.met {
-            return Ok(Decided::Made);
+        let outcome = TxnResponse::decode(&response)?;
+        if outcome.succeeded {
+            return Ok(WriteOutcome::Made);
         }
-        Ok(Decided::Conflict(outcome.value(0).map(decode_head).transpose()?))
+        Ok(WriteOutcome::Conflict(outcome.value(0).map(decode_head).transpose()?))
     }
 
-    /// Deletes all commits and records, while this publication goes on.
-    async fn sweep(&self, publication: CommitId) -> Result<Decided, Failure> {
+    /// Deletes all commits and records, as long as `publication` is the current one.
+    async fn delete_all(&self, publication: CommitId) -> Result<WriteOutcome, CallError> {
         let (first, end) = self.keys.all("commit");
-        let mut decided =
-            self.publish_by(publication, |sweep| sweep.delete_range(&first, &end)).await?;
+        let mut outcome =
+            self.transact_in_publication(publication, |txn| txn.delete_range(&first, &end)).await?;
         for kind in (0..=u8::MAX).map(Kind) {
             let (first, end) = self.keys.records(kind, &(0..=u128::MAX));
-            let range =
-                Range { first: &first, end: Some(&end), count_only: true, ..Range::default() };
-            let answer = self.bulk.call(Call::Range, &range.encode(), LONG_PATIENCE).await?;
-            let mut left = Found::decode(&answer)?.count;
+            let range = RangeRequest {
+                first: &first,
+                end: Some(&end),
+                count_only: true,
+                ..RangeRequest::default()
+            };
+            let response =
+                self.bulk.call(Call::RangeRequest, &range.encode(), BULK_TIMEOUT).await?;
+            let mut left = RangeResponse::decode(&response)?.count;
             let mut ids = 0..=u128::MAX;
-            while left > 0 && decided == Decided::Made {
-                // Bounded, because etcd does nothing else meanwhile.
-                let part = part(&ids, left, 10_000);
-                let (first, end) = self.keys.records(kind, &part);
-                decided =
-                    self.publish_by(publication, |sweep| sweep.delete_range(&first, &end)).await?;
-                let Some(next) = part.end().checked_add(1) else { break };
+            while left > 0 && outcome == WriteOutcome::Made {
+                // Delete in batches, because a deletion blocks etcd.
+                let batch = id_prefix(&ids, left, 10_000);
+                let (first, end) = self.keys.records(kind, &batch);
+                outcome = self
+                    .transact_in_publication(publication, |txn| txn.delete_range(&first, &end))
+                    .await?;
+                let Some(next) = batch.end().checked_add(1) else { break };
                 ids = next..=u128::MAX;
                 left = left.saturating_sub(10_000).max(1);
             }
         }
-        Ok(decided)
+        Ok(outcome)
     }
 
-    /// The records with the tags and groups that they have at `base`; or the decision, if the store
-    /// does not end there.
-    async fn resealed(
+    /// Reads `records` with their tags and groups at `base`. If the head is not `base` or a record
+    /// is missing, returns the outcome of the commit instead.
+    async fn read_resealed(
         &self,
         base: Head,
         next: Head,
         records: &[(Kind, RecordId)],
-    ) -> Result<Result<Vec<ArchivedRecord>, Decided>, Failure> {
+    ) -> Result<Result<Vec<ArchivedRecord>, WriteOutcome>, CallError> {
         if records.is_empty() {
             return Ok(Ok(Vec::new()));
         }
@@ -317,31 +338,32 @@ impl Etcd {
         for (kind, id) in records {
             transaction.get(&self.keys.record(*kind, *id));
         }
-        transaction.otherwise_get(&self.keys.head);
-        transaction.otherwise_get(&self.keys.commit(next.revision));
-        let answer = self.bulk.call(Call::Txn, &transaction.encode(), LONG_PATIENCE).await?;
-        let outcome = Outcome::decode(&answer)?;
-        if !outcome.met {
-            let there = outcome.value(1).map(decode_commit).transpose()?;
-            return Ok(Err(if there.is_some_and(|commit| commit.head == next) {
-                Decided::Made
+        transaction.else_get(&self.keys.head);
+        transaction.else_get(&self.keys.commit(next.revision));
+        let response = self.bulk.call(Call::Txn, &transaction.encode(), BULK_TIMEOUT).await?;
+        let outcome = TxnResponse::decode(&response)?;
+        if !outcome.succeeded {
+            let stored = outcome.value(1).map(decode_commit).transpose()?;
+            return Ok(Err(if stored.is_some_and(|commit| commit.head == next) {
+                WriteOutcome::Made
             } else {
-                Decided::Conflict(outcome.value(0).map(decode_head).transpose()?)
+                WriteOutcome::Conflict(outcome.value(0).map(decode_head).transpose()?)
             }));
         }
-        let found: Vec<_> = outcome.found.iter().filter_map(Found::value).collect();
+        let found: Vec<_> = outcome.found.iter().filter_map(RangeResponse::value).collect();
         if found.len() < records.len() {
-            return Ok(Err(Decided::lacks_resealed()));
+            return Ok(Err(WriteOutcome::missing_resealed_record()));
         }
         Ok(Ok(found.into_iter().map(decode_record).collect::<Result<_, _>>()?))
     }
 
-    /// Writes what a commit changes, besides the head.
+    /// Adds the record changes of a commit to `transaction`. Returns an outcome if the commit is
+    /// already decided.
     async fn write_changes(
         &self,
         commit: &Commit,
         transaction: &mut Transaction,
-    ) -> Result<Option<Decided>, Failure> {
+    ) -> Result<Option<WriteOutcome>, CallError> {
         let Content::Changes(changes) = &commit.content else {
             let (first, end) = self.keys.all("record");
             transaction.delete_range(&first, &end);
@@ -351,15 +373,15 @@ impl Etcd {
         for ((kind, id), after) in last_changes(changes, commit.head.revision) {
             let key = self.keys.record(kind, id);
             match after {
-                After::Written(record) => transaction.put(&key, &encode_record(&record)),
-                After::Deleted => transaction.delete(&key),
-                After::Resealed(sealed) => resealed.push(((kind, id), sealed)),
+                FinalState::Written(record) => transaction.put(&key, &encode_record(&record)),
+                FinalState::Deleted => transaction.delete(&key),
+                FinalState::Resealed(sealed) => resealed.push(((kind, id), sealed)),
             }
         }
         let records: Vec<_> = resealed.iter().map(|(record, _)| *record).collect();
-        let before = match self.resealed(commit.base(), commit.head, &records).await? {
+        let before = match self.read_resealed(commit.base(), commit.head, &records).await? {
             Ok(before) => before,
-            Err(decided) => return Ok(Some(decided)),
+            Err(outcome) => return Ok(Some(outcome)),
         };
         for (mut record, ((kind, id), sealed)) in before.into_iter().zip(resealed) {
             record.version = commit.head.revision;
@@ -369,54 +391,60 @@ impl Etcd {
         Ok(None)
     }
 
-    /// Sends the records of one kind, as they were at a revision of etcd. Returns false if nobody
-    /// receives them.
+    /// Sends the records of one kind as of an etcd revision. Returns `false` if the receiver is
+    /// gone.
     async fn send_kind(
         &self,
         kind: Kind,
         revision: u64,
         pages: &mpsc::Sender<Vec<ArchivedRecord>>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, CallError> {
         let mut limit = 64;
         let mut left = 0;
-        // etcd walks over a whole range before it answers with a part. So after the first answer,
-        // which tells how many there are, only so many ids are asked for as fit a page.
+        // etcd scans the whole range even if the request has a limit. The first response gives the
+        // total count, so later requests can cover just enough ids to fill a page.
         let mut ids = 0..=u128::MAX;
-        let mut asked = ids.clone();
+        let mut requested = ids.clone();
         loop {
-            let (first, end) = self.keys.records(kind, &asked);
-            let range =
-                Range { first: &first, end: Some(&end), limit, revision, ..Range::default() };
-            let answer = self.bulk.call(Call::Range, &range.encode(), LONG_PATIENCE).await?;
-            let found = Found::decode(&answer)?;
+            let (first, end) = self.keys.records(kind, &requested);
+            let range = RangeRequest {
+                first: &first,
+                end: Some(&end),
+                limit,
+                revision,
+                ..RangeRequest::default()
+            };
+            let response =
+                self.bulk.call(Call::RangeRequest, &range.encode(), BULK_TIMEOUT).await?;
+            let found = RangeResponse::decode(&response)?;
             let count = found.entries.len() as u64;
             let records = found.entries.iter().map(|entry| decode_record(entry.value));
             let records: Vec<ArchivedRecord> = records.collect::<Result<_, _>>()?;
             left = if left == 0 { found.count } else { left }.saturating_sub(count);
             let last = records.last().map(|record| u128::from_be_bytes(record.id.0));
             if count > 0 {
-                limit = (PAGE * count / answer.len() as u64).clamp(1, 8192);
+                limit = (PAGE_SIZE * count / response.len() as u64).clamp(1, 8192);
                 if pages.send(records).await.is_err() {
                     return Ok(false);
                 }
             } else {
-                // Ids are not as random as they should be: ask for more of them.
+                // The ids are not uniformly distributed, so widen the range.
                 left /= 2;
             }
-            let done = if found.more { last.unwrap_or(*asked.end()) } else { *asked.end() };
+            let done = if found.more { last.unwrap_or(*requested.end()) } else { *requested.end() };
             let Some(next) = done.checked_add(1) else { return Ok(true) };
             ids = next..=*ids.end();
-            asked = part(&ids, left, limit);
+            requested = id_prefix(&ids, left, limit);
         }
     }
 }
 
 impl SharedStore for Etcd {
-    async fn look(&self) -> Result<Look, Unreachable> {
-        let began = Instant::now();
-        let look = self.identified_look().await;
-        self.quick.slowdown().record(look.is_ok(), began.elapsed());
-        look
+    async fn look(&self) -> Result<PollResult, Unreachable> {
+        let started_at = Instant::now();
+        let result = self.poll_verified().await;
+        self.quick.timeouts().record(result.is_ok(), started_at.elapsed());
+        result
     }
 
     fn identity(&self) -> String {
@@ -425,10 +453,10 @@ impl SharedStore for Etcd {
 
     async fn cluster_id(&self) -> Result<Option<[u8; 16]>, Unreachable> {
         let key = self.keys.record(CLUSTER_RECORD.0, CLUSTER_RECORD.1);
-        let range = Range { first: &key, ..Range::default() }.encode();
-        let answer = self.quick.call(Call::Range, &range, PATIENCE).await?;
-        let found = Found::decode(&answer).map_err(Failure::from)?;
-        let record = found.value().map(decode_record).transpose().map_err(Failure::from)?;
+        let range = RangeRequest { first: &key, ..RangeRequest::default() }.encode();
+        let response = self.quick.call(Call::RangeRequest, &range, CALL_TIMEOUT).await?;
+        let found = RangeResponse::decode(&response).map_err(CallError::from)?;
+        let record = found.value().map(decode_record).transpose().map_err(CallError::from)?;
         Ok(record.and_then(|record| cluster_id(&record.sealed)))
     }
 
@@ -437,28 +465,31 @@ impl SharedStore for Etcd {
         let mut transaction = Transaction::default();
         transaction.get(&self.keys.head);
         transaction.count(&first, &end);
-        let answer = self.bulk.call(Call::Txn, &transaction.encode(), LONG_PATIENCE).await?;
-        let outcome = Outcome::decode(&answer).map_err(Failure::from)?;
-        let head = outcome.value(0).map(decode_head).transpose().map_err(Failure::from)?;
+        let response = self.bulk.call(Call::Txn, &transaction.encode(), BULK_TIMEOUT).await?;
+        let outcome = TxnResponse::decode(&response).map_err(CallError::from)?;
+        let head = outcome.value(0).map(decode_head).transpose().map_err(CallError::from)?;
         Ok(head.zip(outcome.found.get(1).map(|records| records.count)))
     }
 
     async fn commits(&self, after: Revision, last: Revision) -> Result<Vec<Commit>, Unreachable> {
         let end = self.keys.commit(last.next());
         let mut commits: Vec<Commit> = Vec::new();
-        let (mut next, mut bytes, mut limit) = (after.next(), 0, 16);
-        while next <= last && bytes < ENOUGH_COMMITS {
+        let mut next = after.next();
+        let mut bytes = 0;
+        let mut limit = 16;
+        while next <= last && bytes < MAX_COMMITS_SIZE {
             let first = self.keys.commit(next);
             let range =
-                Range { first: &first, end: Some(&end), limit, ..Range::default() }.encode();
-            // Few are news, which are in a hurry.
-            let is_news = last.0 - after.0 <= limit;
-            let (channel, patience) =
-                if is_news { (&self.quick, PATIENCE) } else { (&self.bulk, LONG_PATIENCE) };
-            let answer = channel.call(Call::Range, &range, patience).await?;
-            let found = Found::decode(&answer).map_err(Failure::from)?;
+                RangeRequest { first: &first, end: Some(&end), limit, ..RangeRequest::default() }
+                    .encode();
+            // A few commits are a regular update, which needs low latency.
+            let is_update = last.0 - after.0 <= limit;
+            let (channel, time_limit) =
+                if is_update { (&self.quick, CALL_TIMEOUT) } else { (&self.bulk, BULK_TIMEOUT) };
+            let response = channel.call(Call::RangeRequest, &range, time_limit).await?;
+            let found = RangeResponse::decode(&response).map_err(CallError::from)?;
             for entry in &found.entries {
-                let commit = decode_commit(entry.value).map_err(Failure::from)?;
+                let commit = decode_commit(entry.value).map_err(CallError::from)?;
                 // Some were removed since the last page was read.
                 if !commits.is_empty() && commit.head.revision != next {
                     return Ok(commits);
@@ -469,13 +500,13 @@ impl SharedStore for Etcd {
             if !found.more {
                 break;
             }
-            bytes += answer.len() as u64;
-            limit = (PAGE * commits.len() as u64 / bytes).clamp(1, 512);
+            bytes += response.len() as u64;
+            limit = (PAGE_SIZE * commits.len() as u64 / bytes).clamp(1, 512);
         }
         Ok(commits)
     }
 
-    async fn commit(&self, commit: &Commit) -> Result<Decided, Unreachable> {
+    async fn commit(&self, commit: &Commit) -> Result<WriteOutcome, Unreachable> {
         let mut transaction = Transaction::default();
         transaction.if_value(&self.keys.head, &encode_head(commit.base()));
         transaction.put(&self.keys.head, &encode_head(commit.head));
@@ -483,17 +514,18 @@ impl SharedStore for Etcd {
         if let Some(old) = commit.head.revision.0.checked_sub(KEPT_COMMITS) {
             transaction.delete(&self.keys.commit(Revision(old)));
         }
-        if let Some(decided) = self.write_changes(commit, &mut transaction).await? {
-            return Ok(decided);
+        if let Some(outcome) = self.write_changes(commit, &mut transaction).await? {
+            return Ok(outcome);
         }
-        let (changes, bytes) = (transaction.changes(), transaction.len());
-        if changes > MOST_CHANGES || bytes > LONGEST_TRANSACTION {
-            return Ok(Decided::Refused(format!(
+        let changes = transaction.changes();
+        let bytes = transaction.len();
+        if changes > MAX_CHANGES || bytes > MAX_TRANSACTION_SIZE {
+            return Ok(WriteOutcome::Refused(format!(
                 "the commit is too large for etcd: {changes} changes and {bytes} bytes; the \
-                 limits are {MOST_CHANGES} and {LONGEST_TRANSACTION}"
+                 limits are {MAX_CHANGES} and {MAX_TRANSACTION_SIZE}"
             )));
         }
-        Ok(self.decide(transaction, commit.head).await?)
+        Ok(self.transact_commit(transaction, commit.head).await?)
     }
 
     async fn write_machine(
@@ -509,10 +541,10 @@ impl SharedStore for Etcd {
             None => transaction.if_absent(&key),
         }
         transaction.put(&key, &value);
-        transaction.otherwise_get(&key);
-        let answer = self.transact(transaction).await?;
-        let outcome = Outcome::decode(&answer).map_err(Failure::from)?;
-        Ok(outcome.met || outcome.value(0) == Some(&value))
+        transaction.else_get(&key);
+        let response = self.transact(transaction).await?;
+        let outcome = TxnResponse::decode(&response).map_err(CallError::from)?;
+        Ok(outcome.succeeded || outcome.value(0) == Some(&value))
     }
 
     async fn remove_machine(&self, number: u16) -> Result<(), Unreachable> {
@@ -526,16 +558,16 @@ impl SharedStore for Etcd {
         &self,
         pages: mpsc::Sender<Vec<ArchivedRecord>>,
     ) -> Result<Option<Commit>, Unreachable> {
-        let head = Range { first: &self.keys.head, ..Range::default() }.encode();
-        let answer = self.bulk.call(Call::Range, &head, PATIENCE).await?;
-        let found = Found::decode(&answer).map_err(Failure::from)?;
+        let head = RangeRequest { first: &self.keys.head, ..RangeRequest::default() }.encode();
+        let response = self.bulk.call(Call::RangeRequest, &head, CALL_TIMEOUT).await?;
+        let found = RangeResponse::decode(&response).map_err(CallError::from)?;
         let Some(head) = found.value() else { return Ok(None) };
-        let last = self.keys.commit(decode_head(head).map_err(Failure::from)?.revision);
+        let last = self.keys.commit(decode_head(head).map_err(CallError::from)?.revision);
         let revision = found.revision;
-        let last = Range { first: &last, revision, ..Range::default() }.encode();
-        let answer = self.bulk.call(Call::Range, &last, LONG_PATIENCE).await?;
-        let found = Found::decode(&answer).map_err(Failure::from)?;
-        let last = found.value().map(decode_commit).transpose().map_err(Failure::from)?;
+        let last = RangeRequest { first: &last, revision, ..RangeRequest::default() }.encode();
+        let response = self.bulk.call(Call::RangeRequest, &last, BULK_TIMEOUT).await?;
+        let found = RangeResponse::decode(&response).map_err(CallError::from)?;
+        let last = found.value().map(decode_commit).transpose().map_err(CallError::from)?;
         let last = last.ok_or_else(|| Unreachable("etcd lacks the last commit".to_owned()))?;
         for kind in (0..=u8::MAX).map(Kind) {
             if !self.send_kind(kind, revision, &pages).await? {
@@ -545,64 +577,64 @@ impl SharedStore for Etcd {
         Ok(Some(last))
     }
 
-    async fn begin_publication(&self, publication: CommitId) -> Result<Decided, Unreachable> {
+    async fn begin_publication(&self, publication: CommitId) -> Result<WriteOutcome, Unreachable> {
         let mut transaction = Transaction::default();
         transaction.if_absent(&self.keys.head);
         transaction.put(&self.keys.publication, &publication.0);
-        transaction.otherwise_get(&self.keys.head);
-        let answer = match self.transact(transaction).await {
-            Err(Failure::Refused(status)) => {
-                return Ok(Decided::Refused(status.advice()));
+        transaction.else_get(&self.keys.head);
+        let response = match self.transact(transaction).await {
+            Err(CallError::Refused(status)) => {
+                return Ok(WriteOutcome::Refused(status.advice()));
             }
-            answer => answer?,
+            response => response?,
         };
-        let outcome = Outcome::decode(&answer).map_err(Failure::from)?;
-        if outcome.met {
-            return Ok(self.sweep(publication).await?);
+        let outcome = TxnResponse::decode(&response).map_err(CallError::from)?;
+        if outcome.succeeded {
+            return Ok(self.delete_all(publication).await?);
         }
-        let head = outcome.value(0).map(decode_head).transpose().map_err(Failure::from)?;
-        Ok(Decided::Conflict(head))
+        let head = outcome.value(0).map(decode_head).transpose().map_err(CallError::from)?;
+        Ok(WriteOutcome::Conflict(head))
     }
 
     async fn publish(
         &self,
         publication: CommitId,
         records: &[ArchivedRecord],
-    ) -> Result<Decided, Unreachable> {
+    ) -> Result<WriteOutcome, Unreachable> {
         let mut rest = records.iter().peekable();
         while rest.peek().is_some() {
-            let decided = self.publish_by(publication, |transaction| {
-                while transaction.len() < PAGE as usize
-                    && transaction.changes() < MOST_CHANGES
+            let outcome = self.transact_in_publication(publication, |transaction| {
+                while transaction.len() < PAGE_SIZE as usize
+                    && transaction.changes() < MAX_CHANGES
                     && let Some(record) = rest.next()
                 {
                     let key = self.keys.record(record.kind, record.id);
                     transaction.put(&key, &encode_record(record));
                 }
             });
-            let decided = decided.await?;
-            if decided != Decided::Made {
-                return Ok(decided);
+            let outcome = outcome.await?;
+            if outcome != WriteOutcome::Made {
+                return Ok(outcome);
             }
         }
-        Ok(Decided::Made)
+        Ok(WriteOutcome::Made)
     }
 
     async fn end_publication(
         &self,
         publication: CommitId,
         commit: &Commit,
-    ) -> Result<Decided, Unreachable> {
+    ) -> Result<WriteOutcome, Unreachable> {
         let mut transaction = Transaction::default();
         transaction.if_value(&self.keys.publication, &publication.0);
         transaction.delete(&self.keys.publication);
         transaction.put(&self.keys.head, &encode_head(commit.head));
         transaction.put(&self.keys.commit(commit.head.revision), &commit.encode());
-        Ok(self.decide(transaction, commit.head).await?)
+        Ok(self.transact_commit(transaction, commit.head).await?)
     }
 
-    async fn clear(&self, head: Head) -> Result<Decided, Unreachable> {
-        // What is left is removed as what a publication left, under the id of the last commit.
+    async fn clear(&self, head: Head) -> Result<WriteOutcome, Unreachable> {
+        // Remove the rest like the leftovers of a publication, using the last commit's id for it.
         let publication = head.id;
         let (first, end) = self.keys.all("machine");
         let mut transaction = Transaction::default();
@@ -610,17 +642,18 @@ impl SharedStore for Etcd {
         transaction.delete(&self.keys.head);
         transaction.delete_range(&first, &end);
         transaction.put(&self.keys.publication, &publication.0);
-        transaction.otherwise_get(&self.keys.head);
-        let answer = self.transact(transaction).await?;
-        let outcome = Outcome::decode(&answer).map_err(Failure::from)?;
+        transaction.else_get(&self.keys.head);
+        let response = self.transact(transaction).await?;
+        let outcome = TxnResponse::decode(&response).map_err(CallError::from)?;
         if let Some(other) = outcome.value(0) {
-            return Ok(Decided::Conflict(Some(decode_head(other).map_err(Failure::from)?)));
+            return Ok(WriteOutcome::Conflict(Some(decode_head(other).map_err(CallError::from)?)));
         }
         // If another publication has begun, that one removes the rest.
-        if self.sweep(publication).await? == Decided::Made {
-            self.publish_by(publication, |end| end.delete(&self.keys.publication)).await?;
+        if self.delete_all(publication).await? == WriteOutcome::Made {
+            self.transact_in_publication(publication, |txn| txn.delete(&self.keys.publication))
+                .await?;
         }
-        Ok(Decided::Made)
+        Ok(WriteOutcome::Made)
     }
 }
 
@@ -632,12 +665,12 @@ impl Status {
             .any(|reason| self.message.contains(reason))
     }
 
-    /// Whether etcd has no room. It goes on answering reads.
+    /// Whether etcd's storage quota is exhausted. It still answers reads.
     fn is_full(&self) -> bool {
         self.message.contains("database space exceeded")
     }
 
-    /// What to do about it.
+    /// Returns the message with advice for the operator.
     fn advice(&self) -> String {
         if self.is_full() {
             "etcd is full and rejects writes: raise --quota-backend-bytes or run etcdctl compact \
@@ -647,25 +680,25 @@ impl Status {
             let message = &self.message;
             format!("{message}: grant this machine's etcd role readwrite on the prefix /hsm/")
         } else if self.is_limit() {
-            format!("{}: start each member with {}", self.message, FLAGS.join(" "))
+            format!("{}: start each member with {}", self.message, REQUIRED_FLAGS.join(" "))
         } else {
             self.message.clone()
         }
     }
 }
 
-impl From<Failure> for Unreachable {
-    fn from(failure: Failure) -> Self {
+impl From<CallError> for Unreachable {
+    fn from(failure: CallError) -> Self {
         Self(match failure {
-            Failure::Unanswered(reason) => reason,
-            Failure::Refused(status) => format!("etcd refuses: {}", status.advice()),
+            CallError::Unanswered(reason) => reason,
+            CallError::Refused(status) => format!("etcd refuses: {}", status.advice()),
         })
     }
 }
 
-/// The first of these ids, so many that about `wanted` of the `left` records have them: ids are
-/// random.
-fn part(ids: &RangeInclusive<u128>, left: u64, wanted: u64) -> RangeInclusive<u128> {
+/// Returns a prefix of `ids` that holds about `wanted` of the `left` records, given that ids are
+/// uniformly random.
+fn id_prefix(ids: &RangeInclusive<u128>, left: u64, wanted: u64) -> RangeInclusive<u128> {
     let parts = u128::from(left / wanted.max(1) + 1);
     *ids.start()..=*ids.start() + (*ids.end() - *ids.start()) / parts
 }
@@ -675,7 +708,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_said_before_anything_connects() {
+    fn invalid_settings_are_rejected_before_connecting() {
         let cluster = "web".parse().unwrap();
         assert_eq!(Etcd::new(&cluster, &[], None).err(), Some(EtcdConfigError::NoEndpoint));
         let endpoint: Endpoint = "https://localhost".parse().unwrap();
@@ -684,9 +717,9 @@ mod tests {
     }
 
     #[test]
-    fn parts_cover_all_ids() {
-        assert_eq!(part(&(0..=u128::MAX), 5, 10), 0..=u128::MAX);
-        assert_eq!(part(&(0..=99), 30, 10), 0..=24);
-        assert_eq!(part(&(99..=99), 1000, 10), 99..=99);
+    fn id_prefixes_stay_within_the_range() {
+        assert_eq!(id_prefix(&(0..=u128::MAX), 5, 10), 0..=u128::MAX);
+        assert_eq!(id_prefix(&(0..=99), 30, 10), 0..=24);
+        assert_eq!(id_prefix(&(99..=99), 1000, 10), 99..=99);
     }
 }

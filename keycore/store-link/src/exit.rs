@@ -1,4 +1,4 @@
-//! Errors that end the program, and the exit status of each.
+//! Fatal errors and their exit statuses.
 
 use std::io;
 use std::path::PathBuf;
@@ -34,7 +34,7 @@ pub(crate) enum StartError {
 }
 
 impl StartError {
-    /// The exit status. It tells whether the configuration or something else has to change.
+    /// Returns the exit status, which distinguishes configuration errors from other failures.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Self::Config { .. } | Self::ConfigUnreadable { .. } | Self::Etcd(_) => CONFIG,

@@ -1,4 +1,4 @@
-//! Addresses of servers as people write them.
+//! Parses server addresses from the configuration.
 
 /// Splits `host:port` or `[IPv6]:port`, where the port may be missing. The brackets are removed.
 pub(crate) fn host_and_port(text: &str, default_port: u16) -> Option<(&str, u16)> {

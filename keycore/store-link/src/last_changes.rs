@@ -1,32 +1,32 @@
-//! What a commit leaves of each record that it changes.
+//! Reduces a commit to the final state of each record that it changes.
 
 use std::collections::BTreeMap;
 
 use keycore_link::{ArchivedRecord, Change, Kind, RecordId, Revision};
 
-/// A record after a commit.
+/// The state of a record after a commit.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum After {
-    /// It is this one.
+pub(crate) enum FinalState {
+    /// The record was written.
     Written(ArchivedRecord),
-    /// It has this content, and the tags and the group that it had before.
+    /// The record has new content, and keeps its tags and group.
     Resealed(Vec<u8>),
-    /// It is gone.
+    /// The record was deleted.
     Deleted,
 }
 
-/// The records that a commit of this revision changes, each once: a shared store may refuse to
-/// write the same one twice.
+/// Returns the final state of each record that `changes` touch. A shared store may refuse to write
+/// the same record twice in one transaction.
 pub(crate) fn last_changes(
     changes: &[Change],
     version: Revision,
-) -> BTreeMap<(Kind, RecordId), After> {
+) -> BTreeMap<(Kind, RecordId), FinalState> {
     let mut records = BTreeMap::new();
     for change in changes {
         let record = records.entry(change.record());
         match change {
             Change::Put { kind, id, sealed, index, group, .. } => {
-                record.insert_entry(After::Written(ArchivedRecord {
+                record.insert_entry(FinalState::Written(ArchivedRecord {
                     kind: *kind,
                     id: *id,
                     version,
@@ -36,13 +36,13 @@ pub(crate) fn last_changes(
                 }));
             }
             Change::Reseal { sealed, .. } => {
-                match record.or_insert_with(|| After::Resealed(Vec::new())) {
-                    After::Written(written) => written.sealed.clone_from(sealed),
-                    other => *other = After::Resealed(sealed.clone()),
+                match record.or_insert_with(|| FinalState::Resealed(Vec::new())) {
+                    FinalState::Written(written) => written.sealed.clone_from(sealed),
+                    other => *other = FinalState::Resealed(sealed.clone()),
                 }
             }
             Change::Delete { .. } => {
-                record.insert_entry(After::Deleted);
+                record.insert_entry(FinalState::Deleted);
             }
         }
     }
@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn the_last_change_of_a_record_counts() {
-        let (kind, expect) = (Kind(1), Revision(4));
+        let kind = Kind(1);
+        let expect = Revision(4);
         let [a, b, c] = [1, 2, 3].map(|byte| RecordId([byte; 16]));
         let put = |id| Change::Put {
             kind,
@@ -77,8 +78,11 @@ mod tests {
             group: None,
             sealed: vec![2],
         };
-        let expected =
-            [(a, After::Written(written)), (b, After::Resealed(vec![2])), (c, After::Deleted)];
+        let expected = [
+            (a, FinalState::Written(written)),
+            (b, FinalState::Resealed(vec![2])),
+            (c, FinalState::Deleted),
+        ];
         assert_eq!(after, expected.map(|(id, after)| ((kind, id), after)).into());
     }
 }

@@ -1,13 +1,14 @@
-//! `hsm-store-link` carries commits between the engines of its machine and the cluster's shared
-//! store. It is the only program of an engine's machine that has a network and no keys: records are
-//! sealed, and commits authenticated, by the engines.
+//! `hsm-store-link` forwards commits between the engines of its machine and the cluster's shared
+//! store. It has network access but no keys: the engines seal the records and authenticate the
+//! commits.
 //!
 //! * [`Cli`], [`run`]: the command line
 //! * [`Config`], [`ConfigError`]: the configuration file
 //! * `link`: the loop between the engines' sockets and the shared store
-//! * [`SharedStore`]: what a shared store has to do; [`Etcd`] and [`Postgres`] do it
-//! * `sandbox`: the files, ports and system calls that this program gives up
+//! * [`SharedStore`]: the interface of a shared store, implemented by [`Etcd`] and [`Postgres`]
+//! * `sandbox`: restricts this program's files, ports and system calls
 
+mod adaptive_timeout;
 mod check;
 mod cli;
 mod cluster_name;
@@ -24,7 +25,6 @@ mod remove;
 mod resolver;
 mod sandbox;
 mod shared;
-mod adaptive_timeout;
 mod stored_value;
 mod tls;
 
@@ -33,5 +33,14 @@ pub use cluster_name::{ClusterName, InvalidClusterName};
 pub use config::{Config, ConfigError, EtcdConfig, LogFormat, PostgresConfig};
 pub use etcd::{Endpoint, Etcd, EtcdConfigError, InvalidEndpoint, LimitsError};
 pub use postgres::{Account, Host, InvalidHost, Postgres};
-pub use shared::{Decided, Look, SharedStore, Unreachable};
+pub use shared::{PollResult, SharedStore, Unreachable, WriteOutcome};
 pub use tls::{ClientFiles, TlsError, TlsFiles};
+
+/// The former name of [`PollResult`].
+#[deprecated(note = "renamed to `PollResult`")]
+pub type Look = PollResult;
+
+// A re-export, because a type alias would break `use Decided::Made`.
+#[deprecated(note = "renamed to `WriteOutcome`")]
+#[doc(hidden)]
+pub use shared::WriteOutcome as Decided;

@@ -1,14 +1,14 @@
-//! The work of this program: looks at the shared store again and again, tells the engines what is
-//! new, and carries their commits there.
+//! The main loop: polls the shared store, sends updates to the engines, and forwards their commits
+//! to the store.
 //!
 //! ```text
-//!  look_again ──▶ View ──▶ each engine's news      every 25 ms, and when an engine asks
+//!  poll_loop ───▶ View ──▶ each engine's updates   every 25 ms, and when an engine asks
 //!             └─▶ own entry                         every second, and when engines have applied more
-//!  engine's requests ──▶ shared store               beside the looks, each in a task of its own
+//!  engine's requests ──▶ shared store               concurrently, each in its own task
 //! ```
 //!
-//! All runs on one thread. No engine waits for another one: each has its own tasks, and what is
-//! written to it is bounded by what its socket takes.
+//! Everything runs on one thread. No engine waits for another: each has its own tasks, and its
+//! socket applies backpressure to what is written to it.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -19,84 +19,84 @@ use keycore_link::{Condition, FromLink, Head};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::shared::{Look, SharedStore, Unreachable};
-pub(crate) use process_info::{About, random_id};
+use crate::shared::{PollResult, SharedStore, Unreachable};
+use commit_cache::CommitCache;
 use engine::Engine;
 use machines::Machines;
 use own_entry::OwnEntry;
-use commit_cache::Recent;
+pub(crate) use process_info::{ProcessInfo, random_id};
 
-mod process_info;
 mod clock;
+mod commit_cache;
 mod engine;
 mod machines;
 mod own_entry;
-mod commit_cache;
+mod process_info;
 mod requests;
 mod sockets;
 
-/// From one look to the next.
-const INTERVAL: Duration = Duration::from_millis(25);
+/// Interval between two polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The same if an engine waits for it. Requests of clients can't make more looks than this allows.
-const SHORTEST_INTERVAL: Duration = Duration::from_millis(5);
+/// Minimum interval if an engine is waiting. Bounds the poll rate that clients can cause.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The same while the shared store is out of reach.
-const INTERVAL_UNREACHABLE: Duration = Duration::from_millis(200);
+/// Interval between two polls while the shared store is unreachable.
+const UNREACHABLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// After this time without an answer the shared store is out of reach.
-const SILENCE: Duration = Duration::from_secs(1);
+/// The shared store counts as unreachable after this long without a response.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a look may take. It ends earlier by itself, once no member of the store answers.
-const PATIENCE: Duration = Duration::from_secs(8);
+/// Timeout for a poll. It fails earlier by itself if no member of the store answers.
+const POLL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Most reasons that are told of one outage.
-const REASONS: usize = 8;
+/// Maximum number of distinct reasons that are reported for one outage.
+const MAX_OUTAGE_REASONS: usize = 8;
 
 /// The link between the engines of this machine and a shared store.
 pub(crate) struct Link<S> {
     store: S,
-    about: About,
+    info: ProcessInfo,
     view: watch::Sender<View>,
-    /// Number of the last look that has begun.
-    begun: Cell<u64>,
-    /// An engine waits for the next look.
-    asked: Notify,
-    recent: Recent,
+    /// Sequence number of the last poll that was started.
+    last_started_poll: Cell<u64>,
+    /// Notified when an engine requests a poll.
+    poll_requested: Notify,
+    commit_cache: CommitCache,
     machines: RefCell<Machines>,
     own: RefCell<OwnEntry>,
     engines: RefCell<Vec<Rc<Engine>>>,
     warnings: RefCell<Vec<String>>,
 }
 
-/// What the last look has shown.
+/// The result of the last poll.
 #[derive(Debug, Clone, Default)]
 struct View {
-    /// Number of the last look that was answered. 0: none was.
-    look: u64,
+    /// Sequence number of the last successful poll, or 0 if there was none.
+    poll: u64,
     /// When it began, in milliseconds of `CLOCK_BOOTTIME`.
     asked_at: u64,
     /// The shared store's head.
     head: Option<Head>,
-    /// Counts changes of the list of machines that engines should know.
+    /// Incremented whenever the machine list must be resent to the engines.
     machines: u64,
-    /// Why engines get no news and can't commit.
-    shut: Option<Shut>,
-    /// The number of this machine is known to be its own, or it has none.
+    /// Why engines get no updates and can't commit.
+    unavailable: Option<Unavailable>,
+    /// Whether this machine is confirmed to own its number, or has none.
     owns_number: bool,
     condition: Condition,
 }
 
 /// Why the shared store can't be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Shut {
+enum Unavailable {
     /// It does not answer.
     Unreachable(Rc<str>),
     /// Another machine uses this one's number, or the store holds another cluster.
     Excluded(Rc<str>),
 }
 
-impl Shut {
+impl Unavailable {
     fn reason(&self) -> String {
         let (Self::Unreachable(reason) | Self::Excluded(reason)) = self;
         String::from(&**reason)
@@ -111,18 +111,18 @@ impl Shut {
 }
 
 impl<S: SharedStore + 'static> Link<S> {
-    pub(crate) fn new(store: S, about: About) -> Rc<Self> {
+    pub(crate) fn new(store: S, info: ProcessInfo) -> Rc<Self> {
         Rc::new(Self {
             store,
             view: watch::Sender::new(View::default()),
-            begun: Cell::new(0),
-            asked: Notify::new(),
-            recent: Recent::default(),
+            last_started_poll: Cell::new(0),
+            poll_requested: Notify::new(),
+            commit_cache: CommitCache::default(),
             machines: RefCell::default(),
-            own: RefCell::new(OwnEntry::new(about.writer)),
+            own: RefCell::new(OwnEntry::new(info.writer)),
             engines: RefCell::default(),
             warnings: RefCell::default(),
-            about,
+            info,
         })
     }
 
@@ -133,8 +133,8 @@ impl<S: SharedStore + 'static> Link<S> {
 
     /// Waits until the shared store has answered for the first time.
     pub(crate) async fn answered(&self) {
-        // Fails only without a sender, and that is a part of `self`.
-        let _answered = self.view.subscribe().wait_for(|view| view.look > 0).await.is_ok();
+        // Fails only if the sender is dropped, and `self` owns the sender.
+        let _answered = self.view.subscribe().wait_for(|view| view.poll > 0).await.is_ok();
     }
 
     /// Sets the warnings that engines report in their status.
@@ -142,98 +142,100 @@ impl<S: SharedStore + 'static> Link<S> {
         self.warnings.replace(warnings);
     }
 
-    /// Works until it is dropped. Must run in a `LocalSet`.
+    /// Runs until the future is dropped. Must run in a `LocalSet`.
     pub(crate) async fn run(self: Rc<Self>) {
-        tokio::join!(self.look_again(), self.keep_entry(), self.find_engines());
+        tokio::join!(self.poll_loop(), self.heartbeat_loop(), self.connect_loop());
     }
 
-    /// Looks at the shared store again and again, one look at a time.
-    async fn look_again(&self) {
-        // When the first look began that is not answered. A pause of this process between two looks
-        // is no silence of the store.
+    /// Polls the shared store indefinitely, one poll at a time.
+    async fn poll_loop(&self) {
+        // When the first unanswered poll began. A pause of this process between two polls must not
+        // count as an outage of the store.
         let mut unanswered = None;
         let mut reasons = Vec::new();
         loop {
-            let (began, asked_at) = (Instant::now(), clock::boot_millis());
-            let silent_since = *unanswered.get_or_insert(began);
-            let number = self.begun.get() + 1;
-            self.begun.set(number);
-            let mut look = pin!(timeout(PATIENCE, self.store.look()));
+            let started_at = Instant::now();
+            let asked_at = clock::boot_millis();
+            let silent_since = *unanswered.get_or_insert(started_at);
+            let number = self.last_started_poll.get() + 1;
+            self.last_started_poll.set(number);
+            let mut poll = pin!(timeout(POLL_TIMEOUT, self.store.look()));
             let outcome = tokio::select! {
                 biased;
-                outcome = &mut look => outcome,
-                () = sleep_until(silent_since + SILENCE) => {
-                    if !matches!(self.view.borrow().shut, Some(Shut::Unreachable(_))) {
-                        self.lose(&format!("no answer within {} s", SILENCE.as_secs()));
+                outcome = &mut poll => outcome,
+                () = sleep_until(silent_since + UNREACHABLE_TIMEOUT) => {
+                    if !matches!(self.view.borrow().unavailable, Some(Unavailable::Unreachable(_))) {
+                        self.mark_unreachable(&format!("no answer within {} s", UNREACHABLE_TIMEOUT.as_secs()));
                     }
-                    look.await
+                    poll.await
                 }
             };
             let interval = match outcome {
-                Ok(Ok(look)) => {
+                Ok(Ok(result)) => {
                     unanswered = None;
                     reasons.clear();
-                    self.found(look, number, asked_at);
-                    INTERVAL
+                    self.on_poll(result, number, asked_at);
+                    POLL_INTERVAL
                 }
-                Ok(Err(Unreachable(why))) if silent_since.elapsed() >= SILENCE => {
+                Ok(Err(Unreachable(why))) if silent_since.elapsed() >= UNREACHABLE_TIMEOUT => {
                     // The first reason is often a mere timeout, and a later one says what to do.
-                    if reasons.len() < REASONS && !reasons.contains(&why) {
-                        self.lose(&why);
+                    if reasons.len() < MAX_OUTAGE_REASONS && !reasons.contains(&why) {
+                        self.mark_unreachable(&why);
                         reasons.push(why);
                     }
-                    INTERVAL_UNREACHABLE
+                    UNREACHABLE_POLL_INTERVAL
                 }
-                _ => INTERVAL,
+                _ => POLL_INTERVAL,
             };
             tokio::select! {
-                () = sleep_until(began + interval) => {}
+                () = sleep_until(started_at + interval) => {}
                 () = async {
-                    self.asked.notified().await;
-                    sleep_until(began + SHORTEST_INTERVAL).await;
+                    self.poll_requested.notified().await;
+                    sleep_until(started_at + MIN_POLL_INTERVAL).await;
                 } => {}
             }
         }
     }
 
-    /// The shared store is out of reach.
-    fn lose(&self, why: &str) {
-        tracing::warn!("{} is out of reach: {why}", self.about.store);
-        self.own.borrow_mut().forget_failure();
-        self.view.send_modify(|view| view.shut = Some(Shut::Unreachable(why.into())));
+    /// Marks the shared store as unreachable.
+    fn mark_unreachable(&self, why: &str) {
+        tracing::warn!("{} is out of reach: {why}", self.info.store);
+        self.own.borrow_mut().clear_failure();
+        self.view.send_modify(|view| view.unavailable = Some(Unavailable::Unreachable(why.into())));
     }
 
-    /// Takes what a look has shown.
-    fn found(&self, look: Look, number: u64, asked_at: u64) {
-        self.recent.follow(look.head);
+    /// Processes the result of a poll.
+    fn on_poll(&self, result: PollResult, number: u64, asked_at: u64) {
+        self.commit_cache.invalidate_if_diverged(result.head);
         let version = {
             let mut machines = self.machines.borrow_mut();
-            machines.take(look.machines, clock::boot_millis(), clock::wall_millis());
+            machines.update(result.machines, clock::boot_millis(), clock::wall_millis());
             let is_other_store = self.view.borrow().condition.identity != self.store.identity();
             if self.own.borrow_mut().observe(&machines, asked_at, is_other_store) {
-                machines.forget_presence();
+                machines.reset_presence();
             }
             machines.version()
         };
-        let excluded = self.own.borrow().excluded().map(Shut::Excluded);
+        let excluded = self.own.borrow().excluded().map(Unavailable::Excluded);
         self.view.send_modify(|view| {
-            if matches!(view.shut, Some(Shut::Unreachable(_))) || view.look == 0 {
-                tracing::info!("{} answers", self.about.store);
+            if matches!(view.unavailable, Some(Unavailable::Unreachable(_))) || view.poll == 0 {
+                tracing::info!("{} answers", self.info.store);
             }
-            view.look = number;
+            view.poll = number;
             view.asked_at = asked_at;
-            view.head = look.head;
+            view.head = result.head;
             view.machines = version;
-            view.shut = excluded;
+            view.unavailable = excluded;
             view.condition.identity = self.store.identity();
-            self.assess(view);
+            self.update_condition(view);
         });
     }
 
     /// Derives the store's condition from the machines' entries. Returns whether it has changed.
-    fn assess(&self, view: &mut View) -> bool {
+    fn update_condition(&self, view: &mut View) -> bool {
         let now = clock::boot_millis();
-        let (own, machines) = (self.own.borrow(), self.machines.borrow());
+        let own = self.own.borrow();
+        let machines = self.machines.borrow();
         let mut condition = Condition::default();
         condition.identity.clone_from(&view.condition.identity);
         condition.present = machines.present(now).map(|machine| machine.number).collect();
@@ -249,10 +251,10 @@ impl<S: SharedStore + 'static> Link<S> {
         before.0 != view.owns_number || before.1 != view.condition
     }
 
-    /// Asks for a look that begins after now, and returns its number.
-    fn ask(&self) -> u64 {
-        self.asked.notify_one();
-        self.begun.get() + 1
+    /// Requests a new poll, and returns its sequence number.
+    fn request_poll(&self) -> u64 {
+        self.poll_requested.notify_one();
+        self.last_started_poll.get() + 1
     }
 }
 

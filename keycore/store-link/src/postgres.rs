@@ -1,20 +1,21 @@
 //! PostgreSQL as the shared store.
 //!
-//! Every change compares the head, or the entry that it replaces, with what the caller knows. So
-//! each can be sent again after a lost answer, also to a new primary.
+//! Every change compares the head, or the entry that it replaces, with the caller's expected value.
+//! It can therefore be resent after a lost response, even to a new primary.
 //!
-//! A read alone proves nothing. A primary that was replaced still answers reads, and a commit whose
-//! wait for the standby was cancelled is visible though the standby lacks it. So each transaction
-//! that reads the head also writes: its answer comes only once the standby has all that it saw.
+//! A read alone proves nothing. A replaced primary still answers reads, and a commit whose wait for
+//! the standby was cancelled is visible although the standby lacks it. Each transaction that reads
+//! the head therefore also writes, so that it completes only once the standby has everything that
+//! it read.
 
 mod error;
 mod host;
+mod inspect;
 mod primary;
 mod rows;
 mod session;
 mod statements;
 mod stream;
-mod inspect;
 
 use core::time::Duration;
 use std::path::PathBuf;
@@ -30,43 +31,43 @@ use tokio_postgres::types::Type;
 
 pub use self::host::{Host, InvalidHost};
 
-use self::error::Failure;
+use self::error::CallError;
 use self::primary::Primary;
 use self::rows::{Changes, Records, bigint};
 use self::session::{Login, Parameter, Session};
+use crate::adaptive_timeout::AdaptiveTimeout;
 use crate::cluster_name::ClusterName;
 use crate::credentials::{Password, Tls};
-use crate::shared::{Decided, KEPT_COMMITS, Look, SharedStore, Unreachable};
-use crate::adaptive_timeout::Slowdown;
+use crate::shared::{KEPT_COMMITS, PollResult, SharedStore, Unreachable, WriteOutcome};
 use crate::stored_value::encode;
 use crate::tls::{TlsError, TlsFiles};
 
-/// Time limit for a look.
-const LOOK: Duration = Duration::from_millis(1500);
+/// Timeout for a poll.
+const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The same for other statements; long commits get more.
-const PATIENCE: Duration = Duration::from_millis(2500);
+/// Timeout for other statements. Large commits get more.
+const STATEMENT_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// The same where megabytes are read or written.
-const LONG_PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for statements that read or write megabytes.
+const BULK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The same where all records are sorted or deleted.
-const LONGEST_PATIENCE: Duration = Duration::from_mins(3);
+/// Timeout for statements that sort or delete all records.
+const FULL_SCAN_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// Most calls at the same time besides looks. Each has a connection.
-const CALLS: usize = 4;
+/// Maximum number of concurrent calls, excluding polls. Each uses its own connection.
+const MAX_CONCURRENT_CALLS: usize = 4;
 
-/// A page of records has about so many bytes.
-const PAGE: usize = 1 << 20;
+/// Target size of a page of records, in bytes.
+const PAGE_SIZE: usize = 1 << 20;
 
 /// A cluster in PostgreSQL.
 pub struct Postgres {
     cluster: String,
     primary: Primary,
-    turns: Semaphore,
+    permits: Semaphore,
 }
 
-/// How PostgreSQL knows this machine.
+/// This machine's login settings for PostgreSQL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Account {
     /// The database with the tables.
@@ -75,12 +76,12 @@ pub struct Account {
     pub user: String,
     /// A file with its password, readable by its owner only.
     pub password_file: Option<PathBuf>,
-    /// With these, every connection by TCP has TLS.
+    /// If set, every TCP connection uses TLS.
     pub tls: Option<TlsFiles>,
 }
 
 impl Postgres {
-    /// Reads the files of the account. Connects at the first call, which also makes missing tables.
+    /// Reads the account's files. The first call connects and creates any missing tables.
     ///
     /// # Errors
     ///
@@ -91,35 +92,41 @@ impl Postgres {
             user: account.user,
             password: account.password_file.map(Password::from_file).transpose()?,
             tls: account.tls.map(Tls::from_files).transpose()?,
-            slowdown: Slowdown::default(),
+            timeouts: AdaptiveTimeout::default(),
         };
         let primary = Primary::new(hosts.to_vec(), login);
-        Ok(Self { cluster: cluster.to_string(), primary, turns: Semaphore::new(CALLS) })
+        Ok(Self {
+            cluster: cluster.to_string(),
+            primary,
+            permits: Semaphore::new(MAX_CONCURRENT_CALLS),
+        })
     }
 
     fn cluster(&self) -> Parameter<'_> {
         (&self.cluster, Type::TEXT)
     }
 
-    /// Does work on the primary, once it is its turn.
+    /// Runs `work` on the primary, subject to the concurrency limit.
     async fn call<T>(
         &self,
-        work: impl AsyncFn(&Session) -> Result<T, Failure>,
+        work: impl AsyncFn(&Session) -> Result<T, CallError>,
     ) -> Result<T, Unreachable> {
-        let busy = |_| Unreachable(format!("{CALLS} earlier calls still wait for PostgreSQL"));
-        let _turn = timeout(PATIENCE, self.turns.acquire()).await.map_err(busy)?;
-        self.call_at_once(work).await
+        let busy = |_| {
+            Unreachable(format!("{MAX_CONCURRENT_CALLS} earlier calls still wait for PostgreSQL"))
+        };
+        let _permit = timeout(STATEMENT_TIMEOUT, self.permits.acquire()).await.map_err(busy)?;
+        self.call_unlimited(work).await
     }
 
-    /// Does work on the primary. If the tables are missing, makes them and begins again.
-    async fn call_at_once<T>(
+    /// Runs `work` on the primary. If the tables are missing, creates them and retries.
+    async fn call_unlimited<T>(
         &self,
-        work: impl AsyncFn(&Session) -> Result<T, Failure>,
+        work: impl AsyncFn(&Session) -> Result<T, CallError>,
     ) -> Result<T, Unreachable> {
         let with_tables = async |session: &Session| match work(session).await {
-            Err(failure) if failure.is(&SqlState::UNDEFINED_TABLE) => {
-                session.roll_back(PATIENCE).await?;
-                session.run(statements::CREATE, PATIENCE).await?;
+            Err(error) if error.is(&SqlState::UNDEFINED_TABLE) => {
+                session.roll_back(STATEMENT_TIMEOUT).await?;
+                session.run(statements::CREATE, STATEMENT_TIMEOUT).await?;
                 work(session).await
             }
             outcome => outcome,
@@ -127,59 +134,68 @@ impl Postgres {
         self.primary.call(with_tables).await
     }
 
-    /// Makes a change that PostgreSQL may refuse.
-    async fn decide(
+    /// Runs a write, and maps a refusal by PostgreSQL to [`WriteOutcome::Refused`].
+    async fn write(
         &self,
-        change: impl AsyncFn(&Session) -> Result<Decided, Failure>,
-    ) -> Result<Decided, Unreachable> {
+        change: impl AsyncFn(&Session) -> Result<WriteOutcome, CallError>,
+    ) -> Result<WriteOutcome, Unreachable> {
         self.call(async |session| match change(session).await {
-            Err(failure) if failure.is_refusal() => {
-                session.roll_back(PATIENCE).await?;
-                Ok(Decided::Refused(format!("PostgreSQL refuses: {failure}")))
+            Err(error) if error.is_refusal() => {
+                session.roll_back(STATEMENT_TIMEOUT).await?;
+                Ok(WriteOutcome::Refused(format!("PostgreSQL refuses: {error}")))
             }
-            decided => decided,
+            outcome => outcome,
         })
         .await
     }
 
-    /// Why the condition of a change was not met: `commit` was made before, or there is a conflict.
-    async fn outcome(&self, session: &Session, commit: Option<Head>) -> Result<Decided, Failure> {
+    /// Determines why the condition of a write failed: either `commit` was already applied, or
+    /// there is a conflict.
+    async fn resolve_conflict(
+        &self,
+        session: &Session,
+        commit: Option<Head>,
+    ) -> Result<WriteOutcome, CallError> {
         let (revision, id) = commit.map(|head| (bigint(head.revision), head.id.0.to_vec())).unzip();
         let parameters = [self.cluster(), (&revision, Type::INT8), (&id, Type::BYTEA)];
-        let row = session.row(statements::OUTCOME, &parameters, PATIENCE).await?;
-        Ok(if row.try_get(2)? { Decided::Made } else { Decided::Conflict(rows::head(&row)?) })
+        let row = session.row(statements::OUTCOME, &parameters, STATEMENT_TIMEOUT).await?;
+        Ok(if row.try_get(2)? {
+            WriteOutcome::Made
+        } else {
+            WriteOutcome::Conflict(rows::head(&row)?)
+        })
     }
 
-    /// Deletes all commits and records, if a statement on the head gives a row.
-    async fn sweep_if(
+    /// Runs `statement` on the head, and deletes all commits and records if it returns a row.
+    async fn delete_all_if(
         &self,
         statement: &str,
         parameters: &[Parameter<'_>],
-    ) -> Result<Decided, Unreachable> {
-        self.decide(async |session| {
+    ) -> Result<WriteOutcome, Unreachable> {
+        self.write(async |session| {
             // Two statements, so that the second sees all that was written before the head was
             // locked.
-            session.begin("BEGIN", PATIENCE).await?;
-            if session.rows(statement, parameters, PATIENCE).await?.is_empty() {
-                session.roll_back(PATIENCE).await?;
-                return self.outcome(session, None).await;
+            session.begin("BEGIN", STATEMENT_TIMEOUT).await?;
+            if session.rows(statement, parameters, STATEMENT_TIMEOUT).await?.is_empty() {
+                session.roll_back(STATEMENT_TIMEOUT).await?;
+                return self.resolve_conflict(session, None).await;
             }
-            session.rows(statements::SWEEP, &[self.cluster()], LONGEST_PATIENCE).await?;
-            session.commit(LONG_PATIENCE).await?;
-            Ok(Decided::Made)
+            session.rows(statements::DELETE_ALL, &[self.cluster()], FULL_SCAN_TIMEOUT).await?;
+            session.commit(BULK_TIMEOUT).await?;
+            Ok(WriteOutcome::Made)
         })
         .await
     }
 
-    /// Sends all records, or as many as are received.
+    /// Sends all records, stopping early if the receiver is gone.
     async fn send_records(
         &self,
         session: &Session,
         pages: &mpsc::Sender<Vec<ArchivedRecord>>,
-    ) -> Result<(), Failure> {
-        session.rows(statements::OPEN_RECORDS, &[self.cluster()], PATIENCE).await?;
+    ) -> Result<(), CallError> {
+        session.rows(statements::OPEN_RECORDS, &[self.cluster()], STATEMENT_TIMEOUT).await?;
         loop {
-            let found = session.rows(statements::NEXT_RECORDS, &[], LONGEST_PATIENCE).await?;
+            let found = session.rows(statements::NEXT_RECORDS, &[], FULL_SCAN_TIMEOUT).await?;
             if found.is_empty() {
                 return Ok(());
             }
@@ -194,18 +210,21 @@ impl Postgres {
 }
 
 impl SharedStore for Postgres {
-    async fn look(&self) -> Result<Look, Unreachable> {
-        let began = Instant::now();
-        let look = self.call_at_once(async |session| {
-            rows::look(&session.row(statements::LOOK, &[self.cluster()], LOOK).await?)
+    async fn look(&self) -> Result<PollResult, Unreachable> {
+        let started_at = Instant::now();
+        let result = self.call_unlimited(async |session| {
+            rows::poll_result(
+                &session.row(statements::POLL, &[self.cluster()], POLL_TIMEOUT).await?,
+            )
         });
-        let look = look.await;
-        self.primary.login.slowdown.record(look.is_ok(), began.elapsed());
-        look
+        let result = result.await;
+        self.primary.login.timeouts.record(result.is_ok(), started_at.elapsed());
+        result
     }
 
     fn identity(&self) -> String {
-        let (system, database) = (self.primary.system.get(), &self.primary.login.database);
+        let system = self.primary.system.get();
+        let database = &self.primary.login.database;
         format!("postgres {system} {database} {}", self.cluster)
     }
 
@@ -213,7 +232,7 @@ impl SharedStore for Postgres {
         let key = rows::key(CLUSTER_RECORD.0, CLUSTER_RECORD.1);
         let parameters = [self.cluster(), (&key, Type::BYTEA)];
         self.call(async |session| {
-            let found = session.rows(statements::RECORD, &parameters, PATIENCE).await?;
+            let found = session.rows(statements::RECORD, &parameters, STATEMENT_TIMEOUT).await?;
             let record = found.first().map(rows::record).transpose()?;
             Ok(record.and_then(|record| cluster_id(&record.sealed)))
         })
@@ -222,7 +241,7 @@ impl SharedStore for Postgres {
 
     async fn count(&self) -> Result<Option<(Head, u64)>, Unreachable> {
         self.call(async |session| {
-            let found = session.rows(statements::COUNT, &[self.cluster()], LONG_PATIENCE).await?;
+            let found = session.rows(statements::COUNT, &[self.cluster()], BULK_TIMEOUT).await?;
             let Some(row) = found.first() else { return Ok(None) };
             Ok(rows::head(row)?.zip(u64::try_from(row.try_get::<_, i64>(2)?).ok()))
         })
@@ -233,16 +252,19 @@ impl SharedStore for Postgres {
         let [after, last] = [after, last].map(bigint);
         let parameters = [self.cluster(), (&after, Type::INT8), (&last, Type::INT8)];
         self.call(async |session| {
-            let found = session.rows(statements::COMMITS, &parameters, LONG_PATIENCE).await?;
+            let found = session.rows(statements::COMMITS, &parameters, BULK_TIMEOUT).await?;
             found.iter().map(rows::commit).collect()
         })
         .await
     }
 
-    async fn commit(&self, commit: &Commit) -> Result<Decided, Unreachable> {
-        let (revision, kept) = (bigint(commit.head.revision), KEPT_COMMITS.cast_signed());
-        let (id, before) = (&commit.head.id.0[..], &commit.before.0[..]);
-        let (content, changes) = (commit.encode(), Changes::of(commit));
+    async fn commit(&self, commit: &Commit) -> Result<WriteOutcome, Unreachable> {
+        let revision = bigint(commit.head.revision);
+        let kept = KEPT_COMMITS.cast_signed();
+        let id = &commit.head.id.0[..];
+        let before = &commit.before.0[..];
+        let content = commit.encode();
+        let changes = Changes::from_commit(commit);
         let mut parameters = vec![
             self.cluster(),
             (&revision, Type::INT8),
@@ -252,17 +274,19 @@ impl SharedStore for Postgres {
             (&kept, Type::INT8),
         ];
         parameters.extend(changes.parameters());
-        let patience = match commit.content {
-            // A second for each 2 MiB, which are sent twice.
-            Content::Changes(_) => PATIENCE + Duration::from_millis(content.len() as u64 >> 11),
-            Content::Erasure => LONGEST_PATIENCE,
+        let time_limit = match commit.content {
+            // Add one second per 2 MiB, because the content is sent twice.
+            Content::Changes(_) => {
+                STATEMENT_TIMEOUT + Duration::from_millis(content.len() as u64 >> 11)
+            }
+            Content::Erasure => FULL_SCAN_TIMEOUT,
         };
-        self.decide(async |session| {
-            let row = session.row(statements::COMMIT, &parameters, patience).await?;
+        self.write(async |session| {
+            let row = session.row(statements::COMMIT, &parameters, time_limit).await?;
             match (row.try_get(0)?, row.try_get(1)?) {
-                (true, _) => Ok(Decided::Made),
-                (false, true) => Ok(Decided::lacks_resealed()),
-                (false, false) => self.outcome(session, Some(commit.head)).await,
+                (true, _) => Ok(WriteOutcome::Made),
+                (false, true) => Ok(WriteOutcome::missing_resealed_record()),
+                (false, false) => self.resolve_conflict(session, Some(commit.head)).await,
             }
         })
         .await
@@ -273,16 +297,17 @@ impl SharedStore for Postgres {
         before: Option<&Machine>,
         machine: &Machine,
     ) -> Result<bool, Unreachable> {
-        let (number, entry, before) =
-            (i32::from(machine.number), encode(machine), before.map(encode));
+        let number = i32::from(machine.number);
+        let entry = encode(machine);
+        let before = before.map(encode);
         let mut parameters = vec![self.cluster(), (&number, Type::INT4), (&entry, Type::BYTEA)];
         let mut statement = statements::ADD_MACHINE;
         if let Some(before) = &before {
             statement = statements::REPLACE_MACHINE;
             parameters.push((before, Type::BYTEA));
         }
-        let written =
-            self.call(async |session| session.rows(statement, &parameters, PATIENCE).await);
+        let written = self
+            .call(async |session| session.rows(statement, &parameters, STATEMENT_TIMEOUT).await);
         Ok(!written.await?.is_empty())
     }
 
@@ -290,7 +315,7 @@ impl SharedStore for Postgres {
         let number = i32::from(number);
         let parameters = [self.cluster(), (&number, Type::INT4)];
         self.call(async |session| {
-            session.rows(statements::REMOVE_MACHINE, &parameters, PATIENCE).await.map(drop)
+            session.rows(statements::REMOVE_MACHINE, &parameters, STATEMENT_TIMEOUT).await.map(drop)
         })
         .await
     }
@@ -300,31 +325,31 @@ impl SharedStore for Postgres {
         pages: mpsc::Sender<Vec<ArchivedRecord>>,
     ) -> Result<Option<Commit>, Unreachable> {
         self.call(async |session| {
-            session.begin(statements::BEGIN_COPY, PATIENCE).await?;
+            session.begin(statements::BEGIN_COPY, STATEMENT_TIMEOUT).await?;
             let last =
-                session.rows(statements::LAST_COMMIT, &[self.cluster()], LONG_PATIENCE).await?;
+                session.rows(statements::LAST_COMMIT, &[self.cluster()], BULK_TIMEOUT).await?;
             let last = last.first().map(rows::commit).transpose()?;
             if last.is_some() {
                 self.send_records(session, &pages).await?;
             }
-            session.run(statements::WRITE, LONG_PATIENCE).await?;
-            session.commit(LONG_PATIENCE).await?;
+            session.run(statements::WRITE, BULK_TIMEOUT).await?;
+            session.commit(BULK_TIMEOUT).await?;
             Ok(last)
         })
         .await
     }
 
-    async fn begin_publication(&self, publication: CommitId) -> Result<Decided, Unreachable> {
+    async fn begin_publication(&self, publication: CommitId) -> Result<WriteOutcome, Unreachable> {
         let publication = &publication.0[..];
         let parameters = [self.cluster(), (&publication, Type::BYTEA)];
-        self.sweep_if(statements::BEGIN_PUBLICATION, &parameters).await
+        self.delete_all_if(statements::BEGIN_PUBLICATION, &parameters).await
     }
 
     async fn publish(
         &self,
         publication: CommitId,
         records: &[ArchivedRecord],
-    ) -> Result<Decided, Unreachable> {
+    ) -> Result<WriteOutcome, Unreachable> {
         let publication = &publication.0[..];
         let mut columns = Records::default();
         for record in records {
@@ -332,9 +357,13 @@ impl SharedStore for Postgres {
         }
         let mut parameters = vec![self.cluster(), (&publication, Type::BYTEA)];
         parameters.extend(columns.parameters());
-        self.decide(async |session| {
-            let own = session.rows(statements::PUBLISH, &parameters, LONG_PATIENCE).await?;
-            if own.is_empty() { self.outcome(session, None).await } else { Ok(Decided::Made) }
+        self.write(async |session| {
+            let matched = session.rows(statements::PUBLISH, &parameters, BULK_TIMEOUT).await?;
+            if matched.is_empty() {
+                self.resolve_conflict(session, None).await
+            } else {
+                Ok(WriteOutcome::Made)
+            }
         })
         .await
     }
@@ -343,9 +372,11 @@ impl SharedStore for Postgres {
         &self,
         publication: CommitId,
         commit: &Commit,
-    ) -> Result<Decided, Unreachable> {
-        let (publication, id) = (&publication.0[..], &commit.head.id.0[..]);
-        let (revision, content) = (bigint(commit.head.revision), commit.encode());
+    ) -> Result<WriteOutcome, Unreachable> {
+        let publication = &publication.0[..];
+        let id = &commit.head.id.0[..];
+        let revision = bigint(commit.head.revision);
+        let content = commit.encode();
         let parameters = [
             self.cluster(),
             (&publication, Type::BYTEA),
@@ -353,33 +384,36 @@ impl SharedStore for Postgres {
             (&id, Type::BYTEA),
             (&content, Type::BYTEA),
         ];
-        self.decide(async |session| {
-            let own = session.rows(statements::END_PUBLICATION, &parameters, LONG_PATIENCE).await?;
-            if own.is_empty() {
-                return self.outcome(session, Some(commit.head)).await;
+        self.write(async |session| {
+            let matched =
+                session.rows(statements::END_PUBLICATION, &parameters, BULK_TIMEOUT).await?;
+            if matched.is_empty() {
+                return self.resolve_conflict(session, Some(commit.head)).await;
             }
-            Ok(Decided::Made)
+            Ok(WriteOutcome::Made)
         })
         .await
     }
 
-    async fn clear(&self, head: Head) -> Result<Decided, Unreachable> {
-        let (revision, id) = (bigint(head.revision), &head.id.0[..]);
+    async fn clear(&self, head: Head) -> Result<WriteOutcome, Unreachable> {
+        let revision = bigint(head.revision);
+        let id = &head.id.0[..];
         let parameters = [self.cluster(), (&revision, Type::INT8), (&id, Type::BYTEA)];
-        Ok(match self.sweep_if(statements::REMOVE_HEAD, &parameters).await? {
+        Ok(match self.delete_all_if(statements::REMOVE_HEAD, &parameters).await? {
             // An earlier call has removed it.
-            Decided::Conflict(None) => Decided::Made,
-            decided => decided,
+            WriteOutcome::Conflict(None) => WriteOutcome::Made,
+            outcome => outcome,
         })
     }
 }
 
-/// The records of the next rows, about [`PAGE`] bytes; `None` after the last.
+/// The records of the next rows, about [`PAGE_SIZE`] bytes; `None` after the last.
 fn next_page<'a>(
     rest: &mut impl Iterator<Item = &'a Row>,
-) -> Result<Option<Vec<ArchivedRecord>>, Failure> {
-    let (mut page, mut bytes) = (Vec::new(), 0);
-    while bytes < PAGE
+) -> Result<Option<Vec<ArchivedRecord>>, CallError> {
+    let mut page = Vec::new();
+    let mut bytes = 0;
+    while bytes < PAGE_SIZE
         && let Some(row) = rest.next()
     {
         let record = rows::record(row)?;

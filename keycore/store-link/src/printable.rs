@@ -1,12 +1,12 @@
-//! Text that a shared store has sent, on its way to logs and terminals.
+//! Sanitizes text from a shared store before it reaches logs and terminals.
 
-/// Most characters that are kept.
-const LONGEST: usize = 500;
+/// Maximum number of characters that are kept.
+const MAX_CHARS: usize = 500;
 
-/// The beginning of the text, without control characters: they could manipulate a terminal, or
-/// forge a line of the log.
+/// Truncates `text` and replaces its control characters, which could manipulate a terminal or forge
+/// a log line.
 pub(crate) fn printable(text: &str) -> String {
-    text.chars().take(LONGEST).map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+    text.chars().take(MAX_CHARS).map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
 #[cfg(test)]
@@ -16,6 +16,6 @@ mod tests {
     #[test]
     fn text_stays_one_short_line() {
         assert_eq!(printable("zu groß\n\x1b[2J"), "zu groß\u{fffd}\u{fffd}[2J");
-        assert_eq!(printable(&"x".repeat(10_000)).len(), LONGEST);
+        assert_eq!(printable(&"x".repeat(10_000)).len(), MAX_CHARS);
     }
 }

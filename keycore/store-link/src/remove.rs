@@ -7,13 +7,13 @@ use keycore_link::{Head, Revision};
 use crate::cluster_name::ClusterName;
 use crate::exit::StartError;
 use crate::link::random_id;
-use crate::shared::{Decided, Surveyed, Unreachable};
+use crate::shared::{Inspect, Unreachable, WriteOutcome};
 
 /// Every running link writes its entry several times within this period.
 const QUIET_PERIOD: Duration = Duration::from_secs(4);
 
 /// Deletes the cluster if `is_confirmed`, and returns the text to print.
-pub(crate) async fn remove<S: Surveyed>(
+pub(crate) async fn remove<S: Inspect>(
     store: &S,
     cluster: &ClusterName,
     is_confirmed: bool,
@@ -21,40 +21,40 @@ pub(crate) async fn remove<S: Surveyed>(
     let name = format!("{}, cluster \"{cluster}\"", S::NAME);
     let failed = |why: String| StartError::NotRemoved(format!("{name}: {why}"));
     let unreachable = |Unreachable(why)| failed(why);
-    let survey = store.survey().await;
-    let before = survey.look.ok_or_else(|| failed(survey.problems.join("; ")))?;
+    let inspection = store.inspect().await;
+    let before = inspection.poll.ok_or_else(|| failed(inspection.problems.join("; ")))?;
     tokio::time::sleep(QUIET_PERIOD).await;
-    let look = store.look().await.map_err(unreachable)?;
-    if look != before {
+    let poll = store.look().await.map_err(unreachable)?;
+    if poll != before {
         return Err(failed("a machine still uses it, so nothing was removed".to_owned()));
     }
     if !is_confirmed {
-        let content = match look.head {
+        let content = match poll.head {
             Some(head) => format!("it has the records up to change {}", head.revision),
             None => "it has no published records".to_owned(),
         };
         return Err(failed(format!("{content}. Nothing is removed without --yes")));
     }
-    let head = match look.head {
+    let head = match poll.head {
         Some(head) => head,
         // An interrupted publication leaves records without a head.
         None => {
             let id = random_id();
-            if store.begin_publication(id).await.map_err(unreachable)? != Decided::Made {
+            if store.begin_publication(id).await.map_err(unreachable)? != WriteOutcome::Made {
                 return Err(failed("it has changed meanwhile, or rejects writes".to_owned()));
             }
             Head { revision: Revision(0), id }
         }
     };
     match store.clear(head).await.map_err(unreachable)? {
-        Decided::Made => {}
-        Decided::Conflict(_) => return Err(failed("it has changed meanwhile".to_owned())),
-        Decided::Refused(why) => return Err(failed(why)),
+        WriteOutcome::Made => {}
+        WriteOutcome::Conflict(_) => return Err(failed("it has changed meanwhile".to_owned())),
+        WriteOutcome::Refused(why) => return Err(failed(why)),
     }
-    for machine in look.machines {
+    for machine in poll.machines {
         store.remove_machine(machine.number).await.map_err(unreachable)?;
     }
-    Ok(match look.head {
+    Ok(match poll.head {
         Some(_) => format!("{name}: removed"),
         None => format!("{name}: it had no published records; any leftovers are removed"),
     })

@@ -67,7 +67,8 @@ impl Resolver {
         if !self.state.send_if_modified(|state| !std::mem::replace(&mut state.is_running, true)) {
             return Ok(());
         }
-        let (name, state) = ((self.host.clone(), self.port), self.state.clone());
+        let name = (self.host.clone(), self.port);
+        let state = self.state.clone();
         let spawned = std::thread::Builder::new().name("resolver".into()).spawn(move || {
             let found = name.to_socket_addrs();
             state.send_modify(|state| {

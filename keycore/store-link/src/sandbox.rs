@@ -1,7 +1,7 @@
-//! What this program gives up before it serves: files, ports and system calls that it does not need
-//! for its work. It holds no key, but it speaks to a network.
+//! Before it serves, this program drops access to the files, ports and system calls that it does
+//! not need. It holds no key, but it is exposed to the network.
 //!
-//! What the kernel lacks is logged. The service manager adds its own limits
+//! Missing kernel support is logged. The service manager adds its own restrictions
 //! (`docs/systemd/hsm-store-link.service`).
 
 use std::path::{Path, PathBuf, absolute};
@@ -21,10 +21,10 @@ use crate::postgres::Host;
 const TARGET_VERSION: ABI = ABI::V6;
 
 /// Random numbers, for ids and for TLS.
-const RANDOMNESS: [&str; 2] = ["/dev/urandom", "/dev/sysgenid"];
+const RANDOMNESS_FILES: [&str; 2] = ["/dev/urandom", "/dev/sysgenid"];
 
-/// What the C library reads to find the address of a name. `resolv.conf` is often a link.
-const NAMES: [&str; 9] = [
+/// Paths that the C library reads to resolve names. `resolv.conf` is often a symlink.
+const RESOLVER_PATHS: [&str; 9] = [
     "/etc",
     "/etc/resolv.conf",
     "/lib",
@@ -36,12 +36,12 @@ const NAMES: [&str; 9] = [
     "/run/NetworkManager",
 ];
 
-/// The port of name servers, for answers that are too long for UDP.
-const NAME_SERVER: u16 = 53;
+/// The DNS port, for responses that are too long for UDP.
+const DNS_PORT: u16 = 53;
 
-/// The files and ports that are needed, as the configuration says.
+/// The files and ports that the program needs, derived from its configuration.
 #[derive(Debug, PartialEq, Eq)]
-struct Needs {
+struct Policy {
     /// The engines' directory, which is listed.
     sockets: PathBuf,
     /// Files and directories that are read, if they exist.
@@ -50,23 +50,23 @@ struct Needs {
     ports: Vec<u16>,
 }
 
-impl Needs {
-    fn of(config: &Config) -> Self {
+impl Policy {
+    fn new(config: &Config) -> Self {
         let endpoints = config.etcd.iter().flat_map(|etcd| &etcd.endpoints);
         let mut servers: Vec<_> =
             endpoints.map(|endpoint| (&endpoint.host, endpoint.port)).collect();
         for host in config.postgres.iter().flat_map(|postgres| &postgres.hosts) {
-            // Connecting to a Unix socket takes no rule.
+            // Connecting to a Unix socket needs no rule.
             if let Host::Tcp { host, port } = host {
                 servers.push((host, *port));
             }
         }
         let mut ports: Vec<_> = servers.iter().map(|(_, port)| *port).collect();
-        let mut read = RANDOMNESS.map(PathBuf::from).to_vec();
+        let mut read = RANDOMNESS_FILES.map(PathBuf::from).to_vec();
         let is_name = |host: &str| host.parse::<std::net::IpAddr>().is_err();
         if servers.iter().any(|(host, _)| is_name(host)) {
-            read.extend(NAMES.map(PathBuf::from));
-            ports.push(NAME_SERVER);
+            read.extend(RESOLVER_PATHS.map(PathBuf::from));
+            ports.push(DNS_PORT);
         }
         // A renewal replaces the file, and a rule for the old one would not cover the new one.
         for file in credential_files(config) {
@@ -87,18 +87,18 @@ fn credential_files(config: &Config) -> impl Iterator<Item = &PathBuf> {
 
 /// Confines this thread, and those that it starts from now on.
 pub(crate) fn confine(config: &Config) {
-    for (means, outcome) in
-        [("landlock", confine_files(&Needs::of(config))), ("seccomp", confine_system_calls())]
+    for (mechanism, outcome) in
+        [("landlock", confine_files(&Policy::new(config))), ("seccomp", confine_system_calls())]
     {
-        if let Err(gap) = outcome {
-            tracing::warn!("this program is less confined than it should be: {means}: {gap}");
+        if let Err(error) = outcome {
+            tracing::warn!("this program is less confined than it should be: {mechanism}: {error}");
         }
     }
 }
 
-/// Why a sandbox is not complete.
+/// The reason why a sandbox mechanism is not in effect.
 #[derive(Debug, thiserror::Error)]
-enum Gap {
+enum ConfineError {
     #[error("the kernel does not support it")]
     Unsupported,
     #[error(transparent)]
@@ -109,34 +109,38 @@ enum Gap {
     Filter(#[from] BackendError),
 }
 
-fn confine_files(needs: &Needs) -> Result<(), Gap> {
-    // A rule holds for the directory that is there now, and systemd makes the engines' anew at each
-    // of their starts. So the nearest one above it may be listed, too.
-    let sockets = &needs.sockets;
+fn confine_files(policy: &Policy) -> Result<(), ConfineError> {
+    // A rule applies to the directory's current inode, and systemd recreates the engines' directory
+    // at each of their starts. So allow listing the nearest existing ancestor.
+    let sockets = &policy.sockets;
     let sockets = sockets.canonicalize().or_else(|_| absolute(sockets)).unwrap_or_default();
-    let above = sockets.ancestors().skip(1).find(|path| path.exists()).unwrap_or(&sockets);
+    let ancestor = sockets.ancestors().skip(1).find(|path| path.exists()).unwrap_or(&sockets);
     let status = Ruleset::default()
         .set_compatibility(CompatLevel::BestEffort)
         .handle_access(AccessFs::from_all(TARGET_VERSION))?
         .handle_access(AccessNet::from_all(TARGET_VERSION))?
         .scope(Scope::from_all(TARGET_VERSION))?
         .create()?
-        .add_rules(path_beneath_rules([above], AccessFs::ReadDir))?
+        .add_rules(path_beneath_rules([ancestor], AccessFs::ReadDir))?
         .add_rules(path_beneath_rules(
-            &needs.read,
+            &policy.read,
             AccessFs::from_read(TARGET_VERSION) & !AccessFs::Execute,
         ))?
         .add_rules(
-            needs
+            policy
                 .ports
                 .iter()
                 .map(|&port| Ok::<_, RulesetError>(NetPort::new(port, AccessNet::ConnectTcp))),
         )?
         .restrict_self()?;
-    if status.ruleset == RulesetStatus::NotEnforced { Err(Gap::Unsupported) } else { Ok(()) }
+    if status.ruleset == RulesetStatus::NotEnforced {
+        Err(ConfineError::Unsupported)
+    } else {
+        Ok(())
+    }
 }
 
-fn confine_system_calls() -> Result<(), Gap> {
+fn confine_system_calls() -> Result<(), ConfineError> {
     let rules = FORBIDDEN_SYSCALLS.iter().map(|&call| (call, Vec::new())).collect();
     let architecture = TargetArch::try_from(std::env::consts::ARCH)?;
     let filter =

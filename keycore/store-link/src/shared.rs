@@ -1,41 +1,43 @@
-//! What a shared store has to do. It orders commits and keeps what a new machine needs; everything
-//! else, the engines decide on their copies.
+//! The interface of a shared store. It orders commits and retains the data that a new machine
+//! needs. The engines decide everything else on their local copies.
 
 use keycore_link::{ArchivedRecord, Commit, CommitId, Head, Machine, Revision};
 use tokio::sync::mpsc;
 
-/// So many of the last commits are kept.
+/// Number of recent commits that a shared store retains.
 pub(crate) const KEPT_COMMITS: u64 = 4096;
 
-/// A shared store: etcd, or a database. Calls may run at the same time.
+/// A shared store: etcd, or a database. Calls may run concurrently.
 #[expect(async_fn_in_trait, reason = "used by this program alone, on one thread")]
 pub trait SharedStore {
-    /// The head and all machines, by one read that sees every commit that was answered before it
-    /// began.
+    /// Polls the store: returns the head and all machines. The read is linearizable, so it sees
+    /// every commit that was acknowledged before it began.
     ///
     /// # Errors
     ///
     /// [`Unreachable`].
-    async fn look(&self) -> Result<Look, Unreachable>;
+    async fn look(&self) -> Result<PollResult, Unreachable>;
 
-    /// The commits after `after`, up to `last`, in order. The oldest are missing if the store does
-    /// not keep them any more; the newest, if they would be more than a few megabytes.
+    /// Returns the commits after `after`, up to `last`, in order. The oldest are missing if the
+    /// store no longer retains them. The newest are missing if the result would exceed a few
+    /// megabytes.
     ///
     /// # Errors
     ///
     /// [`Unreachable`].
     async fn commits(&self, after: Revision, last: Revision) -> Result<Vec<Commit>, Unreachable>;
 
-    /// If the store still ends at [`Commit::base`], makes the commit: the new head, the records,
-    /// and the commit itself, while the one 4,096 before it goes. Otherwise changes nothing.
+    /// If the store's head is still [`Commit::base`], applies the commit: writes the new head, the
+    /// records and the commit itself, and drops the commit 4,096 revisions earlier. Otherwise
+    /// changes nothing.
     ///
-    /// After a lost answer, the same commit can be given again: it is made once at most, and the
-    /// answer is [`Decided::Made`] also if it was made before.
+    /// After a lost response, the same commit can be sent again. It applies at most once, and the
+    /// result is [`WriteOutcome::Made`] even if an earlier attempt applied it.
     ///
     /// # Errors
     ///
     /// [`Unreachable`]: the commit may have been made, or may still be.
-    async fn commit(&self, commit: &Commit) -> Result<Decided, Unreachable>;
+    async fn commit(&self, commit: &Commit) -> Result<WriteOutcome, Unreachable>;
 
     /// Writes the entry of a machine, if the entry is still `before`. Returns whether it is
     /// written.
@@ -56,27 +58,27 @@ pub trait SharedStore {
     /// [`Unreachable`].
     async fn remove_machine(&self, number: u16) -> Result<(), Unreachable>;
 
-    /// Sends all records, in pages of about a megabyte, all as they were at one moment. Returns the
-    /// last commit of that moment; `None` if there is no cluster. Stops if nobody receives any
-    /// more.
+    /// Sends a consistent snapshot of all records, in pages of about a megabyte. Returns the
+    /// snapshot's last commit, or `None` if there is no cluster. Stops early if the receiver is
+    /// gone.
     ///
     /// # Errors
     ///
-    /// [`Unreachable`]: the pages that were sent are of no use, since the next call shows another
-    /// moment.
+    /// [`Unreachable`]: discard the pages that were sent, since the next call reads another
+    /// snapshot.
     async fn records(
         &self,
         pages: mpsc::Sender<Vec<ArchivedRecord>>,
     ) -> Result<Option<Commit>, Unreachable>;
 
-    /// Begins to publish records where there is no head: removes what an unfinished publication
-    /// left, and ends one that is going on elsewhere. `publication` is a random id, new for each.
-    /// Entries of machines stay.
+    /// Begins a publication in a store without a head. Removes the leftovers of an unfinished
+    /// publication, and aborts one that is running elsewhere. `publication` is a fresh random id.
+    /// Machine entries are kept.
     ///
     /// # Errors
     ///
     /// [`Unreachable`].
-    async fn begin_publication(&self, publication: CommitId) -> Result<Decided, Unreachable>;
+    async fn begin_publication(&self, publication: CommitId) -> Result<WriteOutcome, Unreachable>;
 
     /// Writes records, if there is no head and no other publication has begun since.
     ///
@@ -87,10 +89,10 @@ pub trait SharedStore {
         &self,
         publication: CommitId,
         records: &[ArchivedRecord],
-    ) -> Result<Decided, Unreachable>;
+    ) -> Result<WriteOutcome, Unreachable>;
 
-    /// Makes this commit the head, under the same condition. Its changes are in the records
-    /// already.
+    /// Makes this commit the head, under the same condition as [`Self::publish`]. The published
+    /// records already include its changes.
     ///
     /// # Errors
     ///
@@ -99,18 +101,18 @@ pub trait SharedStore {
         &self,
         publication: CommitId,
         commit: &Commit,
-    ) -> Result<Decided, Unreachable>;
+    ) -> Result<WriteOutcome, Unreachable>;
 
-    /// Removes the cluster, if it still ends at `head`: the head and all machines first, then
-    /// everything else. After an error, the same call goes on with that.
+    /// Removes the cluster if its head is still `head`: first the head and all machines, then
+    /// everything else. After an error, repeating the call resumes the removal.
     ///
     /// # Errors
     ///
     /// [`Unreachable`].
-    async fn clear(&self, head: Head) -> Result<Decided, Unreachable>;
+    async fn clear(&self, head: Head) -> Result<WriteOutcome, Unreachable>;
 
     /// Identifies the store that answered last, including the cluster's name in it. All members or
-    /// standbys of one store give the same text. Empty if the store can't tell.
+    /// standbys of one store return the same string. Empty if it is unknown.
     fn identity(&self) -> String {
         String::new()
     }
@@ -135,61 +137,60 @@ pub trait SharedStore {
     }
 }
 
-/// A shared store that can tell how it is set up.
-pub(crate) trait Surveyed: SharedStore {
-    /// What people call it.
+/// A shared store that can check its own setup.
+pub(crate) trait Inspect: SharedStore {
+    /// The product name, for messages.
     const NAME: &str;
 
-    /// Finds out whether it is fit for a cluster. Changes nothing.
-    async fn survey(&self) -> Survey;
+    /// Checks whether the store is suitable for a cluster. Changes nothing.
+    async fn inspect(&self) -> Inspection;
 
     /// Returns a warning for each certificate or password that expires soon.
-    async fn expiring(&self) -> Vec<String>;
+    async fn expiry_warnings(&self) -> Vec<String>;
 }
 
-/// How a shared store is set up, in sentences for its administrator.
+/// The findings of [`Inspect::inspect`], as messages for the administrator.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
-    /// What it has of the cluster, if it answers.
-    pub(crate) look: Option<Look>,
-    /// What has to be corrected.
+pub(crate) struct Inspection {
+    /// The result of a poll, if the store answers.
+    pub(crate) poll: Option<PollResult>,
+    /// Problems that must be corrected.
     pub(crate) problems: Vec<String>,
-    /// What works, but may lose commits.
-    pub(crate) risks: Vec<String>,
-    pub(crate) remarks: Vec<String>,
+    /// Settings that work, but may lose commits.
+    pub(crate) warnings: Vec<String>,
+    pub(crate) notes: Vec<String>,
 }
 
-/// What one look shows.
+/// The result of one poll of a shared store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Look {
+pub struct PollResult {
     /// The head; `None` if there is no such cluster.
     pub head: Option<Head>,
     /// All machines, by number.
     pub machines: Vec<Machine>,
 }
 
-/// The store's decision on a change.
+/// The outcome of a conditional write to a shared store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Decided {
-    /// It was made.
+pub enum WriteOutcome {
+    /// The write was applied.
     Made,
-    /// The store ends elsewhere, so it was not made. For a publication, `None` means that another
-    /// one has begun.
+    /// The store has this other head, so the write was not applied. For a publication, `None` means
+    /// that another one has begun.
     Conflict(Option<Head>),
-    /// The store can't take it, for this reason: it is too large, or the store is full. This call
-    /// has changed nothing. Where an earlier one for the same commit went unanswered, that one may
-    /// have.
+    /// The store rejects the write for this reason, for example because it is too large or the
+    /// store is full. This call changed nothing, but an earlier unanswered attempt may have.
     Refused(String),
 }
 
-impl Decided {
-    /// The refusal of a commit that seals a record anew which the store does not have.
-    pub(crate) fn lacks_resealed() -> Self {
+impl WriteOutcome {
+    /// Returns the refusal for a commit that reseals a record that the store lacks.
+    pub(crate) fn missing_resealed_record() -> Self {
         Self::Refused("the shared store lacks a record that the commit reseals".to_owned())
     }
 }
 
-/// The store did not answer, or not as a store does.
+/// The store did not answer, or its response was invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Unreachable(pub String);

@@ -1,4 +1,4 @@
-//! Values as shared stores keep them: the number of the format, then postcard.
+//! The encoding of values in shared stores: a format byte, then postcard.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -11,7 +11,7 @@ const FORMAT: u8 = 1;
 pub(crate) struct UnknownValue;
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    // Only a type that postcard does not know would fail, and then every test does.
+    // Fails only for types that postcard does not support, which any test would reveal.
     postcard::to_extend(value, vec![FORMAT]).unwrap_or_default()
 }
 

@@ -1,3 +1,5 @@
+//! Tests of the configuration file.
+
 use super::*;
 
 const ETCD: &str = "[etcd]\nendpoints = ['http://127.0.0.1:2379']\n";
@@ -17,7 +19,7 @@ fn the_sample_shows_every_key_with_its_default() {
     assert_eq!((shown.database, shown.user), (default.database, default.user));
     assert!(shown.password_file.is_some() && shown.tls.unwrap().client.is_some());
     let mut config = Config::parse(with_etcd).unwrap();
-    // Where etcd is has no default.
+    // The etcd endpoints have no default.
     let etcd = config.etcd.take().unwrap();
     assert_eq!(etcd.endpoints.len(), 3);
     assert!(etcd.tls().unwrap().client.is_some());
@@ -29,7 +31,7 @@ fn the_sample_shows_every_key_with_its_default() {
 }
 
 #[test]
-fn mistakes_have_their_line_and_advice() {
+fn errors_report_their_line_and_advice() {
     for (text, expected) in [
         ("socket_dir = '/run'", "line 1: unknown key `socket_dir`; did you mean `socket-dir`?"),
         ("\n[etcd]\nendpoint = []", "line 3: unknown key `endpoint`; did you mean `endpoints`?"),
@@ -67,7 +69,7 @@ fn mistakes_have_their_line_and_advice() {
 }
 
 #[test]
-fn a_password_in_the_wrong_place_is_not_repeated() {
+fn a_misplaced_password_is_not_echoed() {
     for line in ["hosts = ['postgres://hsm:sesame@db']", "password = 'sesame'"] {
         let error = Config::parse(&format!("[postgres]\n{line}")).unwrap_err().to_string();
         assert!(error.starts_with("line 2: ") && !error.contains("sesame"), "{error}");
@@ -75,7 +77,7 @@ fn a_password_in_the_wrong_place_is_not_repeated() {
 }
 
 #[test]
-fn a_file_is_read_as_editors_save_it() {
+fn utf8_utf16_and_byte_order_marks_are_accepted() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("link.toml");
     let text = ["cluster = 'web'\r\n", ETCD].concat();

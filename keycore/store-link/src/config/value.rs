@@ -24,7 +24,7 @@ pub(super) fn some_path<'de, D: Deserializer<'de>>(
 }
 
 /// A list that is not empty.
-pub(super) fn some_of<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub(super) fn non_empty_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
     let list = Vec::deserialize(deserializer)?;
@@ -34,7 +34,7 @@ pub(super) fn some_of<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     Ok(list)
 }
 
-/// The name of a database or a role. PostgreSQL would cut off a longer one.
+/// The name of a database or a role. PostgreSQL would truncate a longer one.
 pub(super) fn sql_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let name = String::deserialize(deserializer)?;
     if !(1..=63).contains(&name.len()) || name.contains(char::is_control) {

@@ -1,5 +1,5 @@
-//! Calls of etcd's methods: gRPC on one warm connection to one member, and to the next one when
-//! that does not answer.
+//! A gRPC client for etcd. It keeps one connection to one member, and fails over to the next member
+//! when that one does not answer.
 
 use core::fmt;
 use core::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -18,34 +18,34 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use super::endpoint::Endpoint;
-use super::messages::{Range, cluster_id};
-use super::protobuf::Malformed;
+use super::messages::{RangeRequest, cluster_id};
+use super::protobuf::DecodeError;
+use crate::adaptive_timeout::AdaptiveTimeout;
 use crate::credentials::Tls;
 use crate::printable::printable;
 use crate::resolver::{Resolver, connect_any};
-use crate::adaptive_timeout::Slowdown;
 use crate::stored_value::UnknownValue;
 
-/// Time limit for a connection with its TLS handshake.
-const CONNECT: Duration = Duration::from_millis(500);
+/// Timeout for connecting, including the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A connection that was unused for so long is not trusted: a firewall may have forgotten it, and
-/// then nothing tells that it is dead.
-const IDLE: Duration = Duration::from_secs(20);
+/// A connection that was idle for this long is replaced, because a firewall may have dropped it
+/// silently.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Most bytes that etcd sends before they are taken, of one answer.
-const WINDOW: u32 = 2 << 20;
+/// The HTTP/2 flow-control window per stream, in bytes.
+const WINDOW_SIZE: u32 = 2 << 20;
 
-/// The reason for giving up a member whose cluster id differs.
+/// The reason for rejecting a member whose cluster id differs.
 pub(super) const OTHER_CLUSTER: &str = "it belongs to a different etcd cluster";
 
-/// Longest answer in bytes.
-const LONGEST: usize = 256 << 20;
+/// Maximum response size in bytes.
+const MAX_RESPONSE_SIZE: usize = 256 << 20;
 
 /// A gRPC method of etcd.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Call {
-    Range,
+    RangeRequest,
     Txn,
     Status,
 }
@@ -53,22 +53,22 @@ pub(super) enum Call {
 impl Call {
     fn path(self) -> &'static str {
         match self {
-            Self::Range => "etcdserverpb.KV/Range",
+            Self::RangeRequest => "etcdserverpb.KV/Range",
             Self::Txn => "etcdserverpb.KV/Txn",
             Self::Status => "etcdserverpb.Maintenance/Status",
         }
     }
 }
 
-/// A connection to one of several members of etcd. Calls run on it at the same time.
+/// A connection to one of several etcd members. Calls run concurrently on it.
 pub(super) struct Channel {
     targets: Vec<Arc<Target>>,
     tls: Option<Arc<Tls>>,
-    slowdown: Arc<Slowdown>,
+    timeouts: Arc<AdaptiveTimeout>,
     /// The id of the only etcd cluster that gets calls; 0 for any.
     cluster_id: Arc<AtomicU64>,
     open: Mutex<Option<Connection>>,
-    /// The number of the next connection. It also says to which endpoint that goes.
+    /// The number of the next connection, which also selects its endpoint.
     next: AtomicUsize,
 }
 
@@ -80,20 +80,20 @@ struct Target {
 struct Connection {
     number: usize,
     sender: SendRequest<Bytes>,
-    used: Instant,
-    task: Task,
+    last_used: Instant,
+    task: ConnectionTask,
 }
 
-/// Why a call has failed.
+/// The reason why a call failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Failure {
-    /// No member gave an answer that can be used. What was asked may be done, or not.
+pub(super) enum CallError {
+    /// No member gave a usable response. The request may or may not have been applied.
     Unanswered(String),
     /// A member refused, and the others would, too.
     Refused(Status),
 }
 
-/// The end of a gRPC call.
+/// The status of a gRPC call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Status {
     code: u32,
@@ -109,19 +109,19 @@ impl Channel {
         Self {
             targets: endpoints.iter().map(target).collect(),
             tls: tls.map(Arc::new),
-            slowdown: Arc::default(),
+            timeouts: Arc::default(),
             cluster_id: Arc::default(),
             open: Mutex::new(None),
             next: AtomicUsize::new(0),
         }
     }
 
-    /// A second channel to the same etcd cluster, with a connection of its own.
-    pub(super) fn another(&self) -> Self {
+    /// Returns a second channel to the same etcd cluster, with its own connection.
+    pub(super) fn fork(&self) -> Self {
         Self {
             targets: self.targets.clone(),
             tls: self.tls.clone(),
-            slowdown: Arc::clone(&self.slowdown),
+            timeouts: Arc::clone(&self.timeouts),
             cluster_id: Arc::clone(&self.cluster_id),
             open: Mutex::new(None),
             next: AtomicUsize::new(0),
@@ -131,8 +131,9 @@ impl Channel {
     /// The name of each endpoint, and a channel to it alone that accepts any etcd cluster.
     pub(super) fn for_each_endpoint(&self) -> impl Iterator<Item = (String, Self)> {
         self.targets.iter().map(|target| {
-            let (targets, cluster_id) = (vec![Arc::clone(target)], Arc::default());
-            (target.endpoint.to_string(), Self { targets, cluster_id, ..self.another() })
+            let targets = vec![Arc::clone(target)];
+            let cluster_id = Arc::default();
+            (target.endpoint.to_string(), Self { targets, cluster_id, ..self.fork() })
         })
     }
 
@@ -145,90 +146,93 @@ impl Channel {
         self.cluster_id.store(cluster_id, Ordering::Relaxed);
     }
 
-    pub(super) fn slowdown(&self) -> &Slowdown {
-        &self.slowdown
+    pub(super) fn timeouts(&self) -> &AdaptiveTimeout {
+        &self.timeouts
     }
 
     pub(super) fn tls(&self) -> Option<&Tls> {
         self.tls.as_deref()
     }
 
-    /// Waits for the addresses of all endpoints. Calls report a name that has none.
+    /// Waits until all endpoint names are resolved. Later calls report resolution errors.
     pub(super) async fn resolve_names(&self) {
         for target in &self.targets {
             drop(target.resolver.wait().await);
         }
     }
 
-    /// Calls a method. A member that is silent for `patience` is given up, with all calls that wait
-    /// for it, and the next one is asked: so `message` must be one that may be done twice.
+    /// Calls a method. If a member does not answer within `time_limit`, its connection is closed
+    /// with all pending calls, and the next member is tried. `message` must therefore be
+    /// idempotent.
     pub(super) async fn call(
         &self,
         call: Call,
         message: &[u8],
-        patience: Duration,
-    ) -> Result<Bytes, Failure> {
+        time_limit: Duration,
+    ) -> Result<Bytes, CallError> {
         let message = frame(message)?;
         let mut reasons: Vec<String> = Vec::new();
-        // One more than there are endpoints, for the warm connection may be an old one.
+        // One attempt more than there are endpoints, because the open connection may be stale.
         for _ in 0..=self.targets.len() {
-            match self.attempt(call, &message, patience).await {
-                Err(Failure::Unanswered(reason)) if reasons.contains(&reason) => {}
-                Err(Failure::Unanswered(reason)) => reasons.push(reason),
-                decided => return decided,
+            match self.attempt(call, &message, time_limit).await {
+                Err(CallError::Unanswered(reason)) if reasons.contains(&reason) => {}
+                Err(CallError::Unanswered(reason)) => reasons.push(reason),
+                outcome => return outcome,
             }
         }
-        Err(Failure::Unanswered(reasons.join("; ")))
+        Err(CallError::Unanswered(reasons.join("; ")))
     }
 
     async fn attempt(
         &self,
         call: Call,
         message: &Bytes,
-        patience: Duration,
-    ) -> Result<Bytes, Failure> {
+        time_limit: Duration,
+    ) -> Result<Bytes, CallError> {
         let (number, sender) = self.connection().await?;
-        let (endpoint, patience) = (&self.target(number).endpoint, self.slowdown.scale(patience));
-        let answer = timeout(patience, exchange(sender, endpoint, call, message.clone())).await;
-        let reason = match answer {
-            Ok(Ok(Ok(answer))) => match self.check_cluster(&answer) {
-                Ok(()) => return Ok(answer),
+        let endpoint = &self.target(number).endpoint;
+        let time_limit = self.timeouts.scale(time_limit);
+        let response = timeout(time_limit, exchange(sender, endpoint, call, message.clone())).await;
+        let reason = match response {
+            Ok(Ok(Ok(response))) => match self.check_cluster(&response) {
+                Ok(()) => return Ok(response),
                 Err(error) => error.to_string(),
             },
-            Ok(Ok(Err(status))) if !status.is_of_one_member() => {
-                return Err(Failure::Refused(status));
+            Ok(Ok(Err(status))) if !status.is_retryable() => {
+                return Err(CallError::Refused(status));
             }
             Ok(Ok(Err(status))) => status.message,
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no answer within {} ms", patience.as_millis()),
+            Err(_) => format!("no answer within {} ms", time_limit.as_millis()),
         };
         let reason = format!("{endpoint}: {reason}");
-        self.give_up(number).await;
-        Err(Failure::Unanswered(reason))
+        self.close(number).await;
+        Err(CallError::Unanswered(reason))
     }
 
-    /// The warm connection, or a new one to the next endpoint.
-    async fn connection(&self) -> Result<(usize, SendRequest<Bytes>), Failure> {
+    /// Returns the open connection, or connects to the next endpoint.
+    async fn connection(&self) -> Result<(usize, SendRequest<Bytes>), CallError> {
         let mut open = self.open.lock().await;
         if let Some(open) = &mut *open
             && !open.task.0.is_finished()
-            && open.used.elapsed() < IDLE
+            && open.last_used.elapsed() < IDLE_TIMEOUT
         {
-            open.used = Instant::now();
+            open.last_used = Instant::now();
             return Ok((open.number, open.sender.clone()));
         }
         *open = None;
-        // Counted before it is tried: if the caller stops waiting, the next one tries another.
+        // Increment first, so that if this call is cancelled, the next one tries another member.
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, task) = self.connect(number).await.map_err(|error| {
-            Failure::Unanswered(format!("{}: {error}", self.target(number).endpoint))
+            CallError::Unanswered(format!("{}: {error}", self.target(number).endpoint))
         })?;
-        *open = Some(Connection { number, sender: sender.clone(), used: Instant::now(), task });
+        *open =
+            Some(Connection { number, sender: sender.clone(), last_used: Instant::now(), task });
         Ok((number, sender))
     }
 
-    /// Closes a connection, unless that has been done.
-    async fn give_up(&self, number: usize) {
+    /// Closes connection `number`, if it is still open.
+    async fn close(&self, number: usize) {
         let mut open = self.open.lock().await;
         if open.as_ref().is_some_and(|open| open.number == number) {
             *open = None;
@@ -240,7 +244,7 @@ impl Channel {
     }
 
     /// Opens connection `number`, and checks the member's cluster before it gets any write.
-    async fn connect(&self, number: usize) -> io::Result<(SendRequest<Bytes>, Task)> {
+    async fn connect(&self, number: usize) -> io::Result<(SendRequest<Bytes>, ConnectionTask)> {
         let Target { endpoint, resolver } = self.target(number);
         let mut addresses = resolver.addresses().await?;
         // Each round prefers another address: the last one may have accepted and stayed silent.
@@ -249,22 +253,26 @@ impl Channel {
         let connected = async {
             let (sender, task) = connect(endpoint, &addresses, self.tls()).await?;
             if self.cluster_id() != 0 {
-                let range = Range { first: "/hsm/", serializable: true, ..Range::default() };
+                let range =
+                    RangeRequest { first: "/hsm/", serializable: true, ..RangeRequest::default() };
                 let range = frame(&range.encode()).unwrap_or_default();
                 // A role may not read this key. The answers to later calls are checked as well.
-                if let Ok(answer) = exchange(sender.clone(), endpoint, Call::Range, range).await? {
-                    self.check_cluster(&answer)?;
+                if let Ok(response) =
+                    exchange(sender.clone(), endpoint, Call::RangeRequest, range).await?
+                {
+                    self.check_cluster(&response)?;
                 }
             }
             Ok((sender, task))
         };
-        let limit = self.slowdown.scale(CONNECT);
-        let late = |_| io::Error::other(format!("no connection within {} ms", limit.as_millis()));
-        timeout(limit, connected).await.map_err(late)?
+        let limit = self.timeouts.scale(CONNECT_TIMEOUT);
+        let timed_out =
+            |_| io::Error::other(format!("no connection within {} ms", limit.as_millis()));
+        timeout(limit, connected).await.map_err(timed_out)?
     }
 
-    fn check_cluster(&self, answer: &[u8]) -> io::Result<()> {
-        match (self.cluster_id(), cluster_id(answer)) {
+    fn check_cluster(&self, response: &[u8]) -> io::Result<()> {
+        match (self.cluster_id(), cluster_id(response)) {
             (pinned @ 1.., Ok(found)) if found != pinned => Err(io::Error::other(format!(
                 "{OTHER_CLUSTER} (id {found:x} instead of {pinned:x})"
             ))),
@@ -274,21 +282,22 @@ impl Channel {
 }
 
 impl Status {
-    /// Whether another member may answer better: this one has no contact with the others, say.
-    /// The codes are `CANCELLED`, `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL` and `UNAVAILABLE`.
-    fn is_of_one_member(&self) -> bool {
+    /// Whether the error is specific to this member, such as a lost quorum, so that another member
+    /// may succeed. The codes are `CANCELLED`, `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL` and
+    /// `UNAVAILABLE`.
+    fn is_retryable(&self) -> bool {
         matches!(self.code, 1 | 2 | 4 | 13 | 14)
     }
 
-    /// The status in the headers or trailers of an answer.
-    fn of(headers: &HeaderMap) -> Option<Self> {
+    /// Parses the status from the headers or trailers of a response.
+    fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let code = headers.get("grpc-status")?.to_str().ok()?.parse().ok()?;
         let message = headers.get("grpc-message").map(HeaderValue::as_bytes).unwrap_or_default();
         Some(Self { code, message: printable(&percent_decoded(message)) })
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unanswered(reason) => f.write_str(reason),
@@ -297,13 +306,13 @@ impl fmt::Display for Failure {
     }
 }
 
-impl From<Malformed> for Failure {
-    fn from(_: Malformed) -> Self {
+impl From<DecodeError> for CallError {
+    fn from(_: DecodeError) -> Self {
         Self::Unanswered("the response is not a valid etcd response".to_owned())
     }
 }
 
-impl From<UnknownValue> for Failure {
+impl From<UnknownValue> for CallError {
     fn from(_: UnknownValue) -> Self {
         Self::Unanswered(
             "the cluster's keys are not in the format that this version uses".to_owned(),
@@ -311,10 +320,10 @@ impl From<UnknownValue> for Failure {
     }
 }
 
-/// The task that reads and writes a connection. Without it, all calls on the connection end.
-struct Task(JoinHandle<()>);
+/// The task that drives a connection. Dropping it fails all calls on the connection.
+struct ConnectionTask(JoinHandle<()>);
 
-impl Drop for Task {
+impl Drop for ConnectionTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -324,35 +333,35 @@ async fn connect(
     endpoint: &Endpoint,
     addresses: &[SocketAddr],
     tls: Option<&Tls>,
-) -> io::Result<(SendRequest<Bytes>, Task)> {
+) -> io::Result<(SendRequest<Bytes>, ConnectionTask)> {
     let stream = connect_any(addresses).await?;
     match tls {
         Some(tls) if endpoint.is_tls => {
-            begin(tls.connect(&endpoint.host, &[b"h2"], stream).await?).await
+            handshake(tls.connect(&endpoint.host, &[b"h2"], stream).await?).await
         }
-        _ => begin(stream).await,
+        _ => handshake(stream).await,
     }
 }
 
-async fn begin<T>(stream: T) -> io::Result<(SendRequest<Bytes>, Task)>
+async fn handshake<T>(stream: T) -> io::Result<(SendRequest<Bytes>, ConnectionTask)>
 where
     T: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let (sender, connection) = h2::client::Builder::new()
-        .initial_window_size(WINDOW)
-        .initial_connection_window_size(2 * WINDOW)
+        .initial_window_size(WINDOW_SIZE)
+        .initial_connection_window_size(2 * WINDOW_SIZE)
         .enable_push(false)
         .handshake(stream)
         .await
         .map_err(io::Error::other)?;
     let task = tokio::spawn(async {
-        // Calls on the connection tell how it ended.
-        let _ended = connection.await;
+        // Errors are reported by the calls on the connection.
+        let _closed = connection.await;
     });
-    Ok((sender, Task(task)))
+    Ok((sender, ConnectionTask(task)))
 }
 
-/// Sends a message and awaits the answer, or the status that came instead.
+/// Sends a request, and returns the response message or the error status.
 async fn exchange(
     sender: SendRequest<Bytes>,
     endpoint: &Endpoint,
@@ -373,41 +382,41 @@ async fn exchange(
         return Err(io::Error::other(format!("HTTP status {}", response.status())));
     }
     // A call that failed at once has no body, and its status is in the headers.
-    if let Some(status) = Status::of(response.headers()) {
+    if let Some(status) = Status::from_headers(response.headers()) {
         return Ok(Err(status));
     }
     let mut body = response.into_body();
-    let mut answer = Vec::new();
+    let mut bytes = Vec::new();
     while let Some(part) = body.data().await {
         let part = part.map_err(io::Error::other)?;
         body.flow_control().release_capacity(part.len()).map_err(io::Error::other)?;
-        answer.extend_from_slice(&part);
-        if answer.len() > LONGEST {
+        bytes.extend_from_slice(&part);
+        if bytes.len() > MAX_RESPONSE_SIZE {
             return Err(io::Error::other("the answer is too long"));
         }
     }
     let trailers = body.trailers().await.map_err(io::Error::other)?.unwrap_or_default();
-    match Status::of(&trailers) {
+    match Status::from_headers(&trailers) {
         None => Err(io::Error::other("the response has no grpc-status")),
-        Some(Status { code: 0, .. }) => unframe(answer),
+        Some(Status { code: 0, .. }) => unframe(bytes),
         Some(status) => Ok(Err(status)),
     }
 }
 
-/// gRPC's frame: a byte for "not compressed", the length, the message.
-fn frame(message: &[u8]) -> Result<Bytes, Failure> {
+/// Adds gRPC's framing: a zero byte for "not compressed", then the length.
+fn frame(message: &[u8]) -> Result<Bytes, CallError> {
     let length = u32::try_from(message.len())
-        .map_err(|_| Failure::Unanswered("the message exceeds 4 GiB".to_owned()))?;
+        .map_err(|_| CallError::Unanswered("the message exceeds 4 GiB".to_owned()))?;
     Ok([&[0], &length.to_be_bytes()[..], message].concat().into())
 }
 
-fn unframe(answer: Vec<u8>) -> io::Result<Result<Bytes, Status>> {
-    let answer = Bytes::from(answer);
-    match answer.split_first_chunk() {
+fn unframe(response: Vec<u8>) -> io::Result<Result<Bytes, Status>> {
+    let response = Bytes::from(response);
+    match response.split_first_chunk() {
         Some((&[0, a, b, c, d], message))
             if u32::from_be_bytes([a, b, c, d]) as usize == message.len() =>
         {
-            Ok(Ok(answer.slice(5..)))
+            Ok(Ok(response.slice(5..)))
         }
         _ => Err(io::Error::other("the response is not a single gRPC message")),
     }
@@ -440,15 +449,15 @@ mod tests {
     #[test]
     fn a_status_is_read_with_its_message() {
         let mut headers = HeaderMap::new();
-        assert_eq!(Status::of(&headers), None);
+        assert_eq!(Status::from_headers(&headers), None);
         headers.insert("grpc-status", HeaderValue::from_static("8"));
         headers.insert("grpc-message", HeaderValue::from_static("100%25 full%E2%80%A6 5%"));
         let message = "100% full… 5%".to_owned();
-        assert_eq!(Status::of(&headers), Some(Status { code: 8, message }));
+        assert_eq!(Status::from_headers(&headers), Some(Status { code: 8, message }));
     }
 
     #[test]
-    fn only_a_whole_message_is_an_answer() {
+    fn only_a_single_complete_message_is_accepted() {
         assert_eq!(unframe(frame(b"abc").unwrap().to_vec()).unwrap().unwrap(), &b"abc"[..]);
         for junk in [&b""[..], &[0, 0, 0, 0], &[0, 0, 0, 0, 2, 1], &[1, 0, 0, 0, 0]] {
             assert!(unframe(junk.to_vec()).is_err(), "{junk:?}");

@@ -1,4 +1,4 @@
-//! Where etcd listens.
+//! The address of an etcd member.
 
 use core::fmt;
 use core::str::FromStr;
@@ -7,8 +7,8 @@ use serde::Deserialize;
 
 use crate::host_and_port::host_and_port;
 
-/// Where a member of etcd listens for clients: `https://host:port`, or `http://host:port` without
-/// TLS. Without a port, it is 2379.
+/// The client URL of an etcd member: `https://host:port`, or `http://host:port` without TLS. The
+/// default port is 2379.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Endpoint {
@@ -18,7 +18,7 @@ pub struct Endpoint {
     pub(crate) port: u16,
 }
 
-/// A text that is no endpoint.
+/// A string that is not a valid endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid etcd endpoint `{0}`: it should look like https://etcd-1.example.org:2379")]
 pub struct InvalidEndpoint(String);
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_is_written_as_etcd_writes_it() {
+    fn endpoints_use_etcds_url_syntax() {
         for (text, shown) in [
             ("https://etcd-1.example.org:2379", "https://etcd-1.example.org:2379"),
             ("http://127.0.0.1", "http://127.0.0.1:2379"),

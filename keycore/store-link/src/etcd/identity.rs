@@ -1,4 +1,4 @@
-//! Decides which etcd cluster the configured endpoints stand for.
+//! Decides which etcd cluster the configured endpoints belong to.
 //!
 //! A rebuilt member, or one that kept the data of its package's first start, answers as a cluster
 //! of its own. Machines that used it would lose sight of the others.
@@ -8,19 +8,19 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::channel::{Call, Channel, Failure};
-use super::messages::{Found, Range, cluster_id};
+use super::channel::{Call, CallError, Channel};
+use super::messages::{RangeRequest, RangeResponse, cluster_id};
 
 /// Once a member with the cluster's head has answered, the others get this much longer.
-const GRACE: Duration = Duration::from_millis(200);
+const GRACE_PERIOD: Duration = Duration::from_millis(200);
 
-/// The same after an answer without the head.
-const LONG_GRACE: Duration = Duration::from_millis(600);
+/// The grace period after a response without the head.
+const LONG_GRACE_PERIOD: Duration = Duration::from_millis(600);
 
 /// The answer of one endpoint.
 pub(super) struct Probe {
     pub(super) endpoint: String,
-    pub(super) result: Result<Member, Failure>,
+    pub(super) result: Result<Member, CallError>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -29,30 +29,32 @@ pub(super) struct Member {
     has_head: bool,
 }
 
-/// Asks every endpoint for the key `head`. With `wait_for_all`, slow ones are not left out.
+/// Reads the key `head` from every endpoint. With `wait_for_all`, also waits for slow endpoints.
 pub(super) async fn probe(
     channel: &Channel,
     head: &str,
-    patience: Duration,
+    time_limit: Duration,
     wait_for_all: bool,
 ) -> Vec<Probe> {
-    let (mut tasks, mut probes) = (JoinSet::new(), Vec::new());
+    let mut tasks = JoinSet::new();
+    let mut probes = Vec::new();
     for (index, (endpoint, channel)) in channel.for_each_endpoint().enumerate() {
-        let result = Err(Failure::Unanswered(format!("{endpoint}: no answer")));
+        let result = Err(CallError::Unanswered(format!("{endpoint}: no answer")));
         probes.push(Probe { endpoint, result });
-        let range = Range { first: head, ..Range::default() }.encode();
+        let range = RangeRequest { first: head, ..RangeRequest::default() }.encode();
         tasks.spawn(async move {
-            let result = channel.call(Call::Range, &range, patience).await.and_then(|answer| {
-                let has_head = Found::decode(&answer)?.value().is_some();
-                Ok(Member { cluster_id: cluster_id(&answer)?, has_head })
-            });
+            let result =
+                channel.call(Call::RangeRequest, &range, time_limit).await.and_then(|response| {
+                    let has_head = RangeResponse::decode(&response)?.value().is_some();
+                    Ok(Member { cluster_id: cluster_id(&response)?, has_head })
+                });
             (index, result)
         });
     }
     let mut limit = Duration::MAX;
     while let Ok(Some(Ok((index, result)))) = timeout(limit, tasks.join_next()).await {
         if let (false, Ok(member)) = (wait_for_all, &result) {
-            limit = limit.min(if member.has_head { GRACE } else { LONG_GRACE });
+            limit = limit.min(if member.has_head { GRACE_PERIOD } else { LONG_GRACE_PERIOD });
         }
         probes[index].result = result;
     }
@@ -121,7 +123,7 @@ mod tests {
             let probe = |&(cluster_id, has_head): &(u64, bool)| Probe {
                 endpoint: String::new(),
                 result: match cluster_id {
-                    0 => Err(Failure::Unanswered(String::new())),
+                    0 => Err(CallError::Unanswered(String::new())),
                     _ => Ok(Member { cluster_id, has_head }),
                 },
             };

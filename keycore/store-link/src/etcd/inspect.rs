@@ -1,55 +1,57 @@
 //! Checks whether etcd is set up for a cluster, and accepts this machine's writes.
 
-use super::channel::{Call, Failure};
-use super::messages::{Found, Range, Transaction, database_size};
-use super::{Etcd, LONG_PATIENCE, PATIENCE, identity};
-use crate::shared::{SharedStore, Survey, Surveyed, Unreachable};
+use super::channel::{Call, CallError};
+use super::messages::{RangeRequest, RangeResponse, Transaction, database_size};
+use super::{BULK_TIMEOUT, CALL_TIMEOUT, Etcd, identity};
+use crate::shared::{Inspect, Inspection, SharedStore, Unreachable};
 
-/// An etcd that still has the revision this far back does not compact. Three idle machines write
-/// that many in half a day.
-const UNCOMPACTED: u64 = 150_000;
+/// An etcd that still has a revision this far back is not compacting. Three idle machines write
+/// that many revisions in half a day.
+const MAX_RETAINED_REVISIONS: u64 = 150_000;
 
-impl Surveyed for Etcd {
+impl Inspect for Etcd {
     const NAME: &str = "etcd";
 
-    async fn survey(&self) -> Survey {
-        let mut survey = Survey::default();
+    async fn inspect(&self) -> Inspection {
+        let mut inspection = Inspection::default();
         self.quick.resolve_names().await;
         // Each failure lengthens the timeouts.
         let mut look = self.look().await;
         for _ in 0..3 {
-            if look.is_err() && self.quick.slowdown().can_grow() {
+            if look.is_err() && self.quick.timeouts().can_grow() {
                 look = self.look().await;
             }
         }
         match look {
-            Ok(look) => survey.look = Some(look),
+            Ok(look) => inspection.poll = Some(look),
             Err(error) => {
-                survey.problems.push(format!("etcd does not answer: {error}"));
-                return survey;
+                inspection.problems.push(format!("etcd does not answer: {error}"));
+                return inspection;
             }
         }
-        self.survey_endpoints(&mut survey).await;
-        survey.problems.extend(self.check_limits().await.err().map(|error| error.to_string()));
-        survey.problems.extend(self.try_write().await.err().map(|Unreachable(why)| why));
-        self.survey_size(&mut survey).await;
-        survey
+        self.inspect_endpoints(&mut inspection).await;
+        inspection.problems.extend(self.check_limits().await.err().map(|error| error.to_string()));
+        inspection.problems.extend(self.try_write().await.err().map(|Unreachable(why)| why));
+        self.inspect_size(&mut inspection).await;
+        inspection
     }
 
-    async fn expiring(&self) -> Vec<String> {
+    async fn expiry_warnings(&self) -> Vec<String> {
         self.quick.tls().map(crate::credentials::Tls::warnings).unwrap_or_default()
     }
 }
 
 impl Etcd {
-    async fn survey_endpoints(&self, survey: &mut Survey) {
-        let probes = identity::probe(&self.quick, &self.keys.head, PATIENCE, true).await;
+    async fn inspect_endpoints(&self, inspection: &mut Inspection) {
+        let probes = identity::probe(&self.quick, &self.keys.head, CALL_TIMEOUT, true).await;
         let mut members = probes.iter().filter_map(|probe| probe.result.as_ref().ok());
         if members.any(|member| member.cluster_id != self.quick.cluster_id()) {
-            survey.problems.push(identity::mismatch(&probes));
+            inspection.problems.push(identity::mismatch(&probes));
         }
         let failures = probes.iter().filter_map(|probe| probe.result.as_ref().err());
-        survey.risks.extend(failures.map(|failure| format!("a member does not answer: {failure}")));
+        inspection
+            .warnings
+            .extend(failures.map(|failure| format!("a member does not answer: {failure}")));
     }
 
     /// Sends a write whose condition can't hold. etcd checks permissions and space first.
@@ -62,27 +64,28 @@ impl Etcd {
         Ok(self.transact(transaction).await.map(drop)?)
     }
 
-    async fn survey_size(&self, survey: &mut Survey) {
+    async fn inspect_size(&self, inspection: &mut Inspection) {
         // With authentication, newer versions of etcd report the size to root only.
-        if let Ok(status) = self.bulk.call(Call::Status, &[], LONG_PATIENCE).await
+        if let Ok(status) = self.bulk.call(Call::Status, &[], BULK_TIMEOUT).await
             && let Ok(bytes) = database_size(&status)
         {
-            survey.remarks.push(format!("etcd's database has {} MiB", bytes.div_ceil(1 << 20)));
+            inspection.notes.push(format!("etcd's database has {} MiB", bytes.div_ceil(1 << 20)));
         }
         if self.keeps_old_revisions().await == Ok(true) {
-            survey.risks.push(format!(
-                "etcd keeps more than {UNCOMPACTED} revisions and may fill up: start each member \
+            inspection.warnings.push(format!(
+                "etcd keeps more than {MAX_RETAINED_REVISIONS} revisions and may fill up: start each member \
                  with --auto-compaction-mode=revision --auto-compaction-retention=10000"
             ));
         }
     }
 
-    async fn keeps_old_revisions(&self) -> Result<bool, Failure> {
+    async fn keeps_old_revisions(&self) -> Result<bool, CallError> {
         let read = async |revision| {
-            let range = Range { first: &self.keys.head, revision, ..Range::default() };
-            self.bulk.call(Call::Range, &range.encode(), LONG_PATIENCE).await
+            let range =
+                RangeRequest { first: &self.keys.head, revision, ..RangeRequest::default() };
+            self.bulk.call(Call::RangeRequest, &range.encode(), BULK_TIMEOUT).await
         };
-        let current = Found::decode(&read(0).await?)?.revision;
-        Ok(current > UNCOMPACTED && read(current - UNCOMPACTED).await.is_ok())
+        let current = RangeResponse::decode(&read(0).await?)?.revision;
+        Ok(current > MAX_RETAINED_REVISIONS && read(current - MAX_RETAINED_REVISIONS).await.is_ok())
     }
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `commit/REVISION`, 20 digits | a commit, as [`Commit::encode`] writes it |
 //! | `head` | revision and id of the last commit, as text |
-//! | `machine/NUMBER` | 1, then what the machine tells, in postcard |
+//! | `machine/NUMBER` | 1, then the machine's entry, in postcard |
 //! | `publication` | id of the publication that is filling the cluster; no head meanwhile |
 //! | `record/KIND/ID` | 1, then the record, in postcard |
 //!
@@ -25,7 +25,7 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    pub(super) fn of(cluster: &ClusterName) -> Self {
+    pub(super) fn new(cluster: &ClusterName) -> Self {
         let prefix = format!("/hsm/{cluster}/");
         let [head, publication] = ["head", "publication"].map(|name| format!("{prefix}{name}"));
         Self { prefix, head, publication }
@@ -43,15 +43,14 @@ impl Keys {
         format!("{}record/{:03}/{}", self.prefix, kind.0, hex(&id.0))
     }
 
-    /// The first key that records of this kind may have from this id on, and the one behind the
-    /// last up to another id.
+    /// Returns the start and exclusive end of the key range for records of `kind` with these ids.
     pub(super) fn records(&self, kind: Kind, ids: &RangeInclusive<u128>) -> (String, String) {
         let [first, last] =
             [ids.start(), ids.end()].map(|id| self.record(kind, RecordId(id.to_be_bytes())));
         (first, format!("{last}\0"))
     }
 
-    /// The first key of all commits, machines or records, and the one behind the last.
+    /// Returns the start and exclusive end of the key range for all commits, machines or records.
     pub(super) fn all(&self, folder: &str) -> (String, String) {
         // `0` follows `/`.
         (format!("{}{folder}/", self.prefix), format!("{}{folder}0", self.prefix))
@@ -104,10 +103,10 @@ fn hex(id: &[u8; 16]) -> String {
 mod tests {
     use super::*;
 
-    /// Clusters have these keys and values.
+    /// Existing clusters depend on this format.
     #[test]
-    fn keys_and_values_stay_as_they_are() {
-        let keys = Keys::of(&"web".parse().unwrap());
+    fn the_key_and_value_formats_are_stable() {
+        let keys = Keys::new(&"web".parse().unwrap());
         assert_eq!(keys.commit(Revision(12)), "/hsm/web/commit/00000000000000000012");
         assert_eq!(keys.machine(7), "/hsm/web/machine/7");
         let record = keys.record(Kind(4), RecordId([0x0a; 16]));
@@ -130,7 +129,7 @@ mod tests {
 
     #[test]
     fn one_range_has_the_head_and_the_machines_only() {
-        let keys = Keys::of(&"web".parse().unwrap());
+        let keys = Keys::new(&"web".parse().unwrap());
         let end = keys.all("machine").1;
         let inside = |key: &str| keys.head.as_str() <= key && key < end.as_str();
         assert!(inside(&keys.head) && inside(&keys.machine(0)) && inside(&keys.machine(63)));

@@ -1,46 +1,46 @@
 //! The messages of etcd's service `KV` that are used here, with the numbers of their fields from
 //! etcd's `rpc.proto` and `kv.proto`.
 
-use super::protobuf::{Malformed, Message, Value, read};
+use super::protobuf::{DecodeError, Message, Value, read};
 
 /// `Compare.target`: the value of a key.
 const VALUE: u64 = 3;
-/// `Compare.target`: how often a key was written since it was made. 0 if it does not exist.
+/// `Compare.target`: the number of writes since the key was created, or 0 if it does not exist.
 const VERSION: u64 = 0;
 
-/// A `RangeRequest`: reads the keys from `first` up to, but without, `end`.
+/// Reads the keys from `first` up to, but excluding, `end`.
 #[derive(Default)]
-pub(super) struct Range<'a> {
+pub(super) struct RangeRequest<'a> {
     pub(super) first: &'a str,
-    /// `None`: only the first one.
+    /// With `None`, only the key `first` is read.
     pub(super) end: Option<&'a str>,
-    /// Most keys; 0 for all.
+    /// Maximum number of keys; 0 for no limit.
     pub(super) limit: u64,
-    /// As they were at this revision of etcd; 0 for now.
+    /// The etcd revision to read at; 0 for the latest.
     pub(super) revision: u64,
-    /// Only [`Found::count`] is wanted.
+    /// Returns only [`RangeResponse::count`].
     pub(super) count_only: bool,
     /// The member answers by itself, without asking the leader.
     pub(super) serializable: bool,
 }
 
-/// A `TxnRequest` that is being written. Its parts may come in any order.
+/// A builder for a `TxnRequest`. Its parts may be added in any order.
 #[derive(Default)]
 pub(super) struct Transaction {
     message: Message,
-    /// Operations that change something.
+    /// Number of write operations.
     changes: usize,
 }
 
-/// The keys that were found, from a `RangeResponse`.
+/// The result of a range request.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Found<'a> {
+pub(super) struct RangeResponse<'a> {
     /// The revision of etcd.
     pub(super) revision: u64,
     pub(super) entries: Vec<Entry<'a>>,
-    /// There are more than the limit allowed.
+    /// Whether the limit truncated the result.
     pub(super) more: bool,
-    /// How many there are in the whole range.
+    /// The number of keys in the whole range.
     pub(super) count: u64,
 }
 
@@ -51,16 +51,16 @@ pub(super) struct Entry<'a> {
     pub(super) value: &'a [u8],
 }
 
-/// A `TxnResponse`.
+/// The result of a transaction.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Outcome<'a> {
-    /// All conditions were met.
-    pub(super) met: bool,
-    /// What each range found, in order.
-    pub(super) found: Vec<Found<'a>>,
+pub(super) struct TxnResponse<'a> {
+    /// Whether all conditions were met.
+    pub(super) succeeded: bool,
+    /// The result of each range operation, in order.
+    pub(super) found: Vec<RangeResponse<'a>>,
 }
 
-impl Range<'_> {
+impl RangeRequest<'_> {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut message = Message::default();
         self.write(&mut message);
@@ -113,7 +113,7 @@ impl Transaction {
         self.change(3, |delete| delete.bytes(1, key.as_bytes()));
     }
 
-    /// If the conditions are met: deletes the keys from `first` up to, but without, `end`.
+    /// If the conditions are met: deletes the keys from `first` up to, but excluding, `end`.
     pub(super) fn delete_range(&mut self, first: &str, end: &str) {
         self.change(3, |delete| {
             delete.bytes(1, first.as_bytes());
@@ -126,22 +126,25 @@ impl Transaction {
         self.read(2, key);
     }
 
-    /// If the conditions are met: counts the keys from `first` up to, but without, `end`.
+    /// If the conditions are met: counts the keys from `first` up to, but excluding, `end`.
     pub(super) fn count(&mut self, first: &str, end: &str) {
-        self.range(2, &Range { first, end: Some(end), count_only: true, ..Range::default() });
+        self.range(
+            2,
+            &RangeRequest { first, end: Some(end), count_only: true, ..RangeRequest::default() },
+        );
     }
 
     /// If a condition is not met: reads a key.
-    pub(super) fn otherwise_get(&mut self, key: &str) {
+    pub(super) fn else_get(&mut self, key: &str) {
         self.read(3, key);
     }
 
-    /// Number of operations that change something.
+    /// Returns the number of write operations.
     pub(super) fn changes(&self) -> usize {
         self.changes
     }
 
-    /// Its length in bytes up to now.
+    /// Returns the encoded length so far, in bytes.
     pub(super) fn len(&self) -> usize {
         self.message.len()
     }
@@ -156,18 +159,18 @@ impl Transaction {
     }
 
     fn read(&mut self, branch: u32, key: &str) {
-        self.range(branch, &Range { first: key, ..Range::default() });
+        self.range(branch, &RangeRequest { first: key, ..RangeRequest::default() });
     }
 
-    fn range(&mut self, branch: u32, range: &Range<'_>) {
+    fn range(&mut self, branch: u32, range: &RangeRequest<'_>) {
         self.message.message(branch, |operation| {
             operation.message(1, |message| range.write(message));
         });
     }
 }
 
-impl<'a> Found<'a> {
-    pub(super) fn decode(response: &'a [u8]) -> Result<Self, Malformed> {
+impl<'a> RangeResponse<'a> {
+    pub(super) fn decode(response: &'a [u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
         read(response, |field, value| {
             match (field, value) {
@@ -194,7 +197,7 @@ impl<'a> Found<'a> {
 }
 
 /// The id of the answering etcd cluster, from the header that every response has.
-pub(super) fn cluster_id(response: &[u8]) -> Result<u64, Malformed> {
+pub(super) fn cluster_id(response: &[u8]) -> Result<u64, DecodeError> {
     let mut id = 0;
     read(response, |field, value| {
         if let (1, Value::Bytes(header)) = (field, value) {
@@ -206,11 +209,11 @@ pub(super) fn cluster_id(response: &[u8]) -> Result<u64, Malformed> {
 }
 
 /// The size of the member's database in bytes, from a `StatusResponse`.
-pub(super) fn database_size(response: &[u8]) -> Result<u64, Malformed> {
+pub(super) fn database_size(response: &[u8]) -> Result<u64, DecodeError> {
     number(response, 3)
 }
 
-fn number(message: &[u8], wanted: u64) -> Result<u64, Malformed> {
+fn number(message: &[u8], wanted: u64) -> Result<u64, DecodeError> {
     let mut found = 0;
     read(message, |field, value| {
         if let (true, Value::Number(number)) = (field == wanted, value) {
@@ -222,7 +225,7 @@ fn number(message: &[u8], wanted: u64) -> Result<u64, Malformed> {
 }
 
 impl<'a> Entry<'a> {
-    fn decode(message: &'a [u8]) -> Result<Self, Malformed> {
+    fn decode(message: &'a [u8]) -> Result<Self, DecodeError> {
         let mut entry = Self::default();
         read(message, |field, value| {
             match (field, value) {
@@ -236,15 +239,15 @@ impl<'a> Entry<'a> {
     }
 }
 
-impl<'a> Outcome<'a> {
-    pub(super) fn decode(response: &'a [u8]) -> Result<Self, Malformed> {
+impl<'a> TxnResponse<'a> {
+    pub(super) fn decode(response: &'a [u8]) -> Result<Self, DecodeError> {
         let mut outcome = Self::default();
         read(response, |field, value| {
             match (field, value) {
-                (2, Value::Number(met)) => outcome.met = met != 0,
+                (2, Value::Number(succeeded)) => outcome.succeeded = succeeded != 0,
                 (3, Value::Bytes(operation)) => read(operation, |field, value| {
                     if let (1, Value::Bytes(range)) = (field, value) {
-                        outcome.found.push(Found::decode(range)?);
+                        outcome.found.push(RangeResponse::decode(range)?);
                     }
                     Ok(())
                 })?,

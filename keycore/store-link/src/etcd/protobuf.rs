@@ -9,22 +9,22 @@ pub(super) struct Message(Vec<u8>);
 pub(super) enum Value<'a> {
     /// A whole number of any type.
     Number(u64),
-    /// Bytes, a text or a message.
+    /// Bytes, a string or a nested message.
     Bytes(&'a [u8]),
 }
 
-/// The bytes are no message.
+/// The bytes are not a valid message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Malformed;
+pub(super) struct DecodeError;
 
 impl Message {
-    /// Writes a number, also if it is 0: within a `oneof`, that says which field is meant.
+    /// Writes a number, even if it is 0: within a `oneof`, its presence selects the field.
     pub(super) fn number(&mut self, field: u32, value: u64) {
         self.varint(u64::from(field << 3));
         self.varint(value);
     }
 
-    /// Writes bytes or a text, also if it is empty.
+    /// Writes bytes or a string, even if it is empty.
     pub(super) fn bytes(&mut self, field: u32, value: &[u8]) {
         self.varint(u64::from(field << 3 | 2));
         self.varint(value.len() as u64);
@@ -38,7 +38,7 @@ impl Message {
         self.bytes(field, &inner.0);
     }
 
-    /// Its length up to now.
+    /// Returns the encoded length so far.
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
@@ -57,31 +57,31 @@ impl Message {
     }
 }
 
-/// Calls `take` with the number and the value of each field.
+/// Calls `visit` with the number and the value of each field.
 pub(super) fn read<'a>(
     mut message: &'a [u8],
-    mut take: impl FnMut(u64, Value<'a>) -> Result<(), Malformed>,
-) -> Result<(), Malformed> {
+    mut visit: impl FnMut(u64, Value<'a>) -> Result<(), DecodeError>,
+) -> Result<(), DecodeError> {
     while !message.is_empty() {
         let key = varint(&mut message)?;
         let value = match key & 7 {
             0 => Value::Number(varint(&mut message)?),
             1 => Value::Number(u64::from_le_bytes(array(&mut message)?)),
             2 => {
-                let length = usize::try_from(varint(&mut message)?).map_err(|_| Malformed)?;
-                let (bytes, rest) = message.split_at_checked(length).ok_or(Malformed)?;
+                let length = usize::try_from(varint(&mut message)?).map_err(|_| DecodeError)?;
+                let (bytes, rest) = message.split_at_checked(length).ok_or(DecodeError)?;
                 message = rest;
                 Value::Bytes(bytes)
             }
             5 => Value::Number(u32::from_le_bytes(array(&mut message)?).into()),
-            _ => return Err(Malformed),
+            _ => return Err(DecodeError),
         };
-        take(key >> 3, value)?;
+        visit(key >> 3, value)?;
     }
     Ok(())
 }
 
-fn varint(message: &mut &[u8]) -> Result<u64, Malformed> {
+fn varint(message: &mut &[u8]) -> Result<u64, DecodeError> {
     let mut value = 0_u64;
     for shift in (0..64).step_by(7) {
         let [byte] = array(message)?;
@@ -90,11 +90,11 @@ fn varint(message: &mut &[u8]) -> Result<u64, Malformed> {
             return Ok(value);
         }
     }
-    Err(Malformed)
+    Err(DecodeError)
 }
 
-fn array<const LENGTH: usize>(message: &mut &[u8]) -> Result<[u8; LENGTH], Malformed> {
-    let (&bytes, rest) = message.split_first_chunk().ok_or(Malformed)?;
+fn array<const LENGTH: usize>(message: &mut &[u8]) -> Result<[u8; LENGTH], DecodeError> {
+    let (&bytes, rest) = message.split_first_chunk().ok_or(DecodeError)?;
     *message = rest;
     Ok(bytes)
 }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_read_as_it_was_written() {
+    fn a_message_round_trips() {
         let mut message = Message::default();
         message.number(1, 0);
         message.number(2, u64::MAX);
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn junk_is_malformed() {
         for junk in [&[0x08][..], &[0x0a, 5, 1], &[0x0b], &[0xff; 12], &[0x19, 1]] {
-            assert_eq!(read(junk, |_, _| Ok(())), Err(Malformed), "{junk:?}");
+            assert_eq!(read(junk, |_, _| Ok(())), Err(DecodeError), "{junk:?}");
         }
     }
 }

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// `CLOCK_BOOTTIME`: goes on while the machine is suspended.
+/// Reads `CLOCK_BOOTTIME`, which keeps counting while the machine is suspended.
 pub(super) fn boot_millis() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
     u64::try_from(now.tv_sec).unwrap_or(0) * 1000

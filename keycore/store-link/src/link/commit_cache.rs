@@ -1,4 +1,4 @@
-//! The last commits, kept in memory, so that several engines cost one question to the shared store.
+//! Caches recent commits, so that all engines of the machine share one fetch from the shared store.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,96 +7,96 @@ use std::rc::Rc;
 use keycore_link::{Change, Commit, Content, Head, Revision};
 use tokio::sync::{Mutex, MutexGuard};
 
-/// Most bytes that are kept.
-const KEPT: usize = 32 << 20;
+/// Maximum size of the cache, in bytes.
+const MAX_CACHE_SIZE: usize = 32 << 20;
 
-/// Most bytes of one message to an engine, unless a single commit is larger.
-const MESSAGE: usize = 4 << 20;
+/// Maximum size of one message to an engine, unless a single commit is larger.
+const MAX_BATCH_SIZE: usize = 4 << 20;
 
 #[derive(Default)]
-pub(super) struct Recent {
-    kept: RefCell<Kept>,
-    /// Held by whoever asks the shared store for commits.
-    asking: Mutex<()>,
+pub(super) struct CommitCache {
+    entries: RefCell<Entries>,
+    /// Held while commits are fetched from the shared store.
+    fetch_lock: Mutex<()>,
 }
 
 /// A part of the chain, perhaps with gaps.
 #[derive(Default)]
-struct Kept {
+struct Entries {
     commits: BTreeMap<Revision, Rc<Commit>>,
     bytes: usize,
 }
 
-impl Recent {
-    /// The commits that follow `after`, as many as fit into a message; empty if the next one is not
-    /// kept.
+impl CommitCache {
+    /// Returns the commits after `after` that fit into one message, or none if the next one is not
+    /// cached.
     pub(super) fn after(&self, after: Revision) -> Vec<Rc<Commit>> {
-        let kept = self.kept.borrow();
-        let following = kept.commits.range(after.next()..).zip(after.0 + 1..);
-        first_of(following.map_while(|((revision, commit), expected)| {
+        let entries = self.entries.borrow();
+        let following = entries.commits.range(after.next()..).zip(after.0 + 1..);
+        first_batch(following.map_while(|((revision, commit), expected)| {
             (revision.0 == expected).then(|| Rc::clone(commit))
         }))
     }
 
-    /// Waits until nobody else asks the shared store for commits.
-    pub(super) async fn ask(&self) -> MutexGuard<'_, ()> {
-        self.asking.lock().await
+    /// Waits until no other task is fetching commits.
+    pub(super) async fn lock_fetch(&self) -> MutexGuard<'_, ()> {
+        self.fetch_lock.lock().await
     }
 
-    /// Keeps commits that follow each other, and drops the oldest ones if they are too many.
-    pub(super) fn keep(&self, commits: impl IntoIterator<Item = Rc<Commit>>) {
-        let mut kept = self.kept.borrow_mut();
+    /// Inserts consecutive commits, and evicts the oldest ones if the cache is full.
+    pub(super) fn insert(&self, commits: impl IntoIterator<Item = Rc<Commit>>) {
+        let mut entries = self.entries.borrow_mut();
         for commit in commits {
             let revision = commit.head.revision;
-            let before = kept.commits.range(..revision).next_back();
-            let is_of_another_chain = before.is_some_and(|(before, known)| {
+            let before = entries.commits.range(..revision).next_back();
+            let has_diverged = before.is_some_and(|(before, known)| {
                 before.next() == revision && known.head.id != commit.before
             });
-            if is_of_another_chain {
-                *kept = Kept::default();
+            if has_diverged {
+                *entries = Entries::default();
             }
-            kept.bytes += size(&commit);
-            if let Some(replaced) = kept.commits.insert(revision, commit) {
-                kept.bytes -= size(&replaced);
+            entries.bytes += size(&commit);
+            if let Some(replaced) = entries.commits.insert(revision, commit) {
+                entries.bytes -= size(&replaced);
             }
         }
-        while kept.bytes > KEPT
-            && let Some((_, oldest)) = kept.commits.pop_first()
+        while entries.bytes > MAX_CACHE_SIZE
+            && let Some((_, oldest)) = entries.commits.pop_first()
         {
-            kept.bytes -= size(&oldest);
+            entries.bytes -= size(&oldest);
         }
     }
 
-    /// Forgets everything if the shared store has gone back, or another way.
-    pub(super) fn follow(&self, head: Option<Head>) {
-        let mut kept = self.kept.borrow_mut();
-        let goes_on = match (kept.commits.last_key_value(), head) {
+    /// Clears the cache if the shared store has no head, or one that contradicts a cached commit.
+    pub(super) fn invalidate_if_diverged(&self, head: Option<Head>) {
+        let mut entries = self.entries.borrow_mut();
+        let is_consistent = match (entries.commits.last_key_value(), head) {
             (None, _) => true,
             (Some(_), None) => false,
-            // A commit of this machine may be newer than the look.
+            // A commit of this machine may be newer than the poll.
             (Some(_), Some(head)) => {
-                kept.commits.get(&head.revision).is_none_or(|commit| commit.head.id == head.id)
+                entries.commits.get(&head.revision).is_none_or(|commit| commit.head.id == head.id)
             }
         };
-        if !goes_on {
-            *kept = Kept::default();
+        if !is_consistent {
+            *entries = Entries::default();
         }
     }
 }
 
-/// The first commits that fit into a message; one at least.
-pub(super) fn first_of(commits: impl Iterator<Item = Rc<Commit>>) -> Vec<Rc<Commit>> {
+/// Returns the leading commits that fit into one message, and at least one.
+pub(super) fn first_batch(commits: impl Iterator<Item = Rc<Commit>>) -> Vec<Rc<Commit>> {
     let mut bytes = 0;
     commits
         .take_while(|commit| {
             let is_first = bytes == 0;
             bytes += size(commit);
-            is_first || bytes <= MESSAGE
+            is_first || bytes <= MAX_BATCH_SIZE
         })
         .collect()
 }
 
-/// About as many bytes as a commit takes.
+/// Estimates the encoded size of a commit.
 fn size(commit: &Commit) -> usize {
     let changes = match &commit.content {
         Content::Changes(changes) => &changes[..],
@@ -116,8 +116,8 @@ mod tests {
 
     use super::*;
 
-    fn commit(revision: u64, way: u8) -> Rc<Commit> {
-        let id = |revision: u64| CommitId([way; 16].map(|byte| byte ^ revision as u8));
+    fn commit(revision: u64, branch: u8) -> Rc<Commit> {
+        let id = |revision: u64| CommitId([branch; 16].map(|byte| byte ^ revision as u8));
         Rc::new(Commit {
             before: id(revision - 1),
             head: Head { revision: Revision(revision), id: id(revision) },
@@ -127,40 +127,40 @@ mod tests {
         })
     }
 
-    fn revisions(recent: &Recent, after: u64) -> Vec<u64> {
-        recent.after(Revision(after)).iter().map(|commit| commit.head.revision.0).collect()
+    fn revisions(commit_cache: &CommitCache, after: u64) -> Vec<u64> {
+        commit_cache.after(Revision(after)).iter().map(|commit| commit.head.revision.0).collect()
     }
 
     #[test]
-    fn what_follows_is_without_a_gap() {
-        let recent = Recent::default();
-        recent.keep([3, 4, 6].map(|revision| commit(revision, 0)));
-        assert_eq!(revisions(&recent, 2), [3, 4]);
-        assert_eq!(revisions(&recent, 3), [4]);
-        assert_eq!(revisions(&recent, 5), [6]);
-        assert!(revisions(&recent, 1).is_empty() && revisions(&recent, 6).is_empty());
+    fn returned_commits_have_no_gap() {
+        let commit_cache = CommitCache::default();
+        commit_cache.insert([3, 4, 6].map(|revision| commit(revision, 0)));
+        assert_eq!(revisions(&commit_cache, 2), [3, 4]);
+        assert_eq!(revisions(&commit_cache, 3), [4]);
+        assert_eq!(revisions(&commit_cache, 5), [6]);
+        assert!(revisions(&commit_cache, 1).is_empty() && revisions(&commit_cache, 6).is_empty());
     }
 
     #[test]
-    fn commits_of_a_store_that_went_another_way_are_forgotten() {
-        let recent = Recent::default();
-        recent.keep([3, 4].map(|revision| commit(revision, 0)));
-        recent.follow(Some(commit(4, 0).head));
+    fn commits_of_a_diverged_store_are_dropped() {
+        let commit_cache = CommitCache::default();
+        commit_cache.insert([3, 4].map(|revision| commit(revision, 0)));
+        commit_cache.invalidate_if_diverged(Some(commit(4, 0).head));
         // An answer that is older than a commit of this machine.
-        recent.follow(Some(commit(3, 0).head));
-        assert_eq!(revisions(&recent, 2), [3, 4]);
-        recent.keep([commit(5, 1)]);
-        assert_eq!((revisions(&recent, 2), revisions(&recent, 4)), (vec![], vec![5]));
-        recent.follow(Some(commit(5, 0).head));
-        assert!(revisions(&recent, 4).is_empty());
-        recent.keep([commit(5, 1)]);
-        recent.follow(None);
-        assert!(revisions(&recent, 4).is_empty());
+        commit_cache.invalidate_if_diverged(Some(commit(3, 0).head));
+        assert_eq!(revisions(&commit_cache, 2), [3, 4]);
+        commit_cache.insert([commit(5, 1)]);
+        assert_eq!((revisions(&commit_cache, 2), revisions(&commit_cache, 4)), (vec![], vec![5]));
+        commit_cache.invalidate_if_diverged(Some(commit(5, 0).head));
+        assert!(revisions(&commit_cache, 4).is_empty());
+        commit_cache.insert([commit(5, 1)]);
+        commit_cache.invalidate_if_diverged(None);
+        assert!(revisions(&commit_cache, 4).is_empty());
     }
 
     #[test]
-    fn the_oldest_go_when_they_are_too_many() {
-        let recent = Recent::default();
+    fn the_oldest_commits_are_evicted() {
+        let commit_cache = CommitCache::default();
         let large = |revision| {
             let mut commit = Rc::unwrap_or_clone(commit(revision, 0));
             commit.content = Content::Changes(vec![Change::Reseal {
@@ -171,9 +171,9 @@ mod tests {
             }]);
             Rc::new(commit)
         };
-        recent.keep((1..=20).map(large));
-        assert!(revisions(&recent, 0).is_empty());
+        commit_cache.insert((1..=20).map(large));
+        assert!(revisions(&commit_cache, 0).is_empty());
         // Two would be too much for one message.
-        assert_eq!(revisions(&recent, 15), [16]);
+        assert_eq!(revisions(&commit_cache, 15), [16]);
     }
 }

@@ -1,4 +1,4 @@
-//! An engine's connection: what is read from it, and the news that it gets.
+//! An engine's connection: reads its requests and sends it updates.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -16,45 +16,45 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use super::commit_cache::first_of;
+use super::commit_cache::first_batch;
 use super::{Link, View, clock};
 use crate::shared::{SharedStore, Unreachable};
 
-/// KiB of requests that an engine may have without an answer. One that is larger comes alone.
-const UNANSWERED: u32 = 64 << 10;
+/// Maximum size of an engine's unanswered requests, in KiB. A larger request is admitted alone.
+const MAX_PENDING_KIB: u32 = 64 << 10;
 
-/// KiB that the smallest request counts for: its task and its answer.
-const LEAST: u32 = 16;
+/// Overhead charged to each request for its task and its answer, in KiB.
+const REQUEST_OVERHEAD_KIB: u32 = 16;
 
-/// Longest zone and address of an engine, in bytes. All machines read them.
-const LONGEST_TEXT: usize = 300;
+/// Maximum length of an engine's zone and address, in bytes. All machines read them.
+const MAX_TEXT_LEN: usize = 300;
 
-/// An engine that was sent commits and does not take them gets them again after this time.
-const RESEND: Duration = Duration::from_secs(1);
+/// Commits that an engine has not acknowledged are resent after this time.
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the shared store may take to send commits.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for fetching commits from the shared store.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An engine that has introduced itself.
+/// An engine that has sent its `Hello`.
 pub(super) struct Engine {
-    pub(super) about: EngineInfo,
-    has: Cell<Option<Has>>,
+    pub(super) info: EngineInfo,
+    position: Cell<Option<Position>>,
     /// The id of the cluster in its copy.
     pub(super) cluster: Cell<Option<[u8; 16]>>,
     /// The identity of the only store that may get its commits.
     accepted: RefCell<Option<String>>,
-    /// The commits that it was sent and has not taken yet.
-    sent: RefCell<Option<Sent>>,
-    /// Its copy has changed.
+    /// The commits that it was sent and has not acknowledged yet.
+    sent: RefCell<Option<SentBatch>>,
+    /// Notified when its copy has changed.
     progress: Notify,
-    /// Its requests to look at the shared store, each with the look that answers it.
+    /// Its `Refresh` requests, each with the sequence number of the poll that answers it.
     refreshes: RefCell<Vec<(u64, Request)>>,
-    /// The publication that it fills. Its requests for that wait here in their order.
+    /// The id of its current publication. The mutex keeps its publication requests in order.
     pub(super) publication: Mutex<Option<CommitId>>,
     writer: Mutex<OwnedWriteHalf>,
 }
 
-/// What an engine says about itself at first.
+/// The content of an engine's `Hello`.
 pub(super) struct EngineInfo {
     pub(super) replica: u16,
     pub(super) zone: Option<String>,
@@ -62,15 +62,15 @@ pub(super) struct EngineInfo {
     pub(super) stale_for_secs: u32,
 }
 
-/// What an engine has.
+/// The content of an engine's last `Have`.
 #[derive(Clone, Copy)]
-struct Has {
+struct Position {
     copy: Option<Head>,
     applied: Revision,
 }
 
-/// Commits that were sent.
-struct Sent {
+/// A batch of commits that was sent to an engine.
+struct SentBatch {
     /// The copy that they follow.
     after: Revision,
     first: Rc<Commit>,
@@ -78,22 +78,22 @@ struct Sent {
     at: Instant,
 }
 
-/// A request without an answer. It counts against the engine's limit until it is dropped.
+/// An unanswered request. It counts against the engine's limit until it is dropped.
 pub(super) struct Request {
     pub(super) number: u64,
-    _counts: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Engine {
-    /// Up to where its memory has the cluster's commits; `None` while its store is no copy.
+    /// Returns the last commit that the engine has applied, or `None` if its store is not a copy.
     pub(super) fn applied(&self) -> Option<Revision> {
-        let has = self.has.get()?;
-        Some(has.applied.min(has.copy?.revision))
+        let position = self.position.get()?;
+        Some(position.applied.min(position.copy?.revision))
     }
 
     /// Whether it has reported its copy.
-    pub(super) fn is_introduced(&self) -> bool {
-        self.has.get().is_some()
+    pub(super) fn has_reported(&self) -> bool {
+        self.position.get().is_some()
     }
 
     /// Whether the store with this identity may get its commits.
@@ -101,9 +101,9 @@ impl Engine {
         self.accepted.borrow().as_deref().is_none_or(|accepted| accepted == identity)
     }
 
-    /// Where the machine's copy ends.
+    /// Returns the head of the machine's copy.
     pub(super) fn copy(&self) -> Option<Head> {
-        self.has.get()?.copy
+        self.position.get()?.copy
     }
 
     /// Sends a message. Waits while the engine does not read.
@@ -117,28 +117,28 @@ impl Engine {
         self.send(&FromLink::Answer { request: request.number, answer }).await
     }
 
-    fn takes(&self, copy: Option<Head>, applied: Revision) {
+    fn set_position(&self, copy: Option<Head>, applied: Revision) {
         if self.copy() != copy {
             *self.sent.borrow_mut() = None;
             self.progress.notify_one();
         }
-        self.has.set(Some(Has { copy, applied }));
+        self.position.set(Some(Position { copy, applied }));
     }
 
-    /// The requests that are answered by this look.
-    fn refreshed_by(&self, look: u64) -> Vec<Request> {
+    /// Removes and returns the `Refresh` requests that `poll` answers.
+    fn take_refreshes(&self, poll: u64) -> Vec<Request> {
         let mut refreshes = self.refreshes.borrow_mut();
-        refreshes.extract_if(.., |(needed, _)| *needed <= look).map(|(_, it)| it).collect()
+        refreshes.extract_if(.., |(needed, _)| *needed <= poll).map(|(_, it)| it).collect()
     }
 }
 
 impl<S: SharedStore + 'static> Link<S> {
-    /// Serves an engine until the connection ends.
+    /// Serves an engine until the connection closes.
     pub(super) async fn serve(self: &Rc<Self>, stream: UnixStream) -> io::Result<()> {
         let (mut reader, mut writer) = stream.into_split();
-        let hello = FromLink::Hello { version: VERSION, store: self.about.store.clone() };
+        let hello = FromLink::Hello { version: VERSION, store: self.info.store.clone() };
         writer.write_all(&frame(&hello).map_err(io::Error::other)?).await?;
-        let limit = Arc::new(Semaphore::new(UNANSWERED as usize));
+        let limit = Arc::new(Semaphore::new(MAX_PENDING_KIB as usize));
         let Some((hello, _)) = read(&mut reader, &limit).await? else { return Ok(()) };
         let FromEngine::Hello { version, machine, replica, zone, address, stale_for_secs } = hello
         else {
@@ -151,13 +151,13 @@ impl<S: SharedStore + 'static> Link<S> {
             );
             return Err(io::Error::other("another version"));
         }
-        if zone.iter().chain(&address).any(|text| text.len() > LONGEST_TEXT) {
+        if zone.iter().chain(&address).any(|text| text.len() > MAX_TEXT_LEN) {
             return Err(io::Error::other("the zone or address is too long"));
         }
-        let about = EngineInfo { replica, zone, address, stale_for_secs };
+        let info = EngineInfo { replica, zone, address, stale_for_secs };
         let engine = Rc::new(Engine {
-            about,
-            has: Cell::new(None),
+            info,
+            position: Cell::new(None),
             cluster: Cell::new(None),
             accepted: RefCell::default(),
             sent: RefCell::default(),
@@ -166,85 +166,88 @@ impl<S: SharedStore + 'static> Link<S> {
             publication: Mutex::default(),
             writer: Mutex::new(writer),
         });
-        self.identify(machine);
+        self.set_identity(machine);
         self.engines.borrow_mut().push(Rc::clone(&engine));
         tracing::info!("engine {replica} is connected");
         let outcome = tokio::select! {
-            outcome = self.listen(&engine, &mut reader, &limit) => outcome,
-            outcome = self.tell(&engine) => outcome,
+            outcome = self.read_loop(&engine, &mut reader, &limit) => outcome,
+            outcome = self.update_loop(&engine) => outcome,
         };
         self.engines.borrow_mut().retain(|other| !Rc::ptr_eq(other, &engine));
         tracing::info!("engine {replica} is gone");
         outcome
     }
 
-    /// Takes an engine's messages until there are no more.
-    async fn listen(
+    /// Handles an engine's messages until EOF.
+    async fn read_loop(
         self: &Rc<Self>,
         engine: &Rc<Engine>,
         reader: &mut OwnedReadHalf,
         limit: &Arc<Semaphore>,
     ) -> io::Result<()> {
-        while let Some((message, counts)) = read(reader, limit).await? {
-            let request = |number| Request { number, _counts: counts };
+        while let Some((message, permit)) = read(reader, limit).await? {
+            let request = |number| Request { number, _permit: permit };
             match message {
                 FromEngine::Hello { .. } => return Err(io::Error::other("a second Hello")),
-                FromEngine::Have { copy, applied } => engine.takes(copy, applied),
+                FromEngine::Have { copy, applied } => engine.set_position(copy, applied),
                 FromEngine::Expect { cluster, store } => {
                     engine.cluster.set(cluster);
                     engine.accepted.replace(store);
                 }
                 FromEngine::Refresh { request: number } => {
                     let request = request(number);
-                    let shut = self.view.borrow().shut.clone();
-                    match shut {
-                        None => engine.refreshes.borrow_mut().push((self.ask(), request)),
-                        Some(shut) => {
-                            engine.answer(&request, Answer::Refused(shut.reason())).await?;
+                    let unavailable = self.view.borrow().unavailable.clone();
+                    match unavailable {
+                        None => engine.refreshes.borrow_mut().push((self.request_poll(), request)),
+                        Some(unavailable) => {
+                            engine.answer(&request, Answer::Refused(unavailable.reason())).await?;
                         }
                     }
                 }
-                other => self.begin(engine, other, request),
+                other => self.spawn_request(engine, other, request),
             }
         }
         Ok(())
     }
 
-    /// Tells an engine what is new, as fast as it reads. What it misses meanwhile is not kept for
-    /// it: it gets the newest state next.
-    async fn tell(&self, engine: &Engine) -> io::Result<()> {
+    /// Sends updates to an engine as fast as it reads them. Updates are not queued: a slow engine
+    /// gets the latest state next.
+    async fn update_loop(&self, engine: &Engine) -> io::Result<()> {
         let mut views = self.view.subscribe();
-        let (mut look, mut machines, mut shut) = (0, 0, None);
+        let mut poll = 0;
+        let mut machines = 0;
+        let mut unavailable = None;
         let mut condition = None;
         loop {
             let view = views.borrow_and_update().clone();
-            // The engine judges the head by these two, so they come first.
+            // The engine needs the machines and the condition to evaluate the head, so they come
+            // first.
             if view.machines != machines {
                 let seen = self.machines.borrow().seen(clock::boot_millis());
                 engine.send(&FromLink::Machines(seen)).await?;
                 machines = view.machines;
             }
-            if view.look > 0 && condition.as_ref() != Some(&view.condition) {
+            if view.poll > 0 && condition.as_ref() != Some(&view.condition) {
                 engine.send(&FromLink::Condition(view.condition.clone())).await?;
                 condition = Some(view.condition.clone());
             }
-            if let Some(why) = &view.shut {
-                if shut != view.shut {
+            if let Some(why) = &view.unavailable {
+                if unavailable != view.unavailable {
                     engine.send(&why.message()).await?;
                 }
-                for request in engine.refreshed_by(u64::MAX) {
+                for request in engine.take_refreshes(u64::MAX) {
                     engine.answer(&request, Answer::Refused(why.reason())).await?;
                 }
-            } else if view.look > look
-                && engine.is_introduced()
-                && self.tell_news(engine, &view).await?
+            } else if view.poll > poll
+                && engine.has_reported()
+                && self.send_update(engine, &view).await?
             {
-                look = view.look;
-                for request in engine.refreshed_by(look) {
+                poll = view.poll;
+                for request in engine.take_refreshes(poll) {
                     engine.answer(&request, Answer::Done).await?;
                 }
             }
-            shut.clone_from(&view.shut);
+            unavailable.clone_from(&view.unavailable);
             tokio::select! {
                 changed = views.changed() => if changed.is_err() { return Ok(()) },
                 () = engine.progress.notified() => {}
@@ -252,16 +255,16 @@ impl<S: SharedStore + 'static> Link<S> {
         }
     }
 
-    /// Tells an engine what a look has shown, with the commits that follow its copy. Returns false
-    /// if there are more, which it gets when it has taken these.
+    /// Sends the result of a poll, with the commits that follow the engine's copy. Returns `false`
+    /// if more commits remain, which are sent once the engine has acknowledged these.
     ///
-    /// The first commit is always the one that follows the copy: by any later one, an engine that
-    /// can't take the first would find its copy too old, and replace it.
-    async fn tell_news(&self, engine: &Engine, view: &View) -> io::Result<bool> {
+    /// The batch always starts with the commit right after the copy. If it started later, an engine
+    /// that can't apply that commit would consider its copy too old and replace it.
+    async fn send_update(&self, engine: &Engine, view: &View) -> io::Result<bool> {
         let copy = engine.copy().map(|head| head.revision);
-        let (commits, is_all) = match (copy, view.head) {
+        let (commits, is_complete) = match (copy, view.head) {
             (Some(copy), Some(head)) if copy < head.revision => {
-                match self.following_copy(engine, copy, head).await {
+                match self.next_batch(engine, copy, head).await {
                     Ok(found) => found,
                     Err(Unreachable(why)) => {
                         tracing::debug!("the commits after {copy} were not received: {why}");
@@ -273,12 +276,12 @@ impl<S: SharedStore + 'static> Link<S> {
         };
         let commits = commits.into_iter().map(Rc::unwrap_or_clone).collect();
         engine.send(&FromLink::News { asked_at: view.asked_at, head: view.head, commits }).await?;
-        Ok(is_all)
+        Ok(is_complete)
     }
 
-    /// The commits that an engine with this copy is sent now, and whether it has been sent all that
-    /// it can be.
-    async fn following_copy(
+    /// Returns the commits to send to an engine whose copy is at `copy`, and whether there is
+    /// nothing more to send it for now.
+    async fn next_batch(
         &self,
         engine: &Engine,
         copy: Revision,
@@ -286,49 +289,53 @@ impl<S: SharedStore + 'static> Link<S> {
     ) -> Result<(Vec<Rc<Commit>>, bool), Unreachable> {
         let mut is_repeated = false;
         if let Some(sent) = engine.sent.borrow().as_ref().filter(|sent| sent.after == copy) {
-            if sent.at.elapsed() < RESEND {
+            if sent.at.elapsed() < RESEND_INTERVAL {
                 return Ok((vec![Rc::clone(&sent.first)], sent.last >= head.revision));
             }
             is_repeated = true;
         }
-        let commits = self.following(copy, head).await?;
+        let commits = self.commits_after(copy, head).await?;
         let (Some(first), Some(last)) = (commits.first(), commits.last()) else {
             return Ok((commits, true));
         };
-        // A copy that is too old does not get nearer by what comes later.
+        // Later commits are of no use to a copy that is too old.
         let is_too_old = first.base().revision != copy;
         let last = if is_too_old { head.revision } else { last.head.revision };
-        let sent = Sent { after: copy, first: Rc::clone(first), last, at: Instant::now() };
+        let sent = SentBatch { after: copy, first: Rc::clone(first), last, at: Instant::now() };
         *engine.sent.borrow_mut() = Some(sent);
         Ok((commits, is_repeated || last >= head.revision))
     }
 
-    /// The commits after `after`, as many as fit into a message. If the shared store has the next
-    /// one no more, this is the oldest that it has.
-    async fn following(&self, after: Revision, head: Head) -> Result<Vec<Rc<Commit>>, Unreachable> {
-        let kept = self.recent.after(after);
-        if !kept.is_empty() {
-            return Ok(kept);
+    /// Returns the commits after `after` that fit into one message. If the shared store no longer
+    /// has the next one, returns only its oldest commit.
+    async fn commits_after(
+        &self,
+        after: Revision,
+        head: Head,
+    ) -> Result<Vec<Rc<Commit>>, Unreachable> {
+        let cached = self.commit_cache.after(after);
+        if !cached.is_empty() {
+            return Ok(cached);
         }
-        let _alone = self.recent.ask().await;
-        let kept = self.recent.after(after);
-        if !kept.is_empty() {
-            return Ok(kept);
+        let _guard = self.commit_cache.lock_fetch().await;
+        let cached = self.commit_cache.after(after);
+        if !cached.is_empty() {
+            return Ok(cached);
         }
-        let commits = timeout(PATIENCE, self.store.commits(after, head.revision))
+        let commits = timeout(FETCH_TIMEOUT, self.store.commits(after, head.revision))
             .await
             .map_err(|_| Unreachable("no answer in time".to_owned()))??;
         let commits: Vec<_> = commits.into_iter().map(Rc::new).collect();
         if commits.first().is_some_and(|first| first.head.revision != after.next()) {
             return Ok(commits.into_iter().take(1).collect());
         }
-        self.recent.keep(commits.iter().cloned());
-        Ok(first_of(commits.into_iter()))
+        self.commit_cache.insert(commits.iter().cloned());
+        Ok(first_batch(commits.into_iter()))
     }
 }
 
-/// Reads a message; `None` at the end of the connection. Waits as long as the engine has too many
-/// requests without an answer.
+/// Reads a message, or returns `None` at EOF. Waits while the engine has too many unanswered
+/// requests.
 async fn read(
     reader: &mut OwnedReadHalf,
     limit: &Arc<Semaphore>,
@@ -340,13 +347,14 @@ async fn read(
         Err(error) => return Err(error),
     }
     let length = frame_length(length).map_err(io::Error::other)?;
-    let counts = u32::try_from(length >> 10).unwrap_or(u32::MAX).saturating_add(LEAST);
-    let counts = Arc::clone(limit)
-        .acquire_many_owned(counts.min(UNANSWERED))
+    let permit =
+        u32::try_from(length >> 10).unwrap_or(u32::MAX).saturating_add(REQUEST_OVERHEAD_KIB);
+    let permit = Arc::clone(limit)
+        .acquire_many_owned(permit.min(MAX_PENDING_KIB))
         .await
         .map_err(io::Error::other)?;
     let mut message = vec![0; length];
     reader.read_exact(&mut message).await?;
     let message = decode(&message).ok_or_else(|| io::Error::other("unexpected message type"))?;
-    Ok(Some((message, counts)))
+    Ok(Some((message, permit)))
 }

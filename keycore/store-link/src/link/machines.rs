@@ -1,88 +1,94 @@
-//! What is known of all machines of the cluster.
+//! Tracks the entries, liveness and clock offsets of the cluster's machines.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use keycore_link::{Machine, Seen};
 
-/// Engines are told at least this often, in milliseconds: how long a machine has been silent
-/// changes all the time.
-const RETOLD: u64 = 1000;
+/// Maximum interval between two machine lists for the engines, in milliseconds. The lists include
+/// each machine's time of silence, which changes constantly.
+const RESEND_INTERVAL_MS: u64 = 1000;
 
-/// Clock differences that are remembered for each machine.
-const OBSERVATIONS: usize = 8;
+/// Number of clock offset samples that are kept per machine.
+const MAX_SAMPLES: usize = 8;
 
-/// An entry that is found later than this after the look before it says nothing about a clock, in
-/// milliseconds.
-const PROMPT: u64 = 200;
+/// If two polls are at least this far apart, in milliseconds, small clock offsets can't be told
+/// apart from the delay.
+const FAST_POLL_GAP_MS: u64 = 200;
 
-/// With slower looks than that, and up to this many milliseconds, an entry still reveals a clock
-/// that is off by more than the look took.
-const SLOW: u64 = 5_000;
+/// Up to this gap between polls, in milliseconds, an entry still reveals a clock offset that is
+/// much larger than the gap.
+const MAX_POLL_GAP_MS: u64 = 5_000;
 
 /// A machine is present for this long after it has written its entry, in milliseconds.
-const PRESENT: u64 = 10_000;
+const PRESENCE_TIMEOUT_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Machines {
-    known: BTreeMap<u16, Known>,
-    /// When the last look was taken.
-    looked: Option<u64>,
+    known: BTreeMap<u16, TrackedMachine>,
+    /// When the last poll result arrived.
+    polled_at: Option<u64>,
     version: u64,
-    told: u64,
+    sent_at: u64,
 }
 
 #[derive(Debug)]
-struct Known {
+struct TrackedMachine {
     machine: Machine,
-    /// When its entry was new, by `CLOCK_BOOTTIME`.
-    heard: u64,
+    /// When its entry last changed, by `CLOCK_BOOTTIME`.
+    changed_at: u64,
     /// Whether it was seen being written. Otherwise it may come from a snapshot of the store.
     is_live: bool,
-    /// How far its clock was ahead of this one when new entries were found. Each is too low by the
-    /// time that the entry was on its way, so the highest is the nearest.
+    /// Samples of how far its clock is ahead of ours. Each is too low by the entry's transit time,
+    /// so the highest is the best estimate.
     ahead: VecDeque<i64>,
 }
 
 impl Machines {
-    /// Takes the machines of a look. `now` is of `CLOCK_BOOTTIME`, `wall` the time since 1970.
-    pub(super) fn take(&mut self, machines: Vec<Machine>, now: u64, wall: u64) {
-        let gap = self.looked.map(|looked| now.saturating_sub(looked));
-        self.looked = Some(now);
+    /// Processes the entries from a poll. `now` is `CLOCK_BOOTTIME`, and `wall` is Unix time.
+    pub(super) fn update(&mut self, machines: Vec<Machine>, now: u64, wall: u64) {
+        let gap = self.polled_at.map(|polled_at| now.saturating_sub(polled_at));
+        self.polled_at = Some(now);
         let mut changed = machines.len() != self.known.len();
         let mut before = std::mem::take(&mut self.known);
         for machine in machines {
             let known = match before.remove(&machine.number) {
                 Some(known) if known.machine == machine => known,
                 Some(mut known) => {
-                    changed |= !says_the_same(&known.machine, &machine);
+                    changed |= !eq_ignoring_heartbeat(&known.machine, &machine);
                     let ahead = difference(machine.clock, wall);
-                    if gap.is_some_and(|gap| gap < SLOW) {
-                        let is_delay = gap >= Some(PROMPT) && ahead.unsigned_abs() < 2 * SLOW;
-                        known.ahead.truncate(OBSERVATIONS - 1);
+                    if gap.is_some_and(|gap| gap < MAX_POLL_GAP_MS) {
+                        let is_delay = gap >= Some(FAST_POLL_GAP_MS)
+                            && ahead.unsigned_abs() < 2 * MAX_POLL_GAP_MS;
+                        known.ahead.truncate(MAX_SAMPLES - 1);
                         known.ahead.push_front(match known.ahead.front() {
                             _ if !is_delay => ahead,
-                            Some(&last) if last.unsigned_abs() < 2 * SLOW => last,
+                            Some(&last) if last.unsigned_abs() < 2 * MAX_POLL_GAP_MS => last,
                             _ => 0,
                         });
                     }
-                    Known { machine, heard: now, is_live: true, ahead: known.ahead }
+                    TrackedMachine { machine, changed_at: now, is_live: true, ahead: known.ahead }
                 }
-                // Its clock may be behind, and `hsm --wait` takes a long silence as proof that the
-                // machine has stopped. So only silence that was seen counts.
+                // Its clock may be behind, and `hsm --wait` treats a long silence as proof that the
+                // machine has stopped. So only observed silence counts.
                 None => {
                     changed = true;
-                    Known { machine, heard: now, is_live: gap.is_some(), ahead: VecDeque::new() }
+                    TrackedMachine {
+                        machine,
+                        changed_at: now,
+                        is_live: gap.is_some(),
+                        ahead: VecDeque::new(),
+                    }
                 }
             };
             self.known.insert(known.machine.number, known);
         }
-        if changed || now.saturating_sub(self.told) >= RETOLD {
+        if changed || now.saturating_sub(self.sent_at) >= RESEND_INTERVAL_MS {
             self.version += 1;
-            self.told = now;
+            self.sent_at = now;
         }
     }
 
-    /// Changes when engines should be told.
+    /// Returns a counter that changes whenever the list must be resent to the engines.
     pub(super) fn version(&self) -> u64 {
         self.version
     }
@@ -101,7 +107,7 @@ impl Machines {
     }
 
     /// The entries may come from a snapshot: they count once they are written again.
-    pub(super) fn forget_presence(&mut self) {
+    pub(super) fn reset_presence(&mut self) {
         for known in self.known.values_mut() {
             known.is_live = false;
             known.ahead.clear();
@@ -113,8 +119,8 @@ impl Machines {
         self.known.get(&number).map(|known| &known.machine)
     }
 
-    /// The lowest number that no machine has. 0 is never given away: the peer uids of the first
-    /// machine stay in the users' records, and would let other programs log in on a new one.
+    /// Returns the lowest unused number. 0 is never assigned: the peer uids of the first machine
+    /// stay in the users' records, and would let other programs log in on a new machine.
     pub(super) fn free_number(&self) -> Option<u16> {
         (1..=keycore_link::MAX_MACHINE).find(|number| !self.known.contains_key(number))
     }
@@ -126,23 +132,25 @@ impl Machines {
 
     /// All machines, by number.
     pub(super) fn seen(&self, now: u64) -> Vec<Seen> {
-        let seen = |known: &Known| Seen {
+        let seen = |known: &TrackedMachine| Seen {
             machine: known.machine.clone(),
-            silent_millis: now.saturating_sub(known.heard),
+            silent_millis: now.saturating_sub(known.changed_at),
             ahead_millis: known.ahead.iter().copied().max().unwrap_or(0),
         };
         self.known.values().map(seen).collect()
     }
 }
 
-impl Known {
+impl TrackedMachine {
     fn is_present(&self, now: u64) -> bool {
-        self.is_live && now.saturating_sub(self.heard) < PRESENT && !self.machine.has_left()
+        self.is_live
+            && now.saturating_sub(self.changed_at) < PRESENCE_TIMEOUT_MS
+            && !self.machine.has_left()
     }
 }
 
-/// Whether two entries differ only in what changes with each of them.
-fn says_the_same(one: &Machine, other: &Machine) -> bool {
+/// Whether two entries are equal apart from their clock and heartbeat counter.
+fn eq_ignoring_heartbeat(one: &Machine, other: &Machine) -> bool {
     let Machine { clock, beat, .. } = *one;
     *one == Machine { clock, beat, ..other.clone() }
 }
@@ -175,55 +183,55 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_entry_that_came_fastest_tells_the_clock() {
+    fn the_fastest_entry_determines_the_clock_offset() {
         let mut machines = Machines::default();
-        machines.take(vec![machine(1, 0, 500_000)], 0, 1_000_000);
-        // It was written 500 s ago, or its clock is wrong: nobody can tell yet.
+        machines.update(vec![machine(1, 0, 500_000)], 0, 1_000_000);
+        // It was written 500 s ago, or its clock is wrong. That can't be decided yet.
         assert_eq!(machines.seen(0)[0].ahead_millis, 0);
         // The clock is 5 s ahead; entries are found after 20, 3 and 12 ms.
         for (beat, late) in [(1, 20), (2, 3), (3, 12)] {
             let now = beat * 25;
             let entry = machine(1, beat, 1_000_000 + now + 5_000 - late);
-            machines.take(vec![entry], now, 1_000_000 + now);
+            machines.update(vec![entry], now, 1_000_000 + now);
         }
         assert_eq!(machines.seen(80)[0].ahead_millis, 4_997);
         assert_eq!(machines.seen(80)[0].silent_millis, 5);
-        // After a gap, how long an entry was there is unknown.
-        machines.take(vec![machine(1, 4, 1_100_000)], 10_000, 1_010_000);
+        // After a gap between polls, the age of an entry is unknown.
+        machines.update(vec![machine(1, 4, 1_100_000)], 10_000, 1_010_000);
         assert_eq!(machines.seen(10_000)[0].ahead_millis, 4_997);
     }
 
     #[test]
     fn silence_does_not_depend_on_the_other_machines_clock() {
         let mut machines = Machines::default();
-        machines.take(vec![machine(1, 9, 900_000)], 500_000, 1_000_000);
+        machines.update(vec![machine(1, 9, 900_000)], 500_000, 1_000_000);
         assert_eq!(machines.seen(500_010)[0].silent_millis, 10);
     }
 
     #[test]
-    fn engines_are_told_of_changes_at_once_and_of_beats_every_second() {
+    fn changes_are_sent_immediately_and_heartbeats_every_second() {
         let mut machines = Machines::default();
-        machines.take(vec![machine(1, 1, 0)], 5_000, 0);
+        machines.update(vec![machine(1, 1, 0)], 5_000, 0);
         let version = machines.version();
-        machines.take(vec![machine(1, 2, 1)], 5_025, 0);
+        machines.update(vec![machine(1, 2, 1)], 5_025, 0);
         assert_eq!(machines.version(), version);
         let applied = Machine { applied: Revision(7), ..machine(1, 3, 2) };
-        machines.take(vec![applied.clone()], 5_050, 0);
+        machines.update(vec![applied.clone()], 5_050, 0);
         assert_eq!(machines.version(), version + 1);
-        machines.take(vec![applied], 6_050, 0);
+        machines.update(vec![applied], 6_050, 0);
         assert_eq!(machines.version(), version + 2);
-        machines.take(vec![], 6_075, 0);
+        machines.update(vec![], 6_075, 0);
         assert_eq!(machines.version(), version + 3);
     }
 
     #[test]
-    fn the_lowest_free_number_is_given() {
+    fn the_lowest_free_number_is_assigned() {
         let mut machines = Machines::default();
         assert_eq!(machines.free_number(), Some(1));
-        machines.take([0, 1, 3].map(|number| machine(number, 0, 0)).into(), 0, 0);
+        machines.update([0, 1, 3].map(|number| machine(number, 0, 0)).into(), 0, 0);
         assert_eq!(machines.free_number(), Some(2));
         assert_eq!(machines.number_of(CommitId([3; 16])), Some(3));
-        machines.take((0..64).map(|number| machine(number, 0, 0)).collect(), 0, 0);
+        machines.update((0..64).map(|number| machine(number, 0, 0)).collect(), 0, 0);
         assert_eq!(machines.free_number(), None);
     }
 }

@@ -1,4 +1,4 @@
-//! This machine's entry in the shared store, by which a machine and its clone find each other.
+//! This machine's entry in the shared store: a heartbeat that also detects clones of the machine.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,39 +10,39 @@ use super::machines::Machines;
 use super::{Link, clock};
 use crate::shared::{SharedStore, Unreachable};
 
-/// From one entry to the next, in milliseconds.
-const BEAT: u64 = 1000;
+/// Interval between two writes of the entry, in milliseconds.
+const HEARTBEAT_INTERVAL_MS: u64 = 1000;
 
-/// The same if it says something new.
-const SHORTEST_BEAT: u64 = 50;
+/// Minimum interval if the entry's content has changed, in milliseconds.
+const MIN_HEARTBEAT_INTERVAL_MS: u64 = 50;
 
-/// An entry of another process has to be silent for so long before it is replaced, in milliseconds.
-const WATCHED: u64 = 2500;
+/// How long another process's entry must stay unchanged before it is replaced, in milliseconds.
+const TAKEOVER_DELAY_MS: u64 = 2500;
 
 /// How long the other machines get to write their entries after this one has, in milliseconds.
-const ROLL_CALL: u64 = 2000;
+const SETTLE_TIMEOUT_MS: u64 = 2000;
 
 /// Writes must fail for this long before that is reported, in milliseconds.
-const FAILING: u64 = 1500;
+const FAILURE_REPORT_DELAY_MS: u64 = 1500;
 
 /// Pause after a failed write, in milliseconds.
-const RETRY: u64 = 250;
+const RETRY_DELAY_MS: u64 = 250;
 
-/// How long writing an entry may take.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for writing the entry.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Who writes the entry of this machine.
+/// Tracks which process writes this machine's entry.
 #[derive(Debug)]
 pub(super) struct OwnEntry {
     writer: CommitId,
     /// The machine's number and mark.
     identity: Option<(u16, CommitId)>,
     state: State,
-    /// When the last answer to a write came. Looks that began earlier may not show it.
+    /// When the last write completed. Polls that began earlier may not reflect it.
     written_at: u64,
     /// When this process began to write the entry in the store's current history.
     announced_at: Option<u64>,
-    /// Since when writes fail, and the latest reason.
+    /// When writes began to fail, and the latest reason.
     failure: Option<(u64, String)>,
 }
 
@@ -50,21 +50,22 @@ pub(super) struct OwnEntry {
 enum State {
     /// This process has not written it yet.
     New,
-    /// Another process has written this one, and since when it is there.
-    Watched(Box<Machine>, u64),
-    /// This process has written this one last.
+    /// Another process wrote this entry, which was first seen at this time.
+    Foreign(Box<Machine>, u64),
+    /// The entry that this process wrote last.
     Ours(Box<Machine>),
     /// A clone of this machine uses the number. This lasts until the link restarts.
     Excluded(Rc<str>),
-    /// The store has no place for this machine at the moment.
+    /// The number belongs to another machine, or the store to another cluster. This may be
+    /// temporary.
     Displaced(Rc<str>),
 }
 
-/// What to do with the entry.
+/// The next action on the entry.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Wait,
-    /// Write it in place of this one.
+    /// Write the entry, if the store still has this one.
     Replace(Option<Machine>),
 }
 
@@ -88,18 +89,18 @@ impl OwnEntry {
     fn set_identity(&mut self, identity: Option<(u16, CommitId)>) {
         if self.identity != identity {
             self.identity = identity;
-            self.start_over();
+            self.reset();
         }
     }
 
-    fn start_over(&mut self) {
+    fn reset(&mut self) {
         self.state = State::New;
         self.announced_at = None;
         self.failure = None;
     }
 
-    /// Checks the entry that a look has shown. Returns true if the store is a different one or has
-    /// gone back in time.
+    /// Checks the entry from a poll. Returns `true` if the store is a different one or was rolled
+    /// back.
     pub(super) fn observe(&mut self, all: &Machines, asked_at: u64, is_other_store: bool) -> bool {
         let is_reverted = match &self.state {
             State::Ours(last) if asked_at > self.written_at => !all
@@ -109,7 +110,7 @@ impl OwnEntry {
         };
         let is_changed = is_reverted || is_other_store;
         if is_changed && !matches!(self.state, State::Excluded(_)) {
-            self.start_over();
+            self.reset();
         }
         is_changed
     }
@@ -118,22 +119,22 @@ impl OwnEntry {
     pub(super) fn is_settling(&self, all: &Machines, now: u64) -> bool {
         let Some((number, _)) = self.identity else { return false };
         self.announced_at.is_none_or(|since| {
-            now.saturating_sub(since) < ROLL_CALL && !all.are_all_present(number, now)
+            now.saturating_sub(since) < SETTLE_TIMEOUT_MS && !all.are_all_present(number, now)
         })
     }
 
     /// Why the store rejects the entry, if it has done so for a while.
     pub(super) fn write_error(&self, now: u64) -> Option<String> {
         let (since, why) = self.failure.as_ref()?;
-        (now.saturating_sub(*since) >= FAILING).then(|| why.clone())
+        (now.saturating_sub(*since) >= FAILURE_REPORT_DELAY_MS).then(|| why.clone())
     }
 
-    /// Reads fail too, so failed writes say nothing more.
-    pub(super) fn forget_failure(&mut self) {
+    /// Clears the write failure. Called when reads fail too, which makes it redundant.
+    pub(super) fn clear_failure(&mut self) {
         self.failure = None;
     }
 
-    fn has_failed(&mut self, why: String, now: u64) {
+    fn on_write_failed(&mut self, why: String, now: u64) {
         let reported = self.write_error(self.written_at);
         let since = self.failure.take().map_or(now, |(since, _)| since);
         self.failure = Some((since, why));
@@ -146,8 +147,8 @@ impl OwnEntry {
         self.announced_at.get_or_insert(now);
     }
 
-    /// This process has written the entry.
-    pub(super) fn has_written(&mut self, machine: Machine, now: u64) {
+    /// Records a successful write of the entry.
+    pub(super) fn on_written(&mut self, machine: Machine, now: u64) {
         if self.write_error(self.written_at).is_some() {
             tracing::info!("the shared store accepts writes again");
         }
@@ -157,7 +158,7 @@ impl OwnEntry {
         self.state = State::Ours(Box::new(machine));
     }
 
-    /// Why this machine can't take part.
+    /// Returns the reason why this machine is excluded, if it is.
     pub(super) fn excluded(&self) -> Option<Rc<str>> {
         match &self.state {
             State::Excluded(why) | State::Displaced(why) => Some(Rc::clone(why)),
@@ -170,7 +171,7 @@ impl OwnEntry {
         self.identity.is_none() || matches!(self.state, State::Ours(_))
     }
 
-    /// Decides by the entry that a look has shown. `asked_at` is when that began.
+    /// Decides the next action from the entry `found` by a poll that began at `asked_at`.
     fn step(&mut self, found: Option<&Machine>, asked_at: u64) -> Step {
         let Some((number, mark)) = self.identity else { return Step::Wait };
         if let State::Excluded(_) = self.state {
@@ -196,17 +197,21 @@ impl OwnEntry {
             ));
             return Step::Wait;
         }
-        // The boot id does not tell a restart from a clone: containers share their host's.
+        // The boot id can't distinguish a restart from a clone: containers share their host's.
         match &self.state {
-            State::Watched(last, since) if **last == *found => {
-                if asked_at.saturating_sub(*since) < WATCHED { Step::Wait } else { replace }
+            State::Foreign(last, since) if **last == *found => {
+                if asked_at.saturating_sub(*since) < TAKEOVER_DELAY_MS {
+                    Step::Wait
+                } else {
+                    replace
+                }
             }
-            State::Watched(..) => self.exclude(format!(
+            State::Foreign(..) => self.exclude(format!(
                 "machine number {number} is in use by {name}: one of the two is a copy of the \
                  other. Stop the copy, then restart hsm-store-link on the one that stays"
             )),
             _ => {
-                self.state = State::Watched(Box::new(found.clone()), asked_at);
+                self.state = State::Foreign(Box::new(found.clone()), asked_at);
                 Step::Wait
             }
         }
@@ -228,21 +233,21 @@ impl OwnEntry {
 
 impl<S: SharedStore + 'static> Link<S> {
     /// Sets the number and the mark of this machine; `None` if it belongs to no cluster.
-    pub(super) fn identify(&self, identity: Option<(u16, CommitId)>) {
+    pub(super) fn set_identity(&self, identity: Option<(u16, CommitId)>) {
         self.own.borrow_mut().set_identity(identity);
         // From now on commits wait until the number is known to be this machine's own.
-        self.view.send_if_modified(|view| self.assess(view));
+        self.view.send_if_modified(|view| self.update_condition(view));
     }
 
     /// Writes this machine's entry, as long as it has a number.
-    pub(super) async fn keep_entry(&self) {
+    pub(super) async fn heartbeat_loop(&self) {
         let mut views = self.view.subscribe();
         loop {
             let view = views.borrow_and_update().clone();
-            if view.look > 0 {
+            if view.poll > 0 {
                 self.write_entry(view.asked_at).await;
-                // If this machine is excluded, the next look says so.
-                self.view.send_if_modified(|view| self.assess(view));
+                // If this machine is excluded, the next poll reports it.
+                self.view.send_if_modified(|view| self.update_condition(view));
             }
             if views.changed().await.is_err() {
                 return;
@@ -250,7 +255,7 @@ impl<S: SharedStore + 'static> Link<S> {
         }
     }
 
-    /// Writes the entry if it is time.
+    /// Writes the entry if it is due.
     async fn write_entry(&self, asked_at: u64) {
         let Some((number, mark)) = self.own.borrow().identity else { return };
         if !self.may_write_entry() {
@@ -273,40 +278,44 @@ impl<S: SharedStore + 'static> Link<S> {
             let is_new = machine.applied != before.applied
                 || machine.engines != before.engines
                 || machine.addresses != before.addresses;
-            if silent < if is_new { SHORTEST_BEAT } else { BEAT } {
+            if silent < if is_new { MIN_HEARTBEAT_INTERVAL_MS } else { HEARTBEAT_INTERVAL_MS } {
                 return;
             }
         }
-        let written = timeout(PATIENCE, self.store.write_machine(before.as_ref(), &machine)).await;
+        let written =
+            timeout(WRITE_TIMEOUT, self.store.write_machine(before.as_ref(), &machine)).await;
         let mut own = self.own.borrow_mut();
         // An engine may have changed the identity meanwhile.
         if own.identity != Some((number, mark)) {
             return;
         }
         match written {
-            Ok(Ok(true)) => own.has_written(machine, clock::boot_millis()),
-            // The next look that begins from now on shows what is there.
+            Ok(Ok(true)) => own.on_written(machine, clock::boot_millis()),
+            // The next poll shows the conflicting entry.
             Ok(Ok(false)) => own.written_at = clock::boot_millis(),
-            Ok(Err(Unreachable(why))) => own.has_failed(why, clock::boot_millis()),
-            Err(_) => own.has_failed("no answer to a write".to_owned(), clock::boot_millis()),
+            Ok(Err(Unreachable(why))) => own.on_write_failed(why, clock::boot_millis()),
+            Err(_) => own.on_write_failed("no answer to a write".to_owned(), clock::boot_millis()),
         }
     }
 
-    /// The first entry waits for an engine's report, and failed attempts are not repeated at once.
+    /// Whether a write may be attempted. The first entry waits for an engine's report, and failed
+    /// attempts are retried after a delay.
     fn may_write_entry(&self) -> bool {
         let own = self.own.borrow();
         let has_failed = own.failure.is_some() || matches!(own.state, State::Displaced(_));
-        if has_failed && clock::boot_millis().saturating_sub(own.written_at) < RETRY {
+        if has_failed && clock::boot_millis().saturating_sub(own.written_at) < RETRY_DELAY_MS {
             return false;
         }
-        own.owns_number() || self.engines.borrow().iter().any(|engine| engine.is_introduced())
+        own.owns_number() || self.engines.borrow().iter().any(|engine| engine.has_reported())
     }
 
     /// Checks that a store without this machine's entry does not hold another cluster.
     async fn is_own_cluster(&self) -> bool {
         let own = self.engines.borrow().iter().find_map(|engine| engine.cluster.get());
         let Some(own) = own.filter(|_| self.view.borrow().head.is_some()) else { return true };
-        let Ok(Ok(found)) = timeout(PATIENCE, self.store.cluster_id()).await else { return false };
+        let Ok(Ok(found)) = timeout(WRITE_TIMEOUT, self.store.cluster_id()).await else {
+            return false;
+        };
         let is_own = found.is_none_or(|found| found == own);
         if !is_own {
             let mut entry = self.own.borrow_mut();
@@ -314,37 +323,37 @@ impl<S: SharedStore + 'static> Link<S> {
             entry.displace(format!(
                 "{} holds a different cluster than this machine: check the cluster name and the \
                  addresses in link.toml",
-                self.about.store
+                self.info.store
             ));
         }
         is_own
     }
 
-    /// What this machine tells the others.
+    /// Builds this machine's entry.
     pub(super) fn entry(&self, number: u16, mark: CommitId, before: Option<&Machine>) -> Machine {
         let engines = self.engines.borrow();
         let mut addresses: Vec<_> = engines
             .iter()
-            .filter_map(|engine| Some((engine.about.replica, engine.about.address.clone()?)))
+            .filter_map(|engine| Some((engine.info.replica, engine.info.address.clone()?)))
             .collect();
         addresses.sort();
         let applied = engines.iter().filter_map(|engine| engine.applied()).min();
-        // Engines that are down may start again without contact, and then sign for as long.
-        let stale_for_secs = engines.iter().map(|engine| engine.about.stale_for_secs).max();
+        // Engines that are down may restart without contact, and then sign for that long.
+        let stale_for_secs = engines.iter().map(|engine| engine.info.stale_for_secs).max();
         let stale_for_secs = stale_for_secs.or(before.map(|before| before.stale_for_secs));
         Machine {
             number,
             mark,
-            name: self.about.host.clone(),
-            zone: engines.iter().find_map(|engine| engine.about.zone.clone()),
+            name: self.info.host.clone(),
+            zone: engines.iter().find_map(|engine| engine.info.zone.clone()),
             addresses: addresses.into_iter().map(|(_, address)| address).collect(),
             applied: applied.or(before.map(|before| before.applied)).unwrap_or(Revision(0)),
             engines: u16::try_from(engines.len()).unwrap_or(u16::MAX),
             stale_for_secs: stale_for_secs.unwrap_or(0),
             clock: clock::wall_millis(),
             beat: before.map_or(0, |before| before.beat.wrapping_add(1)),
-            writer: self.about.writer,
-            boot: self.about.boot,
+            writer: self.info.writer,
+            boot: self.info.boot,
         }
     }
 }
@@ -368,7 +377,8 @@ mod tests {
 
     #[test]
     fn an_entry_is_taken_over_when_nobody_else_writes_it() {
-        let (mut own, found) = (own(), machine(5, 7, 0));
+        let mut own = own();
+        let found = machine(5, 7, 0);
         assert_eq!(own.step(Some(&found), 1_000), Step::Wait);
         assert_eq!(own.step(Some(&found), 3_499), Step::Wait);
         assert!(!own.owns_number());
@@ -376,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_is_found_out_and_stays_out() {
+    fn a_clone_is_detected_and_stays_excluded() {
         let mut own = own();
         assert_eq!(own.step(Some(&machine(5, 7, 0)), 1_000), Step::Wait);
         assert_eq!(own.step(Some(&machine(5, 8, 0)), 1_900), Step::Wait);
@@ -388,8 +398,8 @@ mod tests {
     #[test]
     fn another_process_that_takes_over_is_noticed() {
         let mut own = own();
-        own.has_written(Machine { writer: CommitId([9; 16]), ..machine(5, 8, 0) }, 100);
-        // A look that began before the write.
+        own.on_written(Machine { writer: CommitId([9; 16]), ..machine(5, 8, 0) }, 100);
+        // A poll that began before the write.
         assert!(matches!(own.step(Some(&machine(5, 7, 0)), 90), Step::Replace(Some(_))));
         assert_eq!(own.step(Some(&machine(5, 9, 0)), 120), Step::Wait);
         assert_eq!(own.step(Some(&machine(5, 10, 0)), 1_100), Step::Wait);
@@ -397,23 +407,24 @@ mod tests {
     }
 
     #[test]
-    fn an_older_entry_reveals_a_restored_store_and_starts_a_roll_call() {
+    fn an_older_entry_reveals_a_restored_store_and_restarts_settling() {
         let ours = |beat| Machine { writer: CommitId([9; 16]), ..machine(5, beat, 0) };
-        let (mut own, mut all) = (own(), Machines::default());
-        own.has_written(ours(8), 100);
-        all.take(vec![ours(8), machine(6, 1, 0)], 5_000, 0);
+        let mut own = own();
+        let mut all = Machines::default();
+        own.on_written(ours(8), 100);
+        all.update(vec![ours(8), machine(6, 1, 0)], 5_000, 0);
         assert!(!own.observe(&all, 5_000, false) && !own.is_settling(&all, 5_000));
-        all.take(vec![ours(3), machine(6, 0, 0)], 6_000, 0);
+        all.update(vec![ours(3), machine(6, 0, 0)], 6_000, 0);
         assert!(own.observe(&all, 6_000, false));
-        all.forget_presence();
-        own.has_written(ours(4), 6_010);
+        all.reset_presence();
+        own.on_written(ours(4), 6_010);
         assert!(own.is_settling(&all, 8_009) && !own.is_settling(&all, 8_010));
-        all.take(vec![ours(4), machine(6, 1, 0)], 6_050, 0);
+        all.update(vec![ours(4), machine(6, 1, 0)], 6_050, 0);
         assert!(!own.is_settling(&all, 6_050));
     }
 
     #[test]
-    fn a_number_that_was_given_away_is_told_from_a_clone() {
+    fn a_reassigned_number_is_distinguished_from_a_clone() {
         let mut own = own();
         let found = Machine { mark: CommitId([8; 16]), ..machine(5, 0, 0) };
         assert_eq!(own.step(Some(&found), 10), Step::Wait);

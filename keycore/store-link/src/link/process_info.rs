@@ -1,4 +1,4 @@
-//! What this process tells others about itself.
+//! The identity of this process and its machine.
 
 use std::fs::File;
 use std::io::Read;
@@ -6,23 +6,23 @@ use std::path::PathBuf;
 
 use keycore_link::CommitId;
 
-/// What this process is.
+/// The identity and settings of this process.
 #[derive(Debug, Clone)]
-pub(crate) struct About {
-    /// The shared store, for people.
+pub(crate) struct ProcessInfo {
+    /// A description of the shared store, for messages.
     pub(crate) store: String,
-    /// Where the engines' sockets are.
+    /// The directory of the engines' sockets.
     pub(crate) socket_dir: PathBuf,
     /// The machine's host name.
     pub(super) host: String,
     /// Identifies the machine's boot.
     pub(super) boot: CommitId,
-    /// Random: identifies this process.
+    /// A random id of this process.
     pub(super) writer: CommitId,
 }
 
-impl About {
-    /// This process on this machine. `store` describes the shared store.
+impl ProcessInfo {
+    /// Reads the machine's identity from the kernel. `store` describes the shared store.
     pub(crate) fn new(store: String, socket_dir: PathBuf) -> Self {
         let kernel = |file| std::fs::read_to_string(format!("/proc/sys/kernel/{file}"));
         let host = kernel("hostname").map(|name| name.trim().to_owned()).unwrap_or_default();
@@ -35,7 +35,7 @@ impl About {
 /// A random id.
 pub(crate) fn random_id() -> CommitId {
     let mut bytes = [0; 16];
-    // The device is there on every Linux, and reading so little from it does not fail.
+    // The device exists on every Linux system, and such a short read does not fail.
     let read = File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut bytes));
     assert!(read.is_ok(), "/dev/urandom can't be read");
     CommitId(bytes)
@@ -53,8 +53,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_boot_stays_and_the_process_changes() {
-        let [one, other] = [(); 2].map(|()| About::new(String::new(), PathBuf::new()));
+    fn the_boot_id_is_stable_and_the_writer_id_is_random() {
+        let [one, other] = [(); 2].map(|()| ProcessInfo::new(String::new(), PathBuf::new()));
         assert_eq!((one.boot, &one.host), (other.boot, &other.host));
         assert_ne!(one.writer, other.writer);
         let id = uuid("00112233-4455-6677-8899-aabbccddeeff\n").unwrap();

@@ -1,4 +1,5 @@
-//! What engines ask of the shared store. Each request runs in a task of its own, beside the looks.
+//! Executes the engines' requests on the shared store. Each runs in its own task, concurrently with
+//! the polls.
 
 use std::io;
 use std::rc::Rc;
@@ -10,22 +11,22 @@ use keycore_link::{
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::process_info::random_id;
 use super::engine::{Engine, Request};
-use super::{Link, Shut, View, clock};
-use crate::shared::{Decided, SharedStore, Unreachable};
+use super::process_info::random_id;
+use super::{Link, Unavailable, View, clock};
+use crate::shared::{SharedStore, Unreachable, WriteOutcome};
 
-/// How long a commit may take in all.
-const DEADLINE: Duration = Duration::from_secs(5);
+/// Timeout for a commit, including retries.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The same for what concerns all records: filling or emptying the shared store.
-const LONG_DEADLINE: Duration = Duration::from_mins(10);
+/// Timeout for operations on all records: filling or emptying the shared store.
+const BULK_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Between a try that failed and the next.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Delay before a failed attempt is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// A machine that has been heard of within this time is there, in milliseconds.
-const THERE: u64 = 10_000;
+/// A machine counts as active if its entry changed within this time, in milliseconds.
+const ACTIVE_TIMEOUT_MS: u64 = 10_000;
 
 /// Whether a commit is made for the first time, or again after the store has lost it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -35,14 +36,15 @@ enum Origin {
 }
 
 impl<S: SharedStore + 'static> Link<S> {
-    /// Begins with a request.
-    pub(super) fn begin(
+    /// Spawns the task for a request.
+    pub(super) fn spawn_request(
         self: &Rc<Self>,
         engine: &Rc<Engine>,
         message: FromEngine,
         request: impl FnOnce(u64) -> Request,
     ) {
-        let (link, engine) = (Rc::clone(self), Rc::clone(engine));
+        let link = Rc::clone(self);
+        let engine = Rc::clone(engine);
         let number = match &message {
             FromEngine::Commit { request, .. }
             | FromEngine::Refresh { request }
@@ -59,29 +61,29 @@ impl<S: SharedStore + 'static> Link<S> {
         };
         let request = request(number);
         tokio::task::spawn_local(async move {
-            let answer = link.fulfil(&engine, &request, message).await;
-            // If the connection has ended, nobody waits for the answer.
+            let answer = link.execute(&engine, &request, message).await;
+            // If the connection is closed, nobody is waiting for the answer.
             if let Ok(Some(answer)) = answer {
-                let _ended = engine.answer(&request, answer).await;
+                let _closed = engine.answer(&request, answer).await;
             }
         });
     }
 
-    /// Does what an engine asks for. `None`: it has its answer already.
-    async fn fulfil(
+    /// Executes a request. Returns `None` if no further answer is needed.
+    async fn execute(
         &self,
         engine: &Engine,
         request: &Request,
         message: FromEngine,
     ) -> io::Result<Option<Answer>> {
-        let shut = self.view.borrow().shut.clone();
-        match (shut, &message) {
-            // The entry is another machine's, and stays.
-            (Some(Shut::Excluded(_)), FromEngine::Leave { last: false, .. }) => {
-                self.identify(None);
+        let unavailable = self.view.borrow().unavailable.clone();
+        match (unavailable, &message) {
+            // The entry belongs to another machine, so leave it in place.
+            (Some(Unavailable::Excluded(_)), FromEngine::Leave { last: false, .. }) => {
+                self.set_identity(None);
                 return Ok(Some(Answer::Done));
             }
-            (Some(shut), _) => return Ok(Some(Answer::Refused(shut.reason()))),
+            (Some(unavailable), _) => return Ok(Some(Answer::Refused(unavailable.reason()))),
             (None, _) => {}
         }
         Ok(Some(match message {
@@ -109,37 +111,37 @@ impl<S: SharedStore + 'static> Link<S> {
                 Err(Unreachable(why)) => Answer::Refused(why),
             },
             FromEngine::Clear { head, .. } => {
-                answer(insist(Instant::now() + LONG_DEADLINE, || self.store.clear(head)).await)
+                to_answer(retry(Instant::now() + BULK_TIMEOUT, || self.store.clear(head)).await)
             }
             _ => return Ok(None),
         }))
     }
 
-    /// Makes a commit. It is repeated as it is until the shared store answers: it can be made once
-    /// at most.
+    /// Applies a commit, retrying until the shared store answers. That is safe because a commit
+    /// applies at most once.
     async fn commit(&self, engine: &Engine, commit: Commit, origin: Origin) -> Answer {
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut views = self.view.subscribe();
         let is_decided = |view: &View| {
-            view.shut.is_some()
+            view.unavailable.is_some()
                 || view.condition.write_error.is_some()
-                || obstacle(view, origin).is_none()
+                || commit_blocker(view, origin).is_none()
         };
         drop(timeout_at(deadline, views.wait_for(is_decided)).await);
-        if let Some(why) = obstacle(&self.view.borrow(), origin) {
+        if let Some(why) = commit_blocker(&self.view.borrow(), origin) {
             return Answer::Refused(why);
         }
         let attempt = || async {
             if engine.accepts(&self.store.identity()) {
                 return self.store.commit(&commit).await;
             }
-            Ok(Decided::Refused("the link now reaches a different shared store".to_owned()))
+            Ok(WriteOutcome::Refused("the link now reaches a different shared store".to_owned()))
         };
-        let decided = insist(deadline, attempt).await;
-        if let Some(Decided::Made) = decided {
-            self.recent.keep([Rc::new(commit)]);
+        let outcome = retry(deadline, attempt).await;
+        if let Some(WriteOutcome::Made) = outcome {
+            self.commit_cache.insert([Rc::new(commit)]);
         }
-        answer(decided)
+        to_answer(outcome)
     }
 
     /// Sends all records, as fast as the engine reads them.
@@ -152,38 +154,40 @@ impl<S: SharedStore + 'static> Link<S> {
             }
             Ok::<_, io::Error>(())
         };
-        // If the engine is gone, `forward` ends, and with it the channel and the reading.
+        // If the engine disconnects, `forward` returns and closes the channel, which stops the
+        // read.
         let (last, sent) = tokio::join!(self.store.records(pages), forward);
         sent?;
         match last {
             Ok(Some(last)) => {
-                let (request, records) = (request.number, Vec::new());
+                let request = request.number;
+                let records = Vec::new();
                 engine.send(&FromLink::Records { request, records, last: Some(last) }).await?;
                 Ok(None)
             }
-            Ok(None) => Ok(Some(Answer::Refused(self.no_cluster()))),
+            Ok(None) => Ok(Some(Answer::Refused(self.no_cluster_message()))),
             Err(Unreachable(why)) => Ok(Some(Answer::Refused(why))),
         }
     }
 
-    fn no_cluster(&self) -> String {
-        format!("{} does not exist yet: publish it from the machine that has it", self.about.store)
+    fn no_cluster_message(&self) -> String {
+        format!("{} does not exist yet: publish it from the machine that has it", self.info.store)
     }
 
-    /// Gives this machine the lowest free number.
+    /// Assigns this machine the lowest free number.
     async fn claim(&self, mark: CommitId) -> Answer {
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         while Instant::now() < deadline {
-            let Some(head) = self.look_now(deadline).await else { break };
+            let Some(head) = self.poll_now(deadline).await else { break };
             if head.is_none() {
-                return Answer::Refused(self.no_cluster());
+                return Answer::Refused(self.no_cluster_message());
             }
             let (known, free) = {
                 let machines = self.machines.borrow();
                 (machines.number_of(mark), machines.free_number())
             };
             if let Some(number) = known {
-                self.identify(Some((number, mark)));
+                self.set_identity(Some((number, mark)));
                 return Answer::Number(number);
             }
             let Some(number) = free else {
@@ -192,56 +196,58 @@ impl<S: SharedStore + 'static> Link<S> {
                 );
             };
             let machine = self.entry(number, mark, None);
-            // Without an answer, or if another machine was faster, the next look tells.
+            // After a timeout or a lost race, the next poll shows the result.
             let written = timeout_at(deadline, self.store.write_machine(None, &machine)).await;
             if let Ok(Ok(true)) = written {
-                self.identify(Some((number, mark)));
-                self.own.borrow_mut().has_written(machine, clock::boot_millis());
+                self.set_identity(Some((number, mark)));
+                self.own.borrow_mut().on_written(machine, clock::boot_millis());
                 return Answer::Number(number);
             }
         }
         Answer::Unknown
     }
 
-    /// The head as a look shows it that begins now; `None` if there was no answer.
-    async fn look_now(&self, deadline: Instant) -> Option<Option<Head>> {
-        let look = self.ask();
+    /// Requests a new poll and returns its head, or `None` if the store did not answer.
+    async fn poll_now(&self, deadline: Instant) -> Option<Option<Head>> {
+        let poll = self.request_poll();
         let mut views = self.view.subscribe();
-        let view = views.wait_for(|view| view.look >= look || view.shut.is_some());
+        let view = views.wait_for(|view| view.poll >= poll || view.unavailable.is_some());
         let view = timeout_at(deadline, view).await.ok()?.ok()?;
-        view.shut.is_none().then_some(view.head)
+        view.unavailable.is_none().then_some(view.head)
     }
 
     /// Writes records into a shared store without a head.
     async fn publish(&self, engine: &Engine, first: bool, records: &[ArchivedRecord]) -> Answer {
         let mut publication = engine.publication.lock().await;
-        let deadline = Instant::now() + LONG_DEADLINE;
+        let deadline = Instant::now() + BULK_TIMEOUT;
         if first {
             let id = random_id();
-            let begun = insist(deadline, || self.store.begin_publication(id)).await;
-            if begun != Some(Decided::Made) {
-                return answer(begun);
+            let begun = retry(deadline, || self.store.begin_publication(id)).await;
+            if begun != Some(WriteOutcome::Made) {
+                return to_answer(begun);
             }
             *publication = Some(id);
         }
-        let Some(id) = *publication else { return Answer::Refused(BEGIN_ANEW.to_owned()) };
-        let written = insist(deadline, || self.store.publish(id, records)).await;
-        if written != Some(Decided::Made) {
+        let Some(id) = *publication else {
+            return Answer::Refused(NO_PUBLICATION_MESSAGE.to_owned());
+        };
+        let written = retry(deadline, || self.store.publish(id, records)).await;
+        if written != Some(WriteOutcome::Made) {
             *publication = None;
         }
-        answer(written)
+        to_answer(written)
     }
 
-    /// Makes the head of a shared store that was filled.
+    /// Completes a publication by writing the head.
     async fn end_publish(&self, engine: &Engine, commit: &Commit) -> Answer {
         let Some(id) = engine.publication.lock().await.take() else {
-            return Answer::Refused(BEGIN_ANEW.to_owned());
+            return Answer::Refused(NO_PUBLICATION_MESSAGE.to_owned());
         };
-        let deadline = Instant::now() + LONG_DEADLINE;
-        match insist(deadline, || self.store.end_publication(id, commit)).await {
-            // An earlier try was made whose answer was lost.
-            Some(Decided::Conflict(Some(head))) if head == commit.head => Answer::Done,
-            decided => answer(decided),
+        let deadline = Instant::now() + BULK_TIMEOUT;
+        match retry(deadline, || self.store.end_publication(id, commit)).await {
+            // An earlier attempt succeeded, but its response was lost.
+            Some(WriteOutcome::Conflict(Some(head))) if head == commit.head => Answer::Done,
+            outcome => to_answer(outcome),
         }
     }
 
@@ -254,11 +260,12 @@ impl<S: SharedStore + 'static> Link<S> {
     }
 
     async fn remove(&self, machine: u16) -> Answer {
-        let removed = || async { self.store.remove_machine(machine).await.map(|()| Decided::Made) };
-        answer(insist(Instant::now() + DEADLINE, removed).await)
+        let removed =
+            || async { self.store.remove_machine(machine).await.map(|()| WriteOutcome::Made) };
+        to_answer(retry(Instant::now() + REQUEST_TIMEOUT, removed).await)
     }
 
-    /// Has this machine leave. The last one takes the cluster with it.
+    /// Leaves the cluster. The last machine also removes the cluster from the shared store.
     async fn leave(&self, engine: &Engine, last: bool) -> Answer {
         let own = self.own.borrow().identity();
         if last {
@@ -268,66 +275,67 @@ impl<S: SharedStore + 'static> Link<S> {
                 .seen(clock::boot_millis())
                 .into_iter()
                 .filter(|seen| Some(seen.machine.number) != own.map(|(number, _)| number))
-                .filter(|seen| seen.silent_millis < THERE && !seen.machine.has_left())
+                .filter(|seen| seen.silent_millis < ACTIVE_TIMEOUT_MS && !seen.machine.has_left())
                 .map(|seen| format!("{} ({})", seen.machine.number, seen.machine.name))
                 .collect();
             if !others.is_empty() {
                 let others = others.join(", ");
                 return Answer::Refused(format!("other machines remain: machine {others}"));
             }
-            // What the copy lacks would be lost.
+            // Require the copy's head, because commits that the copy lacks would be lost.
             let head =
                 engine.copy().unwrap_or(Head { revision: Revision(0), id: CommitId([0; 16]) });
-            let deadline = Instant::now() + LONG_DEADLINE;
-            // Or the entry would be written again while the rest is being removed.
-            self.identify(None);
-            let answer = answer(insist(deadline, || self.store.clear(head)).await);
+            let deadline = Instant::now() + BULK_TIMEOUT;
+            // Otherwise the heartbeat would rewrite the entry during the removal.
+            self.set_identity(None);
+            let answer = to_answer(retry(deadline, || self.store.clear(head)).await);
             if answer != Answer::Done {
-                self.identify(own);
+                self.set_identity(own);
             }
             return answer;
         }
         let Some((number, mark)) = own else { return Answer::Done };
-        // From now on the entry is not written any more.
-        self.identify(None);
-        let answer = self.note_leaving(number, mark).await;
+        // This stops the heartbeat.
+        self.set_identity(None);
+        let answer = self.write_final_entry(number, mark).await;
         if answer != Answer::Done {
-            self.identify(own);
+            self.set_identity(own);
         }
         answer
     }
 
-    /// Writes the last entry of this machine, unless its number is another one's by now.
-    async fn note_leaving(&self, number: u16, mark: CommitId) -> Answer {
-        let deadline = Instant::now() + DEADLINE;
-        while Instant::now() < deadline && self.look_now(deadline).await.is_some() {
+    /// Writes this machine's final entry, unless its number now belongs to another machine.
+    async fn write_final_entry(&self, number: u16, mark: CommitId) -> Answer {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        while Instant::now() < deadline && self.poll_now(deadline).await.is_some() {
             let found = self.machines.borrow().entry(number).cloned();
             let Some(found) = found.filter(|found| found.mark == mark && !found.has_left()) else {
                 return Answer::Done;
             };
             let last = found.after_leaving();
-            let _the_next_look_tells =
+            let _checked_by_next_poll =
                 timeout_at(deadline, self.store.write_machine(Some(&found), &last)).await;
         }
         Answer::Unknown
     }
 }
 
-const BEGIN_ANEW: &str = "the preceding records were not written: publish from the beginning";
+const NO_PUBLICATION_MESSAGE: &str =
+    "the preceding records were not written: publish from the beginning";
 
-fn answer(decided: Option<Decided>) -> Answer {
-    match decided {
-        Some(Decided::Made) => Answer::Done,
-        Some(Decided::Conflict(head)) => Answer::Conflict(head),
-        Some(Decided::Refused(why)) => Answer::Refused(why),
+fn to_answer(outcome: Option<WriteOutcome>) -> Answer {
+    match outcome {
+        Some(WriteOutcome::Made) => Answer::Done,
+        Some(WriteOutcome::Conflict(head)) => Answer::Conflict(head),
+        Some(WriteOutcome::Refused(why)) => Answer::Refused(why),
         None => Answer::Unknown,
     }
 }
 
-/// Why a commit can't be sent now.
-fn obstacle(view: &View, origin: Origin) -> Option<String> {
-    if let Some(shut) = &view.shut {
-        return Some(shut.reason());
+/// Returns the reason why a commit can't be sent now, if any.
+fn commit_blocker(view: &View, origin: Origin) -> Option<String> {
+    if let Some(unavailable) = &view.unavailable {
+        return Some(unavailable.reason());
     }
     if !view.owns_number || view.condition.is_settling {
         let settling = || "the link is still checking which machines use the store".to_owned();
@@ -338,28 +346,29 @@ fn obstacle(view: &View, origin: Origin) -> Option<String> {
         .then(|| "the shared store lacks changes that another machine has".to_owned())
 }
 
-/// Repeats a call until it is answered. Returns `None` if its outcome is unknown, and logs why.
-async fn insist<F: Future<Output = Result<Decided, Unreachable>>>(
+/// Retries a call until it is answered. If the outcome remains unknown, logs why and returns
+/// `None`.
+async fn retry<F: Future<Output = Result<WriteOutcome, Unreachable>>>(
     mut deadline: Instant,
     call: impl Fn() -> F,
-) -> Option<Decided> {
+) -> Option<WriteOutcome> {
     let mut reason = None;
     loop {
         match timeout_at(deadline, call()).await {
             // An earlier attempt may have succeeded, so this is not a definite refusal.
-            Ok(Ok(Decided::Refused(why))) if reason.is_some() => {
-                deadline = deadline.min(Instant::now() + DEADLINE);
+            Ok(Ok(WriteOutcome::Refused(why))) if reason.is_some() => {
+                deadline = deadline.min(Instant::now() + REQUEST_TIMEOUT);
                 reason = Some(why);
             }
-            Ok(Ok(decided)) => return Some(decided),
+            Ok(Ok(outcome)) => return Some(outcome),
             Ok(Err(Unreachable(why))) => reason = Some(why),
             Err(_) => {}
         }
-        if Instant::now() + PAUSE >= deadline {
+        if Instant::now() + RETRY_DELAY >= deadline {
             let reason = reason.as_deref().unwrap_or("no answer in time");
             tracing::warn!("the outcome of a write to the shared store is unknown: {reason}");
             return None;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }

@@ -14,45 +14,46 @@ use tokio::time::{Instant, interval};
 use super::Link;
 use crate::shared::SharedStore;
 
-/// From one look at the directory to the next.
-const INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between two scans of the directory.
+const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Longest pause after a connection that failed, or was closed at once.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum delay before reconnecting after a failed or short-lived connection.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The connection to one socket.
-struct Dialled {
-    /// Ends with the connection.
+struct Connection {
+    /// Finishes when the connection closes.
     task: JoinHandle<()>,
-    since: Instant,
-    pause: Duration,
+    started_at: Instant,
+    retry_delay: Duration,
 }
 
 impl<S: SharedStore + 'static> Link<S> {
-    /// Looks for sockets, and connects to those that have no connection.
-    pub(super) async fn find_engines(self: &Rc<Self>) {
-        let mut dialled: BTreeMap<(u16, u64), Dialled> = BTreeMap::new();
-        let mut ticks = interval(INTERVAL);
+    /// Scans for sockets, and connects to those that have no connection.
+    pub(super) async fn connect_loop(self: &Rc<Self>) {
+        let mut connections: BTreeMap<(u16, u64), Connection> = BTreeMap::new();
+        let mut ticks = interval(SCAN_INTERVAL);
         loop {
             ticks.tick().await;
-            let found = sockets(&self.about.socket_dir);
-            dialled.retain(|socket, it| !it.task.is_finished() || found.contains_key(socket));
+            let found = sockets(&self.info.socket_dir);
+            connections.retain(|socket, it| !it.task.is_finished() || found.contains_key(socket));
             for (socket, path) in found {
-                let pause = match dialled.get(&socket) {
+                let retry_delay = match connections.get(&socket) {
                     Some(last) if !last.task.is_finished() => continue,
-                    Some(last) if last.since.elapsed() < last.pause => continue,
-                    Some(last) => (last.pause * 2).min(LONGEST_PAUSE),
-                    None => INTERVAL,
+                    Some(last) if last.started_at.elapsed() < last.retry_delay => continue,
+                    Some(last) => (last.retry_delay * 2).min(MAX_RETRY_DELAY),
+                    None => SCAN_INTERVAL,
                 };
                 let link = Rc::clone(self);
-                let task = tokio::task::spawn_local(async move { link.dial(&path).await });
-                dialled.insert(socket, Dialled { task, since: Instant::now(), pause });
+                let task = tokio::task::spawn_local(async move { link.connect(&path).await });
+                connections
+                    .insert(socket, Connection { task, started_at: Instant::now(), retry_delay });
             }
         }
     }
 
-    /// Serves the engine that listens at `path` until its connection ends.
-    async fn dial(self: Rc<Self>, path: &Path) {
+    /// Serves the engine that listens at `path` until its connection closes.
+    async fn connect(self: Rc<Self>, path: &Path) {
         let outcome = match UnixStream::connect(path).await {
             Ok(stream) => self.serve(stream).await,
             Err(error) => Err(error),
@@ -63,8 +64,8 @@ impl<S: SharedStore + 'static> Link<S> {
     }
 }
 
-/// The sockets in a directory, by their number and inode: an engine that is started anew makes
-/// another one.
+/// Returns the sockets in a directory, keyed by replica index and inode. A restarted engine creates
+/// a socket with a new inode.
 fn sockets(directory: &Path) -> BTreeMap<(u16, u64), PathBuf> {
     // The directory comes and goes with the engines.
     let Ok(entries) = std::fs::read_dir(directory) else { return BTreeMap::new() };

@@ -1,4 +1,4 @@
-//! Links and engines over a shared store in memory, whose network fails in all ways.
+//! Tests links and fake engines against an in-memory store with injected network failures.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -8,27 +8,27 @@ use keycore_link::{
     RecordId, Revision,
 };
 
-use machine::{Engine, LIMIT, Machine, following, on_one_thread};
-use memory::Memory;
+use machine::{Engine, Machine, TIMEOUT, commit_after, run_local};
+use memory::MemoryStore;
 
 mod machine;
 mod memory;
 
 const FIRST: Head = Head { revision: Revision(1), id: CommitId([7; 16]) };
 
-/// A shared store with one commit.
-fn founded() -> Rc<Memory> {
-    let memory = Rc::new(Memory::default());
+/// Returns a shared store with one commit.
+fn initialized_store() -> Rc<MemoryStore> {
+    let memory = Rc::new(MemoryStore::default());
     let base = Head { revision: Revision(0), id: CommitId([0; 16]) };
-    let first = Commit { head: FIRST, ..following(base, 0) };
+    let first = Commit { head: FIRST, ..commit_after(base, 0) };
     memory.commits.borrow_mut().insert(FIRST.revision, first);
     memory
 }
 
-/// Makes a commit without an engine.
-fn make(memory: &Memory) -> Head {
-    let commit = following(memory.head().unwrap(), 9);
-    assert_eq!(memory.make(&commit), crate::Decided::Made);
+/// Appends a commit to the store, bypassing the engines.
+fn append_commit(memory: &MemoryStore) -> Head {
+    let commit = commit_after(memory.head().unwrap(), 9);
+    assert_eq!(memory.apply(&commit), crate::WriteOutcome::Made);
     commit.head
 }
 
@@ -39,24 +39,25 @@ async fn commit(engine: &mut Engine, request: u64) -> Commit {
 }
 
 #[test]
-fn commits_reach_the_others_in_order_and_once_asked_for() {
-    on_one_thread(async {
-        let memory = founded();
-        let (one, other) = (Machine::new(&memory, 0), Machine::new(&memory, 1));
+fn commits_reach_other_machines_in_order_and_are_fetched_once() {
+    run_local(async {
+        let memory = initialized_store();
+        let one = Machine::new(&memory, 0);
+        let other = Machine::new(&memory, 1);
         let mut writer = one.engine(0, Some(FIRST)).await;
         let mut readers = [other.engine(0, Some(FIRST)).await, other.engine(1, Some(FIRST)).await];
         for request in 0..20 {
             let made = commit(&mut writer, request).await;
             assert_eq!(writer.answer(request).await, Answer::Done);
             writer.copy = Some(made.head);
-            writer.have().await;
+            writer.send_have().await;
         }
         let head = memory.head().unwrap();
         assert_eq!(head.revision, Revision(21));
         for reader in &mut readers {
-            reader.reach(head).await;
+            reader.catch_up_to(head).await;
         }
-        // The second engine of the machine costs no question of its own.
+        // The machine's second engine causes no additional fetches.
         let fetches = other.network.fetches.get();
         assert!((1..=20).contains(&fetches), "{fetches} questions for 20 commits and two engines");
         assert_eq!(one.network.fetches.get(), 0, "the machine's own commits are known");
@@ -64,57 +65,58 @@ fn commits_reach_the_others_in_order_and_once_asked_for() {
 }
 
 #[test]
-fn a_refresh_is_answered_by_a_look_that_began_after_it() {
-    on_one_thread(async {
-        let memory = founded();
+fn a_refresh_is_answered_by_a_poll_that_began_after_it() {
+    run_local(async {
+        let memory = initialized_store();
         let machine = Machine::new(&memory, 0);
         let mut engine = machine.engine(0, Some(FIRST)).await;
-        let news = |message: &FromLink| matches!(message, FromLink::News { .. }).then_some(());
-        engine.until(news).await;
-        // A look has read the store, and its answer is on the way.
-        machine.network.holds_looks.set(true);
+        let updates = |message: &FromLink| matches!(message, FromLink::News { .. }).then_some(());
+        engine.wait_for(updates).await;
+        // A poll has read the store, and its response is delayed.
+        machine.network.holds_polls.set(true);
         machine.network.held.notified().await;
-        let head = make(&memory);
+        let head = append_commit(&memory);
         engine.send(&FromEngine::Refresh { request: 5 }).await;
         // Long enough for the link to read the request.
         tokio::time::sleep(Duration::from_millis(20)).await;
-        machine.network.holds_looks.set(false);
-        machine.network.let_go.notify_one();
+        machine.network.holds_polls.set(false);
+        machine.network.released.notify_one();
         assert_eq!(engine.answer(5).await, Answer::Done);
-        assert_eq!(engine.copy, Some(head), "the answer comes behind the news");
+        assert_eq!(engine.copy, Some(head), "the answer follows the update");
     });
 }
 
 #[test]
-fn many_who_ask_share_a_look() {
-    on_one_thread(async {
-        let memory = founded();
+fn concurrent_refreshes_share_a_poll() {
+    run_local(async {
+        let memory = initialized_store();
         let machine = Machine::new(&memory, 0);
         let mut engine = machine.engine(0, Some(FIRST)).await;
-        let (before, begun) = (machine.network.looks.get(), Instant::now());
+        let before = machine.network.polls.get();
+        let begun = Instant::now();
         for request in 0..2_000 {
             engine.send(&FromEngine::Refresh { request }).await;
         }
         for request in 0..2_000 {
             assert_eq!(engine.answer(request).await, Answer::Done);
         }
-        let looks = machine.network.looks.get() - before;
-        let most = 3 + begun.elapsed().as_millis() / 5;
-        assert!(u128::from(looks) <= most, "{looks} looks; {most} are allowed");
+        let polls = machine.network.polls.get() - before;
+        let max_polls = 3 + begun.elapsed().as_millis() / 5;
+        assert!(u128::from(polls) <= max_polls, "{polls} looks; {max_polls} are allowed");
     });
 }
 
 #[test]
-fn a_commit_is_made_once_whatever_gets_lost() {
-    on_one_thread(async {
-        let memory = founded();
+fn a_commit_is_applied_once_despite_lost_messages() {
+    run_local(async {
+        let memory = initialized_store();
         let machine = Machine::new(&memory, 0);
         let mut engine = machine.engine(0, Some(FIRST)).await;
         machine.network.lost_answers.set(2);
         let made = commit(&mut engine, 1).await;
         assert_eq!(engine.answer(1).await, Answer::Done);
         assert_eq!(memory.head(), Some(made.head));
-        engine.reach(made.head).await;
+        engine.catch_up_to(made.head).await;
         machine.network.lost_commits.set(1);
         let made = commit(&mut engine, 2).await;
         assert_eq!(engine.answer(2).await, Answer::Done);
@@ -123,16 +125,16 @@ fn a_commit_is_made_once_whatever_gets_lost() {
 }
 
 #[test]
-fn a_store_that_is_silent_is_out_of_reach_after_a_second() {
-    on_one_thread(async {
-        let memory = founded();
+fn a_silent_store_is_unreachable_after_a_second() {
+    run_local(async {
+        let memory = initialized_store();
         let machine = Machine::new(&memory, 0);
         let mut engine = machine.engine(0, Some(FIRST)).await;
         let first = commit(&mut engine, 1).await;
         assert_eq!(engine.answer(1).await, Answer::Done);
-        engine.reach(first.head).await;
+        engine.catch_up_to(first.head).await;
 
-        machine.network.is_cut.set(true);
+        machine.network.is_partitioned.set(true);
         let begun = Instant::now();
         commit(&mut engine, 2).await;
         engine.send(&FromEngine::Refresh { request: 3 }).await;
@@ -140,11 +142,11 @@ fn a_store_that_is_silent_is_out_of_reach_after_a_second() {
             FromLink::Unreachable(why) => Some(why.clone()),
             _ => None,
         };
-        engine.until(unreachable).await;
+        engine.wait_for(unreachable).await;
         let silent = begun.elapsed().as_millis();
         assert!(silent >= 500, "out of reach after {silent} ms");
         assert!(matches!(engine.answer(3).await, Answer::Refused(_)));
-        // What comes now is refused at once; what was on its way may still arrive.
+        // New requests are refused immediately. A request in flight may still reach the store.
         commit(&mut engine, 4).await;
         assert!(matches!(engine.answer(4).await, Answer::Refused(_)));
         engine.send(&FromEngine::Refresh { request: 5 }).await;
@@ -153,46 +155,46 @@ fn a_store_that_is_silent_is_out_of_reach_after_a_second() {
         let deadline = begun.elapsed().as_millis();
         assert!(deadline >= 4_500, "given up after {deadline} ms");
 
-        machine.network.is_cut.set(false);
-        let head = make(&memory);
-        engine.reach(head).await;
+        machine.network.is_partitioned.set(false);
+        let head = append_commit(&memory);
+        engine.catch_up_to(head).await;
         commit(&mut engine, 6).await;
         assert_eq!(engine.answer(6).await, Answer::Done);
     });
 }
 
 #[test]
-fn of_two_commits_on_one_base_one_wins() {
-    on_one_thread(async {
-        let memory = founded();
+fn only_one_of_two_commits_on_the_same_base_wins() {
+    run_local(async {
+        let memory = initialized_store();
         let machines = [0, 1].map(|number| Machine::new(&memory, number));
         let mut one = machines[0].engine(0, Some(FIRST)).await;
         let mut other = machines[1].engine(0, Some(FIRST)).await;
         let made = commit(&mut one, 1).await;
         assert_eq!(one.answer(1).await, Answer::Done);
-        other.send(&FromEngine::Commit { request: 1, commit: following(FIRST, 1) }).await;
+        other.send(&FromEngine::Commit { request: 1, commit: commit_after(FIRST, 1) }).await;
         assert_eq!(other.answer(1).await, Answer::Conflict(Some(made.head)));
-        other.reach(made.head).await;
+        other.catch_up_to(made.head).await;
         commit(&mut other, 2).await;
         assert_eq!(other.answer(2).await, Answer::Done);
     });
 }
 
 #[test]
-fn commits_that_the_store_has_lost_are_made_again() {
-    on_one_thread(async {
-        let memory = founded();
+fn lost_commits_are_restored() {
+    run_local(async {
+        let memory = initialized_store();
         let machine = Machine::new(&memory, 0);
-        let second = following(FIRST, 0);
-        let third = following(second.head, 0);
+        let second = commit_after(FIRST, 0);
+        let third = commit_after(second.head, 0);
         let mut engine = machine.engine(0, Some(third.head)).await;
         let behind = |message: &FromLink| match message {
             FromLink::News { head, commits, .. } => Some((*head, commits.len())),
             _ => None,
         };
-        assert_eq!(engine.until(behind).await, (Some(FIRST), 0));
-        // Another machine has begun with the same.
-        memory.make(&second);
+        assert_eq!(engine.wait_for(behind).await, (Some(FIRST), 0));
+        // Another machine has already restored the first commit.
+        memory.apply(&second);
         let commits = vec![second, third.clone()];
         engine.send(&FromEngine::Restore { request: 1, commits }).await;
         assert_eq!(engine.answer(1).await, Answer::Done);
@@ -200,24 +202,25 @@ fn commits_that_the_store_has_lost_are_made_again() {
     });
 }
 
-/// An engine would take a later commit for a sign that its copy is too old, and replace the copy.
+/// An engine would interpret a later commit as a sign that its copy is too old, and replace the
+/// copy.
 #[test]
-fn an_engine_that_can_t_take_a_commit_gets_no_later_one_first() {
-    on_one_thread(async {
-        let memory = founded();
+fn updates_always_start_with_the_commit_after_the_copy() {
+    run_local(async {
+        let memory = initialized_store();
         let machine = Machine::new(&memory, 0);
         // Its last commit is not the one that the shared store has.
-        let parted = Head { id: CommitId([8; 16]), ..FIRST };
-        let mut engine = machine.engine(0, Some(parted)).await;
-        let mut news = 0;
-        while news < 100 {
-            if news % 5 == 0 {
-                make(&memory);
+        let diverged = Head { id: CommitId([8; 16]), ..FIRST };
+        let mut engine = machine.engine(0, Some(diverged)).await;
+        let mut updates = 0;
+        while updates < 100 {
+            if updates % 5 == 0 {
+                append_commit(&memory);
             }
             if let FromLink::News { head, commits, .. } = engine.receive().await {
-                news += 1;
+                updates += 1;
                 if head != Some(FIRST) {
-                    assert_eq!(commits[0].base(), FIRST, "after {news} news");
+                    assert_eq!(commits[0].base(), FIRST, "after {updates} updates");
                 }
             }
         }
@@ -226,10 +229,10 @@ fn an_engine_that_can_t_take_a_commit_gets_no_later_one_first() {
 
 #[test]
 fn a_copy_that_is_too_old_gets_the_oldest_commit_and_then_all_records() {
-    on_one_thread(async {
-        let memory = founded();
+    run_local(async {
+        let memory = initialized_store();
         for _ in 0..50 {
-            make(&memory);
+            append_commit(&memory);
         }
         memory.commits.borrow_mut().retain(|revision, _| revision.0 > 40);
         let record = |number: u8| ArchivedRecord {
@@ -247,18 +250,18 @@ fn a_copy_that_is_too_old_gets_the_oldest_commit_and_then_all_records() {
             FromLink::News { commits, .. } => Some(commits[0].head.revision),
             _ => None,
         };
-        assert_eq!(engine.until(oldest).await, Revision(41));
+        assert_eq!(engine.wait_for(oldest).await, Revision(41));
 
         engine.copy = None;
-        engine.have().await;
+        engine.send_have().await;
         engine.send(&FromEngine::SendAll { request: 1 }).await;
-        // An engine that does not read stops the store.
+        // An engine that does not read applies backpressure to the store.
         tokio::time::sleep(Duration::from_millis(200)).await;
         let pages = machine.network.pages.get();
         assert!(pages <= 4, "{pages} pages of 1 MiB are in memory");
         let mut received = 0;
         let last = engine
-            .until(|message| match message {
+            .wait_for(|message| match message {
                 FromLink::Records { request: 1, records, last } => {
                     received += records.len();
                     last.clone()
@@ -268,17 +271,17 @@ fn a_copy_that_is_too_old_gets_the_oldest_commit_and_then_all_records() {
             .await;
         assert_eq!((received, Some(last.head)), (100, memory.head()));
         engine.copy = Some(last.head);
-        engine.have().await;
-        let head = make(&memory);
-        engine.reach(head).await;
+        engine.send_have().await;
+        let head = append_commit(&memory);
+        engine.catch_up_to(head).await;
     });
 }
 
-/// A copy that never ends would keep a connection and a transaction of a database for ever.
+/// A copy that never ends would hold a database connection and transaction indefinitely.
 #[test]
 fn a_copy_ends_when_its_engine_is_gone() {
-    on_one_thread(async {
-        let memory = founded();
+    run_local(async {
+        let memory = initialized_store();
         let record = ArchivedRecord {
             kind: Kind(1),
             id: RecordId([0; 16]),
@@ -291,43 +294,45 @@ fn a_copy_ends_when_its_engine_is_gone() {
         let machine = Machine::new(&memory, 0);
         let mut engine = machine.engine(0, None).await;
         engine.send(&FromEngine::SendAll { request: 1 }).await;
-        engine.until(|message| matches!(message, FromLink::Records { .. }).then_some(())).await;
+        engine.wait_for(|message| matches!(message, FromLink::Records { .. }).then_some(())).await;
         drop(engine);
-        let ended = tokio::time::timeout(LIMIT, machine.network.copy_given_up.notified());
+        let ended = tokio::time::timeout(TIMEOUT, machine.network.copy_cancelled.notified());
         ended.await.expect("the copy ends");
     });
 }
 
 #[test]
 fn a_frozen_engine_delays_nobody() {
-    on_one_thread(async {
-        let memory = founded();
+    run_local(async {
+        let memory = initialized_store();
         let machine = Machine::new(&memory, 0);
         let frozen = machine.engine(0, Some(FIRST)).await;
         let mut engine = machine.engine(1, Some(FIRST)).await;
         for request in 0..40 {
             let mut commit = engine.next();
             let sealed = vec![0; 1 << 20];
-            let (kind, id, expect) = (Kind(1), RecordId([0; 16]), Revision(1));
+            let kind = Kind(1);
+            let id = RecordId([0; 16]);
+            let expect = Revision(1);
             commit.content = Content::Changes(vec![Change::Reseal { kind, id, expect, sealed }]);
             engine.send(&FromEngine::Commit { request, commit: commit.clone() }).await;
             assert_eq!(engine.answer(request).await, Answer::Done);
-            engine.reach(commit.head).await;
+            engine.catch_up_to(commit.head).await;
         }
-        // It goes on where it stopped.
+        // It resumes where it stopped.
         let mut thawed = frozen;
-        thawed.reach(memory.head().unwrap()).await;
+        thawed.catch_up_to(memory.head().unwrap()).await;
     });
 }
 
 #[test]
-fn a_link_that_is_started_anew_goes_on_with_the_same_commits() {
-    on_one_thread(async {
-        let memory = founded();
+fn a_restarted_link_accepts_a_resent_commit() {
+    run_local(async {
+        let memory = initialized_store();
         let mut machine = Machine::new(&memory, 0);
         let mut engine = machine.engine(0, Some(FIRST)).await;
         for request in 0..5 {
-            // The commit is made or not when the link dies; nobody knows.
+            // The commit may or may not have been applied when the link dies.
             let made = commit(&mut engine, request).await;
             if request % 2 == 0 {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -336,16 +341,16 @@ fn a_link_that_is_started_anew_goes_on_with_the_same_commits() {
             engine.reconnect().await;
             engine.send(&FromEngine::Commit { request, commit: made.clone() }).await;
             assert_eq!(engine.answer(request).await, Answer::Done);
-            engine.reach(made.head).await;
+            engine.catch_up_to(made.head).await;
         }
         assert_eq!(memory.head().unwrap().revision, Revision(6));
     });
 }
 
 #[test]
-fn an_engine_that_is_started_anew_is_found() {
-    on_one_thread(async {
-        let memory = founded();
+fn the_link_reconnects_to_a_restarted_engine() {
+    run_local(async {
+        let memory = initialized_store();
         let machine = Machine::new(&memory, 0);
         for _ in 0..3 {
             let mut engine = machine.engine(0, Some(FIRST)).await;
@@ -356,9 +361,9 @@ fn an_engine_that_is_started_anew_is_found() {
 }
 
 #[test]
-fn a_clone_is_shut_out_and_the_first_machine_goes_on() {
-    on_one_thread(async {
-        let memory = founded();
+fn a_clone_is_excluded_and_the_original_continues() {
+    run_local(async {
+        let memory = initialized_store();
         let machine = Machine::new(&memory, 3);
         let mut engine = machine.engine(0, Some(FIRST)).await;
         let first = commit(&mut engine, 1).await;
@@ -366,14 +371,14 @@ fn a_clone_is_shut_out_and_the_first_machine_goes_on() {
 
         let clone = Machine::new(&memory, 3);
         let mut cloned = clone.engine(0, Some(FIRST)).await;
-        cloned.reach(first.head).await;
-        // It waits until it is known whose number it is.
+        cloned.catch_up_to(first.head).await;
+        // The commit waits until the ownership of the number is decided.
         commit(&mut cloned, 1).await;
         assert!(matches!(cloned.answer(1).await, Answer::Refused(why) if why.contains("in use")));
         commit(&mut cloned, 2).await;
         assert!(matches!(cloned.answer(2).await, Answer::Refused(_)));
 
-        engine.reach(first.head).await;
+        engine.catch_up_to(first.head).await;
         commit(&mut engine, 2).await;
         assert_eq!(engine.answer(2).await, Answer::Done);
         assert_eq!(memory.head().unwrap().revision, Revision(3));
@@ -382,8 +387,8 @@ fn a_clone_is_shut_out_and_the_first_machine_goes_on() {
 
 #[test]
 fn a_machine_joins_leaves_and_is_forgotten() {
-    on_one_thread(async {
-        let memory = founded();
+    run_local(async {
+        let memory = initialized_store();
         let machines =
             [1, 2].map(|mark| (CommitId([mark; 16]), Machine::with_identity(&memory, None)));
         let mut engines = Vec::new();
@@ -399,12 +404,12 @@ fn a_machine_joins_leaves_and_is_forgotten() {
         }
         numbers.sort_unstable();
         assert_eq!(numbers, [1, 2]);
-        // Asked again, because an answer was lost.
+        // The request is repeated, as after a lost answer.
         engines[1].send(&FromEngine::Claim { request: 2, mark: machines[1].0 }).await;
         let Answer::Number(own) = engines[1].answer(2).await else { panic!("no number") };
         engines[1].send(&FromEngine::Forget { request: 3, machine: own }).await;
         assert!(matches!(engines[1].answer(3).await, Answer::Refused(_)));
-        // The last one leaves last.
+        // `last` is refused while another machine remains.
         engines[1].send(&FromEngine::Leave { request: 4, last: true }).await;
         assert!(matches!(engines[1].answer(4).await, Answer::Refused(_)));
         engines[0].send(&FromEngine::Leave { request: 4, last: false }).await;
@@ -415,13 +420,13 @@ fn a_machine_joins_leaves_and_is_forgotten() {
         assert_eq!(engines[1].answer(7).await, Answer::Done);
         assert_eq!(memory.machines.borrow().keys().copied().collect::<Vec<_>>(), [own]);
 
-        // The copy has to have everything.
+        // The copy must be current.
         engines[1].send(&FromEngine::Refresh { request: 8 }).await;
         assert_eq!(engines[1].answer(8).await, Answer::Done);
         engines[1].send(&FromEngine::Leave { request: 5, last: true }).await;
         assert_eq!(engines[1].answer(5).await, Answer::Conflict(Some(FIRST)));
         engines[1].copy = Some(FIRST);
-        engines[1].have().await;
+        engines[1].send_have().await;
         engines[1].send(&FromEngine::Leave { request: 6, last: true }).await;
         assert_eq!(engines[1].answer(6).await, Answer::Done);
         assert_eq!(memory.head(), None);
@@ -429,9 +434,9 @@ fn a_machine_joins_leaves_and_is_forgotten() {
 }
 
 #[test]
-fn a_store_is_published_in_one_piece() {
-    on_one_thread(async {
-        let memory = Rc::new(Memory::default());
+fn a_publication_is_atomic() {
+    run_local(async {
+        let memory = Rc::new(MemoryStore::default());
         let machine = Machine::with_identity(&memory, None);
         let mut engine = machine.engine(0, None).await;
         let record = |number: u8| ArchivedRecord {
@@ -447,14 +452,14 @@ fn a_store_is_published_in_one_piece() {
             first,
             records: numbers.map(record).collect(),
         };
-        let commit = Commit { head: FIRST, ..following(FIRST, 0) };
+        let commit = Commit { head: FIRST, ..commit_after(FIRST, 0) };
         let end = |request| FromEngine::EndPublish { request, commit: commit.clone() };
-        // The end of a publication that never began, and one that is given up.
+        // Ending a publication that never began is refused. The next publication is abandoned.
         engine.send(&end(1)).await;
         assert!(matches!(engine.answer(1).await, Answer::Refused(_)));
         engine.send(&publish(2, true, 0..9)).await;
         assert_eq!(engine.answer(2).await, Answer::Done);
-        // The next one, whose messages don't wait for answers.
+        // A third publication pipelines its messages.
         for (request, first, numbers) in [(3, true, 0..2), (4, false, 2..4), (5, false, 4..5)] {
             engine.send(&publish(request, first, numbers)).await;
         }
@@ -472,11 +477,12 @@ fn a_store_is_published_in_one_piece() {
 
 #[test]
 fn twenty_eight_machines_commit_and_know_each_other() {
-    on_one_thread(async {
-        let memory = founded();
+    run_local(async {
+        let memory = initialized_store();
         let machines: Vec<_> = (0..28).map(|number| Machine::new(&memory, number)).collect();
         let work = machines.iter().map(|machine| {
-            let (machine, memory) = (machine, Rc::clone(&memory));
+            let machine = machine;
+            let memory = Rc::clone(&memory);
             async move {
                 let mut engine = machine.engine(0, Some(FIRST)).await;
                 let mut request = 0;
@@ -485,16 +491,16 @@ fn twenty_eight_machines_commit_and_know_each_other() {
                         request += 1;
                         let made = commit(&mut engine, request).await;
                         match engine.answer(request).await {
-                            Answer::Done => break engine.reach(made.head).await,
-                            Answer::Conflict(Some(head)) => engine.reach(head).await,
+                            Answer::Done => break engine.catch_up_to(made.head).await,
+                            Answer::Conflict(Some(head)) => engine.catch_up_to(head).await,
                             other => panic!("{other:?}"),
                         }
                     }
                 }
-                // All machines have applied everything, and each is told so.
+                // 
                 let end = Revision(1 + 28 * 5);
                 engine
-                    .until(|message| match message {
+                    .wait_for(|message| match message {
                         FromLink::Machines(seen) => (seen.len() == 28
                             && seen.iter().all(|seen| seen.machine.applied == end))
                         .then_some(()),
@@ -505,12 +511,12 @@ fn twenty_eight_machines_commit_and_know_each_other() {
             }
         });
         let tasks: Vec<_> = work.map(Box::pin).collect();
-        all(tasks).await;
+        join_all(tasks).await;
     });
 }
 
-/// Waits for all of these at the same time.
-async fn all<F: Future<Output = ()> + Unpin>(mut tasks: Vec<F>) {
+/// Runs all futures concurrently to completion.
+async fn join_all<F: Future<Output = ()> + Unpin>(mut tasks: Vec<F>) {
     core::future::poll_fn(|context| {
         tasks.retain_mut(|task| core::pin::Pin::new(task).poll(context).is_pending());
         if tasks.is_empty() { core::task::Poll::Ready(()) } else { core::task::Poll::Pending }

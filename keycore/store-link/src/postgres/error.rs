@@ -1,4 +1,4 @@
-//! Why PostgreSQL has not done what it was asked.
+//! Errors of PostgreSQL calls.
 
 use core::error::Error;
 use core::time::Duration;
@@ -9,17 +9,17 @@ use tokio_postgres::error::{Severity, SqlState};
 use crate::printable::printable;
 use crate::stored_value::UnknownValue;
 
-/// Why a call has failed.
+/// The reason why a call failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum CallError {
     /// The server has rolled the transaction back.
     #[error("{message}")]
     RolledBack { code: SqlState, message: String },
-    /// The connection has failed or ended. What was asked may be done, or not.
+    /// The connection failed or was closed. The request may or may not have been applied.
     #[error("{0}")]
     Connection(String),
     #[error("no answer within {} ms", .0.as_millis())]
-    Silent(Duration),
+    TimedOut(Duration),
     /// A commit whose wait for the standby was cancelled succeeds with only a warning.
     #[error("the outcome is unknown because the server sent a warning: {0}")]
     Warned(String),
@@ -39,16 +39,17 @@ pub(super) enum Failure {
     UnknownValue,
 }
 
-impl Failure {
+impl CallError {
     /// Whether the transaction was rolled back for this reason.
     pub(super) fn is(&self, reason: &SqlState) -> bool {
         matches!(self, Self::RolledBack { code, .. } if code == reason)
     }
 
-    /// Whether nothing was changed, and another try would end the same way.
+    /// Whether nothing was changed and a retry would fail in the same way.
     pub(super) fn is_refusal(&self) -> bool {
         let Self::RolledBack { code, .. } = self else { return false };
-        // Classes 08, 40, 55 and 57: connections, conflicts, lock timeouts and shutdowns pass.
+        // Transient classes: connection errors (08), conflicts (40), lock timeouts (55) and
+        // shutdowns (57).
         let is_transient = ["08", "40", "55", "57"].iter().any(|it| code.code().starts_with(it));
         // Missing tables are created, and a read-only server is replaced by the primary.
         !is_transient
@@ -56,26 +57,29 @@ impl Failure {
     }
 }
 
-impl From<tokio_postgres::Error> for Failure {
+impl From<tokio_postgres::Error> for CallError {
     fn from(error: tokio_postgres::Error) -> Self {
         match (error.as_db_error(), error.source()) {
-            (Some(said), _) if said.parsed_severity() == Some(Severity::Error) => {
-                Self::RolledBack { code: said.code().clone(), message: printable(said.message()) }
+            (Some(db_error), _) if db_error.parsed_severity() == Some(Severity::Error) => {
+                Self::RolledBack {
+                    code: db_error.code().clone(),
+                    message: printable(db_error.message()),
+                }
             }
-            (Some(said), _) => Self::Connection(printable(said.message())),
+            (Some(db_error), _) => Self::Connection(printable(db_error.message())),
             (None, Some(source)) => Self::Connection(printable(&format!("{error}: {source}"))),
             (None, None) => Self::Connection(error.to_string()),
         }
     }
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for CallError {
     fn from(error: io::Error) -> Self {
         Self::Connection(printable(&error.to_string()))
     }
 }
 
-impl From<UnknownValue> for Failure {
+impl From<UnknownValue> for CallError {
     fn from(_: UnknownValue) -> Self {
         Self::UnknownValue
     }

@@ -1,4 +1,4 @@
-//! Where PostgreSQL listens.
+//! The address of a PostgreSQL server.
 
 use core::fmt;
 use core::str::FromStr;
@@ -8,12 +8,12 @@ use serde::Deserialize;
 
 use crate::host_and_port::host_and_port;
 
-const PORT: u16 = 5432;
+const DEFAULT_PORT: u16 = 5432;
 
 /// The name of PostgreSQL's Unix socket, up to the port.
-const SOCKET: &str = ".s.PGSQL.";
+const SOCKET_PREFIX: &str = ".s.PGSQL.";
 
-/// Where a server of PostgreSQL listens.
+/// The address of a PostgreSQL server.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum Host {
@@ -28,7 +28,8 @@ pub enum Host {
     Unix(PathBuf),
 }
 
-/// A text that is no host. It is not repeated, because a connection string may have a password.
+/// A string that is not a valid host. The error omits it, because a connection string may contain a
+/// password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "expected a PostgreSQL host such as db-1.example.org:5432, [2001:db8::1] or /run/postgresql"
@@ -40,15 +41,15 @@ impl FromStr for Host {
 
     fn from_str(text: &str) -> Result<Self, InvalidHost> {
         if !text.starts_with('/') {
-            let (host, port) = host_and_port(text, PORT).ok_or(InvalidHost)?;
+            let (host, port) = host_and_port(text, DEFAULT_PORT).ok_or(InvalidHost)?;
             return Ok(Self::Tcp { host: host.to_owned(), port });
         }
         if text.contains(char::is_control) {
             return Err(InvalidHost);
         }
         let mut path = PathBuf::from(text);
-        if !text.rsplit('/').next().is_some_and(|name| name.starts_with(SOCKET)) {
-            path.push(format!("{SOCKET}{PORT}"));
+        if !text.rsplit('/').next().is_some_and(|name| name.starts_with(SOCKET_PREFIX)) {
+            path.push(format!("{SOCKET_PREFIX}{DEFAULT_PORT}"));
         }
         Ok(Self::Unix(path))
     }

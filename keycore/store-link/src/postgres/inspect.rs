@@ -1,92 +1,95 @@
-//! Whether the servers are set up so that no commit is lost.
+//! Checks whether the servers are configured so that no commit can be lost.
 
-use super::error::Failure;
+use super::error::CallError;
 use super::host::Host;
 use super::session::Session;
-use super::{PATIENCE, Postgres, rows, statements};
+use super::{Postgres, STATEMENT_TIMEOUT, rows, statements};
 use crate::credentials::{Tls, expiry_warning};
 use crate::printable::printable;
-use crate::shared::{Look, Survey, Surveyed};
+use crate::shared::{Inspect, Inspection, PollResult};
 
 const SETTINGS: &str = "
     SELECT current_setting('fsync')::bool, current_setting('synchronous_commit'),
            current_setting('synchronous_standby_names') <> ''";
 
-/// Whether all tables exist, and whether the user may make them and change them.
-const RIGHTS: &str = "
+/// Whether all tables exist, and whether the user may create and modify them.
+const PRIVILEGES: &str = "
     SELECT count(to_regclass(name)) = count(*),
            coalesce(has_schema_privilege(current_schema(), 'CREATE'), false),
            coalesce(bool_and(has_table_privilege(to_regclass(name), privilege)), true)
     FROM unnest(ARRAY['hsm_head', 'hsm_commits', 'hsm_records', 'hsm_machines']) AS name,
          unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege";
 
-/// When the user's password expires, in seconds since 1970. Gives no row if it never does.
+/// When the user's password expires, in seconds since 1970. Returns no row if it never does.
 const PASSWORD_EXPIRY: &str = "
     SELECT extract(epoch FROM rolvaliduntil)::bigint FROM pg_roles
     WHERE rolname = session_user AND isfinite(rolvaliduntil)";
 
-impl Surveyed for Postgres {
+impl Inspect for Postgres {
     const NAME: &str = "PostgreSQL";
 
-    /// Asks each host what it is, and the primary how it is set up.
-    async fn survey(&self) -> Survey {
-        let mut survey = Survey::default();
+    /// Determines the role of each host, and checks the primary's settings.
+    async fn inspect(&self) -> Inspection {
+        let mut inspection = Inspection::default();
         let (servers, mut others) = self.primary.servers(true).await;
         let mut primaries = Vec::new();
         for server in &servers {
-            let (host, login) = (&server.host, &self.primary.login);
+            let host = &server.host;
+            let login = &self.primary.login;
             let mut probed = Session::is_multiplexed(server, login).await;
-            if let Err(Failure::Silent(took)) = probed {
+            if let Err(CallError::TimedOut(took)) = probed {
                 // Once more, with longer timeouts.
-                login.slowdown.record(false, took);
+                login.timeouts.record(false, took);
                 probed = Session::is_multiplexed(server, login).await;
             }
             match probed {
-                Ok(true) => survey.problems.push(format!(
+                Ok(true) => inspection.problems.push(format!(
                     "{host} is a pooler in transaction mode, where the link's settings reach \
                      other clients: connect directly, or use session mode"
                 )),
                 Ok(false) => match Session::open(server, login).await {
                     Ok(session) => primaries.push(session),
-                    Err(failure) => others.push(format!("{host}: {failure}")),
+                    Err(error) => others.push(format!("{host}: {error}")),
                 },
-                Err(failure) => others.push(format!("{host}: {failure}")),
+                Err(error) => others.push(format!("{host}: {error}")),
             }
         }
-        if primaries.is_empty() && !survey.problems.is_empty() {
-            return survey;
+        if primaries.is_empty() && !inspection.problems.is_empty() {
+            return inspection;
         }
         let Some(primary) = primaries.first() else {
-            survey.problems.push(format!("no PostgreSQL primary responds: {}", others.join("; ")));
-            return survey;
+            inspection
+                .problems
+                .push(format!("no PostgreSQL primary responds: {}", others.join("; ")));
+            return inspection;
         };
         // Two addresses of one server have the same timeline.
         if let Some(other) = primaries.iter().find(|other| other.timeline != primary.timeline) {
-            survey.problems.push(format!(
+            inspection.problems.push(format!(
                 "both {} and {} accept writes, so machines may diverge: stop the old primary",
                 primary.host, other.host
             ));
         }
-        survey.remarks.push(format!("{}: it is the primary", primary.host));
-        survey.remarks.append(&mut others);
+        inspection.notes.push(format!("{}: it is the primary", primary.host));
+        inspection.notes.append(&mut others);
         let has_network = self.primary.hosts.iter().any(|host| matches!(host, Host::Tcp { .. }));
         if has_network && self.primary.login.tls.is_none() {
             let risk = "without TLS, anyone on the network can delete the cluster: set ca";
-            survey.risks.push(risk.to_owned());
+            inspection.warnings.push(risk.to_owned());
         }
-        if let Err(failure) = self.survey_primary(primary, &mut survey).await {
-            survey.problems.push(format!("{}: {failure}", primary.host));
+        if let Err(error) = self.inspect_primary(primary, &mut inspection).await {
+            inspection.problems.push(format!("{}: {error}", primary.host));
         }
-        survey
+        inspection
     }
 
-    async fn expiring(&self) -> Vec<String> {
+    async fn expiry_warnings(&self) -> Vec<String> {
         let login = &self.primary.login;
         let mut warnings = login.tls.as_ref().map(Tls::warnings).unwrap_or_default();
         let Some(password) = &login.password else { return warnings };
         warnings.extend(password.warning());
         let end = self.call(async |session| {
-            let rows = session.rows(PASSWORD_EXPIRY, &[], PATIENCE).await?;
+            let rows = session.rows(PASSWORD_EXPIRY, &[], STATEMENT_TIMEOUT).await?;
             Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
         });
         if let Ok(Some(end)) = end.await {
@@ -97,10 +100,14 @@ impl Surveyed for Postgres {
 }
 
 impl Postgres {
-    async fn survey_primary(&self, primary: &Session, survey: &mut Survey) -> Result<(), Failure> {
+    async fn inspect_primary(
+        &self,
+        primary: &Session,
+        inspection: &mut Inspection,
+    ) -> Result<(), CallError> {
         let user = &self.primary.login.user;
-        let settings = primary.row(SETTINGS, &[], PATIENCE).await?;
-        let mut lost = |when: &str| survey.risks.push(format!("commits can be lost {when}"));
+        let settings = primary.row(SETTINGS, &[], STATEMENT_TIMEOUT).await?;
+        let mut lost = |when: &str| inspection.warnings.push(format!("commits can be lost {when}"));
         if !settings.try_get::<_, bool>(0)? {
             lost("in a power cut, because fsync is off: turn it on");
         }
@@ -118,22 +125,23 @@ impl Postgres {
                  synchronous_standby_names, unless its storage is replicated",
             );
         }
-        let rights = primary.row(RIGHTS, &[], PATIENCE).await?;
-        match (rights.try_get(0)?, rights.try_get(1)?, rights.try_get(2)?) {
-            (_, _, false) => survey.problems.push(format!(
+        let privileges = primary.row(PRIVILEGES, &[], STATEMENT_TIMEOUT).await?;
+        match (privileges.try_get(0)?, privileges.try_get(1)?, privileges.try_get(2)?) {
+            (_, _, false) => inspection.problems.push(format!(
                 "the user may not change the tables: GRANT SELECT, INSERT, UPDATE, DELETE ON \
                  hsm_head, hsm_commits, hsm_records, hsm_machines TO \"{user}\""
             )),
-            (false, false, _) => survey.problems.push(format!(
+            (false, false, _) => inspection.problems.push(format!(
                 "the user may not create the tables: CREATE SCHEMA AUTHORIZATION \"{user}\""
             )),
             (false, true, _) => {
-                primary.run(statements::WRITE, PATIENCE).await?;
-                survey.look = Some(Look { head: None, machines: Vec::new() });
+                primary.run(statements::WRITE, STATEMENT_TIMEOUT).await?;
+                inspection.poll = Some(PollResult { head: None, machines: Vec::new() });
             }
             (true, _, _) => {
-                let row = primary.row(statements::LOOK, &[self.cluster()], PATIENCE).await?;
-                survey.look = Some(rows::look(&row)?);
+                let row =
+                    primary.row(statements::POLL, &[self.cluster()], STATEMENT_TIMEOUT).await?;
+                inspection.poll = Some(rows::poll_result(&row)?);
             }
         }
         Ok(())

@@ -8,28 +8,28 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::error::Failure;
+use super::error::CallError;
 use super::host::Host;
 use super::session::{Login, Session, Timeline};
 use super::stream::Server;
 use crate::resolver::Resolver;
 use crate::shared::Unreachable;
 
-/// A connection that was unused for so long is closed: a firewall may have forgotten it.
-const IDLE: Duration = Duration::from_secs(20);
+/// A connection that was idle for this long is closed, because a firewall may have dropped it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Once a primary has answered, another host has so long to show that it is a newer one.
-const GRACE: Duration = Duration::from_millis(200);
+/// Once a primary has answered, how long to wait for another host with a newer timeline.
+const GRACE_PERIOD: Duration = Duration::from_millis(200);
 
-/// The server that takes writes, whichever of the hosts that is.
+/// A connection pool for whichever host currently accepts writes.
 pub(super) struct Primary {
     pub(super) hosts: Vec<Host>,
     /// One for each host; `None` for a Unix socket.
     resolvers: Vec<Option<Resolver>>,
     pub(super) login: Arc<Login>,
-    /// Connections without a call, and since when.
+    /// Idle connections, and when each was last used.
     idle: RefCell<Vec<(Session, Instant)>>,
-    /// The newest timeline that a server has shown.
+    /// The newest timeline that any server has reported.
     newest: Cell<Option<Timeline>>,
     /// The system identifier of the server that answered last, or 0.
     pub(super) system: Cell<i64>,
@@ -54,7 +54,8 @@ impl Primary {
     /// Returns every address of every host, and the reasons why some hosts have none. With `wait`,
     /// slow lookups are awaited.
     pub(super) async fn servers(&self, wait: bool) -> (Vec<Server>, Vec<String>) {
-        let (mut servers, mut failures) = (Vec::new(), Vec::new());
+        let mut servers = Vec::new();
+        let mut failures = Vec::new();
         for (host, resolver) in self.hosts.iter().zip(&self.resolvers) {
             let server = |address| Server { host: host.clone(), address };
             let Some(resolver) = resolver else {
@@ -69,13 +70,13 @@ impl Primary {
         (servers, failures)
     }
 
-    /// Lends `work` a connection that nobody else uses. If the work fails or is dropped, the
-    /// connection is closed, so no call meets what another has left unfinished.
+    /// Runs `work` with exclusive use of a connection. If it fails or is cancelled, the connection
+    /// is closed, so that no call inherits an unfinished transaction.
     pub(super) async fn call<T>(
         &self,
-        work: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
+        work: impl AsyncFnOnce(&Session) -> Result<T, CallError>,
     ) -> Result<T, Unreachable> {
-        let session = match self.warm() {
+        let session = match self.take_idle() {
             Some(session) => session,
             None => self.find().await?,
         };
@@ -86,23 +87,26 @@ impl Primary {
                 self.idle.borrow_mut().push((session, Instant::now()));
                 Ok(answer)
             }
-            Err(failure) => {
-                // They lead to the same server, and each would cost another timeout.
+            Err(error) => {
+                // The idle connections lead to the same server, and each would cost another
+                // timeout.
                 self.idle.borrow_mut().clear();
-                Err(Unreachable(format!("{}: {failure}", session.host)))
+                Err(Unreachable(format!("{}: {error}", session.host)))
             }
         }
     }
 
-    fn warm(&self) -> Option<Session> {
+    fn take_idle(&self) -> Option<Session> {
         let mut idle = self.idle.borrow_mut();
         idle.retain(|(session, since)| {
-            since.elapsed() < IDLE && !session.is_closed() && self.check_not_old(session).is_ok()
+            since.elapsed() < IDLE_TIMEOUT
+                && !session.is_closed()
+                && self.check_not_old(session).is_ok()
         });
         idle.pop().map(|(session, _)| session)
     }
 
-    /// Asks all hosts at the same time, so that a dead one delays nothing for long.
+    /// Connects to all hosts concurrently, so that a dead one causes little delay.
     async fn find(&self) -> Result<Session, Unreachable> {
         let mut attempts = JoinSet::new();
         let (servers, mut reasons) = self.servers(false).await;
@@ -113,16 +117,16 @@ impl Primary {
         let mut found = Vec::new();
         loop {
             // Each attempt has its own time limit.
-            let patience = if found.is_empty() { Duration::MAX } else { GRACE };
-            let Ok(Some(ended)) = timeout(patience, attempts.join_next()).await else { break };
+            let time_limit = if found.is_empty() { Duration::MAX } else { GRACE_PERIOD };
+            let Ok(Some(joined)) = timeout(time_limit, attempts.join_next()).await else { break };
             // A panic has been logged.
-            let Ok((index, opened)) = ended else { continue };
+            let Ok((index, opened)) = joined else { continue };
             match opened.and_then(|session| self.check_not_old(&session).map(|()| session)) {
                 Ok(session) => {
                     self.newest.set(session.timeline.or(self.newest.get()));
                     found.push((index, session));
                 }
-                Err(failure) => reasons.push(format!("{}: {failure}", servers[index].host)),
+                Err(error) => reasons.push(format!("{}: {error}", servers[index].host)),
             }
         }
         reasons.sort();
@@ -133,13 +137,13 @@ impl Primary {
         best.map(|(_, session)| session).ok_or_else(|| Unreachable(reasons.join("; ")))
     }
 
-    /// Without a synchronous standby, a primary that was replaced goes on taking writes.
-    fn check_not_old(&self, session: &Session) -> Result<(), Failure> {
+    /// Rejects a replaced primary. Without a synchronous standby, it would keep accepting writes.
+    fn check_not_old(&self, session: &Session) -> Result<(), CallError> {
         match (session.timeline, self.newest.get()) {
             (Some(own), Some(newest))
                 if own.system == newest.system && own.number < newest.number =>
             {
-                Err(Failure::OldPrimary { own: own.number, newest: newest.number })
+                Err(CallError::OldPrimary { own: own.number, newest: newest.number })
             }
             _ => Ok(()),
         }

@@ -4,13 +4,13 @@ use keycore_link::{ArchivedRecord, Commit, CommitId, Content, Head, Kind, Record
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::error::Failure;
+use super::error::CallError;
 use super::session::Parameter;
-use crate::last_changes::{After, last_changes};
-use crate::shared::Look;
+use crate::last_changes::{FinalState, last_changes};
+use crate::shared::PollResult;
 use crate::stored_value::{decode, encode};
 
-/// What a commit does to the records.
+/// The record changes of a commit, as statement parameters.
 #[derive(Default)]
 pub(super) struct Changes {
     is_erasure: bool,
@@ -30,16 +30,16 @@ pub(super) struct Records {
 }
 
 impl Changes {
-    pub(super) fn of(commit: &Commit) -> Self {
+    pub(super) fn from_commit(commit: &Commit) -> Self {
         let Content::Changes(changes) = &commit.content else {
             return Self { is_erasure: true, ..Self::default() };
         };
         let mut all = Self::default();
         for ((kind, id), after) in last_changes(changes, commit.head.revision) {
             match after {
-                After::Written(record) => all.written.push(&record),
-                After::Deleted => all.deleted.push(key(kind, id)),
-                After::Resealed(sealed) => {
+                FinalState::Written(record) => all.written.push(&record),
+                FinalState::Deleted => all.deleted.push(key(kind, id)),
+                FinalState::Resealed(sealed) => {
                     all.resealed_keys.push(key(kind, id));
                     all.resealed.push(sealed);
                 }
@@ -83,28 +83,28 @@ pub(super) fn bigint(revision: Revision) -> i64 {
 }
 
 /// The head in the first two columns.
-pub(super) fn head(row: &Row) -> Result<Option<Head>, Failure> {
+pub(super) fn head(row: &Row) -> Result<Option<Head>, CallError> {
     let Some(number) = row.try_get(0)? else { return Ok(None) };
     Ok(Some(Head { revision: revision(number)?, id: CommitId(array(row.try_get(1)?)?) }))
 }
 
-/// The answer to the statement `LOOK`.
-pub(super) fn look(row: &Row) -> Result<Look, Failure> {
+/// Decodes the result of the statement `POLL`.
+pub(super) fn poll_result(row: &Row) -> Result<PollResult, CallError> {
     if row.try_get(3)? {
-        return Err(Failure::ReadOnly);
+        return Err(CallError::ReadOnly);
     }
     let entries: Vec<&[u8]> = row.try_get(2)?;
-    // An entry that a newer version wrote must not stop the others.
+    // An entry written by a newer version must not hide the others.
     let machines = entries.into_iter().filter_map(|entry| decode(entry).ok()).collect();
-    Ok(Look { head: head(row)?, machines })
+    Ok(PollResult { head: head(row)?, machines })
 }
 
-pub(super) fn commit(row: &Row) -> Result<Commit, Failure> {
+pub(super) fn commit(row: &Row) -> Result<Commit, CallError> {
     let content: Option<&[u8]> = row.try_get(0)?;
-    content.and_then(|content| Commit::decode(content).ok()).ok_or(Failure::UnknownValue)
+    content.and_then(|content| Commit::decode(content).ok()).ok_or(CallError::UnknownValue)
 }
 
-pub(super) fn record(row: &Row) -> Result<ArchivedRecord, Failure> {
+pub(super) fn record(row: &Row) -> Result<ArchivedRecord, CallError> {
     let [kind, id @ ..] = array::<17>(row.try_get(0)?)?;
     let version = revision(row.try_get(1)?)?;
     let (index, group) = decode(row.try_get(2)?)?;
@@ -116,12 +116,12 @@ pub(super) fn key(kind: Kind, id: RecordId) -> Vec<u8> {
     [&[kind.0][..], &id.0].concat()
 }
 
-fn revision(number: i64) -> Result<Revision, Failure> {
-    u64::try_from(number).map(Revision).map_err(|_| Failure::UnknownValue)
+fn revision(number: i64) -> Result<Revision, CallError> {
+    u64::try_from(number).map(Revision).map_err(|_| CallError::UnknownValue)
 }
 
-fn array<const LENGTH: usize>(bytes: &[u8]) -> Result<[u8; LENGTH], Failure> {
-    bytes.try_into().map_err(|_| Failure::UnknownValue)
+fn array<const LENGTH: usize>(bytes: &[u8]) -> Result<[u8; LENGTH], CallError> {
+    bytes.try_into().map_err(|_| CallError::UnknownValue)
 }
 
 #[cfg(test)]
@@ -130,9 +130,9 @@ mod tests {
 
     use super::*;
 
-    /// Databases have these values.
+    /// Existing databases depend on this format.
     #[test]
-    fn a_record_keeps_its_format() {
+    fn the_record_format_is_stable() {
         let mut records = Records::default();
         records.push(&ArchivedRecord {
             kind: Kind(4),

@@ -1,4 +1,4 @@
-//! One connection to a server that takes writes.
+//! One connection to a server that accepts writes.
 
 use core::future::poll_fn;
 use core::sync::atomic::{AtomicBool, Ordering};
@@ -12,18 +12,18 @@ use tokio_postgres::error::Severity;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, NoTls, Row};
 
-use super::error::Failure;
+use super::error::CallError;
 use super::host::Host;
 use super::stream::{Server, Stream};
+use crate::adaptive_timeout::AdaptiveTimeout;
 use crate::credentials::{Password, Tls};
 use crate::printable::printable;
-use crate::adaptive_timeout::Slowdown;
 
-/// Time limit for a connection with its TLS handshake and login.
-const CONNECT: Duration = Duration::from_millis(1500);
+/// Timeout for connecting, including the TLS handshake and login.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// What the statements rely on, whatever the server's defaults are. The timeouts and keepalives end
-/// what a machine leaves behind when it dies. None of them cancels a wait for the standby.
+/// Session settings that the statements rely on, regardless of the server's defaults. The timeouts
+/// and keepalives clean up after a machine that dies. None of them cancels a wait for the standby.
 const SETTINGS: &str = "
     SET client_min_messages = warning;
     SET default_transaction_isolation = 'read committed';
@@ -38,7 +38,7 @@ const SETTINGS: &str = "
 /// Whether the server is read-only, and whether writes of this user hang.
 ///
 /// A server process that waits for the standby does not notice that its client has gone. If each
-/// new connection wrote again, they would soon take all of `max_connections`.
+/// new connection wrote again, such processes would soon exhaust `max_connections`.
 const STATE: &str = "
     SELECT current_setting('transaction_read_only')::bool,
            EXISTS (SELECT FROM pg_stat_activity
@@ -49,13 +49,13 @@ const TIMELINE: &str = "
     SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8)
     FROM pg_control_system()";
 
-/// A value of a statement. With its type given, a statement takes one round trip.
+/// A statement parameter. Giving its type saves the round trip for preparing the statement.
 pub(super) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// A connection. Dropping it closes the socket, and never cancels what the server is doing.
 pub(super) struct Session {
     pub(super) host: Host,
-    /// `None` where the server does not tell.
+    /// `None` if the server does not reveal it.
     pub(super) timeline: Option<Timeline>,
     client: Client,
     in_transaction: AtomicBool,
@@ -64,16 +64,16 @@ pub(super) struct Session {
     task: JoinHandle<()>,
 }
 
-/// How this program logs in.
+/// The settings for opening a session.
 pub(super) struct Login {
     pub(super) database: String,
     pub(super) user: String,
     pub(super) password: Option<Password>,
     pub(super) tls: Option<Tls>,
-    pub(super) slowdown: Slowdown,
+    pub(super) timeouts: AdaptiveTimeout,
 }
 
-/// A server's place in the history of failovers.
+/// A server's position in the history of failovers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Timeline {
     /// The same for a primary and its standbys.
@@ -83,33 +83,35 @@ pub(super) struct Timeline {
 }
 
 impl Session {
-    /// Connects, and fails unless the server takes writes.
-    pub(super) async fn open(server: &Server, login: &Login) -> Result<Self, Failure> {
-        let limit = login.slowdown.scale(CONNECT);
+    /// Connects, and fails unless the server accepts writes.
+    pub(super) async fn open(server: &Server, login: &Login) -> Result<Self, CallError> {
+        let limit = login.timeouts.scale(CONNECT_TIMEOUT);
         let open = async {
             let mut session = Self::log_in(server, login).await?;
             session.client.batch_execute(SETTINGS).await?;
-            // Warnings at the login, of collations for example, are about no commit.
+            // Warnings at login, for example about collations, don't concern any commit.
             session.warning.mark_unchanged();
-            let state = session.row(STATE, &[], CONNECT).await?;
+            let state = session.row(STATE, &[], CONNECT_TIMEOUT).await?;
             if state.try_get(0)? {
-                return Err(Failure::ReadOnly);
+                return Err(CallError::ReadOnly);
             }
             if state.try_get(1)? {
-                return Err(Failure::WaitsForStandby);
+                return Err(CallError::WaitsForStandby);
             }
             session.timeline = session.read_timeline().await?;
             Ok(session)
         };
-        timeout(limit, open).await.map_err(|_| Failure::Silent(limit))?
+        timeout(limit, open).await.map_err(|_| CallError::TimedOut(limit))?
     }
 
     /// Whether a pooler lets connections share server processes, as PgBouncer's transaction mode
     /// does. Changes no setting, since other clients of the pool would inherit it.
-    pub(super) async fn is_multiplexed(server: &Server, login: &Login) -> Result<bool, Failure> {
-        let limit = login.slowdown.scale(CONNECT);
+    pub(super) async fn is_multiplexed(server: &Server, login: &Login) -> Result<bool, CallError> {
+        let limit = login.timeouts.scale(CONNECT_TIMEOUT);
         let open = async || {
-            timeout(limit, Self::log_in(server, login)).await.map_err(|_| Failure::Silent(limit))?
+            timeout(limit, Self::log_in(server, login))
+                .await
+                .map_err(|_| CallError::TimedOut(limit))?
         };
         let sessions = [open().await?, open().await?];
         let mut pids: Vec<i32> = Vec::new();
@@ -119,18 +121,18 @@ impl Session {
         Ok(pids[0] == pids[1] || pids.chunks(2).any(|pair| pair != &pids[..2]))
     }
 
-    async fn log_in(server: &Server, login: &Login) -> Result<Self, Failure> {
+    async fn log_in(server: &Server, login: &Login) -> Result<Self, CallError> {
         let stream = Stream::connect(server, login.tls.as_ref()).await?;
         let mut config = tokio_postgres::Config::new();
         config.dbname(&login.database).user(&login.user).application_name("hsm-store-link");
         if let Some(password) = &login.password {
             config.password(password.current().as_slice());
         }
-        // The stream has its TLS already.
+        // `Stream` already handles TLS.
         config.ssl_mode(SslMode::Disable);
         let (client, mut connection) = config.connect_raw(stream, NoTls).await?;
         let (warn, warning) = watch::channel(String::new());
-        // A warning is noted here before the answer that follows it reaches the caller.
+        // A warning is recorded here before the response that follows it reaches the caller.
         let task = tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await
             {
@@ -152,13 +154,14 @@ impl Session {
         })
     }
 
-    async fn read_timeline(&self) -> Result<Option<Timeline>, Failure> {
-        let row = match self.row(TIMELINE, &[], CONNECT).await {
-            // An administrator or a hosting service may have withdrawn these functions.
-            Err(Failure::RolledBack { .. }) => return Ok(None),
+    async fn read_timeline(&self) -> Result<Option<Timeline>, CallError> {
+        let row = match self.row(TIMELINE, &[], CONNECT_TIMEOUT).await {
+            // An administrator or a hosting service may have revoked access to these functions.
+            Err(CallError::RolledBack { .. }) => return Ok(None),
             row => row?,
         };
-        let number = u32::from_str_radix(row.try_get(1)?, 16).map_err(|_| Failure::UnknownValue)?;
+        let number =
+            u32::from_str_radix(row.try_get(1)?, 16).map_err(|_| CallError::UnknownValue)?;
         Ok(Some(Timeline { system: row.try_get(0)?, number }))
     }
 
@@ -171,57 +174,67 @@ impl Session {
         &self,
         statement: &str,
         parameters: &[Parameter<'_>],
-        patience: Duration,
-    ) -> Result<Vec<Row>, Failure> {
-        self.answer(self.client.query_typed(statement, parameters), patience).await
+        time_limit: Duration,
+    ) -> Result<Vec<Row>, CallError> {
+        self.await_response(self.client.query_typed(statement, parameters), time_limit).await
     }
 
-    /// The same for a statement that always gives one row.
+    /// Runs a statement that always returns one row.
     pub(super) async fn row(
         &self,
         statement: &str,
         parameters: &[Parameter<'_>],
-        patience: Duration,
-    ) -> Result<Row, Failure> {
-        self.rows(statement, parameters, patience).await?.pop().ok_or(Failure::UnknownValue)
+        time_limit: Duration,
+    ) -> Result<Row, CallError> {
+        self.rows(statement, parameters, time_limit).await?.pop().ok_or(CallError::UnknownValue)
     }
 
     /// Runs statements that have no parameters.
-    pub(super) async fn run(&self, statements: &str, patience: Duration) -> Result<(), Failure> {
-        self.answer(self.client.batch_execute(statements), patience).await
+    pub(super) async fn run(
+        &self,
+        statements: &str,
+        time_limit: Duration,
+    ) -> Result<(), CallError> {
+        self.await_response(self.client.batch_execute(statements), time_limit).await
     }
 
-    /// Begins a transaction by these statements.
-    pub(super) async fn begin(&self, statements: &str, patience: Duration) -> Result<(), Failure> {
+    /// Begins a transaction with these statements.
+    pub(super) async fn begin(
+        &self,
+        statements: &str,
+        time_limit: Duration,
+    ) -> Result<(), CallError> {
         self.in_transaction.store(true, Ordering::Relaxed);
-        self.run(statements, patience).await
+        self.run(statements, time_limit).await
     }
 
-    pub(super) async fn commit(&self, patience: Duration) -> Result<(), Failure> {
+    pub(super) async fn commit(&self, time_limit: Duration) -> Result<(), CallError> {
         self.in_transaction.store(false, Ordering::Relaxed);
-        self.run("COMMIT", patience).await
+        self.run("COMMIT", time_limit).await
     }
 
-    /// Ends the transaction, if one has begun: without one, PostgreSQL would warn.
-    pub(super) async fn roll_back(&self, patience: Duration) -> Result<(), Failure> {
+    /// Rolls back the transaction, if there is one. Without one, PostgreSQL would send a warning.
+    pub(super) async fn roll_back(&self, time_limit: Duration) -> Result<(), CallError> {
         if self.in_transaction.swap(false, Ordering::Relaxed) {
-            self.run("ROLLBACK", patience).await?;
+            self.run("ROLLBACK", time_limit).await?;
         }
         Ok(())
     }
 
-    /// Awaits an answer. Any warning makes it a failure, since their texts are translated.
-    async fn answer<T>(
+    /// Awaits a response. Any warning counts as a failure, because warning texts are localized and
+    /// can't be matched.
+    async fn await_response<T>(
         &self,
         call: impl Future<Output = Result<T, tokio_postgres::Error>>,
-        patience: Duration,
-    ) -> Result<T, Failure> {
-        let answer = timeout(patience, call).await.map_err(|_| Failure::Silent(patience))?;
+        time_limit: Duration,
+    ) -> Result<T, CallError> {
+        let response =
+            timeout(time_limit, call).await.map_err(|_| CallError::TimedOut(time_limit))?;
         let warning = self.warning.borrow();
         if warning.has_changed() {
-            return Err(Failure::Warned(warning.clone()));
+            return Err(CallError::Warned(warning.clone()));
         }
-        Ok(answer?)
+        Ok(response?)
     }
 }
 

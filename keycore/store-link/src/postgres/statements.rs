@@ -3,7 +3,8 @@
 //! `pg_logical_emit_message` turns a read into a write: it adds a few bytes to the write-ahead log,
 //! so the answer waits for the synchronous standby. It locks nothing and leaves nothing to vacuum.
 
-/// Makes the tables. The lock lets machines do so at the same time; its number spells `hsm-link`.
+/// Creates the tables. The lock makes this safe for concurrent machines; its number spells
+/// `hsm-link`.
 pub(super) const CREATE: &str = concat!(
     "SELECT pg_advisory_xact_lock(x'68736d2d6c696e6b'::bigint);\n",
     include_str!("tables.sql")
@@ -13,7 +14,7 @@ pub(super) const CREATE: &str = concat!(
 pub(super) const WRITE: &str = "SELECT pg_logical_emit_message(true, 'hsm', '')";
 
 /// Revision and id of the head, the machines, and whether the server has become read-only.
-pub(super) const LOOK: &str = "
+pub(super) const POLL: &str = "
     SELECT revision, id,
            ARRAY(SELECT entry FROM hsm_machines WHERE cluster = $1 ORDER BY number LIMIT 1024),
            current_setting('transaction_read_only')::bool
@@ -25,7 +26,7 @@ pub(super) const OUTCOME: &str = "
            EXISTS (SELECT FROM hsm_commits WHERE cluster = $1 AND revision = $2 AND id = $3)
     FROM pg_logical_emit_message(true, 'hsm', '') LEFT JOIN hsm_head ON cluster = $1";
 
-/// Revision and id of the head, and the number of records. Gives no row if there is no head.
+/// Revision and id of the head, and the number of records. Returns no row if there is no head.
 pub(super) const COUNT: &str = "
     SELECT revision, id, (SELECT count(*) FROM hsm_records WHERE cluster = $1)
     FROM hsm_head WHERE cluster = $1 AND revision IS NOT NULL";
@@ -42,14 +43,14 @@ pub(super) const COMMITS: &str = "
     WHERE bytes - octet_length(content) < 4194304
     ORDER BY revision";
 
-/// Makes a commit. Tells whether it did, and whether it would have but for a missing record.
+/// Applies a commit. Returns whether it did, and whether only a missing record prevented it.
 ///
 /// It is one statement, so that a machine that freezes or is cut off holds no lock.
 ///
 /// * `$2` to `$5`: revision, id, the id before, content
 /// * `$6`: how many commits are kept
 /// * `$7`, `$8`: whether all records are deleted, or the keys of those that are
-/// * `$9`, `$10`: keys and content of the records that are sealed anew
+/// * `$9`, `$10`: keys and content of the records that are resealed
 /// * `$11` to `$14`: the columns of the records that are written
 pub(super) const COMMIT: &str = "
     WITH found AS (
@@ -80,13 +81,13 @@ pub(super) const COMMIT: &str = "
            AND EXISTS (SELECT FROM hsm_head WHERE cluster = $1 AND revision = $2 - 1 AND id = $4)
     FROM found";
 
-/// Gives a row if the machine `$2` had no entry, or `$3` already.
+/// Returns a row if the machine `$2` had no entry, or `$3` already.
 pub(super) const ADD_MACHINE: &str = "
     INSERT INTO hsm_machines VALUES ($1, $2, $3)
     ON CONFLICT (cluster, number) DO UPDATE SET entry = $3 WHERE hsm_machines.entry = $3
     RETURNING true";
 
-/// Gives a row if the machine `$2` had the entry `$4`, or `$3` already.
+/// Returns a row if the machine `$2` had the entry `$4`, or `$3` already.
 pub(super) const REPLACE_MACHINE: &str = "
     UPDATE hsm_machines SET entry = $3 WHERE cluster = $1 AND number = $2 AND entry IN ($3, $4)
     RETURNING true";
@@ -95,12 +96,12 @@ pub(super) const REMOVE_MACHINE: &str = "
     WITH removed AS (DELETE FROM hsm_machines WHERE cluster = $1 AND number = $2)
     SELECT pg_logical_emit_message(true, 'hsm', '')";
 
-/// A copy is of one moment. It locks no row, so it may wait long for an engine that reads slowly.
+/// Takes a snapshot for a full copy. It locks no row, so it may wait long for a slow engine.
 pub(super) const BEGIN_COPY: &str = "
     BEGIN ISOLATION LEVEL REPEATABLE READ;
     SET LOCAL idle_in_transaction_session_timeout = '5min'";
 
-/// Gives no row if there is no head.
+/// Returns no row if there is no head.
 pub(super) const LAST_COMMIT: &str = "
     SELECT content FROM hsm_head LEFT JOIN hsm_commits USING (cluster, revision)
     WHERE cluster = $1 AND revision IS NOT NULL";
@@ -111,13 +112,13 @@ pub(super) const OPEN_RECORDS: &str = "
 
 pub(super) const NEXT_RECORDS: &str = "FETCH 1024 FROM records";
 
-/// Gives a row if there is no head, and `$2` is the publication now.
+/// Returns a row if there is no head, and `$2` is the publication now.
 pub(super) const BEGIN_PUBLICATION: &str = "
     INSERT INTO hsm_head (cluster, publication) VALUES ($1, $2)
     ON CONFLICT (cluster) DO UPDATE SET publication = $2 WHERE hsm_head.revision IS NULL
     RETURNING true";
 
-/// Gives a row if `$2` is the publication, and then writes the records in `$3` to `$6`.
+/// Returns a row if `$2` is the publication, and then writes the records in `$3` to `$6`.
 pub(super) const PUBLISH: &str = "
     WITH own AS (
         SELECT cluster FROM hsm_head WHERE cluster = $1 AND publication = $2 FOR UPDATE
@@ -128,7 +129,7 @@ pub(super) const PUBLISH: &str = "
     )
     SELECT true FROM own";
 
-/// Gives a row if `$2` was the publication. `$3` to `$5`: revision, id and content of the commit.
+/// Returns a row if `$2` was the publication. `$3` to `$5`: revision, id and content of the commit.
 pub(super) const END_PUBLICATION: &str = "
     WITH moved AS (
         UPDATE hsm_head SET revision = $3, id = $4, publication = NULL
@@ -137,7 +138,7 @@ pub(super) const END_PUBLICATION: &str = "
     )
     INSERT INTO hsm_commits SELECT cluster, $3, $4, $5 FROM moved RETURNING true";
 
-/// Gives a row if the head had the revision `$2` and id `$3`. The machines go with it.
+/// Returns a row if the head had the revision `$2` and id `$3`. The machines go with it.
 pub(super) const REMOVE_HEAD: &str = "
     WITH removed AS (
         DELETE FROM hsm_head WHERE cluster = $1 AND revision = $2 AND id = $3 RETURNING true
@@ -147,6 +148,6 @@ pub(super) const REMOVE_HEAD: &str = "
     SELECT true FROM removed";
 
 /// Deletes all commits and records.
-pub(super) const SWEEP: &str = "
+pub(super) const DELETE_ALL: &str = "
     WITH commits AS (DELETE FROM hsm_commits WHERE cluster = $1)
     DELETE FROM hsm_records WHERE cluster = $1";

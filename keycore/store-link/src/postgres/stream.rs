@@ -1,4 +1,4 @@
-//! The bytes to and from a server: by TCP, TLS or a Unix socket.
+//! The transport to a server: TCP, TLS or a Unix socket.
 
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
@@ -15,8 +15,8 @@ use crate::resolver::connect_any;
 /// The message `SSLRequest` of PostgreSQL's protocol.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
-/// Longest answer in bytes. tokio-postgres has no limit of its own.
-const LONGEST: usize = 64 << 20;
+/// Maximum response size in bytes. tokio-postgres has no limit of its own.
+const MAX_RESPONSE_SIZE: usize = 64 << 20;
 
 /// A configured host, and one of its addresses if it is reached by TCP.
 #[derive(Clone)]
@@ -37,23 +37,25 @@ trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
 impl Stream {
-    /// With `tls`, TCP is never used without it. PostgreSQL has no TLS on Unix sockets.
+    /// Connects to `server`. With `tls`, TCP connections must use it. PostgreSQL has no TLS on Unix
+    /// sockets.
     pub(super) async fn connect(server: &Server, tls: Option<&Tls>) -> io::Result<Self> {
         let host = match &server.host {
-            Host::Unix(path) => return Ok(Self::over(UnixStream::connect(path).await?)),
+            Host::Unix(path) => return Ok(Self::new(UnixStream::connect(path).await?)),
             Host::Tcp { host, .. } => host,
         };
         let mut stream = connect_any(server.address.as_slice()).await?;
-        let Some(tls) = tls else { return Ok(Self::over(stream)) };
+        let Some(tls) = tls else { return Ok(Self::new(stream)) };
         stream.write_all(&SSL_REQUEST).await?;
-        // One byte and no buffer: nothing that came without TLS may pass for a later answer.
+        // Read one byte without buffering, so that injected plaintext can't pass for a later
+        // response.
         if stream.read_u8().await? != b'S' {
             return Err(io::Error::other("it offers no TLS: set ssl = on in postgresql.conf"));
         }
-        Ok(Self::over(tls.connect(host, &[], stream).await?))
+        Ok(Self::new(tls.connect(host, &[], stream).await?))
     }
 
-    fn over(transport: impl Transport + 'static) -> Self {
+    fn new(transport: impl Transport + 'static) -> Self {
         Self { transport: Box::new(transport), received: 0 }
     }
 }
@@ -64,7 +66,7 @@ impl AsyncRead for Stream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.received > LONGEST {
+        if self.received > MAX_RESPONSE_SIZE {
             return Poll::Ready(Err(io::Error::other("the answer is too long")));
         }
         let before = buffer.filled().len();
@@ -101,9 +103,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_answer_has_a_limit() {
-        let mut stream = Stream::over(join(repeat(0), sink()));
-        for (length, fits) in [(LONGEST, true), (LONGEST, true), (2 * LONGEST, false)] {
+    async fn each_response_has_a_size_limit() {
+        let mut stream = Stream::new(join(repeat(0), sink()));
+        for (length, fits) in
+            [(MAX_RESPONSE_SIZE, true), (MAX_RESPONSE_SIZE, true), (2 * MAX_RESPONSE_SIZE, false)]
+        {
             stream.write_all(b"?").await.unwrap();
             let read = copy(&mut (&mut stream).take(length as u64), &mut sink()).await;
             assert_eq!(read.is_ok(), fits, "{read:?}");

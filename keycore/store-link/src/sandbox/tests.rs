@@ -1,5 +1,5 @@
-//! Each case runs in a process of its own: the test starts its own program again, which confines
-//! itself and then makes one attempt.
+//! Each case runs in its own process: the test binary re-executes itself, confines itself and makes
+//! one attempt.
 
 use std::io;
 use std::net::{TcpListener, TcpStream};
@@ -20,7 +20,7 @@ enum Outcome {
     Succeeds,
     Fails,
     /// Killed by SIGSYS.
-    IsDeadly,
+    IsKilled,
 }
 
 /// An attempt. Its arguments are the engines' directory and two ports: etcd's, and another one.
@@ -44,7 +44,7 @@ const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
     ("write into the engines' directory", Outcome::Fails, |sockets, _| {
         std::fs::write(sockets.join("link-1.sock"), "")
     }),
-    ("become another program", Outcome::IsDeadly, |_, _| Err(Command::new("/bin/true").exec())),
+    ("become another program", Outcome::IsKilled, |_, _| Err(Command::new("/bin/true").exec())),
     ("listen", Outcome::Fails, |_, _| TcpListener::bind("127.0.0.1:0").map(drop)),
 ];
 
@@ -58,9 +58,9 @@ fn attempt() {
     let ports: Vec<u16> = ports.split(' ').map(|port| port.parse().unwrap()).collect();
     let text =
         format!("socket-dir = '{sockets}'\n[etcd]\nendpoints = ['http://127.0.0.1:{}']", ports[0]);
-    let mut needs = Needs::of(&Config::parse(&text).unwrap());
-    needs.read.push(Path::new(&sockets).join("missing"));
-    confine_files(&needs).unwrap();
+    let mut policy = Policy::new(&Config::parse(&text).unwrap());
+    policy.read.push(Path::new(&sockets).join("missing"));
+    confine_files(&policy).unwrap();
     confine_system_calls().unwrap();
     let (_, _, attempt) = ATTEMPTS[number.parse::<usize>().unwrap()];
     let outcome = attempt(Path::new(&sockets), [ports[0], ports[1]]);
@@ -68,7 +68,7 @@ fn attempt() {
 }
 
 #[test]
-fn what_is_needed_works_and_nothing_else() {
+fn the_sandbox_allows_only_required_operations() {
     let directory = tempfile::tempdir().unwrap();
     let _engine = UnixListener::bind(directory.path().join("link-0.sock")).unwrap();
     std::fs::write(directory.path().join("other"), "").unwrap();
@@ -85,7 +85,7 @@ fn what_is_needed_works_and_nothing_else() {
         let outcome = match (output.status.code(), output.status.signal()) {
             (Some(0), _) => Outcome::Succeeds,
             (Some(1), _) => Outcome::Fails,
-            (_, Some(libc::SIGSYS)) => Outcome::IsDeadly,
+            (_, Some(libc::SIGSYS)) => Outcome::IsKilled,
             _ => panic!("{what}: {output:?}"),
         };
         assert_eq!(&outcome, expected, "{what}: {}", String::from_utf8_lossy(&output.stderr));
@@ -93,20 +93,21 @@ fn what_is_needed_works_and_nothing_else() {
 }
 
 #[test]
-fn names_take_what_finds_their_addresses() {
-    let needs = |host| {
-        Needs::of(&Config::parse(&format!("[etcd]\nendpoints = ['http://{host}:7']")).unwrap())
+fn host_names_allow_the_resolver_files_and_port() {
+    let policy = |host| {
+        Policy::new(&Config::parse(&format!("[etcd]\nendpoints = ['http://{host}:7']")).unwrap())
     };
-    assert_eq!(needs("10.0.0.1").ports, [7]);
-    assert_eq!(needs("[::1]").read.len(), 2);
-    assert_eq!(needs("etcd.example.org").ports, [7, 53]);
-    assert!(needs("etcd.example.org").read.contains(&"/etc".into()));
+    assert_eq!(policy("10.0.0.1").ports, [7]);
+    assert_eq!(policy("[::1]").read.len(), 2);
+    assert_eq!(policy("etcd.example.org").ports, [7, 53]);
+    assert!(policy("etcd.example.org").read.contains(&"/etc".into()));
 }
 
 #[test]
 fn each_host_of_postgres_has_its_port() {
-    let ports =
-        |hosts| Needs::of(&Config::parse(&format!("[postgres]\nhosts = [{hosts}]")).unwrap()).ports;
+    let ports = |hosts| {
+        Policy::new(&Config::parse(&format!("[postgres]\nhosts = [{hosts}]")).unwrap()).ports
+    };
     assert!(ports("'/run/postgresql'").is_empty());
     assert_eq!(ports("'10.0.0.1', 'db.example.org:7'"), [5432, 7, 53]);
 }

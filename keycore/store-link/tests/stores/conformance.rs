@@ -1,6 +1,6 @@
-//! What every shared store has to do.
+//! Conformance tests that every shared store must pass.
 
-use hsm_store_link::{Decided, SharedStore};
+use hsm_store_link::{SharedStore, WriteOutcome};
 use keycore_link::{Change, Commit, CommitId, Content, Head, Revision};
 use tokio::sync::mpsc;
 
@@ -8,58 +8,64 @@ use crate::samples::{
     Records, apply, by_key, commit_on, copy, delete, machine, new_id, publish, put, record,
 };
 
-/// Gives a store all tasks. `cluster` opens the cluster of a name, which does not exist yet.
+/// Runs all conformance tests. `cluster` opens a cluster of the given name, which does not exist
+/// yet.
 pub(crate) async fn check<S: SharedStore>(cluster: impl Fn(&str) -> S) {
     publications(&cluster("publications")).await;
     changes(&cluster("changes")).await;
     one_of_two_writers_wins(&cluster("writers"), &cluster("writers")).await;
-    a_repeated_commit_is_made_once(&cluster("repeated")).await;
-    machines_are_replaced_by_who_knows_them(&cluster("machines")).await;
+    a_repeated_commit_is_applied_once(&cluster("repeated")).await;
+    machine_entries_use_compare_and_swap(&cluster("machines")).await;
     large_commits(&cluster("large")).await;
-    copies_are_of_one_moment(&cluster("copies"), &cluster("copies")).await;
-    old_commits_go(&cluster("old")).await;
+    copies_are_consistent_snapshots(&cluster("copies"), &cluster("copies")).await;
+    old_commits_are_dropped(&cluster("old")).await;
 }
 
 async fn publications(store: &impl SharedStore) {
-    let look = store.look().await.unwrap();
-    assert_eq!((look.head, look.machines.len()), (None, 0));
+    let poll = store.look().await.unwrap();
+    assert_eq!((poll.head, poll.machines.len()), (None, 0));
     assert_eq!(copy(store).await, (Records::new(), None));
     assert_eq!(store.commits(Revision(0), Revision(9)).await, Ok(vec![]));
     let first = commit_on(Head { revision: Revision(0), id: CommitId([0; 16]) }, vec![]);
-    assert_eq!(store.commit(&first).await, Ok(Decided::Conflict(None)));
+    assert_eq!(store.commit(&first).await, Ok(WriteOutcome::Conflict(None)));
 
-    // A publication that ended halfway leaves nothing to the next one.
+    // An aborted publication leaves nothing behind for the next one.
     assert!(store.write_machine(None, &machine(3, 1)).await.unwrap());
     let records: Vec<_> = (0..40).map(|number| record(number, Revision(5))).collect();
-    let (aborted, publication) = (new_id(), new_id());
-    assert_eq!(store.begin_publication(aborted).await, Ok(Decided::Made));
-    assert_eq!(store.publish(aborted, &records).await, Ok(Decided::Made));
-    assert_eq!(store.begin_publication(publication).await, Ok(Decided::Made));
-    assert_eq!(store.publish(aborted, &records).await, Ok(Decided::Conflict(None)));
-    assert_eq!(store.end_publication(aborted, &first).await, Ok(Decided::Conflict(None)));
-    assert_eq!(store.publish(publication, &records[..30]).await, Ok(Decided::Made));
+    let aborted = new_id();
+    let publication = new_id();
+    assert_eq!(store.begin_publication(aborted).await, Ok(WriteOutcome::Made));
+    assert_eq!(store.publish(aborted, &records).await, Ok(WriteOutcome::Made));
+    assert_eq!(store.begin_publication(publication).await, Ok(WriteOutcome::Made));
+    assert_eq!(store.publish(aborted, &records).await, Ok(WriteOutcome::Conflict(None)));
+    assert_eq!(store.end_publication(aborted, &first).await, Ok(WriteOutcome::Conflict(None)));
+    assert_eq!(store.publish(publication, &records[..30]).await, Ok(WriteOutcome::Made));
     assert_eq!(store.look().await.unwrap().head, None);
-    assert_eq!(store.end_publication(publication, &first).await, Ok(Decided::Made));
-    assert_eq!(store.end_publication(publication, &first).await, Ok(Decided::Made), "repeated");
-    let look = store.look().await.unwrap();
-    assert_eq!((look.head, look.machines), (Some(first.head), vec![machine(3, 1)]));
+    assert_eq!(store.end_publication(publication, &first).await, Ok(WriteOutcome::Made));
+    assert_eq!(
+        store.end_publication(publication, &first).await,
+        Ok(WriteOutcome::Made),
+        "repeated"
+    );
+    let poll = store.look().await.unwrap();
+    assert_eq!((poll.head, poll.machines), (Some(first.head), vec![machine(3, 1)]));
     let published = by_key(records[..30].to_vec());
     assert_eq!(copy(store).await, (published.clone(), Some(first.clone())));
 
-    // Nobody publishes over a cluster.
-    let conflict = Ok(Decided::Conflict(Some(first.head)));
+    // An existing cluster can't be published over.
+    let conflict = Ok(WriteOutcome::Conflict(Some(first.head)));
     assert_eq!(store.begin_publication(new_id()).await, conflict);
     assert_eq!(store.publish(publication, &records).await, conflict);
     assert_eq!(copy(store).await.0, published);
 
-    // Only who knows the end of a cluster removes it.
+    // Removing a cluster requires its current head.
     let second = commit_on(first.head, vec![]);
-    assert_eq!(store.commit(&second).await, Ok(Decided::Made));
-    assert_eq!(store.clear(first.head).await, Ok(Decided::Conflict(Some(second.head))));
-    assert_eq!(store.clear(second.head).await, Ok(Decided::Made));
-    assert_eq!(store.clear(second.head).await, Ok(Decided::Made), "repeated");
-    let look = store.look().await.unwrap();
-    assert_eq!((look.head, look.machines.len()), (None, 0));
+    assert_eq!(store.commit(&second).await, Ok(WriteOutcome::Made));
+    assert_eq!(store.clear(first.head).await, Ok(WriteOutcome::Conflict(Some(second.head))));
+    assert_eq!(store.clear(second.head).await, Ok(WriteOutcome::Made));
+    assert_eq!(store.clear(second.head).await, Ok(WriteOutcome::Made), "repeated");
+    let poll = store.look().await.unwrap();
+    assert_eq!((poll.head, poll.machines.len()), (None, 0));
     publish(store, &records[30..]).await;
     assert_eq!(copy(store).await.0, by_key(records[30..].to_vec()));
 }
@@ -70,7 +76,9 @@ async fn changes(store: &impl SharedStore) {
     let mut head = publish(store, &records).await;
     let reseal = |number: usize| {
         let record = &records[number];
-        let (kind, id, expect) = (record.kind, record.id, record.version);
+        let kind = record.kind;
+        let id = record.id;
+        let expect = record.version;
         Change::Reseal { kind, id, expect, sealed: vec![number as u8; 50] }
     };
     let moved = record(21, Revision(0));
@@ -82,22 +90,22 @@ async fn changes(store: &impl SharedStore) {
         vec![],
     ] {
         let commit = commit_on(head, changes);
-        assert_eq!(store.commit(&commit).await, Ok(Decided::Made));
+        assert_eq!(store.commit(&commit).await, Ok(WriteOutcome::Made));
         apply(&mut model, &commit);
         head = commit.head;
         commits.push(commit);
         assert_eq!(copy(store).await, (model.clone(), commits.last().cloned()));
     }
     let stale = commit_on(commits[0].head, vec![reseal(7)]);
-    assert_eq!(store.commit(&stale).await, Ok(Decided::Conflict(Some(head))));
+    assert_eq!(store.commit(&stale).await, Ok(WriteOutcome::Conflict(Some(head))));
     let of_deleted = store.commit(&commit_on(head, vec![reseal(0), delete(&records[8])])).await;
-    assert!(matches!(of_deleted, Ok(Decided::Refused(_))), "{of_deleted:?}");
+    assert!(matches!(of_deleted, Ok(WriteOutcome::Refused(_))), "{of_deleted:?}");
     // After a failover, another commit may have the same number.
-    let parted = commit_on(Head { id: new_id(), ..head }, vec![delete(&records[8]), put(&moved)]);
-    assert_eq!(store.commit(&parted).await, Ok(Decided::Conflict(Some(head))));
+    let diverged = commit_on(Head { id: new_id(), ..head }, vec![delete(&records[8]), put(&moved)]);
+    assert_eq!(store.commit(&diverged).await, Ok(WriteOutcome::Conflict(Some(head))));
     assert_eq!(copy(store).await.0, model);
     let erasure = Commit { content: Content::Erasure, ..commit_on(head, vec![]) };
-    assert_eq!(store.commit(&erasure).await, Ok(Decided::Made));
+    assert_eq!(store.commit(&erasure).await, Ok(WriteOutcome::Made));
     assert_eq!(copy(store).await, (Records::new(), Some(erasure.clone())));
     commits.push(erasure);
     assert_eq!(store.commits(Revision(42), Revision(99)).await.as_ref(), Ok(&commits));
@@ -108,27 +116,29 @@ async fn changes(store: &impl SharedStore) {
 async fn one_of_two_writers_wins(a: &impl SharedStore, b: &impl SharedStore) {
     let mut head = publish(a, &[]).await;
     for number in 0..50 {
-        let (of_a, of_b) = (record(number, Revision(0)), record(number + 100, Revision(0)));
-        let (of_a, of_b) = (commit_on(head, vec![put(&of_a)]), commit_on(head, vec![put(&of_b)]));
+        let of_a = record(number, Revision(0));
+        let of_b = record(number + 100, Revision(0));
+        let of_a = commit_on(head, vec![put(&of_a)]);
+        let of_b = commit_on(head, vec![put(&of_b)]);
         let (won, lost) = match tokio::join!(a.commit(&of_a), b.commit(&of_b)) {
-            (Ok(Decided::Made), Ok(lost)) => (of_a, lost),
-            (Ok(lost), Ok(Decided::Made)) => (of_b, lost),
+            (Ok(WriteOutcome::Made), Ok(lost)) => (of_a, lost),
+            (Ok(lost), Ok(WriteOutcome::Made)) => (of_b, lost),
             neither => panic!("{neither:?}"),
         };
-        assert_eq!(lost, Decided::Conflict(Some(won.head)));
+        assert_eq!(lost, WriteOutcome::Conflict(Some(won.head)));
         assert_eq!(b.look().await.unwrap().head, Some(won.head));
         head = won.head;
     }
     assert_eq!(copy(a).await.0.len(), 50);
 }
 
-async fn a_repeated_commit_is_made_once(store: &impl SharedStore) {
+async fn a_repeated_commit_is_applied_once(store: &impl SharedStore) {
     let head = publish(store, &[]).await;
     let record = record(1, Revision(0));
     let first = commit_on(head, vec![put(&record)]);
     let second = commit_on(first.head, vec![delete(&record)]);
     for commit in [&first, &first, &second, &first, &second] {
-        assert_eq!(store.commit(commit).await, Ok(Decided::Made));
+        assert_eq!(store.commit(commit).await, Ok(WriteOutcome::Made));
     }
     assert_eq!(copy(store).await, (Records::new(), Some(second.clone())));
     // The same, where etcd has to read before it writes.
@@ -137,11 +147,11 @@ async fn a_repeated_commit_is_made_once(store: &impl SharedStore) {
     let third = commit_on(second.head, vec![put(&record)]);
     let fourth = commit_on(third.head, vec![reseal]);
     for commit in [&third, &fourth, &fourth] {
-        assert_eq!(store.commit(commit).await, Ok(Decided::Made));
+        assert_eq!(store.commit(commit).await, Ok(WriteOutcome::Made));
     }
 }
 
-async fn machines_are_replaced_by_who_knows_them(store: &impl SharedStore) {
+async fn machine_entries_use_compare_and_swap(store: &impl SharedStore) {
     let [first, second, other] = [machine(12, 1), machine(12, 2), machine(12, 7)];
     assert!(store.write_machine(None, &first).await.unwrap());
     assert!(store.write_machine(None, &first).await.unwrap(), "repeated");
@@ -161,22 +171,23 @@ async fn large_commits(store: &impl SharedStore) {
     let records: Vec<_> = (0..8_900).map(|number| record(number, Revision(0))).collect();
     let head = publish(store, &records).await;
     let all = commit_on(head, records.iter().map(delete).collect());
-    assert_eq!(store.commit(&all).await, Ok(Decided::Made));
+    assert_eq!(store.commit(&all).await, Ok(WriteOutcome::Made));
     assert_eq!(copy(store).await.0, Records::new());
     let mut long = record(1, Revision(0));
     long.sealed = vec![5; 4_100_000];
     let long = commit_on(all.head, vec![put(&long)]);
-    assert_eq!(store.commit(&long).await, Ok(Decided::Made));
+    assert_eq!(store.commit(&long).await, Ok(WriteOutcome::Made));
     assert_eq!(store.commits(all.head.revision, Revision(99)).await, Ok(vec![long]));
 }
 
-async fn copies_are_of_one_moment(store: &impl SharedStore, writer: &impl SharedStore) {
+async fn copies_are_consistent_snapshots(store: &impl SharedStore, writer: &impl SharedStore) {
     let records: Vec<_> = (0..12_000).map(|number| record(number, Revision(5))).collect();
     let mut head = publish(store, &records).await;
-    let begun = head;
+    let initial = head;
     let (sender, mut pages) = mpsc::channel(1);
     let mut copied = Vec::new();
-    // The store is two pages ahead at most, so these commits change what it has not read yet.
+    // The store reads at most two pages ahead, so these commits change records that it has not read
+    // yet.
     let take_and_change = async {
         let mut doomed = records.chunks(20);
         while let Some(page) = pages.recv().await {
@@ -184,32 +195,32 @@ async fn copies_are_of_one_moment(store: &impl SharedStore, writer: &impl Shared
             let mut changes: Vec<_> = doomed.next().unwrap().iter().map(delete).collect();
             changes.push(put(&record(20_000 + head.revision.0, Revision(0))));
             let commit = commit_on(head, changes);
-            assert_eq!(writer.commit(&commit).await, Ok(Decided::Made));
+            assert_eq!(writer.commit(&commit).await, Ok(WriteOutcome::Made));
             head = commit.head;
         }
     };
     let (last, ()) = tokio::join!(store.records(sender), take_and_change);
-    assert_eq!(last.unwrap().unwrap().head, begun);
-    assert!(head.revision.0 > begun.revision.0 + 4, "too few pages");
-    assert!(by_key(copied) == by_key(records), "a mixture of moments");
+    assert_eq!(last.unwrap().unwrap().head, initial);
+    assert!(head.revision.0 > initial.revision.0 + 4, "too few pages");
+    assert!(by_key(copied) == by_key(records), "the snapshot is inconsistent");
 
-    // A copy that nobody takes ends, and leaves the store fit for the next call.
+    // A copy without a receiver stops, and leaves the store usable for the next call.
     let (sender, _) = mpsc::channel(1);
     store.records(sender).await.unwrap();
     assert_eq!(store.look().await.unwrap().head, Some(head));
 }
 
-async fn old_commits_go(store: &impl SharedStore) {
+async fn old_commits_are_dropped(store: &impl SharedStore) {
     let first = publish(store, &[]).await;
     let mut commits = vec![];
     let mut head = first;
     for _ in 0..4_100 {
         let commit = commit_on(head, vec![]);
-        assert_eq!(store.commit(&commit).await, Ok(Decided::Made));
+        assert_eq!(store.commit(&commit).await, Ok(WriteOutcome::Made));
         head = commit.head;
         commits.push(commit);
     }
-    // As a link does that has missed all: it asks until it has the last one.
+    // Fetch until the head is reached, like a link that has missed every commit.
     let mut kept = store.commits(first.revision, head.revision).await.unwrap();
     while let Some(last) = kept.last().filter(|last| last.head != head) {
         let more = store.commits(last.head.revision, head.revision).await.unwrap();

@@ -54,7 +54,7 @@ impl Files {
         )
     }
 
-    /// Starts etcd, which demands a client certificate.
+    /// Starts an etcd that requires a client certificate.
     fn etcd(&self, [client, peer]: [SocketAddr; 2]) -> Program {
         let line = format!(
             "--data-dir=data --listen-client-urls=https://{client} --client-cert-auth \
@@ -70,8 +70,9 @@ impl Files {
 
 #[test]
 #[ignore = "needs etcd"]
-fn a_certificate_is_announced_before_it_expires_and_renewed_without_a_restart() {
-    let (files, addresses) = (Files::new(), address::free());
+fn an_expiring_certificate_is_reported_and_renewed_without_a_restart() {
+    let files = Files::new();
+    let addresses = address::free();
     let _etcd = files.etcd(addresses);
     let table = files.table(addresses[0]);
     assert!(!check(&table, 0, "no cluster").contains("warning"));
@@ -93,7 +94,8 @@ fn a_certificate_is_announced_before_it_expires_and_renewed_without_a_restart() 
 #[test]
 #[ignore = "needs etcd"]
 fn a_role_that_may_only_read_is_refused_at_once_with_the_reason() {
-    let (files, addresses) = (Files::new(), address::free());
+    let files = Files::new();
+    let addresses = address::free();
     let _etcd = files.etcd(addresses);
     let table = files.table(addresses[0]);
     check(&table, 0, "no cluster");
@@ -148,7 +150,7 @@ fn unusable_certificates_are_explained() {
 
 #[test]
 #[ignore = "needs postgresql"]
-fn a_password_is_announced_before_it_expires_and_changed_without_a_restart() {
+fn an_expiring_password_is_reported_and_changed_without_a_restart() {
     let server = PostgresServer::primary();
     server.write("pg_hba.conf", "local all all trust\nhost hsm hsm 127.0.0.1/32 scram-sha-256\n");
     server.sql(

@@ -1,4 +1,4 @@
-//! etcd, as Debian has it.
+//! Tests against Debian's etcd.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -6,20 +6,20 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use hsm_e2e::{Program, address, run, tool};
-use hsm_store_link::{Decided, Endpoint, Etcd, LimitsError, SharedStore};
+use hsm_store_link::{Endpoint, Etcd, LimitsError, SharedStore, WriteOutcome};
 use keycore_link::Revision;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::conformance::check;
-use crate::patient::{Patient, fails_with};
 use crate::relay::Relay;
+use crate::retrying::{Retrying, fails_with};
 use crate::samples::{commit_on, copy, new_id, publish, put, record};
 
 /// The flags that clusters need.
 const FLAGS: [&str; 2] = ["--max-txn-ops=10000", "--max-request-bytes=8388608"];
 
-/// Members of etcd, which end with the test.
+/// etcd members, which are killed at the end of the test.
 struct Members {
     program: PathBuf,
     directory: TempDir,
@@ -32,7 +32,7 @@ struct Members {
 impl Members {
     fn start<const COUNT: usize>(flags: &[&str]) -> Self {
         let program = tool::require("etcd");
-        // In memory where there is room: thousands of commits need not wait for a disk.
+        // Use memory if there is enough, so that thousands of commits need not wait for a disk.
         let has_room =
             rustix::fs::statvfs("/dev/shm").is_ok_and(|it| it.f_bavail * it.f_frsize > 1 << 30);
         let directory =
@@ -70,8 +70,8 @@ impl Members {
         self.addresses.iter().map(|[client, _]| endpoint(*client)).collect()
     }
 
-    fn open(&self, cluster: &str) -> Patient<Etcd> {
-        Patient(Etcd::new(&cluster.parse().unwrap(), &self.endpoints(), None).unwrap())
+    fn open(&self, cluster: &str) -> Retrying<Etcd> {
+        Retrying(Etcd::new(&cluster.parse().unwrap(), &self.endpoints(), None).unwrap())
     }
 }
 
@@ -81,39 +81,39 @@ fn endpoint(address: SocketAddr) -> Endpoint {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn etcd_does_what_a_shared_store_does() {
+async fn etcd_passes_the_conformance_tests() {
     let members = Members::start::<1>(&FLAGS);
     members.open("any").look().await.unwrap();
     members.open("any").0.check_limits().await.unwrap();
     check(|cluster| members.open(cluster)).await;
 }
 
-/// A change whose answer is lost may be made, and then the next call says so.
+/// A change whose response is lost may be applied, and the retry then reports success.
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn an_answer_of_etcd_is_lost() {
+async fn a_lost_etcd_response_is_recovered_by_a_retry() {
     let members = Members::start::<1>(&FLAGS);
     let direct = members.open("web");
     direct.look().await.unwrap();
     let head = publish(&direct, &[]).await;
     let relay = Relay::to(members.addresses[0][0]).await;
     let cluster = "web".parse().unwrap();
-    let store = Patient(Etcd::new(&cluster, &[endpoint(relay.address)], None).unwrap());
+    let store = Retrying(Etcd::new(&cluster, &[endpoint(relay.address)], None).unwrap());
     assert_eq!(store.look().await.unwrap().head, Some(head));
     let commit = commit_on(head, vec![put(&record(1, Revision(0)))]);
     relay.mute(true);
     store.0.commit(&commit).await.unwrap_err();
     fails_with(&store, "answer within").await;
     relay.mute(false);
-    assert_eq!(store.commit(&commit).await, Ok(Decided::Made));
+    assert_eq!(store.commit(&commit).await, Ok(WriteOutcome::Made));
     assert_eq!(copy(&direct).await.0.len(), 1);
-    // With another way to etcd, the work goes on.
+    // With a second endpoint, the client fails over.
     let endpoints = [endpoint(relay.address), endpoint(members.addresses[0][0])];
-    let store = Patient(Etcd::new(&cluster, &endpoints, None).unwrap());
+    let store = Retrying(Etcd::new(&cluster, &endpoints, None).unwrap());
     assert_eq!(store.look().await.unwrap().head, Some(commit.head));
     relay.mute(true);
     let next = commit_on(commit.head, vec![]);
-    assert_eq!(store.commit(&next).await, Ok(Decided::Made));
+    assert_eq!(store.commit(&next).await, Ok(WriteOutcome::Made));
     assert_eq!(store.look().await.unwrap().head, Some(next.head));
 }
 
@@ -125,7 +125,7 @@ async fn etcd_is_killed_and_comes_back() {
     store.look().await.unwrap();
     let head = publish(&store, &[]).await;
     let commit = commit_on(head, vec![put(&record(1, Revision(0)))]);
-    assert_eq!(store.commit(&commit).await, Ok(Decided::Made));
+    assert_eq!(store.commit(&commit).await, Ok(WriteOutcome::Made));
     members.running.clear();
     fails_with(&store, "refused").await;
     let next = commit_on(commit.head, vec![]);
@@ -133,7 +133,7 @@ async fn etcd_is_killed_and_comes_back() {
     let again = members.run(0);
     members.running.push(again);
     assert_eq!(store.look().await.unwrap().head, Some(commit.head));
-    assert_eq!(store.commit(&next).await, Ok(Decided::Made));
+    assert_eq!(store.commit(&next).await, Ok(WriteOutcome::Made));
 }
 
 #[tokio::test]
@@ -145,9 +145,9 @@ async fn an_etcd_that_answers_slowly_is_used() {
     let head = publish(&direct, &[]).await;
     let relay = Relay::delayed(members.addresses[0][0], Duration::from_millis(350)).await;
     let slow =
-        Patient(Etcd::new(&"web".parse().unwrap(), &[endpoint(relay.address)], None).unwrap());
+        Retrying(Etcd::new(&"web".parse().unwrap(), &[endpoint(relay.address)], None).unwrap());
     assert_eq!(slow.look().await.unwrap().head, Some(head));
-    assert_eq!(slow.commit(&commit_on(head, vec![])).await, Ok(Decided::Made));
+    assert_eq!(slow.commit(&commit_on(head, vec![])).await, Ok(WriteOutcome::Made));
 }
 
 /// A frozen member accepts connections and never answers.
@@ -159,14 +159,14 @@ async fn a_member_freezes() {
     store.look().await.unwrap();
     let mut head = publish(&store, &[]).await;
     for frozen in 0..3 {
-        // So that the member is the one in use, whoever leads.
+        // Make this member the one in use, regardless of which is the leader.
         let mut endpoints = members.endpoints();
         endpoints.rotate_left(frozen);
-        let store = Patient(Etcd::new(&"web".parse().unwrap(), &endpoints, None).unwrap());
+        let store = Retrying(Etcd::new(&"web".parse().unwrap(), &endpoints, None).unwrap());
         assert_eq!(store.look().await.unwrap().head, Some(head));
         members.running[frozen].signal(Signal::STOP);
         let commit = commit_on(head, vec![]);
-        assert_eq!(store.commit(&commit).await, Ok(Decided::Made));
+        assert_eq!(store.commit(&commit).await, Ok(WriteOutcome::Made));
         head = commit.head;
         assert_eq!(store.look().await.unwrap().head, Some(head));
         members.running[frozen].signal(Signal::CONT);
@@ -181,12 +181,12 @@ async fn the_flags_that_etcd_lacks_are_named() {
         let store = members.open("web");
         store.look().await.unwrap();
         assert_eq!(store.0.check_limits().await, Err(LimitsError::TooLow(missing.clone())));
-        // Whoever goes on hears the same.
+        // A commit that exceeds the limits gets the same advice.
         let head = publish(&store, &[]).await;
         let mut long = record(1, Revision(0));
         long.sealed = vec![1; 3_000_000];
         let refused = store.commit(&commit_on(head, vec![put(&long)])).await;
-        let Ok(Decided::Refused(reason)) = refused else { panic!("{refused:?}") };
+        let Ok(WriteOutcome::Refused(reason)) = refused else { panic!("{refused:?}") };
         assert!(reason.contains(&missing), "{reason}");
         assert_eq!(store.look().await.unwrap().head, Some(head));
     }
@@ -194,7 +194,7 @@ async fn the_flags_that_etcd_lacks_are_named() {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn a_full_etcd_goes_on_answering() {
+async fn a_full_etcd_still_answers_reads() {
     let quota = "--quota-backend-bytes=20000000";
     let members = Members::start::<1>(&[FLAGS[0], FLAGS[1], quota]);
     let store = members.open("web");
@@ -205,9 +205,9 @@ async fn a_full_etcd_goes_on_answering() {
     let reason = loop {
         let commit = commit_on(head, vec![put(&long)]);
         match store.commit(&commit).await.unwrap() {
-            Decided::Made => head = commit.head,
-            Decided::Refused(reason) => break reason,
-            Decided::Conflict(other) => panic!("{other:?}"),
+            WriteOutcome::Made => head = commit.head,
+            WriteOutcome::Refused(reason) => break reason,
+            WriteOutcome::Conflict(other) => panic!("{other:?}"),
         }
         assert!(head.revision < Revision(100));
     };
@@ -216,11 +216,11 @@ async fn a_full_etcd_goes_on_answering() {
     assert_eq!(copy(&store).await.0.len(), 2);
     assert!(!store.commits(Revision(42), head.revision).await.unwrap().is_empty());
     let last = copy(&store).await.1.unwrap();
-    assert_eq!(store.commit(&last).await, Ok(Decided::Made), "as after a lost answer");
+    assert_eq!(store.commit(&last).await, Ok(WriteOutcome::Made), "as after a lost answer");
     let small = commit_on(head, vec![]);
-    assert!(matches!(store.commit(&small).await, Ok(Decided::Refused(_))));
+    assert!(matches!(store.commit(&small).await, Ok(WriteOutcome::Refused(_))));
     let refused = store.begin_publication(new_id()).await;
-    assert!(matches!(refused, Ok(Decided::Refused(_))), "{refused:?}");
+    assert!(matches!(refused, Ok(WriteOutcome::Refused(_))), "{refused:?}");
     store.0.check_limits().await.unwrap();
 }
 
@@ -242,14 +242,15 @@ fn certificates(openssl: &Path, directory: &Path) {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn etcd_wants_a_client_certificate() {
+async fn etcd_requires_a_client_certificate() {
     let openssl = tool::require("openssl");
     let files = tempfile::tempdir().unwrap();
     certificates(&openssl, files.path());
     let path = |name: &str| files.path().join(name);
     let etcd = tool::require("etcd");
     let [client, peer] = address::free().map(|address| address.to_string());
-    let (client, peer) = (format!("https://{client}"), format!("http://{peer}"));
+    let client = format!("https://{client}");
+    let peer = format!("http://{peer}");
     let mut command = Command::new(etcd);
     command
         .args([
@@ -274,7 +275,7 @@ async fn etcd_wants_a_client_certificate() {
     let _etcd = Program::start(&mut command);
     let open = |with: Option<hsm_store_link::ClientFiles>| {
         let tls = hsm_store_link::TlsFiles { ca: path("ca.pem"), client: with }.load().unwrap();
-        Patient(Etcd::new(&"web".parse().unwrap(), &[client.parse().unwrap()], Some(tls)).unwrap())
+        Retrying(Etcd::new(&"web".parse().unwrap(), &[client.parse().unwrap()], Some(tls)).unwrap())
     };
     let files =
         hsm_store_link::ClientFiles { certificate: path("client.pem"), key: path("client.key") };

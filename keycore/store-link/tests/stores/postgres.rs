@@ -1,15 +1,15 @@
-//! PostgreSQL, as Debian has it.
+//! Tests against Debian's PostgreSQL.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 
 use hsm_e2e::{OpensslAuthority, PostgresServer, tool};
-use hsm_store_link::{Account, ClientFiles, Decided, Postgres, SharedStore, TlsFiles};
+use hsm_store_link::{Account, ClientFiles, Postgres, SharedStore, TlsFiles, WriteOutcome};
 use keycore_link::{Commit, Head, Revision};
 
 use crate::conformance::check;
-use crate::patient::{Patient, fails_with};
 use crate::relay::Relay;
+use crate::retrying::{Retrying, fails_with};
 use crate::samples::{commit_on, copy, publish, put, record};
 
 /// The server's processes that wait for its standby.
@@ -19,25 +19,25 @@ fn account() -> Account {
     Account { database: "hsm".into(), user: "hsm".into(), password_file: None, tls: None }
 }
 
-fn open_as(cluster: &str, hosts: &[String], account: Account) -> Patient<Postgres> {
+fn open_as(cluster: &str, hosts: &[String], account: Account) -> Retrying<Postgres> {
     let hosts: Vec<_> = hosts.iter().map(|host| host.parse().unwrap()).collect();
-    Patient(Postgres::new(&cluster.parse().unwrap(), &hosts, account).unwrap())
+    Retrying(Postgres::new(&cluster.parse().unwrap(), &hosts, account).unwrap())
 }
 
-fn open(hosts: &[String]) -> Patient<Postgres> {
+fn open(hosts: &[String]) -> Retrying<Postgres> {
     open_as("web", hosts, account())
 }
 
 /// Makes a commit that adds a record.
 async fn add(store: &impl SharedStore, base: Head) -> Commit {
     let commit = commit_on(base, vec![put(&record(base.revision.0, Revision(0)))]);
-    assert_eq!(store.commit(&commit).await, Ok(Decided::Made));
+    assert_eq!(store.commit(&commit).await, Ok(WriteOutcome::Made));
     commit
 }
 
 #[tokio::test]
 #[ignore = "needs postgresql"]
-async fn postgres_does_what_a_shared_store_does() {
+async fn postgres_passes_the_conformance_tests() {
     let mut server = PostgresServer::primary();
     // Thousands of commits need not wait for a disk.
     server.restart_with("fsync = off");
@@ -46,7 +46,7 @@ async fn postgres_does_what_a_shared_store_does() {
 
 #[tokio::test]
 #[ignore = "needs postgresql"]
-async fn an_answer_of_postgres_is_lost() {
+async fn a_lost_postgres_response_is_recovered_by_a_retry() {
     let server = PostgresServer::primary();
     let relay = Relay::to(server.address()).await;
     let store = open(&[relay.address.to_string()]);
@@ -56,10 +56,10 @@ async fn an_answer_of_postgres_is_lost() {
     store.0.commit(&commit).await.unwrap_err();
     fails_with(&store, "no answer within").await;
     server.await_true("SELECT revision = 43 FROM hsm_head");
-    // The silent connection holds no lock, and a silent host hides no other.
+    // The hung connection holds no lock, and an unresponsive host does not hide another.
     let next = add(&open(&[relay.address.to_string(), server.socket()]), commit.head).await;
     relay.mute(false);
-    assert_eq!(store.commit(&commit).await, Ok(Decided::Made));
+    assert_eq!(store.commit(&commit).await, Ok(WriteOutcome::Made));
     let (records, last) = copy(&store).await;
     assert_eq!((records.len(), last), (2, Some(next)));
 }
@@ -78,7 +78,7 @@ async fn postgres_crashes_and_comes_back_with_fewer_rights() {
     let head = add(&store, head).await.head;
     server.sql("REVOKE DELETE ON hsm_records FROM hsm");
     for refused in [store.commit(&commit_on(head, vec![])).await, store.clear(head).await] {
-        let Ok(Decided::Refused(reason)) = refused else { panic!("{refused:?}") };
+        let Ok(WriteOutcome::Refused(reason)) = refused else { panic!("{refused:?}") };
         assert!(reason.contains("permission denied for table hsm_records"), "{reason}");
     }
     assert_eq!(store.look().await.unwrap().head, Some(head));
@@ -86,12 +86,12 @@ async fn postgres_crashes_and_comes_back_with_fewer_rights() {
 
 #[tokio::test]
 #[ignore = "needs postgresql"]
-async fn postgres_wants_tls_a_certificate_and_a_password() {
+async fn postgres_requires_tls_a_certificate_and_a_password() {
     let openssl = tool::require("openssl");
     let mut server = PostgresServer::primary();
-    let [files, strangers] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [files, other_ca] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let path = |name: &str| files.path().join(name);
-    OpensslAuthority::create(&openssl, strangers.path());
+    OpensslAuthority::create(&openssl, other_ca.path());
     let authority = OpensslAuthority::create(&openssl, files.path());
     authority.issue("server", "IP:127.0.0.1", "serverAuth");
     authority.issue("hsm", "DNS:hsm", "clientAuth");
@@ -126,7 +126,7 @@ async fn postgres_wants_tls_a_certificate_and_a_password() {
         (with_password(None), "password missing"),
         (with_tls(None), "no pg_hba.conf entry"),
         (with_tls(Some(TlsFiles { client: None, ..tls.clone() })), "valid client certificate"),
-        (with_tls(Some(TlsFiles { ca: strangers.path().join("ca.crt"), ..tls })), "invalid peer"),
+        (with_tls(Some(TlsFiles { ca: other_ca.path().join("ca.crt"), ..tls })), "invalid peer"),
     ] {
         fails_with(&open_as("web", &hosts, account), reason).await;
     }
@@ -136,7 +136,7 @@ async fn postgres_wants_tls_a_certificate_and_a_password() {
 
 #[tokio::test]
 #[ignore = "needs postgresql"]
-async fn a_standby_in_step_is_promoted_and_the_old_primary_proves_nothing() {
+async fn the_old_primary_is_not_trusted_after_a_synchronous_failover() {
     let mut primary = PostgresServer::primary();
     let standby = primary.synchronous_standby();
     fails_with(&open(&[standby.socket()]), "it is a standby").await;
@@ -160,7 +160,7 @@ async fn a_standby_in_step_is_promoted_and_the_old_primary_proves_nothing() {
 
 #[tokio::test]
 #[ignore = "needs postgresql"]
-async fn a_standby_that_is_behind_is_promoted_and_takes_the_lost_commits() {
+async fn a_promoted_lagging_standby_accepts_the_lost_commits() {
     let mut primary = PostgresServer::primary();
     let mut standby = primary.standby();
     let store = open(&[primary.socket(), standby.socket()]);
@@ -175,13 +175,13 @@ async fn a_standby_that_is_behind_is_promoted_and_takes_the_lost_commits() {
     standby.promote();
 
     assert_eq!(store.look().await.unwrap().head, Some(kept));
-    assert_eq!(store.commit(&second).await, Ok(Decided::Conflict(Some(kept))));
+    assert_eq!(store.commit(&second).await, Ok(WriteOutcome::Conflict(Some(kept))));
     for lost in [&first, &second] {
-        assert_eq!(store.commit(lost).await, Ok(Decided::Made));
+        assert_eq!(store.commit(lost).await, Ok(WriteOutcome::Made));
     }
     assert_eq!(copy(&store).await, before);
 
-    // The old primary waits for no standby, so it would take commits.
+    // The old primary waits for no standby, so it would accept commits.
     primary.start();
     standby.stop();
     fails_with(&store, "it is an old primary").await;
@@ -189,7 +189,7 @@ async fn a_standby_that_is_behind_is_promoted_and_takes_the_lost_commits() {
 
 #[tokio::test]
 #[ignore = "needs postgresql"]
-async fn a_commit_that_the_standby_lacks_is_never_called_made() {
+async fn a_commit_that_the_standby_lacks_is_never_acknowledged() {
     let mut primary = PostgresServer::primary();
     primary.sql("ALTER ROLE hsm SET client_min_messages = error");
     let mut standby = primary.synchronous_standby();
@@ -209,5 +209,5 @@ async fn a_commit_that_the_standby_lacks_is_never_called_made() {
     store.0.commit(&commit).await.unwrap_err();
     store.0.look().await.unwrap_err();
     standby.start();
-    assert_eq!(store.commit(&commit).await, Ok(Decided::Made));
+    assert_eq!(store.commit(&commit).await, Ok(WriteOutcome::Made));
 }

@@ -1,5 +1,4 @@
-//! The program itself, with etcd and PostgreSQL as Debian has them, and engines of the test's own:
-//! two machines share a store.
+//! Tests of the real program with Debian's etcd and PostgreSQL, and fake engines on two machines.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -16,13 +15,13 @@ use keycore_link::{
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn program() -> Command {
     Command::new(env!("CARGO_BIN_EXE_hsm-store-link"))
 }
 
-/// One member of etcd, which ends with the test.
+/// One etcd member, which is killed at the end of the test.
 struct Etcd {
     _program: Program,
     _directory: TempDir,
@@ -46,7 +45,7 @@ impl Etcd {
             .args(flags)
             .stderr(Stdio::null());
         let program = Program::start(&mut command);
-        wait::until("etcd answers", LIMIT, || {
+        wait::until("etcd answers", TIMEOUT, || {
             let mut stream = TcpStream::connect(client).ok()?;
             stream.write_all(b"GET /health HTTP/1.0\r\n\r\n").ok()?;
             let mut answer = String::new();
@@ -82,9 +81,9 @@ impl Machine {
         std::fs::create_dir(&sockets).unwrap();
         let listener = UnixListener::bind(sockets.join("link-0.sock")).unwrap();
         listener.set_nonblocking(true).unwrap();
-        let (stream, _) = wait::until("the link connects", LIMIT, || listener.accept().ok());
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
-        let mut engine = Engine { stream, copy, end: Instant::now() + 3 * LIMIT };
+        let (stream, _) = wait::until("the link connects", TIMEOUT, || listener.accept().ok());
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let mut engine = Engine { stream, copy, deadline: Instant::now() + 3 * TIMEOUT };
         engine.send(&FromEngine::Hello {
             version: VERSION,
             machine: machine.map(|number| (number, CommitId([number as u8; 16]))),
@@ -93,7 +92,7 @@ impl Machine {
             address: None,
             stale_for_secs: 3600,
         });
-        engine.have();
+        engine.send_have();
         engine
     }
 }
@@ -114,28 +113,28 @@ pub(crate) fn postgres_table(hosts: &[String]) -> String {
     format!("[postgres]\nhosts = {hosts:?}")
 }
 
-/// Runs `check` until it ends with this code and says this, since a busy store may miss a time
-/// limit. Returns all that it has said.
+/// Runs `check` until it exits with `code` and prints `expected`, since a busy store may time out.
+/// Returns its output.
 #[track_caller]
 pub(crate) fn check(store: &str, code: i32, expected: &str) -> String {
     let directory = tempfile::tempdir().unwrap();
     let config = config(directory.path(), store);
-    let end = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let checked = run(program().args(["check", "--config"]).arg(&config));
-        let said = if code == 0 { &checked.stdout } else { &checked.stderr };
-        if checked.code == Some(code) && said.contains(expected) {
-            return said.clone();
+        let output = if code == 0 { &checked.stdout } else { &checked.stderr };
+        if checked.code == Some(code) && output.contains(expected) {
+            return output.clone();
         }
-        assert!(Instant::now() < end, "{checked:?}");
+        assert!(Instant::now() < deadline, "{checked:?}");
     }
 }
 
 pub(crate) struct Engine {
     stream: UnixStream,
     copy: Option<Head>,
-    /// News never stop, so waiting for a certain message needs a limit of its own.
-    end: Instant,
+    /// Updates never stop, so waiting for a specific message needs its own deadline.
+    deadline: Instant,
 }
 
 impl Engine {
@@ -143,13 +142,13 @@ impl Engine {
         self.stream.write_all(&frame(message).unwrap()).unwrap();
     }
 
-    fn have(&mut self) {
+    fn send_have(&mut self) {
         let applied = self.copy.map_or(Revision(0), |head| head.revision);
         self.send(&FromEngine::Have { copy: self.copy, applied });
     }
 
     pub(crate) fn receive(&mut self) -> FromLink {
-        assert!(Instant::now() < self.end, "the awaited message does not come");
+        assert!(Instant::now() < self.deadline, "the awaited message does not come");
         let mut length = [0; 4];
         self.stream.read_exact(&mut length).unwrap();
         let mut message = vec![0; u32::from_be_bytes(length) as usize];
@@ -166,17 +165,16 @@ impl Engine {
         }
     }
 
-    /// Repeats a request, which has the number 0, until it is done: a busy store may be out of
-    /// reach.
-    fn insist(&mut self, request: &FromEngine) {
-        wait::until("the request is done", LIMIT, || {
+    /// Repeats a request with id 0 until it succeeds, since a busy store may be unreachable.
+    fn retry(&mut self, request: &FromEngine) {
+        wait::until("the request is done", TIMEOUT, || {
             self.send(request);
             (self.answer(0) == Answer::Done).then_some(())
         });
     }
 
-    /// Waits for the news that have this commit.
-    fn reach(&mut self, head: Head) {
+    /// Waits for the update that contains this commit.
+    fn catch_up_to(&mut self, head: Head) {
         while self.copy != Some(head) {
             if let FromLink::News { commits, .. } = self.receive()
                 && let Some(last) = commits.last()
@@ -184,7 +182,7 @@ impl Engine {
                 self.copy = Some(last.head);
             }
         }
-        self.have();
+        self.send_have();
     }
 }
 
@@ -208,7 +206,7 @@ fn commits_reach_the_other_machine_through_etcd() {
     commits_reach(&Machine::start(&etcd.table), &Machine::start(&etcd.table));
 }
 
-/// The sandbox lets one through by the Unix socket, and the other by TCP.
+/// One link passes its sandbox through the Unix socket, and the other through TCP.
 #[test]
 #[ignore = "needs postgresql"]
 fn commits_reach_the_other_machine_through_postgres() {
@@ -222,34 +220,34 @@ fn commits_reach(one: &Machine, other: &Machine) {
     let mut writer = one.engine(Some(0), None);
     while !matches!(writer.receive(), FromLink::News { head: None, .. }) {}
     let first = commit(Head { revision: Revision(0), id: CommitId([0; 16]) });
-    writer.insist(&FromEngine::Publish { request: 0, first: true, records: Vec::new() });
-    writer.insist(&FromEngine::EndPublish { request: 0, commit: first.clone() });
+    writer.retry(&FromEngine::Publish { request: 0, first: true, records: Vec::new() });
+    writer.retry(&FromEngine::EndPublish { request: 0, commit: first.clone() });
     let mut head = first.head;
     let mut reader = other.engine(Some(1), Some(head));
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     for _ in 0..100 {
         let next = commit(head);
         head = next.head;
-        let begun = Instant::now();
-        writer.insist(&FromEngine::Commit { request: 0, commit: next });
-        reader.reach(head);
-        took.push(begun.elapsed());
+        let started_at = Instant::now();
+        writer.retry(&FromEngine::Commit { request: 0, commit: next });
+        reader.catch_up_to(head);
+        latencies.push(started_at.elapsed());
         writer.copy = Some(head);
-        writer.have();
+        writer.send_have();
     }
-    took.sort();
-    println!("median {:?}, 90 of 100 {:?}, all {:?}", took[50], took[90], took[99]);
+    latencies.sort();
+    println!("median {:?}, 90 of 100 {:?}, all {:?}", latencies[50], latencies[90], latencies[99]);
 }
 
 #[test]
 #[ignore = "needs etcd"]
-fn the_program_ends_as_it_is_asked_and_goes_on_when_it_is_started_anew() {
+fn the_program_stops_on_sigterm_and_resumes_after_a_restart() {
     let etcd = Etcd::start(&FLAGS);
     let mut machine = Machine::start(&etcd.table);
     let mut engine = machine.engine(None, None);
     while !matches!(engine.receive(), FromLink::News { head: None, .. }) {}
     machine.link.signal(Signal::TERM);
-    assert_eq!(machine.link.wait(LIMIT), Some(0));
+    assert_eq!(machine.link.wait(TIMEOUT), Some(0));
     machine.link = Program::start(program().args(["run", "--config"]).arg(&machine.config));
     let mut engine = machine.engine(None, None);
     while !matches!(engine.receive(), FromLink::News { head: None, .. }) {}
@@ -261,7 +259,7 @@ fn the_program_ends_as_it_is_asked_and_goes_on_when_it_is_started_anew() {
 
 #[test]
 #[ignore = "needs etcd"]
-fn check_says_what_has_to_be_corrected() {
+fn check_reports_configuration_and_etcd_problems() {
     check("[etcd]\nendpoint = []", 64, "line 3: unknown key `endpoint`");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = format!("http://{}", silent.local_addr().unwrap());
@@ -269,8 +267,11 @@ fn check_says_what_has_to_be_corrected() {
     let etcd = Etcd::start(&FLAGS[..1]);
     check(&etcd.table, 70, FLAGS[1]);
     let etcd = Etcd::start(&FLAGS);
-    let said = check(&etcd.table, 0, "no cluster");
-    assert!(said.ends_with("link.toml: ok\n") && said.contains("engines does not exist"), "{said}");
+    let output = check(&etcd.table, 0, "no cluster");
+    assert!(
+        output.ends_with("link.toml: ok\n") && output.contains("engines does not exist"),
+        "{output}"
+    );
     let stray = Etcd::start(&FLAGS);
     let both = format!("{}, {}", etcd.table.trim_end_matches(']'), &stray.table[20..]);
     check(&both, 70, "not members of one etcd cluster");
@@ -285,8 +286,11 @@ fn check_says_when_postgres_can_lose_commits() {
     check(&alone, 0, "because it has no synchronous standby");
     let mut standby = primary.synchronous_standby();
     let both = postgres_table(&[standby.socket(), primary.socket()]);
-    let said = check(&both, 0, "it is a standby");
-    assert!(!said.contains("warning") && said.contains("PostgreSQL has no cluster"), "{said}");
+    let output = check(&both, 0, "it is a standby");
+    assert!(
+        !output.contains("warning") && output.contains("PostgreSQL has no cluster"),
+        "{output}"
+    );
     primary.sql("ALTER ROLE hsm SET synchronous_commit = local");
     check(&both, 0, "because synchronous_commit is local");
     assert_eq!(primary.sql("SELECT to_regclass('hsm_head')"), "", "check has made tables");
@@ -300,14 +304,14 @@ fn check_says_when_postgres_can_lose_commits() {
 
 #[test]
 #[ignore = "needs postgresql"]
-fn check_says_which_rights_the_user_of_postgres_lacks() {
+fn check_reports_missing_postgres_privileges() {
     let server = PostgresServer::primary();
     server.sql("CREATE ROLE link LOGIN; REVOKE CREATE ON SCHEMA public FROM public");
     let table = postgres_table(&[server.socket()]) + "\nuser = 'link'";
     check(&table, 70, "may not create the tables");
     server.sql(include_str!("../../src/postgres/tables.sql"));
-    let said = check(&table, 70, "may not change the tables");
-    server.sql(&said[said.find("GRANT").unwrap()..]);
+    let output = check(&table, 70, "may not change the tables");
+    server.sql(&output[output.find("GRANT").unwrap()..]);
     check(&table, 0, "has no cluster");
 
     let file = tempfile::NamedTempFile::new().unwrap();

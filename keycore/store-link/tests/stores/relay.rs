@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Passes connections on to a server until the test ends.
+/// Forwards connections to a server until the test ends.
 pub(crate) struct Relay {
     pub(crate) address: SocketAddr,
     is_mute: Arc<AtomicBool>,
@@ -28,7 +28,7 @@ impl Relay {
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let server = TcpStream::connect(server).await.unwrap();
-                tokio::spawn(pass(client, server, Arc::clone(&withhold), delay));
+                tokio::spawn(forward(client, server, Arc::clone(&withhold), delay));
             }
         });
         Self { address, is_mute }
@@ -40,7 +40,7 @@ impl Relay {
     }
 }
 
-async fn pass(client: TcpStream, server: TcpStream, withhold: Arc<AtomicBool>, delay: Duration) {
+async fn forward(client: TcpStream, server: TcpStream, withhold: Arc<AtomicBool>, delay: Duration) {
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_server, mut to_server) = server.into_split();
     let requests = async {
@@ -54,7 +54,7 @@ async fn pass(client: TcpStream, server: TcpStream, withhold: Arc<AtomicBool>, d
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }
-            // What follows a lost answer would make no sense.
+            // The data after a lost response would be meaningless, so drop it too.
             is_lost |= withhold.load(Ordering::Relaxed);
             if !is_lost && to_client.write_all(&buffer[..length]).await.is_err() {
                 break;

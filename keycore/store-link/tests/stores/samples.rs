@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hsm_store_link::SharedStore;
+use hsm_store_link::{SharedStore, WriteOutcome};
 use keycore_link::{
     ArchivedRecord, Change, Commit, CommitId, Content, GroupTag, Head, IndexTag, Kind, Machine,
     RecordId, Revision,
@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 /// All records of a cluster.
 pub(crate) type Records = BTreeMap<(Kind, RecordId), ArchivedRecord>;
 
-/// An id that no other has in this process.
+/// Returns an id that is unique in this process.
 pub(crate) fn new_id() -> CommitId {
     static LAST: AtomicU64 = AtomicU64::new(0);
     CommitId(u128::from(LAST.fetch_add(1, Ordering::Relaxed) + 1).to_be_bytes())
@@ -37,7 +37,7 @@ pub(crate) fn record(number: u64, version: Revision) -> ArchivedRecord {
     }
 }
 
-/// Writes this record anew, whatever its version is: shared stores don't look at that.
+/// Writes this record without an expected version, which shared stores don't check.
 pub(crate) fn put(record: &ArchivedRecord) -> Change {
     Change::Put {
         kind: record.kind,
@@ -63,10 +63,10 @@ pub(crate) async fn publish(store: &impl SharedStore, records: &[ArchivedRecord]
     let publication = new_id();
     let base = Head { revision: Revision(41), id: CommitId([0; 16]) };
     let commit = commit_on(base, vec![]);
-    use hsm_store_link::Decided::Made;
-    assert_eq!(store.begin_publication(publication).await, Ok(Made));
-    assert_eq!(store.publish(publication, records).await, Ok(Made));
-    assert_eq!(store.end_publication(publication, &commit).await, Ok(Made));
+
+    assert_eq!(store.begin_publication(publication).await, Ok(WriteOutcome::Made));
+    assert_eq!(store.publish(publication, records).await, Ok(WriteOutcome::Made));
+    assert_eq!(store.end_publication(publication, &commit).await, Ok(WriteOutcome::Made));
     commit.head
 }
 
@@ -86,7 +86,7 @@ pub(crate) async fn copy(store: &impl SharedStore) -> (Records, Option<Commit>) 
     (records, last.unwrap())
 }
 
-/// Does to the records what a commit does.
+/// Applies a commit to the model.
 pub(crate) fn apply(records: &mut Records, commit: &Commit) {
     let Content::Changes(changes) = &commit.content else { return records.clear() };
     let version = commit.head.revision;

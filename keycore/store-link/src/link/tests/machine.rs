@@ -1,4 +1,4 @@
-//! Machines of a test: a link, and engines that speak to it as `hsm-engine` does.
+//! Test machines: a real link, and fake engines that speak the protocol of `hsm-engine`.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -14,14 +14,14 @@ use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::timeout;
 
 use super::super::Link;
-use super::super::process_info::{About, random_id};
-use super::memory::{Memory, Network};
+use super::super::process_info::{ProcessInfo, random_id};
+use super::memory::{MemoryStore, Network};
 
-/// Limit for everything that a test waits for.
-pub(super) const LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for everything that a test waits for.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a test on one thread, as the program does.
-pub(super) fn on_one_thread(test: impl Future<Output = ()>) {
+pub(super) fn run_local(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, test);
 }
@@ -36,13 +36,17 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    pub(super) fn new(memory: &Rc<Memory>, number: u16) -> Self {
+    pub(super) fn new(memory: &Rc<MemoryStore>, number: u16) -> Self {
         Self::with_identity(memory, Some((number, CommitId([number as u8; 16]))))
     }
 
-    pub(super) fn with_identity(memory: &Rc<Memory>, identity: Option<(u16, CommitId)>) -> Self {
+    pub(super) fn with_identity(
+        memory: &Rc<MemoryStore>,
+        identity: Option<(u16, CommitId)>,
+    ) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let (network, boot) = (Network::to(memory), random_id());
+        let network = Network::new(memory);
+        let boot = random_id();
         let link = start(&network, directory.path(), boot);
         Self { network, directory, identity, boot, link }
     }
@@ -65,7 +69,7 @@ impl Machine {
             identity: self.identity,
             copy,
         };
-        engine.introduce().await;
+        engine.send_hello().await;
         engine
     }
 }
@@ -77,15 +81,15 @@ impl Drop for Machine {
 }
 
 fn start(network: &Rc<Network>, directory: &Path, boot: CommitId) -> JoinHandle<()> {
-    let about = About::new("memory".to_owned(), directory.to_owned());
-    spawn_local(Link::new(Rc::clone(network), About { boot, ..about }).run())
+    let info = ProcessInfo::new("memory".to_owned(), directory.to_owned());
+    spawn_local(Link::new(Rc::clone(network), ProcessInfo { boot, ..info }).run())
 }
 
 async fn accept(listener: &UnixListener) -> UnixStream {
-    timeout(LIMIT, listener.accept()).await.expect("the link connects").unwrap().0
+    timeout(TIMEOUT, listener.accept()).await.expect("the link connects").unwrap().0
 }
 
-/// An engine with a copy of which only the end is kept.
+/// A fake engine that tracks only the head of its copy.
 pub(super) struct Engine {
     listener: UnixListener,
     pub(super) stream: UnixStream,
@@ -95,7 +99,7 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    async fn introduce(&mut self) {
+    async fn send_hello(&mut self) {
         self.send(&FromEngine::Hello {
             version: VERSION,
             machine: self.identity,
@@ -105,20 +109,20 @@ impl Engine {
             stale_for_secs: 3600,
         })
         .await;
-        self.have().await;
+        self.send_have().await;
     }
 
-    /// Takes the connection of a link that was started anew.
+    /// Accepts the connection of a restarted link.
     pub(super) async fn reconnect(&mut self) {
         self.stream = accept(&self.listener).await;
-        self.introduce().await;
+        self.send_hello().await;
     }
 
     pub(super) async fn send(&mut self, message: &FromEngine) {
         self.stream.write_all(&frame(message).unwrap()).await.unwrap();
     }
 
-    pub(super) async fn have(&mut self) {
+    pub(super) async fn send_have(&mut self) {
         let applied = self.copy.map_or(Revision(0), |head| head.revision);
         self.send(&FromEngine::Have { copy: self.copy, applied }).await;
     }
@@ -131,11 +135,14 @@ impl Engine {
             self.stream.read_exact(&mut message).await.unwrap();
             decode(&message).unwrap()
         };
-        timeout(LIMIT, read).await.expect("a message of the link")
+        timeout(TIMEOUT, read).await.expect("a message of the link")
     }
 
-    /// Follows the news, as an engine does, until `wanted` finds what it looks for.
-    pub(super) async fn until<T>(&mut self, mut wanted: impl FnMut(&FromLink) -> Option<T>) -> T {
+    /// Applies updates, as an engine does, until `wanted` returns `Some` for a message.
+    pub(super) async fn wait_for<T>(
+        &mut self,
+        mut wanted: impl FnMut(&FromLink) -> Option<T>,
+    ) -> T {
         let search = async {
             loop {
                 let message = self.receive().await;
@@ -147,7 +154,7 @@ impl Engine {
                 }
             }
         };
-        timeout(LIMIT, search).await.expect("the awaited message")
+        timeout(TIMEOUT, search).await.expect("the awaited message")
     }
 
     async fn apply(&mut self, commits: &[Commit]) {
@@ -158,13 +165,13 @@ impl Engine {
             }
         }
         if self.copy != before {
-            self.have().await;
+            self.send_have().await;
         }
     }
 
     /// The answer to a request.
     pub(super) async fn answer(&mut self, request: u64) -> Answer {
-        self.until(|message| match message {
+        self.wait_for(|message| match message {
             FromLink::Answer { request: number, answer } if *number == request => {
                 Some(answer.clone())
             }
@@ -173,8 +180,8 @@ impl Engine {
         .await
     }
 
-    /// Follows the news until the copy has this commit.
-    pub(super) async fn reach(&mut self, head: Head) {
+    /// Applies updates until the copy has this commit.
+    pub(super) async fn catch_up_to(&mut self, head: Head) {
         let search = async {
             while self.copy.is_none_or(|copy| copy.revision < head.revision) {
                 if let FromLink::News { commits, .. } = self.receive().await {
@@ -182,17 +189,17 @@ impl Engine {
                 }
             }
         };
-        timeout(LIMIT, search).await.expect("the commits up to the head");
+        timeout(TIMEOUT, search).await.expect("the commits up to the head");
     }
 
     /// An empty commit that follows the copy.
     pub(super) fn next(&self) -> Commit {
-        following(self.copy.unwrap(), self.identity.map_or(0, |(number, _)| number))
+        commit_after(self.copy.unwrap(), self.identity.map_or(0, |(number, _)| number))
     }
 }
 
 /// A commit without changes that follows `base`.
-pub(super) fn following(base: Head, machine: u16) -> Commit {
+pub(super) fn commit_after(base: Head, machine: u16) -> Commit {
     Commit {
         before: base.id,
         head: Head { revision: base.revision.next(), id: random_id() },

@@ -8,107 +8,107 @@ use std::time::Duration;
 use keycore_link::{ArchivedRecord, Commit, CommitId, Head, Machine, Revision};
 use tokio::sync::{Notify, mpsc};
 
-use crate::shared::{Decided, Look, SharedStore, Unreachable};
+use crate::shared::{PollResult, SharedStore, Unreachable, WriteOutcome};
 
 /// The shared store.
 #[derive(Default)]
-pub(super) struct Memory {
+pub(super) struct MemoryStore {
     pub(super) commits: RefCell<BTreeMap<Revision, Commit>>,
     pub(super) machines: RefCell<BTreeMap<u16, Machine>>,
     pub(super) records: RefCell<Vec<ArchivedRecord>>,
     publication: Cell<Option<CommitId>>,
 }
 
-impl Memory {
+impl MemoryStore {
     pub(super) fn head(&self) -> Option<Head> {
         self.commits.borrow().last_key_value().map(|(_, commit)| commit.head)
     }
 
-    /// Makes a commit at once, as a machine without a network would.
-    pub(super) fn make(&self, commit: &Commit) -> Decided {
+    /// Applies a commit directly, bypassing the network.
+    pub(super) fn apply(&self, commit: &Commit) -> WriteOutcome {
         if self.commits.borrow().get(&commit.head.revision) == Some(commit) {
-            return Decided::Made;
+            return WriteOutcome::Made;
         }
         if self.head() != Some(commit.base()) {
-            return Decided::Conflict(self.head());
+            return WriteOutcome::Conflict(self.head());
         }
         self.commits.borrow_mut().insert(commit.head.revision, commit.clone());
-        Decided::Made
+        WriteOutcome::Made
     }
 }
 
-/// A machine's way to the shared store.
+/// A machine's network path to the shared store.
 #[derive(Default)]
 pub(super) struct Network {
-    pub(super) memory: Rc<Memory>,
+    pub(super) memory: Rc<MemoryStore>,
     /// Nothing arrives, and nothing is answered.
-    pub(super) is_cut: Cell<bool>,
-    /// So many commits are made and not answered.
+    pub(super) is_partitioned: Cell<bool>,
+    /// Number of upcoming commits that are applied, but whose response is lost.
     pub(super) lost_answers: Cell<u32>,
-    /// So many commits are lost on their way, and not answered.
+    /// Number of upcoming commits that are lost before they reach the store.
     pub(super) lost_commits: Cell<u32>,
-    /// Answers to looks wait until they are let go.
-    pub(super) holds_looks: Cell<bool>,
-    pub(super) let_go: Notify,
+    /// Delays the responses to polls until `released` is notified.
+    pub(super) holds_polls: Cell<bool>,
+    pub(super) released: Notify,
     pub(super) held: Notify,
-    pub(super) looks: Cell<u64>,
+    pub(super) polls: Cell<u64>,
     pub(super) fetches: Cell<u64>,
     pub(super) pages: Cell<usize>,
-    pub(super) copy_given_up: Notify,
+    pub(super) copy_cancelled: Notify,
 }
 
 impl Network {
-    pub(super) fn to(memory: &Rc<Memory>) -> Rc<Self> {
+    pub(super) fn new(memory: &Rc<MemoryStore>) -> Rc<Self> {
         Rc::new(Self { memory: Rc::clone(memory), ..Self::default() })
     }
 
-    async fn pass(&self) -> Result<(), Unreachable> {
+    async fn transmit(&self) -> Result<(), Unreachable> {
         tokio::task::yield_now().await;
-        if self.is_cut.get() { self.give_up().await } else { Ok(()) }
+        if self.is_partitioned.get() { self.time_out().await } else { Ok(()) }
     }
 
-    async fn give_up(&self) -> Result<(), Unreachable> {
+    async fn time_out(&self) -> Result<(), Unreachable> {
         tokio::time::sleep(Duration::from_secs(1)).await;
         Err(Unreachable("no answer".to_owned()))
     }
 }
 
-fn takes_one(count: &Cell<u32>) -> bool {
+fn decrement(count: &Cell<u32>) -> bool {
     let left = count.get();
     count.set(left.saturating_sub(1));
     left > 0
 }
 
 impl SharedStore for Rc<Network> {
-    async fn look(&self) -> Result<Look, Unreachable> {
-        self.pass().await?;
-        self.looks.set(self.looks.get() + 1);
+    async fn look(&self) -> Result<PollResult, Unreachable> {
+        self.transmit().await?;
+        self.polls.set(self.polls.get() + 1);
         let machines = self.memory.machines.borrow().values().cloned().collect();
-        let look = Look { head: self.memory.head(), machines };
-        if self.holds_looks.get() {
+        let look = PollResult { head: self.memory.head(), machines };
+        if self.holds_polls.get() {
             self.held.notify_one();
-            self.let_go.notified().await;
+            self.released.notified().await;
         }
         Ok(look)
     }
 
     async fn commits(&self, after: Revision, last: Revision) -> Result<Vec<Commit>, Unreachable> {
-        self.pass().await?;
+        self.transmit().await?;
         self.fetches.set(self.fetches.get() + 1);
         let commits = self.memory.commits.borrow();
         Ok(commits.range(after.next()..=last).map(|(_, commit)| commit.clone()).collect())
     }
 
-    async fn commit(&self, commit: &Commit) -> Result<Decided, Unreachable> {
-        self.pass().await?;
-        if takes_one(&self.lost_commits) {
-            self.give_up().await?;
+    async fn commit(&self, commit: &Commit) -> Result<WriteOutcome, Unreachable> {
+        self.transmit().await?;
+        if decrement(&self.lost_commits) {
+            self.time_out().await?;
         }
-        let decided = self.memory.make(commit);
-        if takes_one(&self.lost_answers) {
+        let outcome = self.memory.apply(commit);
+        if decrement(&self.lost_answers) {
             return Err(Unreachable("the answer was lost".to_owned()));
         }
-        Ok(decided)
+        Ok(outcome)
     }
 
     async fn write_machine(
@@ -116,7 +116,7 @@ impl SharedStore for Rc<Network> {
         before: Option<&Machine>,
         machine: &Machine,
     ) -> Result<bool, Unreachable> {
-        self.pass().await?;
+        self.transmit().await?;
         let mut machines = self.memory.machines.borrow_mut();
         let is_as_expected = machines.get(&machine.number) == before;
         if is_as_expected {
@@ -126,7 +126,7 @@ impl SharedStore for Rc<Network> {
     }
 
     async fn remove_machine(&self, number: u16) -> Result<(), Unreachable> {
-        self.pass().await?;
+        self.transmit().await?;
         self.memory.machines.borrow_mut().remove(&number);
         Ok(())
     }
@@ -135,11 +135,11 @@ impl SharedStore for Rc<Network> {
         &self,
         pages: mpsc::Sender<Vec<ArchivedRecord>>,
     ) -> Result<Option<Commit>, Unreachable> {
-        self.pass().await?;
+        self.transmit().await?;
         let records = self.memory.records.borrow().clone();
         for record in records {
             if pages.send(vec![record]).await.is_err() {
-                self.copy_given_up.notify_one();
+                self.copy_cancelled.notify_one();
                 return Ok(None);
             }
             self.pages.set(self.pages.get() + 1);
@@ -147,54 +147,54 @@ impl SharedStore for Rc<Network> {
         Ok(self.memory.commits.borrow().last_key_value().map(|(_, commit)| commit.clone()))
     }
 
-    async fn begin_publication(&self, publication: CommitId) -> Result<Decided, Unreachable> {
-        self.pass().await?;
+    async fn begin_publication(&self, publication: CommitId) -> Result<WriteOutcome, Unreachable> {
+        self.transmit().await?;
         if let Some(head) = self.memory.head() {
-            return Ok(Decided::Conflict(Some(head)));
+            return Ok(WriteOutcome::Conflict(Some(head)));
         }
         self.memory.records.borrow_mut().clear();
         self.memory.publication.set(Some(publication));
-        Ok(Decided::Made)
+        Ok(WriteOutcome::Made)
     }
 
     async fn publish(
         &self,
         publication: CommitId,
         records: &[ArchivedRecord],
-    ) -> Result<Decided, Unreachable> {
-        self.pass().await?;
+    ) -> Result<WriteOutcome, Unreachable> {
+        self.transmit().await?;
         if self.memory.publication.get() != Some(publication) {
-            return Ok(Decided::Conflict(self.memory.head()));
+            return Ok(WriteOutcome::Conflict(self.memory.head()));
         }
         self.memory.records.borrow_mut().extend_from_slice(records);
-        Ok(Decided::Made)
+        Ok(WriteOutcome::Made)
     }
 
     async fn end_publication(
         &self,
         publication: CommitId,
         commit: &Commit,
-    ) -> Result<Decided, Unreachable> {
-        self.pass().await?;
+    ) -> Result<WriteOutcome, Unreachable> {
+        self.transmit().await?;
         if self.memory.publication.get() != Some(publication) {
-            return Ok(Decided::Conflict(self.memory.head()));
+            return Ok(WriteOutcome::Conflict(self.memory.head()));
         }
         self.memory.publication.set(None);
         self.memory.commits.borrow_mut().insert(commit.head.revision, commit.clone());
-        if takes_one(&self.lost_answers) {
+        if decrement(&self.lost_answers) {
             return Err(Unreachable("the answer was lost".to_owned()));
         }
-        Ok(Decided::Made)
+        Ok(WriteOutcome::Made)
     }
 
-    async fn clear(&self, head: Head) -> Result<Decided, Unreachable> {
-        self.pass().await?;
+    async fn clear(&self, head: Head) -> Result<WriteOutcome, Unreachable> {
+        self.transmit().await?;
         if self.memory.head() != Some(head) {
-            return Ok(Decided::Conflict(self.memory.head()));
+            return Ok(WriteOutcome::Conflict(self.memory.head()));
         }
         self.memory.commits.borrow_mut().clear();
         self.memory.machines.borrow_mut().clear();
         self.memory.records.borrow_mut().clear();
-        Ok(Decided::Made)
+        Ok(WriteOutcome::Made)
     }
 }
