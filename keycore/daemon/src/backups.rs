@@ -1,4 +1,4 @@
-//! Where the engine writes its backups: a directory that all replicas share.
+//! Stores the engine's backups in a directory that all replicas share.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -11,12 +11,12 @@ use rustix::io::Errno;
 
 use crate::config::Config;
 
-/// The backup plan of replica `index`; `None` if the configuration has no backup directory.
+/// Returns the backup plan of replica `index`, or `None` if no backup directory is configured.
 pub(crate) fn plan(config: &Config, index: u16) -> Option<BackupPlan> {
     let backup = &config.backup;
     let directory = backup.directory.clone()?;
     Some(BackupPlan {
-        place: Box::new(Directory { directory, replica: index }),
+        place: Box::new(BackupDirectory { directory, replica: index }),
         recipients: backup.recipients.clone(),
         every: backup.every,
         keep: backup.keep.get(),
@@ -24,20 +24,20 @@ pub(crate) fn plan(config: &Config, index: u16) -> Option<BackupPlan> {
 }
 
 /// A directory that the replicas share.
-struct Directory {
+struct BackupDirectory {
     directory: PathBuf,
     replica: u16,
 }
 
-/// A backup that is still being written. Each replica has one fixed temporary name for it, so the
-/// next process removes the file that a killed one has left.
-struct Unfinished {
+/// A backup that is still being written. Each replica uses one fixed temporary name, so a new
+/// process removes the file that a killed process left behind.
+struct PartialBackup {
     file: File,
     path: PathBuf,
     published: bool,
 }
 
-impl BackupPlace for Directory {
+impl BackupPlace for BackupDirectory {
     fn create(&self) -> io::Result<Box<dyn BackupFile>> {
         let path = self.directory.join(format!(".unfinished-{}", self.replica));
         match fs::remove_file(&path) {
@@ -46,7 +46,7 @@ impl BackupPlace for Directory {
         }
         let file =
             OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-        Ok(Box::new(Unfinished { file, path, published: false }))
+        Ok(Box::new(PartialBackup { file, path, published: false }))
     }
 
     fn names(&self) -> io::Result<Vec<String>> {
@@ -57,46 +57,46 @@ impl BackupPlace for Directory {
     }
 
     fn open(&self, name: &str) -> io::Result<(Box<dyn Read>, u64)> {
-        let file = File::open(self.directory.join(plain(name)?))?;
+        let file = File::open(self.directory.join(checked_name(name)?))?;
         let size = file.metadata()?.len();
         Ok((Box::new(file), size))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.directory.join(plain(name)?))?;
+        fs::remove_file(self.directory.join(checked_name(name)?))?;
         sync_directory(&self.directory)
     }
 }
 
-impl BackupFile for Unfinished {
+impl BackupFile for PartialBackup {
     fn sync(&mut self) -> io::Result<()> {
         self.file.sync_all()
     }
 
     fn publish(mut self: Box<Self>, name: &str) -> io::Result<()> {
-        let target = self.path.with_file_name(plain(name)?);
+        let target = self.path.with_file_name(checked_name(name)?);
         rename_to_new(&self.path, &target)?;
         self.published = true;
         target.parent().map_or(Ok(()), sync_directory)
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for PartialBackup {
     fn drop(&mut self) {
         if !self.published {
             // If this fails, the next backup removes the file.
-            let _stays = fs::remove_file(&self.path);
+            let _best_effort = fs::remove_file(&self.path);
         }
     }
 }
 
-impl Read for Unfinished {
+impl Read for PartialBackup {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         self.file.read(bytes)
     }
 }
 
-impl Write for Unfinished {
+impl Write for PartialBackup {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write(bytes)
     }
@@ -106,21 +106,21 @@ impl Write for Unfinished {
     }
 }
 
-impl Seek for Unfinished {
+impl Seek for PartialBackup {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.file.seek(to)
     }
 }
 
-/// Refuses a name that would lead out of the directory.
-fn plain(name: &str) -> io::Result<&str> {
+/// Rejects a name that would escape the directory.
+fn checked_name(name: &str) -> io::Result<&str> {
     if name.contains('/') { Err(io::ErrorKind::InvalidFilename.into()) } else { Ok(name) }
 }
 
-/// Makes the names in a directory durable, where its file system can.
+/// Makes the directory's entries durable, if the file system supports that.
 fn sync_directory(directory: &Path) -> io::Result<()> {
     match File::open(directory)?.sync_all() {
-        // SMB file systems answer this for directories. Nothing can be done about it.
+        // SMB file systems return `EINVAL` for directories. There is no workaround.
         Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => Ok(()),
         synced => synced,
     }
@@ -133,9 +133,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_has_its_name_when_it_is_whole_or_never() {
+    fn a_backup_gets_its_name_only_when_complete() {
         let root = tempfile::tempdir().unwrap();
-        let place = Directory { directory: root.path().to_owned(), replica: 3 };
+        let place = BackupDirectory { directory: root.path().to_owned(), replica: 3 };
         let mut file = place.create().unwrap();
         file.write_all(b"half").unwrap();
         drop(file);

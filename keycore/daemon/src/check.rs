@@ -1,5 +1,5 @@
-//! `hsm-engine check`: whether an engine would start with a configuration. It runs the same checks
-//! as the start and changes nothing.
+//! `hsm-engine check`: tests whether an engine would start with a configuration. Runs the startup
+//! checks and changes nothing.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -17,25 +17,26 @@ use crate::config::{Config, Unseal};
 use crate::exit::StartError;
 use crate::{directory, peer, replica, sandbox};
 
-/// Checks a configuration; returns remarks about one that an engine would start with.
+/// Checks a configuration. If an engine would start with it, returns notes for the operator.
 ///
 /// # Errors
 ///
-/// [`StartError::WouldNotStart`] with everything that would keep the engine from starting.
+/// [`StartError::WouldNotStart`] with every problem that would prevent the start.
 pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
     // The unseal secret is read below, so this process is locked down first. Gaps are ignored here:
     // each replica logs its own.
     let _gaps = keycore_secmem::lockdown::lock_down_process();
-    let (mut problems, mut remarks) = (Vec::new(), remarks(config));
+    let mut problems = Vec::new();
+    let mut notes = notes(config);
     for directory in directory::all(config) {
         match directory.check() {
             Ok(true) => {}
-            Ok(false) => remarks.push(absent(directory.path())),
+            Ok(false) => notes.push(missing_directory_note(directory.path())),
             Err(problem) => problems.push(problem),
         }
     }
     let secret = if config.unseal == Unseal::Secret && !replica::has_unseal_source(config) {
-        remarks.push(
+        notes.push(
             "the unseal secret was not checked: without unseal-file, only the engine gets it from \
              the service manager"
                 .to_owned(),
@@ -51,41 +52,42 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
     for &address in &config.listen_tcp {
         match TcpListener::bind(address) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
-                remarks.push(format!(
+                notes.push(format!(
                     "{address} is in use, which is expected if the engine is running"
                 ));
             }
             Err(source) => problems.push(StartError::Listen { address, source }),
-            Ok(_closed_at_once) => {}
+            Ok(_listener) => {}
         }
     }
     problems.extend(sandbox::check(config).err().map(StartError::from));
-    if problems.is_empty() { Ok(remarks) } else { Err(StartError::WouldNotStart(problems)) }
+    if problems.is_empty() { Ok(notes) } else { Err(StartError::WouldNotStart(problems)) }
 }
 
-/// Whether the store can be used, and the secret opens the cluster in it.
+/// Checks that the store is usable and that the secret unseals the cluster in it.
 fn check_store(config: &Config, secret: Option<&UnsealSecret>) -> Result<(), StartError> {
     let path = &config.store_path();
     SqliteStore::look(path)?;
     if !path.exists() {
         return Ok(());
     }
-    let mut store = replica::open_own_store(config)?;
+    let mut store = replica::open_local_store(config)?;
     if let Some(secret) = secret {
         let is_copy = store.is_shared()?;
         keycore_engine::try_secret(&mut store, secret)
-            .map_err(|error| StartError::opening(error, secret.hint()))
-            .map_err(|error| if is_copy { error.of_copy() } else { error })?;
+            .map_err(|error| StartError::from_open_error(error, secret.hint()))
+            .map_err(|error| if is_copy { error.for_shared_copy() } else { error })?;
     }
     Ok(())
 }
 
-/// Says what happens with a directory that does not exist yet.
-fn absent(path: &Path) -> String {
+/// Returns the note for a directory that does not exist yet.
+fn missing_directory_note(path: &Path) -> String {
     let parent = path.ancestors().skip(1).find(|parent| parent.exists());
-    let can_make = parent.is_none_or(|parent| rustix::fs::access(parent, Access::WRITE_OK).is_ok());
+    let can_create =
+        parent.is_none_or(|parent| rustix::fs::access(parent, Access::WRITE_OK).is_ok());
     let path = path.display();
-    if can_make {
+    if can_create {
         format!("{path} is not there: the start makes it")
     } else {
         format!(
@@ -95,16 +97,17 @@ fn absent(path: &Path) -> String {
     }
 }
 
-/// Finds contradictions between settings and permissions: users who are allowed by one and kept out
-/// by the other. They are also logged when the engine starts.
-pub(crate) fn remarks(config: &Config) -> Vec<String> {
-    let mut remarks: Vec<_> =
-        directory::all(config).filter_map(|directory| directory.too_restrictive()).collect();
-    let own = rustix::process::geteuid().as_raw();
-    remarks.extend(config.cluster.as_ref().and_then(|_| {
-        let told = (0..config.replicas).all(|index| config.advertised_address(index).is_some());
+/// Returns notes on inconsistent settings, such as users whom the configuration allows but the file
+/// permissions exclude. The supervisor also logs them at startup.
+pub(crate) fn notes(config: &Config) -> Vec<String> {
+    let mut notes: Vec<_> =
+        directory::all(config).filter_map(|directory| directory.restrictive_mode_note()).collect();
+    let engine_uid = rustix::process::geteuid().as_raw();
+    notes.extend(config.cluster.as_ref().and_then(|_| {
+        let is_advertised =
+            (0..config.replicas).all(|index| config.advertised_address(index).is_some());
         let listens = !config.listen_tcp.is_empty();
-        match (told, listens) {
+        match (is_advertised, listens) {
             (true, true) => None,
             (true, false) => Some(
                 "[cluster] advertise lists addresses at which no engine listens: set listen-tcp"
@@ -118,9 +121,9 @@ pub(crate) fn remarks(config: &Config) -> Vec<String> {
             (false, false) => None,
         }
     }));
-    remarks.extend(peer::overflow_uid().and_then(|uid| {
+    notes.extend(peer::overflow_uid().and_then(|uid| {
         let meaning = "in this container, that uid stands for every unmapped user";
-        if uid == own {
+        if uid == engine_uid {
             Some(format!(
                 "the engine runs as user {uid}: {meaning}, and only file permissions keep \
                  them out; run it as another user"
@@ -134,14 +137,15 @@ pub(crate) fn remarks(config: &Config) -> Vec<String> {
             None
         }
     }));
-    remarks
+    notes
 }
 
-/// Runs this command again as the owner of `state-dir` if this process is root's, and returns its
-/// exit status. Root may read and enter everything, so its own check would prove nothing about the
-/// engine, and the engine could not open files that root has made. `None` if this process has to do
-/// it by itself.
-pub(crate) fn as_the_owner(config: &Path) -> Option<ExitCode> {
+/// If this process runs as root, runs the command again as the owner of `state-dir` and returns its
+/// exit status. Returns `None` if this process has to run the command itself.
+///
+/// Root bypasses file permissions, so a check as root proves nothing about the engine, and the
+/// engine could not open files that root created.
+pub(crate) fn rerun_as_owner(config: &Path) -> Option<ExitCode> {
     if !rustix::process::geteuid().is_root() {
         return None;
     }
@@ -150,7 +154,7 @@ pub(crate) fn as_the_owner(config: &Path) -> Option<ExitCode> {
         fs::metadata(Config::load(config).ok()?.state_dir).ok().filter(|state| state.uid() != 0)?;
     let mut check = Command::new("/proc/self/exe");
     check.arg0("hsm-engine").args(std::env::args_os().skip(1)).uid(state.uid()).gid(state.gid());
-    // Without the right to become another user, root checks as root.
+    // If root lacks the capability to switch users, it runs the check itself.
     let status = check.status().ok()?;
     Some(
         status

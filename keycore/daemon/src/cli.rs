@@ -1,4 +1,4 @@
-//! The command line: selects what this process is, a supervisor, a check or a replica.
+//! The command line, which selects the role of this process: supervisor, check or replica.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -64,24 +64,24 @@ enum Command {
     },
 }
 
-/// Runs the command until it has ended. Errors are logged, or printed if there is no log yet.
+/// Runs the command to completion. Errors are logged, or printed if logging is not set up yet.
 pub fn run(cli: &Cli) -> ExitCode {
     let outcome = match &cli.command {
         Command::Run { config, exit_with_stdin } => with_config(config, |loaded| {
             keycore_service::log::init(&loaded.log, loaded.log_format);
             supervisor::run(&loaded, config, *exit_with_stdin)
         }),
-        Command::Check { config } => match check::as_the_owner(config) {
+        Command::Check { config } => match check::rerun_as_owner(config) {
             Some(status) => return status,
             None => with_config(config, |loaded| {
-                for remark in check::check(&loaded)? {
-                    println!("note: {remark}");
+                for note in check::check(&loaded)? {
+                    println!("note: {note}");
                 }
                 println!("{}: ok", config.display());
                 Ok(())
             }),
         },
-        Command::Store(command) => match check::as_the_owner(command.config()) {
+        Command::Store(command) => match check::rerun_as_owner(command.config()) {
             Some(status) => return status,
             None => with_config(command.config(), |loaded| command.run(&loaded)),
         },
@@ -94,8 +94,8 @@ pub fn run(cli: &Cli) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // If the log filter hides errors, standard error is the only place to say why there is
-            // no engine.
+            // If the log filter hides errors, standard error is the only place to report the
+            // failure.
             if tracing::dispatcher::has_been_set() && tracing::enabled!(tracing::Level::ERROR) {
                 tracing::error!("{error}");
             } else {
@@ -108,7 +108,7 @@ pub fn run(cli: &Cli) -> ExitCode {
 
 fn with_config(
     path: &Path,
-    go: impl FnOnce(Config) -> Result<(), StartError>,
+    command: impl FnOnce(Config) -> Result<(), StartError>,
 ) -> Result<(), StartError> {
-    go(Config::load(path)?)
+    command(Config::load(path)?)
 }

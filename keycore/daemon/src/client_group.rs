@@ -1,15 +1,15 @@
-//! The client groups between which an engine is fair.
+//! Client groups: the unit of fair scheduling.
 
 use std::net::IpAddr;
 
 use keycore_engine::{Peer, network_of};
 use keycore_wire::UserId;
 
-/// The clients among whom the engine divides its time fairly. All connections of one group share
-/// its part, so a client gains nothing by opening more connections.
+/// A set of connections that share one fair portion of the engine's time, so that a client gains
+/// nothing by opening more connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum ClientGroup {
-    /// A user that is logged in.
+    /// A logged-in user.
     User(UserId),
     /// Not logged in: the processes of one local user.
     Local(u32),
@@ -18,8 +18,8 @@ pub(crate) enum ClientGroup {
 }
 
 impl ClientGroup {
-    /// Returns the group to which the requests of a connection are counted.
-    pub(crate) fn of(connection: &keycore_engine::Connection) -> Self {
+    /// Returns the group that the requests of `connection` are charged to.
+    pub(crate) fn from_connection(connection: &keycore_engine::Connection) -> Self {
         match (connection.user(), connection.peer()) {
             (Some(user), _) => Self::User(user),
             (None, Peer::Local { uid, .. }) => Self::Local(uid),

@@ -56,15 +56,16 @@ pub struct Config {
     /// Uids whose processes may connect, in addition to root and the engine's own user.
     #[serde(deserialize_with = "value::uids")]
     pub allow_uids: Vec<u32>,
-    /// Addresses for clients on other machines, over TLS. Replica n listens at the n-th. Either
-    /// empty, or one address for each replica.
+    /// TLS addresses for clients on other machines. Either empty, or one address per replica, in
+    /// replica order.
     pub listen_tcp: Vec<SocketAddr>,
     /// Threads for slow operations in each replica; 1 to 256. The default is one for each core, but
     /// at least two, so that a password hash doesn't delay an RSA signature.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 256, _, _>")]
     pub worker_threads: NonZeroUsize,
     /// Slow operations that may wait for a thread; 1 to 65,536. More are refused as `Overloaded`. A
-    /// user may have at most as many waiting as there is room left, so at most half of them.
+    /// user may not have more operations queued than there are free slots, so at most half of the
+    /// queue.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 65_536, _, _>")]
     pub max_queue: NonZeroUsize,
     /// Connections of one replica; 1 to 65,536. An eighth of them, but at most eight, is reserved
@@ -91,19 +92,19 @@ pub struct Config {
     /// Keys in the cluster; 1 to 16,777,216.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 16_777_216, _, _>")]
     pub max_keys: u64,
-    /// Keys of one user, those of its sessions among them; 1 to 16,777,216.
+    /// Keys per user, including session keys; 1 to 16,777,216.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 16_777_216, _, _>")]
     pub max_user_keys: u64,
     /// Certificates, data and public keys in the cluster; 1 to 16,777,216.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 16_777_216, _, _>")]
     pub max_objects: u64,
-    /// Those of one user; 1 to 16,777,216.
+    /// Certificates, data and public keys per user; 1 to 16,777,216.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 16_777_216, _, _>")]
     pub max_user_objects: u64,
     /// Users with whom one key can be shared; 1 to 64.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 64, _, _>")]
     pub max_key_shares: NonZeroUsize,
-    /// Whether RSA keys may be made that both sign and decrypt. It must be the same on every
+    /// Whether new RSA keys may allow both signing and decryption. Must be the same on every
     /// machine of the cluster.
     pub rsa_sign_and_decrypt: bool,
     /// Sessions of one user with connections to one replica; 1 to 65,536. Further logins are
@@ -112,9 +113,9 @@ pub struct Config {
     pub max_user_sessions: NonZeroUsize,
     /// Whether a replica restricts its own process: `"best-effort"`, `"required"` or `"off"`.
     pub sandbox: Sandbox,
-    /// Audit logs to be continued although they end before their anchor in the store:
-    /// `["REPLICA@RECORD"]`, as in the error of the engine that refuses to start. This has no
-    /// effect once the log has been continued.
+    /// Audit logs to continue although they end before their anchor in the store:
+    /// `["REPLICA@RECORD"]`, as printed by the engine that refuses to start. Has no effect once the
+    /// log has been continued.
     pub accept_audit_loss: Vec<AuditLoss>,
     /// Level of the log: `"error"`, `"warn"`, `"info"`, `"debug"`, or a filter such as
     /// `"info,hsm_engine=debug"`.
@@ -170,11 +171,11 @@ impl SocketAccess {
     }
 }
 
-/// A lost end of an audit log, which the operator has accepted.
+/// A truncation of an audit log that the operator has accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct AuditLoss {
-    /// The replica whose log it is.
+    /// The replica that owns the log.
     pub(crate) replica: u16,
     /// Number of the last record that the anchor confirms.
     pub(crate) anchored: u64,
@@ -197,7 +198,7 @@ const TWO: NonZeroUsize = NonZeroUsize::MIN.saturating_add(1);
 impl Default for Config {
     /// All defaults are defined here.
     ///
-    /// Those of limits that `keycore-engine` enforces are taken from its options.
+    /// Defaults of the limits that `keycore-engine` enforces come from its `Options`.
     fn default() -> Self {
         let engine = keycore_engine::Options::new(0, 0);
         Self {
@@ -214,7 +215,7 @@ impl Default for Config {
                 .unwrap_or(NonZeroUsize::MIN)
                 .max(TWO),
             max_queue: NonZeroUsize::MIN.saturating_add(4_095),
-            // With the engine's other files they fit into 4,096, the lowest usual limit.
+            // Together with the engine's other files, this fits the lowest common limit of 4,096.
             max_connections: NonZeroUsize::MIN.saturating_add(3_999),
             max_in_flight: engine.max_in_flight,
             key_cache: engine.key_cache,
@@ -280,7 +281,8 @@ impl Config {
         }
         let advertised = config.cluster.as_ref().map_or(0, |cluster| cluster.advertise.len());
         if advertised != 0 && advertised != usize::from(config.replicas) {
-            let (addresses, replicas) = (advertised, config.replicas);
+            let addresses = advertised;
+            let replicas = config.replicas;
             return Err(ConfigError::AdvertiseCount { addresses, replicas });
         }
         if config.unseal == Unseal::Custodians && config.unseal_file.is_some() {
@@ -302,7 +304,7 @@ impl Config {
         self.socket_dir.join(format!("engine-{index}.sock"))
     }
 
-    /// The address at which replica `index` listens for clients on other machines.
+    /// The TCP address of replica `index`, for clients on other machines.
     pub(crate) fn tcp_address(&self, index: u16) -> Option<SocketAddr> {
         self.listen_tcp.get(usize::from(index)).copied()
     }
@@ -312,12 +314,12 @@ impl Config {
         self.socket_dir.join(format!("link-{index}.sock"))
     }
 
-    /// The address of replica `index` that clients on other machines are told: what `[cluster]`
-    /// says, or where the replica listens, if that is one address.
+    /// The address of replica `index` that is advertised to clients on other machines: the one in
+    /// `[cluster]`, or else the listening address unless that is a wildcard.
     pub(crate) fn advertised_address(&self, index: u16) -> Option<String> {
-        let named = self.cluster.as_ref()?.advertise.get(usize::from(index)).cloned();
-        let own = || self.tcp_address(index).filter(|address| !address.ip().is_unspecified());
-        named.or_else(|| own().map(|address| format!("tcp://{address}")))
+        let configured = self.cluster.as_ref()?.advertise.get(usize::from(index)).cloned();
+        let listening = || self.tcp_address(index).filter(|address| !address.ip().is_unspecified());
+        configured.or_else(|| listening().map(|address| format!("tcp://{address}")))
     }
 
     /// The file with the process id of replica `index`.
@@ -331,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_file_is_the_defaults() {
+    fn an_empty_file_yields_the_defaults() {
         assert_eq!(Config::parse("").unwrap(), Config::default());
     }
 
@@ -434,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_comes_with_the_nearest_one_and_its_line() {
+    fn an_unknown_key_reports_its_line_and_the_nearest_key() {
         let error = Config::parse("replicas = 2\nworker_threads = 3\n").unwrap_err();
         assert_eq!(
             error.to_string(),
@@ -524,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_people_write_are_understood() {
+    fn common_spellings_of_values_are_accepted() {
         let config =
             Config::parse("session-lifetime = '12 h'\nlog = 'warning'\n[backup]\nevery = '7 d'")
                 .unwrap();
@@ -534,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_editors_save_it() {
+    fn utf8_utf16_and_byte_order_marks_are_accepted() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("engine.toml");
         let text = "replicas = 3\r\n";
@@ -546,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn each_replica_has_a_port_of_its_own_or_none_has_one() {
+    fn listen_tcp_needs_one_distinct_address_per_replica() {
         let parse =
             |addresses: &str| Config::parse(&format!("replicas = 2\nlisten-tcp = {addresses}"));
         let config = parse("['127.0.0.1:2223', '[::1]:2224']").unwrap();
@@ -564,15 +566,15 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_is_advertised_where_it_listens_unless_that_is_everywhere() {
+    fn the_listening_address_is_advertised_unless_it_is_a_wildcard() {
         let parse = |text: &str| Config::parse(&format!("replicas = 1\n{text}")).unwrap();
-        let told = |text: &str| parse(text).advertised_address(0);
-        assert_eq!(told("listen-tcp = ['10.0.0.1:2223']"), None, "there is no [cluster]");
+        let advertised = |text: &str| parse(text).advertised_address(0);
+        assert_eq!(advertised("listen-tcp = ['10.0.0.1:2223']"), None, "there is no [cluster]");
         assert_eq!(
-            told("listen-tcp = ['[::1]:2223']\n[cluster]").as_deref(),
+            advertised("listen-tcp = ['[::1]:2223']\n[cluster]").as_deref(),
             Some("tcp://[::1]:2223")
         );
-        assert_eq!(told("listen-tcp = ['0.0.0.0:2223']\n[cluster]"), None);
+        assert_eq!(advertised("listen-tcp = ['0.0.0.0:2223']\n[cluster]"), None);
         assert_eq!(parse("[cluster]").cluster, Some(ClusterConfig::default()));
         for wrong in ["tcp://:1", "tcp://a", "tcp://a:0", "tcp://::1:5", "tcp://[a]:5", "/a.sock"] {
             let text = format!("replicas = 1\n[cluster]\nadvertise = [{wrong:?}]");
@@ -581,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_path_that_linux_would_cut_is_refused() {
+    fn an_overlong_socket_path_is_refused() {
         let error = Config::parse(&format!("socket-dir = '/{}'", "d".repeat(100))).unwrap_err();
         assert!(error.to_string().contains("107"), "{error}");
     }

@@ -1,4 +1,4 @@
-//! One client: its socket, its buffers and its requests.
+//! A client connection: its socket, buffers and requests.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -22,39 +22,38 @@ use buffer::{Inbox, Outbox};
 use deadlines::Deadlines;
 pub(crate) use stream::Stream;
 
-/// What the event loop lends to a connection for one turn.
-pub(crate) struct Services<'a> {
-    /// The rules.
+/// The resources that the event loop lends to a connection for one turn.
+pub(crate) struct TurnContext<'a> {
+    /// The engine that handles requests.
     pub(crate) engine: &'a Engine,
-    /// For slow jobs.
+    /// Runs slow jobs.
     pub(crate) pool: &'a WorkerPool<TimedJob, TimedResult>,
     /// Jobs that one connection may have in the pool.
     pub(crate) max_in_flight: usize,
-    /// Longest frame after the hello, in bytes.
+    /// Maximum frame length after the hello, in bytes.
     pub(crate) max_frame: usize,
-    /// Whether the process is about to end: no more requests are read.
+    /// Whether the process is shutting down, in which case no more requests are read.
     pub(crate) draining: bool,
-    /// No other connection has anything to do.
-    pub(crate) alone: bool,
-    /// For requests whose reply says how long they took.
+    /// Whether this is the only connection with pending work.
+    pub(crate) is_only_ready: bool,
+    /// Measures requests whose reply reports their duration.
     pub(crate) clock: Clock,
-    /// When the event loop last woke up. What is read in this turn arrived before that, so it has
-    /// been waiting since then.
+    /// When the event loop last woke up. Used as the arrival time of requests read in this turn.
     pub(crate) woken_at: Duration,
 }
 
-/// What to do with a connection after its turn.
+/// The outcome of a connection's turn.
 #[derive(Debug)]
 pub(crate) enum Turn {
     /// Nothing to do until the socket or a worker reports something.
     Idle,
     /// There is more to do, after the other connections have had their turn.
     Again,
-    /// The connection is over.
+    /// The connection must be closed.
     Close(CloseReason),
 }
 
-/// Why a connection is over.
+/// The reason for closing a connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CloseReason {
     #[error("the client closed it")]
@@ -67,17 +66,17 @@ pub(crate) enum CloseReason {
     Framing(FrameError),
     #[error("the socket failed: {0}")]
     Socket(#[from] io::Error),
-    #[error("no hello within {} s", Deadlines::HELLO.as_secs())]
+    #[error("no hello within {} s", Deadlines::HELLO_TIMEOUT.as_secs())]
     NoHello,
-    #[error("a frame was not finished within {} s", Deadlines::FRAME.as_secs())]
+    #[error("a frame was not finished within {} s", Deadlines::FRAME_TIMEOUT.as_secs())]
     UnfinishedFrame,
-    #[error("the client read no reply for {} s", Deadlines::WRITE.as_secs())]
+    #[error("the client read no reply for {} s", Deadlines::WRITE_TIMEOUT.as_secs())]
     NotReading,
 }
 
 impl CloseReason {
-    /// Whether the client has closed the connection, or its process has died. An end that the
-    /// network or the engine has caused is neither.
+    /// Whether the client closed the connection or its process died, as opposed to a close caused
+    /// by the network or the engine.
     fn is_by_client(&self) -> bool {
         match self {
             Self::Ended => true,
@@ -89,13 +88,13 @@ impl CloseReason {
         }
     }
 
-    /// Whether the peer broke the protocol, so that the log should say so.
+    /// Whether the peer violated the protocol, which is logged as a warning.
     pub(crate) fn is_misbehaviour(&self) -> bool {
         matches!(self, Self::Framing(_) | Self::NoHello | Self::UnfinishedFrame | Self::NotReading)
     }
 }
 
-/// A client's connection. Nothing in it blocks.
+/// A non-blocking client connection.
 pub(crate) struct Connection {
     id: ConnectionId,
     stream: Stream,
@@ -107,27 +106,28 @@ pub(crate) struct Connection {
     readable: bool,
     /// Jobs in the pool.
     in_flight: usize,
-    /// Longest frame that is accepted now: a small one until the hello is answered.
+    /// The current frame length limit, which is small until the hello is answered.
     frame_limit: usize,
-    /// The client has closed its sending side; what it sent before is still to be read.
+    /// The client has shut down its write side; data sent earlier may still be unread.
     closing: bool,
-    /// Everything that the client sent is read.
-    ended: bool,
+    /// The end of the stream has been read.
+    eof: bool,
     /// The engine has refused a request and closes the connection after that reply.
     refused: bool,
     /// When the unread bytes arrived.
     arrived: Duration,
-    /// The peer may not connect: its first request is answered with this, and the connection ends.
+    /// Set if the peer may not connect. The first request gets this reply, and then the connection
+    /// is closed.
     rejected: Option<Refusal>,
 }
 
 impl Connection {
-    /// Reads in one turn. This bounds the time that a peer takes which sends byte by byte.
-    const READS_PER_TURN: usize = 4;
+    /// Maximum reads per turn. Bounds the time spent on a peer that sends byte by byte.
+    const MAX_READS_PER_TURN: usize = 4;
     /// If more bytes of replies than this are unsent, no request is read.
     const MAX_UNSENT: usize = 256 * 1024;
 
-    /// A connection that was accepted at `now`.
+    /// Creates a connection that was accepted at `now`.
     pub(crate) fn new(
         id: ConnectionId,
         stream: Stream,
@@ -145,7 +145,7 @@ impl Connection {
             in_flight: 0,
             frame_limit: MAX_HELLO_FRAME,
             closing: false,
-            ended: false,
+            eof: false,
             refused: false,
             arrived: now,
             rejected: None,
@@ -153,23 +153,22 @@ impl Connection {
     }
 
     /// Answers the first request with `refusal`, whatever it is, and then closes.
-    pub(crate) fn rejected(self, refusal: Refusal) -> Self {
+    pub(crate) fn with_refusal(self, refusal: Refusal) -> Self {
         Self { rejected: Some(refusal), ..self }
     }
 
-    /// Whether this client may not connect. Such a client only gets an error as its answer.
+    /// Whether this client may not connect and only gets an error reply.
     pub(crate) fn is_rejected(&self) -> bool {
         self.rejected.is_some()
     }
 
-    /// Which one this is.
     pub(crate) fn id(&self) -> ConnectionId {
         self.id
     }
 
     /// The client group of this connection.
     pub(crate) fn group(&self) -> ClientGroup {
-        ClientGroup::of(&self.session)
+        ClientGroup::from_connection(&self.session)
     }
 
     /// The socket, for registration with the event loop.
@@ -177,44 +176,44 @@ impl Connection {
         self.stream.source()
     }
 
-    /// The socket has more to read; if `closing`, nothing comes after that.
-    pub(crate) fn became_readable(&mut self, closing: bool) {
+    /// Marks the socket as readable. `closing` means that the peer has shut down its write side.
+    pub(crate) fn on_readable(&mut self, closing: bool) {
         self.readable = true;
         self.closing |= closing;
     }
 
-    /// Whether replies wait for room in the socket.
+    /// Whether replies are waiting for the socket to become writable.
     pub(crate) fn wants_to_write(&self) -> bool {
         self.unsent() > 0
     }
 
-    /// Reads requests and writes replies. Takes at most `burst` frames, so that the other
-    /// connections are served between the bursts of a flood.
-    pub(crate) fn turn(&mut self, services: &Services<'_>, burst: usize, now: Now) -> Turn {
-        let turn = match self.take_requests(services, burst, now) {
+    /// Reads requests and writes replies. Handles at most `burst` frames, so that a flooding client
+    /// can't starve the other connections.
+    pub(crate) fn turn(&mut self, context: &TurnContext<'_>, burst: usize, now: Now) -> Turn {
+        let turn = match self.read_requests(context, burst, now) {
             Ok(turn) => turn,
             Err(reason) => return Turn::Close(reason),
         };
         match self.stream.send(&mut self.outbox) {
-            Ok(progress) => self.deadlines.wrote(progress, self.unsent(), now.mono),
+            Ok(progress) => self.deadlines.on_write(progress, self.unsent(), now.mono),
             Err(error) => return Turn::Close(error.into()),
         }
         if self.in_flight == 0 && self.unsent() == 0 {
             if self.refused {
                 return Turn::Close(CloseReason::Refused);
             }
-            if services.draining {
+            if context.draining {
                 return Turn::Close(CloseReason::Drained);
             }
-            if self.ended && matches!(turn, Turn::Idle) {
+            if self.eof && matches!(turn, Turn::Idle) {
                 return Turn::Close(CloseReason::Ended);
             }
         }
         turn
     }
 
-    /// Takes the result of a job that a worker has run for this connection.
-    pub(crate) fn take_result(
+    /// Queues the reply for a job that a worker has completed.
+    pub(crate) fn on_job_completed(
         &mut self,
         engine: &Engine,
         request: u32,
@@ -226,7 +225,7 @@ impl Connection {
             Ok(result) => {
                 let (finished, spent) = result.split();
                 let mut answer = engine.finish(&mut self.session, finished);
-                spent.note(&mut answer, now.mono);
+                spent.write_to(&mut answer, now.mono);
                 answer
             }
             Err(Panicked) => {
@@ -241,8 +240,8 @@ impl Connection {
     }
 
     /// Whether the peer has missed one of its deadlines.
-    pub(crate) fn overdue(&self, now: Duration) -> Option<CloseReason> {
-        self.deadlines.overdue(now)
+    pub(crate) fn expired_deadline(&self, now: Duration) -> Option<CloseReason> {
+        self.deadlines.expired_deadline(now)
     }
 
     /// Whether a deadline is running.
@@ -250,15 +249,15 @@ impl Connection {
         self.deadlines.is_running()
     }
 
-    /// Why the socket has failed, or that the client has closed it.
-    pub(crate) fn failure(&mut self) -> CloseReason {
+    /// Returns the socket's error, or [`CloseReason::Ended`] if the client closed it.
+    pub(crate) fn close_reason(&mut self) -> CloseReason {
         match self.stream.take_error() {
             Ok(None) => CloseReason::Ended,
             Ok(Some(error)) | Err(error) => CloseReason::Socket(error),
         }
     }
 
-    /// Tells the engine that the connection is over; the socket closes.
+    /// Closes the socket and notifies the engine.
     pub(crate) fn close(mut self, engine: &Engine, reason: &CloseReason, now: Now) {
         self.stream.close();
         if !reason.is_by_client() {
@@ -267,53 +266,53 @@ impl Connection {
         engine.disconnect(self.session, now);
     }
 
-    /// Bytes of replies that the peer has not taken. Bytes that TLS has encrypted and not yet
-    /// written count as one.
+    /// Returns the number of unsent reply bytes. Buffered TLS records count as one byte in total.
     fn unsent(&self) -> usize {
         self.outbox.unsent() + usize::from(self.stream.wants_write())
     }
 
-    fn take_requests(
+    fn read_requests(
         &mut self,
-        services: &Services<'_>,
+        context: &TurnContext<'_>,
         burst: usize,
         now: Now,
     ) -> Result<Turn, CloseReason> {
-        let (mut frames, mut reads) = (0, 0);
+        let mut frames = 0;
+        let mut reads = 0;
         // When work on the next request began.
-        let mut begun = now.mono;
+        let mut started_at = now.mono;
         loop {
             let mut complete = true;
-            while self.may_read(services) {
+            while self.may_read(context) {
                 if frames == burst {
                     return Ok(Turn::Again);
                 }
-                complete = self.take_frame(services, now, &mut begun)?;
+                complete = self.handle_frame(context, now, &mut started_at)?;
                 if !complete {
                     break;
                 }
                 frames += 1;
             }
-            // The limits of `may_read` stop the reading: an event of the socket or a worker brings
-            // the next turn.
+            // `may_read` applies backpressure. An event from the socket or a worker triggers the
+            // next turn.
             if complete {
-                self.deadlines.paused();
+                self.deadlines.on_read_paused();
                 return Ok(Turn::Idle);
             }
-            self.deadlines.waiting_for_rest(self.inbox.unread().len(), frames > 0, now.mono);
-            if self.ended || !self.readable {
+            self.deadlines.on_partial_frame(self.inbox.unread().len(), frames > 0, now.mono);
+            if self.eof || !self.readable {
                 return Ok(Turn::Idle);
             }
-            if reads == Self::READS_PER_TURN {
+            if reads == Self::MAX_READS_PER_TURN {
                 return Ok(Turn::Again);
             }
             reads += 1;
-            self.arrived = services.woken_at;
+            self.arrived = context.woken_at;
             match self.stream.receive(&mut self.inbox) {
-                Ok((0, _)) => self.ended = true,
-                // A read that returns less than it had room for has emptied the socket (epoll(7)),
-                // and the next byte causes an event. The end of the stream may have been reported
-                // with an earlier event, so `closing` means to read on until it is seen.
+                Ok((0, _)) => self.eof = true,
+                // A short read has emptied the socket (epoll(7)), and the next byte triggers an
+                // event. EOF may have been reported by an earlier event, so with `closing`, keep
+                // reading until it is reached.
                 Ok((_, more)) => self.readable = more || self.closing,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.readable = false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -324,21 +323,21 @@ impl Connection {
 
     /// Backpressure: no more requests are read from a client that has too many unanswered ones, or
     /// that doesn't read its replies. So it can't make the engine's buffers grow.
-    fn may_read(&self, services: &Services<'_>) -> bool {
+    fn may_read(&self, context: &TurnContext<'_>) -> bool {
         !self.refused
-            && !services.draining
-            && self.in_flight < services.max_in_flight
+            && !context.draining
+            && self.in_flight < context.max_in_flight
             && self.outbox.unsent() <= Self::MAX_UNSENT
     }
 
-    /// Takes one frame from the inbox; `false` if none is complete.
-    fn take_frame(
+    /// Handles one frame from the inbox. Returns `false` if no frame is complete.
+    fn handle_frame(
         &mut self,
-        services: &Services<'_>,
+        context: &TurnContext<'_>,
         now: Now,
-        begun: &mut Duration,
+        started_at: &mut Duration,
     ) -> Result<bool, CloseReason> {
-        let Some((frame, took)) =
+        let Some((frame, frame_len)) =
             self.inbox.first(self.frame_limit).map_err(CloseReason::Framing)?
         else {
             return Ok(false);
@@ -346,49 +345,50 @@ impl Connection {
         let request = frame.id;
         if let Some(refusal) = &self.rejected {
             self.outbox.push(request, &Err(refusal.clone()));
-            self.deadlines.reply_pending(now.mono);
+            self.deadlines.on_reply_queued(now.mono);
             self.refused = true;
-            self.inbox.consume(took);
+            self.inbox.consume(frame_len);
             return Ok(true);
         }
-        let is_last = self.inbox.unread().len() == took;
-        let is_idle = services.alone && is_last && self.in_flight == 0 && services.pool.is_idle();
-        let loop_load = if is_idle { LoopLoad::Idle } else { LoopLoad::Busy };
-        let step = services.engine.begin(&mut self.session, now, frame.body, loop_load);
-        self.inbox.consume(took);
+        let is_last = self.inbox.unread().len() == frame_len;
+        let is_idle =
+            context.is_only_ready && is_last && self.in_flight == 0 && context.pool.is_idle();
+        let load = if is_idle { LoopLoad::Idle } else { LoopLoad::Busy };
+        let step = context.engine.begin(&mut self.session, now, frame.body, load);
+        self.inbox.consume(frame_len);
         match step {
             Step::Answer(mut answer) => {
                 if matches!(answer.result, Ok(Reply::Hello(_))) {
-                    self.frame_limit = services.max_frame;
-                    self.deadlines.greeted();
+                    self.frame_limit = context.max_frame;
+                    self.deadlines.on_hello();
                 }
                 if answer.is_timed() {
                     // The clock is read once for each request: the end of one is the beginning of
                     // the next.
-                    let end = services.clock.mono();
-                    TimeSpent::until(self.arrived, *begun, end).note(&mut answer, end);
-                    *begun = end;
+                    let end = context.clock.mono();
+                    TimeSpent::new(self.arrived, *started_at, end).write_to(&mut answer, end);
+                    *started_at = end;
                 }
                 self.answer(request, &answer, now.mono);
             }
-            Step::Job(job) => self.submit(services, request, job, now),
+            Step::Job(job) => self.submit(context, request, job, now),
         }
         Ok(true)
     }
 
-    fn submit(&mut self, services: &Services<'_>, request: u32, job: Job, now: Now) {
-        let (heavy, brief) = (job.cost() == Cost::Heavy, job.cost() == Cost::Signature);
+    fn submit(&mut self, context: &TurnContext<'_>, request: u32, job: Job, now: Now) {
+        let heavy = job.cost() == Cost::Heavy;
+        let brief = job.cost() == Cost::Signature;
         let group = self.group();
         let job = TimedJob { job, arrived: self.arrived };
-        match services.pool.submit(Task { connection: self.id, group, request, heavy, brief, job })
-        {
+        match context.pool.submit(Task { connection: self.id, group, request, heavy, brief, job }) {
             Ok(()) => self.in_flight += 1,
             Err(_full) => {
                 let refusal = Refusal::new(
                     RefusalCode::Overloaded,
                     "too many slow requests are waiting; try again",
                 );
-                let answer = services.engine.refuse(&mut self.session, now, refusal);
+                let answer = context.engine.refuse(&mut self.session, now, refusal);
                 self.answer(request, &answer, now.mono);
             }
         }
@@ -396,7 +396,7 @@ impl Connection {
 
     fn answer(&mut self, request: u32, answer: &Answer, now: Duration) {
         self.outbox.push(request, &answer.result);
-        self.deadlines.reply_pending(now);
+        self.deadlines.on_reply_queued(now);
         self.refused |= answer.close;
     }
 }
@@ -405,9 +405,9 @@ impl Connection {
 mod tests {
     use super::*;
 
-    /// Sessions that end with their clients depend on this.
+    /// Sessions that are bound to their client's lifetime depend on this.
     #[test]
-    fn only_the_client_s_own_end_counts_as_its_end() {
+    fn only_closes_caused_by_the_client_are_attributed_to_it() {
         let socket = |kind: ErrorKind| CloseReason::Socket(kind.into());
         for by_client in [
             CloseReason::Ended,

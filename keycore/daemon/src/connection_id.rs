@@ -1,7 +1,7 @@
 //! Identifies a connection to the event loop and the worker pool.
 
-/// Identifies a connection for as long as the process lives. Slots are used again, serial numbers
-/// are not, so no job's result goes to another client.
+/// Identifies a connection for the lifetime of the process. Slots are reused but serial numbers
+/// are not, so a job's result never goes to the wrong client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct ConnectionId {
     /// Index in the event loop's table of clients.

@@ -11,7 +11,7 @@ use rustix::fs::FlockOperation;
 use crate::config::{Config, SocketAccess};
 use crate::exit::StartError;
 
-/// A directory that the configuration names.
+/// A directory named in the configuration.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Directory<'a> {
     path: &'a Path,
@@ -23,10 +23,10 @@ pub(crate) struct Directory<'a> {
 
 /// All directories of an engine.
 pub(crate) fn all(config: &Config) -> impl Iterator<Item = Directory<'_>> {
-    let closed = |path| Directory { path, mode: 0o700, max_mode: 0o700 };
-    // systemd creates this directory with one mode, whatever `socket-access` says
-    // (`RuntimeDirectoryMode=`), so group access is always accepted. It shows the group no more
-    // than names: each socket has its own permissions.
+    let private = |path| Directory { path, mode: 0o700, max_mode: 0o700 };
+    // systemd creates this directory with a fixed mode (`RuntimeDirectoryMode=`) regardless of
+    // `socket-access`, so group access is always accepted. The group can only list names, because
+    // each socket has its own permissions.
     let access = match config.cluster.as_ref().and_then(|cluster| cluster.link_uid) {
         // Another user has to reach the link's socket.
         Some(_) => SocketAccess::Group,
@@ -38,13 +38,13 @@ pub(crate) fn all(config: &Config) -> impl Iterator<Item = Directory<'_>> {
         mode,
         max_mode: SocketAccess::Group.directory_mode(),
     };
-    let backups = config.backup.directory.as_deref().map(closed);
-    [closed(&config.state_dir), sockets].into_iter().chain(backups)
+    let backups = config.backup.directory.as_deref().map(private);
+    [private(&config.state_dir), sockets].into_iter().chain(backups)
 }
 
 impl Directory<'_> {
-    /// Creates the directory and its parents if they are absent, and refuses what
-    /// [`Directory::check`] refuses.
+    /// Creates the directory and its parents if they are missing, and validates it with
+    /// [`Directory::check`].
     pub(crate) fn prepare(&self) -> Result<(), StartError> {
         if !self.check()? {
             self.create()?;
@@ -53,8 +53,8 @@ impl Directory<'_> {
         Ok(())
     }
 
-    /// Whether the directory exists. Refuses one that is more permissive than it may be, or that
-    /// belongs to neither this user nor root. Changes nothing.
+    /// Returns whether the directory exists. Fails if its mode is too permissive, or if it belongs
+    /// to neither this user nor root. Changes nothing.
     pub(crate) fn check(&self) -> Result<bool, StartError> {
         let path = self.path;
         match fs::symlink_metadata(path) {
@@ -62,19 +62,19 @@ impl Directory<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(error) => return Err(StartError::at("look at", path)(error)),
         }
-        let found = fs::metadata(path).map_err(StartError::at("look at", path))?;
-        if !found.is_dir() {
+        let metadata = fs::metadata(path).map_err(StartError::at("look at", path))?;
+        if !metadata.is_dir() {
             return Err(StartError::NotADirectory { path: path.to_owned() });
         }
         let engine = rustix::process::geteuid().as_raw();
-        if found.uid() != engine && found.uid() != 0 {
+        if metadata.uid() != engine && metadata.uid() != 0 {
             return Err(StartError::ForeignOwner {
                 path: path.to_owned(),
-                owner: found.uid(),
+                owner: metadata.uid(),
                 engine,
             });
         }
-        let mode = found.mode() & 0o7777;
+        let mode = metadata.mode() & 0o7777;
         if mode & 0o077 & !self.max_mode != 0 {
             return Err(StartError::TooOpen { path: path.to_owned(), mode, wanted: self.mode });
         }
@@ -86,13 +86,13 @@ impl Directory<'_> {
         self.path
     }
 
-    /// A remark if the permissions keep out users whom the configuration lets in.
-    pub(crate) fn too_restrictive(&self) -> Option<String> {
-        let found = fs::metadata(self.path).ok()?.mode() & 0o777;
+    /// Returns a note if the permissions exclude users whom the configuration allows.
+    pub(crate) fn restrictive_mode_note(&self) -> Option<String> {
+        let actual = fs::metadata(self.path).ok()?.mode() & 0o777;
         let path = self.path.display();
-        (self.mode & !found != 0).then(|| {
+        (self.mode & !actual != 0).then(|| {
             format!(
-                "{path} has mode {found:04o}, which denies access to users that the \
+                "{path} has mode {actual:04o}, which denies access to users that the \
                  configuration allows; run: chmod {:04o} {path}",
                 self.mode
             )
@@ -122,16 +122,16 @@ pub(crate) struct PidFile {
 impl PidFile {
     /// Writes the file atomically: a reader sees the whole process id or no file.
     pub(crate) fn write(path: PathBuf) -> Result<Self, StartError> {
-        let unfinished = path.with_extension("pid.new");
+        let temp_path = path.with_extension("pid.new");
         let written = (|| {
             let mut file = OpenOptions::new()
                 .write(true)
                 .create(true)
                 .truncate(true)
                 .mode(0o644)
-                .open(&unfinished)?;
+                .open(&temp_path)?;
             writeln!(file, "{}", std::process::id())?;
-            fs::rename(&unfinished, &path)
+            fs::rename(&temp_path, &path)
         })();
         written.map_err(StartError::at("write", &path))?;
         Ok(Self { path })
@@ -149,8 +149,8 @@ pub(crate) fn read_pid(path: &Path) -> Option<u32> {
     keycore_files::read_to_string(path, keycore_files::MAX_STATE_FILE).ok()?.trim().parse().ok()
 }
 
-/// Removes the pid file at `path` if it still names `pid`. After that, the number may belong to
-/// another process, which somebody's `kill` would hit.
+/// Removes the pid file at `path` if it still contains `pid`. A stale file could make an operator
+/// kill an unrelated process that has reused the id.
 pub(crate) fn remove_pid_file(path: &Path, pid: u32) {
     if read_pid(path) == Some(pid) {
         let _already_gone = fs::remove_file(path);
@@ -158,24 +158,24 @@ pub(crate) fn remove_pid_file(path: &Path, pid: u32) {
 }
 
 /// A file lock that keeps a second process of the same kind out of a directory. The kernel releases
-/// it when this process ends, however it ends.
+/// it when this process exits, even after a crash.
 #[derive(Debug)]
 pub(crate) struct Lock {
-    _held: File,
+    _file: File,
 }
 
 impl Lock {
-    /// How long to wait for a previous process that is ending and still holds the lock. Longer than
-    /// a drain takes.
+    /// How long to wait for a previous process that is shutting down and still holds the lock.
+    /// Longer than a drain takes.
     const TIMEOUT: Duration = Duration::from_secs(8);
-    const RETRY: Duration = Duration::from_millis(50);
+    const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-    /// Takes the lock `path` if nobody has it.
-    pub(crate) fn try_take(path: &Path) -> Result<Option<Self>, StartError> {
+    /// Acquires the lock at `path`, or returns `None` if another process holds it.
+    pub(crate) fn try_acquire(path: &Path) -> Result<Option<Self>, StartError> {
         let file = Self::open(path)?;
         loop {
             match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-                Ok(()) => return Ok(Some(Self { _held: file })),
+                Ok(()) => return Ok(Some(Self { _file: file })),
                 Err(rustix::io::Errno::INTR) => {}
                 Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
                 Err(error) => return Err(StartError::at("lock", path)(error.into())),
@@ -183,25 +183,27 @@ impl Lock {
         }
     }
 
-    /// Takes the lock `path` for `what`; waits a bounded time for a predecessor that is ending.
-    pub(crate) fn take(path: &Path, what: &str) -> Result<Self, StartError> {
+    /// Acquires the lock at `path`, waiting up to [`Self::TIMEOUT`] for a previous holder. `what`
+    /// names the kind of process in messages.
+    pub(crate) fn acquire(path: &Path, what: &str) -> Result<Self, StartError> {
         let file = Self::open(path)?;
         let deadline = Instant::now() + Self::TIMEOUT;
-        let mut said = false;
+        let mut has_logged = false;
         loop {
             match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-                Ok(()) => return Ok(Self { _held: file }),
+                Ok(()) => return Ok(Self { _file: file }),
                 Err(rustix::io::Errno::INTR) => {}
                 // flock(2) has no timeout, so this polls.
                 Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
-                    if !said {
+                    if !has_logged {
                         tracing::info!("waiting for the previous {what}{} to end", holder(path));
-                        said = true;
+                        has_logged = true;
                     }
-                    std::thread::sleep(Self::RETRY);
+                    std::thread::sleep(Self::RETRY_INTERVAL);
                 }
                 Err(rustix::io::Errno::WOULDBLOCK) => {
-                    let (what, by) = (what.to_owned(), holder(path));
+                    let what = what.to_owned();
+                    let by = holder(path);
                     return Err(StartError::Running { what, by, path: path.to_owned() });
                 }
                 Err(error) => return Err(StartError::at("lock", path)(error.into())),
@@ -220,8 +222,8 @@ impl Lock {
     }
 }
 
-/// The process that holds the lock, as the pid file beside it says: " (process N)" for a message,
-/// or empty if there is no such file.
+/// Describes the lock's holder for a message: " (process N)" from the pid file next to the lock, or
+/// an empty string if there is no such file.
 fn holder(lock: &Path) -> String {
     let pid = read_pid(&lock.with_extension("pid"));
     pid.map(|pid| format!(" (process {pid})")).unwrap_or_default()
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn makes_an_absent_directory_with_the_mode_asked_for() {
+    fn creates_a_missing_directory_with_the_requested_mode() {
         let root = tempfile::tempdir().unwrap();
         for (name, mode) in [("owner", 0o700), ("group", 0o750)] {
             let path = root.path().join("parent").join(name);
@@ -252,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_a_directory_that_others_may_enter_and_says_how_to_close_it() {
+    fn refuses_a_permissive_directory_and_suggests_chmod() {
         let root = tempfile::tempdir().unwrap();
         chmod(root.path(), 0o755);
         let error = directory(root.path(), 0o700).prepare().unwrap_err().to_string();
@@ -277,11 +279,11 @@ mod tests {
         // A directory that keeps out users whom the configuration allows is reported as well.
         config.socket_access = SocketAccess::Group;
         chmod(root.path(), 0o700);
-        let closed: Vec<_> =
-            all(&config).filter_map(|directory| directory.too_restrictive()).collect();
-        assert!(closed.len() == 1 && closed[0].contains("chmod 0750"), "{closed:?}");
+        let private: Vec<_> =
+            all(&config).filter_map(|directory| directory.restrictive_mode_note()).collect();
+        assert!(private.len() == 1 && private[0].contains("chmod 0750"), "{private:?}");
         chmod(root.path(), 0o750);
-        assert_eq!(all(&config).find_map(|directory| directory.too_restrictive()), None);
+        assert_eq!(all(&config).find_map(|directory| directory.restrictive_mode_note()), None);
     }
 
     #[test]
@@ -293,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_lock_is_named() {
+    fn the_lock_holder_is_named() {
         let root = tempfile::tempdir().unwrap();
         let lock = root.path().join("supervisor.lock");
         assert_eq!(holder(&lock), "");
@@ -302,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pid_file_goes_with_its_process_and_only_if_it_is_its_own() {
+    fn a_pid_file_is_removed_on_drop_only_if_it_has_our_pid() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("engine-0.pid");
         let file = PidFile::write(path.clone()).unwrap();

@@ -1,10 +1,10 @@
-//! One thread for all sockets of a replica. It never blocks: not on a disk, not on a slow key
-//! operation, not on a peer.
+//! The thread that serves all sockets of a replica. It never blocks on a disk, a slow key operation
+//! or a peer.
 //!
-//! Events are edge-triggered, so each is only remembered in its connection. Every connection with
-//! something to do is queued once in `ready`, and the queue is served in rounds. So a connection
-//! that stops before its socket is empty is not forgotten, and a flood delays the others by no more
-//! than one bounded quota in each round (`quotas`).
+//! Events are edge-triggered, so each connection records its own readiness. A connection with
+//! pending work is queued once in `ready`, and the queue is served in rounds. A connection that
+//! stops before draining its socket therefore gets another turn, and a flooding client delays the
+//! others by at most one quota per round (see `quotas`).
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -19,7 +19,7 @@ use mio::{Events, Interest, Poll, Token};
 use slab::Slab;
 
 use crate::clock::Clock;
-use crate::connection::{CloseReason, Connection, Services, Stream, Turn};
+use crate::connection::{CloseReason, Connection, Stream, Turn, TurnContext};
 use crate::connection_id::ConnectionId;
 use crate::listener::{Listener, Listeners};
 use crate::peer::PeerFilter;
@@ -42,23 +42,23 @@ use quotas::Quotas;
 const SHUTDOWN: Token = Token(usize::MAX);
 /// The listening socket.
 const LISTENER: Token = Token(usize::MAX - 1);
-/// Results of the worker pool. The replica makes the waker, because the pool needs it first.
+/// Results of the worker pool. The replica creates the waker, because the pool is started first.
 pub(crate) const RESULTS: Token = Token(usize::MAX - 2);
 
 /// Limits of one replica.
 #[derive(Debug, Clone)]
 pub(crate) struct Limits {
-    /// Connections at a time.
+    /// Maximum number of concurrent connections.
     pub(crate) max_connections: usize,
-    /// Jobs of one connection that the worker pool may have at a time.
+    /// Maximum number of jobs per connection in the worker pool.
     pub(crate) max_in_flight: usize,
-    /// Longest frame after the hello, in bytes.
+    /// Maximum frame length after the hello, in bytes.
     pub(crate) max_frame: usize,
-    /// Which users' processes may connect.
+    /// The users whose processes may connect.
     pub(crate) peers: PeerFilter,
 }
 
-/// The loop and everything it owns.
+/// The event loop and the sockets that it owns.
 pub(crate) struct EventLoop {
     poll: Poll,
     clock: Clock,
@@ -69,17 +69,17 @@ pub(crate) struct EventLoop {
     pool: WorkerPool<TimedJob, TimedResult>,
     limits: Limits,
     clients: Slab<Client>,
-    /// Number of clients that may not connect and only get an error as their answer.
+    /// Number of clients that may not connect and only get an error reply.
     rejected: usize,
     ready: VecDeque<usize>,
     quotas: Quotas,
-    /// Connections that had a turn in this round and have more to do: they are queued behind all
+    /// Connections that had a turn in this round and have more work. They are requeued after all
     /// others.
-    again: Vec<usize>,
+    requeue: Vec<usize>,
     next_serial: u64,
     /// When to check the clients' deadlines; `None` while no deadline is running.
     sweep_at: Option<Duration>,
-    /// Set once the process is to end: it ends at this time even if requests are unanswered.
+    /// Set at shutdown. The process exits at this time even if requests are unanswered.
     drain_until: Option<Duration>,
     log_throttle: LogThrottle,
     /// When this round began. Requests that are read in it arrived before that.
@@ -91,21 +91,21 @@ struct Client {
     peer: Peer,
     /// Whether it is queued in `ready`.
     queued: bool,
-    /// Whether the event loop watches for room in its socket.
+    /// Whether its socket is registered for writability.
     watches_writable: bool,
 }
 
 impl EventLoop {
-    /// How long requests that are queued may take once the process is to end.
-    const DRAIN: Duration = Duration::from_secs(5);
-    /// How often the clients' deadlines are checked, which are seconds long.
-    const SWEEP: Duration = Duration::from_millis(500);
-    const EVENTS: usize = 256;
-    /// Clients that may not connect are told why, but only this many at a time. Any more are closed
-    /// without an answer.
+    /// How long queued requests may take after a shutdown request.
+    const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+    /// How often the clients' deadlines, which are several seconds long, are checked.
+    const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+    const MAX_EVENTS: usize = 256;
+    /// Maximum number of rejected clients that are kept open to receive the reason. Further ones
+    /// are closed without a reply.
     const MAX_REJECTED: usize = 16;
 
-    /// A loop that will listen at `listeners` and end by `shutdown`. `pool` wakes `poll` with
+    /// Creates a loop that accepts on `listeners` until `shutdown` fires. `pool` wakes `poll` with
     /// [`RESULTS`].
     pub(crate) fn new(
         poll: Poll,
@@ -133,7 +133,7 @@ impl EventLoop {
             rejected: 0,
             ready: VecDeque::new(),
             quotas: Quotas::default(),
-            again: Vec::new(),
+            requeue: Vec::new(),
             next_serial: 0,
             sweep_at: None,
             drain_until: None,
@@ -142,13 +142,14 @@ impl EventLoop {
         })
     }
 
-    /// Serves until the process is to end and the queued requests are answered or `DRAIN` is over.
+    /// Serves until a shutdown request, and then until the queued requests are answered or `DRAIN_TIMEOUT`
+    /// has elapsed.
     ///
     /// # Errors
     ///
-    /// If the kernel's event queue fails; a peer's failure ends its connection only.
+    /// If the kernel's event queue fails. An error on a peer's socket only closes that connection.
     pub(crate) fn run(mut self) -> io::Result<()> {
-        let mut events = Events::with_capacity(Self::EVENTS);
+        let mut events = Events::with_capacity(Self::MAX_EVENTS);
         loop {
             match self.poll.poll(&mut events, self.timeout()) {
                 Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error),
@@ -156,12 +157,12 @@ impl EventLoop {
             }
             self.woken_at = self.clock.mono();
             for event in &events {
-                self.note(event);
+                self.on_event(event);
             }
             events.clear();
             self.accept();
             self.accept_remote();
-            self.take_results();
+            self.collect_results();
             self.serve_round();
             self.sweep();
             if self
@@ -178,8 +179,8 @@ impl EventLoop {
         if !self.ready.is_empty() || self.handshakes.as_ref().is_some_and(Handshakes::is_ready) {
             return Some(Duration::ZERO);
         }
-        let accept_at = self.acceptor.as_ref().and_then(Acceptor::next_try);
-        let accept_remote_at = self.handshakes.as_ref().and_then(Handshakes::next_try);
+        let accept_at = self.acceptor.as_ref().and_then(Acceptor::next_attempt);
+        let accept_remote_at = self.handshakes.as_ref().and_then(Handshakes::next_attempt);
         let next = [self.sweep_at, self.drain_until, accept_at, accept_remote_at]
             .into_iter()
             .flatten()
@@ -187,7 +188,7 @@ impl EventLoop {
         Some(next.saturating_sub(self.clock.mono()))
     }
 
-    fn note(&mut self, event: &Event) {
+    fn on_event(&mut self, event: &Event) {
         match event.token() {
             SHUTDOWN => {
                 shutdown::drain(self.shutdown.source());
@@ -195,24 +196,24 @@ impl EventLoop {
             }
             LISTENER => {
                 if let Some(acceptor) = &mut self.acceptor {
-                    acceptor.became_ready();
+                    acceptor.on_readable();
                 }
             }
-            // `run` takes the results in every turn of the loop.
+            // `run` collects the results in every iteration.
             RESULTS => {}
             Token(slot) => {
-                if self.handshakes.as_mut().is_some_and(|handshakes| handshakes.note(event)) {
+                if self.handshakes.as_mut().is_some_and(|handshakes| handshakes.on_event(event)) {
                     return;
                 }
                 let Some(client) = self.clients.get_mut(slot) else { return };
                 // Both directions are closed, so nobody would receive a reply.
                 if event.is_error() || event.is_write_closed() {
-                    let reason = client.connection.failure();
+                    let reason = client.connection.close_reason();
                     self.close(slot, &reason);
                     return;
                 }
                 if event.is_readable() || event.is_read_closed() {
-                    client.connection.became_readable(event.is_read_closed());
+                    client.connection.on_readable(event.is_read_closed());
                 }
                 self.enqueue(slot);
             }
@@ -229,15 +230,15 @@ impl EventLoop {
     fn accept(&mut self) {
         let now = self.clock.mono();
         let Some(mut acceptor) = self.acceptor.take() else { return };
-        for _ in 0..Acceptor::<Listener>::PER_TURN {
+        for _ in 0..Acceptor::<Listener>::MAX_PER_TURN {
             match acceptor.accept(now) {
                 Ok(Some(stream)) => {
-                    let verdict = accept::examine(&stream, &self.limits, self.served());
+                    let verdict = accept::check_peer(&stream, &self.limits, self.admitted_count());
                     match verdict {
                         Ok(process) => self.admit(Stream::Unix(stream), process.into(), None, now),
                         Err(rejection) => {
                             self.log_throttle.rejected(&rejection, now);
-                            if let Some((process, refusal)) = rejection.answer()
+                            if let Some((process, refusal)) = rejection.refusal()
                                 && self.rejected < Self::MAX_REJECTED
                             {
                                 self.admit(
@@ -263,27 +264,35 @@ impl EventLoop {
     /// Accepts TCP connections, and takes over those whose TLS handshake is complete.
     fn accept_remote(&mut self) {
         let Some(mut handshakes) = self.handshakes.take() else { return };
-        let (now, registry) = (self.clock.mono(), self.poll.registry());
-        let room = accept::remote_room(&self.limits, self.served() + handshakes.len());
-        handshakes.accept(registry, || identity(&self.engine), room, now, &mut self.log_throttle);
-        let arrived = handshakes.round(registry, now, &mut self.log_throttle);
+        let now = self.clock.mono();
+        let registry = self.poll.registry();
+        let capacity =
+            accept::remote_capacity(&self.limits, self.admitted_count() + handshakes.len());
+        handshakes.accept(
+            registry,
+            || identity(&self.engine),
+            capacity,
+            now,
+            &mut self.log_throttle,
+        );
+        let established = handshakes.advance(registry, now, &mut self.log_throttle);
         if handshakes.len() > 0 {
             self.arm_sweep(now);
         }
         self.handshakes = Some(handshakes);
-        for (stream, peer) in arrived {
+        for (stream, peer) in established {
             tracing::debug!(%peer, "connection over TLS");
             self.admit(Stream::Tls(stream), peer, None, now);
         }
     }
 
-    /// Connections of those who may connect.
-    fn served(&self) -> usize {
+    /// Returns the number of connections, excluding rejected ones.
+    fn admitted_count(&self) -> usize {
         self.clients.len() - self.rejected
     }
 
-    /// Adds a client. If there is a `refusal`, its first request is answered with that, and the
-    /// connection ends.
+    /// Adds a client. With a `refusal`, its first request gets that reply and the connection is
+    /// closed.
     fn admit(&mut self, stream: Stream, peer: Peer, refusal: Option<Refusal>, now: Duration) {
         let session = self.engine.connect(peer);
         let entry = self.clients.vacant_entry();
@@ -292,7 +301,7 @@ impl EventLoop {
         self.next_serial += 1;
         let mut connection = Connection::new(id, stream, session, now);
         if let Some(refusal) = refusal {
-            connection = connection.rejected(refusal);
+            connection = connection.with_refusal(refusal);
             self.rejected += 1;
         }
         let client =
@@ -311,14 +320,14 @@ impl EventLoop {
         }
     }
 
-    fn take_results(&mut self) {
+    fn collect_results(&mut self) {
         for done in self.pool.collect() {
             let slot = done.connection.slot;
             let Some(client) = self.clients.get_mut(slot) else { continue };
             if client.connection.id() != done.connection {
                 continue; // The client has disconnected, and its slot was reused.
             }
-            client.connection.take_result(
+            client.connection.on_job_completed(
                 &self.engine,
                 done.request,
                 done.result,
@@ -333,55 +342,55 @@ impl EventLoop {
     fn serve_round(&mut self) {
         let Self { ready, clients, quotas, .. } = self;
         quotas.divide(ready.iter().filter_map(|&slot| Some(clients.get(slot)?.connection.group())));
-        let services = Services {
+        let context = TurnContext {
             engine: &self.engine,
             pool: &self.pool,
             max_in_flight: self.limits.max_in_flight,
             max_frame: self.limits.max_frame,
             draining: self.drain_until.is_some(),
-            alone: self.ready.len() == 1,
+            is_only_ready: self.ready.len() == 1,
             clock: self.clock,
             woken_at: self.woken_at,
         };
-        let mut over = Vec::new();
-        let mut deadlines = false;
+        let mut to_close = Vec::new();
+        let mut has_deadlines = false;
         for _ in 0..self.ready.len() {
             let Some(slot) = self.ready.pop_front() else { break };
             let Some(client) = self.clients.get_mut(slot) else { continue };
             if !client.queued {
-                continue; // An entry that a closed predecessor in this slot has left.
+                continue; // Stale entry of a closed connection that used this slot.
             }
             let Some(burst) = self.quotas.take(client.connection.group()) else {
                 self.ready.push_back(slot);
                 continue;
             };
             client.queued = false;
-            let turn = client.connection.turn(&services, burst, self.clock.now());
+            let turn = client.connection.turn(&context, burst, self.clock.now());
             let turn = match client.watch_writable(&self.poll, slot) {
                 Ok(()) => turn,
                 Err(error) => Turn::Close(CloseReason::Socket(error)),
             };
-            deadlines |= client.connection.has_deadline();
+            has_deadlines |= client.connection.has_deadline();
             match turn {
                 Turn::Idle => {}
                 Turn::Again => {
                     client.queued = true;
-                    self.again.push(slot);
+                    self.requeue.push(slot);
                 }
-                Turn::Close(reason) => over.push((slot, reason)),
+                Turn::Close(reason) => to_close.push((slot, reason)),
             }
         }
-        self.ready.extend(self.again.drain(..));
-        for (slot, reason) in over {
+        self.ready.extend(self.requeue.drain(..));
+        for (slot, reason) in to_close {
             self.close(slot, &reason);
         }
-        if deadlines {
+        if has_deadlines {
             self.arm_sweep(self.clock.mono());
         }
     }
 
     fn arm_sweep(&mut self, now: Duration) {
-        self.sweep_at.get_or_insert(now + Self::SWEEP);
+        self.sweep_at.get_or_insert(now + Self::SWEEP_INTERVAL);
     }
 
     fn sweep(&mut self) {
@@ -390,20 +399,20 @@ impl EventLoop {
             return;
         }
         self.sweep_at = None;
-        let mut over = Vec::new();
-        let mut deadlines = false;
+        let mut to_close = Vec::new();
+        let mut has_deadlines = false;
         if let Some(handshakes) = &mut self.handshakes {
             handshakes.sweep(now, &mut self.log_throttle);
-            deadlines = handshakes.len() > 0;
+            has_deadlines = handshakes.len() > 0;
         }
         for (slot, client) in &self.clients {
-            deadlines |= client.connection.has_deadline();
-            over.extend(client.connection.overdue(now).map(|reason| (slot, reason)));
+            has_deadlines |= client.connection.has_deadline();
+            to_close.extend(client.connection.expired_deadline(now).map(|reason| (slot, reason)));
         }
-        for (slot, reason) in over {
+        for (slot, reason) in to_close {
             self.close(slot, &reason);
         }
-        if deadlines {
+        if has_deadlines {
             self.arm_sweep(now);
         }
     }
@@ -413,7 +422,7 @@ impl EventLoop {
         self.rejected -= usize::from(client.connection.is_rejected());
         let now = self.clock.now();
         self.log_throttle.closed(client.peer, reason, now.mono);
-        self.pool.forget(client.connection.id());
+        self.pool.cancel(client.connection.id());
         // Fails if the socket was never registered. Closing it removes it from the kernel's event
         // queue in any case.
         let _not_registered = self.poll.registry().deregister(client.connection.source());
@@ -426,7 +435,7 @@ impl EventLoop {
             return;
         }
         tracing::info!(connections = self.clients.len(), "engine ending");
-        self.drain_until = Some(self.clock.mono() + Self::DRAIN);
+        self.drain_until = Some(self.clock.mono() + Self::DRAIN_TIMEOUT);
         self.acceptor = None;
         self.handshakes = None;
         for slot in self.clients.iter().map(|(slot, _)| slot).collect::<Vec<_>>() {
@@ -441,14 +450,14 @@ impl EventLoop {
     }
 }
 
-/// The certificate that the engine shows to clients on other machines.
+/// Returns the identity that the engine presents to clients on other machines.
 fn identity(engine: &Engine) -> Option<Arc<dyn NetworkIdentity>> {
     engine.cluster_identity().map(|identity| identity as Arc<dyn NetworkIdentity>)
 }
 
 impl Client {
-    /// Watches for room in the socket only while replies wait for it. Otherwise each reply that the
-    /// peer reads would wake the event loop.
+    /// Registers for writability only while replies are pending. Otherwise each reply that the peer
+    /// reads would wake the event loop.
     fn watch_writable(&mut self, poll: &Poll, slot: usize) -> io::Result<()> {
         let wanted = self.connection.wants_to_write();
         if wanted != self.watches_writable {

@@ -1,4 +1,4 @@
-//! Errors that end the program, and the exit status of each.
+//! Fatal errors and their exit statuses.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,9 +23,9 @@ pub(crate) const SOFTWARE: u8 = 70;
 /// process can.
 pub(crate) const RESTART: u8 = 75;
 
-/// Ends the process when a background thread panics. Without the thread that follows the store, or
-/// the one that takes news of other machines, deleted keys would go on to work; without the one
-/// that writes records, signatures would go unrecorded.
+/// Exits the process if the thread that holds it panics. Without the threads that follow the store
+/// and receive updates from other machines, deleted keys would remain usable. Without the audit
+/// writer, signatures would go unrecorded.
 pub(crate) struct ExitOnPanic;
 
 impl Drop for ExitOnPanic {
@@ -36,7 +36,7 @@ impl Drop for ExitOnPanic {
     }
 }
 
-/// The program can't start, or can't go on.
+/// The program can't start or can't continue.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     // Errors of the configuration.
@@ -58,7 +58,7 @@ pub(crate) enum StartError {
          usable here",
         path = path.display()
     )]
-    Alone { path: PathBuf },
+    SharedWithoutCluster { path: PathBuf },
 
     // Errors of the machine.
     #[error("{path} is open to others (mode {mode:04o}); run: chmod {wanted:04o} \
@@ -107,14 +107,14 @@ pub(crate) enum StartError {
     Record(#[from] keycore_audit::AuditError),
     #[error("can't open the engine: {0}")]
     Engine(#[from] OpenError),
-    #[error("can't open the engine: {source}; note on the unseal secret: {doubt}")]
-    WrongUnseal { source: OpenError, doubt: &'static str },
+    #[error("can't open the engine: {source}; note on the unseal secret: {hint}")]
+    WrongUnseal { source: OpenError, hint: &'static str },
     #[error("{what}: {source}")]
     System { what: &'static str, source: io::Error },
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
     #[error("{0}")]
-    Unfulfilled(String),
+    CommandFailed(String),
     #[error("this machine can't use the shared store")]
     Unhealthy,
     #[error(
@@ -130,24 +130,25 @@ pub(crate) enum StartError {
 }
 
 impl StartError {
-    /// The exit status. It tells whether the configuration or something else has to change.
+    /// Returns the exit status, which distinguishes configuration errors from other failures.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Self::Config { .. }
             | Self::ConfigUnreadable { .. }
             | Self::NoSuchReplica { .. }
             | Self::NoCluster { .. }
-            | Self::Alone { .. } => CONFIG,
+            | Self::SharedWithoutCluster { .. } => CONFIG,
             Self::Unhealthy => UNAVAILABLE,
             _ => SOFTWARE,
         }
     }
 
-    /// The engine can't be opened. `doubt` says how the file may have changed the unseal secret.
-    pub(crate) fn opening(source: OpenError, doubt: Option<&'static str>) -> Self {
-        match (&source, doubt) {
-            (OpenError::Unseal(UnsealError::WrongSecret), Some(doubt)) => {
-                Self::WrongUnseal { source, doubt }
+    /// Wraps an error from opening the engine. `hint` explains how the file's format may have
+    /// altered the unseal secret.
+    pub(crate) fn from_open_error(source: OpenError, hint: Option<&'static str>) -> Self {
+        match (&source, hint) {
+            (OpenError::Unseal(UnsealError::WrongSecret), Some(hint)) => {
+                Self::WrongUnseal { source, hint }
             }
             _ => Self::Engine(source),
         }
@@ -161,8 +162,9 @@ impl StartError {
         )
     }
 
-    /// For a copy of a shared store, which may be older than the secret.
-    pub(crate) fn of_copy(self) -> Self {
+    /// Adapts a wrong-secret error for a copy of a shared store, which may predate the current
+    /// secret.
+    pub(crate) fn for_shared_copy(self) -> Self {
         match self {
             Self::Engine(_) if self.is_wrong_secret() => Self::WrongUnsealForCopy,
             other => other,

@@ -6,20 +6,20 @@
 //!                        └──────────── store.db ───────────┘
 //! ```
 //!
-//! Each replica is a process of its own, so that the death of one takes no key operation of the
-//! others with it. The rules live in `keycore-engine`, which does no I/O; here are the sockets, the
-//! clock, the threads and the signals.
+//! Each replica is a separate process, so a crash of one does not affect the operations of the
+//! others. The logic is in `keycore-engine`, which does no I/O. This crate provides the sockets,
+//! clock, threads and signal handling.
 //!
 //! * [`Cli`], [`run`]: the command line
 //! * [`Config`], [`ConfigError`]: the configuration file
 //! * `check`: whether an engine would start with a configuration
 //! * `supervisor`: starts the replicas and restarts those that die
-//! * `replica`: what one replica opens, in order
-//! * `sandbox`: the system calls and files that a replica gives up before it serves
+//! * `replica`: startup and shutdown of one replica
+//! * `sandbox`: restricts a replica's files and system calls
 //! * `event_loop`, `connection`: the sockets; nothing in them waits for a disk or a slow key
 //! * `tls`: TLS for clients on other machines; `event_loop/handshakes.rs` has their connections
 //!   until the handshake is complete
-//! * `link`: the way to other machines, by `hsm-store-link`; `store_command` has engines join them
+//! * `link`: replication through `hsm-store-link`, managed by `store_command`
 //! * `worker_pool`: threads for slow operations, fair between client groups (`client_group`);
 //!   `timed_job` measures where their time goes
 

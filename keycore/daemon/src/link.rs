@@ -1,14 +1,14 @@
-//! The way to other machines. `hsm-store-link` connects to a socket here, brings the commits that
-//! others have made, and carries this machine's to the shared store.
+//! Replication between machines. `hsm-store-link` connects to a socket here, delivers the commits
+//! of other machines, and forwards this machine's commits to the shared store.
 //!
 //! | thread | what it does |
 //! |---|---|
-//! | `link-accept` | lets one `hsm-store-link` in: [`listener`] |
-//! | `link` | reads its messages and applies news to the machine's copy: [`reader`], [`follower`] |
-//! | `copier` | whatever takes long, one replica at a time: [`copier`] |
+//! | `link-accept` | accepts one `hsm-store-link` at a time: [`listener`] |
+//! | `link` | reads its messages and applies updates to the local copy: [`reader`], [`follower`] |
+//! | `copier` | runs long tasks, in one replica at a time: [`copier`] |
 //!
-//! Commits wait on the thread that asks for them, without a lock. All replicas of a machine apply
-//! the same news to the same copy, and the first one does the work: a replica that hangs delays no
+//! A commit blocks only the calling thread and holds no lock. All replicas of a machine apply the
+//! same updates to the same copy, and the first one does the work, so a hung replica delays no
 //! other.
 
 use std::collections::HashMap;
@@ -25,21 +25,21 @@ use keycore_store::{Carried, Link, SharedCopy, Sharing, Standing, StoreError};
 
 mod copier;
 mod diagnosis;
-mod listener;
-mod follower;
-pub(crate) mod number;
 mod divergence;
+mod follower;
+mod listener;
+pub(crate) mod number;
 mod peers;
 mod reader;
+pub(crate) mod request;
 pub(crate) mod startup;
 pub(crate) mod status;
 mod stream;
-pub(crate) mod request;
 
 pub(crate) use copier::lock_path;
 pub(crate) use follower::machine;
 
-use follower::Finding;
+use follower::SyncStatus;
 use peers::Peers;
 use stream::Writer;
 
@@ -48,18 +48,18 @@ use crate::config::Config;
 use crate::exit::StartError;
 use crate::listener::SocketFile;
 
-/// A link that has been silent for so long is out of reach: it reports every look at the shared
-/// store, many times a second.
-const SILENCE: Duration = Duration::from_secs(1);
-/// Longest wait for the answer to a commit. The link itself gives up after five seconds.
-const COMMIT: Duration = Duration::from_secs(6);
-/// Longest wait for news that were asked for.
-const REFRESH: Duration = Duration::from_secs(1);
-/// Longest wait for any other answer.
-const ANSWER: Duration = Duration::from_secs(10);
+/// The link counts as unreachable after this long without a message. It reports every poll of the
+/// shared store, many times per second.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the reply to a commit. The link itself gives up after five seconds.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(6);
+/// Timeout for an explicitly requested update.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for any other reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a replica has of the link. Dropping it removes its files from the socket directory.
-pub(crate) struct LinkOfReplica {
+/// A replica's replication resources. Dropping it removes their files from the socket directory.
+pub(crate) struct Replication {
     pub(crate) link: StoreLink,
     pub(crate) sharing: Arc<Sharing>,
     /// The replica's number in the cluster.
@@ -68,31 +68,31 @@ pub(crate) struct LinkOfReplica {
     _socket: SocketFile,
 }
 
-impl Drop for LinkOfReplica {
+impl Drop for Replication {
     fn drop(&mut self) {
-        let _was_not_there = std::fs::remove_file(&self.status);
+        let _best_effort = std::fs::remove_file(&self.status);
     }
 }
 
-/// A replica's connection to `hsm-store-link`, whether there is one at the moment or not.
+/// A handle to a replica's connection to `hsm-store-link`. It outlives reconnections.
 #[derive(Clone)]
 pub(crate) struct StoreLink(Arc<Shared>);
 
-/// What the threads of a replica share.
+/// State shared by the threads of a replica.
 struct Shared {
     clock: Clock,
-    /// What the link is told first, without the machine's number.
-    introduction: Introduction,
+    /// The replica's description for the `Hello` message.
+    info: ReplicaInfo,
     state: Mutex<State>,
-    /// Notified whenever the state changes in a way that somebody may wait for.
+    /// Notified after each state change that a thread may be waiting for.
     changed: Condvar,
     /// Held by the thread that writes updates to the machine's copy.
     writing: Mutex<()>,
 }
 
-/// What a replica tells the link about itself.
+/// The replica's description of itself, for the link.
 #[derive(Debug, Clone)]
-struct Introduction {
+struct ReplicaInfo {
     index: u16,
     /// The machine's number at the start of this process.
     machine: u16,
@@ -107,30 +107,32 @@ struct State {
     /// The engine is open, or has failed to open without the updates.
     accepts_updates: bool,
     connection: Option<Arc<Writer>>,
-    /// The shared store, in the link's words.
+    /// The link's description of the shared store.
     store: String,
     /// When the link sent its last message.
-    heard: Duration,
+    last_message_at: Duration,
     /// Why the link can't reach the shared store.
     unreachable: Option<String>,
     /// Number of the last request.
-    requests: u64,
-    waiting: HashMap<u64, SyncSender<Reply>>,
-    /// A question for news that is not answered yet, and when it was asked.
+    last_request_id: u64,
+    pending_replies: HashMap<u64, SyncSender<Reply>>,
+    /// The id and start time of the pending `Refresh` request.
     refresh: Option<(u64, Duration)>,
-    /// The shared store's head as of the last news; `None` before the first.
+    /// The shared store's head as of the last update; `None` before the first.
     shared: Option<Option<Head>>,
     condition: Condition,
     /// How the copy compared with the shared store in the last update.
-    finding: Option<Finding>,
+    sync_status: Option<SyncStatus>,
     peers: Peers,
-    /// Whether the copy had everything that the last news told of.
+    /// Whether the copy had all commits that the last update reported.
     complete: bool,
+    /// When the copy was last known to be current, on the monotonic clock.
     contact: Option<Duration>,
     /// The last contact of the previous process.
     saved_contact: Option<Duration>,
-    trouble: Option<String>,
-    /// The link keeps this machine out of the shared store.
+    /// Why nothing can be changed although the shared store answers.
+    problem: Option<String>,
+    /// Whether the link excludes this machine from the shared store.
     is_excluded: bool,
     /// Why commits of other machines can't be written to the copy.
     update_error: Option<String>,
@@ -145,24 +147,24 @@ struct State {
     machines: (Vec<Seen>, Duration),
     /// The copy's last commit.
     copy: Option<Head>,
-    /// The engine's memory has everything up to this commit.
+    /// The last commit that the engine has applied to its in-memory state.
     applied: Revision,
-    /// What the link was last told of the two.
-    told: Option<(Option<Head>, Revision)>,
+    /// The values of `copy` and `applied` that were last sent to the link.
+    last_reported: Option<(Option<Head>, Revision)>,
     /// Wakes the thread that follows the store.
     follower: Weak<SyncSender<()>>,
-    /// Why this process has to be started anew.
+    /// The reason why this process must be restarted.
     restart: Option<&'static str>,
-    /// Records in the copy were not written by this cluster's engines.
+    /// Whether the copy has records that this cluster's engines did not write.
     forged: bool,
-    /// Collects the commits of the shared store, while somebody asks for its past.
+    /// Collects the shared store's commits during a call of [`StoreLink::history`].
     history: Option<Vec<Head>>,
 }
 
-/// Work that the copier does when it is found to be necessary.
+/// A task that the reader hands to the copier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Task {
-    /// The copy, which ends here, is too old for the commits that the shared store keeps.
+    /// The copy, which ends at this head, is older than the oldest commit in the shared store.
     CopyAll(Head),
     /// The shared store has lost commits that the copy has.
     Restore,
@@ -175,79 +177,80 @@ enum Reply {
     Records { records: Vec<ArchivedRecord>, last: Option<Commit> },
 }
 
-/// The link is not there, or can't reach the shared store: nothing was asked.
+/// The link is disconnected or can't reach the shared store, so the request was not sent.
 #[derive(Debug)]
-struct OutOfReach;
+struct Unreachable;
 
 impl StoreLink {
     /// Listens for the link of replica `index`, and starts the threads.
     ///
     /// # Errors
     ///
-    /// If the store can't be read, or the socket can't be made.
+    /// If the store can't be read, or the socket can't be created.
     ///
-    /// `overflow_uid` is what [`peer::overflow_uid`](crate::peer::overflow_uid) says.
+    /// `overflow_uid` is the result of [`peer::overflow_uid`](crate::peer::overflow_uid).
     pub(crate) fn start(
         config: &Config,
         index: u16,
         clock: Clock,
         overflow_uid: Option<u32>,
-    ) -> Result<Option<LinkOfReplica>, StartError> {
+    ) -> Result<Option<Replication>, StartError> {
         let Some(cluster) = &config.cluster else { return Ok(None) };
-        let introduction = Introduction {
+        let info = ReplicaInfo {
             index,
             machine: 0,
             zone: config.zone.as_ref().map(|zone| zone.as_str().to_owned()),
             address: config.advertised_address(index),
             stale_for: cluster.stale_for,
         };
-        let (link, sharing, copy) = Self::open(config, introduction, clock)?;
-        let number = replica_number(link.0.introduction.machine, index);
+        let (link, sharing, copy) = Self::open(config, info, clock)?;
+        let number = replica_number(link.0.info.machine, index);
         let (socket, file) = listener::bind(config, index)?;
-        let copiers = SharedCopy::open(&config.store_path(), Arc::clone(&sharing))?;
+        let copier_copy = SharedCopy::open(&config.store_path(), Arc::clone(&sharing))?;
         let allowed = listener::filter(cluster.link_uid, overflow_uid);
-        let parted = divergence::Parted::read(&config.state_dir, index);
+        let divergence = divergence::Divergence::read(&config.state_dir, index);
         let started = listener::start(socket, allowed, &link)
-            .and_then(|streams| reader::start(link.clone(), copy, parted, config, streams))
-            .and_then(|()| copier::start(link.clone(), copiers, Arc::clone(&sharing), config));
+            .and_then(|streams| reader::start(link.clone(), copy, divergence, config, streams))
+            .and_then(|()| copier::start(link.clone(), copier_copy, Arc::clone(&sharing), config));
         started.map_err(StartError::system("can't start a thread"))?;
         let status = status::path(config, index);
-        Ok(Some(LinkOfReplica { link, sharing, number, status, _socket: file }))
+        Ok(Some(Replication { link, sharing, number, status, _socket: file }))
     }
 
-    /// What the machine's store is, and the last contact, in milliseconds since 1970. For a process
-    /// that is no engine.
-    pub(crate) fn look(config: &Config) -> Result<(Standing, Option<u64>), StartError> {
-        let nobody = Introduction {
+    /// Reads the store's replication state and the time of the last contact, in milliseconds since
+    /// the Unix epoch. For use outside of a replica.
+    pub(crate) fn read_state(config: &Config) -> Result<(Standing, Option<u64>), StartError> {
+        let placeholder = ReplicaInfo {
             index: 0,
             machine: 0,
             zone: None,
             address: None,
             stale_for: Duration::ZERO,
         };
-        let sharing = Sharing::new(Box::new(Self::new(nobody, Clock)));
+        let sharing = Sharing::new(Box::new(Self::new(placeholder, Clock)));
         let mut copy = SharedCopy::open(&config.store_path(), sharing)?;
         Ok((copy.standing()?, copy.last_contact()?))
     }
 
-    /// Opens the machine's copy, which tells the machine's number and its last contact.
+    /// Opens the machine's copy, and reads the machine's number and last contact from it.
     fn open(
         config: &Config,
-        introduction: Introduction,
+        info: ReplicaInfo,
         clock: Clock,
     ) -> Result<(Self, Arc<Sharing>, SharedCopy), StoreError> {
         let path = &config.store_path();
-        // The copy wants the link, and the link the number in the copy: a link without a connection
-        // is enough for that.
-        let unconnected = Self::new(introduction.clone(), clock);
+        // Opening the copy requires a link, and the link requires the number from the copy. An
+        // unconnected link breaks the cycle.
+        let unconnected = Self::new(info.clone(), clock);
         let mut copy = SharedCopy::open(path, Sharing::new(Box::new(unconnected)))?;
-        let (standing, contact) = (copy.standing()?, copy.last_contact()?);
-        let own = || number::kept(&config.state_dir);
-        let machine = machine(&standing).map_or_else(own, |(machine, _)| machine);
-        let link = Self::new(Introduction { machine, ..introduction }, clock);
+        let standing = copy.standing()?;
+        let contact = copy.last_contact()?;
+        let saved = || number::load(&config.state_dir);
+        let machine = machine(&standing).map_or_else(saved, |(machine, _)| machine);
+        let link = Self::new(ReplicaInfo { machine, ..info }, clock);
         {
             let mut state = link.state();
-            state.saved_contact = contact.and_then(|wall| link.0.contact_before(wall));
+            state.saved_contact = contact.and_then(|wall| link.0.contact_from_wall_clock(wall));
             state.copy = follower::head(&standing);
         }
         let sharing = Sharing::new(Box::new(link.clone()));
@@ -255,23 +258,24 @@ impl StoreLink {
         Ok((link, sharing, copy))
     }
 
-    fn new(introduction: Introduction, clock: Clock) -> Self {
-        let (state, changed) = (Mutex::default(), Condvar::new());
-        Self(Arc::new(Shared { clock, introduction, state, changed, writing: Mutex::default() }))
+    fn new(info: ReplicaInfo, clock: Clock) -> Self {
+        let state = Mutex::default();
+        let changed = Condvar::new();
+        Self(Arc::new(Shared { clock, info, state, changed, writing: Mutex::default() }))
     }
 
-    /// From now on, news wakes the thread that follows the store.
-    pub(crate) fn wakes(&self, follower: &Arc<SyncSender<()>>) {
+    /// Registers the thread that follows the store, so that updates wake it.
+    pub(crate) fn set_follower(&self, follower: &Arc<SyncSender<()>>) {
         self.state().follower = Arc::downgrade(follower);
     }
 
-    /// The engine's memory has everything up to this commit.
-    pub(crate) fn note_applied(&self, applied: Revision) {
+    /// Records the last commit that the engine has applied, and reports it to the link.
+    pub(crate) fn set_applied(&self, applied: Revision) {
         let mut state = self.state();
         if applied != state.applied {
             state.applied = applied;
             drop(state);
-            self.tell();
+            self.report_position();
         }
     }
 
@@ -280,82 +284,84 @@ impl StoreLink {
         self.state().copy.is_some()
     }
 
-    /// Why this process has to be started anew, if it has to.
-    pub(crate) fn reason_to_restart(&self) -> Option<&'static str> {
+    /// Returns the reason why this process must be restarted, if any.
+    pub(crate) fn restart_reason(&self) -> Option<&'static str> {
         self.state().restart
     }
 
-    fn note_renumbered(&self) {
+    fn restart_for_new_number(&self) {
         self.state().restart = Some("this machine has another number in the cluster");
     }
 
-    /// Tells the link what this replica has, if that is new.
-    fn tell(&self) {
+    /// Sends the copy's head and the applied revision to the link, if they have changed.
+    fn report_position(&self) {
         let Some(connection) = self.state().connection.clone() else { return };
         connection.send_latest(|| {
             let mut state = self.state();
-            let now = (state.copy, state.applied_of_the_cluster());
-            let is_new = state.told.replace(now) != Some(now);
+            let now = (state.copy, state.reported_revision());
+            let is_new = state.last_reported.replace(now) != Some(now);
             is_new.then_some(FromEngine::Have { copy: now.0, applied: now.1 })
         });
     }
 
-    /// Sends a request. At most `window` replies to it are kept; the next ones wait.
-    fn ask(
+    /// Sends a request. At most `window` replies are buffered; further ones block the reader.
+    fn send_request(
         &self,
         window: usize,
         message: impl FnOnce(u64) -> FromEngine,
-    ) -> Result<Receiver<Reply>, OutOfReach> {
+    ) -> Result<Receiver<Reply>, Unreachable> {
         let (sender, replies) = mpsc::sync_channel(window);
         let (connection, request) = {
             let mut state = self.state();
-            let connection = state.reachable(self.0.clock.mono()).cloned().ok_or(OutOfReach)?;
-            state.requests += 1;
-            let request = state.requests;
-            state.waiting.insert(request, sender);
+            let connection = state.reachable(self.0.clock.mono()).cloned().ok_or(Unreachable)?;
+            state.last_request_id += 1;
+            let request = state.last_request_id;
+            state.pending_replies.insert(request, sender);
             (connection, request)
         };
         if connection.send(&message(request)) {
             Ok(replies)
         } else {
-            self.state().waiting.remove(&request);
-            Err(OutOfReach)
+            self.state().pending_replies.remove(&request);
+            Err(Unreachable)
         }
     }
 
-    /// Sends a request and waits for its answer; `None` if there is none.
+    /// Sends a request and waits for its answer. Returns `None` on timeout or disconnection.
     fn call(&self, message: impl FnOnce(u64) -> FromEngine) -> Option<Answer> {
-        self.call_within(ANSWER, message)
+        self.call_with_timeout(REPLY_TIMEOUT, message)
     }
 
-    /// Like `call`, for what may take longer. Gives up earlier if the link is silent for as long as
-    /// any other answer may take.
-    fn call_within(
+    /// Like `call`, with a custom timeout. Gives up early if the link stays unreachable for
+    /// [`REPLY_TIMEOUT`].
+    fn call_with_timeout(
         &self,
-        time: Duration,
+        timeout: Duration,
         message: impl FnOnce(u64) -> FromEngine,
     ) -> Option<Answer> {
-        let (replies, deadline) = (self.ask(1, message).ok()?, Instant::now() + time);
-        let mut silent = None;
+        let replies = self.send_request(1, message).ok()?;
+        let deadline = Instant::now() + timeout;
+        let mut unreachable_since = None;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match replies.recv_timeout(left.min(SILENCE)) {
+            match replies.recv_timeout(left.min(HEARTBEAT_TIMEOUT)) {
                 Ok(Reply::Answer(answer)) => return Some(answer),
                 Err(RecvTimeoutError::Timeout) if !left.is_zero() => {}
                 _ => return None,
             }
             if self.state().reachable(self.0.clock.mono()).is_some() {
-                silent = None;
-            } else if silent.get_or_insert_with(Instant::now).elapsed() >= ANSWER {
+                unreachable_since = None;
+            } else if unreachable_since.get_or_insert_with(Instant::now).elapsed() >= REPLY_TIMEOUT
+            {
                 return None;
             }
         }
     }
 
-    /// The shared store's head as of the last update. Waits for `time` until there is one and the
-    /// other machines have reported; `None` if that does not happen.
-    fn shared_head(&self, time: Duration) -> Option<Option<Head>> {
-        let deadline = Instant::now() + time;
+    /// Returns the shared store's head as of the last update. Waits up to `timeout` for an update
+    /// and for the other machines to report; returns `None` if that expires.
+    fn shared_head(&self, timeout: Duration) -> Option<Option<Head>> {
+        let deadline = Instant::now() + timeout;
         let mut state = self.state();
         loop {
             let is_known = state.shared.is_some() && !state.condition.is_settling;
@@ -370,18 +376,18 @@ impl StoreLink {
         }
     }
 
-    /// The shared store's commits after `base` and up to `last`, as far as it keeps them and they
-    /// come within `time`.
-    fn history(&self, base: Head, last: Revision, time: Duration) -> Vec<Head> {
-        let deadline = Instant::now() + time;
+    /// Returns the heads of the shared store's commits after `base` and up to `last`, as far as the
+    /// store retains them and they arrive within `timeout`.
+    fn history(&self, base: Head, last: Revision, timeout: Duration) -> Vec<Head> {
+        let deadline = Instant::now() + timeout;
         self.state().history = Some(Vec::new());
         let connection = self.state().connection.clone();
         if let Some(connection) = connection {
-            // To a machine whose copy ends there, the link sends what follows.
+            // Claim that the copy ends at `base`, so that the link sends the commits after it.
             connection.send_latest(|| {
                 let mut state = self.state();
-                state.told = None;
-                Some(FromEngine::Have { copy: Some(base), applied: state.applied_of_the_cluster() })
+                state.last_reported = None;
+                Some(FromEngine::Have { copy: Some(base), applied: state.reported_revision() })
             });
         }
         let mut state = self.state();
@@ -395,12 +401,12 @@ impl StoreLink {
         }
         let heads = state.history.take().unwrap_or_default();
         drop(state);
-        self.tell();
+        self.report_position();
         heads
     }
 
-    /// Waits until the shared store is in reach, or until `deadline`.
-    fn await_reach(&self, deadline: Instant) -> bool {
+    /// Waits until the shared store is reachable. Returns `false` if `deadline` passes first.
+    fn await_reachable(&self, deadline: Instant) -> bool {
         let mut state = self.state();
         while state.reachable(self.0.clock.mono()).is_none() {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -412,8 +418,12 @@ impl StoreLink {
         true
     }
 
-    fn wait<'a>(&'a self, state: MutexGuard<'a, State>, time: Duration) -> MutexGuard<'a, State> {
-        let waited = self.0.changed.wait_timeout(state, time);
+    fn wait<'a>(
+        &'a self,
+        state: MutexGuard<'a, State>,
+        timeout: Duration,
+    ) -> MutexGuard<'a, State> {
+        let waited = self.0.changed.wait_timeout(state, timeout);
         waited.map_or_else(|poisoned| poisoned.into_inner().0, |(state, _)| state)
     }
 
@@ -424,7 +434,7 @@ impl StoreLink {
 
 impl Shared {
     fn hello(&self, machine: Option<(u16, CommitId)>) -> FromEngine {
-        let Introduction { index, zone, address, stale_for, .. } = self.introduction.clone();
+        let ReplicaInfo { index, zone, address, stale_for, .. } = self.info.clone();
         FromEngine::Hello {
             version: VERSION,
             machine,
@@ -435,27 +445,29 @@ impl Shared {
         }
     }
 
-    /// The moment of a contact that a former process has noted by the wall clock. One in the future
-    /// was noted by a wrong clock, and so counts as none.
-    fn contact_before(&self, wall: u64) -> Option<Duration> {
+    /// Converts the wall-clock time of a previous process's last contact to the monotonic clock.
+    /// Ignores a time older than `stale-for`, and one in the future, which comes from a wrong
+    /// clock.
+    fn contact_from_wall_clock(&self, wall: u64) -> Option<Duration> {
         let now = self.clock.now();
         let since = Duration::from_millis(now.wall.0.checked_sub(wall)?);
-        (since <= self.introduction.stale_for).then(|| now.mono.saturating_sub(since))
+        (since <= self.info.stale_for).then(|| now.mono.saturating_sub(since))
     }
 }
 
 impl State {
-    /// How far the engine has applied the shared store's commits. Those of another history have the
-    /// same numbers, and must not make `hsm --wait` believe that a deletion has arrived.
-    fn applied_of_the_cluster(&self) -> Revision {
-        let has_diverged = matches!(self.finding, Some(Finding::Parted | Finding::Forged));
+    /// Returns the applied revision to report to other machines. A diverged history has the same
+    /// revision numbers, and must not make `hsm --wait` believe that a deletion has arrived.
+    fn reported_revision(&self) -> Revision {
+        let has_diverged =
+            matches!(self.sync_status, Some(SyncStatus::Diverged | SyncStatus::Forged));
         if has_diverged || self.is_excluded { Revision(0) } else { self.applied }
     }
 
     /// Problems that don't stop anything yet.
     fn warnings(&self) -> impl Iterator<Item = String> {
-        let shortage = self.record_counts.filter(|(shared, own)| shared != own);
-        self.condition.warnings.iter().cloned().chain(shortage.map(|(shared, own)| {
+        let mismatch = self.record_counts.filter(|(shared, own)| shared != own);
+        self.condition.warnings.iter().cloned().chain(mismatch.map(|(shared, own)| {
             format!(
                 "the shared store has {shared} records instead of {own}, so no machine can join: \
                  `hsm-engine store publish` fills it again"
@@ -471,18 +483,20 @@ impl State {
         local.or_else(|| shared.map(|why| format!("the shared store rejects writes: {why}")))
     }
 
-    /// The connection, if the shared store can be reached by it.
+    /// Returns the connection, if the shared store is reachable through it.
     fn reachable(&self, now: Duration) -> Option<&Arc<Writer>> {
-        let in_reach = self.unreachable.is_none() && now.saturating_sub(self.heard) < SILENCE;
-        self.connection.as_ref().filter(|_| in_reach)
+        let is_reachable = self.unreachable.is_none()
+            && now.saturating_sub(self.last_message_at) < HEARTBEAT_TIMEOUT;
+        self.connection.as_ref().filter(|_| is_reachable)
     }
 
-    /// The connection has ended. Whoever waits for an answer learns it by the closed channel.
+    /// Resets the state after a disconnection. Callers that wait for a reply see their channel
+    /// close.
     fn disconnect(&mut self) {
         self.connection = None;
-        self.waiting.clear();
+        self.pending_replies.clear();
         self.refresh = None;
-        self.told = None;
+        self.last_reported = None;
         self.shared = None;
         self.complete = false;
         self.condition = Condition::default();
@@ -491,19 +505,19 @@ impl State {
 
 impl Link for StoreLink {
     fn commit(&self, commit: &Commit) -> Carried {
-        let deadline = Instant::now() + COMMIT;
+        let deadline = Instant::now() + COMMIT_TIMEOUT;
         let mut sent = false;
         self.state().refusal = None;
         loop {
-            let asked = self.ask(1, |request| {
+            let submitted = self.send_request(1, |request| {
                 let commit = commit.clone();
                 FromEngine::Commit { request, commit }
             });
-            let replies = match asked {
+            let replies = match submitted {
                 Ok(replies) => replies,
-                Err(OutOfReach) if !sent => return Carried::Unreachable,
-                Err(OutOfReach) if self.await_reach(deadline) => continue,
-                Err(OutOfReach) => return Carried::Unknown,
+                Err(Unreachable) if !sent => return Carried::Unreachable,
+                Err(Unreachable) if self.await_reachable(deadline) => continue,
+                Err(Unreachable) => return Carried::Unknown,
             };
             match replies.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 Ok(Reply::Answer(Answer::Done)) => return Carried::Made,
@@ -516,15 +530,16 @@ impl Link for StoreLink {
                     return if sent { Carried::Unknown } else { Carried::Unreachable };
                 }
                 Ok(_) | Err(RecvTimeoutError::Timeout) => return Carried::Unknown,
-                // The link has ended. Its successor finds out whether the commit was made, and else
-                // makes it: a commit can be made only once.
+                // The link has disconnected. Resending is safe, because a commit applies at most
+                // once: the next link finds out whether it was applied.
                 Err(RecvTimeoutError::Disconnected) => sent = true,
             }
         }
     }
 
     fn refresh(&self) -> bool {
-        let (since, deadline) = (self.0.clock.mono(), Instant::now() + REFRESH);
+        let since = self.0.clock.mono();
+        let deadline = Instant::now() + REFRESH_TIMEOUT;
         let mut state = self.state();
         loop {
             if state.contact >= Some(since) {
@@ -533,18 +548,18 @@ impl Link for StoreLink {
             let left = deadline.saturating_duration_since(Instant::now());
             let now = self.0.clock.mono();
             let connection = match state.reachable(now) {
-                Some(connection) if state.trouble.is_none() && !left.is_zero() => connection,
+                Some(connection) if state.problem.is_none() && !left.is_zero() => connection,
                 _ => return false,
             };
             if state.refresh.is_some() || !state.condition.is_current() {
-                // That question may have been asked too early, and then the next one is for all who
-                // have come meanwhile.
+                // The pending refresh may have begun too early. If so, the next one serves all
+                // callers that have arrived meanwhile.
                 state = self.wait(state, left);
                 continue;
             }
             let connection = Arc::clone(connection);
-            state.requests += 1;
-            let request = state.requests;
+            state.last_request_id += 1;
+            let request = state.last_request_id;
             state.refresh = Some((request, now));
             drop(state);
             let sent = connection.send(&FromEngine::Refresh { request });
@@ -575,7 +590,7 @@ impl Link for StoreLink {
     }
 
     fn trouble(&self) -> Option<String> {
-        self.state().trouble.clone()
+        self.state().problem.clone()
     }
 
     fn failure(&self) -> Option<String> {

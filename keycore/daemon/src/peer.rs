@@ -1,4 +1,4 @@
-//! Which processes may connect, by the credentials that the kernel vouches for.
+//! Decides which local processes may connect, based on credentials from the kernel.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -28,12 +28,13 @@ impl From<Process> for Peer {
 pub(crate) struct PeerFilter {
     own: u32,
     allowed: Vec<u32>,
-    /// The user id that the kernel reports for all users who have none in this container.
+    /// The uid that the kernel reports for all users who are not mapped in this container.
     overflow_uid: Option<u32>,
 }
 
 impl PeerFilter {
-    /// A filter for an engine that runs as user `own`; `overflow_uid` is what [`overflow_uid`] says.
+    /// Creates a filter for an engine that runs as user `own`. `overflow_uid` is the result of
+    /// [`overflow_uid`].
     pub(crate) fn new(own: u32, allow_uids: &[u32], overflow_uid: Option<u32>) -> Self {
         let mut allowed = vec![0, own];
         allowed.extend_from_slice(allow_uids);
@@ -52,36 +53,36 @@ impl PeerFilter {
         self.allowed.binary_search(&uid).is_ok() && !self.is_ambiguous(uid)
     }
 
-    /// Whether `uid` may stand for any user who has no uid in this container. The engine's own uid
-    /// is accepted nevertheless, because the permissions of the socket keep out the others.
+    /// Whether `uid` may stand for any user who is not mapped in this container. The engine's own
+    /// uid is still accepted, because the socket's permissions exclude the others.
     pub(crate) fn is_ambiguous(&self, uid: u32) -> bool {
         self.overflow_uid == Some(uid) && uid != self.own
     }
 }
 
-/// The user id that the kernel shows for users without a number in this process's user namespace
-/// (`overflowuid`, proc(5)). `None` outside of containers, where every user has one. Must be called
-/// before the sandbox confines files.
+/// Returns the uid that the kernel reports for users who are not mapped in this process's user
+/// namespace (`overflowuid`, proc(5)), or `None` if all users are mapped. Must be called before the
+/// sandbox restricts file access.
 pub(crate) fn overflow_uid() -> Option<u32> {
     const OVERFLOW_UID: u32 = 65_534;
     let map = std::fs::read_to_string("/proc/self/uid_map").ok()?;
-    if maps_everybody(&map) {
+    if maps_all_users(&map) {
         return None;
     }
-    let set = std::fs::read_to_string("/proc/sys/kernel/overflowuid").ok();
-    Some(set.and_then(|text| text.trim().parse().ok()).unwrap_or(OVERFLOW_UID))
+    let configured = std::fs::read_to_string("/proc/sys/kernel/overflowuid").ok();
+    Some(configured.and_then(|text| text.trim().parse().ok()).unwrap_or(OVERFLOW_UID))
 }
 
 /// Whether a uid_map covers all users. The third field of each line is a count
 /// (user_namespaces(7)).
-fn maps_everybody(uid_map: &str) -> bool {
+fn maps_all_users(uid_map: &str) -> bool {
     let counts =
         uid_map.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse::<u64>().ok());
     counts.sum::<u64>() >= u64::from(u32::MAX)
 }
 
-/// The credentials that the connected process had when it called `connect` (SO_PEERCRED, unix(7)).
-/// A replica learns nothing else of the process, such as its name: the sandbox keeps it from /proc.
+/// Returns the credentials that the peer had when it called `connect` (SO_PEERCRED, unix(7)).
+/// Nothing else about the process is available, because the sandbox blocks /proc.
 pub(crate) fn credentials(socket: &impl AsFd) -> io::Result<Process> {
     let credentials = getsockopt(socket, PeerCredentials)?;
     Ok(Process {
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_the_engine_and_the_listed_may_connect_and_nobody_else() {
+    fn only_root_the_engines_user_and_listed_users_may_connect() {
         let filter = PeerFilter::new(990, &[1000, 33], None);
         for uid in [0, 990, 1000, 33] {
             assert!(filter.allows(uid), "{uid}");
@@ -109,21 +110,21 @@ mod tests {
     }
 
     #[test]
-    fn who_may_be_anybody_is_nobody_in_particular() {
+    fn the_overflow_uid_is_refused_in_a_container() {
         let filter = PeerFilter::new(990, &[65_534, 1000], Some(65_534));
         assert!(!filter.allows(65_534));
         assert!(filter.allows(1000) && filter.allows(0) && filter.allows(990));
         assert!(PeerFilter::new(65_534, &[], Some(65_534)).allows(65_534));
-        // Outside of containers it is a user like others.
+        // Outside of containers it is an ordinary user.
         assert!(PeerFilter::new(990, &[65_534], None).allows(65_534));
     }
 
     #[test]
-    fn a_user_namespace_is_told_by_whom_it_leaves_out() {
-        assert!(maps_everybody("         0          0 4294967295\n"));
-        assert!(maps_everybody("0 0 1000\n1000 1000 4294966295\n"));
-        assert!(!maps_everybody("0 1000 1\n1 100000 65536\n"));
-        assert!(!maps_everybody("0 0 1\n"));
+    fn a_partial_uid_map_is_detected() {
+        assert!(maps_all_users("         0          0 4294967295\n"));
+        assert!(maps_all_users("0 0 1000\n1000 1000 4294966295\n"));
+        assert!(!maps_all_users("0 1000 1\n1 100000 65536\n"));
+        assert!(!maps_all_users("0 0 1\n"));
     }
 
     #[test]

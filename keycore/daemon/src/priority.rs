@@ -1,12 +1,12 @@
-//! Thread priorities. Raising one again takes a privilege, so only threads that never need it lower
-//! theirs.
+//! Thread priorities. Raising a priority requires a privilege, so a thread lowers its own only if
+//! it never needs it back.
 
-/// Lowers the priority of the calling thread, and of those that it starts, by `nice`. Beside one
-/// busy thread of normal priority it gets a quarter of a processor with 5, and a tenth with 10.
+/// Lowers the priority of the calling thread, and of threads that it starts, by `nice`. Against one
+/// busy thread of normal priority, it gets a quarter of a CPU with 5 and a tenth with 10.
 ///
-/// This holds among threads of one scheduling group (sched(7), "The autogroup feature"). Each
-/// service of systemd and each container is a group of its own. There, it only puts engines behind
-/// other engines, not behind a proxy.
+/// This applies within one scheduling group (sched(7), "The autogroup feature"). Each systemd
+/// service and each container is its own group, so there an engine yields only to other engines,
+/// not to a proxy.
 pub(crate) fn lower(nice: i32) {
     if let Err(error) = rustix::process::nice(nice) {
         tracing::warn!("a thread can't give way to others: {error}");

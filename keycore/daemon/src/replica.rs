@@ -1,4 +1,4 @@
-//! Runs one replica: opens its files and sockets in order, serves, and ends cleanly.
+//! Runs one replica: opens its files and sockets in order, serves, and shuts down cleanly.
 
 use std::io::Write;
 use std::path::Path;
@@ -23,7 +23,7 @@ use crate::directory::{self, Lock, PidFile};
 use crate::event_loop::{self, EventLoop, Limits};
 use crate::exit::StartError;
 use crate::link::startup::{CATCH_UP_TIMEOUT, LINK_TIMEOUT};
-use crate::link::{LinkOfReplica, StoreLink, number};
+use crate::link::{Replication, StoreLink, number};
 use crate::listener::{self, Listener, Listeners};
 use crate::peer::{self, PeerFilter};
 use crate::priority;
@@ -32,12 +32,12 @@ use crate::shutdown::{self, Shutdown};
 use crate::timed_job::{TimedJob, TimedResult};
 use crate::worker_pool::WorkerPool;
 
-/// The start of a replica gets a quarter of a busy processor at most while other replicas serve:
-/// they, and a proxy beside them, have the load of the missing one, too.
+/// Limits a starting replica to a quarter of a busy CPU while other replicas serve. They, and a
+/// proxy on the same machine, are also carrying the load of the missing replica.
 const NICE: i32 = 5;
 
-/// Serves as replica `index` until a signal or the end of standard input. With `give_way`, it opens
-/// what it needs at a lower priority than the replicas that serve.
+/// Serves as replica `index` until a signal or EOF on standard input. With `give_way`, startup runs
+/// at a lower priority than the replicas that are serving.
 ///
 /// # Errors
 ///
@@ -52,8 +52,8 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
     sandbox::confine_files(config, index)?;
     let clock = Clock;
     let shutdown = Shutdown::install().map_err(StartError::system("can't catch signals"))?;
-    shutdown.follow_stdin().map_err(StartError::system("can't start a thread"))?;
-    shutdown::answer_hangups("see supervisor.pid for the process that reloads")
+    shutdown.exit_on_stdin_eof().map_err(StartError::system("can't start a thread"))?;
+    shutdown::ignore_sighup("see supervisor.pid for the process that reloads")
         .map_err(StartError::system("can't start a thread"))?;
     // A replica that was stopped (SIGSTOP) when its supervisor died must wake up to see the end of
     // its standard input.
@@ -62,7 +62,7 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
     })?;
 
     let lock_path = config.socket_dir.join(format!("engine-{index}.lock"));
-    let _only_one = Lock::take(&lock_path, &format!("replica {index}"))?;
+    let _lock = Lock::acquire(&lock_path, &format!("replica {index}"))?;
     let link = StoreLink::start(config, index, clock, overflow_uid)?;
     let open = || open_engine(config, index, link.as_ref(), clock);
     let open = || if give_way { at_low_priority(open) } else { open() };
@@ -98,8 +98,7 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
     let pid_file = PidFile::write(config.pid_path(index))?;
     sandbox::confine_system_calls(config)?;
     // Standard output may be closed if the replica was not started by the supervisor.
-    let _nobody_listens =
-        std::io::stdout().write_all(b"ready\n").and_then(|()| std::io::stdout().flush());
+    let _ignored = std::io::stdout().write_all(b"ready\n").and_then(|()| std::io::stdout().flush());
 
     let served = event_loop.run().map_err(StartError::system("the event queue failed"));
     periodic_tasks.stop();
@@ -116,9 +115,9 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
     served
 }
 
-/// Does the work that takes most of a start on a thread of its own, so that only this thread has a
-/// lower priority from then on. That work is testing the cryptography, getting the first random
-/// number and reading the end of the audit log.
+/// Runs `work` on a temporary thread with a lower priority, because a thread can't raise its
+/// priority again. The work is the expensive part of startup: the self-tests, seeding the random
+/// generator and reading the end of the audit log.
 fn at_low_priority<T: Send>(
     work: impl FnOnce() -> Result<T, StartError> + Send,
 ) -> Result<T, StartError> {
@@ -140,16 +139,16 @@ fn lock_down(index: u16, max_connections: usize) {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     // The supervisor starts /proc/self/exe, which ps would show as "exe".
     if let Ok(name) = std::ffi::CString::new(format!("hsm-engine-{index}")) {
-        let _cosmetic = rustix::thread::set_name(&name);
+        let _best_effort = rustix::thread::set_name(&name);
     }
     raise_file_limit(max_connections);
 }
 
-/// Raises the limit of open files: each connection takes one, and the store, the log and others
-/// some more.
+/// Raises the limit on open files to one per connection, plus a reserve for the store, the log and
+/// others.
 fn raise_file_limit(max_connections: usize) {
-    const OTHERS: u64 = 64;
-    let wanted = u64::try_from(max_connections).unwrap_or(u64::MAX).saturating_add(OTHERS);
+    const RESERVED_FILES: u64 = 64;
+    let wanted = u64::try_from(max_connections).unwrap_or(u64::MAX).saturating_add(RESERVED_FILES);
     if keycore_files::raise_open_files(wanted) < wanted {
         tracing::warn!(
             "max-connections = {max_connections} needs {wanted} file descriptors; raise \
@@ -158,23 +157,23 @@ fn raise_file_limit(max_connections: usize) {
     }
 }
 
-/// Opens the store where the replicas of one machine are alone.
+/// Opens the store directly, without replication.
 ///
 /// # Errors
 ///
-/// [`StartError::Alone`] if the store is a copy of a shared one, and the configuration does not say
-/// so.
-pub(crate) fn open_own_store(config: &Config) -> Result<SqliteStore, StartError> {
+/// [`StartError::SharedWithoutCluster`] if the store is a copy of a shared store and the
+/// configuration has no `[cluster]`.
+pub(crate) fn open_local_store(config: &Config) -> Result<SqliteStore, StartError> {
     let path = config.store_path();
     let mut store = SqliteStore::open(&path)?;
     if config.cluster.is_none() && store.is_shared()? {
-        return Err(StartError::Alone { path });
+        return Err(StartError::SharedWithoutCluster { path });
     }
     Ok(store)
 }
 
-/// Another handle of the machine's store.
-fn open_store(config: &Config, link: Option<&LinkOfReplica>) -> Result<Box<dyn Store>, StoreError> {
+/// Opens another handle to the machine's store.
+fn open_store(config: &Config, link: Option<&Replication>) -> Result<Box<dyn Store>, StoreError> {
     let path = config.store_path();
     Ok(match link {
         Some(link) => Box::new(SharedStore::open(&path, Arc::clone(&link.sharing))?),
@@ -192,7 +191,7 @@ fn open_with_updates(
         // The secret may have been changed while this machine was off.
         Err(error) if error.is_wrong_secret() && link.is_shared() => {
             link.await_first_update(CATCH_UP_TIMEOUT);
-            open().map_err(StartError::of_copy)?
+            open().map_err(StartError::for_shared_copy)?
         }
         opened => opened?,
     };
@@ -209,16 +208,16 @@ fn open_with_updates(
 fn open_engine(
     config: &Config,
     index: u16,
-    link: Option<&LinkOfReplica>,
+    link: Option<&Replication>,
     clock: Clock,
 ) -> Result<Engine, StartError> {
     let unseal = unseal::read(config)?;
     let (store, watch) = match link {
         Some(_) => (open_store(config, link)?, open_store(config, link)?),
-        None => (Box::new(open_own_store(config)?) as Box<dyn Store>, open_store(config, None)?),
+        None => (Box::new(open_local_store(config)?) as Box<dyn Store>, open_store(config, None)?),
     };
-    // Logs, and their anchors in the store, have the number that no other machine's replica has.
-    let own = || replica_number(number::kept(&config.state_dir), index);
+    // Audit logs and their anchors use a replica number that is unique across all machines.
+    let own = || replica_number(number::load(&config.state_dir), index);
     let number = link.map_or_else(own, |link| link.number);
     let log = open_audit(&config.state_dir.join("audit"), number)?;
     let engine = Options::new(number, std::process::id());
@@ -245,9 +244,9 @@ fn open_engine(
         stale_for: config.cluster.as_ref().map_or(engine.stale_for, |cluster| cluster.stale_for),
         ..engine
     };
-    let doubt = unseal.as_ref().and_then(UnsealSecret::hint);
+    let hint = unseal.as_ref().and_then(UnsealSecret::hint);
     let mut engine = Engine::open(store, watch, log, unseal, options, clock.now())
-        .map_err(|error| StartError::opening(error, doubt))?;
+        .map_err(|error| StartError::from_open_error(error, hint))?;
     let path = config.store_path();
     let archive: Box<dyn Archive> = match link {
         Some(link) => Box::new(SharedStore::open(&path, Arc::clone(&link.sharing))?),
@@ -300,10 +299,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_done_behind_others_has_a_lower_priority_and_what_follows_has_not() {
+    fn only_the_startup_work_runs_at_a_lower_priority() {
         let own = getpriority_process(None).unwrap();
-        let behind = at_low_priority(|| Ok(getpriority_process(None).unwrap())).unwrap();
-        assert_eq!(behind, (own + NICE).min(19));
+        let lowered = at_low_priority(|| Ok(getpriority_process(None).unwrap())).unwrap();
+        assert_eq!(lowered, (own + NICE).min(19));
         assert_eq!(getpriority_process(None), Ok(own));
     }
 }

@@ -1,15 +1,14 @@
-//! What a replica gives up for good before it serves: every file and system call that it does not
-//! need for using keys and answering its clients.
+//! Before it serves, a replica permanently drops access to every file and system call that it does
+//! not need to use keys and answer clients.
 //!
-//! | means | when | what stays allowed |
+//! | mechanism | when | what stays allowed |
 //! |---|---|---|
 //! | landlock | before the first thread and the first secret | files below the directories of the configuration; no TCP but to listen at the port of `listen-tcp`, no signals and no abstract sockets to other processes |
 //! | seccomp | when everything is open, before `ready` | the system calls in [`syscalls`]; no new sockets, no connections, no programs, no other processes' memory |
 //!
-//! An attacker who runs code in the engine through some bug can still use the keys that are in
-//! memory, but can't send them anywhere: there is no network, no program to start, and no file
-//! outside of the engine's own. The supervisor is not confined: it holds no key and has to start
-//! programs.
+//! An attacker who achieves code execution in the engine can still use the keys in memory, but
+//! can't open connections, start programs or access files other than the engine's own. The
+//! supervisor is not confined: it holds no key and has to start programs.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,14 +18,13 @@ use crate::config::{Config, Sandbox};
 mod files;
 mod syscalls;
 
-/// Files that the cryptographic library reads: random numbers, and the count of how often the
-/// machine was restored from a snapshot. If the second exists and can't be opened, each random
-/// number costs a new seed (AWS-LC, `vm_ube_detect.c`).
-const RANDOMNESS: [&str; 2] = ["/dev/urandom", "/dev/sysgenid"];
+/// Files that AWS-LC reads: random numbers, and a counter of VM snapshot restores. If the second
+/// exists but can't be opened, AWS-LC reseeds for every random number (`vm_ube_detect.c`).
+const RANDOMNESS_FILES: [&str; 2] = ["/dev/urandom", "/dev/sysgenid"];
 
-/// The files and the port that a replica needs, as its configuration says.
+/// The files and the port that a replica needs, derived from its configuration.
 #[derive(Debug, PartialEq, Eq)]
-struct Needs {
+struct Policy {
     /// Directories in which everything is allowed except running a program.
     write: Vec<PathBuf>,
     /// Files and directories that are read.
@@ -35,8 +33,8 @@ struct Needs {
     port: Option<u16>,
 }
 
-impl Needs {
-    fn of(config: &Config, index: u16) -> Self {
+impl Policy {
+    fn new(config: &Config, index: u16) -> Self {
         let credentials = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
         let read = [config.unseal_file.clone(), credentials].into_iter().flatten();
         Self {
@@ -45,7 +43,7 @@ impl Needs {
                 .chain(&config.backup.directory)
                 .cloned()
                 .collect(),
-            read: read.chain(RANDOMNESS.map(PathBuf::from)).collect(),
+            read: read.chain(RANDOMNESS_FILES.map(PathBuf::from)).collect(),
             port: config.tcp_address(index).map(|address| address.port()),
         }
     }
@@ -63,11 +61,11 @@ pub(crate) fn confine_files(config: &Config, index: u16) -> Result<(), SandboxEr
             tracing::warn!("sandbox = \"off\": this engine is not confined");
             Ok(())
         }
-        level => tolerate(level, "landlock", files::confine(&Needs::of(config, index))),
+        level => enforce_level(level, "landlock", files::confine(&Policy::new(config, index))),
     }
 }
 
-/// Whether a replica could confine itself as its configuration demands. Doesn't confine this
+/// Checks that a replica could confine itself as its configuration requires. Doesn't confine this
 /// process.
 ///
 /// # Errors
@@ -77,12 +75,12 @@ pub(crate) fn check(config: &Config) -> Result<(), SandboxError> {
     if config.sandbox != Sandbox::Required {
         return Ok(());
     }
-    // Landlock confines a thread, and this one ends at once.
-    let needs = Needs::of(config, 0);
-    let landlock = std::thread::spawn(move || files::confine(&needs)).join();
+    // Landlock applies per thread, so test it on a temporary one.
+    let policy = Policy::new(config, 0);
+    let landlock = std::thread::spawn(move || files::confine(&policy)).join();
     let landlock = landlock.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    tolerate(config.sandbox, "landlock", landlock)?;
-    tolerate(config.sandbox, "seccomp", syscalls::is_supported())
+    enforce_level(config.sandbox, "landlock", landlock)?;
+    enforce_level(config.sandbox, "seccomp", syscalls::is_supported())
 }
 
 /// Restricts the system calls of this process, in all of its threads. Must be called when all files
@@ -94,20 +92,20 @@ pub(crate) fn check(config: &Config) -> Result<(), SandboxError> {
 pub(crate) fn confine_system_calls(config: &Config) -> Result<(), SandboxError> {
     match config.sandbox {
         Sandbox::Off => Ok(()),
-        level => tolerate(level, "seccomp", syscalls::confine()),
+        level => enforce_level(level, "seccomp", syscalls::confine()),
     }
 }
 
-fn tolerate(
+fn enforce_level(
     level: Sandbox,
-    means: &'static str,
-    outcome: Result<(), Gap>,
+    mechanism: &'static str,
+    outcome: Result<(), ConfineError>,
 ) -> Result<(), SandboxError> {
     match (outcome, level) {
         (Ok(()), _) => Ok(()),
-        (Err(gap), Sandbox::Required) => Err(SandboxError { means, gap }),
-        (Err(gap), _) => {
-            tracing::error!("this engine is less confined than it should be: {means}: {gap}");
+        (Err(cause), Sandbox::Required) => Err(SandboxError { mechanism, cause }),
+        (Err(cause), _) => {
+            tracing::error!("this engine is less confined than it should be: {mechanism}: {cause}");
             Ok(())
         }
     }
@@ -115,15 +113,15 @@ fn tolerate(
 
 /// The sandbox is required, but one of its mechanisms can't be applied.
 #[derive(Debug, thiserror::Error)]
-#[error("the engine can't be confined by {means}, and sandbox = \"required\": {gap}")]
+#[error("the engine can't be confined by {mechanism}, and sandbox = \"required\": {cause}")]
 pub(crate) struct SandboxError {
-    means: &'static str,
-    gap: Gap,
+    mechanism: &'static str,
+    cause: ConfineError,
 }
 
-/// Why a sandbox is not complete.
+/// The reason why a sandbox mechanism is not in effect.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Gap {
+pub(crate) enum ConfineError {
     #[error("the kernel does not have it, or only a part")]
     Unsupported,
     #[error(
@@ -133,7 +131,7 @@ pub(crate) enum Gap {
     )]
     NoLandlock,
     #[error("it is on, and {0} is still possible")]
-    Leaky(&'static str),
+    Ineffective(&'static str),
     #[error(transparent)]
     Landlock(#[from] landlock::RulesetError),
     #[error(transparent)]
@@ -144,8 +142,7 @@ pub(crate) enum Gap {
     Io(#[from] io::Error),
 }
 
-/// Whether a file that the configuration does not name can still be read. If so, the sandbox does
-/// not work.
+/// Whether `path` can be opened. Used on a forbidden file to verify the sandbox.
 fn can_read(path: &Path) -> bool {
     std::fs::File::open(path).is_ok()
 }

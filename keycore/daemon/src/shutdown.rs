@@ -1,4 +1,4 @@
-//! Requests to end this process: signals, and the end of its standard input.
+//! Shutdown requests: signals, and EOF on standard input.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream as BlockingStream;
@@ -6,9 +6,9 @@ use std::os::unix::net::UnixStream as BlockingStream;
 use mio::net::UnixStream;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-/// A pipe that becomes readable once this process is to end.
+/// A pipe that becomes readable once shutdown is requested.
 ///
-/// SIGTERM and SIGINT are such requests.
+/// SIGTERM and SIGINT always request it.
 #[derive(Debug)]
 pub(crate) struct Shutdown {
     receiver: UnixStream,
@@ -22,16 +22,16 @@ impl Shutdown {
         Ok(Self { receiver, sender })
     }
 
-    /// From now on SIGHUP ends the process, too.
-    pub(crate) fn follow_hangup(&self) -> io::Result<()> {
+    /// Makes SIGHUP request a shutdown, too.
+    pub(crate) fn exit_on_sighup(&self) -> io::Result<()> {
         signal_hook::low_level::pipe::register(SIGHUP, self.sender.try_clone()?)?;
         Ok(())
     }
 
-    /// From now on the end of standard input ends the process, too.
-    pub(crate) fn follow_stdin(&self) -> io::Result<()> {
+    /// Makes EOF on standard input request a shutdown, too.
+    pub(crate) fn exit_on_stdin_eof(&self) -> io::Result<()> {
         let mut sender = self.sender.try_clone()?;
-        // This takes a thread, because standard input may be a file, which epoll refuses, or a
+        // This needs a thread, because standard input may be a file, which epoll refuses, or a
         // terminal, where O_NONBLOCK would affect other programs.
         std::thread::Builder::new().name("lifeline".into()).spawn(move || {
             let mut ignored = [0; 256];
@@ -43,12 +43,12 @@ impl Shutdown {
                     Ok(_) => {}
                 }
             }
-            let _pipe_is_full_of_requests = sender.write(&[0]);
+            let _already_requested = sender.write(&[0]);
         })?;
         Ok(())
     }
 
-    /// For registration with an event loop: once it is readable, the process is to end.
+    /// Returns the read end, for registration with an event loop.
     pub(crate) fn source(&mut self) -> &mut UnixStream {
         &mut self.receiver
     }
@@ -66,8 +66,8 @@ pub(crate) fn signal_pipe(signals: &[i32]) -> io::Result<(UnixStream, BlockingSt
     Ok((UnixStream::from_std(receiver), sender))
 }
 
-/// From now on SIGHUP does not end the process; a line in the log says what to do instead.
-pub(crate) fn answer_hangups(advice: &'static str) -> io::Result<()> {
+/// Keeps SIGHUP from terminating the process, and logs `advice` whenever it arrives.
+pub(crate) fn ignore_sighup(advice: &'static str) -> io::Result<()> {
     let (mut receiver, sender) = BlockingStream::pair()?;
     sender.set_nonblocking(true)?;
     signal_hook::low_level::pipe::register(SIGHUP, sender)?;

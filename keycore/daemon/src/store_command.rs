@@ -1,4 +1,4 @@
-//! `hsm-engine store`: has the running engines share their store with other machines.
+//! `hsm-engine store`: asks the running engines to share their store with other machines.
 
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -10,15 +10,15 @@ use clap::{Args, Subcommand};
 use crate::config::Config;
 use crate::directory::{Lock, read_pid};
 use crate::exit::StartError;
-use crate::link::request::{Progress, Want, Wish, Wishes};
+use crate::link::request::{Progress, RequestFiles, StoreAction, StoreRequest};
 use crate::{link, store_status};
 
-/// How often to look what the engines have said.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// An engine that knows of wishes takes one within this time.
-const TAKEN: Duration = Duration::from_secs(10);
-/// Engines that are started anew are back within this time.
-const RESTARTED: Duration = Duration::from_secs(60);
+/// How often to poll for the engines' report.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// An engine that has loaded `[cluster]` picks up a request within this time.
+const PICKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Restarting engines are back within this time.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(crate) struct ConfigFile {
@@ -101,117 +101,121 @@ impl StoreCommand {
     ///
     /// # Errors
     ///
-    /// If the configuration has no `[cluster]`, no engine runs, or the wish can't be fulfilled.
+    /// If the configuration has no `[cluster]`, no engine is running, or the request fails.
     pub(crate) fn run(&self, config: &Config) -> Result<(), StartError> {
         if config.cluster.is_none() {
             return Err(StartError::NoCluster { path: self.config().to_owned() });
         }
-        // Root would follow links that the engines' user has put there.
+        // Root would follow symlinks that the engines' user has planted there.
         if let Ok(state) = std::fs::metadata(&config.state_dir)
             && state.uid() != rustix::process::geteuid().as_raw()
         {
-            let (path, owner) = (config.state_dir.display(), state.uid());
-            return Err(unfulfilled(&format!(
+            let path = config.state_dir.display();
+            let owner = state.uid();
+            return Err(command_error(&format!(
                 "{path} belongs to user {owner}: run this as that user"
             )));
         }
-        let said = match self {
-            Self::Publish { replace: false, .. } => fulfil(config, Want::Publish)?,
-            Self::Publish { replace: true, .. } => fulfil(config, Want::Replace)?,
-            Self::Accept { .. } => fulfil(config, Want::Accept)?,
-            Self::Join { .. } => fulfil(config, Want::Join)?,
-            Self::Leave { last, .. } => fulfil(config, Want::Leave { last: *last })?,
+        let message = match self {
+            Self::Publish { replace: false, .. } => execute(config, StoreAction::Publish)?,
+            Self::Publish { replace: true, .. } => execute(config, StoreAction::Replace)?,
+            Self::Accept { .. } => execute(config, StoreAction::Accept)?,
+            Self::Join { .. } => execute(config, StoreAction::Join)?,
+            Self::Leave { last, .. } => execute(config, StoreAction::Leave { last: *last })?,
             Self::Follow { yes, .. } => follow(config, *yes)?,
             Self::Status { json, .. } => return store_status::print(config, *json),
         };
-        // Whoever has closed standard output wants to know nothing more.
-        let _nobody_listens = writeln!(io::stdout(), "{said}");
+        // Standard output may be closed.
+        let _ignored = writeln!(io::stdout(), "{message}");
         Ok(())
     }
 }
 
 fn follow(config: &Config, yes: bool) -> Result<String, StartError> {
     if !yes {
-        let found = fulfil(config, Want::Follow { confirmed: false })?;
-        if !found.contains('\n') {
-            return Ok(found);
+        let listing = execute(config, StoreAction::Follow { confirmed: false })?;
+        if !listing.contains('\n') {
+            return Ok(listing);
         }
-        print!("{found}\nDiscard them, and use the shared store's records? [y/N] ");
+        print!("{listing}\nDiscard them, and use the shared store's records? [y/N] ");
         let mut answer = String::new();
         let asked = io::stdout().flush().and_then(|()| io::stdin().read_line(&mut answer));
         if asked.is_err() || !matches!(answer.trim(), "y" | "Y" | "yes") {
-            return Err(StartError::Unfulfilled("nothing was discarded".to_owned()));
+            return Err(StartError::CommandFailed("nothing was discarded".to_owned()));
         }
     }
-    fulfil(config, Want::Follow { confirmed: true })
+    execute(config, StoreAction::Follow { confirmed: true })
 }
 
-/// Has an engine fulfil a wish, shows its progress, and returns the last word.
-fn fulfil(config: &Config, want: Want) -> Result<String, StartError> {
-    let wishes = Wishes::of(&config.state_dir);
-    let only_one = Lock::try_take(&wishes.lock_path())?;
-    let Some(_only_one) = only_one else {
-        return Err(unfulfilled("another `hsm-engine store` command is running"));
+/// Submits a request to the engines, prints its progress, and returns the final message.
+fn execute(config: &Config, action: StoreAction) -> Result<String, StartError> {
+    let requests = RequestFiles::new(&config.state_dir);
+    let lock = Lock::try_acquire(&requests.lock_path())?;
+    let Some(_lock) = lock else {
+        return Err(command_error("another `hsm-engine store` command is running"));
     };
-    if !engines_run(config) {
-        return Err(unfulfilled("no engine runs here with this configuration: start hsm-engine"));
+    if !any_engine_running(config) {
+        return Err(command_error("no engine runs here with this configuration: start hsm-engine"));
     }
-    wishes.clear();
+    requests.clear();
     let number = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
     // JSON's numbers are exact up to 2^53.
     let number = (number & ((1 << 53) - 1)) as u64;
-    wishes.make(&Wish { number, want }).map_err(StartError::at("write to", &config.state_dir))?;
-    let (mut said, mut heard) = (None, Instant::now());
+    requests
+        .submit(&StoreRequest { number, action })
+        .map_err(StartError::at("write to", &config.state_dir))?;
+    let mut last_progress = None;
+    let mut last_activity = Instant::now();
     loop {
-        match wishes.outcome().filter(|outcome| outcome.number == number) {
+        match requests.outcome().filter(|outcome| outcome.number == number) {
             Some(outcome) => match outcome.progress {
                 Progress::Done(done) => {
-                    wishes.clear();
+                    requests.clear();
                     return Ok(done);
                 }
                 Progress::Failed(why) => {
-                    wishes.clear();
-                    return Err(StartError::Unfulfilled(why));
+                    requests.clear();
+                    return Err(StartError::CommandFailed(why));
                 }
-                Progress::Working(progress) if said.as_ref() != Some(&progress) => {
+                Progress::Working(progress) if last_progress.as_ref() != Some(&progress) => {
                     eprintln!("{progress}");
-                    said = Some(progress);
+                    last_progress = Some(progress);
                 }
                 Progress::Working(_) => {}
             },
-            // Whoever copies at the moment takes the wish afterwards.
-            None if heard.elapsed() < TAKEN || is_copying(config)? => {}
+            // A replica that is copying picks up the request afterwards.
+            None if last_activity.elapsed() < PICKUP_TIMEOUT || is_copying(config)? => {}
             None => {
-                wishes.clear();
-                return Err(unfulfilled(
+                requests.clear();
+                return Err(command_error(
                     "the engines have not loaded [cluster] yet: systemctl reload hsm-engine",
                 ));
             }
         }
-        if engines_run(config) {
-            if said.is_some() {
-                heard = Instant::now();
+        if any_engine_running(config) {
+            if last_progress.is_some() {
+                last_activity = Instant::now();
             }
-        } else if heard.elapsed() >= RESTARTED {
-            return Err(unfulfilled(
+        } else if last_activity.elapsed() >= RESTART_TIMEOUT {
+            return Err(command_error(
                 "the engines have exited (see their log); start them and run this command again",
             ));
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn unfulfilled(why: &str) -> StartError {
-    StartError::Unfulfilled(why.to_owned())
+fn command_error(why: &str) -> StartError {
+    StartError::CommandFailed(why.to_owned())
 }
 
 /// Whether any replica runs.
-fn engines_run(config: &Config) -> bool {
+fn any_engine_running(config: &Config) -> bool {
     (0..config.replicas)
         .filter_map(|index| read_pid(&config.pid_path(index)))
         .any(|pid| Path::new(&format!("/proc/{pid}")).exists())
 }
 
 fn is_copying(config: &Config) -> Result<bool, StartError> {
-    Lock::try_take(&link::lock_path(config)).map(|lock| lock.is_none())
+    Lock::try_acquire(&link::lock_path(config)).map(|lock| lock.is_none())
 }

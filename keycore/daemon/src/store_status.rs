@@ -54,13 +54,13 @@ struct StoreStatus {
 impl StoreStatus {
     fn read(config: &Config) -> Result<Self, StartError> {
         let (standing, contact) = match config.store_path().exists() {
-            true => StoreLink::look(config)?,
+            true => StoreLink::read_state(config)?,
             false => (Standing::Own { revision: keycore_store::Revision(0) }, None),
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let now = u64::try_from(now).unwrap_or(u64::MAX);
         let last_contact_secs = contact.map(|at| now.saturating_sub(at) / 1000);
-        let replicas = status::of_all(config);
+        let replicas = status::read_all(config);
         let all_stale = !replicas.is_empty() && replicas.iter().all(|replica| replica.is_stale);
         let cluster =
             config.cluster.as_ref().filter(|_| matches!(standing, Standing::Shared { .. }));

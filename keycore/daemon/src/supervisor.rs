@@ -1,5 +1,5 @@
-//! Starts the replicas, restarts those that die, and ends them all. It holds no key and opens no
-//! store.
+//! Starts the replicas, restarts those that die, and stops them at shutdown. Holds no key and opens
+//! no store.
 
 use std::io::{self, ErrorKind, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -28,13 +28,13 @@ use crate::exit::{self, StartError};
 use crate::shutdown::{self, Shutdown};
 
 const SHUTDOWN: Token = Token(usize::MAX);
-const CHILD_ENDED: Token = Token(usize::MAX - 1);
+const CHILD_EXITED: Token = Token(usize::MAX - 1);
 const HANGUP: Token = Token(usize::MAX - 2);
 const UPGRADE: Token = Token(usize::MAX - 3);
 
-/// Runs the replicas that `config` asks for until a signal or, with `exit_with_stdin`, the end of
-/// standard input. SIGHUP has them read the configuration again, one after the other. SIGUSR2
-/// does the same with the program that is in this one's file by then.
+/// Runs the configured replicas until a signal or, with `exit_with_stdin`, EOF on standard input.
+/// SIGHUP restarts them one by one with the current configuration file. SIGUSR2 does the same with
+/// the executable that is then installed at this program's path.
 ///
 /// # Errors
 ///
@@ -46,20 +46,21 @@ pub(crate) fn run(
 ) -> Result<(), StartError> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     directory::all(config).try_for_each(|directory| directory.prepare())?;
-    for remark in check::remarks(config) {
-        tracing::warn!("{remark}");
+    for note in check::notes(config) {
+        tracing::warn!("{note}");
     }
-    // Signals are caught only after this, so that they can end a process that waits here.
-    let _only_one = Lock::take(&config.socket_dir.join("supervisor.lock"), "supervisor")?;
+    // Signal handlers are installed afterwards, so that a signal can terminate a process that waits
+    // here.
+    let _lock = Lock::acquire(&config.socket_dir.join("supervisor.lock"), "supervisor")?;
     let shutdown = Shutdown::install().map_err(StartError::system("can't catch signals"))?;
     if exit_with_stdin {
-        shutdown.follow_stdin().map_err(StartError::system("can't start a thread"))?;
+        shutdown.exit_on_stdin_eof().map_err(StartError::system("can't start a thread"))?;
     }
-    // A supervisor that runs in a terminal ends with it; for any other, SIGHUP means to reload.
+    // In a terminal, SIGHUP means that the terminal was closed. Otherwise it requests a reload.
     let hangups = if io::stdin().is_terminal() {
-        shutdown.follow_hangup().map(|()| None)
+        shutdown.exit_on_sighup().map(|()| None)
     } else {
-        shutdown::signal_pipe(&[SIGHUP]).map(|(hangups, _kept_by_the_handler)| Some(hangups))
+        shutdown::signal_pipe(&[SIGHUP]).map(|(hangups, _sender)| Some(hangups))
     };
     let hangups = hangups.map_err(StartError::system("can't catch signals"))?;
     let supervisor = Supervisor::new(config, config_path, shutdown, hangups);
@@ -72,22 +73,22 @@ struct Supervisor<'a> {
     config_path: PathBuf,
     poll: Poll,
     shutdown: Shutdown,
-    child_ended: UnixStream,
-    /// Requests to read the configuration again.
+    child_exited: UnixStream,
+    /// Requests to reload the configuration.
     hangups: Option<UnixStream>,
-    /// Requests to change to the program that is `installed`.
+    /// Requests to upgrade to the executable at `installed`.
     upgrades: UnixStream,
     /// The file that this process was started from.
     installed: PathBuf,
     program: Program,
-    /// During an upgrade: the program to go back to if the new one does not start.
+    /// During an upgrade, the program to roll back to if the new one does not start.
     previous_program: Option<Program>,
     replicas: Vec<Replica>,
     rolling_restart: RollingRestart,
     /// Whether any replica has ever served. From then on the configuration is known to work, and
     /// the supervisor never gives up.
     ever_ready: bool,
-    /// Once all replicas are to end: when those that still run are killed.
+    /// Set at shutdown: the time at which remaining replicas are killed.
     kill_at: Option<Instant>,
 }
 
@@ -95,29 +96,28 @@ struct Replica {
     index: u16,
     state: State,
     backoff: Backoff,
-    /// The exit status of the last process said that it can't start.
+    /// Whether the last process exited with a status that indicates a startup failure.
     cannot_start: bool,
 }
 
 enum State {
     Running(ReplicaProcess),
-    /// Started at this time.
+    /// To be started at this time.
     Waiting(Instant),
-    Ended,
+    Stopped,
 }
 
 impl Replica {
-    /// Whether it has reported that it serves and has not ended. A frozen replica counts, too. If
-    /// that is the only other one, the next start has a lower priority than it needs, and is only
-    /// slower.
-    fn serves(&self) -> bool {
-        matches!(&self.state, State::Running(process) if process.served().is_some())
+    /// Whether the replica has reported readiness and has not exited. A frozen replica counts too.
+    /// At worst, that makes another replica start at a needlessly low priority.
+    fn is_serving(&self) -> bool {
+        matches!(&self.state, State::Running(process) if process.uptime().is_some())
     }
 }
 
 impl<'a> Supervisor<'a> {
-    /// From the request to end until SIGKILL; longer than a replica's own drain.
-    const GRACE: Duration = Duration::from_secs(8);
+    /// Time from the stop request to SIGKILL. Longer than a replica's own drain.
+    const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
     fn new(
         config: &'a Config,
@@ -126,13 +126,13 @@ impl<'a> Supervisor<'a> {
         mut hangups: Option<UnixStream>,
     ) -> io::Result<Self> {
         let poll = Poll::new()?;
-        let (mut child_ended, _kept_by_the_handler) = shutdown::signal_pipe(&[SIGCHLD])?;
+        let (mut child_exited, _sender) = shutdown::signal_pipe(&[SIGCHLD])?;
         poll.registry().register(shutdown.source(), SHUTDOWN, Interest::READABLE)?;
-        poll.registry().register(&mut child_ended, CHILD_ENDED, Interest::READABLE)?;
+        poll.registry().register(&mut child_exited, CHILD_EXITED, Interest::READABLE)?;
         if let Some(hangups) = &mut hangups {
             poll.registry().register(hangups, HANGUP, Interest::READABLE)?;
         }
-        let (mut upgrades, _kept_by_the_handler) = shutdown::signal_pipe(&[SIGUSR2])?;
+        let (mut upgrades, _sender) = shutdown::signal_pipe(&[SIGUSR2])?;
         poll.registry().register(&mut upgrades, UPGRADE, Interest::READABLE)?;
         let now = Instant::now();
         let replicas = (0..config.replicas)
@@ -149,7 +149,7 @@ impl<'a> Supervisor<'a> {
             config_path,
             poll,
             shutdown,
-            child_ended,
+            child_exited,
             hangups,
             upgrades,
             installed: std::env::current_exe()?,
@@ -172,13 +172,13 @@ impl<'a> Supervisor<'a> {
                 }
                 _ => {}
             }
-            if events.iter().any(|event| event.token() == CHILD_ENDED) {
-                shutdown::drain(&mut self.child_ended);
+            if events.iter().any(|event| event.token() == CHILD_EXITED) {
+                shutdown::drain(&mut self.child_exited);
             }
             if events.iter().any(|event| event.token() == SHUTDOWN) {
                 shutdown::drain(self.shutdown.source());
                 tracing::info!("supervisor ending");
-                self.end_all();
+                self.stop_all();
             }
             if events.iter().any(|event| event.token() == HANGUP) {
                 self.hangups.as_mut().map(shutdown::drain);
@@ -188,17 +188,17 @@ impl<'a> Supervisor<'a> {
                 shutdown::drain(&mut self.upgrades);
                 self.upgrade();
             }
-            self.note_ready();
+            self.poll_ready();
             self.reap();
             self.restart_next();
             if self.kill_at.is_none()
                 && !self.ever_ready
-                && self.replicas.iter().all(|one| one.cannot_start)
+                && self.replicas.iter().all(|replica| replica.cannot_start)
             {
-                self.end_all();
+                self.stop_all();
             }
             if let Some(kill_at) = self.kill_at {
-                if self.replicas.iter().all(|one| matches!(one.state, State::Ended)) {
+                if self.replicas.iter().all(|replica| matches!(replica.state, State::Stopped)) {
                     break;
                 }
                 if Instant::now() >= kill_at {
@@ -207,16 +207,16 @@ impl<'a> Supervisor<'a> {
                 }
             }
         }
-        if !self.ever_ready && self.replicas.iter().all(|one| one.cannot_start) {
+        if !self.ever_ready && self.replicas.iter().all(|replica| replica.cannot_start) {
             return Err(StartError::NoReplica);
         }
         Ok(())
     }
 
     fn timeout(&self) -> Option<Duration> {
-        let starts = self.replicas.iter().filter_map(|one| match one.state {
+        let starts = self.replicas.iter().filter_map(|replica| match replica.state {
             State::Waiting(at) => Some(at),
-            State::Running(_) | State::Ended => None,
+            State::Running(_) | State::Stopped => None,
         });
         let next = starts.chain(self.kill_at).chain(self.rolling_restart.kill_at()).min()?;
         Some(next.saturating_duration_since(Instant::now()))
@@ -224,7 +224,7 @@ impl<'a> Supervisor<'a> {
 
     fn start_due(&mut self) {
         let now = Instant::now();
-        let others_serve = self.replicas.iter().any(Replica::serves);
+        let others_serving = self.replicas.iter().any(Replica::is_serving);
         for replica in &mut self.replicas {
             if !matches!(replica.state, State::Waiting(at) if at <= now) {
                 continue;
@@ -233,7 +233,7 @@ impl<'a> Supervisor<'a> {
                 &self.program,
                 &self.config_path,
                 replica.index,
-                others_serve,
+                others_serving,
                 self.poll.registry(),
             );
             replica.state = match started {
@@ -246,7 +246,7 @@ impl<'a> Supervisor<'a> {
                     State::Running(process)
                 }
                 Err(error) => {
-                    let delay = replica.backoff.after(None);
+                    let delay = replica.backoff.next_delay(None);
                     tracing::error!(
                         replica = replica.index,
                         retry_in_ms = delay.as_millis(),
@@ -259,7 +259,7 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Logs the replicas that have begun to serve.
-    fn note_ready(&mut self) {
+    fn poll_ready(&mut self) {
         for replica in &mut self.replicas {
             let State::Running(process) = &mut replica.state else { continue };
             if let Some(after) = process.became_ready() {
@@ -272,12 +272,13 @@ impl<'a> Supervisor<'a> {
                 }
                 self.ever_ready = true;
                 replica.cannot_start = false;
-                self.rolling_restart.ready(replica.index);
-                let (pid, after_ms) = (process.pid(), after.as_millis());
+                self.rolling_restart.on_ready(replica.index);
+                let pid = process.pid();
+                let after_ms = after.as_millis();
                 tracing::info!(replica = replica.index, pid, after_ms, "engine ready");
             }
         }
-        if self.rolling_restart.is_over() && self.previous_program.take().is_some() {
+        if self.rolling_restart.is_finished() && self.previous_program.take().is_some() {
             tracing::info!("all engines run the new program");
         }
     }
@@ -286,16 +287,18 @@ impl<'a> Supervisor<'a> {
     fn reap(&mut self) {
         for replica in &mut self.replicas {
             let State::Running(process) = &mut replica.state else { continue };
-            let Some(status) = process.ended() else { continue };
-            let (index, pid, served) = (replica.index, process.pid(), process.served());
+            let Some(status) = process.exit_status() else { continue };
+            let index = replica.index;
+            let pid = process.pid();
+            let uptime = process.uptime();
             directory::remove_pid_file(&self.config.pid_path(index), pid);
             let how = describe(status);
             if self.kill_at.is_some() {
                 tracing::info!(replica = index, pid, how, "engine ended");
-                replica.state = State::Ended;
+                replica.state = State::Stopped;
                 continue;
             }
-            if self.rolling_restart.ended(index) {
+            if self.rolling_restart.on_exit(index) {
                 tracing::info!(
                     replica = index,
                     pid,
@@ -305,20 +308,20 @@ impl<'a> Supervisor<'a> {
                 replica.state = State::Waiting(Instant::now());
                 continue;
             }
-            if let Some(previous) = self.previous_program.take_if(|_| served.is_none()) {
+            if let Some(previous) = self.previous_program.take_if(|_| uptime.is_none()) {
                 tracing::error!(
                     replica = index,
                     "the new program did not start; back to the old one"
                 );
                 self.program = previous;
-                self.rolling_restart.turn_back(self.config.replicas, index);
+                self.rolling_restart.roll_back(self.config.replicas, index);
             }
-            replica.cannot_start = served.is_none()
+            replica.cannot_start = uptime.is_none()
                 && matches!(
                     status.code().map(u8::try_from),
                     Some(Ok(exit::CONFIG | exit::SOFTWARE))
                 );
-            let delay = replica.backoff.after(served);
+            let delay = replica.backoff.next_delay(uptime);
             tracing::warn!(
                 replica = index,
                 pid,
@@ -341,16 +344,16 @@ impl<'a> Supervisor<'a> {
                 );
                 self.rolling_restart.begin(self.config.replicas);
             }
-            Err(obstacle) => {
+            Err(reason) => {
                 tracing::error!(
                     "the configuration is not read again, and the engines go on as they are: \
-                     {obstacle}"
+                     {reason}"
                 );
             }
         }
     }
 
-    /// The same as [`Self::reload`], with the program that is installed now.
+    /// Like [`Self::reload`], but with the currently installed executable.
     fn upgrade(&mut self) {
         let checked = Program::open(&self.installed)
             .map_err(|error| format!("{}: {error}", self.installed.display()))
@@ -362,20 +365,20 @@ impl<'a> Supervisor<'a> {
                 self.previous_program.get_or_insert(previous);
                 self.rolling_restart.begin(self.config.replicas);
             }
-            Err(obstacle) => tracing::error!("the engines go on with the old program: {obstacle}"),
+            Err(reason) => tracing::error!("the engines go on with the old program: {reason}"),
         }
     }
 
-    /// Ends the next replica that is to be restarted, once all others serve.
+    /// Stops the next replica of a rolling restart, once all replicas are serving.
     fn restart_next(&mut self) {
         if self.kill_at.is_some() {
             return;
         }
-        let all_serve = self.replicas.iter().all(Replica::serves);
-        match self.rolling_restart.next(Instant::now(), all_serve) {
-            Some(Step::End(index)) => {
+        let all_serving = self.replicas.iter().all(Replica::is_serving);
+        match self.rolling_restart.next(Instant::now(), all_serving) {
+            Some(Step::Stop(index)) => {
                 if let State::Running(process) = &mut self.replicas[usize::from(index)].state {
-                    process.end();
+                    process.stop();
                 }
             }
             Some(Step::Kill(index)) => {
@@ -387,19 +390,19 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    fn end_all(&mut self) {
-        self.kill_at.get_or_insert_with(|| Instant::now() + Self::GRACE);
+    fn stop_all(&mut self) {
+        self.kill_at.get_or_insert_with(|| Instant::now() + Self::STOP_TIMEOUT);
         for replica in &mut self.replicas {
             match &mut replica.state {
-                State::Running(process) => process.end(),
-                State::Waiting(_) | State::Ended => replica.state = State::Ended,
+                State::Running(process) => process.stop(),
+                State::Waiting(_) | State::Stopped => replica.state = State::Stopped,
             }
         }
     }
 
     fn kill_all(&mut self) {
         for replica in &mut self.replicas {
-            if let State::Running(process) = std::mem::replace(&mut replica.state, State::Ended) {
+            if let State::Running(process) = std::mem::replace(&mut replica.state, State::Stopped) {
                 tracing::error!(
                     replica = replica.index,
                     pid = process.pid(),
@@ -413,7 +416,7 @@ impl<'a> Supervisor<'a> {
     }
 }
 
-/// Describes how a process ended.
+/// Describes how a process exited.
 fn describe(status: ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt;
 
@@ -422,13 +425,13 @@ fn describe(status: ExitStatus) -> String {
         (_, Some(signal)) => {
             let name = signal_hook::low_level::signal_name(signal).map(|name| format!(" ({name})"));
             let dumped = if status.core_dumped() { ", core dumped" } else { "" };
-            // Seccomp filters end a process with this signal.
-            let why = if signal == SIGSYS {
+            // Seccomp filters kill a process with this signal.
+            let cause = if signal == SIGSYS {
                 ", its sandbox: it asked for what no engine asks for"
             } else {
                 ""
             };
-            format!("signal {signal}{}{dumped}{why}", name.unwrap_or_default())
+            format!("signal {signal}{}{dumped}{cause}", name.unwrap_or_default())
         }
         _ => status.to_string(),
     }
@@ -441,7 +444,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deaths_are_told_in_words() {
+    fn exit_statuses_are_described() {
         assert_eq!(describe(ExitStatus::from_raw(70 << 8)), "exit status 70");
         assert_eq!(describe(ExitStatus::from_raw(9)), "signal 9 (SIGKILL)");
         assert_eq!(describe(ExitStatus::from_raw(0x80 | 11)), "signal 11 (SIGSEGV), core dumped");

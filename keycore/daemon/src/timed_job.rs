@@ -1,5 +1,4 @@
-//! Measures a slow request: the time that it waits for a worker and for the event loop, and the
-//! time that the worker takes.
+//! Measures a request's queueing time (for a worker and for the event loop) and its computing time.
 
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ pub(crate) struct TimedJob {
     pub(crate) arrived: Duration,
 }
 
-/// A job that was run.
+/// The result of a job, with its timing.
 pub(crate) struct TimedResult {
     pub(crate) finished: Finished,
     arrived: Duration,
@@ -47,15 +46,15 @@ impl TimedResult {
 }
 
 impl TimeSpent {
-    /// For a request that arrived at `arrived`, was worked on since `begun` and is answered at
-    /// `now`.
-    pub(crate) fn until(arrived: Duration, begun: Duration, now: Duration) -> Self {
-        Self { arrived, computing: now.saturating_sub(begun) }
+    /// Creates the timing of a request that arrived at `arrived`, was processed from `started_at`
+    /// and is answered at `now`.
+    pub(crate) fn new(arrived: Duration, started_at: Duration, now: Duration) -> Self {
+        Self { arrived, computing: now.saturating_sub(started_at) }
     }
 
     /// Writes the times into an answer that has fields for them.
-    pub(crate) fn note(self, answer: &mut Answer, now: Duration) {
-        let all = now.saturating_sub(self.arrived);
-        answer.note_time(all.saturating_sub(self.computing), self.computing);
+    pub(crate) fn write_to(self, answer: &mut Answer, now: Duration) {
+        let total = now.saturating_sub(self.arrived);
+        answer.note_time(total.saturating_sub(self.computing), self.computing);
     }
 }

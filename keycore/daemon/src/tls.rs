@@ -1,6 +1,6 @@
-//! TLS for clients on other machines: version 1.3, certificates on both sides, nothing resumed.
+//! TLS for clients on other machines: TLS 1.3 with mutual authentication and without resumption.
 //!
-//! The engine shows the cluster's certificate, whose key signs inside the engine. It accepts
+//! The engine presents the cluster's certificate, whose key signs inside the engine. It accepts
 //! clients that have a certificate for client authentication from the same trust anchor (RFC 5280,
 //! checked by webpki).
 
@@ -25,11 +25,11 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 pub(crate) trait NetworkIdentity: Send + Sync {
     /// Changes with each new certificate.
     fn revision(&self) -> u64;
-    /// The certificate and those above it, in DER.
+    /// The certificate chain, leaf first, in DER.
     fn chain(&self) -> &[Vec<u8>];
     /// The CA's certificate, in DER.
     fn trust_anchor(&self) -> &[u8];
-    /// Signs by ECDSA on P-256 with SHA-256, in DER; `None` if the library failed.
+    /// Returns a DER-encoded ECDSA P-256 SHA-256 signature, or `None` if signing failed.
     fn sign(&self, message: &[u8]) -> Option<Vec<u8>>;
 }
 
@@ -53,23 +53,23 @@ impl NetworkIdentity for ClusterIdentity {
 
 /// Why the cluster's certificate can't be used for TLS.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unusable {
+pub(crate) enum IdentityError {
     #[error(transparent)]
     Certificate(#[from] rustls::Error),
     #[error("the trust anchor: {0}")]
     Anchor(#[from] VerifierBuilderError),
 }
 
-/// The TLS configuration for new connections, made when the cluster's certificate last changed.
+/// Caches the TLS configuration for new connections until the cluster's certificate changes.
 #[derive(Default)]
-pub(crate) struct Credentials(Option<(u64, Arc<ServerConfig>)>);
+pub(crate) struct ServerConfigCache(Option<(u64, Arc<ServerConfig>)>);
 
-impl Credentials {
-    /// The configuration for a new connection; none while the cluster has no certificate.
+impl ServerConfigCache {
+    /// Returns the configuration for a new connection, or `None` if the cluster has no certificate.
     pub(crate) fn current(
         &mut self,
         identity: Option<Arc<dyn NetworkIdentity>>,
-    ) -> Result<Option<Arc<ServerConfig>>, Unusable> {
+    ) -> Result<Option<Arc<ServerConfig>>, IdentityError> {
         let Some(identity) = identity else {
             self.0 = None;
             return Ok(None);
@@ -87,18 +87,18 @@ impl Credentials {
     }
 }
 
-fn server_config(identity: Arc<dyn NetworkIdentity>) -> Result<ServerConfig, Unusable> {
+fn server_config(identity: Arc<dyn NetworkIdentity>) -> Result<ServerConfig, IdentityError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut anchors = RootCertStore::empty();
     anchors.add(CertificateDer::from(identity.trust_anchor().to_vec()))?;
-    let path =
+    let verifier =
         WebPkiClientVerifier::builder_with_provider(Arc::new(anchors), Arc::clone(&provider))
             .build()?;
     let chain = identity.chain().iter().cloned().map(CertificateDer::from).collect();
     let key = CertifiedKey::new(chain, Arc::new(IdentityKey(identity)));
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(Arc::new(RequireClientAuth(path)))
+        .with_client_cert_verifier(Arc::new(RequireClientAuth(verifier)))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     // No sessions are resumed, so every connection is verified against the current trust anchor.
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -106,9 +106,9 @@ fn server_config(identity: Arc<dyn NetworkIdentity>) -> Result<ServerConfig, Unu
     Ok(config)
 }
 
-/// Checks what webpki checks, and that the certificate names client authentication as a use. webpki
-/// accepts one without extended key usages for every use (RFC 5280, 4.2.1.12), and a CA may have
-/// given such a certificate to anybody.
+/// Verifies with webpki, and also requires the `clientAuth` extended key usage. webpki accepts a
+/// certificate without extended key usages for any purpose (RFC 5280, 4.2.1.12), and a CA may have
+/// issued such a certificate to anybody.
 #[derive(Debug)]
 struct RequireClientAuth(Arc<dyn ClientCertVerifier>);
 
@@ -191,16 +191,16 @@ impl fmt::Debug for IdentityKey {
     }
 }
 
-/// A TCP connection with TLS. It never blocks.
+/// A non-blocking TLS connection.
 pub(crate) struct TlsStream {
     socket: TcpStream,
     tls: ServerConnection,
 }
 
 impl TlsStream {
-    /// Reads in one call. This bounds the time for a peer that sends byte by byte, or empty
-    /// records.
-    const READS: usize = 8;
+    /// Maximum socket reads per call. Bounds the time spent on a peer that sends single bytes or
+    /// empty records.
+    const MAX_READS: usize = 8;
 
     pub(crate) fn new(socket: TcpStream, config: Arc<ServerConfig>) -> Result<Self, rustls::Error> {
         Ok(Self { socket, tls: ServerConnection::new(config)? })
@@ -211,11 +211,11 @@ impl TlsStream {
         &mut self.socket
     }
 
-    /// Goes on with the handshake as far as possible without blocking. Returns whether it is
-    /// complete; `Interrupted` if it can go on at once.
-    pub(crate) fn shake_hands(&mut self) -> io::Result<bool> {
-        for _ in 0..Self::READS {
-            self.push()?;
+    /// Advances the handshake as far as possible without blocking, and returns whether it is
+    /// complete. Fails with `Interrupted` if it should be called again immediately.
+    pub(crate) fn handshake(&mut self) -> io::Result<bool> {
+        for _ in 0..Self::MAX_READS {
+            self.flush_tls()?;
             if !self.tls.is_handshaking() {
                 return Ok(true);
             }
@@ -229,25 +229,25 @@ impl TlsStream {
         Err(ErrorKind::Interrupted.into())
     }
 
-    /// The certificate that the client has shown.
+    /// Returns the hash of the client's certificate.
     pub(crate) fn certificate(&self) -> Option<CertificateSha256> {
         let der = self.tls.peer_certificates()?.first()?;
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, der);
         digest.as_ref().try_into().ok().map(CertificateSha256)
     }
 
-    /// Whether encrypted bytes wait for room in the socket.
+    /// Whether encrypted bytes are waiting for the socket to become writable.
     pub(crate) fn wants_write(&self) -> bool {
         self.tls.wants_write()
     }
 
-    /// Where to write data that is to be encrypted. It takes 64 KiB until they are pushed.
+    /// Returns the plaintext writer. It buffers up to 64 KiB until [`Self::flush_tls`] is called.
     pub(crate) fn writer(&mut self) -> impl Write {
         self.tls.writer()
     }
 
-    /// Writes encrypted bytes to the socket until it is full. Returns whether it took any.
-    pub(crate) fn push(&mut self) -> io::Result<bool> {
+    /// Writes encrypted bytes until the socket would block. Returns whether any were written.
+    pub(crate) fn flush_tls(&mut self) -> io::Result<bool> {
         let mut progress = false;
         while self.tls.wants_write() {
             match self.tls.write_tls(&mut self.socket) {
@@ -261,17 +261,17 @@ impl TlsStream {
         Ok(progress)
     }
 
-    /// Sends `close_notify`, if there is room for it.
+    /// Sends `close_notify`, unless the socket would block.
     pub(crate) fn close(&mut self) {
         self.tls.send_close_notify();
-        let _gone = self.push();
+        let _best_effort = self.flush_tls();
     }
 
     /// Reads once from the socket. A peer that breaks the protocol gets an alert.
     fn read_socket(&mut self) -> io::Result<usize> {
         let count = self.tls.read_tls(&mut self.socket)?;
         if let Err(error) = self.tls.process_new_packets() {
-            let _gone = self.push();
+            let _best_effort = self.flush_tls();
             return Err(io::Error::new(ErrorKind::InvalidData, error));
         }
         Ok(count)
@@ -279,10 +279,10 @@ impl TlsStream {
 }
 
 impl Read for TlsStream {
-    /// Reads what the peer has sent. Returns 0 at the end, also if the stream was cut off without
-    /// `close_notify`: the length of a frame shows whether it is complete.
+    /// Reads plaintext. Returns 0 at EOF, even without `close_notify`: the length prefix of a frame
+    /// reveals truncation.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        for _ in 0..Self::READS {
+        for _ in 0..Self::MAX_READS {
             match self.tls.reader().read(buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),

@@ -1,15 +1,15 @@
-//! Threads for operations that must not hold up the event loop: RSA, key generation, passwords, and
-//! everything that reads the store.
-//! The queue is bounded and takes client groups in turn (`fair_queue`). Heavy jobs never take the
-//! last thread (`schedule`).
-//! thread (`schedule`).
+//! Threads for operations that must not block the event loop: RSA, key generation, password
+//! hashing, and everything that reads the store.
 //!
-//! Waking the event loop costs as much as a tenth of an RSA signature. So while brief jobs are
-//! waiting, several results are announced together: at most a quarter as many as jobs are waiting,
-//! so that no reply is delayed by more than that.
+//! The queue is bounded and serves client groups round-robin (`fair_queue`). Heavy jobs never
+//! occupy the last thread (`schedule`).
 //!
-//! These make RSA signatures no faster: `SCHED_BATCH` for workers, one worker instead of two, and
-//! announcing more results together, up to half of the queue.
+//! Waking the event loop costs a tenth of an RSA signature. While brief jobs are queued, results
+//! are therefore announced in batches. A batch is at most a quarter of the queue length, which
+//! bounds the delay of each reply.
+//!
+//! Measured without a gain for RSA signatures: `SCHED_BATCH` for workers, one worker instead of
+//! two, and batches of up to half the queue length.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -25,16 +25,16 @@ use crate::client_group::ClientGroup;
 use crate::connection_id::ConnectionId;
 use crate::priority;
 
-/// A worker gets a ninth of what the event loop gets of a busy processor. A nice value of 15 makes
-/// handshakes beside a flood of RSA-4096 no faster.
+/// On a busy CPU, a worker gets a ninth of the event loop's share. A nice value of 15 does not
+/// speed up handshakes during a flood of RSA-4096 requests.
 const NICE: i32 = 10;
 
-/// A job, and where its result goes.
+/// A job and the destination of its result.
 #[derive(Debug)]
 pub(crate) struct Task<J> {
-    /// The connection that asked.
+    /// The connection that sent the request.
     pub(crate) connection: ConnectionId,
-    /// The group whose turn it takes.
+    /// The group that the job is charged to.
     pub(crate) group: ClientGroup,
     /// The id of its request on that connection.
     pub(crate) request: u32,
@@ -42,28 +42,28 @@ pub(crate) struct Task<J> {
     pub(crate) heavy: bool,
     /// Whether it never takes more than two milliseconds: a signature.
     pub(crate) brief: bool,
-    /// What to do.
+    /// The work to run.
     pub(crate) job: J,
 }
 
 /// The result of a job.
 #[derive(Debug)]
 pub(crate) struct Completed<R> {
-    /// The connection that asked; it may be gone.
+    /// The connection that sent the request. It may be closed by now.
     pub(crate) connection: ConnectionId,
     /// The id of its request on that connection.
     pub(crate) request: u32,
-    /// What came out.
+    /// The job's output.
     pub(crate) result: Result<R, Panicked>,
 }
 
-/// The job panicked. The log says where; the worker goes on with the next job.
+/// The job panicked. The panic hook logs the location, and the worker continues with the next job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Panicked;
 
 /// A fixed number of threads behind a bounded queue that is fair between client groups.
 ///
-/// Dropping the pool drops the queued jobs. Each thread ends after the job that it is running.
+/// Dropping the pool drops the queued jobs. Each thread exits after its current job.
 #[derive(Debug)]
 pub(crate) struct WorkerPool<J, R> {
     shared: Arc<Shared<J, R>>,
@@ -80,7 +80,7 @@ struct Shared<J, R> {
 #[derive(Debug)]
 struct Results<R> {
     completed: Vec<Completed<R>>,
-    /// Whether the event loop was told that there are results.
+    /// Whether the event loop has been notified of these results.
     announced: bool,
 }
 
@@ -117,16 +117,18 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
                 results: Mutex::new(Results { completed: Vec::new(), announced: false }),
             }),
         };
-        let (run, notify, ready) =
-            (Arc::new(run), Arc::new(notify), Arc::new(Barrier::new(threads.get() + 1)));
+        let run = Arc::new(run);
+        let notify = Arc::new(notify);
+        let ready = Arc::new(Barrier::new(threads.get() + 1));
         for number in 0..threads.get() {
-            let (shared, run, notify) =
-                (Arc::clone(&pool.shared), Arc::clone(&run), Arc::clone(&notify));
+            let shared = Arc::clone(&pool.shared);
+            let run = Arc::clone(&run);
+            let notify = Arc::clone(&notify);
             let ready = Arc::clone(&ready);
             std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
-                // The event loop signs with P-256, and many slow jobs must not delay that. Workers
-                // get the time that it leaves. That is most of it, since all of their work comes
-                // through the event loop.
+                // The event loop signs with P-256, and slow jobs must not delay that. Workers get
+                // the remaining CPU time. That is most of it, since all of their work comes through
+                // the event loop.
                 priority::lower(NICE);
                 ready.wait();
                 shared.work(&*run, &*notify);
@@ -145,9 +147,9 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
     pub(crate) fn submit(&self, task: Task<J>) -> Result<(), Task<J>> {
         let mut queue = lock(&self.shared.queue);
         queue.waiting.push(task)?;
-        let someone_waits = queue.idle > 0;
+        let has_idle_worker = queue.idle > 0;
         drop(queue);
-        if someone_waits {
+        if has_idle_worker {
             self.shared.work.notify_one();
         }
         Ok(())
@@ -159,12 +161,12 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
         queue.idle == self.threads && queue.waiting.len() == 0
     }
 
-    /// Drops the queued jobs of `connection`. One that is running goes on, and its result still
-    /// comes.
-    pub(crate) fn forget(&self, connection: ConnectionId) {
-        let forgotten = lock(&self.shared.queue).waiting.remove(connection);
-        // Dropping jobs wipes them, which takes time: the queue is unlocked here.
-        drop(forgotten);
+    /// Drops the queued jobs of `connection`. A running job completes and still delivers its
+    /// result.
+    pub(crate) fn cancel(&self, connection: ConnectionId) {
+        let cancelled = lock(&self.shared.queue).waiting.remove(connection);
+        // Dropping jobs wipes them, which takes time, so do it outside the lock.
+        drop(cancelled);
     }
 
     /// Takes the results that are ready.
@@ -190,27 +192,28 @@ impl<J, R> Shared<J, R> {
     fn work(&self, run: &impl Fn(J) -> R, notify: &impl Fn()) {
         let mut next = self.next();
         while let Some(Task { connection, request, heavy, job, .. }) = next {
-            // The engine handles a panic itself, as a poisoned lock. The worker shares nothing with
-            // the job.
+            // The engine detects a panic through its poisoned locks. The worker shares no state
+            // with the job.
             let result =
                 catch_unwind(AssertUnwindSafe(|| run(job))).map_err(|_logged_by_the_hook| Panicked);
             let mut results = lock(&self.results);
             results.completed.push(Completed { connection, request, result });
             let done = results.completed.len();
             drop(results);
-            let (upcoming, waiting) = self.after(heavy);
-            let soon_more = upcoming.as_ref().is_some_and(|task| task.brief) && done < waiting / 4;
-            if !soon_more {
+            let (upcoming, waiting) = self.finish_job(heavy);
+            let is_batching =
+                upcoming.as_ref().is_some_and(|task| task.brief) && done < waiting / 4;
+            if !is_batching {
                 self.announce(notify);
             }
             next = upcoming.or_else(|| self.next());
         }
     }
 
-    /// Notes the end of a job. Returns the next one, if any, and how many are waiting behind it.
-    fn after(&self, heavy: bool) -> (Option<Task<J>>, usize) {
+    /// Records the end of a job. Returns the next job, if any, and the remaining queue length.
+    fn finish_job(&self, heavy: bool) -> (Option<Task<J>>, usize) {
         let mut queue = lock(&self.queue);
-        queue.waiting.ended(heavy);
+        queue.waiting.on_finished(heavy);
         if heavy {
             // Another thread may have left a heavy job waiting because this one was running.
             self.work.notify_one();
@@ -221,7 +224,7 @@ impl<J, R> Shared<J, R> {
         (queue.waiting.pop(), queue.waiting.len())
     }
 
-    /// Wakes the event loop, unless there are no results or it was already told.
+    /// Wakes the event loop, unless there are no results or it was already notified.
     fn announce(&self, notify: &impl Fn()) {
         let mut results = lock(&self.results);
         if results.completed.is_empty() || results.announced {

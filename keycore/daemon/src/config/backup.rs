@@ -9,7 +9,7 @@ use serde::de::{Deserialize, Deserializer, Error};
 
 use super::value;
 
-/// How backups are made. Without a directory and recipients none can be made, not even on demand.
+/// Backup settings. Without a directory and recipients, backups are disabled, even on demand.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct BackupConfig {

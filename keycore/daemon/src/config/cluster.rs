@@ -6,16 +6,17 @@ use serde::de::{Deserialize, Deserializer, Error};
 
 use super::value;
 
-/// How this machine shares its store with others, by `hsm-store-link`.
+/// Settings for sharing this machine's store with other machines through `hsm-store-link`.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct ClusterConfig {
-    /// Addresses that other machines' clients are told, `"tcp://host:port"`: either one for each
-    /// replica, or none, and then those of `listen-tcp` are.
+    /// Addresses advertised to clients on other machines, as `"tcp://host:port"`, one per replica.
+    /// If empty, the addresses of `listen-tcp` are advertised.
     #[serde(deserialize_with = "addresses")]
     pub advertise: Vec<String>,
-    /// How long keys are used without news of other machines, from 30 seconds to 30 days. A key
-    /// that is deleted elsewhere stops working here after this time, whatever the network does.
+    /// How long keys stay usable without updates from other machines, from 30 seconds to 30 days. A
+    /// key that is deleted elsewhere stops working here after this time, even during a network
+    /// partition.
     #[serde(deserialize_with = "value::duration_between::<30, 2_592_000, _>")]
     pub stale_for: Duration,
     /// The user of `hsm-store-link`, who may connect to `link-<n>.sock` besides root and the
@@ -45,17 +46,17 @@ fn addresses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, 
     }
 }
 
-/// Whether clients can connect to an engine by this text. They check the name again.
+/// Whether `text` is a valid address for clients. Clients validate the host name again.
 fn is_address(text: &str) -> bool {
-    let place = text.strip_prefix("tcp://").and_then(|place| place.rsplit_once(':'));
-    let Some((host, port)) = place else { return false };
+    let authority = text.strip_prefix("tcp://").and_then(|authority| authority.rsplit_once(':'));
+    let Some((host, port)) = authority else { return false };
     let host_is_valid = match host.strip_prefix('[') {
         Some(rest) => {
             rest.strip_suffix(']').is_some_and(|ip| ip.parse::<std::net::Ipv6Addr>().is_ok())
         }
         None => {
-            let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-            (1..=253).contains(&host.len()) && host.bytes().all(is_of_name)
+            let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+            (1..=253).contains(&host.len()) && host.bytes().all(is_name_byte)
         }
     };
     host_is_valid && port.parse::<u16>().is_ok_and(|port| port != 0)

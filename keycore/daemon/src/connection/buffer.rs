@@ -7,8 +7,8 @@ use keycore_wire::frame::{self, Frame, FrameError};
 use keycore_wire::{MAX_RANDOM, Refusal, RefusalCode, Reply};
 use zeroize::Zeroize;
 
-/// Bytes that the peer has sent and that are not yet processed. Grows only for a frame whose length
-/// was checked.
+/// Received bytes that are not processed yet. The buffer grows only for a frame whose length has
+/// been checked.
 #[derive(Default)]
 pub(crate) struct Inbox {
     bytes: Vec<u8>,
@@ -23,11 +23,11 @@ impl Inbox {
     /// read.
     const STANDARD_SIZE: usize = 16 * 1024;
 
-    /// The first frame, if it is complete, and the bytes that it takes.
+    /// Returns the first frame and its encoded length, if it is complete.
     ///
     /// # Errors
     ///
-    /// [`FrameError`] if its length is above `limit` or makes no sense.
+    /// [`FrameError`] if its length is invalid or above `limit`.
     pub(crate) fn first(&self, limit: usize) -> Result<Option<(Frame<'_>, usize)>, FrameError> {
         frame::split(self.unread(), limit)
     }
@@ -50,18 +50,19 @@ impl Inbox {
         }
     }
 
-    /// Reads once, with room for at least the rest of an announced frame, whose length
-    /// [`Inbox::first`] has checked. Returns the bytes read and whether the source may have more.
+    /// Reads once, with space for at least the rest of the current frame, whose length
+    /// [`Inbox::first`] has checked. Returns the number of bytes read and whether the source may
+    /// have more.
     pub(crate) fn read_from(&mut self, source: &mut impl Read) -> io::Result<(usize, bool)> {
-        self.make_room();
-        let room = &mut self.bytes[self.end..];
-        let offered = room.len();
-        let count = source.read(room)?;
+        self.reserve();
+        let spare = &mut self.bytes[self.end..];
+        let offered = spare.len();
+        let count = source.read(spare)?;
         self.end += count;
         Ok((count, count == offered))
     }
 
-    fn make_room(&mut self) {
+    fn reserve(&mut self) {
         let unread = self.end - self.start;
         let announced = match self.unread().first_chunk::<4>() {
             Some(length) => (u32::from_be_bytes(*length) as usize).saturating_add(4),
@@ -94,7 +95,7 @@ impl Drop for Inbox {
     }
 }
 
-/// Replies that the peer has not taken yet.
+/// Encoded replies that are not sent yet.
 #[derive(Default)]
 pub(crate) struct Outbox {
     bytes: Vec<u8>,
@@ -102,15 +103,15 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// Free space that is there before a reply is encoded. Any reply with a secret fits, so
-    /// encoding it never moves the buffer and leaves no copy behind.
+    /// Space reserved before a reply is encoded. Any reply with a secret fits, so encoding never
+    /// reallocates and leaves no copy of the secret behind.
     const RESERVED_SPACE: usize = MAX_RANDOM as usize + 512;
     /// A larger buffer is freed once everything in it is sent.
     const STANDARD_SIZE: usize = 16 * 1024;
 
     /// Appends the reply to request `id`.
     pub(crate) fn push(&mut self, id: u32, result: &Result<Reply, Refusal>) {
-        self.make_room();
+        self.reserve();
         let start = self.bytes.len();
         self.append(id, result);
         if self.bytes.len() - start > frame::MAX_FRAME {
@@ -129,7 +130,7 @@ impl Outbox {
         self.bytes.len() - self.sent
     }
 
-    /// Writes once. Returns whether the peer took something.
+    /// Writes once. Returns whether any bytes were written.
     pub(crate) fn write_to(&mut self, peer: &mut impl Write) -> io::Result<bool> {
         if self.unsent() == 0 {
             return Ok(false);
@@ -167,7 +168,7 @@ impl Outbox {
         }
     }
 
-    fn make_room(&mut self) {
+    fn reserve(&mut self) {
         if self.bytes.capacity() - self.bytes.len() >= Self::RESERVED_SPACE {
             return;
         }

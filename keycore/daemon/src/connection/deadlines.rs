@@ -4,43 +4,45 @@ use std::time::Duration;
 
 use super::CloseReason;
 
-/// The deadlines of one connection. A connection may be idle for ever once it has said hello, if it
-/// has sent only whole frames and has read its replies.
+/// The deadlines of one connection. After the hello, a connection may stay idle indefinitely as
+/// long as it has no partial frame and no unread replies.
 #[derive(Debug)]
 pub(super) struct Deadlines {
     /// When the connection was accepted; `None` once the hello is answered.
     hello_since: Option<Duration>,
     /// When the first byte of an unfinished frame arrived.
     frame_since: Option<Duration>,
-    /// When the peer last took bytes of a reply, if more are waiting for it.
+    /// When a write last made progress, if more reply bytes are waiting.
     write_since: Option<Duration>,
 }
 
 impl Deadlines {
-    /// From the connection to the hello.
-    pub(super) const HELLO: Duration = Duration::from_secs(5);
-    /// From the first byte of a frame to its last.
-    pub(super) const FRAME: Duration = Duration::from_secs(10);
-    /// Between two writes that the peer has room for.
-    pub(super) const WRITE: Duration = Duration::from_secs(10);
+    /// Time from accepting the connection to the hello.
+    pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+    /// Time from the first byte of a frame to its last.
+    pub(super) const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
+    /// Time between two successful writes.
+    pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// A connection that was accepted at `now`.
+    /// Creates the deadlines of a connection that was accepted at `now`.
     pub(super) fn new(now: Duration) -> Self {
         Self { hello_since: Some(now), frame_since: None, write_since: None }
     }
 
-    /// The hello is answered.
-    pub(super) fn greeted(&mut self) {
+    /// Cancels the hello deadline.
+    pub(super) fn on_hello(&mut self) {
         self.hello_since = None;
     }
 
-    /// The engine has stopped reading, so the peer is not to blame for an unfinished frame.
-    pub(super) fn paused(&mut self) {
+    /// Cancels the frame deadline: the engine has stopped reading, so a partial frame is not the
+    /// peer's fault.
+    pub(super) fn on_read_paused(&mut self) {
         self.frame_since = None;
     }
 
-    /// `unread` bytes of a frame have arrived; `new` if the last call was about another frame.
-    pub(super) fn waiting_for_rest(&mut self, unread: usize, new: bool, now: Duration) {
+    /// Records that `unread` bytes of a frame have arrived. `new` means that the previous call was
+    /// for another frame.
+    pub(super) fn on_partial_frame(&mut self, unread: usize, new: bool, now: Duration) {
         if unread == 0 {
             self.frame_since = None;
         } else if new || self.frame_since.is_none() {
@@ -48,13 +50,13 @@ impl Deadlines {
         }
     }
 
-    /// There is a reply for the peer.
-    pub(super) fn reply_pending(&mut self, now: Duration) {
+    /// Starts the write deadline, unless it is running.
+    pub(super) fn on_reply_queued(&mut self, now: Duration) {
         self.write_since.get_or_insert(now);
     }
 
-    /// A write has left `unsent` bytes; `progress` says whether it wrote any.
-    pub(super) fn wrote(&mut self, progress: bool, unsent: usize, now: Duration) {
+    /// Records a write that left `unsent` bytes. `progress` is whether it wrote any.
+    pub(super) fn on_write(&mut self, progress: bool, unsent: usize, now: Duration) {
         if unsent == 0 {
             self.write_since = None;
         } else if progress {
@@ -62,16 +64,16 @@ impl Deadlines {
         }
     }
 
-    /// The deadline that the peer has missed at `now`.
-    pub(super) fn overdue(&self, now: Duration) -> Option<CloseReason> {
-        let over = |since: Option<Duration>, limit| {
+    /// Returns the reason to close the connection if a deadline has expired at `now`.
+    pub(super) fn expired_deadline(&self, now: Duration) -> Option<CloseReason> {
+        let is_expired = |since: Option<Duration>, limit| {
             since.is_some_and(|since| now.saturating_sub(since) > limit)
         };
-        if over(self.hello_since, Self::HELLO) {
+        if is_expired(self.hello_since, Self::HELLO_TIMEOUT) {
             Some(CloseReason::NoHello)
-        } else if over(self.frame_since, Self::FRAME) {
+        } else if is_expired(self.frame_since, Self::FRAME_TIMEOUT) {
             Some(CloseReason::UnfinishedFrame)
-        } else if over(self.write_since, Self::WRITE) {
+        } else if is_expired(self.write_since, Self::WRITE_TIMEOUT) {
             Some(CloseReason::NotReading)
         } else {
             None
@@ -92,53 +94,53 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    fn greeted() -> Deadlines {
+    fn after_hello() -> Deadlines {
         let mut deadlines = Deadlines::new(s(0));
-        deadlines.greeted();
+        deadlines.on_hello();
         deadlines
     }
 
     #[test]
-    fn silence_is_allowed_after_the_hello_only() {
+    fn idling_is_allowed_only_after_the_hello() {
         let deadlines = Deadlines::new(s(100));
-        assert!(deadlines.overdue(s(105)).is_none());
-        assert!(matches!(deadlines.overdue(s(106)), Some(CloseReason::NoHello)));
-        assert!(!greeted().is_running());
-        assert!(greeted().overdue(s(1_000_000)).is_none());
+        assert!(deadlines.expired_deadline(s(105)).is_none());
+        assert!(matches!(deadlines.expired_deadline(s(106)), Some(CloseReason::NoHello)));
+        assert!(!after_hello().is_running());
+        assert!(after_hello().expired_deadline(s(1_000_000)).is_none());
     }
 
     #[test]
-    fn a_trickle_does_not_prolong_a_frame_but_a_new_frame_does() {
-        let mut deadlines = greeted();
-        deadlines.waiting_for_rest(1, false, s(0));
-        deadlines.waiting_for_rest(2, false, s(9));
-        assert!(matches!(deadlines.overdue(s(11)), Some(CloseReason::UnfinishedFrame)));
-        deadlines.waiting_for_rest(1, true, s(11));
-        assert!(deadlines.overdue(s(20)).is_none());
-        deadlines.waiting_for_rest(0, true, s(20));
+    fn only_a_new_frame_resets_the_frame_deadline() {
+        let mut deadlines = after_hello();
+        deadlines.on_partial_frame(1, false, s(0));
+        deadlines.on_partial_frame(2, false, s(9));
+        assert!(matches!(deadlines.expired_deadline(s(11)), Some(CloseReason::UnfinishedFrame)));
+        deadlines.on_partial_frame(1, true, s(11));
+        assert!(deadlines.expired_deadline(s(20)).is_none());
+        deadlines.on_partial_frame(0, true, s(20));
         assert!(!deadlines.is_running());
     }
 
     #[test]
-    fn a_pause_of_ours_is_not_the_peers_fault() {
-        let mut deadlines = greeted();
-        deadlines.waiting_for_rest(1, false, s(0));
-        deadlines.paused();
-        assert!(deadlines.overdue(s(100)).is_none());
-        deadlines.waiting_for_rest(1, false, s(100));
-        assert!(deadlines.overdue(s(109)).is_none());
+    fn backpressure_cancels_the_frame_deadline() {
+        let mut deadlines = after_hello();
+        deadlines.on_partial_frame(1, false, s(0));
+        deadlines.on_read_paused();
+        assert!(deadlines.expired_deadline(s(100)).is_none());
+        deadlines.on_partial_frame(1, false, s(100));
+        assert!(deadlines.expired_deadline(s(109)).is_none());
     }
 
     #[test]
-    fn a_peer_has_to_take_its_replies() {
-        let mut deadlines = greeted();
-        deadlines.reply_pending(s(0));
-        deadlines.wrote(true, 10, s(5));
-        deadlines.reply_pending(s(8));
-        deadlines.wrote(false, 20, s(14));
-        assert!(deadlines.overdue(s(15)).is_none());
-        assert!(matches!(deadlines.overdue(s(16)), Some(CloseReason::NotReading)));
-        deadlines.wrote(true, 0, s(16));
+    fn a_peer_that_reads_no_replies_times_out() {
+        let mut deadlines = after_hello();
+        deadlines.on_reply_queued(s(0));
+        deadlines.on_write(true, 10, s(5));
+        deadlines.on_reply_queued(s(8));
+        deadlines.on_write(false, 20, s(14));
+        assert!(deadlines.expired_deadline(s(15)).is_none());
+        assert!(matches!(deadlines.expired_deadline(s(16)), Some(CloseReason::NotReading)));
+        deadlines.on_write(true, 0, s(16));
         assert!(!deadlines.is_running());
     }
 }

@@ -43,22 +43,22 @@ impl Stream {
         }
     }
 
-    /// Writes. Returns whether the peer took something.
+    /// Writes pending replies. Returns whether any bytes were written.
     pub(super) fn send(&mut self, outbox: &mut Outbox) -> io::Result<bool> {
         match self {
             Self::Unix(socket) => outbox.write_to(socket),
             Self::Tls(stream) => {
-                let mut progress = stream.push()?;
-                // Encrypts no more than one write's worth before the socket has taken it.
+                let mut progress = stream.flush_tls()?;
+                // Encrypt the next chunk only after the socket has accepted the previous one.
                 while !stream.wants_write() && outbox.write_to(&mut stream.writer())? {
-                    progress |= stream.push()?;
+                    progress |= stream.flush_tls()?;
                 }
                 Ok(progress)
             }
         }
     }
 
-    /// Whether bytes that were taken from the outbox wait for room in the socket.
+    /// Whether encrypted bytes are waiting for the socket to become writable.
     pub(super) fn wants_write(&self) -> bool {
         match self {
             Self::Unix(_) => false,
@@ -66,7 +66,7 @@ impl Stream {
         }
     }
 
-    /// Ends the connection with `close_notify` if it uses TLS.
+    /// Sends `close_notify` if the connection uses TLS.
     pub(super) fn close(&mut self) {
         if let Self::Tls(stream) = self {
             stream.close();

@@ -1,4 +1,4 @@
-//! Accepting connections and rejecting them.
+//! Accepts and rejects connections.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -12,10 +12,10 @@ use mio::{Interest, Registry, Token};
 use super::Limits;
 use crate::listener::Listener;
 use crate::peer::{self, Process};
-use crate::tls::Unusable;
+use crate::tls::IdentityError;
 
 /// A listening socket: Unix or TCP.
-pub(super) trait Listening {
+pub(super) trait Accept {
     type Connection;
     type Source: Source;
 
@@ -23,7 +23,7 @@ pub(super) trait Listening {
     fn accept(&self) -> io::Result<Self::Connection>;
 }
 
-impl Listening for Listener {
+impl Accept for Listener {
     type Connection = UnixStream;
     type Source = mio::net::UnixListener;
 
@@ -36,7 +36,7 @@ impl Listening for Listener {
     }
 }
 
-impl Listening for TcpListener {
+impl Accept for TcpListener {
     type Connection = (TcpStream, SocketAddr);
     type Source = Self;
 
@@ -57,7 +57,7 @@ pub(super) struct Acceptor<L> {
     pause_until: Duration,
 }
 
-/// Why a connection is closed before it is served.
+/// The reason for closing a connection before it is served.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Rejection {
     #[error("{} may not connect; allow-uids does not list that \
@@ -75,22 +75,22 @@ pub(super) enum Rejection {
     Unknown(io::Error),
     #[error("{0}: too many handshakes in progress, or all connections are in use")]
     Busy(SocketAddr),
-    #[error("{network}: {most} handshakes from this network are already in progress")]
-    BusyNetwork { network: IpAddr, most: usize },
+    #[error("{network}: {limit} handshakes from this network are already in progress")]
+    BusyNetwork { network: IpAddr, limit: usize },
     #[error(
         "the cluster has no certificate for TCP yet, or this engine is sealed; see hsm cluster csr \
          and set-certificate"
     )]
     NoIdentity,
     #[error("the cluster's certificate can't be used: {0}")]
-    Identity(#[from] Unusable),
+    Identity(#[from] IdentityError),
 }
 
 impl Rejection {
-    /// For a process that may not connect: the refusal that its first request is answered with.
-    /// `None` if the connection is closed without an answer.
-    pub(super) fn answer(&self) -> Option<(Process, Refusal)> {
-        let (process, why) = match self {
+    /// Returns the peer and the reply to its first request, for a process that may not connect.
+    /// Returns `None` if the connection is closed without a reply.
+    pub(super) fn refusal(&self) -> Option<(Process, Refusal)> {
+        let (process, reason) = match self {
             Self::User(process) => {
                 (process, "allow-uids in its configuration does not list that user")
             }
@@ -100,30 +100,32 @@ impl Rejection {
             ),
             _ => return None,
         };
-        let detail =
-            format!("a process of user id {} may not connect to this engine: {why}", process.uid);
+        let detail = format!(
+            "a process of user id {} may not connect to this engine: {reason}",
+            process.uid
+        );
         Some((*process, Refusal::new(RefusalCode::PermissionDenied, detail)))
     }
 }
 
-impl<L: Listening> Acceptor<L> {
-    /// Connections that are accepted between two rounds of service.
-    pub(super) const PER_TURN: usize = 64;
-    /// Wait after a failure, which is most likely a lack of file descriptors.
-    const PAUSE: Duration = Duration::from_millis(100);
+impl<L: Accept> Acceptor<L> {
+    /// Maximum number of connections accepted between two rounds.
+    pub(super) const MAX_PER_TURN: usize = 64;
+    /// Delay after a failure, which most likely means that file descriptors ran out.
+    const RETRY_DELAY: Duration = Duration::from_millis(100);
 
     pub(super) fn new(mut listener: L, token: Token, registry: &Registry) -> io::Result<Self> {
         registry.register(listener.source(), token, Interest::READABLE)?;
         Ok(Self { listener, ready: true, pause_until: Duration::ZERO })
     }
 
-    /// There is a connection to take.
-    pub(super) fn became_ready(&mut self) {
+    /// Records that connections may be waiting.
+    pub(super) fn on_readable(&mut self) {
         self.ready = true;
     }
 
     /// When to call [`Acceptor::accept`] again even if no event arrives.
-    pub(super) fn next_try(&self) -> Option<Duration> {
+    pub(super) fn next_attempt(&self) -> Option<Duration> {
         self.ready.then_some(self.pause_until)
     }
 
@@ -136,7 +138,7 @@ impl<L: Listening> Acceptor<L> {
                     ErrorKind::WouldBlock => self.ready = false,
                     ErrorKind::Interrupted | ErrorKind::ConnectionAborted => {}
                     _ => {
-                        self.pause_until = now + Self::PAUSE;
+                        self.pause_until = now + Self::RETRY_DELAY;
                         return Err(error);
                     }
                 },
@@ -146,8 +148,8 @@ impl<L: Listening> Acceptor<L> {
     }
 }
 
-/// Returns the process that connected, if it may connect and there is room.
-pub(super) fn examine(
+/// Returns the connected process, if it may connect and the connection limit allows it.
+pub(super) fn check_peer(
     stream: &UnixStream,
     limits: &Limits,
     connections: usize,
@@ -159,23 +161,23 @@ pub(super) fn examine(
     if !limits.peers.allows(peer.uid) {
         return Err(Rejection::User(peer));
     }
-    let room = room_for(peer.uid, limits);
-    if connections >= room { Err(Rejection::Full(room)) } else { Ok(peer) }
+    let limit = connection_limit(peer.uid, limits);
+    if connections >= limit { Err(Rejection::Full(limit)) } else { Ok(peer) }
 }
 
-/// How many more clients on other machines there is room for. None of them is an operator.
-pub(super) fn remote_room(limits: &Limits, connections: usize) -> usize {
-    (limits.max_connections - kept_for_operators(limits)).saturating_sub(connections)
+/// Returns how many more remote clients may connect. They never count as operators.
+pub(super) fn remote_capacity(limits: &Limits, connections: usize) -> usize {
+    (limits.max_connections - reserved_for_operators(limits)).saturating_sub(connections)
 }
 
-/// The last few connections are reserved for operators, so that they get in while a stolen proxy
-/// holds all the others.
-fn room_for(uid: u32, limits: &Limits) -> usize {
-    let kept = if limits.peers.is_operator(uid) { 0 } else { kept_for_operators(limits) };
-    limits.max_connections - kept
+/// Returns the connection limit for `uid`. The last few connections are reserved for operators, so
+/// that they can connect while a compromised proxy holds all others.
+fn connection_limit(uid: u32, limits: &Limits) -> usize {
+    let reserved = if limits.peers.is_operator(uid) { 0 } else { reserved_for_operators(limits) };
+    limits.max_connections - reserved
 }
 
-fn kept_for_operators(limits: &Limits) -> usize {
+fn reserved_for_operators(limits: &Limits) -> usize {
     (limits.max_connections / 8).min(8)
 }
 
@@ -185,13 +187,16 @@ mod tests {
     use crate::peer::PeerFilter;
 
     #[test]
-    fn operators_find_room_when_the_others_have_all_of_theirs() {
-        let room = |uid, max_connections| {
+    fn the_last_connections_are_reserved_for_operators() {
+        let limit = |uid, max_connections| {
             let peers = PeerFilter::new(990, &[33], None);
-            room_for(uid, &Limits { max_connections, max_in_flight: 1, max_frame: 512, peers })
+            connection_limit(
+                uid,
+                &Limits { max_connections, max_in_flight: 1, max_frame: 512, peers },
+            )
         };
-        assert_eq!([0, 990, 33].map(|uid| room(uid, 1024)), [1024, 1024, 1016]);
-        assert_eq!([0, 990, 33].map(|uid| room(uid, 16)), [16, 16, 14]);
-        assert_eq!([0, 990, 33].map(|uid| room(uid, 1)), [1, 1, 1]);
+        assert_eq!([0, 990, 33].map(|uid| limit(uid, 1024)), [1024, 1024, 1016]);
+        assert_eq!([0, 990, 33].map(|uid| limit(uid, 16)), [16, 16, 14]);
+        assert_eq!([0, 990, 33].map(|uid| limit(uid, 1)), [1, 1, 1]);
     }
 }

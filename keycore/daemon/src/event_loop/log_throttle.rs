@@ -1,5 +1,4 @@
-//! What the event loop logs about peers, at a limited rate: a peer must not be able to fill the
-//! disk through the log.
+//! Rate-limited logging about peers, so that a peer can't fill the disk through the log.
 
 use std::io;
 use std::net::SocketAddr;
@@ -40,7 +39,12 @@ impl LogThrottle {
     }
 
     /// A client on another machine has not completed its TLS handshake.
-    pub(super) fn no_handshake(&mut self, address: SocketAddr, error: &io::Error, now: Duration) {
+    pub(super) fn handshake_failed(
+        &mut self,
+        address: SocketAddr,
+        error: &io::Error,
+        now: Duration,
+    ) {
         if let Some(more) = self.handshakes.admit(now) {
             tracing::warn!(more, %address, "connection closed before the end of its TLS handshake: \
                                             {error}");
@@ -54,7 +58,7 @@ impl LogThrottle {
         }
     }
 
-    /// A connection has ended.
+    /// A connection was closed.
     pub(super) fn closed(&mut self, peer: Peer, reason: &CloseReason, now: Duration) {
         if !reason.is_misbehaviour() {
             tracing::debug!(%peer, "connection closed: {reason}");

@@ -6,13 +6,13 @@ use crate::client_group::ClientGroup;
 
 /// Frames in one round: about as many signatures as fit into ten milliseconds.
 const FRAMES_PER_ROUND: usize = 512;
-/// Frames of one group while another one has something to do, too.
+/// Frames per group while other groups have pending work.
 const FRAMES_PER_GROUP: usize = 64;
 /// Frames in one turn of a connection.
 const FRAMES_PER_TURN: usize = 32;
 
-/// Divides a round between the groups, and each group's quota between its connections. A group
-/// with a thousand connections makes the round no longer, and gets no more of it than a group with
+/// Divides a round between the groups, and each group's quota between its connections. A group with
+/// a thousand connections neither lengthens the round nor gets a larger share than a group with
 /// two.
 #[derive(Debug, Default)]
 pub(super) struct Quotas {
@@ -27,7 +27,8 @@ struct Quota {
 }
 
 impl Quotas {
-    /// Divides a round in which one connection of each entry in `ready` wants a turn.
+    /// Computes the quotas of a round. `ready` yields the group of each connection that wants a
+    /// turn.
     pub(super) fn divide(&mut self, ready: impl Iterator<Item = ClientGroup>) {
         self.groups.clear();
         for group in ready {
@@ -63,8 +64,7 @@ mod tests {
     const ALICE: ClientGroup = ClientGroup::User(UserId([1; 16]));
     const BOB: ClientGroup = ClientGroup::User(UserId([2; 16]));
 
-    /// Turns and frames in each that a group gets in a round with so many ready connections of
-    /// each.
+    /// Returns each group's turns and frames per turn, given its number of ready connections.
     fn round(ready: &[(ClientGroup, usize)]) -> Vec<(usize, usize)> {
         let mut quotas = Quotas::default();
         quotas.divide(ready.iter().flat_map(|&(group, count)| std::iter::repeat_n(group, count)));
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_bounded_however_many_take_part() {
+    fn a_round_is_bounded_for_any_number_of_connections() {
         for (connections, turns, burst) in
             [(1, 1, 32), (16, 16, 32), (17, 17, 30), (64, 64, 8), (512, 512, 1), (1024, 512, 1)]
         {
@@ -91,14 +91,14 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_connections_of_one_get_no_more_than_two_of_another() {
+    fn more_connections_do_not_increase_a_groups_share() {
         assert_eq!(round(&[(ALICE, 1000), (BOB, 1)]), [(64, 1), (1, 32)]);
         assert_eq!(round(&[(ALICE, 1000), (BOB, 2)]), [(64, 1), (2, 32)]);
         assert_eq!(round(&[(ALICE, 4), (ClientGroup::Local(33), 4)]), [(4, 16), (4, 16)]);
     }
 
     #[test]
-    fn with_many_parties_the_round_stays_bounded_and_each_has_a_turn() {
+    fn with_many_groups_each_gets_a_turn_in_a_bounded_round() {
         let groups: Vec<_> = (0..600).map(|uid| (ClientGroup::Local(uid), 1)).collect();
         assert!(round(&groups).iter().all(|&turn| turn == (1, 1)));
         let groups: Vec<_> = (0..16).map(|uid| (ClientGroup::Local(uid), 100)).collect();
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_not_there_when_the_round_was_divided_waits_for_the_next() {
+    fn a_group_that_was_not_ready_waits_for_the_next_round() {
         let mut quotas = Quotas::default();
         quotas.divide([ALICE].into_iter());
         assert_eq!(quotas.take(BOB), None);

@@ -1,5 +1,5 @@
-//! The thread for what takes long: copying all records, giving back what the shared store has lost,
-//! and what people ask for by `hsm-engine store`.
+//! The thread for long tasks: copying all records, restoring commits that the shared store has
+//! lost, and executing `hsm-engine store` commands.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use keycore_link::{Answer, FromEngine, Revision};
 use keycore_store::{Lost, SharedCopy, Sharing, Standing, StoreError};
 
-use super::request::{Progress, Want, Wish, Wishes};
+use super::request::{Progress, RequestFiles, StoreAction, StoreRequest};
 use super::{StoreLink, Task, follower, number, status};
 use crate::config::Config;
 use crate::directory::Lock;
@@ -22,17 +22,17 @@ mod requests;
 
 use full_copy::Purpose;
 
-/// How often the thread looks for work that nobody has told it of.
-const PERIOD: Duration = Duration::from_millis(250);
+/// How often the thread polls for work that it is not notified of.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Pause after a failed attempt to copy all records.
-const COPY_RETRY: Duration = Duration::from_secs(3);
-/// How often the records of the shared store are counted, unless that takes long.
+const COPY_RETRY_DELAY: Duration = Duration::from_secs(3);
+/// Minimum interval between two counts of the shared store's records. Slow counts lengthen it.
 const COUNT_INTERVAL: Duration = Duration::from_secs(30);
-/// A machine that joins begins to copy so long after the start of this process: every replica has
-/// to know the machine's number before the first record is there.
-const JOINING: Duration = Duration::from_secs(1);
-/// A wish is left for so long to replicas that have a link, if this one has none.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// Delay from process start until a joining machine begins to copy. Every replica has to know the
+/// machine's number before the first record is stored.
+const JOIN_DELAY: Duration = Duration::from_secs(1);
+/// How long a replica without a link leaves a request to replicas that have one.
+const DEFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts the thread.
 pub(super) fn start(
@@ -44,10 +44,10 @@ pub(super) fn start(
     let mut copier = Copier {
         started: Instant::now(),
         lock: lock_path(config),
-        wishes: Wishes::of(&config.state_dir),
+        requests: RequestFiles::new(&config.state_dir),
         config: config.clone(),
         status: None,
-        waiting: None,
+        deferred: None,
         interrupted: None,
         next_copy: Instant::now(),
         next_count: Instant::now() + COUNT_INTERVAL,
@@ -70,7 +70,7 @@ pub(super) fn start(
     Ok(())
 }
 
-/// Whoever has this lock copies for all replicas of the machine.
+/// Returns the path of the lock whose holder copies for all replicas of the machine.
 pub(crate) fn lock_path(config: &Config) -> PathBuf {
     config.state_dir.join("copy.lock")
 }
@@ -82,19 +82,19 @@ struct Copier {
     config: Config,
     started: Instant,
     lock: PathBuf,
-    wishes: Wishes,
-    /// What `hsm-engine store status` was told last.
-    status: Option<status::OfReplica>,
-    /// A wish that replicas with a link should take, and since when.
-    waiting: Option<(u64, Instant)>,
-    /// Since when it is seen that a publication was interrupted.
+    requests: RequestFiles,
+    /// The status that was last written for `hsm-engine store status`.
+    status: Option<status::ReplicaStatus>,
+    /// The request that is being left to replicas with a link, and since when.
+    deferred: Option<(u64, Instant)>,
+    /// When an interrupted publication was first noticed.
     interrupted: Option<Instant>,
     next_copy: Instant,
     next_count: Instant,
     failures: RateLimit,
 }
 
-/// Why a copy was not made, or a wish not fulfilled.
+/// The reason why a copy or a request failed.
 #[derive(Debug, thiserror::Error)]
 enum CopyError {
     #[error(transparent)]
@@ -104,7 +104,7 @@ enum CopyError {
     #[error("{0}")]
     Lock(String),
     #[error("{0}")]
-    OutOfReach(String),
+    Unreachable(String),
     #[error("{0}")]
     Refused(String),
 }
@@ -112,24 +112,24 @@ enum CopyError {
 impl Copier {
     fn work(&mut self, task: Option<Task>) -> Result<(), CopyError> {
         let standing = self.copy.standing()?;
-        let own = number::kept(&self.config.state_dir);
+        let own = number::load(&self.config.state_dir);
         let number = follower::machine(&standing).map_or(own, |(number, _)| number);
-        if number != self.link.0.introduction.machine {
-            self.link.note_renumbered();
+        if number != self.link.0.info.machine {
+            self.link.restart_for_new_number();
             return Ok(());
         }
-        self.report();
+        self.write_status();
         if let Standing::Shared { .. } = standing {
-            // A replica that is still sealed may have taken commits unchecked.
+            // A replica that is still sealed may have applied commits without verifying them.
             let is_forged = !self.copy.check()?;
             self.link.state().forged = is_forged;
         }
-        if let Some(wish) = self.wishes.wish() {
-            return self.take_wish(wish);
+        if let Some(request) = self.requests.pending() {
+            return self.handle_request(request);
         }
         match (task, standing) {
             (Some(Task::Restore), _) => self.restore(),
-            // Otherwise the task is from before the last copy.
+            // If the heads differ, the task predates the last full copy.
             (Some(Task::CopyAll(old)), Standing::Shared { head, .. }) if old == head => {
                 self.catch_up(standing, Purpose::CatchUp(head.revision))
             }
@@ -138,7 +138,7 @@ impl Copier {
                 self.compare_counts().map(drop)
             }
             (_, Standing::Publishing { .. }) => match self.try_lock()? {
-                Some(_alone) => self.end_interrupted_publication(),
+                Some(_lock) => self.end_interrupted_publication(),
                 None => Ok(()),
             },
             _ => Ok(()),
@@ -147,20 +147,20 @@ impl Copier {
 
     /// Copies all records, unless another replica does.
     fn catch_up(&mut self, standing: Standing, purpose: Purpose) -> Result<(), CopyError> {
-        let is_due = Instant::now() >= self.next_copy && self.all_know_the_number(&standing);
+        let is_due = Instant::now() >= self.next_copy && self.is_join_delay_over(&standing);
         let Some(machine) = follower::machine(&standing) else { return Ok(()) };
-        if !is_due || !self.link.is_in_reach() {
+        if !is_due || !self.link.is_reachable() {
             return Ok(());
         }
-        let Some(alone) = self.try_lock()? else { return Ok(()) };
+        let Some(lock) = self.try_lock()? else { return Ok(()) };
         if self.copy.standing()? != standing {
             return Ok(());
         }
-        let copied = self.copy_all(machine, purpose, &alone, |_| {});
+        let copied = self.copy_all(machine, purpose, &lock, |_| {});
         self.link.state().copy_error = copied.as_ref().err().map(ToString::to_string);
         if copied.is_err() {
             self.link.0.changed.notify_all();
-            self.next_copy = Instant::now() + COPY_RETRY;
+            self.next_copy = Instant::now() + COPY_RETRY_DELAY;
         }
         copied.map(drop)
     }
@@ -168,9 +168,9 @@ impl Copier {
     /// Counts the records of the shared store. Returns false if the copy has a different number at
     /// the same head, as after a partial restore.
     fn compare_counts(&mut self) -> Result<bool, CopyError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let answer = self.link.call(|request| FromEngine::Count { request });
-        self.next_count = Instant::now() + COUNT_INTERVAL.max(began.elapsed() * 200);
+        self.next_count = Instant::now() + COUNT_INTERVAL.max(started_at.elapsed() * 200);
         if let Some(Answer::Count(head, shared)) = answer
             && let Some(own) = self.copy.count_at(head)?
         {
@@ -182,18 +182,18 @@ impl Copier {
         Ok(self.link.state().record_counts.is_none_or(|(shared, own)| shared == own))
     }
 
-    fn all_know_the_number(&self, standing: &Standing) -> bool {
-        !matches!(standing, Standing::Joining { .. }) || self.started.elapsed() >= JOINING
+    fn is_join_delay_over(&self, standing: &Standing) -> bool {
+        !matches!(standing, Standing::Joining { .. }) || self.started.elapsed() >= JOIN_DELAY
     }
 
     fn try_lock(&self) -> Result<Option<Lock>, CopyError> {
-        Lock::try_take(&self.lock).map_err(|error| CopyError::Lock(error.to_string()))
+        Lock::try_acquire(&self.lock).map_err(|error| CopyError::Lock(error.to_string()))
     }
 
-    /// Why the shared store can't be asked.
-    fn out_of_reach(&self) -> CopyError {
+    /// Returns an error that explains why the shared store is unreachable.
+    fn unreachable_error(&self) -> CopyError {
         let state = self.link.state();
-        CopyError::OutOfReach(match &state.unreachable {
+        CopyError::Unreachable(match &state.unreachable {
             Some(why) => format!("the shared store is out of reach: {why}"),
             None if state.connection.is_some() => "hsm-store-link does not answer".to_owned(),
             None => "no hsm-store-link is connected to this machine's engines: start it, and \
@@ -202,12 +202,13 @@ impl Copier {
         })
     }
 
-    /// Gives back commits that the shared store has lost. All machines that have them may do so at
-    /// the same time: each is made once.
+    /// Resends commits that the shared store has lost. All machines that have them may do so
+    /// concurrently, because each commit applies only once.
     fn restore(&mut self) -> Result<(), CopyError> {
         let Some(Some(shared)) = self.link.state().shared else { return Ok(()) };
         let Lost::These(commits) = self.copy.lost_by(shared)? else { return Ok(()) };
-        let (count, from) = (commits.len(), shared.revision.next());
+        let count = commits.len();
+        let from = shared.revision.next();
         let Some(last) = commits.last().map(|commit| commit.head.revision) else { return Ok(()) };
         match self.link.call(|request| FromEngine::Restore { request, commits }) {
             Some(Answer::Done) => {
@@ -220,51 +221,52 @@ impl Copier {
                 );
                 Ok(())
             }
-            // Another machine was faster, or the next news tells more.
+            // Another machine was faster, or the next update reveals the conflict.
             Some(Answer::Conflict(_)) => Ok(()),
             Some(Answer::Refused(why)) => Err(CopyError::Refused(why)),
-            _ => Err(self.out_of_reach()),
+            _ => Err(self.unreachable_error()),
         }
     }
 
-    /// Fulfils a wish, unless another replica does.
-    fn take_wish(&mut self, wish: Wish) -> Result<(), CopyError> {
-        if !self.link.is_in_reach() {
-            let (number, since) = *self.waiting.get_or_insert((wish.number, Instant::now()));
-            if number != wish.number {
-                self.waiting = None;
+    /// Executes a request, unless another replica does.
+    fn handle_request(&mut self, request: StoreRequest) -> Result<(), CopyError> {
+        if !self.link.is_reachable() {
+            let (number, since) = *self.deferred.get_or_insert((request.number, Instant::now()));
+            if number != request.number {
+                self.deferred = None;
                 return Ok(());
             }
-            if since.elapsed() < PATIENCE {
+            if since.elapsed() < DEFER_TIMEOUT {
                 return Ok(());
             }
         }
-        let Some(alone) = self.try_lock()? else { return Ok(()) };
-        // Another replica may have fulfilled it just now.
-        if self.wishes.wish() != Some(wish) {
+        let Some(lock) = self.try_lock()? else { return Ok(()) };
+        // Another replica may have executed it just now.
+        if self.requests.pending() != Some(request) {
             return Ok(());
         }
-        // An interrupted command must not give up records later. A join goes on after a restart.
-        if wish.want != Want::Join
-            && let Ok(Some(_nobody_waits)) = Lock::try_take(&self.wishes.lock_path())
+        // The request of an interrupted command must not discard records later. Only a join
+        // continues after a restart.
+        if request.action != StoreAction::Join
+            && let Ok(Some(_command_is_gone)) = Lock::try_acquire(&self.requests.lock_path())
         {
-            self.wishes.clear();
+            self.requests.clear();
             return Ok(());
         }
-        let progress = match self.fulfil(wish, &alone) {
+        let progress = match self.execute(request, &lock) {
             Ok(None) => return Ok(()),
             Ok(Some(done)) => Progress::Done(done),
             Err(error) => Progress::Failed(error.to_string()),
         };
-        self.report();
-        Ok(self.wishes.tell(wish.number, progress)?)
+        self.write_status();
+        Ok(self.requests.report(request.number, progress)?)
     }
 
-    /// Writes what `hsm-engine store status` shows of this replica, if it has changed.
-    fn report(&mut self) {
+    /// Writes this replica's status for `hsm-engine store status`, if it has changed.
+    fn write_status(&mut self) {
         let status = self.link.status();
         if self.status.as_ref() != Some(&status)
-            && status::write(&self.config, self.link.0.introduction.index, &status).is_ok()
+            && status::write(&self.config, self.link.0.info.index, &status).is_ok()
         {
             self.status = Some(status);
         }
@@ -276,9 +278,9 @@ fn refused(why: &str) -> CopyError {
 }
 
 impl StoreLink {
-    /// Waits for work; returns without any after a while.
+    /// Waits up to [`POLL_INTERVAL`] for a task.
     fn await_task(&self) -> Option<Task> {
-        let deadline = Instant::now() + PERIOD;
+        let deadline = Instant::now() + POLL_INTERVAL;
         let mut state = self.state();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -289,7 +291,7 @@ impl StoreLink {
         }
     }
 
-    fn is_in_reach(&self) -> bool {
+    fn is_reachable(&self) -> bool {
         self.state().reachable(self.0.clock.mono()).is_some()
     }
 }

@@ -1,20 +1,24 @@
 //! Explains why a machine can't use a shared store that answers, and names a safe next step.
 //!
-//! Refusals carry these texts too, and are cut at 256 bytes.
+//! These texts also appear in refusals, which are truncated to 256 bytes.
 
 use keycore_link::Condition;
 
-use super::follower::Finding;
+use super::follower::SyncStatus;
 use super::peers::Peers;
 
 /// Returns the problem, if there is one.
-pub(super) fn diagnose(finding: Finding, peers: &Peers, condition: &Condition) -> Option<String> {
-    let problem = match finding {
-        Finding::NotShared => return None,
-        Finding::Emptied => "the shared store has lost this cluster",
-        Finding::Older => "the shared store is older than this machine",
+pub(super) fn diagnose(
+    sync_status: SyncStatus,
+    peers: &Peers,
+    condition: &Condition,
+) -> Option<String> {
+    let problem = match sync_status {
+        SyncStatus::NotShared => return None,
+        SyncStatus::Emptied => "the shared store has lost this cluster",
+        SyncStatus::Older => "the shared store is older than this machine",
         _ if peers.is_other_store => "the link reaches a different shared store than before",
-        Finding::Parted => {
+        SyncStatus::Diverged => {
             return Some(
                 "this machine and the shared store have diverged, and each has changes that the \
                  other lacks; `hsm-engine store follow` lists this machine's and asks before \
@@ -22,19 +26,19 @@ pub(super) fn diagnose(finding: Finding, peers: &Peers, condition: &Condition) -
                     .to_owned(),
             );
         }
-        Finding::Forged => {
+        SyncStatus::Forged => {
             return Some(
                 "the shared store has a change that no engine of this cluster made; find out who \
                  writes to it"
                     .to_owned(),
             );
         }
-        Finding::Complete if condition.is_outdated && peers.newer.is_some() => {
+        SyncStatus::Complete if condition.is_outdated && peers.newer.is_some() => {
             "the shared store is outdated"
         }
         _ => return None,
     };
-    let is_refilled = matches!(finding, Finding::Emptied | Finding::Older);
+    let is_refilled = matches!(sync_status, SyncStatus::Emptied | SyncStatus::Older);
     let absent = peers.describe_absent().filter(|_| is_refilled || peers.is_other_store);
     let advice = if condition.is_settling {
         "waiting for the other machines".to_owned()
@@ -42,7 +46,7 @@ pub(super) fn diagnose(finding: Finding, peers: &Peers, condition: &Condition) -
         format!("{absent}: check link.toml here, and that the link runs there")
     } else if let Some(newer) = &peers.newer {
         format!("{newer} has the latest changes: see `hsm-engine store status` there")
-    } else if finding == Finding::Older {
+    } else if sync_status == SyncStatus::Older {
         "`hsm-engine store publish --replace` overwrites it with this machine's records".to_owned()
     } else {
         "`hsm-engine store publish` fills it again from this machine".to_owned()

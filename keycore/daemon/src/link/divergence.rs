@@ -1,72 +1,77 @@
-//! Remembers over restarts that the machine has parted from the shared store.
+//! Remembers across restarts that the machine has diverged from the shared store.
 //!
-//! Once the shared store has dropped the commit at which the histories differ, the copy only looks
-//! too old. It would then be replaced without asking, and what it alone has would be lost.
+//! Once the shared store has dropped the commit at which the histories differ, the copy merely
+//! appears too old. It would then be replaced without confirmation, and its own changes would be
+//! lost.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use keycore_link::Head;
 
-use super::follower::Finding;
+use super::follower::SyncStatus;
 use super::request;
 
-/// The copy's last commit at the time when it was found to have parted.
-pub(super) struct Parted {
+/// The copy's head at the time when the divergence was detected.
+pub(super) struct Divergence {
     file: PathBuf,
-    at: Option<Head>,
-    /// The store was merely found to be older, so other machines may have all that this one has.
+    head: Option<Head>,
+    /// The store was only found to be older, so other machines may have all changes of this one.
     is_provisional: bool,
 }
 
-impl Parted {
+impl Divergence {
     pub(super) fn read(state_dir: &Path, index: u16) -> Self {
         let file = state_dir.join(format!("parted-{index}"));
-        Self { at: request::read(&file), file, is_provisional: false }
+        Self { head: request::read(&file), file, is_provisional: false }
     }
 
-    /// Completes what news have shown of the copy that ends at `copy`.
-    pub(super) fn complete(&self, finding: Finding, copy: Option<Head>) -> Finding {
-        match finding {
-            Finding::TooOld | Finding::Incomplete if self.at.is_some() && self.at == copy => {
-                Finding::Parted
+    /// Reports a known divergence of the copy at head `copy` as such, rather than as a stale copy.
+    pub(super) fn refine(&self, sync_status: SyncStatus, copy: Option<Head>) -> SyncStatus {
+        match sync_status {
+            SyncStatus::TooOld | SyncStatus::Incomplete
+                if self.head.is_some() && self.head == copy =>
+            {
+                SyncStatus::Diverged
             }
-            finding => finding,
+            sync_status => sync_status,
         }
     }
 
-    /// Whether a copy that had parted is another one now.
+    /// Whether the copy had diverged and has since been replaced.
     pub(super) fn is_replaced_by(&self, copy: Option<Head>) -> bool {
-        self.at.is_some() && copy.is_some() && self.at != copy
+        self.head.is_some() && copy.is_some() && self.head != copy
     }
 
-    /// Notes a finding. Writes the file only if that changes it. `is_newest`: no other machine is
-    /// known to have more changes.
-    pub(super) fn note(
+    /// Records a comparison result, and writes the file if that changes it. `is_newest` means that
+    /// no other machine is known to have more changes.
+    pub(super) fn record(
         &mut self,
-        finding: Finding,
+        sync_status: SyncStatus,
         copy: Option<Head>,
         is_newest: bool,
     ) -> io::Result<()> {
-        let at = match finding {
-            Finding::Parted => {
+        let head = match sync_status {
+            SyncStatus::Diverged => {
                 self.is_provisional = false;
                 copy
             }
-            Finding::Older if is_newest => {
-                self.is_provisional |= self.at.is_none();
+            SyncStatus::Older if is_newest => {
+                self.is_provisional |= self.head.is_none();
                 copy
             }
-            Finding::Older | Finding::Emptied if self.is_provisional && !is_newest => None,
-            Finding::Complete => None,
-            Finding::NotShared => self.at,
-            _ => self.at.filter(|&at| Some(at) == copy),
+            SyncStatus::Older | SyncStatus::Emptied if self.is_provisional && !is_newest => None,
+            SyncStatus::Complete => None,
+            SyncStatus::NotShared => self.head,
+            _ => self.head.filter(|&head| Some(head) == copy),
         };
-        if std::mem::replace(&mut self.at, at) == at {
+        if std::mem::replace(&mut self.head, head) == head {
             return Ok(());
         }
-        match at.map_or_else(|| std::fs::remove_file(&self.file), |at| request::write(&self.file, &at))
-        {
+        match head.map_or_else(
+            || std::fs::remove_file(&self.file),
+            |head| request::write(&self.file, &head),
+        ) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -80,18 +85,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_that_has_parted_is_not_merely_too_old_after_a_restart() {
+    fn a_divergence_is_remembered_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let [own, other] =
             [1, 2].map(|n| Some(Head { revision: Revision(7), id: CommitId([n; 16]) }));
-        let restarted = || Parted::read(dir.path(), 0);
-        assert_eq!(restarted().complete(Finding::TooOld, own), Finding::TooOld);
-        restarted().note(Finding::Parted, own, true).unwrap();
-        restarted().note(Finding::Emptied, own, true).unwrap();
-        assert_eq!(restarted().complete(Finding::TooOld, own), Finding::Parted);
-        assert_eq!(restarted().complete(Finding::TooOld, other), Finding::TooOld);
+        let restarted = || Divergence::read(dir.path(), 0);
+        assert_eq!(restarted().refine(SyncStatus::TooOld, own), SyncStatus::TooOld);
+        restarted().record(SyncStatus::Diverged, own, true).unwrap();
+        restarted().record(SyncStatus::Emptied, own, true).unwrap();
+        assert_eq!(restarted().refine(SyncStatus::TooOld, own), SyncStatus::Diverged);
+        assert_eq!(restarted().refine(SyncStatus::TooOld, other), SyncStatus::TooOld);
         assert!(restarted().is_replaced_by(other) && !restarted().is_replaced_by(own));
-        restarted().note(Finding::Complete, own, true).unwrap();
-        assert_eq!(restarted().complete(Finding::TooOld, own), Finding::TooOld);
+        restarted().record(SyncStatus::Complete, own, true).unwrap();
+        assert_eq!(restarted().refine(SyncStatus::TooOld, own), SyncStatus::TooOld);
     }
 }

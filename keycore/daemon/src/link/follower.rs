@@ -1,4 +1,4 @@
-//! What a look at the shared store means for this machine's copy.
+//! Applies updates from the shared store to this machine's copy, and compares the two.
 
 use std::time::Duration;
 
@@ -7,48 +7,48 @@ use keycore_store::{Lost, SharedCopy, Standing, StoreError, Taken};
 
 use crate::clock::Clock;
 
-/// The machine's copy, as news keeps it up to date.
+/// Keeps the machine's copy up to date.
 pub(super) struct Follower {
     copy: SharedCopy,
     clock: Clock,
-    /// The copy's last commit, and when it was seen here for the first time.
-    seen: Option<(Head, Duration)>,
-    /// When the last contact was noted in the store.
-    noted: Duration,
-    /// What the store was when the last news came.
+    /// The copy's last commit, and when this replica first saw it.
+    head_since: Option<(Head, Duration)>,
+    /// When the last contact was saved in the store.
+    saved_at: Duration,
+    /// The store's replication state at the last update.
     standing: Option<Standing>,
 }
 
-/// What was found.
+/// The result of comparing the copy with the shared store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Finding {
+pub(super) enum SyncStatus {
     /// The store is not shared, or not yet.
     NotShared,
     /// The copy has everything that the shared store had.
     Complete,
     /// More commits are to come.
     Incomplete,
-    /// The shared store does not keep the commits any more that the copy lacks.
+    /// The shared store no longer retains the commits that the copy lacks.
     TooOld,
-    /// The shared store lacks commits that were made: it was put back.
+    /// The shared store lacks commits that were applied: it was restored from a backup.
     Lost,
     /// The shared store lacks more commits than the copy keeps: an old snapshot was restored.
     Older,
-    /// The shared store has no cluster any more.
+    /// The shared store no longer has the cluster.
     Emptied,
-    /// The shared store has lost commits of this machine, and others were made in their place.
-    Parted,
+    /// The shared store has lost commits of this machine, and has different ones in their place.
+    Diverged,
     /// A commit was not made by this cluster's engines.
     Forged,
 }
 
 impl Follower {
-    /// How often the last contact is noted for the next start of an engine. So much of `stale-for`
-    /// is lost by a restart without the shared store.
-    const NOTE_EVERY: Duration = Duration::from_secs(5);
+    /// How often the last contact is saved for the next start. A restart without the shared store
+    /// loses up to this much of `stale-for`.
+    const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
     pub(super) fn new(copy: SharedCopy, clock: Clock) -> Self {
-        Self { copy, clock, seen: None, noted: Duration::ZERO, standing: None }
+        Self { copy, clock, head_since: None, saved_at: Duration::ZERO, standing: None }
     }
 
     /// The machine's number and mark, if it belongs to a cluster.
@@ -61,9 +61,9 @@ impl Follower {
         if head(&self.copy.standing()?).is_some() { self.copy.cluster_id() } else { Ok(None) }
     }
 
-    /// Whether the machine was another one, or none, when the last news came. While a store is
-    /// being published, it is not decided what it will be.
-    pub(super) fn machine_is_other_than(&self, known: Option<(u16, CommitId)>) -> bool {
+    /// Whether the machine's identity at the last update differed from `known`. Always `false`
+    /// during a publication, whose outcome is still open.
+    pub(super) fn identity_differs_from(&self, known: Option<(u16, CommitId)>) -> bool {
         match &self.standing {
             None | Some(Standing::Publishing { .. }) => false,
             Some(standing) => machine(standing) != known,
@@ -72,7 +72,7 @@ impl Follower {
 
     /// The copy's last commit; `None` if the store is not shared.
     pub(super) fn head(&self) -> Option<Head> {
-        self.seen.map(|(head, _)| head)
+        self.head_since.map(|(head, _)| head)
     }
 
     /// Applies `commits`, and compares the copy with the head that the shared store had at
@@ -82,58 +82,58 @@ impl Follower {
         asked_at: Duration,
         shared: Option<Head>,
         commits: &[Commit],
-    ) -> Result<Finding, StoreError> {
+    ) -> Result<SyncStatus, StoreError> {
         let standing = self.copy.standing()?;
         self.standing = Some(standing);
-        let Some(mut have) = head(&standing) else {
-            self.seen = None;
-            return Ok(Finding::NotShared);
+        let Some(mut local) = head(&standing) else {
+            self.head_since = None;
+            return Ok(SyncStatus::NotShared);
         };
-        self.see(have);
-        let Some(shared) = shared else { return Ok(Finding::Emptied) };
+        self.set_head(local);
+        let Some(shared) = shared else { return Ok(SyncStatus::Emptied) };
         for commit in commits {
-            if commit.head.revision <= have.revision {
+            if commit.head.revision <= local.revision {
                 continue;
             }
-            // Another replica may be copying everything just now, and would make this one wait.
-            if commit.base().revision > have.revision {
-                return Ok(Finding::TooOld);
+            // Check this before writing: another replica may hold the write lock for a full copy.
+            if commit.base().revision > local.revision {
+                return Ok(SyncStatus::TooOld);
             }
             match self.copy.take(commit)? {
-                Taken::Applied | Taken::Known => have = commit.head,
-                Taken::TooOld => return Ok(Finding::TooOld),
-                Taken::Parted => return Ok(Finding::Parted),
-                Taken::Forged => return Ok(Finding::Forged),
+                Taken::Applied | Taken::Known => local = commit.head,
+                Taken::TooOld => return Ok(SyncStatus::TooOld),
+                Taken::Parted => return Ok(SyncStatus::Diverged),
+                Taken::Forged => return Ok(SyncStatus::Forged),
             }
-            self.see(have);
+            self.set_head(local);
         }
-        if have == shared {
-            return Ok(Finding::Complete);
+        if local == shared {
+            return Ok(SyncStatus::Complete);
         }
-        if have.revision < shared.revision {
-            return Ok(Finding::Incomplete);
+        if local.revision < shared.revision {
+            return Ok(SyncStatus::Incomplete);
         }
-        // Commits that were made after the question are no loss.
-        let asked_since = self.seen.is_some_and(|(_, since)| asked_at > since);
+        // Commits applied after the poll began are expected to be missing from its result.
+        let is_poll_newer = self.head_since.is_some_and(|(_, since)| asked_at > since);
         Ok(match self.copy.lost_by(shared)? {
-            Lost::These(commits) if asked_since && !commits.is_empty() => Finding::Lost,
-            Lost::These(_) => Finding::Complete,
-            Lost::Parted if self.copy.is_too_far_ahead_of(shared)? => Finding::Older,
-            Lost::Parted => Finding::Parted,
+            Lost::These(commits) if is_poll_newer && !commits.is_empty() => SyncStatus::Lost,
+            Lost::These(_) => SyncStatus::Complete,
+            Lost::Parted if self.copy.is_too_far_ahead_of(shared)? => SyncStatus::Older,
+            Lost::Parted => SyncStatus::Diverged,
         })
     }
 
-    /// Notes in the store that the copy was complete at `contact`, if that was not done lately.
-    pub(super) fn note_contact(&mut self, contact: Duration) -> Result<(), StoreError> {
+    /// Saves in the store that the copy was current at `contact`, unless that was done recently.
+    pub(super) fn save_contact(&mut self, contact: Duration) -> Result<(), StoreError> {
         let now = self.clock.now();
-        if now.mono.saturating_sub(self.noted) < Self::NOTE_EVERY {
+        if now.mono.saturating_sub(self.saved_at) < Self::SAVE_INTERVAL {
             return Ok(());
         }
-        self.noted = now.mono;
+        self.saved_at = now.mono;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let wall = now.wall.0.saturating_sub(millis(now.mono.saturating_sub(contact)));
         // Another replica may have done it.
-        let is_old = |last: u64| wall.abs_diff(last) >= millis(Self::NOTE_EVERY);
+        let is_old = |last: u64| wall.abs_diff(last) >= millis(Self::SAVE_INTERVAL);
         if self.copy.last_contact()?.is_none_or(is_old) {
             self.copy.note_contact(wall)
         } else {
@@ -141,9 +141,9 @@ impl Follower {
         }
     }
 
-    fn see(&mut self, head: Head) {
+    fn set_head(&mut self, head: Head) {
         if self.head() != Some(head) {
-            self.seen = Some((head, self.clock.mono()));
+            self.head_since = Some((head, self.clock.mono()));
         }
     }
 }
@@ -156,7 +156,7 @@ pub(super) fn head(standing: &Standing) -> Option<Head> {
     }
 }
 
-/// The machine's number and mark; `None` if its store is its own.
+/// Returns the machine's number and mark, or `None` if its store is standalone.
 pub(crate) fn machine(standing: &Standing) -> Option<(u16, CommitId)> {
     match standing {
         Standing::Own { .. } => None,

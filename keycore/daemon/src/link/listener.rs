@@ -1,24 +1,25 @@
-//! Lets `hsm-store-link` in, one at a time.
+//! Accepts one connection of `hsm-store-link` at a time.
 
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::Duration;
 
-use super::{SILENCE, StoreLink};
+use super::{HEARTBEAT_TIMEOUT, StoreLink};
 use crate::config::{Config, SocketAccess};
 use crate::exit::StartError;
 use crate::listener::{self, SocketFile};
 use crate::logging::RateLimit;
 use crate::peer::{self, PeerFilter};
 
-/// Pause after connections can't be accepted, as when no file descriptor is left.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Delay after `accept` fails, for example because file descriptors ran out.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Makes the socket of replica `index`.
+/// Binds the link socket of replica `index`.
 pub(super) fn bind(config: &Config, index: u16) -> Result<(UnixListener, SocketFile), StartError> {
     let cluster = config.cluster.as_ref();
-    // Another user than the engine's needs the group to open the socket. Who it is, is checked.
+    // A link that runs as another user needs group access to the socket. Its uid is checked on
+    // accept.
     let access = match cluster.and_then(|cluster| cluster.link_uid) {
         Some(_) => SocketAccess::Group,
         None => config.socket_access,
@@ -26,13 +27,13 @@ pub(super) fn bind(config: &Config, index: u16) -> Result<(UnixListener, SocketF
     listener::bind_blocking(&config.link_path(index), access.socket_mode())
 }
 
-/// Who may be the link: the user that the configuration names, root, and the engine's own.
+/// Returns the filter for the link's uid: the configured user, root, and the engine's own user.
 pub(super) fn filter(link_uid: Option<u32>, overflow_uid: Option<u32>) -> PeerFilter {
     let own = rustix::process::geteuid().as_raw();
     PeerFilter::new(own, link_uid.as_slice(), overflow_uid)
 }
 
-/// Starts the thread that accepts. The connections come out of the channel.
+/// Starts the accept thread, and returns the channel that delivers the connections.
 pub(super) fn start(
     socket: UnixListener,
     allowed: PeerFilter,
@@ -62,17 +63,17 @@ fn accept(
             Ok((_, peer)) if !allowed.allows(peer.uid) => {
                 format!("user {} is not [cluster] link-uid", peer.uid)
             }
-            Ok(_) if link.is_heard() => "another hsm-store-link is connected".to_owned(),
+            Ok(_) if link.is_alive() => "another hsm-store-link is connected".to_owned(),
             Ok((stream, _)) => {
-                // What is still open belongs to a link that hangs.
-                link.hang_up();
+                // A connection that is still open belongs to a hung link.
+                link.close_connection();
                 if streams.send(stream).is_err() {
                     return;
                 }
                 continue;
             }
             Err(error) => {
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(RETRY_DELAY);
                 error.to_string()
             }
         };
@@ -83,17 +84,18 @@ fn accept(
 }
 
 impl StoreLink {
-    /// Whether a link is connected and speaks.
-    fn is_heard(&self) -> bool {
-        let (state, now) = (self.state(), self.0.clock.mono());
-        state.connection.is_some() && now.saturating_sub(state.heard) < SILENCE
+    /// Whether a link is connected and has recently sent a message.
+    fn is_alive(&self) -> bool {
+        let state = self.state();
+        let now = self.0.clock.mono();
+        state.connection.is_some() && now.saturating_sub(state.last_message_at) < HEARTBEAT_TIMEOUT
     }
 
-    /// Ends the connection, if there is one. The link connects again.
-    pub(super) fn hang_up(&self) {
+    /// Closes the connection, if there is one. The link then reconnects.
+    pub(super) fn close_connection(&self) {
         let connection = self.state().connection.clone();
         if let Some(connection) = connection {
-            connection.end();
+            connection.close();
         }
     }
 }

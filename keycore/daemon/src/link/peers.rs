@@ -28,7 +28,7 @@ pub(super) struct Peer {
     name: String,
 }
 
-/// What the other machines' entries say about the store that the link reaches.
+/// The state of the other machines, according to their entries in the store that the link reaches.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Peers {
     /// The machine has not accepted this store.
@@ -68,7 +68,7 @@ impl Membership {
 
 impl Peers {
     /// Evaluates the store's entries for machine `own`, whose copy ends at `revision`.
-    pub(super) fn of(
+    pub(super) fn new(
         membership: Option<&Membership>,
         (own, revision): (u16, Revision),
         machines: &[Seen],
@@ -103,7 +103,7 @@ impl Peers {
 
 impl From<&Machine> for Peer {
     fn from(machine: &Machine) -> Self {
-        // Whoever can write to the store chooses the name.
+        // Anyone who can write to the store controls the name.
         let name = machine.name.chars().filter(char::is_ascii_graphic).take(64).collect();
         Self { number: machine.number, mark: machine.mark, name }
     }

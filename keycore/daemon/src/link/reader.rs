@@ -11,8 +11,8 @@ use keycore_link::{Answer, Commit, CommitId, FromEngine, FromLink, Head, VERSION
 use keycore_store::{SharedCopy, StoreError};
 
 use super::diagnosis::diagnose;
-use super::follower::{Finding, Follower};
-use super::divergence::Parted;
+use super::divergence::Divergence;
+use super::follower::{Follower, SyncStatus};
 use super::peers::{Membership, Peers};
 use super::stream::Writer;
 use super::{Reply, State, StoreLink, Task};
@@ -21,14 +21,14 @@ use crate::config::Config;
 use crate::exit::ExitOnPanic;
 use crate::logging::RateLimit;
 
-/// Longest wait for the link's first message.
-const HELLO: Duration = Duration::from_secs(5);
+/// Timeout for the link's first message.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Starts the thread; it serves one connection after the other.
+/// Starts the thread, which serves one connection at a time.
 pub(super) fn start(
     link: StoreLink,
     copy: SharedCopy,
-    parted: Parted,
+    divergence: Divergence,
     config: &Config,
     streams: Receiver<UnixStream>,
 ) -> io::Result<()> {
@@ -36,10 +36,10 @@ pub(super) fn start(
     let mut reader = Reader {
         link,
         follower,
-        parted,
+        divergence,
         membership_path: Membership::path(&config.state_dir),
         membership: None,
-        introduced: None,
+        announced_identity: None,
         announced_store: None,
         failures: RateLimit::default(),
     };
@@ -56,7 +56,7 @@ pub(super) fn start(
                     "hsm-store-link is gone ({error}); nothing can be changed meanwhile"
                 );
             } else {
-                reader.complain(&error);
+                reader.log_error(&error);
             }
         }
     })?;
@@ -66,23 +66,23 @@ pub(super) fn start(
 struct Reader {
     link: StoreLink,
     follower: Follower,
-    parted: Parted,
+    divergence: Divergence,
     membership_path: PathBuf,
     membership: Option<Membership>,
-    /// The machine's number and mark, as the link was told.
-    introduced: Option<(u16, CommitId)>,
-    /// The accepted store, as the link was told.
+    /// The machine's number and mark, as sent to the link.
+    announced_identity: Option<(u16, CommitId)>,
+    /// The accepted store, as sent to the link.
     announced_store: Option<String>,
     failures: RateLimit,
 }
 
 impl Reader {
-    /// Reads messages until the connection ends.
+    /// Reads messages until the connection closes.
     fn serve(&mut self, stream: UnixStream) -> Result<std::convert::Infallible, io::Error> {
         let (writer, mut messages) = Writer::split(stream)?;
-        messages.socket().set_read_timeout(Some(HELLO))?;
-        self.introduced = self.follower.machine().map_err(io::Error::other)?;
-        writer.send(&self.link.0.hello(self.introduced));
+        messages.socket().set_read_timeout(Some(HELLO_TIMEOUT))?;
+        self.announced_identity = self.follower.machine().map_err(io::Error::other)?;
+        writer.send(&self.link.0.hello(self.announced_identity));
         let store = match messages.next()? {
             FromLink::Hello { version: VERSION, store } => store,
             FromLink::Hello { version, .. } => {
@@ -95,25 +95,26 @@ impl Reader {
         };
         messages.socket().set_read_timeout(None)?;
         tracing::info!(store, "hsm-store-link is connected");
-        self.membership = self.introduced.and_then(|_| Membership::read(&self.membership_path));
-        if self.introduced.is_some() {
+        self.membership =
+            self.announced_identity.and_then(|_| Membership::read(&self.membership_path));
+        if self.announced_identity.is_some() {
             self.announce(&writer).map_err(io::Error::other)?;
         }
         {
             let mut state = self.link.state();
             state.connection = Some(Arc::new(writer));
             state.store = store;
-            state.heard = self.link.0.clock.mono();
+            state.last_message_at = self.link.0.clock.mono();
             state.unreachable = None;
         }
         self.link.0.changed.notify_all();
-        self.link.tell();
+        self.link.report_position();
         loop {
-            self.take(messages.next()?)?;
+            self.on_message(messages.next()?)?;
         }
     }
 
-    /// Tells the link which cluster and which store this machine belongs to.
+    /// Sends the link the cluster and the store that this machine belongs to.
     fn announce(&mut self, writer: &Writer) -> Result<(), StoreError> {
         let cluster = self.follower.cluster_id()?;
         self.announced_store = self.membership.as_ref().map(|it| it.store.clone());
@@ -121,14 +122,14 @@ impl Reader {
         Ok(())
     }
 
-    fn take(&mut self, message: FromLink) -> io::Result<()> {
+    fn on_message(&mut self, message: FromLink) -> io::Result<()> {
         match message {
             FromLink::Hello { .. } => return Err(io::Error::other("a second hello")),
             FromLink::News { asked_at, head, commits } => {
-                let asked_at = Clock::at_boottime(Duration::from_millis(asked_at));
-                // A time in the future would put off the end of `stale-for`.
-                self.take_news(asked_at.min(self.link.0.clock.mono()), head, &commits);
-                if self.follower.machine_is_other_than(self.introduced) {
+                let asked_at = Clock::from_boottime(Duration::from_millis(asked_at));
+                // A time in the future would extend `stale-for`.
+                self.on_update(asked_at.min(self.link.0.clock.mono()), head, &commits);
+                if self.follower.identity_differs_from(self.announced_identity) {
                     return Err(io::Error::other(
                         "the hello is repeated with the machine's number",
                     ));
@@ -142,7 +143,7 @@ impl Reader {
                 let mut state = self.link.state();
                 state.condition = condition;
                 state.refusal = None;
-                // Both are judged again by the update that follows.
+                // The next update re-evaluates both.
                 state.shared = None;
                 state.complete = false;
             }
@@ -150,7 +151,7 @@ impl Reader {
                 let mut state = self.link.state();
                 state.is_excluded = true;
                 state.unreachable = None;
-                state.note_trouble(Some(why));
+                state.set_problem(Some(why));
             }
             FromLink::Unreachable(why) => {
                 let mut state = self.link.state();
@@ -159,25 +160,25 @@ impl Reader {
                 }
                 state.unreachable = Some(why);
             }
-            FromLink::Answer { request, answer } => self.answer(request, answer),
+            FromLink::Answer { request, answer } => self.on_answer(request, answer),
             FromLink::Records { request, records, last } => {
-                let sender = self.link.state().waiting.get(&request).cloned();
+                let sender = self.link.state().pending_replies.get(&request).cloned();
                 let is_last = last.is_some();
-                // This waits while the copier writes the records before. It may have given up.
-                let taken = sender
+                // This blocks while the copier writes earlier pages, and fails if it has given up.
+                let is_delivered = sender
                     .is_some_and(|sender| sender.send(Reply::Records { records, last }).is_ok());
-                if is_last || !taken {
-                    self.link.state().waiting.remove(&request);
+                if is_last || !is_delivered {
+                    self.link.state().pending_replies.remove(&request);
                 }
             }
             _ => return Err(io::Error::other("a message type unknown to this version")),
         }
-        self.link.state().heard = self.link.0.clock.mono();
+        self.link.state().last_message_at = self.link.0.clock.mono();
         self.link.0.changed.notify_all();
         Ok(())
     }
 
-    fn take_news(&mut self, asked_at: Duration, shared: Option<Head>, commits: &[Commit]) {
+    fn on_update(&mut self, asked_at: Duration, shared: Option<Head>, commits: &[Commit]) {
         let link = self.link.clone();
         {
             let mut state = link.state();
@@ -194,7 +195,7 @@ impl Reader {
         match self.update(asked_at, shared, commits) {
             Ok(()) => link.state().update_error = None,
             Err(error) => {
-                self.complain(&error);
+                self.log_error(&error);
                 let mut state = link.state();
                 state.update_error = Some(error.to_string());
                 state.shared = Some(shared);
@@ -213,35 +214,38 @@ impl Reader {
         let condition = self.link.state().condition.clone();
         let is_accepted = self.is_store_accepted()?;
         let commits = if is_accepted { commits } else { &[] };
-        let finding = self.follower.apply(asked_at, shared, commits)?;
+        let sync_status = self.follower.apply(asked_at, shared, commits)?;
         let copy = self.follower.head();
-        let finding = self.parted.complete(finding, copy);
-        let is_replaced = self.parted.is_replaced_by(copy);
+        let sync_status = self.divergence.refine(sync_status, copy);
+        let is_replaced = self.divergence.is_replaced_by(copy);
         let peers = self.peers();
         // Until the link has settled, the store may turn out to be another cluster's.
         let is_decided = is_accepted && !condition.is_settling;
-        if is_decided && let Err(error) = self.parted.note(finding, copy, peers.newer.is_none()) {
-            self.complain(&error);
+        if is_decided
+            && let Err(error) = self.divergence.record(sync_status, copy, peers.newer.is_none())
+        {
+            self.log_error(&error);
         }
 
         let mut state = self.link.state();
-        let finding = if state.forged { Finding::Forged } else { finding };
+        let sync_status = if state.forged { SyncStatus::Forged } else { sync_status };
         let is_older = copy.zip(state.copy).is_some_and(|(new, old)| new.revision < old.revision);
         if is_replaced || is_older {
             // The other history may have an older cluster key, or other keys for sessions.
             state.restart = Some("this machine has taken over the shared store's history");
         }
-        let is_complete = finding == Finding::Complete && is_decided && condition.is_current();
+        let is_complete =
+            sync_status == SyncStatus::Complete && is_decided && condition.is_current();
         let follower = state.follower.upgrade().filter(|_| state.copy != copy);
-        state.note_trouble(diagnose(finding, &peers, &condition));
+        state.set_problem(diagnose(sync_status, &peers, &condition));
         state.shared = Some(shared);
-        state.finding = Some(finding);
+        state.sync_status = Some(sync_status);
         state.peers = peers;
         state.copy = copy;
         state.complete = is_complete;
-        state.task = match (finding, copy) {
-            (Finding::TooOld, Some(copy)) if is_decided => Some(Task::CopyAll(copy)),
-            (Finding::Lost, _) if is_decided => Some(Task::Restore),
+        state.task = match (sync_status, copy) {
+            (SyncStatus::TooOld, Some(copy)) if is_decided => Some(Task::CopyAll(copy)),
+            (SyncStatus::Lost, _) if is_decided => Some(Task::Restore),
             _ => None,
         };
         if is_complete {
@@ -252,14 +256,14 @@ impl Reader {
             is_complete.then(|| Membership::new(&condition.identity, state.machines.0.iter()));
         drop(state);
         if let Some(follower) = follower {
-            // If it is full, the thread has been woken and has not looked yet.
+            // If the channel is full, a wakeup is already pending.
             let _woken = follower.try_send(());
         }
-        self.link.tell();
+        self.link.report_position();
         if let Some(current) = current {
-            self.remember(current);
-            if let Err(error) = self.follower.note_contact(asked_at) {
-                self.complain(&error);
+            self.save_membership(current);
+            if let Err(error) = self.follower.save_contact(asked_at) {
+                self.log_error(&error);
             }
         }
         Ok(())
@@ -267,11 +271,11 @@ impl Reader {
 
     /// Whether the store is the one of the last contact, or all known machines have moved to it.
     fn is_store_accepted(&mut self) -> Result<bool, StoreError> {
-        let (has_trouble, is_settling, connection) = {
+        let (has_problem, is_settling, connection) = {
             let state = self.link.state();
-            (state.trouble.is_some(), state.condition.is_settling, state.connection.clone())
+            (state.problem.is_some(), state.condition.is_settling, state.connection.clone())
         };
-        if has_trouble {
+        if has_problem {
             // `hsm-engine store accept` rewrites the file.
             self.membership = Membership::read(&self.membership_path).or(self.membership.take());
         }
@@ -279,7 +283,7 @@ impl Reader {
         let has_moved = peers.is_other_store && peers.absent.is_empty() && !is_settling;
         if has_moved && let Some(mut moved) = self.membership.clone() {
             moved.store.clone_from(&self.link.state().condition.identity);
-            self.remember(moved);
+            self.save_membership(moved);
         }
         if self.membership.as_ref().map(|it| &it.store) != self.announced_store.as_ref()
             && let Some(connection) = connection
@@ -293,33 +297,33 @@ impl Reader {
         let state = self.link.state();
         let revision =
             self.follower.head().or(state.copy).map(|head| head.revision).unwrap_or_default();
-        let own = (self.link.0.introduction.machine, revision);
-        Peers::of(self.membership.as_ref(), own, &state.machines.0, &state.condition)
+        let own = (self.link.0.info.machine, revision);
+        Peers::new(self.membership.as_ref(), own, &state.machines.0, &state.condition)
     }
 
-    fn remember(&mut self, membership: Membership) {
+    fn save_membership(&mut self, membership: Membership) {
         if self.membership.as_ref() != Some(&membership) {
             if let Err(error) = membership.write(&self.membership_path) {
-                self.complain(&error);
+                self.log_error(&error);
             }
             self.membership = Some(membership);
         }
     }
 
-    fn answer(&mut self, request: u64, answer: Answer) {
+    fn on_answer(&mut self, request: u64, answer: Answer) {
         let mut state = self.link.state();
-        if let Some((_, since)) = state.refresh.take_if(|(asked, _)| *asked == request) {
-            // The news before this answer are of a look that began after the question.
+        if let Some((_, since)) = state.refresh.take_if(|(id, _)| *id == request) {
+            // The update before this answer comes from a poll that began after the request.
             if answer == Answer::Done && state.complete {
                 state.contact = state.contact.max(Some(since));
             }
-        } else if let Some(sender) = state.waiting.remove(&request) {
-            // Whoever asked may have given up.
-            let _taken = sender.try_send(Reply::Answer(answer));
+        } else if let Some(sender) = state.pending_replies.remove(&request) {
+            // The caller may have timed out.
+            let _delivered = sender.try_send(Reply::Answer(answer));
         }
     }
 
-    fn complain(&mut self, error: &dyn std::fmt::Display) {
+    fn log_error(&mut self, error: &dyn std::fmt::Display) {
         if let Some(more) = self.failures.admit(self.link.0.clock.mono()) {
             tracing::error!(more, "updates from other machines can't be applied: {error}");
         }
@@ -327,14 +331,15 @@ impl Reader {
 }
 
 impl State {
-    /// Notes why nothing can be changed although the shared store answers.
-    fn note_trouble(&mut self, trouble: Option<String>) {
-        if self.trouble != trouble {
-            match &trouble {
-                Some(trouble) => tracing::error!("nothing can be changed: {trouble}"),
+    /// Sets the reason why nothing can be changed although the shared store answers, and logs
+    /// changes.
+    fn set_problem(&mut self, problem: Option<String>) {
+        if self.problem != problem {
+            match &problem {
+                Some(problem) => tracing::error!("nothing can be changed: {problem}"),
                 None => tracing::info!("this machine and the shared store agree again"),
             }
-            self.trouble = trouble;
+            self.problem = problem;
         }
     }
 }

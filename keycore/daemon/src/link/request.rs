@@ -1,7 +1,8 @@
-//! What a person asks for by `hsm-engine store`, and what became of it.
+//! Requests of `hsm-engine store`, and their outcomes.
 //!
-//! The command writes a file into the state directory, and a running engine does what it says: only
-//! the engine has the way to the shared store. So the command needs neither a secret nor a network.
+//! The command writes a file into the state directory, and a running engine executes it, because
+//! only the engine can reach the shared store. The command therefore needs neither a secret nor a
+//! network.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -11,41 +12,42 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// What is asked for.
+/// The requested operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Want {
+pub(crate) enum StoreAction {
     /// Make this machine's store the shared one.
     Publish,
     /// Publish, and overwrite what the shared store has.
     Replace,
     /// Use the shared store without the machines that have not appeared in it.
     Accept,
-    /// Take the shared store's records.
+    /// Copy the shared store's records.
     Join,
-    /// Have a store of one's own again: with the records if `last`, and else an empty one.
+    /// Make the store standalone again. It keeps the records if `last`, and is emptied otherwise.
     Leave { last: bool },
-    /// Give up what this machine alone has. Without `confirmed`, only list it.
+    /// Discard the changes that only this machine has. Without `confirmed`, only list them.
     Follow { confirmed: bool },
 }
 
-/// A wish.
+/// A request from the command to the engines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Wish {
-    /// Tells it from others, so that nobody reads the outcome of an earlier one.
+pub(crate) struct StoreRequest {
+    /// Identifies the request, so that the outcome of an earlier one is not mistaken for its own.
     pub(crate) number: u64,
-    pub(crate) want: Want,
+    #[serde(rename = "want")]
+    pub(crate) action: StoreAction,
 }
 
-/// What an engine says about a wish.
+/// An engine's report on a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Outcome {
-    /// The wish's.
+    /// The number of the request.
     pub(crate) number: u64,
     pub(crate) progress: Progress,
 }
 
-/// How far it is.
+/// The state of a request, with a message for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Progress {
@@ -54,48 +56,48 @@ pub(crate) enum Progress {
     Failed(String),
 }
 
-/// The files of wishes.
+/// The files that hold the current request and its outcome.
 #[derive(Debug, Clone)]
-pub(crate) struct Wishes {
-    wish: PathBuf,
+pub(crate) struct RequestFiles {
+    request: PathBuf,
     outcome: PathBuf,
 }
 
-impl Wishes {
-    pub(crate) fn of(state_dir: &Path) -> Self {
-        Self { wish: state_dir.join("wish"), outcome: state_dir.join("wish-outcome") }
+impl RequestFiles {
+    pub(crate) fn new(state_dir: &Path) -> Self {
+        Self { request: state_dir.join("wish"), outcome: state_dir.join("wish-outcome") }
     }
 
-    /// The command has this lock for as long as it waits.
+    /// Returns the path of the lock that the command holds while it waits.
     pub(crate) fn lock_path(&self) -> PathBuf {
-        self.wish.with_extension("lock")
+        self.request.with_extension("lock")
     }
 
-    /// The wish that is not fulfilled yet.
-    pub(crate) fn wish(&self) -> Option<Wish> {
-        read(&self.wish)
+    /// Returns the request that is not finished yet.
+    pub(crate) fn pending(&self) -> Option<StoreRequest> {
+        read(&self.request)
     }
 
-    /// Makes a wish.
-    pub(crate) fn make(&self, wish: &Wish) -> io::Result<()> {
-        write(&self.wish, wish)
+    /// Submits a request.
+    pub(crate) fn submit(&self, request: &StoreRequest) -> io::Result<()> {
+        write(&self.request, request)
     }
 
-    /// What an engine has said last.
+    /// Returns the latest report of an engine.
     pub(crate) fn outcome(&self) -> Option<Outcome> {
         read(&self.outcome)
     }
 
-    /// Tells the command how far its wish is. One that is done or failed is a wish no more.
-    pub(crate) fn tell(&self, number: u64, progress: Progress) -> io::Result<()> {
-        let is_over = !matches!(progress, Progress::Working(_));
+    /// Reports the progress of request `number` to the command. A finished request is deleted.
+    pub(crate) fn report(&self, number: u64, progress: Progress) -> io::Result<()> {
+        let is_finished = !matches!(progress, Progress::Working(_));
         write(&self.outcome, &Outcome { number, progress })?;
-        // The command may have seen the outcome already and removed its wish, and the next command
-        // may have made one.
-        if !is_over || self.wish().is_some_and(|wish| wish.number != number) {
+        // The command may already have seen the outcome and removed its request, and the next
+        // command may have submitted a new one.
+        if !is_finished || self.pending().is_some_and(|request| request.number != number) {
             return Ok(());
         }
-        match fs::remove_file(&self.wish) {
+        match fs::remove_file(&self.request) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -103,25 +105,25 @@ impl Wishes {
 
     /// Removes both files.
     pub(crate) fn clear(&self) {
-        for path in [&self.wish, &self.outcome] {
-            let _was_not_there = fs::remove_file(path);
+        for path in [&self.request, &self.outcome] {
+            let _best_effort = fs::remove_file(path);
         }
     }
 }
 
-/// Reads a file that [`write`] has written.
+/// Reads a JSON file. Returns `None` if it is missing or invalid.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&keycore_files::read(path, keycore_files::MAX_STATE_FILE).ok()?).ok()
 }
 
-/// Writes a file as a whole: a reader finds the old content or the new.
+/// Writes a JSON file atomically: a reader sees either the old content or the new.
 pub(crate) fn write(path: &Path, content: &impl Serialize) -> io::Result<()> {
-    let unfinished = path.with_extension(format!("{}.new", std::process::id()));
+    let temp_path = path.with_extension(format!("{}.new", std::process::id()));
     let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
+        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
     let written = file.write_all(&serde_json::to_vec(content)?);
-    written.and_then(|()| fs::rename(&unfinished, path)).inspect_err(|_| {
-        let _best_effort = fs::remove_file(&unfinished);
+    written.and_then(|()| fs::rename(&temp_path, path)).inspect_err(|_| {
+        let _best_effort = fs::remove_file(&temp_path);
     })
 }
 
@@ -130,30 +132,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_wish_that_is_gone_leaves_the_next_one() {
+    fn finishing_a_removed_request_keeps_the_next_one() {
         let dir = tempfile::tempdir().unwrap();
-        let wishes = Wishes::of(dir.path());
-        wishes.tell(7, Progress::Done(String::new())).unwrap();
-        let next = Wish { number: 8, want: Want::Join };
-        wishes.make(&next).unwrap();
-        wishes.tell(7, Progress::Done(String::new())).unwrap();
-        assert_eq!(wishes.wish(), Some(next));
+        let requests = RequestFiles::new(dir.path());
+        requests.report(7, Progress::Done(String::new())).unwrap();
+        let next = StoreRequest { number: 8, action: StoreAction::Join };
+        requests.submit(&next).unwrap();
+        requests.report(7, Progress::Done(String::new())).unwrap();
+        assert_eq!(requests.pending(), Some(next));
     }
 
     #[test]
-    fn a_wish_stays_until_it_is_over() {
+    fn a_request_is_pending_until_it_finishes() {
         let dir = tempfile::tempdir().unwrap();
-        let wishes = Wishes::of(dir.path());
-        assert_eq!((wishes.wish(), wishes.outcome()), (None, None));
-        let wish = Wish { number: 7, want: Want::Leave { last: true } };
-        wishes.make(&wish).unwrap();
-        wishes.tell(7, Progress::Working("half of it".into())).unwrap();
-        assert_eq!(wishes.wish(), Some(wish));
+        let requests = RequestFiles::new(dir.path());
+        assert_eq!((requests.pending(), requests.outcome()), (None, None));
+        let request = StoreRequest { number: 7, action: StoreAction::Leave { last: true } };
+        requests.submit(&request).unwrap();
+        requests.report(7, Progress::Working("half of it".into())).unwrap();
+        assert_eq!(requests.pending(), Some(request));
         let done = Progress::Done("all of it".into());
-        wishes.tell(7, done.clone()).unwrap();
-        assert_eq!(wishes.wish(), None);
-        assert_eq!(wishes.outcome(), Some(Outcome { number: 7, progress: done }));
-        wishes.clear();
+        requests.report(7, done.clone()).unwrap();
+        assert_eq!(requests.pending(), None);
+        assert_eq!(requests.outcome(), Some(Outcome { number: 7, progress: done }));
+        requests.clear();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

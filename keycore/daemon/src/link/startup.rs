@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::follower::Finding;
+use super::follower::SyncStatus;
 use super::{State, StoreLink};
 
 /// How long a replica waits for `hsm-store-link` to connect.
@@ -12,8 +12,8 @@ pub(crate) const LINK_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl StoreLink {
-    /// Lets updates in, and waits until the copy is current or can't become so. Until this is
-    /// called, no commit is applied: the engine needs its key first, to verify them.
+    /// Enables updates, and waits until the copy is current or can't become current. No commit is
+    /// applied before this call, because the engine needs its key to verify them.
     pub(crate) fn await_first_update(&self, link_timeout: Duration) {
         let began = Instant::now();
         let mut state = self.state();
@@ -32,8 +32,9 @@ impl StoreLink {
     /// Continues the previous process's `stale-for`, unless the copy is known to lack changes.
     pub(crate) fn resume_last_contact(&self) {
         let mut state = self.state();
-        let is_behind = matches!(state.finding, Some(Finding::TooOld | Finding::Incomplete))
-            || state.peers.newer.is_some();
+        let is_behind =
+            matches!(state.sync_status, Some(SyncStatus::TooOld | SyncStatus::Incomplete))
+                || state.peers.newer.is_some();
         if state.contact.is_some() {
             return;
         }
@@ -61,6 +62,6 @@ impl State {
         self.unreachable.is_some()
             || self.is_excluded
             || self.copy_error.is_some()
-            || self.trouble.is_some() && !self.condition.is_settling
+            || self.problem.is_some() && !self.condition.is_settling
     }
 }

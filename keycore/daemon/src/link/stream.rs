@@ -7,26 +7,27 @@ use std::sync::{Mutex, PoisonError};
 
 use keycore_link::{FromEngine, FromLink, decode, frame, frame_length};
 
-use super::SILENCE;
+use super::HEARTBEAT_TIMEOUT;
 
 /// The sending half of a connection, for all threads of the replica.
 pub(super) struct Writer {
     stream: Mutex<UnixStream>,
-    /// The same socket, to end the connection while another thread writes.
+    /// A second handle to the socket, to close the connection while another thread is writing.
     socket: UnixStream,
 }
 
 impl Writer {
     /// Splits a connection into its halves.
     pub(super) fn split(stream: UnixStream) -> io::Result<(Self, Reader)> {
-        // A link that reads nothing for so long is dead to the commits that wait behind this one.
-        stream.set_write_timeout(Some(SILENCE))?;
-        let (socket, reader) = (stream.try_clone()?, stream.try_clone()?);
+        // If the link reads nothing for this long, fail instead of blocking the queued commits.
+        stream.set_write_timeout(Some(HEARTBEAT_TIMEOUT))?;
+        let socket = stream.try_clone()?;
+        let reader = stream.try_clone()?;
         Ok((Self { stream: Mutex::new(stream), socket }, Reader(BufReader::new(reader))))
     }
 
-    /// Sends a message. Returns false if it did not go out as a whole; then the connection ends, so
-    /// the link can't act on it.
+    /// Sends a message. Returns `false` if it was not sent completely. A partial write closes the
+    /// connection, so the link can't act on the message.
     pub(super) fn send(&self, message: &FromEngine) -> bool {
         match frame(message) {
             Ok(bytes) => {
@@ -40,8 +41,8 @@ impl Writer {
         }
     }
 
-    /// Sends what `message` returns when it is this thread's turn to write, so that an older
-    /// message never follows a newer one.
+    /// Calls `message` while holding the write lock and sends the result, so that an older message
+    /// never follows a newer one.
     pub(super) fn send_latest(&self, message: impl FnOnce() -> Option<FromEngine>) {
         let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(bytes) = message().and_then(|message| frame(&message).ok()) {
@@ -52,14 +53,14 @@ impl Writer {
     fn write(&self, stream: &mut UnixStream, bytes: &[u8]) -> bool {
         let written = stream.write_all(bytes).is_ok();
         if !written {
-            self.end();
+            self.close();
         }
         written
     }
 
-    /// Ends the connection: the reader finds its end.
-    pub(super) fn end(&self) {
-        let _ended_already = self.socket.shutdown(Shutdown::Both);
+    /// Closes the connection, which makes the reader see EOF.
+    pub(super) fn close(&self) {
+        let _already_closed = self.socket.shutdown(Shutdown::Both);
     }
 }
 
@@ -67,17 +68,17 @@ impl Writer {
 pub(super) struct Reader(BufReader<UnixStream>);
 
 impl Reader {
-    /// The next message.
+    /// Reads the next message.
     ///
     /// # Errors
     ///
-    /// The socket's; [`ErrorKind::InvalidData`] if the bytes are no message.
+    /// Any socket error, or [`ErrorKind::InvalidData`] if the bytes are not a valid message.
     pub(super) fn next(&mut self) -> io::Result<FromLink> {
         let invalid = |what: String| io::Error::new(ErrorKind::InvalidData, what);
         let mut length = [0; 4];
         self.0.read_exact(&mut length)?;
         let length = frame_length(length).map_err(|error| invalid(error.to_string()))?;
-        // The buffer grows with what arrives, not with what was announced.
+        // The buffer grows with the received bytes, not with the announced length.
         let mut bytes = Vec::with_capacity(length.min(64 * 1024));
         self.0.by_ref().take(length as u64).read_to_end(&mut bytes)?;
         if bytes.len() < length {

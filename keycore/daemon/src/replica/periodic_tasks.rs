@@ -25,35 +25,36 @@ impl PeriodicTasks {
     /// How often the store is followed and records are written. A deleted key stops working within
     /// this time and the time to read the store, far below the promised 100 ms.
     const PERIOD: Duration = Duration::from_millis(25);
-    /// After each failure in a row, more periods are left out before the store is read again: this
-    /// many at most.
-    const MAX_PAUSE: u32 = 40;
-    /// The log is synced to the disk once in so many periods. A power cut loses the records of one
-    /// second's signatures at most.
-    const SYNC_EVERY: u32 = 40;
-    /// How long replies may still go out before an engine that must be restarted ends.
-    const LAST_REPLIES: Duration = Duration::from_millis(500);
+    /// Maximum number of periods to skip before the store is read again. The pause doubles with
+    /// each consecutive failure.
+    const MAX_SKIPPED_PERIODS: u32 = 40;
+    /// Number of periods between two syncs of the audit log. A power failure loses at most one
+    /// second of records.
+    const PERIODS_PER_SYNC: u32 = 40;
+    /// Time allowed for pending replies before the process exits for a restart.
+    const RESTART_GRACE_PERIOD: Duration = Duration::from_millis(500);
     /// How often expired keys, and those of ended sessions, are deleted.
-    const TIDY_EVERY: Duration = Duration::from_secs(10);
+    const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
     /// How often the log is signed and anchored, if it has new records.
-    const SIGN_EVERY: Duration = Duration::from_secs(1);
-    /// The same where the store is shared: a machine's anchors would be most of all commits.
-    const SIGN_SHARED_EVERY: Duration = Duration::from_secs(10);
+    const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+    /// The signing interval for a shared store. It is longer, because anchors would otherwise make
+    /// up most commits.
+    const SHARED_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
     /// How often to check whether a backup is due.
-    const BACKUP_EVERY: Duration = Duration::from_secs(5);
+    const BACKUP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
     /// How often to check whether the cluster key is being rotated.
-    const ROTATION_CHECK_EVERY: Duration = Duration::from_millis(500);
+    const ROTATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
     /// Pause between two batches of records, so that others can use the store.
-    const BETWEEN_BATCHES: Duration = Duration::from_millis(10);
+    const BATCH_DELAY: Duration = Duration::from_millis(10);
 
     /// How often deleted records are removed from the store's files.
-    const PURGE_EVERY: Duration = Duration::from_secs(30);
+    const PURGE_INTERVAL: Duration = Duration::from_secs(30);
     /// How long this may wait for readers. Commits are blocked meanwhile.
     const PURGE_TIMEOUT: Duration = Duration::from_millis(50);
 
-    /// Starts the threads; `store` is for one of them alone. News that come by `link` wake the one
+    /// Starts the threads. `store` is used by the purger only. Updates from `link` wake the thread
     /// that follows the store.
     pub(super) fn start(
         engine: &Arc<Engine>,
@@ -61,38 +62,47 @@ impl PeriodicTasks {
         link: Option<&StoreLink>,
         clock: Clock,
     ) -> io::Result<Self> {
-        let [followed, tidied, recorded, signed, saved, resealed] =
-            [(); 6].map(|()| Arc::clone(engine));
-        let [brings, shares] = [(); 2].map(|()| link.cloned());
+        let follower_engine = Arc::clone(engine);
+        let cleanup_engine = Arc::clone(engine);
+        let audit_engine = Arc::clone(engine);
+        let checkpoint_engine = Arc::clone(engine);
+        let backup_engine = Arc::clone(engine);
+        let reseal_engine = Arc::clone(engine);
+        let follower_link = link.cloned();
+        let checkpoint_link = link.cloned();
         let follower = PeriodicTask::start("follower", move |stopped| {
-            follow(&followed, brings.as_ref(), clock, stopped);
+            follow(&follower_engine, follower_link.as_ref(), clock, stopped);
         })?;
         if let Some(link) = link {
-            link.wakes(&follower.stop);
+            link.set_follower(&follower.stop);
         }
         Ok(Self([
             follower,
-            PeriodicTask::start("tidier", move |stopped| tidy(&tidied, clock, stopped))?,
-            PeriodicTask::start("recorder", move |stopped| record(&recorded, stopped))?,
-            PeriodicTask::start("notary", move |stopped| {
-                sign(&signed, shares.as_ref(), clock, stopped);
+            PeriodicTask::start("tidier", move |stopped| {
+                delete_expired(&cleanup_engine, clock, stopped);
             })?,
-            PeriodicTask::start("backups", move |stopped| back_up(&saved, clock, stopped))?,
-            PeriodicTask::start("resealer", move |stopped| reseal(&resealed, clock, stopped))?,
+            PeriodicTask::start("recorder", move |stopped| {
+                write_audit_log(&audit_engine, stopped);
+            })?,
+            PeriodicTask::start("notary", move |stopped| {
+                write_checkpoints(&checkpoint_engine, checkpoint_link.as_ref(), clock, stopped);
+            })?,
+            PeriodicTask::start("backups", move |stopped| back_up(&backup_engine, clock, stopped))?,
+            PeriodicTask::start("resealer", move |stopped| reseal(&reseal_engine, clock, stopped))?,
             PeriodicTask::start("purger", move |stopped| purge(store, stopped))?,
         ]))
     }
 
-    /// Ends the threads and waits for them.
+    /// Stops the threads and joins them.
     pub(super) fn stop(self) {
         for PeriodicTask { stop, thread } in self.0 {
             drop(stop);
-            let _panicked_and_said_so = thread.join();
+            let _panic_is_logged = thread.join();
         }
     }
 }
 
-/// A thread that works until its channel is closed. What is sent wakes it.
+/// A thread that runs until its channel is closed. Sending on the channel wakes it.
 #[derive(Debug)]
 struct PeriodicTask {
     stop: Arc<mpsc::SyncSender<()>>,
@@ -114,12 +124,13 @@ impl PeriodicTask {
 }
 
 fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mpsc::Receiver<()>) {
-    let mut store = FailureLog::new("the store can't be followed");
-    let (mut pause, mut next_pause) = (0, 1);
-    let mut stands_still = false;
+    let mut failures = FailureLog::new("the store can't be followed");
+    let mut pause = 0;
+    let mut next_pause = 1;
+    let mut has_logged_halt = false;
     while stopped.recv_timeout(PeriodicTasks::PERIOD) != Err(RecvTimeoutError::Disconnected) {
-        if let Some(why) = link.and_then(StoreLink::reason_to_restart) {
-            exit_for_restart(engine, stopped, why);
+        if let Some(reason) = link.and_then(StoreLink::restart_reason) {
+            exit_for_restart(engine, stopped, reason);
         }
         if pause > 0 {
             pause -= 1;
@@ -127,15 +138,15 @@ fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mps
         }
         let followed = engine.follow(clock.now());
         if let Some(link) = link {
-            link.note_applied(engine.followed());
+            link.set_applied(engine.followed());
         }
         if followed.is_err() {
             pause = next_pause;
-            next_pause = (next_pause * 2).min(PeriodicTasks::MAX_PAUSE);
+            next_pause = (next_pause * 2).min(PeriodicTasks::MAX_SKIPPED_PERIODS);
         } else {
             next_pause = 1;
         }
-        store.note(followed.as_ref().err());
+        failures.update(followed.as_ref().err());
         if engine.is_zeroized() {
             exit_for_restart(engine, stopped, "the cluster was zeroized");
         }
@@ -146,30 +157,31 @@ fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mps
                 "what unseals the cluster was changed while this engine did not follow; it needs \
                  the new secret, or shares",
             ),
-            Some(LeftBehind::PutBack(why)) if !stands_still => {
-                tracing::error!("this engine does nothing more until it is started anew: {why}");
-                stands_still = true;
+            Some(LeftBehind::PutBack(reason)) if !has_logged_halt => {
+                tracing::error!("this engine does nothing more until it is started anew: {reason}");
+                has_logged_halt = true;
             }
             _ => {}
         }
     }
 }
 
-/// Deletes what has expired. Its commits may hang, so the follower must not do this.
-fn tidy(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
-    let mut leftovers = FailureLog::new("keys whose time is over can't be deleted");
-    while stopped.recv_timeout(PeriodicTasks::TIDY_EVERY) == Err(RecvTimeoutError::Timeout) {
+/// Deletes expired keys. This has its own thread because its commits may block, which must not
+/// delay the follower.
+fn delete_expired(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
+    let mut failures = FailureLog::new("keys whose time is over can't be deleted");
+    while stopped.recv_timeout(PeriodicTasks::CLEANUP_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         if !engine.is_zeroized() {
-            leftovers.note(engine.tidy(clock.now()).as_ref().err());
+            failures.update(engine.tidy(clock.now()).as_ref().err());
         }
     }
 }
 
-/// Ends the process, whose memory still has keys of the former cluster, after a moment for the last
-/// replies and after syncing the audit log.
-fn exit_for_restart(engine: &Engine, stopped: &mpsc::Receiver<()>, why: &str) -> ! {
-    tracing::warn!("{why}; this engine ends, to be started anew");
-    let deadline = Instant::now() + PeriodicTasks::LAST_REPLIES;
+/// Exits the process, whose memory may hold outdated keys, after a grace period for pending replies
+/// and a sync of the audit log.
+fn exit_for_restart(engine: &Engine, stopped: &mpsc::Receiver<()>, reason: &str) -> ! {
+    tracing::warn!("{reason}; this engine ends, to be started anew");
+    let deadline = Instant::now() + PeriodicTasks::RESTART_GRACE_PERIOD;
     let left = || deadline.saturating_duration_since(Instant::now());
     while stopped.recv_timeout(left()).is_ok() {}
     if let Err(error) = engine.sync_audit() {
@@ -178,21 +190,21 @@ fn exit_for_restart(engine: &Engine, stopped: &mpsc::Receiver<()>, why: &str) ->
     std::process::exit(i32::from(exit::RESTART));
 }
 
-fn record(engine: &Engine, stopped: &mpsc::Receiver<()>) {
-    let mut audit = FailureLog::new("audit records wait in memory");
+fn write_audit_log(engine: &Engine, stopped: &mpsc::Receiver<()>) {
+    let mut failures = FailureLog::new("audit records wait in memory");
     let mut periods = 0;
-    let mut stopped_by = None;
+    let mut failed_test = None;
     let mut warnings = Vec::new();
     while stopped.recv_timeout(PeriodicTasks::PERIOD) == Err(RecvTimeoutError::Timeout) {
         if periods == 0 {
             warnings = check_audit_space(engine, &warnings);
         }
-        periods = (periods + 1) % PeriodicTasks::SYNC_EVERY;
+        periods = (periods + 1) % PeriodicTasks::PERIODS_PER_SYNC;
         let written = if periods == 0 { engine.sync_audit() } else { engine.flush_audit() };
-        audit.note(written.as_ref().err());
-        if stopped_by.is_none() {
-            stopped_by = engine.failed_self_test();
-            if let Some(test) = stopped_by {
+        failures.update(written.as_ref().err());
+        if failed_test.is_none() {
+            failed_test = engine.failed_self_test();
+            if let Some(test) = failed_test {
                 tracing::error!(
                     "a self-test failed, this engine does nothing more until it is started anew: \
                      {test}"
@@ -215,81 +227,88 @@ fn check_audit_space(engine: &Engine, previous: &[SpaceWarning]) -> Vec<SpaceWar
     current
 }
 
-fn sign(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mpsc::Receiver<()>) {
-    let mut notary = FailureLog::new("the audit log can't be signed and anchored");
+fn write_checkpoints(
+    engine: &Engine,
+    link: Option<&StoreLink>,
+    clock: Clock,
+    stopped: &mpsc::Receiver<()>,
+) {
+    let mut failures = FailureLog::new("the audit log can't be signed and anchored");
     let period = || match link {
-        Some(link) if link.is_shared() => PeriodicTasks::SIGN_SHARED_EVERY,
-        _ => PeriodicTasks::SIGN_EVERY,
+        Some(link) if link.is_shared() => PeriodicTasks::SHARED_CHECKPOINT_INTERVAL,
+        _ => PeriodicTasks::CHECKPOINT_INTERVAL,
     };
     while stopped.recv_timeout(period()) == Err(RecvTimeoutError::Timeout) {
-        notary.note(engine.checkpoint_audit(clock.now()).as_ref().err());
+        failures.update(engine.checkpoint_audit(clock.now()).as_ref().err());
     }
 }
 
-/// Makes the backups that are due. Each takes as long as it takes.
+/// Makes the backups that are due, without a time limit.
 fn back_up(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
-    let mut said = None;
-    while stopped.recv_timeout(PeriodicTasks::BACKUP_EVERY) == Err(RecvTimeoutError::Timeout) {
+    let mut last_error = None;
+    while stopped.recv_timeout(PeriodicTasks::BACKUP_CHECK_INTERVAL)
+        == Err(RecvTimeoutError::Timeout)
+    {
         match engine.backup_if_due(clock.now()) {
             Ok(None) => {}
             Ok(Some(made)) => {
-                said = None;
+                last_error = None;
                 tracing::info!(name = made.name, bytes = made.size, "backup made");
             }
-            Err(refusal) if said.as_ref() == Some(&refusal) => {}
+            Err(refusal) if last_error.as_ref() == Some(&refusal) => {}
             Err(refusal) => {
                 tracing::error!("no backup was made: {refusal}; trying again");
-                said = Some(refusal);
+                last_error = Some(refusal);
             }
         }
     }
 }
 
-/// Seals records with the new cluster key while it is rotated.
+/// Reseals records with the new cluster key during a rotation.
 fn reseal(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
-    let mut rotation = FailureLog::new("the rotation of the cluster key does not go on");
-    let mut pause = PeriodicTasks::ROTATION_CHECK_EVERY;
+    let mut failures = FailureLog::new("the rotation of the cluster key does not go on");
+    let mut pause = PeriodicTasks::ROTATION_CHECK_INTERVAL;
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
         let resealed = engine.reseal(clock.now());
-        rotation.note(resealed.as_ref().err());
+        failures.update(resealed.as_ref().err());
         pause = match resealed {
-            Ok(Resealed::Batch) => PeriodicTasks::BETWEEN_BATCHES,
+            Ok(Resealed::Batch) => PeriodicTasks::BATCH_DELAY,
             Ok(Resealed::Complete) => {
                 tracing::info!("the cluster key is rotated");
-                PeriodicTasks::ROTATION_CHECK_EVERY
+                PeriodicTasks::ROTATION_CHECK_INTERVAL
             }
-            Ok(Resealed::Idle) | Err(_) => PeriodicTasks::ROTATION_CHECK_EVERY,
+            Ok(Resealed::Idle) | Err(_) => PeriodicTasks::ROTATION_CHECK_INTERVAL,
         };
     }
 }
 
-/// Removes deleted records from the store's files. All replicas do this, at different moments; one
-/// that finds nothing left to remove has nothing to do.
+/// Removes deleted records from the store's files. Every replica does this on its own schedule, and
+/// a run that finds nothing to remove has no effect.
 fn purge(mut store: Box<dyn Store>, stopped: &mpsc::Receiver<()>) {
-    let mut files = FailureLog::new("deleted records stay in store.db-wal");
-    while stopped.recv_timeout(PeriodicTasks::PURGE_EVERY) == Err(RecvTimeoutError::Timeout) {
+    let mut failures = FailureLog::new("deleted records stay in store.db-wal");
+    while stopped.recv_timeout(PeriodicTasks::PURGE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         // A reader such as a backup may hold this up; it is tried again in the next period.
-        files.note(store.purge(PeriodicTasks::PURGE_TIMEOUT).as_ref().err());
+        failures.update(store.purge(PeriodicTasks::PURGE_TIMEOUT).as_ref().err());
     }
 }
 
-/// Logs a failure once when it begins and once when it is over.
+/// Logs a failure once when it begins and once when it ends.
 struct FailureLog {
-    trouble: &'static str,
+    description: &'static str,
     failing: bool,
 }
 
 impl FailureLog {
-    fn new(trouble: &'static str) -> Self {
-        Self { trouble, failing: false }
+    fn new(description: &'static str) -> Self {
+        Self { description, failing: false }
     }
 
-    fn note(&mut self, error: Option<&impl std::fmt::Display>) {
+    fn update(&mut self, error: Option<&impl std::fmt::Display>) {
         match error {
             Some(error) if !self.failing => {
-                tracing::error!("{}: {error}; trying again", self.trouble);
+                tracing::error!("{}: {error}; trying again", self.description);
             }
-            None if self.failing => tracing::info!("over: {}", self.trouble),
+            None if self.failing => tracing::info!("over: {}", self.description),
             _ => {}
         }
         self.failing = error.is_some();

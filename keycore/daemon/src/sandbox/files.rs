@@ -7,7 +7,7 @@ use landlock::{
     RulesetCreatedAttr, RulesetError, RulesetStatus, Scope, path_beneath_rules,
 };
 
-use super::{Gap, Needs, can_read};
+use super::{ConfineError, Policy, can_read};
 
 /// The version of Landlock that the rules are written for: Linux 6.12. An older kernel enforces the
 /// part that it supports.
@@ -16,36 +16,36 @@ const TARGET_VERSION: ABI = ABI::V6;
 /// The oldest version that can confine files: Linux 5.13.
 const OLDEST_VERSION: ABI = ABI::V1;
 
-/// Confines this thread, and those that it starts, to the files and the port in `needs`.
-pub(super) fn confine(needs: &Needs) -> Result<(), Gap> {
-    // The page size is read once, on some kernels from /proc, and remembered. Reading it after this
-    // point would panic.
-    let _remembered = rustix::param::page_size();
+/// Confines this thread, and those that it starts, to the files and the port in `policy`.
+pub(super) fn confine(policy: &Policy) -> Result<(), ConfineError> {
+    // rustix reads the page size once, on some kernels from /proc, and caches it. Reading it after
+    // this point would panic.
+    let _cached = rustix::param::page_size();
     let everything = AccessFs::from_all(TARGET_VERSION);
     let status = Ruleset::default()
         .set_compatibility(CompatLevel::HardRequirement)
         .handle_access(AccessFs::from_all(OLDEST_VERSION))
-        .map_err(|_| Gap::NoLandlock)?
+        .map_err(|_| ConfineError::NoLandlock)?
         .set_compatibility(CompatLevel::BestEffort)
         .handle_access(everything)?
         .handle_access(AccessNet::from_all(TARGET_VERSION))?
         .scope(Scope::from_all(TARGET_VERSION))?
         .create()?
-        .add_rules(path_beneath_rules(&needs.write, everything & !AccessFs::Execute))?
+        .add_rules(path_beneath_rules(&policy.write, everything & !AccessFs::Execute))?
         .add_rules(path_beneath_rules(
-            &needs.read,
+            &policy.read,
             AccessFs::from_read(TARGET_VERSION) & !AccessFs::Execute,
         ))?
         .add_rules(
-            needs.port.map(|port| Ok::<_, RulesetError>(NetPort::new(port, AccessNet::BindTcp))),
+            policy.port.map(|port| Ok::<_, RulesetError>(NetPort::new(port, AccessNet::BindTcp))),
         )?
         .restrict_self()?;
     if status.ruleset == RulesetStatus::NotEnforced {
-        return Err(Gap::NoLandlock);
+        return Err(ConfineError::NoLandlock);
     }
     // Test the result: this file exists and everybody may read it.
     if can_read(Path::new("/proc/self/status")) {
-        return Err(Gap::Leaky("reading other files"));
+        return Err(ConfineError::Ineffective("reading other files"));
     }
     Ok(())
 }

@@ -1,10 +1,9 @@
 //! Seccomp: the system calls that a replica may make.
 //!
-//! There are several filters, and the strictest answer counts. A call that no engine makes, and
-//! that injected code would need first, kills the process at once: the kernel logs it
-//! (`audit: type=1326`), and the supervisor starts another process. Every other call that is not in
-//! the list fails with `EPERM`, so that a C library that tries a newer call first falls back on the
-//! older one.
+//! There are several filters, and the strictest action wins. A system call that the engine never
+//! makes but an exploit would need kills the process: the kernel logs it (`audit: type=1326`), and
+//! the supervisor starts a new process. Every other unlisted call fails with `EPERM`, so that a C
+//! library that tries a newer call first falls back to the older one.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +15,10 @@ use seccompiler::{
     SeccompFilter, SeccompRule, TargetArch,
 };
 
-use super::Gap;
+use super::ConfineError;
 
 /// The calls of a replica while it serves.
-const ALLOWED: &[c_long] = &[
+const ALLOWED_SYSCALLS: &[c_long] = &[
     // Connections. Not `socket`, `bind`, `listen` or `connect`: all listening sockets are open.
     libc::SYS_accept4,
     libc::SYS_read,
@@ -116,7 +115,7 @@ const ALLOWED: &[c_long] = &[
 
 /// Older forms of the same calls, which this architecture still has.
 #[cfg(target_arch = "x86_64")]
-const ALLOWED_OF_OLD: &[c_long] = &[
+const LEGACY_SYSCALLS: &[c_long] = &[
     libc::SYS_access,
     libc::SYS_chmod,
     libc::SYS_epoll_wait,
@@ -133,7 +132,7 @@ const ALLOWED_OF_OLD: &[c_long] = &[
     libc::SYS_unlink,
 ];
 #[cfg(not(target_arch = "x86_64"))]
-const ALLOWED_OF_OLD: &[c_long] = &[];
+const LEGACY_SYSCALLS: &[c_long] = &[];
 
 /// Calls that kill a replica, in addition to [`FORBIDDEN_SYSCALLS`].
 const FORBIDDEN_SOCKET_CALLS: &[c_long] = &[libc::SYS_socket, libc::SYS_connect, libc::SYS_bind];
@@ -141,25 +140,25 @@ const FORBIDDEN_SOCKET_CALLS: &[c_long] = &[libc::SYS_socket, libc::SYS_connect,
 /// The `errno` of calls that are not in the list.
 const NOT_PERMITTED: u32 = libc::EPERM.unsigned_abs();
 /// The `errno` of `clone3`, whose flags no filter can read: the C library then uses `clone`.
-const NO_SUCH_CALL: u32 = libc::ENOSYS.unsigned_abs();
+const NOT_IMPLEMENTED: u32 = libc::ENOSYS.unsigned_abs();
 
 /// Whether the kernel supports filters.
-pub(super) fn is_supported() -> Result<(), Gap> {
-    rustix::thread::secure_computing_mode().map(drop).map_err(|_| Gap::Unsupported)
+pub(super) fn is_supported() -> Result<(), ConfineError> {
+    rustix::thread::secure_computing_mode().map(drop).map_err(|_| ConfineError::Unsupported)
 }
 
 /// Applies the filters to all threads of this process.
-pub(super) fn confine() -> Result<(), Gap> {
-    for filter in [deadly()?, clone3()?, allowed()?] {
+pub(super) fn confine() -> Result<(), ConfineError> {
+    for filter in [forbidden()?, clone3()?, allowed()?] {
         seccompiler::apply_filter_all_threads(&filter)?;
     }
     match rustix::thread::secure_computing_mode() {
         Ok(SecureComputingMode::Filter) => Ok(()),
-        _ => Err(Gap::Unsupported),
+        _ => Err(ConfineError::Unsupported),
     }
 }
 
-fn deadly() -> Result<BpfProgram, BackendError> {
+fn forbidden() -> Result<BpfProgram, BackendError> {
     let rules = FORBIDDEN_SYSCALLS
         .iter()
         .chain(FORBIDDEN_SOCKET_CALLS)
@@ -170,7 +169,7 @@ fn deadly() -> Result<BpfProgram, BackendError> {
 
 fn clone3() -> Result<BpfProgram, BackendError> {
     let rules = [(libc::SYS_clone3, Vec::new())].into();
-    program(rules, SeccompAction::Allow, SeccompAction::Errno(NO_SUCH_CALL))
+    program(rules, SeccompAction::Allow, SeccompAction::Errno(NOT_IMPLEMENTED))
 }
 
 fn allowed() -> Result<BpfProgram, BackendError> {
@@ -182,15 +181,14 @@ fn allowed() -> Result<BpfProgram, BackendError> {
     let mode = u64::from(libc::PR_GET_SECCOMP.unsigned_abs());
     let thread = u64::from(libc::CLONE_THREAD.unsigned_abs());
     let mut rules: BTreeMap<_, _> =
-        ALLOWED.iter().chain(ALLOWED_OF_OLD).map(|&call| (call, Vec::new())).collect();
+        ALLOWED_SYSCALLS.iter().chain(LEGACY_SYSCALLS).map(|&call| (call, Vec::new())).collect();
     rules.insert(
         libc::SYS_prctl,
         vec![only(0, SeccompCmpOp::Eq, name)?, only(0, SeccompCmpOp::Eq, mode)?],
     );
     // Threads only, no processes.
     rules.insert(libc::SYS_clone, vec![only(0, SeccompCmpOp::MaskedEq(thread), thread)?]);
-    // `clone3` is decided by a filter of its own. It must be allowed here, because the stricter
-    // answer counts.
+    // `clone3` has its own filter. It must be allowed here, because the stricter action wins.
     rules.insert(libc::SYS_clone3, Vec::new());
     rules.extend(
         FORBIDDEN_SYSCALLS.iter().chain(FORBIDDEN_SOCKET_CALLS).map(|&call| (call, Vec::new())),
@@ -200,9 +198,9 @@ fn allowed() -> Result<BpfProgram, BackendError> {
 
 fn program(
     rules: BTreeMap<c_long, Vec<SeccompRule>>,
-    otherwise: SeccompAction,
+    default_action: SeccompAction,
     action: SeccompAction,
 ) -> Result<BpfProgram, BackendError> {
     let architecture = TargetArch::try_from(std::env::consts::ARCH)?;
-    BpfProgram::try_from(SeccompFilter::new(rules, otherwise, action, architecture)?)
+    BpfProgram::try_from(SeccompFilter::new(rules, default_action, action, architecture)?)
 }

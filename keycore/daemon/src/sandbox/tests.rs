@@ -1,5 +1,5 @@
-//! Each case runs in a process of its own: the test starts its own program again, which confines
-//! itself and then makes one attempt.
+//! Each case runs in its own process: the test binary re-executes itself, confines itself and makes
+//! one attempt.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -20,13 +20,13 @@ enum Outcome {
     Succeeds,
     Fails,
     /// Killed by SIGSYS.
-    IsDeadly,
+    IsKilled,
 }
 
 /// An attempt; its argument is the state directory.
 type Attempt = fn(&Path) -> io::Result<()>;
 
-/// What an attacker may try, and what the engine itself must be able to do.
+/// Operations that an attacker may try, and operations that the engine needs.
 const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
     ("write a file of the state directory", Outcome::Succeeds, |state| {
         fs::write(state.join("a"), "x")
@@ -77,10 +77,10 @@ const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
         fs::write(state.join("../d"), "x")
     }),
     ("start a process", Outcome::Fails, |_| Command::new("/bin/true").status().map(drop)),
-    ("become another program", Outcome::IsDeadly, |_| Err(Command::new("/bin/true").exec())),
-    ("connect over TCP", Outcome::IsDeadly, |_| TcpStream::connect("127.0.0.1:9").map(drop)),
-    ("listen on TCP", Outcome::IsDeadly, |_| TcpListener::bind("127.0.0.1:0").map(drop)),
-    ("connect to another Unix socket", Outcome::IsDeadly, |_| {
+    ("become another program", Outcome::IsKilled, |_| Err(Command::new("/bin/true").exec())),
+    ("connect over TCP", Outcome::IsKilled, |_| TcpStream::connect("127.0.0.1:9").map(drop)),
+    ("listen on TCP", Outcome::IsKilled, |_| TcpListener::bind("127.0.0.1:0").map(drop)),
+    ("connect to another Unix socket", Outcome::IsKilled, |_| {
         UnixStream::connect("/run/x").map(drop)
     }),
 ];
@@ -93,14 +93,15 @@ fn attempt() {
         panic!("another test starts this one")
     };
     let state = Path::new(&state);
-    files::confine(&Needs { write: vec![state.to_owned()], read: Vec::new(), port: None }).unwrap();
+    files::confine(&Policy { write: vec![state.to_owned()], read: Vec::new(), port: None })
+        .unwrap();
     syscalls::confine().unwrap();
     let (_, _, attempt) = ATTEMPTS[number.parse::<usize>().unwrap()];
     std::process::exit(if attempt(state).is_ok() { 0 } else { 1 });
 }
 
 #[test]
-fn what_is_needed_works_and_nothing_else() {
+fn the_sandbox_allows_only_required_operations() {
     let directory = tempfile::tempdir().unwrap();
     let state = directory.path().join("state");
     fs::create_dir(&state).unwrap();
@@ -114,7 +115,7 @@ fn what_is_needed_works_and_nothing_else() {
         let outcome = match (status.status.code(), status.status.signal()) {
             (Some(0), _) => Outcome::Succeeds,
             (Some(1), _) => Outcome::Fails,
-            (_, Some(libc::SIGSYS)) => Outcome::IsDeadly,
+            (_, Some(libc::SIGSYS)) => Outcome::IsKilled,
             _ => panic!("{what}: {status:?}"),
         };
         assert_eq!(&outcome, expected, "{what}: {}", String::from_utf8_lossy(&status.stderr));
@@ -122,24 +123,26 @@ fn what_is_needed_works_and_nothing_else() {
 }
 
 #[test]
-fn what_a_replica_needs_follows_the_configuration() {
+fn the_policy_follows_the_configuration() {
     let config =
         Config::parse("state-dir = '/a'\nsocket-dir = '/b'\nunseal-file = '/c/unseal'").unwrap();
-    let needs = Needs::of(&config, 0);
-    assert_eq!(needs.write, [Path::new("/a"), Path::new("/b")]);
-    assert_eq!(needs.read, ["/c/unseal", "/dev/urandom", "/dev/sysgenid"].map(Path::new));
-    assert_eq!(needs.port, None);
+    let policy = Policy::new(&config, 0);
+    assert_eq!(policy.write, [Path::new("/a"), Path::new("/b")]);
+    assert_eq!(policy.read, ["/c/unseal", "/dev/urandom", "/dev/sysgenid"].map(Path::new));
+    assert_eq!(policy.port, None);
     let config = Config::parse("replicas = 2\nlisten-tcp = ['[::]:2223', '[::]:2224']").unwrap();
-    assert_eq!([0, 1].map(|index| Needs::of(&config, index).port), [Some(2223), Some(2224)]);
+    assert_eq!([0, 1].map(|index| Policy::new(&config, index).port), [Some(2223), Some(2224)]);
 }
 
 #[test]
-fn a_gap_is_fatal_where_the_sandbox_is_required() {
-    let gap = || Err(Gap::Unsupported);
-    assert!(tolerate(Sandbox::BestEffort, "landlock", gap()).is_ok());
-    let error = tolerate(Sandbox::Required, "landlock", gap()).unwrap_err().to_string();
-    assert!(error.contains("landlock") && error.contains("sandbox"), "{error}");
+fn a_missing_mechanism_is_fatal_if_the_sandbox_is_required() {
+    let unsupported = || Err(ConfineError::Unsupported);
+    assert!(enforce_level(Sandbox::BestEffort, "landlock", unsupported()).is_ok());
     let error =
-        tolerate(Sandbox::Required, "landlock", Err(Gap::NoLandlock)).unwrap_err().to_string();
+        enforce_level(Sandbox::Required, "landlock", unsupported()).unwrap_err().to_string();
+    assert!(error.contains("landlock") && error.contains("sandbox"), "{error}");
+    let error = enforce_level(Sandbox::Required, "landlock", Err(ConfineError::NoLandlock))
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("/sys/kernel/security/lsm"), "{error}");
 }

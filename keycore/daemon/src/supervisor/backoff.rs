@@ -1,41 +1,42 @@
-//! How long to wait before a dead replica is started again. When clients connect to it again is up
-//! to them: `pool/backoff.rs` of `keycore-client`.
+//! The delay before a dead replica is restarted. Clients have their own backoff for reconnecting,
+//! in `pool/backoff.rs` of `keycore-client`.
 
 use std::time::Duration;
 
-/// Counts deaths in a row.
+/// Counts consecutive crashes.
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
-    deaths: u32,
+    crashes: u32,
 }
 
 impl Backoff {
-    /// A replica that served for this long starts with a new count.
-    const STABLE: Duration = Duration::from_secs(2);
-    /// First and longest wait for a replica that dies before it serves.
-    const NEVER_SERVED: (Duration, Duration) =
+    /// Serving for this long resets the count.
+    const STABLE_UPTIME: Duration = Duration::from_secs(2);
+    /// Initial and maximum delay for a replica that dies before it serves.
+    const NEVER_SERVED_DELAYS: (Duration, Duration) =
         (Duration::from_millis(100), Duration::from_secs(10));
-    /// Second and longest wait for a replica that served only for a moment; its first restart is
-    /// immediate. The waits are short, because clients depend on it.
-    const SHORT_LIVED: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+    /// Initial and maximum delay for a replica that served only briefly, after one immediate
+    /// restart. The delays are short because clients depend on the replica.
+    const SHORT_LIVED_DELAYS: (Duration, Duration) =
+        (Duration::from_millis(50), Duration::from_secs(1));
 
-    /// The wait after the death of a process that has `served` for so long; `None` if it never
-    /// served.
-    pub(super) fn after(&mut self, served: Option<Duration>) -> Duration {
-        let (first, longest, doublings) = match served {
-            Some(served) if served >= Self::STABLE => {
-                self.deaths = 0;
+    /// Returns the delay before restarting a process that served for `uptime`, or never served if
+    /// that is `None`.
+    pub(super) fn next_delay(&mut self, uptime: Option<Duration>) -> Duration {
+        let (initial, max, doublings) = match uptime {
+            Some(uptime) if uptime >= Self::STABLE_UPTIME => {
+                self.crashes = 0;
                 return Duration::ZERO;
             }
-            Some(_) if self.deaths == 0 => {
-                self.deaths = 1;
+            Some(_) if self.crashes == 0 => {
+                self.crashes = 1;
                 return Duration::ZERO;
             }
-            Some(_) => (Self::SHORT_LIVED.0, Self::SHORT_LIVED.1, self.deaths - 1),
-            None => (Self::NEVER_SERVED.0, Self::NEVER_SERVED.1, self.deaths),
+            Some(_) => (Self::SHORT_LIVED_DELAYS.0, Self::SHORT_LIVED_DELAYS.1, self.crashes - 1),
+            None => (Self::NEVER_SERVED_DELAYS.0, Self::NEVER_SERVED_DELAYS.1, self.crashes),
         };
-        self.deaths = self.deaths.saturating_add(1);
-        first.saturating_mul(2_u32.saturating_pow(doublings)).min(longest)
+        self.crashes = self.crashes.saturating_add(1);
+        initial.saturating_mul(2_u32.saturating_pow(doublings)).min(max)
     }
 }
 
@@ -43,34 +44,34 @@ impl Backoff {
 mod tests {
     use super::*;
 
-    fn waits(served: Option<Duration>, count: usize) -> Vec<u128> {
+    fn delays(uptime: Option<Duration>, count: usize) -> Vec<u128> {
         let mut backoff = Backoff::default();
-        (0..count).map(|_| backoff.after(served).as_millis()).collect()
+        (0..count).map(|_| backoff.next_delay(uptime).as_millis()).collect()
     }
 
     #[test]
-    fn who_served_returns_at_once() {
-        assert_eq!(waits(Some(Duration::from_secs(2)), 3), [0, 0, 0]);
+    fn a_stable_replica_restarts_immediately() {
+        assert_eq!(delays(Some(Duration::from_secs(2)), 3), [0, 0, 0]);
     }
 
     #[test]
-    fn who_dies_young_waits_longer_each_time_but_never_above_a_second() {
-        assert_eq!(waits(Some(Duration::ZERO), 8), [0, 50, 100, 200, 400, 800, 1000, 1000]);
+    fn a_short_lived_replica_backs_off_up_to_one_second() {
+        assert_eq!(delays(Some(Duration::ZERO), 8), [0, 50, 100, 200, 400, 800, 1000, 1000]);
     }
 
     #[test]
-    fn who_can_not_start_waits_up_to_ten_seconds() {
-        assert_eq!(waits(None, 9), [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000]);
-        assert_eq!(waits(None, 100).last(), Some(&10_000), "and the doubling never overflows");
+    fn a_replica_that_cannot_start_backs_off_up_to_ten_seconds() {
+        assert_eq!(delays(None, 9), [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000]);
+        assert_eq!(delays(None, 100).last(), Some(&10_000), "and the doubling never overflows");
     }
 
     #[test]
-    fn a_settled_life_forgives_what_was() {
+    fn stable_uptime_resets_the_backoff() {
         let mut backoff = Backoff::default();
         for _ in 0..5 {
-            backoff.after(None);
+            backoff.next_delay(None);
         }
-        assert_eq!(backoff.after(Some(Backoff::STABLE)), Duration::ZERO);
-        assert_eq!(backoff.after(None), Duration::from_millis(100));
+        assert_eq!(backoff.next_delay(Some(Backoff::STABLE_UPTIME)), Duration::ZERO);
+        assert_eq!(backoff.next_delay(None), Duration::from_millis(100));
     }
 }

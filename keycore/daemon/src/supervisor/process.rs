@@ -13,14 +13,14 @@ use super::program::Program;
 
 /// A running replica.
 ///
-/// Its standard input is a pipe whose other end only this process holds. The replica ends when that
-/// closes: because the supervisor closes it or is killed. It writes to its standard output once it
-/// serves. Dropping this value kills the replica.
+/// Its standard input is a pipe whose write end only the supervisor holds. The replica exits when
+/// the pipe closes, either deliberately or because the supervisor was killed. It writes to its
+/// standard output once it is serving. Dropping this value kills the replica.
 #[derive(Debug)]
 pub(super) struct ReplicaProcess {
     child: Child,
-    lifeline: Option<ChildStdin>,
-    notices: Option<Receiver>,
+    stdin: Option<ChildStdin>,
+    ready_pipe: Option<Receiver>,
     started: Instant,
     ready: Option<Instant>,
 }
@@ -28,33 +28,34 @@ pub(super) struct ReplicaProcess {
 impl ReplicaProcess {
     /// Starts `program` as replica `index`.
     ///
-    /// The replica gets a process group of its own, so that Ctrl-C at a terminal reaches the
-    /// supervisor only. If `others_serve`, it starts at a lower priority than theirs.
+    /// The replica gets its own process group, so that Ctrl-C at a terminal reaches only the
+    /// supervisor. If `others_serving`, it starts at a lower priority.
     pub(super) fn start(
         program: &Program,
         config: &Path,
         index: u16,
-        others_serve: bool,
+        others_serving: bool,
         registry: &Registry,
     ) -> io::Result<Self> {
         let mut child = program
             .command()
             .args(["replica", "--index", &index.to_string(), "--config"])
             .arg(config)
-            .args(others_serve.then_some("--give-way"))
+            .args(others_serving.then_some("--give-way"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .process_group(0)
             .spawn()?;
-        let (lifeline, stdout) = (child.stdin.take(), child.stdout.take());
+        let stdin = child.stdin.take();
+        let stdout = child.stdout.take();
         // If one of the following steps fails, the child is dropped, and that kills it.
         let mut process =
-            Self { child, lifeline, notices: None, started: Instant::now(), ready: None };
+            Self { child, stdin, ready_pipe: None, started: Instant::now(), ready: None };
         if let Some(stdout) = stdout {
-            let mut notices = Receiver::from(stdout);
-            notices.set_nonblocking(true)?;
-            registry.register(&mut notices, Token(usize::from(index)), Interest::READABLE)?;
-            process.notices = Some(notices);
+            let mut ready_pipe = Receiver::from(stdout);
+            ready_pipe.set_nonblocking(true)?;
+            registry.register(&mut ready_pipe, Token(usize::from(index)), Interest::READABLE)?;
+            process.ready_pipe = Some(ready_pipe);
         }
         Ok(process)
     }
@@ -65,31 +66,31 @@ impl ReplicaProcess {
 
     /// How long the start took, if the replica has begun to serve since the last call.
     pub(super) fn became_ready(&mut self) -> Option<Duration> {
-        let notices = self.notices.as_mut().filter(|_| self.ready.is_none())?;
-        let said = notices.read(&mut [0; 64]).is_ok_and(|count| count > 0);
-        said.then(|| self.ready.insert(Instant::now()).duration_since(self.started))
+        let ready_pipe = self.ready_pipe.as_mut().filter(|_| self.ready.is_none())?;
+        let is_ready = ready_pipe.read(&mut [0; 64]).is_ok_and(|count| count > 0);
+        is_ready.then(|| self.ready.insert(Instant::now()).duration_since(self.started))
     }
 
-    /// How long it has served; `None` if it hasn't begun to.
-    pub(super) fn served(&self) -> Option<Duration> {
+    /// Returns how long the replica has been serving, or `None` if it is not ready yet.
+    pub(super) fn uptime(&self) -> Option<Duration> {
         self.ready.map(|ready| ready.elapsed())
     }
 
-    /// Its exit status, if it has ended.
-    pub(super) fn ended(&mut self) -> Option<ExitStatus> {
+    /// Returns the exit status, if the replica has exited.
+    pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
-    /// Asks the replica to end.
-    pub(super) fn end(&mut self) {
-        self.lifeline = None;
+    /// Asks the replica to stop, by closing its standard input.
+    pub(super) fn stop(&mut self) {
+        self.stdin = None;
     }
 }
 
 impl Drop for ReplicaProcess {
     fn drop(&mut self) {
-        if self.ended().is_none() {
-            let _ended_just_now = self.child.kill();
+        if self.exit_status().is_none() {
+            let _already_exited = self.child.kill();
             let _reaped = self.child.wait();
         }
     }

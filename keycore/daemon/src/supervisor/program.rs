@@ -7,11 +7,11 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// An executable that stays the same when its file is replaced. So a replica that dies while a new
-/// version is being installed comes back in a version that was checked.
+/// A handle to an executable that stays valid when its file is replaced. A replica that dies during
+/// an installation therefore restarts in a version that was checked.
 #[derive(Debug)]
 pub(super) enum Program {
-    /// The one that the supervisor runs.
+    /// The supervisor's own executable.
     Own,
     Opened(File),
 }

@@ -1,6 +1,5 @@
-//! A rolling restart: replicas are restarted with a new configuration one after the other, so that
-//! clients always find the others. If the first does not serve again, the others keep running as
-//! they are.
+//! Rolling restarts: replicas restart with a new configuration one at a time, so that clients can
+//! always reach the others. If a replica fails to come back, the rest keep running unchanged.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -9,16 +8,16 @@ use std::time::{Duration, Instant};
 use super::program::Program;
 use crate::config::{Config, Unseal};
 
-/// Checks whether the replicas of `config` can be restarted as `program`, with what its file says
-/// now. The error is the reason why not.
+/// Checks that the replicas of `config` can be restarted as `program` with the current content of
+/// the file at `path`. The error is the reason why not.
 pub(super) fn check(program: &Program, config: &Config, path: &Path) -> Result<(), String> {
     let new = Config::load(path).map_err(|error| error.to_string())?;
-    let takes_a_restart = [
+    let needs_full_restart = [
         ("state-dir", new.state_dir != config.state_dir),
         ("socket-dir", new.socket_dir != config.socket_dir),
         ("replicas", new.replicas != config.replicas),
     ];
-    if let Some((key, _)) = takes_a_restart.iter().find(|(_, changed)| *changed) {
+    if let Some((key, _)) = needs_full_restart.iter().find(|(_, changed)| *changed) {
         return Err(format!("a new `{key}` takes a restart of the service"));
     }
     if new.unseal == Unseal::Custodians {
@@ -27,7 +26,7 @@ pub(super) fn check(program: &Program, config: &Config, path: &Path) -> Result<(
                 .to_owned(),
         );
     }
-    // A process of its own runs the check, so that the supervisor never reads a secret.
+    // A separate process runs the check, so that the supervisor never reads a secret.
     let check = program.command().arg("check").arg("--config").arg(path).output();
     let check = check.map_err(|error| format!("it can't be checked: {error}"))?;
     if check.status.success() {
@@ -36,8 +35,8 @@ pub(super) fn check(program: &Program, config: &Config, path: &Path) -> Result<(
     if check.stderr.is_empty() {
         return Err(format!("its check failed ({})", check.status));
     }
-    let said = String::from_utf8_lossy(&check.stderr);
-    Err(said.trim().trim_start_matches("hsm-engine: ").to_owned())
+    let stderr = String::from_utf8_lossy(&check.stderr);
+    Err(stderr.trim().trim_start_matches("hsm-engine: ").to_owned())
 }
 
 /// The replicas that are still to be restarted.
@@ -49,74 +48,74 @@ pub(super) struct RollingRestart {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// It was asked to end, and is killed at this time.
-    Ending(Instant),
-    /// It was started again, and has to serve before the next one's turn.
+    /// The replica was asked to stop, and is killed at this time.
+    Stopping(Instant),
+    /// The replica was restarted, and must be ready before the next one is stopped.
     Starting,
 }
 
 /// The next action of a rolling restart.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Ask it to end.
-    End(u16),
-    /// Kill it: it did not end in time.
+    /// Ask the replica to stop.
+    Stop(u16),
+    /// Kill the replica, which did not stop in time.
     Kill(u16),
 }
 
 impl RollingRestart {
-    /// From the request to end to SIGKILL; longer than a replica's own drain.
-    const GRACE: Duration = Duration::from_secs(8);
+    /// Time from the stop request to SIGKILL. Longer than a replica's own drain.
+    const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
     /// Restarts all `replicas`, even those that were just restarted.
     pub(super) fn begin(&mut self, replicas: u16) {
         self.waiting = (0..replicas).collect();
     }
 
-    /// Restarts once more those of the `replicas` that have had their turn, and leaves the others
-    /// as they are. The one that has `failed` is started anyway.
-    pub(super) fn turn_back(&mut self, replicas: u16, failed: u16) {
-        let had_turn = |index: &u16| *index != failed && !self.waiting.contains(index);
-        self.waiting = (0..replicas).filter(had_turn).collect();
+    /// Schedules another restart of the replicas that were already restarted, and cancels the
+    /// remaining ones. The `failed` replica is restarted anyway.
+    pub(super) fn roll_back(&mut self, replicas: u16, failed: u16) {
+        let was_restarted = |index: &u16| *index != failed && !self.waiting.contains(index);
+        self.waiting = (0..replicas).filter(was_restarted).collect();
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         self.waiting.is_empty() && self.current.is_none()
     }
 
-    /// The action that is due at `now`. The next replica is ended only while `all_serve`.
-    pub(super) fn next(&mut self, now: Instant, all_serve: bool) -> Option<Step> {
+    /// Returns the action that is due at `now`. The next replica is stopped only if `all_serving`.
+    pub(super) fn next(&mut self, now: Instant, all_serving: bool) -> Option<Step> {
         match self.current {
-            Some((index, Stage::Ending(kill_at))) if now >= kill_at => {
+            Some((index, Stage::Stopping(kill_at))) if now >= kill_at => {
                 self.current = Some((index, Stage::Starting));
                 return Some(Step::Kill(index));
             }
             Some(_) => return None,
             None => {}
         }
-        let index = if all_serve { self.waiting.pop_front()? } else { return None };
-        self.current = Some((index, Stage::Ending(now + Self::GRACE)));
-        Some(Step::End(index))
+        let index = if all_serving { self.waiting.pop_front()? } else { return None };
+        self.current = Some((index, Stage::Stopping(now + Self::STOP_TIMEOUT)));
+        Some(Step::Stop(index))
     }
 
-    /// Replica `index` has ended. Returns whether it was asked to.
-    pub(super) fn ended(&mut self, index: u16) -> bool {
-        let asked = matches!(self.current, Some((current, Stage::Ending(_))) if current == index);
+    /// Records that replica `index` has exited. Returns whether it was asked to.
+    pub(super) fn on_exit(&mut self, index: u16) -> bool {
+        let asked = matches!(self.current, Some((current, Stage::Stopping(_))) if current == index);
         if asked {
             self.current = Some((index, Stage::Starting));
         }
         asked
     }
 
-    /// Replica `index` has begun to serve.
-    pub(super) fn ready(&mut self, index: u16) {
+    /// Records that replica `index` is ready.
+    pub(super) fn on_ready(&mut self, index: u16) {
         self.current.take_if(|current| *current == (index, Stage::Starting));
     }
 
     /// When to call [`RollingRestart::next`] again even if nothing happens.
     pub(super) fn kill_at(&self) -> Option<Instant> {
         match self.current {
-            Some((_, Stage::Ending(kill_at))) => Some(kill_at),
+            Some((_, Stage::Stopping(kill_at))) => Some(kill_at),
             _ => None,
         }
     }
@@ -127,44 +126,49 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_after_the_other_and_only_while_the_others_serve() {
-        let (mut rolling_restart, now) = (RollingRestart::default(), Instant::now());
+    fn replicas_restart_one_at_a_time_while_the_others_serve() {
+        let mut rolling_restart = RollingRestart::default();
+        let now = Instant::now();
         assert_eq!(rolling_restart.next(now, true), None);
         rolling_restart.begin(2);
         assert_eq!(rolling_restart.next(now, false), None);
-        assert_eq!(rolling_restart.next(now, true), Some(Step::End(0)));
-        assert!(!rolling_restart.ended(1), "that one died by itself");
-        assert!(rolling_restart.ended(0));
+        assert_eq!(rolling_restart.next(now, true), Some(Step::Stop(0)));
+        assert!(!rolling_restart.on_exit(1), "that one died by itself");
+        assert!(rolling_restart.on_exit(0));
         assert_eq!(
-            rolling_restart.next(now + RollingRestart::GRACE, true),
+            rolling_restart.next(now + RollingRestart::STOP_TIMEOUT, true),
             None,
             "until its successor serves"
         );
-        assert!(!rolling_restart.ended(0), "a successor that dies is a death like others");
-        rolling_restart.ready(0);
-        assert_eq!(rolling_restart.next(now, true), Some(Step::End(1)));
-        assert_eq!(rolling_restart.kill_at(), Some(now + RollingRestart::GRACE));
-        assert_eq!(rolling_restart.next(now + RollingRestart::GRACE, true), Some(Step::Kill(1)));
-        rolling_restart.ready(1);
+        assert!(!rolling_restart.on_exit(0), "a successor that dies is a death like others");
+        rolling_restart.on_ready(0);
+        assert_eq!(rolling_restart.next(now, true), Some(Step::Stop(1)));
+        assert_eq!(rolling_restart.kill_at(), Some(now + RollingRestart::STOP_TIMEOUT));
+        assert_eq!(
+            rolling_restart.next(now + RollingRestart::STOP_TIMEOUT, true),
+            Some(Step::Kill(1))
+        );
+        rolling_restart.on_ready(1);
         assert_eq!(rolling_restart.next(now, true), None);
     }
 
     #[test]
-    fn after_a_failure_only_those_that_were_changed_are_restarted() {
-        let (mut rolling_restart, now) = (RollingRestart::default(), Instant::now());
+    fn a_rollback_restarts_only_upgraded_replicas() {
+        let mut rolling_restart = RollingRestart::default();
+        let now = Instant::now();
         let restart = |rolling_restart: &mut RollingRestart, index| {
-            assert_eq!(rolling_restart.next(now, true), Some(Step::End(index)));
-            assert!(rolling_restart.ended(index));
+            assert_eq!(rolling_restart.next(now, true), Some(Step::Stop(index)));
+            assert!(rolling_restart.on_exit(index));
         };
         rolling_restart.begin(3);
         restart(&mut rolling_restart, 0);
-        rolling_restart.ready(0);
+        rolling_restart.on_ready(0);
         restart(&mut rolling_restart, 1);
-        rolling_restart.turn_back(3, 1);
+        rolling_restart.roll_back(3, 1);
         assert_eq!(rolling_restart.next(now, true), None, "until the failed one serves again");
-        rolling_restart.ready(1);
+        rolling_restart.on_ready(1);
         restart(&mut rolling_restart, 0);
-        rolling_restart.ready(0);
-        assert!(rolling_restart.is_over());
+        rolling_restart.on_ready(0);
+        assert!(rolling_restart.is_finished());
     }
 }

@@ -1,4 +1,4 @@
-//! A queue that serves client groups in turn.
+//! A queue that serves client groups round-robin.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -6,10 +6,9 @@ use super::Task;
 use crate::client_group::ClientGroup;
 use crate::connection_id::ConnectionId;
 
-/// Takes one job of each group in turn, regardless of the number of its connections; among the
-/// connections of a group, one job of each in turn; and from one connection, first in, first out.
-/// So a group that queues a hundred jobs on a hundred connections delays another group's job by a
-/// single one.
+/// Serves groups round-robin regardless of their number of connections, the connections of a group
+/// round-robin, and the jobs of a connection in FIFO order. A group that queues a hundred jobs on a
+/// hundred connections thus delays another group's job by only one job.
 #[derive(Debug)]
 pub(super) struct FairQueue<J> {
     waiting: HashMap<ClientGroup, GroupQueue<J>>,
@@ -21,7 +20,7 @@ pub(super) struct FairQueue<J> {
 /// The waiting jobs of one group.
 #[derive(Debug)]
 struct GroupQueue<J> {
-    of: HashMap<ConnectionId, VecDeque<Task<J>>>,
+    connections: HashMap<ConnectionId, VecDeque<Task<J>>>,
     /// Each of its connections that has jobs waiting, once.
     rotation: VecDeque<ConnectionId>,
     length: usize,
@@ -38,7 +37,7 @@ impl<J> FairQueue<J> {
     }
 
     /// Number of waiting tasks of one group.
-    pub(super) fn waiting_of(&self, group: ClientGroup) -> usize {
+    pub(super) fn group_len(&self, group: ClientGroup) -> usize {
         self.waiting.get(&group).map_or(0, |queue| queue.length)
     }
 
@@ -65,7 +64,7 @@ impl<J> FairQueue<J> {
         Some(task)
     }
 
-    /// Removes all tasks of one connection, whoever was logged in on it when they were queued.
+    /// Removes all tasks of one connection, from any group: its user may have changed in between.
     pub(super) fn remove(&mut self, connection: ConnectionId) -> Vec<Task<J>> {
         let mut removed = Vec::new();
         self.waiting.retain(|_group, queue| {
@@ -82,12 +81,12 @@ impl<J> FairQueue<J> {
 
 impl<J> GroupQueue<J> {
     fn new() -> Self {
-        Self { of: HashMap::new(), rotation: VecDeque::new(), length: 0 }
+        Self { connections: HashMap::new(), rotation: VecDeque::new(), length: 0 }
     }
 
     fn push(&mut self, task: Task<J>) {
         let connection = task.connection;
-        let tasks = self.of.entry(connection).or_default();
+        let tasks = self.connections.entry(connection).or_default();
         if tasks.is_empty() {
             self.rotation.push_back(connection);
         }
@@ -97,10 +96,10 @@ impl<J> GroupQueue<J> {
 
     fn pop(&mut self) -> Option<Task<J>> {
         let connection = self.rotation.pop_front()?;
-        let tasks = self.of.get_mut(&connection)?;
+        let tasks = self.connections.get_mut(&connection)?;
         let task = tasks.pop_front()?;
         if tasks.is_empty() {
-            self.of.remove(&connection);
+            self.connections.remove(&connection);
         } else {
             self.rotation.push_back(connection);
         }
@@ -109,7 +108,7 @@ impl<J> GroupQueue<J> {
     }
 
     fn remove(&mut self, connection: ConnectionId) -> VecDeque<Task<J>> {
-        let Some(tasks) = self.of.remove(&connection) else { return VecDeque::new() };
+        let Some(tasks) = self.connections.remove(&connection) else { return VecDeque::new() };
         self.rotation.retain(|&other| other != connection);
         self.length -= tasks.len();
         tasks
@@ -139,19 +138,19 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_on_many_connections_delays_another_by_one_job_each() {
+    fn a_flood_on_many_connections_delays_another_group_by_one_job() {
         let mut queue = FairQueue::new();
         for job in 0..100 {
             queue.push(task(ONE, 1000 + job as usize, job));
         }
         queue.push(task(TWO, 2, 200));
         queue.push(task(TWO, 2, 201));
-        assert_eq!(queue.waiting_of(ONE), 100);
+        assert_eq!(queue.group_len(ONE), 100);
         assert_eq!(drain(&mut queue)[..5], [0, 200, 1, 201, 2]);
     }
 
     #[test]
-    fn of_one_party_the_connections_take_turns() {
+    fn connections_of_a_group_take_turns() {
         let mut queue = FairQueue::new();
         for (connection, job) in [(1, 0), (1, 1), (1, 2), (2, 20), (3, 30), (2, 21)] {
             queue.push(task(ONE, connection, job));
@@ -161,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_connection_frees_its_places_and_leaves_the_others() {
+    fn removing_a_connection_drops_only_its_tasks() {
         let mut queue = FairQueue::new();
         // The first connection logged in between its two jobs.
         for (group, connection, job) in [(ONE, 1, 0), (TWO, 2, 1), (TWO, 1, 2), (ONE, 4, 4)] {
@@ -169,7 +168,7 @@ mod tests {
         }
         assert_eq!(queue.remove(ConnectionId { slot: 1, serial: 0 }).len(), 2);
         assert!(queue.remove(ConnectionId { slot: 1, serial: 1 }).is_empty());
-        assert_eq!((queue.len(), queue.waiting_of(ONE), queue.waiting_of(TWO)), (2, 1, 1));
+        assert_eq!((queue.len(), queue.group_len(ONE), queue.group_len(TWO)), (2, 1, 1));
         queue.push(task(ONE, 3, 3));
         assert_eq!(drain(&mut queue), [4, 1, 3]);
         assert_eq!(queue.len(), 0);

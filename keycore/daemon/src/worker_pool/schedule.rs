@@ -11,8 +11,8 @@ use crate::connection_id::ConnectionId;
 /// kinds alternates between them, so that signatures never stop logins.
 ///
 /// The limit is divided by dynamic thresholds (Choudhury and Hahne, 1998): no group may have more
-/// jobs waiting than there are free places. So one group fills half of the queue at most, two fill
-/// two thirds of it, and there is always a place for another one.
+/// jobs queued than there are free slots. One group thus fills at most half of the queue, two fill
+/// two thirds, and there is always a slot for another group.
 #[derive(Debug)]
 pub(super) struct Schedule<J> {
     light: FairQueue<J>,
@@ -38,9 +38,9 @@ impl<J> Schedule<J> {
 
     /// Returns the task as an error if its group may not queue more.
     pub(super) fn push(&mut self, task: Task<J>) -> Result<(), Task<J>> {
-        let room = self.capacity - self.len();
-        let own = self.light.waiting_of(task.group) + self.heavy.waiting_of(task.group);
-        if own >= room {
+        let free = self.capacity - self.len();
+        let queued = self.light.group_len(task.group) + self.heavy.group_len(task.group);
+        if queued >= free {
             return Err(task);
         }
         if task.heavy {
@@ -51,7 +51,7 @@ impl<J> Schedule<J> {
         Ok(())
     }
 
-    /// The next task for a free thread, which must call [`Schedule::ended`] after it.
+    /// Returns the next task for a free thread, which must call [`Schedule::on_finished`] afterwards.
     pub(super) fn pop(&mut self) -> Option<Task<J>> {
         let heavy_allowed = self.heavy_running < self.heavy_limit && self.heavy.len() > 0;
         let take_heavy = heavy_allowed && (self.heavy_next || self.light.len() == 0);
@@ -66,8 +66,8 @@ impl<J> Schedule<J> {
         self.light.len() + self.heavy.len()
     }
 
-    /// A task that was taken has ended.
-    pub(super) fn ended(&mut self, heavy: bool) {
+    /// Records that a task from [`Schedule::pop`] has finished.
+    pub(super) fn on_finished(&mut self, heavy: bool) {
         self.heavy_running -= usize::from(heavy);
     }
 
@@ -92,11 +92,11 @@ mod tests {
     }
 
     fn task(request: u32, heavy: bool) -> Task<()> {
-        task_of(0, request, heavy)
+        task_for_uid(0, request, heavy)
     }
 
     /// Each task on a connection of its own.
-    fn task_of(uid: u32, request: u32, heavy: bool) -> Task<()> {
+    fn task_for_uid(uid: u32, request: u32, heavy: bool) -> Task<()> {
         Task {
             connection: ConnectionId { slot: request as usize, serial: u64::from(uid) },
             group: ClientGroup::Local(uid),
@@ -118,7 +118,7 @@ mod tests {
         assert!(schedule.pop().is_none(), "the third thread waits for a light job");
         schedule.push(task(9, false)).unwrap();
         assert_eq!(schedule.pop().unwrap().request, 9);
-        schedule.ended(true);
+        schedule.on_finished(true);
         assert_eq!(schedule.pop().unwrap().request, 2);
     }
 
@@ -131,7 +131,7 @@ mod tests {
         }
         let order: Vec<_> = std::iter::from_fn(|| {
             let task = schedule.pop()?;
-            schedule.ended(task.heavy);
+            schedule.on_finished(task.heavy);
             Some(task.request)
         })
         .collect();
@@ -139,26 +139,26 @@ mod tests {
     }
 
     #[test]
-    fn gives_back_what_does_not_fit_and_takes_again_when_there_is_room() {
+    fn a_full_queue_returns_the_task_until_a_slot_is_free() {
         let mut schedule = schedule(1, 2);
-        schedule.push(task_of(0, 0, true)).unwrap();
-        schedule.push(task_of(1, 1, false)).unwrap();
-        assert_eq!(schedule.push(task_of(2, 2, false)).unwrap_err().request, 2);
+        schedule.push(task_for_uid(0, 0, true)).unwrap();
+        schedule.push(task_for_uid(1, 1, false)).unwrap();
+        assert_eq!(schedule.push(task_for_uid(2, 2, false)).unwrap_err().request, 2);
         assert_eq!(schedule.pop().unwrap().request, 1);
-        schedule.push(task_of(3, 3, false)).unwrap();
-        assert!(schedule.push(task_of(4, 4, false)).is_err());
+        schedule.push(task_for_uid(3, 3, false)).unwrap();
+        assert!(schedule.push(task_for_uid(4, 4, false)).is_err());
     }
 
     #[test]
-    fn floods_leave_a_place_to_a_newcomer() {
+    fn floods_leave_a_slot_for_a_new_group() {
         let mut schedule = schedule(2, 100);
         for (flood, fills) in [(0, 50), (1, 25), (2, 13), (3, 6)] {
-            let taken =
-                (0..1000).filter(|&request| schedule.push(task_of(flood, request, true)).is_ok());
+            let taken = (0..1000)
+                .filter(|&request| schedule.push(task_for_uid(flood, request, true)).is_ok());
             assert_eq!(taken.count(), fills, "group {flood}");
         }
-        schedule.push(task_of(4, 0, false)).unwrap();
+        schedule.push(task_for_uid(4, 0, false)).unwrap();
         // A client with many waiting tasks can't add any, not even of the other kind.
-        assert!(schedule.push(task_of(0, 0, false)).is_err());
+        assert!(schedule.push(task_for_uid(0, 0, false)).is_err());
     }
 }

@@ -1,3 +1,5 @@
+//! Tests of the worker pool.
+
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -30,7 +32,7 @@ struct Fixture {
     permits: mpsc::Sender<()>,
     started: mpsc::Receiver<Option<u32>>,
     notified: mpsc::Receiver<()>,
-    got: Vec<Completed<u32>>,
+    collected: Vec<Completed<u32>>,
 }
 
 impl Fixture {
@@ -50,22 +52,22 @@ impl Fixture {
             move || notify.send(()).unwrap_or(()),
         )
         .unwrap();
-        Self { pool, permits, started, notified, got: Vec::new() }
+        Self { pool, permits, started, notified, collected: Vec::new() }
     }
 
     fn results(&mut self, count: usize) -> Vec<Completed<u32>> {
-        while self.got.len() < count {
+        while self.collected.len() < count {
             self.notified.recv_timeout(TIMEOUT).expect("a notification for each batch of results");
-            self.got.extend(self.pool.collect());
+            self.collected.extend(self.pool.collect());
         }
-        std::mem::take(&mut self.got)
+        std::mem::take(&mut self.collected)
     }
 }
 
 /// With equal priority, many RSA-4096 signatures take two thirds of a processor from the event
 /// loop.
 #[test]
-fn workers_give_way_to_the_event_loop() {
+fn workers_have_a_lower_priority_than_the_event_loop() {
     let (sender, priority) = mpsc::channel();
     let own = rustix::process::getpriority_process(None).unwrap();
     let pool = WorkerPool::start(
@@ -118,7 +120,7 @@ fn results_carry_the_connection_and_request_that_asked() {
 }
 
 #[test]
-fn a_panic_answers_its_request_and_the_worker_goes_on() {
+fn a_panic_is_reported_and_the_worker_continues() {
     let mut fixture = Fixture::new(1, 10);
     fixture.pool.submit(task(1, 1, None)).unwrap();
     fixture.pool.submit(task(1, 2, Some(5))).unwrap();
@@ -129,14 +131,14 @@ fn a_panic_answers_its_request_and_the_worker_goes_on() {
 }
 
 #[test]
-fn a_full_queue_refuses_and_what_a_gone_connection_queued_is_dropped() {
+fn a_full_queue_refuses_and_cancelled_jobs_are_dropped() {
     let mut fixture = Fixture::new(1, 2);
     fixture.pool.submit(task(1, 0, Some(0))).unwrap();
     assert_eq!(fixture.started.recv_timeout(TIMEOUT), Ok(Some(0)));
     fixture.pool.submit(task(1, 1, Some(1))).unwrap();
     fixture.pool.submit(task(2, 2, Some(2))).unwrap();
     assert_eq!(fixture.pool.submit(task(3, 3, Some(3))).unwrap_err().request, 3);
-    fixture.pool.forget(id(1));
+    fixture.pool.cancel(id(1));
     fixture.pool.submit(task(3, 3, Some(3))).unwrap();
     for _ in 0..3 {
         fixture.permits.send(()).unwrap();
@@ -146,7 +148,7 @@ fn a_full_queue_refuses_and_what_a_gone_connection_queued_is_dropped() {
 }
 
 #[test]
-fn dropping_the_pool_drops_what_is_queued() {
+fn dropping_the_pool_drops_queued_jobs() {
     let fixture = Fixture::new(1, 5);
     fixture.pool.submit(task(1, 0, Some(0))).unwrap();
     assert_eq!(fixture.started.recv_timeout(TIMEOUT), Ok(Some(0)));
@@ -157,7 +159,7 @@ fn dropping_the_pool_drops_what_is_queued() {
 }
 
 #[test]
-fn while_much_waits_results_are_announced_together_and_none_is_forgotten() {
+fn results_are_batched_under_load_and_none_is_lost() {
     let mut fixture = Fixture::new(1, 100);
     fixture.pool.submit(task(1, 0, Some(0))).unwrap();
     assert_eq!(fixture.started.recv_timeout(TIMEOUT), Ok(Some(0)));
@@ -168,13 +170,13 @@ fn while_much_waits_results_are_announced_together_and_none_is_forgotten() {
     for _ in 0..=40 {
         fixture.permits.send(()).unwrap();
     }
-    while fixture.got.len() < 41 {
+    while fixture.collected.len() < 41 {
         fixture
             .notified
             .recv_timeout(TIMEOUT)
             .expect("a notification for the results that are left");
         announced += 1;
-        fixture.got.extend(fixture.pool.collect());
+        fixture.collected.extend(fixture.pool.collect());
     }
     assert!(announced <= 41 - 10, "{announced} announcements for 41 results");
 

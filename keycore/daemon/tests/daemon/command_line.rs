@@ -11,24 +11,24 @@ use crate::fixture::{Daemon, Site};
 #[test]
 fn check_accepts_a_good_configuration_and_opens_nothing() {
     let site = Site::new("replicas = 3");
-    let (status, _) = site.run_to_end("check");
+    let (status, _) = site.run_to_exit("check");
     assert_eq!(status.code(), Some(0));
     assert!(!site.path("state").exists() && !site.path("run").exists());
 }
 
-/// A line of the configuration, the advice expected in the error message, and a function that sets
-/// up the obstacle.
-type Obstacle = (&'static str, &'static str, fn(&Site));
+/// A configuration line, the advice expected in the error message, and a function that sets up the
+/// problem.
+type StartupProblem = (&'static str, &'static str, fn(&Site));
 
-const OBSTACLES: &[Obstacle] = &[
-    ("", "chmod 0700", |site| make(&site.path("state"), 0o755)),
-    ("", "chmod 0700", |site| make(&site.path("run"), 0o755)),
-    ("", "chmod 0700", |site| make(&site.path("backups"), 0o755)),
+const STARTUP_PROBLEMS: &[StartupProblem] = &[
+    ("", "chmod 0700", |site| create_dir(&site.path("state"), 0o755)),
+    ("", "chmod 0700", |site| create_dir(&site.path("run"), 0o755)),
+    ("", "chmod 0700", |site| create_dir(&site.path("backups"), 0o755)),
     ("", "can't read the unseal secret", |site| fs::remove_file(site.path("unseal")).unwrap()),
     ("", "chmod 0600", |site| chmod(&site.path("unseal"), 0o644)),
     ("", "it must have 16 to", |site| site.write_unseal("too short")),
     ("", "is not a keycore store", |site| {
-        make(&site.path("state"), 0o700);
+        create_dir(&site.path("state"), 0o700);
         fs::write(site.path("state/store.db"), "not a database".repeat(100)).unwrap();
         chmod(&site.path("state/store.db"), 0o600);
     }),
@@ -36,7 +36,7 @@ const OBSTACLES: &[Obstacle] = &[
     ("listen-tcp = ['192.0.2.1:2223']", "see listen-tcp", |_| {}),
 ];
 
-fn make(directory: &Path, mode: u32) {
+fn create_dir(directory: &Path, mode: u32) {
     fs::create_dir(directory).unwrap();
     chmod(directory, mode);
 }
@@ -46,8 +46,8 @@ fn chmod(path: &Path, mode: u32) {
 }
 
 #[test]
-fn check_finds_what_keeps_the_engine_from_starting() {
-    for (config, advice, obstruct) in OBSTACLES {
+fn check_finds_every_startup_problem() {
+    for (config, advice, set_up) in STARTUP_PROBLEMS {
         let site = Site::new(&format!("replicas = 1\n{config}"));
         let backups = format!(
             "[backup]\ndirectory = {:?}\nrecipients = \
@@ -56,74 +56,74 @@ fn check_finds_what_keeps_the_engine_from_starting() {
         );
         let text = fs::read_to_string(site.config()).unwrap() + &backups;
         fs::write(site.config(), text).unwrap();
-        obstruct(&site);
+        set_up(&site);
         for command in ["check", "run"] {
             fs::write(site.path("log"), "").unwrap();
-            let (status, said) = site.run_to_end(command);
-            assert_eq!(status.code(), Some(70), "{command} with {advice}: {said}");
-            assert!(said.contains(advice), "{command}: {said}");
+            let (status, output) = site.run_to_exit(command);
+            assert_eq!(status.code(), Some(70), "{command} with {advice}: {output}");
+            assert!(output.contains(advice), "{command}: {output}");
         }
     }
 }
 
 #[test]
-fn all_that_is_wrong_is_told_at_once() {
+fn check_reports_all_problems_at_once() {
     let site = Site::new("");
-    make(&site.path("state"), 0o755);
+    create_dir(&site.path("state"), 0o755);
     site.write_unseal("too short");
-    let (_, said) = site.run_to_end("check");
-    assert!(said.contains("chmod 0700") && said.contains("it must have 16 to"), "{said}");
+    let (_, output) = site.run_to_exit("check");
+    assert!(output.contains("chmod 0700") && output.contains("it must have 16 to"), "{output}");
 }
 
 #[test]
-fn a_log_that_is_off_does_not_hide_why_there_is_no_engine() {
+fn startup_errors_are_printed_even_if_logging_is_off() {
     let site = Site::new("log = 'off'");
-    make(&site.path("state"), 0o755);
-    let (status, said) = site.run_to_end("run");
+    create_dir(&site.path("state"), 0o755);
+    let (status, output) = site.run_to_exit("run");
     assert_eq!(status.code(), Some(70));
-    assert!(said.contains("chmod 0700"), "{said}");
+    assert!(output.contains("chmod 0700"), "{output}");
 }
 
 #[test]
 fn a_second_supervisor_names_the_first() {
     let daemon = Daemon::start("replicas = 1");
-    let (status, said) = daemon.site().run_to_end("run");
-    assert_eq!(status.code(), Some(70), "{said}");
+    let (status, output) = daemon.site().run_to_exit("run");
+    assert_eq!(status.code(), Some(70), "{output}");
     assert!(
-        said.contains(&format!("supervisor is already running (process {})", daemon.pid())),
-        "{said}"
+        output.contains(&format!("supervisor is already running (process {})", daemon.pid())),
+        "{output}"
     );
 }
 
 #[test]
-fn an_unknown_key_ends_every_command_with_64_and_a_suggestion_before_anything_is_opened() {
+fn an_unknown_key_exits_with_64_before_anything_is_opened() {
     for command in ["check", "run"] {
         let site = Site::new("replica = 2");
-        let (status, said) = site.run_to_end(command);
-        assert_eq!(status.code(), Some(64), "{said}");
+        let (status, output) = site.run_to_exit(command);
+        assert_eq!(status.code(), Some(64), "{output}");
         let at = format!(
             "{}: line 5: unknown key `replica`; did you mean `replicas`?",
             site.config().display()
         );
-        assert!(said.contains(&at), "{said}");
+        assert!(output.contains(&at), "{output}");
         assert!(!site.path("state").exists() && !site.path("run").exists());
     }
 }
 
 #[test]
-fn a_configuration_that_is_not_there_ends_with_64() {
+fn a_missing_configuration_exits_with_64() {
     let site = Site::new("");
     fs::remove_file(site.config()).unwrap();
-    assert_eq!(site.run_to_end("check").0.code(), Some(64));
+    assert_eq!(site.run_to_exit("check").0.code(), Some(64));
 }
 
 #[test]
-fn a_missing_unseal_secret_ends_with_70_and_says_so() {
+fn a_missing_unseal_secret_exits_with_70() {
     let site = Site::new("");
     fs::remove_file(site.path("unseal")).unwrap();
-    let (status, said) = site.run_to_end("run");
-    assert_eq!(status.code(), Some(70), "{said}");
-    assert!(said.contains("can't read the unseal secret"), "{said}");
+    let (status, output) = site.run_to_exit("run");
+    assert_eq!(status.code(), Some(70), "{output}");
+    assert!(output.contains("can't read the unseal secret"), "{output}");
     assert!(!site.path("run/supervisor.pid").exists());
 }
 
@@ -133,28 +133,28 @@ fn directories_that_others_may_enter_are_refused() {
         let site = Site::new("");
         fs::create_dir(site.path(name)).unwrap();
         fs::set_permissions(site.path(name), Permissions::from_mode(0o755)).unwrap();
-        let (status, said) = site.run_to_end("run");
-        assert_eq!(status.code(), Some(70), "{said}");
-        assert!(said.contains("chmod 0700"), "{said}");
+        let (status, output) = site.run_to_exit("run");
+        assert_eq!(status.code(), Some(70), "{output}");
+        assert!(output.contains("chmod 0700"), "{output}");
     }
 }
 
 #[test]
-fn another_unseal_secret_than_the_clusters_ends_with_70() {
+fn a_wrong_unseal_secret_exits_with_70() {
     let mut daemon = Daemon::start("replicas = 1");
     daemon.connect(0).greet().call(&InitializeCluster).unwrap();
     daemon.close_stdin();
-    assert!(daemon.await_end().success());
+    assert!(daemon.await_exit().success());
     // The same secret, as an editor may save it.
     daemon.site().write_unseal("\u{feff}an unseal secret of a test \r\n");
-    let (status, said) = daemon.site().run_to_end("check");
-    assert!(status.success(), "{said}");
+    let (status, output) = daemon.site().run_to_exit("check");
+    assert!(status.success(), "{output}");
     daemon.site().write_unseal("'an unseal secret of a test'\n");
     for command in ["check", "run"] {
         fs::write(daemon.site().path("log"), "").unwrap();
-        let (status, said) = daemon.site().run_to_end(command);
-        assert_eq!(status.code(), Some(70), "{command}: {said}");
-        assert!(said.contains("does not open this cluster"), "{command}: {said}");
-        assert!(said.contains("in quotation marks"), "{command}: {said}");
+        let (status, output) = daemon.site().run_to_exit(command);
+        assert_eq!(status.code(), Some(70), "{command}: {output}");
+        assert!(output.contains("does not open this cluster"), "{command}: {output}");
+        assert!(output.contains("in quotation marks"), "{command}: {output}");
     }
 }

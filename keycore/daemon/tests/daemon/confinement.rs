@@ -1,4 +1,4 @@
-//! Limits that a running replica has set for itself.
+//! The restrictions that a running replica applies to itself.
 
 use std::fs;
 
@@ -19,8 +19,8 @@ fn a_confined_replica_serves() {
     let daemon = Daemon::start("replicas = 1\nsandbox = 'required'");
     let mut peer = daemon.connect(0).greet();
     peer.call(&InitializeCluster).unwrap();
-    let (admin, password) =
-        ("admin".parse().unwrap(), Secret::new(b"a password of a test".to_vec()));
+    let admin = "admin".parse().unwrap();
+    let password = Secret::new(b"a password of a test".to_vec());
     peer.call(&ActivateCluster { admin, password }).unwrap();
 
     let pid = daemon.replica_pid(0).unwrap();

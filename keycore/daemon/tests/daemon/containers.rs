@@ -10,10 +10,10 @@ use crate::fixture::Daemon;
 /// allow it.
 pub(crate) fn pid_namespace() -> Option<Vec<&'static str>> {
     const CONTAINER: [&str; 5] = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"];
-    let ways: [&[&str]; 2] = [&[], &["--user", "--map-root-user"]];
-    ways.into_iter().map(|more| [&CONTAINER, more].concat()).find(|way| {
-        Command::new(way[0])
-            .args(&way[1..])
+    let variants: [&[&str]; 2] = [&[], &["--user", "--map-root-user"]];
+    variants.into_iter().map(|extra| [&CONTAINER, extra].concat()).find(|command| {
+        Command::new(command[0])
+            .args(&command[1..])
             .arg("true")
             .output()
             .is_ok_and(|output| output.status.success())
@@ -27,8 +27,8 @@ fn a_client_of_another_pid_namespace_is_served() {
     let daemon = Daemon::start_under(&container, "replicas = 1");
     let mut peer = daemon.connect(0).greet();
     peer.call(&InitializeCluster).unwrap();
-    let (admin, password) =
-        ("admin".parse().unwrap(), Secret::new(b"a password of a test".to_vec()));
+    let admin = "admin".parse().unwrap();
+    let password = Secret::new(b"a password of a test".to_vec());
     peer.call(&ActivateCluster { admin, password }).unwrap();
     peer.ping();
 }

@@ -13,8 +13,8 @@ use crate::fixture::{Site, await_some};
 use crate::peer::Peer;
 
 /// Arguments: `$1` is the directory of the audit log, `$2` the program, `$3` its configuration,
-/// `$4` the destination of `save`, `$5` the program's log. The script ends when its input is
-/// closed, and the namespace with all its processes ends with the script.
+/// `$4` the destination of `save`, `$5` the program's log. The script exits when its input is
+/// closed, which destroys the namespace and all its processes.
 const SCRIPT: &str = r#"
 set -eu
 mount -t tmpfs -o size=256k,mode=0700 audit "$1"
@@ -46,8 +46,8 @@ impl SmallDisk {
     fn start() -> Option<Self> {
         let namespaces: &[&[&str]] = &[&["--mount"], &["--user", "--map-root-user", "--mount"]];
         let allowed = namespaces.iter().find(|flags| {
-            let try_it = ["mount", "-t", "tmpfs", "none", "/mnt"];
-            let output = Command::new("unshare").args(**flags).args(try_it).output();
+            let probe = ["mount", "-t", "tmpfs", "none", "/mnt"];
+            let output = Command::new("unshare").args(**flags).args(probe).output();
             output.is_ok_and(|output| output.status.success())
         })?;
         let site = Site::new("replicas = 1\naudit-retention.mib = 128");
@@ -98,7 +98,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Closing its input ends the script, which ends the supervisor, which ends the replicas.
+        // Closing its input stops the script, then the supervisor, then the replicas.
         self.commands = None;
         let _reaped = self.script.wait();
     }
@@ -143,33 +143,34 @@ fn kept_in_memory_messages(engine: &SmallDisk) -> usize {
 
 #[test]
 #[ignore = "needs namespaces"]
-fn a_full_disk_refuses_changes_says_why_and_is_over_when_there_is_room() {
+fn a_full_disk_refuses_changes_until_space_is_freed() {
     let mut engine = SmallDisk::start().expect("permission to create a mount namespace");
     let mut admin = active_cluster(&engine);
     admin.call(&user(0)).unwrap();
 
     engine.command("fill");
     // The last block of the file still has room for some records.
-    let refused = (1..100)
-        .find_map(|number| refusal::<UserCreate>(admin.call(&user(number))).map(|no| (number, no)));
-    let (first, no) = refused.expect("a refusal when the disk is full");
-    assert_eq!(no.code, RefusalCode::AuditUnavailable);
-    assert!(no.detail.contains("the disk of the audit log is full"), "{}", no.detail);
+    let refused = (1..100).find_map(|number| {
+        refusal::<UserCreate>(admin.call(&user(number))).map(|denial| (number, denial))
+    });
+    let (first, denial) = refused.expect("a refusal when the disk is full");
+    assert_eq!(denial.code, RefusalCode::AuditUnavailable);
+    assert!(denial.detail.contains("the disk of the audit log is full"), "{}", denial.detail);
     for number in first..first + 20 {
         assert_eq!(
-            refusal::<UserCreate>(admin.call(&user(number))).map(|no| no.code),
+            refusal::<UserCreate>(admin.call(&user(number))).map(|denial| denial.code),
             Some(RefusalCode::AuditUnavailable)
         );
     }
     // Requests that write no audit record still succeed.
     admin.call(&ClusterInfo).unwrap();
-    await_some("the log to tell", || kept_in_memory_messages(&engine).ge(&1).then_some(()));
+    await_some("the error in the log", || kept_in_memory_messages(&engine).ge(&1).then_some(()));
 
     engine.command("free");
     await_some("the engine to recover", || {
         refusal::<UserCreate>(admin.call(&user(first))).is_none().then_some(())
     });
-    await_some("the log to tell that it is over", || {
+    await_some("the recovery in the log", || {
         engine.site.log().contains("over: audit records wait in memory").then_some(())
     });
     assert_eq!(kept_in_memory_messages(&engine), 1, "repeated:\n{}", engine.site.log());

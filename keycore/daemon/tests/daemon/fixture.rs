@@ -1,4 +1,4 @@
-//! Runs a daemon in a temporary directory. Dropping it ends the daemon and its replicas.
+//! Runs a daemon in a temporary directory. Dropping it kills the daemon and its replicas.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::Write;
@@ -12,10 +12,10 @@ use tempfile::TempDir;
 
 use crate::peer::Peer;
 
-/// Time limit for any step of a test; only a defect makes one take so long.
+/// Timeout for any step of a test. Only a bug can exceed it.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The directories and the configuration of a daemon that need not run.
+/// The directories and the configuration of a daemon, whether it runs or not.
 pub(crate) struct Site {
     dir: TempDir,
 }
@@ -69,22 +69,22 @@ impl Site {
         fs::read_to_string(self.path("log")).unwrap_or_default()
     }
 
-    /// Runs the program until it ends; returns its exit status and its log.
-    pub(crate) fn run_to_end(&self, command: &str) -> (ExitStatus, String) {
+    /// Runs the program until it exits, and returns its exit status and its log.
+    pub(crate) fn run_to_exit(&self, command: &str) -> (ExitStatus, String) {
         let mut child = self.command(command).stdin(Stdio::null()).spawn().unwrap();
         let status = await_some("the program to end", || child.try_wait().unwrap());
         (status, self.log())
     }
 
-    /// Runs a command with this configuration. Returns its exit code, and what it said on standard
-    /// output and standard error.
+    /// Runs a command with this configuration. Returns its exit code, and its standard output
+    /// followed by its standard error.
     pub(crate) fn run(&self, words: &[&str]) -> (Option<i32>, String) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_hsm-engine"));
         let output =
             command.args(words).arg("--config").arg(self.config()).stdin(Stdio::null()).output();
         let output = output.unwrap();
-        let said = [output.stdout, output.stderr].concat();
-        (output.status.code(), String::from_utf8(said).unwrap())
+        let text = [output.stdout, output.stderr].concat();
+        (output.status.code(), String::from_utf8(text).unwrap())
     }
 
     /// Starts the daemon. `prefix` is empty, or a program with arguments that starts another, such
@@ -138,7 +138,7 @@ impl Daemon {
         daemon
     }
 
-    /// Starts another supervisor after the first has ended.
+    /// Starts another supervisor after the first has exited.
     pub(crate) fn restart(&mut self) {
         (self.child, self.stdin) = self.site.spawn(&[]);
     }
@@ -182,7 +182,7 @@ impl Daemon {
         self.stdin = None;
     }
 
-    pub(crate) fn await_end(&mut self) -> ExitStatus {
+    pub(crate) fn await_exit(&mut self) -> ExitStatus {
         let log = self.site.log();
         await_some(&format!("the supervisor to end; the log:\n{log}"), || {
             self.child.try_wait().unwrap()
@@ -192,7 +192,7 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // The replicas end as well, because their lifeline pipes close. Other tests check that.
+        // The replicas exit as well, because their standard input closes. Other tests check that.
         let _gone = self.child.kill();
         let _reaped = self.child.wait();
         if std::thread::panicking() {
@@ -201,14 +201,14 @@ impl Drop for Daemon {
     }
 }
 
-/// Calls `look` until it returns a value. For events in other processes that can't be waited for.
-pub(crate) fn await_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Calls `poll` until it returns a value. For events in other processes that have no notification.
+pub(crate) fn await_some<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -221,7 +221,7 @@ pub(crate) fn await_gone(pid: u32) {
     await_some(&format!("process {pid} to be gone"), || is_gone(pid).then_some(()));
 }
 
-/// Whether a process has ended, even if its parent has not reaped it yet.
+/// Whether a process has exited, even if its parent has not reaped it yet.
 fn is_gone(pid: u32) -> bool {
     let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else { return true };
     let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());

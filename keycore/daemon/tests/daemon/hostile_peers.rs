@@ -1,4 +1,4 @@
-//! Clients that violate the protocol harm nobody but themselves.
+//! Clients that violate the protocol affect only their own connection.
 
 use std::io::{ErrorKind, Write};
 use std::time::{Duration, Instant};
@@ -30,9 +30,9 @@ impl Random {
 }
 
 #[test]
-fn lengths_out_of_bounds_end_the_connection_at_once() {
+fn invalid_frame_lengths_close_the_connection() {
     let daemon = Daemon::start("replicas = 1");
-    let mut witness = daemon.connect(0).greet();
+    let mut bystander = daemon.connect(0).greet();
     let too_long_for_a_hello = u32::try_from(MAX_HELLO_FRAME - 3).unwrap();
     for length in [0, 4, too_long_for_a_hello, u32::MAX] {
         let mut peer = daemon.connect(0);
@@ -45,11 +45,11 @@ fn lengths_out_of_bounds_end_the_connection_at_once() {
         peer.stream.write_all(&length.to_be_bytes()).unwrap();
         assert!(peer.sees_disconnect(), "{length} after the hello");
     }
-    witness.ping();
+    bystander.ping();
 }
 
 #[test]
-fn whoever_does_not_begin_with_a_hello_is_refused_and_closed() {
+fn a_first_request_other_than_hello_closes_the_connection() {
     let daemon = Daemon::start("replicas = 1");
     let mut peer = daemon.connect(0);
     peer.stream.write_all(&request(9, &Ping)).unwrap();
@@ -62,7 +62,7 @@ fn whoever_does_not_begin_with_a_hello_is_refused_and_closed() {
 }
 
 #[test]
-fn ten_thousand_random_frames_keep_nobody_waiting() {
+fn ten_thousand_random_frames_do_not_delay_other_clients() {
     const FRAMES: usize = 10_000;
     let daemon = Daemon::start("replicas = 1");
     let mut attacker = daemon.connect(0).greet();
@@ -97,7 +97,7 @@ fn ten_thousand_random_frames_keep_nobody_waiting() {
 fn garbage_streams_and_torn_connections_leave_no_trace() {
     let daemon = Daemon::start("replicas = 1");
     let before = daemon.replica_pid(0);
-    let mut witness = daemon.connect(0).greet();
+    let mut bystander = daemon.connect(0).greet();
     let mut random = Random(42);
     for round in 0..300 {
         let mut peer = daemon.connect(0);
@@ -108,23 +108,23 @@ fn garbage_streams_and_torn_connections_leave_no_trace() {
         // The engine may close the connection before everything is written.
         let _refused = peer.stream.write_all(&random.bytes(count));
         drop(peer);
-        witness.ping();
+        bystander.ping();
     }
     assert_eq!(daemon.replica_pid(0), before);
 }
 
 #[test]
-fn a_peer_that_takes_no_replies_is_stopped_and_the_others_served() {
+fn a_peer_that_reads_no_replies_gets_backpressure() {
     let daemon = Daemon::start("replicas = 1");
-    let mut deaf = daemon.connect(0).greet();
-    deaf.stream.set_nonblocking(true).unwrap();
+    let mut non_reader = daemon.connect(0).greet();
+    non_reader.stream.set_nonblocking(true).unwrap();
     let mut victim = daemon.connect(0).greet();
     let pings: Vec<u8> = (0..1000).flat_map(|id| request(id, &Ping)).collect();
     let mut sent = 0;
     let mut stuck_since: Option<Instant> = None;
     // If a write has been blocked for half a second, the engine has stopped reading.
     while stuck_since.is_none_or(|since| since.elapsed() < Duration::from_millis(500)) {
-        match deaf.stream.write(&pings) {
+        match non_reader.stream.write(&pings) {
             Ok(count) => {
                 sent += count;
                 stuck_since = None;
@@ -141,7 +141,7 @@ fn a_peer_that_takes_no_replies_is_stopped_and_the_others_served() {
 }
 
 #[test]
-fn a_crowd_of_one_party_waits_for_its_share_and_none_of_it_is_forgotten() {
+fn every_request_of_a_large_client_group_is_answered() {
     const CROWD: usize = 150;
     const PINGS: u32 = 60;
     let daemon = Daemon::start("replicas = 1");
@@ -165,10 +165,11 @@ fn a_crowd_of_one_party_waits_for_its_share_and_none_of_it_is_forgotten() {
 }
 
 #[test]
-fn a_hello_has_five_seconds() {
+fn the_hello_times_out_after_five_seconds() {
     let daemon = Daemon::start("replicas = 1");
     let mut idle = daemon.connect(0).greet();
-    let (silent, mut trickling) = (daemon.connect(0), daemon.connect(0));
+    let silent = daemon.connect(0);
+    let mut trickling = daemon.connect(0);
     trickling.stream.write_all(&[0, 0, 0, 20, 0]).unwrap();
     let since = Instant::now();
     assert!(silent.sees_disconnect());

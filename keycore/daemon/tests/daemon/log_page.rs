@@ -1,4 +1,4 @@
-//! `docs/engine-log.md` lists what the program logs: its messages are read from the source.
+//! Checks that `docs/engine-log.md` lists exactly the log messages in the source code.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,10 +9,10 @@ const PAGE: &str = include_str!("../../../../docs/engine-log.md");
 /// The only source file outside this crate that logs.
 const PANIC_HOOK: &str = include_str!("../../../service/src/panic.rs");
 
-/// What a `FailureLog` is made with is logged with an error behind it.
+/// The argument of `FailureLog::new` is logged with an error appended.
 const FAILURE_LOG: &str = "FailureLog::new(";
 
-/// Reads all Rust files below a directory, but for tests.
+/// Reads all Rust files below a directory, except tests.
 fn sources(directory: &Path, found: &mut Vec<String>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -26,7 +26,7 @@ fn sources(directory: &Path, found: &mut Vec<String>) {
     }
 }
 
-/// Returns the first string literal behind a macro's parenthesis, with `…` for what is filled in.
+/// Returns the first string literal in a macro's arguments, with `…` for each placeholder.
 fn message(arguments: &str) -> String {
     let (_, literal) = arguments.split_once('"').expect("a message");
     let mut text = String::new();
@@ -62,7 +62,7 @@ fn logged() -> BTreeSet<(String, String)> {
             logged.insert(("error".to_owned(), format!("{}: …; trying again", message(after))));
         }
     }
-    // The pattern of a `FailureLog`, whose messages are there one by one.
+    // This is the template of `FailureLog`, whose messages are listed individually.
     assert!(logged.remove(&("error".to_owned(), "…: …; trying again".to_owned())));
     logged
 }
@@ -78,8 +78,9 @@ fn documented() -> BTreeSet<(String, String)> {
 }
 
 #[test]
-fn the_page_has_every_line_of_the_log_and_no_other() {
-    let (logged, documented) = (logged(), documented());
+fn the_page_lists_exactly_the_logged_messages() {
+    let logged = logged();
+    let documented = documented();
     let missing: Vec<_> = logged.difference(&documented).collect();
     let gone: Vec<_> = documented.difference(&logged).collect();
     assert!(

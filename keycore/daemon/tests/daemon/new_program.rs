@@ -1,4 +1,4 @@
-//! SIGUSR2 has the supervisor start its replicas from the file that has replaced its own.
+//! SIGUSR2 makes the supervisor restart its replicas from a newly installed executable.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,8 +20,8 @@ fn start_from_a_copy() -> (TempDir, PathBuf, Daemon) {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("hsm-engine");
     install(ENGINE, &file);
-    let in_its_place = ["sh", "-c", r#"shift; exec "$0" "$@""#, file.to_str().unwrap()];
-    let daemon = Daemon::start_under(&in_its_place, "");
+    let wrapper = ["sh", "-c", r#"shift; exec "$0" "$@""#, file.to_str().unwrap()];
+    let daemon = Daemon::start_under(&wrapper, "");
     (directory, file, daemon)
 }
 
@@ -33,7 +33,7 @@ fn replicas_change_to_the_new_program_and_keep_it() {
     send_signal(daemon.pid(), Signal::USR2);
     let [first, _] = before.map(|(index, pid)| daemon.await_replica(index, pid));
     daemon.await_log("all engines run the new program");
-    // Only root may look into an engine's process.
+    // Only root may read `/proc/PID/exe` of an engine.
     if rustix::process::geteuid().is_root() {
         assert_eq!(fs::read_link(format!("/proc/{first}/exe")).unwrap(), file);
     }
@@ -44,7 +44,7 @@ fn replicas_change_to_the_new_program_and_keep_it() {
 }
 
 #[test]
-fn engines_go_on_if_the_new_program_is_of_no_use() {
+fn a_broken_new_program_leaves_the_engines_running() {
     let (_directory, file, daemon) = start_from_a_copy();
     let before = [0, 1].map(|index| daemon.replica_pid(index));
     fs::remove_file(&file).unwrap();

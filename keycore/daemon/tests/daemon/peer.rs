@@ -49,11 +49,11 @@ impl Peer {
     /// The next reply, or `None` if the engine has closed the connection.
     pub(crate) fn receive(&mut self) -> io::Result<Option<(u32, Vec<u8>)>> {
         loop {
-            if let Some((frame, took)) =
+            if let Some((frame, frame_len)) =
                 frame::split(&self.received, MAX_FRAME).map_err(io::Error::other)?
             {
                 let reply = (frame.id, frame.body.to_vec());
-                self.received.drain(..took);
+                self.received.drain(..frame_len);
                 return Ok(Some(reply));
             }
             let mut chunk = [0; 16 * 1024];

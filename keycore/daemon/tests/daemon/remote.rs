@@ -67,7 +67,8 @@ fn a_confined_engine_serves_other_machines_once_the_cluster_has_a_certificate() 
     csr.params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let chain = vec![csr.signed_by(&issuer).unwrap().der().to_vec()];
     local.call(&SetClusterCertificate { chain, trust_anchor: anchor.der().to_vec() }).unwrap();
-    let (admin, password) = ("admin".parse().unwrap(), Secret::new(PASSWORD.to_vec()));
+    let admin = "admin".parse().unwrap();
+    let password = Secret::new(PASSWORD.to_vec());
     local.call(&ActivateCluster { admin, password }).unwrap();
 
     let mut remote = connect("127.0.0.1", TIMEOUT).unwrap();

@@ -1,7 +1,7 @@
 //! Other processes of the engine's user can read nothing of a replica, as it is not dumpable.
 //!
-//! Each test and the programs that it starts run without capabilities. Otherwise root would be
-//! allowed by `CAP_SYS_PTRACE`. And a process without capabilities can't read one that has some,
+//! Each test and the programs that it starts run without capabilities. Otherwise `CAP_SYS_PTRACE`
+//! would give root access. A process without capabilities also can't read one that has some,
 //! whether that is dumpable or not.
 
 use std::fs::{self, File};
@@ -21,9 +21,9 @@ use rustix::thread::{
 use crate::fixture::Daemon;
 
 /// A way to read something from the process with this id.
-type Theft = fn(u32) -> io::Result<()>;
+type Attack = fn(u32) -> io::Result<()>;
 
-const THEFTS: &[(&str, Theft)] = &[
+const ATTACKS: &[(&str, Attack)] = &[
     ("read its memory", |pid| {
         // Reads the beginning of the program's memory, as a debugger would.
         let maps = fs::read_to_string(proc_file(pid, "maps"))?;
@@ -47,21 +47,21 @@ const THEFTS: &[(&str, Theft)] = &[
 fn no_process_of_the_same_user_reads_a_replica() {
     without_capabilities(|| {
         // The same attempts succeed on a process of this user that does not protect itself.
-        let mut open = Command::new("sleep").arg("60").stdin(Stdio::null()).spawn().unwrap();
+        let mut unprotected = Command::new("sleep").arg("60").stdin(Stdio::null()).spawn().unwrap();
         let outcomes: Vec<_> =
-            THEFTS.iter().map(|(what, theft)| (what, theft(open.id()))).collect();
-        end(&mut open);
+            ATTACKS.iter().map(|(what, attack)| (what, attack(unprotected.id()))).collect();
+        kill(&mut unprotected);
         for (what, outcome) in outcomes {
             outcome.expect(what);
         }
 
         let daemon = Daemon::start("replicas = 1");
         let replica = daemon.await_replica(0, None);
-        for (what, theft) in THEFTS {
-            let kind = theft(replica).expect_err(what).kind();
+        for (what, attack) in ATTACKS {
+            let kind = attack(replica).expect_err(what).kind();
             assert_eq!(kind, io::ErrorKind::PermissionDenied, "{what}");
         }
-        assert_eq!(daemon.await_replica(0, None), replica, "and it goes on");
+        assert_eq!(daemon.await_replica(0, None), replica, "the replica keeps running");
     });
 }
 
@@ -106,23 +106,23 @@ fn trace(pid: u32) -> io::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
         if fs::read_to_string(proc_file(pid, "status"))?.contains(&traced) {
-            end(&mut strace);
+            kill(&mut strace);
             return Ok(());
         }
         if strace.try_wait()?.is_some() {
-            let said = io::read_to_string(strace.stderr.take().unwrap())?;
-            let kind = match said.contains("Operation not permitted") {
+            let output = io::read_to_string(strace.stderr.take().unwrap())?;
+            let kind = match output.contains("Operation not permitted") {
                 true => io::ErrorKind::PermissionDenied,
                 false => io::ErrorKind::Other,
             };
-            return Err(io::Error::new(kind, said));
+            return Err(io::Error::new(kind, output));
         }
         assert!(Instant::now() < deadline, "strace neither traces nor ends");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-fn end(child: &mut Child) {
+fn kill(child: &mut Child) {
     kill_process(Pid::from_child(child), Signal::KILL).unwrap();
     child.wait().unwrap();
 }

@@ -19,8 +19,8 @@ fn start_active(config: &str) -> Daemon {
     let daemon = Daemon::start(&format!("replicas = 1\n{config}"));
     let mut peer = daemon.connect(0).greet();
     peer.call(&InitializeCluster).unwrap();
-    let (admin, password) =
-        ("admin".parse().unwrap(), Secret::new(b"a password of a test".to_vec()));
+    let admin = "admin".parse().unwrap();
+    let password = Secret::new(b"a password of a test".to_vec());
     peer.call(&ActivateCluster { admin, password }).unwrap();
     daemon
 }
@@ -58,7 +58,7 @@ fn a_client_that_stops_sending_still_gets_its_answers() {
 }
 
 #[test]
-fn slow_requests_hold_up_nobody_and_a_reused_slot_gets_no_foreign_answer() {
+fn slow_requests_block_nobody_and_a_reused_slot_gets_no_stale_reply() {
     let daemon = start_active("max-queue = 64");
     let mut other = daemon.connect(0).greet();
     for _ in 0..5 {
@@ -113,23 +113,23 @@ fn connections_above_the_limit_are_closed_until_one_leaves() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_user_who_may_not_connect_is_told_which_setting_says_so() {
-    const STRANGER: u32 = 54_321;
+fn the_refusal_of_an_unlisted_user_names_allow_uids() {
+    const UNLISTED_UID: u32 = 54_321;
     let daemon = Daemon::start("replicas = 1\nmax-connections = 4");
     // File permissions keep most users out. The engine checks those who get past them.
     for (path, mode) in [("", 0o755), ("run", 0o755), ("run/engine-0.sock", 0o666)] {
         fs::set_permissions(daemon.site().path(path), Permissions::from_mode(mode)).unwrap();
     }
     let socket = daemon.socket(0);
-    let stranger = std::thread::spawn(move || {
-        rustix::thread::set_thread_uid(Uid::from_raw(STRANGER)).unwrap();
+    let unlisted = std::thread::spawn(move || {
+        rustix::thread::set_thread_uid(Uid::from_raw(UNLISTED_UID)).unwrap();
         let mut peer = Peer::connect(&socket).unwrap();
         let refusal = peer.try_hello().unwrap_err().to_string();
         assert!(peer.sees_disconnect());
         // Many refused connections don't use up the limit of connections.
         (refusal, (0..30).map(|_| Peer::connect(&socket).unwrap()).collect::<Vec<_>>())
     });
-    let (refusal, crowd) = stranger.join().unwrap();
+    let (refusal, crowd) = unlisted.join().unwrap();
     assert!(refusal.contains("54321") && refusal.contains("allow-uids"), "{refusal}");
     let mut own: Vec<_> = (0..4).map(|_| daemon.connect(0).greet()).collect();
     own.iter_mut().for_each(Peer::ping);
@@ -137,7 +137,7 @@ fn a_user_who_may_not_connect_is_told_which_setting_says_so() {
 }
 
 #[test]
-fn the_clients_library_gets_along_with_it() {
+fn the_client_library_connects() {
     use keycore_client::{Endpoint, blocking::Client};
 
     let daemon = Daemon::start("");

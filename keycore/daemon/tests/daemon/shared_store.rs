@@ -1,4 +1,4 @@
-//! Engines with `[cluster]`, and an `hsm-store-link` of the test's own.
+//! Engines with `[cluster]`, connected to a simulated `hsm-store-link`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -28,7 +28,7 @@ fn without_the_section_nothing_listens_for_a_link() {
 }
 
 #[test]
-fn a_link_is_greeted_and_one_is_enough() {
+fn only_one_live_link_is_accepted() {
     let daemon =
         Daemon::start(&format!("listen-tcp = ['{}']\n{CLUSTER}", hsm_e2e::address::free::<1>()[0]));
     let socket = daemon.site().path("run/link-0.sock");
@@ -43,30 +43,30 @@ fn a_link_is_greeted_and_one_is_enough() {
     link.send(&FromLink::Hello { version: VERSION, store: "a test's".into() });
     assert!(matches!(link.next(), FromEngine::Have { copy: None, .. }));
 
-    assert!(Connection::open(&socket).ends(), "the first one still speaks");
+    assert!(Connection::open(&socket).sees_disconnect(), "the first link is still alive");
     daemon.await_log("another hsm-store-link is connected");
-    // Whoever hangs makes room.
+    // A link that has been silent for a second is replaced.
     std::thread::sleep(Duration::from_millis(1100));
     let mut second = Connection::open(&socket);
     assert!(matches!(second.next(), FromEngine::Hello { .. }));
-    assert!(link.ends());
+    assert!(link.sees_disconnect());
 }
 
 #[test]
-fn a_link_of_another_version_is_sent_away_with_the_reason() {
+fn a_link_of_another_version_is_refused_with_the_reason() {
     let daemon = Daemon::start(CLUSTER);
     let mut link = Connection::open(&daemon.site().path("run/link-0.sock"));
     link.next();
     link.send(&FromLink::Hello { version: VERSION + 1, store: String::new() });
-    assert!(link.ends());
+    assert!(link.sees_disconnect());
     daemon.await_log("install both from one release");
 }
 
 #[test]
 fn check_opens_no_socket_for_a_link() {
     let site = Site::new(CLUSTER);
-    let (status, said) = site.run_to_end("check");
-    assert!(status.success(), "{said}");
+    let (status, output) = site.run_to_exit("check");
+    assert!(status.success(), "{output}");
     assert!(!site.path("run").exists());
 }
 
@@ -90,22 +90,23 @@ impl Machine {
 
     /// Runs `hsm-engine store`, which has to succeed.
     fn store(&self, words: &[&str]) -> String {
-        let (code, said) = self.daemon.site().run(&[&["store"], words].concat());
-        assert_eq!(code, Some(0), "{words:?}: {said}");
-        said
+        let (code, output) = self.daemon.site().run(&[&["store"], words].concat());
+        assert_eq!(code, Some(0), "{words:?}: {output}");
+        output
     }
 
     fn refused(&self, words: &[&str]) -> String {
-        let (code, said) = self.daemon.site().run(&[&["store"], words].concat());
-        assert_eq!(code, Some(70), "{words:?}: {said}");
-        said
+        let (code, output) = self.daemon.site().run(&[&["store"], words].concat());
+        assert_eq!(code, Some(70), "{words:?}: {output}");
+        output
     }
 }
 
 #[test]
 fn an_empty_store_is_published_and_joined_and_left() {
     let store = SimulatedStore::default();
-    let (one, other) = (Machine::start(&store), Machine::start(&store));
+    let one = Machine::start(&store);
+    let other = Machine::start(&store);
     assert!(other.refused(&["follow"]).contains("is not shared"));
     assert!(one.store(&["status"]).contains("machine's own"));
     assert!(one.store(&["publish"]).contains("this is machine 0"));
@@ -135,7 +136,7 @@ fn an_empty_store_is_published_and_joined_and_left() {
 }
 
 #[test]
-fn a_link_that_hangs_is_out_of_reach_until_it_goes_on() {
+fn a_hung_link_is_unreachable_until_it_resumes() {
     let store = SimulatedStore::default();
     let machine = Machine::start(&store);
     await_some("the link", || {
@@ -149,33 +150,33 @@ fn a_link_that_hangs_is_out_of_reach_until_it_goes_on() {
 }
 
 #[test]
-fn what_an_interrupted_command_asked_for_is_not_done_later() {
+fn the_request_of_an_interrupted_command_is_dropped() {
     let store = SimulatedStore::default();
     let machine = Machine::start(&store);
     machine.store(&["publish"]);
-    let wish = machine.daemon.site().path("state/wish");
-    fs::write(&wish, r#"{"number":1,"want":{"leave":{"last":true}}}"#).unwrap();
-    await_some("the wish is dropped", || (!wish.exists()).then_some(()));
+    let request = machine.daemon.site().path("state/wish");
+    fs::write(&request, r#"{"number":1,"want":{"leave":{"last":true}}}"#).unwrap();
+    await_some("the request to be dropped", || (!request.exists()).then_some(()));
     assert!(machine.store(&["status"]).contains("The store is shared"));
 }
 
 #[test]
-fn a_copy_is_no_store_for_an_engine_without_the_section() {
+fn a_shared_copy_is_refused_without_the_cluster_section() {
     let store = SimulatedStore::default();
     let mut machine = Machine::start(&store);
     machine.store(&["publish"]);
     machine.daemon.close_stdin();
-    machine.daemon.await_end();
+    machine.daemon.await_exit();
     let site = machine.daemon.site();
     assert_eq!(site.run(&["check"]).0, Some(0));
     assert!(machine.refused(&["publish"]).contains("no engine runs here"));
     let config = fs::read_to_string(site.config()).unwrap();
-    let alone = config.split_once("[cluster]").unwrap().0;
-    fs::write(site.config(), alone).unwrap();
+    let standalone = config.split_once("[cluster]").unwrap().0;
+    fs::write(site.config(), standalone).unwrap();
     for command in [&["check"][..], &["run"]] {
-        let (code, said) = site.run(command);
-        assert!(matches!(code, Some(64 | 70)), "{said}");
-        assert!(said.contains("a copy of a store that several machines share"), "{said}");
+        let (code, output) = site.run(command);
+        assert!(matches!(code, Some(64 | 70)), "{output}");
+        assert!(output.contains("a copy of a store that several machines share"), "{output}");
     }
     assert_eq!(site.run(&["store", "publish"]).0, Some(64));
 }

@@ -13,7 +13,7 @@ fn replicas(daemon: &Daemon) -> [u32; 2] {
     [0, 1].map(|index| daemon.replica_pid(index).unwrap())
 }
 
-fn assert_tidy(daemon: &Daemon) {
+fn assert_cleaned_up(daemon: &Daemon) {
     for name in ["engine-0.sock", "engine-0.pid", "engine-1.sock", "engine-1.pid", "supervisor.pid"]
     {
         assert!(!daemon.site().path("run").join(name).exists(), "{name} is left");
@@ -21,38 +21,38 @@ fn assert_tidy(daemon: &Daemon) {
 }
 
 #[test]
-fn the_end_of_standard_input_ends_everything() {
+fn eof_on_standard_input_stops_all_processes() {
     let mut daemon = Daemon::start("");
     let pids = replicas(&daemon);
     for index in [0, 1] {
         daemon.connect(index).greet().ping();
     }
     daemon.close_stdin();
-    assert_eq!(daemon.await_end().code(), Some(0));
+    assert_eq!(daemon.await_exit().code(), Some(0));
     pids.into_iter().for_each(await_gone);
-    assert_tidy(&daemon);
+    assert_cleaned_up(&daemon);
 }
 
 #[test]
-fn signals_end_everything() {
+fn signals_stop_all_processes() {
     for signal in [Signal::TERM, Signal::INT] {
         let mut daemon = Daemon::start("");
         let pids = replicas(&daemon);
         let idle = daemon.connect(0).greet();
         send_signal(daemon.pid(), signal);
-        assert_eq!(daemon.await_end().code(), Some(0));
+        assert_eq!(daemon.await_exit().code(), Some(0));
         pids.into_iter().for_each(await_gone);
-        assert_tidy(&daemon);
+        assert_cleaned_up(&daemon);
         assert!(idle.sees_disconnect());
     }
 }
 
 #[test]
-fn a_hangup_has_the_configuration_read_again_by_one_engine_after_the_other() {
+fn sighup_reloads_the_replicas_one_at_a_time() {
     let daemon = Daemon::start("");
     let before = replicas(&daemon);
     let good = std::fs::read_to_string(daemon.site().config()).unwrap();
-    for (text, obstacle) in [
+    for (text, reason) in [
         ("replicas = 'many'", "expected a whole number"),
         ("replicas = 3", "takes a restart"),
         ("unseal-file = '/no/unseal'", "/no/unseal"),
@@ -61,7 +61,7 @@ fn a_hangup_has_the_configuration_read_again_by_one_engine_after_the_other() {
         let changed: Vec<_> = others.chain([text]).collect();
         std::fs::write(daemon.site().config(), changed.join("\n")).unwrap();
         send_signal(daemon.pid(), Signal::HUP);
-        daemon.await_log(obstacle);
+        daemon.await_log(reason);
     }
     assert_eq!(replicas(&daemon), before);
 
@@ -95,8 +95,8 @@ fn a_killed_replica_comes_back_while_the_other_serves() {
 }
 
 #[test]
-fn a_replica_that_comes_back_lets_the_other_go_first_until_it_serves() {
-    let gives_way = |pid: u32| {
+fn a_restarted_replica_has_a_low_priority_only_during_startup() {
+    let has_low_priority_start = |pid: u32| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap();
         line.split(|&byte| byte == 0).any(|argument| argument == b"--give-way")
     };
@@ -107,15 +107,18 @@ fn a_replica_that_comes_back_lets_the_other_go_first_until_it_serves() {
     };
     let daemon = Daemon::start("");
     let [first, other] = replicas(&daemon);
-    assert!(!gives_way(first) && !gives_way(other), "at the start nobody serves");
+    assert!(
+        !has_low_priority_start(first) && !has_low_priority_start(other),
+        "at the start nobody serves"
+    );
     send_signal(first, Signal::KILL);
     let next = daemon.await_replica(0, Some(first));
-    assert!(gives_way(next));
+    assert!(has_low_priority_start(next));
     assert_eq!(priority(next), priority(other), "and no longer");
 }
 
 #[test]
-fn a_replica_that_ends_by_itself_comes_back_too() {
+fn a_replica_that_exits_cleanly_is_restarted() {
     let daemon = Daemon::start("replicas = 1");
     let pid = daemon.replica_pid(0).unwrap();
     send_signal(pid, Signal::TERM);
@@ -129,7 +132,7 @@ fn no_replica_outlives_a_killed_supervisor_not_even_a_stopped_one() {
     let pids = replicas(&daemon);
     send_signal(pids[1], Signal::STOP);
     send_signal(daemon.pid(), Signal::KILL);
-    assert!(!daemon.await_end().success());
+    assert!(!daemon.await_exit().success());
     pids.into_iter().for_each(await_gone);
 }
 
@@ -138,7 +141,7 @@ fn a_new_supervisor_takes_over_from_a_killed_one() {
     let mut daemon = Daemon::start("");
     let before = replicas(&daemon);
     send_signal(daemon.pid(), Signal::KILL);
-    daemon.await_end();
+    daemon.await_exit();
     daemon.restart();
     for index in [0, 1] {
         daemon.await_replica(index, Some(before[usize::from(index)]));

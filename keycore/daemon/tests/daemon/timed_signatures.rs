@@ -28,8 +28,10 @@ fn web(daemon: &Daemon) -> Peer {
     root.call(&InitializeCluster).unwrap();
     root.call(&ActivateCluster { admin: "root".parse().unwrap(), password: secret() }).unwrap();
     root.call(&Login { user: "root".parse().unwrap(), password: secret() }).unwrap();
-    let (name, role) = ("web".parse().unwrap(), Role::CryptoUser);
-    let (idempotency_key, password) = (IdempotencyKey([1; 16]), Some(secret()));
+    let name = "web".parse().unwrap();
+    let role = Role::CryptoUser;
+    let idempotency_key = IdempotencyKey([1; 16]);
+    let password = Some(secret());
     root.call(&UserCreate { idempotency_key, name, role, password, peer_uid: None }).unwrap();
     let mut web = daemon.connect(0).greet();
     web.call(&Login { user: "web".parse().unwrap(), password: secret() }).unwrap();
@@ -44,7 +46,8 @@ fn sign(web: &mut Peer, algorithm: KeyAlgorithm, label: &str) -> (Vec<TimedSigna
     let key = web.call(&GenerateKey { idempotency_key, algorithm, template }).unwrap();
     let message =
         [&[b' '; 64], &b"TLS 1.3, server CertificateVerify"[..], &[0], &[0xab; 32]].concat();
-    let (key, scheme) = (key.spki_sha256.unwrap(), algorithm.schemes()[0]);
+    let key = key.spki_sha256.unwrap();
+    let scheme = algorithm.schemes()[0];
     let sign = TlsSignTimed(TlsSign { key, scheme, site: "www.example.org", message: &message });
     // This request loads the key.
     web.call(&sign).unwrap();
@@ -65,7 +68,7 @@ fn micros(time: u32) -> Duration {
 }
 
 #[test]
-fn a_signature_says_how_long_it_waited_in_the_engine_and_how_long_it_was_made() {
+fn a_timed_signature_reports_queueing_and_computing_time() {
     let daemon = Daemon::start("replicas = 1");
     let mut web = web(&daemon);
     for algorithm in [KeyAlgorithm::P256, KeyAlgorithm::Rsa2048] {

@@ -1,3 +1,5 @@
+//! Tests of the connection buffers.
+
 use keycore_wire::{Done, Ping, ReplyError, decode_reply};
 
 use super::*;
@@ -13,12 +15,12 @@ fn framed(id: u32, body: &[u8]) -> Vec<u8> {
 }
 
 /// A reader that returns at most `step` bytes at a time, and then would block.
-struct Trickle<'a> {
+struct SlowReader<'a> {
     bytes: &'a [u8],
     step: usize,
 }
 
-impl Read for Trickle<'_> {
+impl Read for SlowReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.bytes.is_empty() {
             return Err(ErrorKind::WouldBlock.into());
@@ -29,18 +31,18 @@ impl Read for Trickle<'_> {
 }
 
 #[test]
-fn frames_of_every_length_come_whole_however_they_trickle_in() {
+fn frames_of_any_length_are_reassembled_from_partial_reads() {
     let lengths = [1, 7, 500, 2040, 2041, 16_000, 20_000, frame::MAX_FRAME - frame::HEADER, 3];
     let sent: Vec<u8> =
         (0..).zip(lengths).flat_map(|(id, length)| framed(id, &vec![id as u8; length])).collect();
     for step in [1_009, 4_096, usize::MAX] {
-        let mut source = Trickle { bytes: &sent, step };
+        let mut source = SlowReader { bytes: &sent, step };
         let mut inbox = Inbox::default();
         let mut got = Vec::new();
         loop {
-            while let Some((frame, took)) = inbox.first(frame::MAX_FRAME).unwrap() {
+            while let Some((frame, frame_len)) = inbox.first(frame::MAX_FRAME).unwrap() {
                 got.push((frame.id, frame.body.to_vec()));
-                inbox.consume(took);
+                inbox.consume(frame_len);
             }
             if inbox.read_from(&mut source).is_err() {
                 break;
@@ -63,7 +65,7 @@ fn an_announced_length_above_the_limit_costs_no_memory() {
 }
 
 #[test]
-fn what_was_consumed_is_wiped() {
+fn consumed_bytes_are_wiped() {
     let mut inbox = Inbox::default();
     let secret = framed(1, b"secret password");
     inbox.read_from(&mut &[&secret[..], b"\0\0"].concat()[..]).unwrap();
@@ -76,21 +78,21 @@ fn what_was_consumed_is_wiped() {
     assert!(inbox.bytes.iter().all(|&byte| byte == 0));
 }
 
-/// A writer that takes at most `step` bytes at a time and `left` in total, and then would block.
-struct Narrow {
-    taken: Vec<u8>,
+/// A writer that accepts at most `step` bytes at a time and `left` in total, and then would block.
+struct SlowWriter {
+    written: Vec<u8>,
     step: usize,
     left: usize,
 }
 
-impl Write for Narrow {
+impl Write for SlowWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.left == 0 {
             return Err(ErrorKind::WouldBlock.into());
         }
         let count = bytes.len().min(self.step).min(self.left);
         self.left -= count;
-        self.taken.extend_from_slice(&bytes[..count]);
+        self.written.extend_from_slice(&bytes[..count]);
         Ok(count)
     }
 
@@ -100,9 +102,9 @@ impl Write for Narrow {
 }
 
 #[test]
-fn replies_go_out_in_order_through_a_narrow_peer() {
+fn replies_stay_in_order_across_partial_writes() {
     let mut outbox = Outbox::default();
-    let mut peer = Narrow { taken: Vec::new(), step: 3, left: 100 };
+    let mut peer = SlowWriter { written: Vec::new(), step: 3, left: 100 };
     outbox.push(1, &Ok(Reply::Done(Done)));
     assert!(outbox.write_to(&mut peer).unwrap());
     outbox.push(2, &Err(Refusal::new(RefusalCode::NotFound, "no such key")));
@@ -111,10 +113,10 @@ fn replies_go_out_in_order_through_a_narrow_peer() {
     }
     assert!(outbox.bytes.is_empty());
 
-    let (first, took) = frame::split(&peer.taken, 512).unwrap().unwrap();
+    let (first, frame_len) = frame::split(&peer.written, 512).unwrap().unwrap();
     assert_eq!(first.id, 1);
     decode_reply::<Ping>(first.body).unwrap();
-    let (second, _) = frame::split(&peer.taken[took..], 512).unwrap().unwrap();
+    let (second, _) = frame::split(&peer.written[frame_len..], 512).unwrap().unwrap();
     assert_eq!(second.id, 2);
     assert!(
         matches!(decode_reply::<Ping>(second.body), Err(ReplyError::Refused(refusal)) if refusal.code == RefusalCode::NotFound)
@@ -122,10 +124,10 @@ fn replies_go_out_in_order_through_a_narrow_peer() {
 }
 
 #[test]
-fn a_peer_that_takes_nothing_is_no_progress_and_no_error() {
+fn a_blocked_write_is_neither_progress_nor_an_error() {
     let mut outbox = Outbox::default();
     outbox.push(1, &Ok(Reply::Done(Done)));
-    let mut peer = Narrow { taken: Vec::new(), step: 1, left: 0 };
+    let mut peer = SlowWriter { written: Vec::new(), step: 1, left: 0 };
     assert!(!outbox.write_to(&mut peer).unwrap());
     assert!(outbox.unsent() > 0);
 }

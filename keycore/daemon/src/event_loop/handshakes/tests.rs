@@ -1,3 +1,5 @@
+//! Tests of the TLS listener.
+
 use std::io::{Read, Write};
 use std::net::TcpStream as Socket;
 
@@ -13,7 +15,7 @@ use rustls::{
 
 use super::*;
 
-/// Time limit for any step of a test; only a defect makes one take so long.
+/// Timeout for any step of a test. Only a bug can exceed it.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A certification authority and its certificates.
@@ -73,7 +75,7 @@ impl Authority {
         (Arc::new(config.with_client_auth_cert(chain, key).unwrap()), certificate)
     }
 
-    fn good_client(&self) -> (Arc<ClientConfig>, Vec<u8>) {
+    fn valid_client(&self) -> (Arc<ClientConfig>, Vec<u8>) {
         self.client(Some(vec![ExtendedKeyUsagePurpose::ClientAuth]), &rustls::version::TLS13)
     }
 }
@@ -104,25 +106,26 @@ impl NetworkIdentity for TestIdentity {
 }
 
 /// A listening port with an event loop of its own and a clock that the test controls.
-struct Port {
+struct TestListener {
     poll: Poll,
     handshakes: Handshakes,
     log_throttle: LogThrottle,
     address: SocketAddr,
     identity: Option<Arc<dyn NetworkIdentity>>,
     now: Duration,
-    arrived: Vec<(Box<TlsStream>, Peer)>,
+    established: Vec<(Box<TlsStream>, Peer)>,
 }
 
-impl Port {
+impl TestListener {
     fn open(identity: Option<Arc<dyn NetworkIdentity>>) -> Self {
         let poll = Poll::new().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let handshakes = Handshakes::new(listener, poll.registry()).unwrap();
-        let (log_throttle, now, arrived) =
-            (LogThrottle::default(), Duration::from_secs(1), Vec::new());
-        Self { poll, handshakes, log_throttle, address, identity, now, arrived }
+        let log_throttle = LogThrottle::default();
+        let now = Duration::from_secs(1);
+        let established = Vec::new();
+        Self { poll, handshakes, log_throttle, address, identity, now, established }
     }
 
     /// Runs one round of the event loop; returns whether there is more to do.
@@ -130,7 +133,7 @@ impl Port {
         let mut events = Events::with_capacity(64);
         self.poll.poll(&mut events, Some(wait)).unwrap();
         for event in &events {
-            assert!(self.handshakes.note(event));
+            assert!(self.handshakes.on_event(event));
         }
         let identity = self.identity.clone();
         let registry = self.poll.registry();
@@ -141,11 +144,15 @@ impl Port {
             self.now,
             &mut self.log_throttle,
         );
-        self.arrived.extend(self.handshakes.round(registry, self.now, &mut self.log_throttle));
+        self.established.extend(self.handshakes.advance(
+            registry,
+            self.now,
+            &mut self.log_throttle,
+        ));
         !events.is_empty() || self.handshakes.is_ready()
     }
 
-    /// Runs the event loop until `client` has ended and its last events are handled.
+    /// Runs the event loop until `client` has finished and its last events are handled.
     fn serve<T: Send + 'static>(
         &mut self,
         client: impl FnOnce(SocketAddr) -> T + Send + 'static,
@@ -164,13 +171,13 @@ impl Port {
         config: &Arc<ClientConfig>,
     ) -> io::Result<StreamOwned<ClientConnection, Socket>> {
         let config = Arc::clone(config);
-        self.serve(move |address| shake_hands(connect(address), config))
+        self.serve(move |address| handshake(connect(address), config))
     }
 
     /// Returns the single connection that has finished its handshake since the last call.
-    fn only_arrival(&mut self) -> (Box<TlsStream>, Peer) {
-        assert_eq!(self.arrived.len(), 1);
-        self.arrived.pop().unwrap()
+    fn take_established(&mut self) -> (Box<TlsStream>, Peer) {
+        assert_eq!(self.established.len(), 1);
+        self.established.pop().unwrap()
     }
 }
 
@@ -180,7 +187,7 @@ fn connect(address: SocketAddr) -> Socket {
     socket
 }
 
-fn shake_hands(
+fn handshake(
     mut socket: Socket,
     config: Arc<ClientConfig>,
 ) -> io::Result<StreamOwned<ClientConnection, Socket>> {
@@ -197,15 +204,15 @@ fn sha256(der: &[u8]) -> CertificateSha256 {
 }
 
 #[test]
-fn a_client_of_the_trust_anchor_is_let_in_as_whom_its_certificate_says() {
+fn a_trusted_client_is_identified_by_its_certificate() {
     let authority = Authority::new();
-    let mut port = Port::open(Some(authority.identity(1)));
-    let (config, certificate) = authority.good_client();
-    let mut client = port.serve_handshake(&config).unwrap();
-    let (mut stream, peer) = port.only_arrival();
+    let mut listener = TestListener::open(Some(authority.identity(1)));
+    let (config, certificate) = authority.valid_client();
+    let mut client = listener.serve_handshake(&config).unwrap();
+    let (mut stream, peer) = listener.take_established();
     let address = client.sock.local_addr().unwrap();
     assert_eq!(peer, Peer::Remote { address, certificate: sha256(&certificate) });
-    assert_eq!((port.handshakes.len(), port.handshakes.networks.len()), (0, 0));
+    assert_eq!((listener.handshakes.len(), listener.handshakes.networks.len()), (0, 0));
 
     client.write_all(b"hello").unwrap();
     let mut received = [0; 16];
@@ -220,7 +227,7 @@ fn a_client_of_the_trust_anchor_is_let_in_as_whom_its_certificate_says() {
     };
     assert_eq!(&received[..count], b"hello");
     stream.writer().write_all(b"welcome").unwrap();
-    stream.push().unwrap();
+    stream.flush_tls().unwrap();
     let count = client.read(&mut received).unwrap();
     assert_eq!(&received[..count], b"welcome");
     stream.close();
@@ -228,15 +235,16 @@ fn a_client_of_the_trust_anchor_is_let_in_as_whom_its_certificate_says() {
 }
 
 #[test]
-fn whoever_has_no_such_certificate_is_refused_and_the_next_is_served() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
-    let mut port = Port::open(Some(authority.identity(1)));
+fn clients_without_a_valid_certificate_are_refused() {
+    let authority = Authority::new();
+    let other_ca = Authority::new();
+    let mut listener = TestListener::open(Some(authority.identity(1)));
     let tls13 = &rustls::version::TLS13;
     let foreign = {
         // This client trusts the engine, but its certificate is from another CA.
         let mut config = (*authority.client(None, tls13).0).clone();
         config.client_auth_cert_resolver =
-            Arc::clone(&stranger.good_client().0.client_auth_cert_resolver);
+            Arc::clone(&other_ca.valid_client().0.client_auth_cert_resolver);
         Arc::new(config)
     };
     let server_auth = authority.client(Some(vec![ExtendedKeyUsagePurpose::ServerAuth]), tls13).0;
@@ -250,16 +258,16 @@ fn whoever_has_no_such_certificate_is_refused_and_the_next_is_served() {
     ] {
         // In TLS 1.3 the client finishes its handshake before the engine checks the certificate.
         // The client learns of the refusal when it first reads.
-        let refused = port.serve(move |address| {
-            shake_hands(connect(address), config).and_then(|mut client| client.read(&mut [0; 1]))
+        let refused = listener.serve(move |address| {
+            handshake(connect(address), config).and_then(|mut client| client.read(&mut [0; 1]))
         });
         assert!(refused.is_err(), "{what}: {refused:?}");
-        assert!(port.arrived.is_empty(), "{what}");
+        assert!(listener.established.is_empty(), "{what}");
     }
     let (old, _) =
         authority.client(Some(vec![ExtendedKeyUsagePurpose::ClientAuth]), &rustls::version::TLS12);
-    assert!(port.serve_handshake(&old).is_err());
-    let garbage = port.serve(|address| {
+    assert!(listener.serve_handshake(&old).is_err());
+    let garbage = listener.serve(|address| {
         let mut socket = connect(address);
         socket.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
         let mut answer = Vec::new();
@@ -268,28 +276,28 @@ fn whoever_has_no_such_certificate_is_refused_and_the_next_is_served() {
         answer.len()
     });
     assert!(garbage < 16, "{garbage} bytes for an HTTP request");
-    assert!(port.arrived.is_empty());
-    assert_eq!(port.handshakes.len(), 0);
-    let _client = port.serve_handshake(&authority.good_client().0).unwrap();
-    port.only_arrival();
+    assert!(listener.established.is_empty());
+    assert_eq!(listener.handshakes.len(), 0);
+    let _client = listener.serve_handshake(&authority.valid_client().0).unwrap();
+    listener.take_established();
 }
 
 #[test]
-fn silence_ends_with_its_patience_and_a_trickle_within_it_is_served() {
+fn an_idle_handshake_times_out_and_a_slow_one_completes() {
     let authority = Authority::new();
-    let mut port = Port::open(Some(authority.identity(1)));
-    let mut silent = port.serve(connect);
-    assert_eq!(port.handshakes.len(), 1);
-    port.now += Handshakes::TIMEOUT;
-    port.handshakes.sweep(port.now, &mut port.log_throttle);
-    assert_eq!(port.handshakes.len(), 1);
-    port.now += Duration::from_millis(1);
-    port.handshakes.sweep(port.now, &mut port.log_throttle);
-    assert_eq!(port.handshakes.len(), 0);
+    let mut listener = TestListener::open(Some(authority.identity(1)));
+    let mut silent = listener.serve(connect);
+    assert_eq!(listener.handshakes.len(), 1);
+    listener.now += Handshakes::TIMEOUT;
+    listener.handshakes.sweep(listener.now, &mut listener.log_throttle);
+    assert_eq!(listener.handshakes.len(), 1);
+    listener.now += Duration::from_millis(1);
+    listener.handshakes.sweep(listener.now, &mut listener.log_throttle);
+    assert_eq!(listener.handshakes.len(), 0);
     assert_eq!(silent.read(&mut [0; 1]).unwrap(), 0);
 
-    let (config, _) = authority.good_client();
-    let trickled = port.serve(move |address| {
+    let (config, _) = authority.valid_client();
+    let trickled = listener.serve(move |address| {
         let mut socket = connect(address);
         socket.set_nodelay(true).unwrap();
         let mut tls =
@@ -304,62 +312,64 @@ fn silence_ends_with_its_patience_and_a_trickle_within_it_is_served() {
         }
         socket
     });
-    port.only_arrival();
+    listener.take_established();
     drop(trickled);
 }
 
 #[test]
-fn one_network_has_its_share_of_handshakes_and_gives_it_back() {
+fn handshakes_per_network_are_limited_and_released() {
     let authority = Authority::new();
-    let mut port = Port::open(Some(authority.identity(1)));
-    let waiting: Vec<_> = (0..Handshakes::MAX_PER_NETWORK).map(|_| port.serve(connect)).collect();
-    assert_eq!(port.handshakes.len(), Handshakes::MAX_PER_NETWORK);
-    let mut refused = port.serve(connect);
+    let mut listener = TestListener::open(Some(authority.identity(1)));
+    let waiting: Vec<_> =
+        (0..Handshakes::MAX_PER_NETWORK).map(|_| listener.serve(connect)).collect();
+    assert_eq!(listener.handshakes.len(), Handshakes::MAX_PER_NETWORK);
+    let mut refused = listener.serve(connect);
     // The engine closes the connection, perhaps with a reset.
     assert!(refused.read(&mut [0; 1]).unwrap_or(0) == 0);
-    assert_eq!(port.handshakes.len(), Handshakes::MAX_PER_NETWORK);
+    assert_eq!(listener.handshakes.len(), Handshakes::MAX_PER_NETWORK);
     drop(waiting);
-    while port.handshakes.len() > 0 {
+    while listener.handshakes.len() > 0 {
         // A round handles only some of the closed connections. No further event announces the
         // others.
-        let wait = if port.handshakes.is_ready() { Duration::ZERO } else { TIMEOUT };
-        port.turn(wait);
+        let wait = if listener.handshakes.is_ready() { Duration::ZERO } else { TIMEOUT };
+        listener.turn(wait);
     }
-    assert!(port.handshakes.networks.is_empty());
-    let _client = port.serve_handshake(&authority.good_client().0).unwrap();
-    port.only_arrival();
+    assert!(listener.handshakes.networks.is_empty());
+    let _client = listener.serve_handshake(&authority.valid_client().0).unwrap();
+    listener.take_established();
 }
 
 #[test]
 fn the_64_workers_of_a_host_connect_all_at_once() {
     let authority = Authority::new();
-    let mut port = Port::open(Some(authority.identity(1)));
-    let config = authority.good_client().0;
-    let connected = port.serve(move |address| {
+    let mut listener = TestListener::open(Some(authority.identity(1)));
+    let config = authority.valid_client().0;
+    let connected = listener.serve(move |address| {
         // All of them are connected before the first one begins its handshake.
         let sockets: Vec<_> = (0..64).map(|_| connect(address)).collect();
         let workers = sockets.into_iter().map(|socket| {
             let config = Arc::clone(&config);
-            std::thread::spawn(move || shake_hands(socket, config))
+            std::thread::spawn(move || handshake(socket, config))
         });
         let workers: Vec<_> = workers.collect();
         workers.into_iter().map(|worker| worker.join().unwrap().is_ok()).collect::<Vec<_>>()
     });
     assert_eq!(connected, [true; 64]);
-    assert_eq!(port.arrived.len(), 64);
+    assert_eq!(listener.established.len(), 64);
 }
 
 #[test]
-fn nobody_is_let_in_without_a_certificate_and_a_new_one_counts_at_once() {
-    let (before, after) = (Authority::new(), Authority::new());
-    let mut port = Port::open(None);
-    assert!(port.serve_handshake(&before.good_client().0).is_err());
-    port.identity = Some(before.identity(1));
-    let _first = port.serve_handshake(&before.good_client().0).unwrap();
-    port.only_arrival();
-    port.identity = Some(after.identity(2));
-    assert!(port.serve_handshake(&before.good_client().0).is_err(), "the old anchor's client");
-    assert!(port.arrived.is_empty());
-    let _second = port.serve_handshake(&after.good_client().0).unwrap();
-    port.only_arrival();
+fn handshakes_need_a_cluster_certificate_and_use_the_newest() {
+    let before = Authority::new();
+    let after = Authority::new();
+    let mut listener = TestListener::open(None);
+    assert!(listener.serve_handshake(&before.valid_client().0).is_err());
+    listener.identity = Some(before.identity(1));
+    let _first = listener.serve_handshake(&before.valid_client().0).unwrap();
+    listener.take_established();
+    listener.identity = Some(after.identity(2));
+    assert!(listener.serve_handshake(&before.valid_client().0).is_err(), "the old anchor's client");
+    assert!(listener.established.is_empty());
+    let _second = listener.serve_handshake(&after.valid_client().0).unwrap();
+    listener.take_established();
 }

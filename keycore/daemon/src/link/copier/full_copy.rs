@@ -1,4 +1,4 @@
-//! Replaces the machine's copy by all records of the shared store.
+//! Replaces the machine's copy with all records of the shared store.
 
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, PoisonError};
@@ -12,40 +12,40 @@ use keycore_store::{CommitKey, StoreError};
 
 use super::{Copier, CopyError, refused};
 use crate::directory::Lock;
-use crate::link::{OutOfReach, Reply};
+use crate::link::{Reply, Unreachable};
 use crate::replica::read_unseal_secret;
 
-/// Pages of records that wait while one is written.
-const PAGES: usize = 4;
-/// Longest wait for the next page.
+/// Number of pages that are buffered while one is written.
+const BUFFERED_PAGES: usize = 4;
+/// Timeout for the next page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-const INCOMPLETE: &str = "records in the shared store are missing or altered, so none were \
+const INCOMPLETE_MESSAGE: &str = "records in the shared store are missing or altered, so none were \
                           copied: run `hsm-engine store publish --replace` on a machine that is \
                           in contact";
-const SEALED: &str = "this machine has to copy all records, and keeps its old ones until it can \
+const SEALED_MESSAGE: &str = "this machine has to copy all records, and keeps its old ones until it can \
                       verify the new ones: unseal it, or run `hsm-engine store follow`";
 
-/// Why all records are copied.
+/// The reason for a full copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// The copy ends at this revision, and the store no longer has the commits that follow it.
     CatchUp(Revision),
-    /// An operator asked for it, by `join` or `follow`.
+    /// An operator requested it with `join` or `follow`.
     Requested,
 }
 
-/// Some records, and after the last ones the commit that they belong to.
+/// A batch of records. The last page also has the commit that the records correspond to.
 type Page = (Vec<ArchivedRecord>, Option<Commit>);
 
 impl Copier {
-    /// Replaces all records, and returns their number. `progress` gets the number so far. After an
-    /// error the old records remain.
+    /// Replaces all records, and returns their number. `progress` is called with the running count.
+    /// After an error the old records remain.
     pub(super) fn copy_all(
         &mut self,
         machine: (u16, CommitId),
         purpose: Purpose,
-        _alone: &Lock,
+        _lock: &Lock,
         progress: impl Fn(usize),
     ) -> Result<usize, CopyError> {
         // The reader delivers the pages, so it must not wait for the store's write lock meanwhile.
@@ -57,7 +57,7 @@ impl Copier {
             Err(_) => self.copy.abort_replacement(),
         }
         copied.map_err(|error| match error {
-            CopyError::Store(StoreError::Forged { .. }) => refused(INCOMPLETE),
+            CopyError::Store(StoreError::Forged { .. }) => refused(INCOMPLETE_MESSAGE),
             error => error,
         })
     }
@@ -68,8 +68,9 @@ impl Copier {
         purpose: Purpose,
         progress: impl Fn(usize),
     ) -> Result<usize, CopyError> {
-        let asked = self.link.ask(PAGES, |request| FromEngine::SendAll { request });
-        let replies = asked.map_err(|OutOfReach| self.out_of_reach())?;
+        let submitted =
+            self.link.send_request(BUFFERED_PAGES, |request| FromEngine::SendAll { request });
+        let replies = submitted.map_err(|Unreachable| self.unreachable_error())?;
         tracing::info!("copying all records from the shared store");
         let mut page = self.next_page(&replies)?;
         let key = self.check_first_page(&page, purpose)?;
@@ -84,7 +85,7 @@ impl Copier {
             progress(count);
             self.copy.replace(&records)?;
             if let Some(last) = last {
-                // Older records are authentic, and would bring deleted keys back.
+                // Older records would pass authentication, but would bring deleted keys back.
                 if matches!(purpose, Purpose::CatchUp(own) if last.head.revision < own) {
                     return Err(refused("the shared store sent older records than this machine's"));
                 }
@@ -99,7 +100,7 @@ impl Copier {
         match replies.recv_timeout(PAGE_TIMEOUT) {
             Ok(Reply::Records { records, last }) => Ok((records, last)),
             Ok(Reply::Answer(Answer::Refused(why))) => Err(CopyError::Refused(why)),
-            _ => Err(self.out_of_reach()),
+            _ => Err(self.unreachable_error()),
         }
     }
 
@@ -113,7 +114,7 @@ impl Copier {
         let record = records.first().filter(|record| (record.kind, record.id) == CLUSTER_RECORD);
         let is_empty = last.as_ref().is_some_and(|last| last.content == Content::Erasure);
         if record.is_none() && !is_empty {
-            return Err(refused(INCOMPLETE));
+            return Err(refused(INCOMPLETE_MESSAGE));
         }
         let own = self.copy.cluster_id()?;
         let theirs = record.and_then(|record| cluster_id(&record.sealed));
@@ -127,10 +128,11 @@ impl Copier {
             return Ok(None);
         }
         let secret = read_unseal_secret(&self.config).ok().flatten();
-        let key =
-            record.zip(secret).and_then(|(it, secret)| keycore_engine::commit_key(it, &secret));
+        let key = record
+            .zip(secret)
+            .and_then(|(record, secret)| keycore_engine::commit_key(record, &secret));
         if key.is_none() && own.is_some() && purpose != Purpose::Requested {
-            return Err(refused(SEALED));
+            return Err(refused(SEALED_MESSAGE));
         }
         Ok(key)
     }

@@ -5,22 +5,23 @@ use std::time::{Duration, Instant};
 use keycore_link::{Answer, ArchivedRecord, Commit, FromEngine, Head};
 use keycore_store::Standing;
 
-use super::requests::{LONG, random};
+use super::requests::{BULK_TIMEOUT, random_id};
 use super::{Copier, CopyError, refused};
-use crate::link::follower::{self, Finding};
+use crate::link::follower::{self, SyncStatus};
 use crate::link::number;
 use crate::link::peers::Membership;
 
-/// Most records and bytes that are published at once.
-const RECORDS: usize = 1000;
-const BYTES: usize = 1 << 20;
-/// Without a head for so long, a publication that was interrupted is taken to have failed.
-const INTERRUPTED: Duration = Duration::from_secs(5);
+/// Maximum number of records and bytes per message.
+const MAX_BATCH_RECORDS: usize = 1000;
+const MAX_BATCH_BYTES: usize = 1 << 20;
+/// An interrupted publication counts as failed if no head appears within this time.
+const INTERRUPTED_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Copier {
     /// With `replace`, overwrites a store that is older than this machine or has diverged from it.
-    pub(super) fn publish(&mut self, wish: u64, replace: bool) -> Result<String, CopyError> {
-        let (shared, standing) = (self.shared_head()?, self.copy.standing()?);
+    pub(super) fn publish(&mut self, request_id: u64, replace: bool) -> Result<String, CopyError> {
+        let shared = self.shared_head()?;
+        let standing = self.copy.standing()?;
         let store = self.link.state().store.clone();
         match (&standing, shared) {
             (Standing::Joining { .. }, _) => {
@@ -30,7 +31,7 @@ impl Copier {
             }
             (Standing::Shared { machine, head, .. }, Some(shared)) => {
                 if !replace {
-                    self.check_no_trouble()?;
+                    self.check_no_problem()?;
                 }
                 if !replace && self.compare_counts()? {
                     return Ok(format!(
@@ -56,13 +57,13 @@ impl Copier {
         }
         let (machine, mark) = match follower::machine(&standing) {
             Some(known) => known,
-            None => (number::kept(&self.config.state_dir), random()?),
+            None => (number::load(&self.config.state_dir), random_id()?),
         };
         self.interrupted = None;
         self.copy.begin_publish(machine, mark)?;
         let sent = self.copy.founding_commit().map_err(CopyError::from).and_then(|commit| {
             shared.map_or(Ok(()), |head| self.clear(head))?;
-            Ok((self.send_records(wish)?, commit))
+            Ok((self.send_records(request_id)?, commit))
         });
         match sent {
             Ok((sent, commit)) => {
@@ -80,15 +81,15 @@ impl Copier {
 
     /// Refuses to overwrite a shared store unless this machine is the right source.
     fn check_may_overwrite(&self, own: Head, shared: Head) -> Result<(), CopyError> {
-        let (finding, is_forged, peers) = {
+        let (sync_status, is_forged, peers) = {
             let state = self.link.state();
-            (state.finding, state.forged, state.peers.clone())
+            (state.sync_status, state.forged, state.peers.clone())
         };
-        match finding {
+        match sync_status {
             _ if is_forged => Err(refused("this machine's own records are not authentic")),
             // The operator has chosen this side.
-            Some(Finding::Parted | Finding::Forged) => self.check_peers(false),
-            Some(Finding::Older | Finding::Lost) => self.check_peers(true),
+            Some(SyncStatus::Diverged | SyncStatus::Forged) => self.check_peers(false),
+            Some(SyncStatus::Older | SyncStatus::Lost) => self.check_peers(true),
             _ if own == shared && !peers.is_other_store && peers.newer.is_none() => Ok(()),
             _ if own == shared => self.check_peers(true),
             _ => Err(refused(
@@ -116,31 +117,37 @@ impl Copier {
         }
     }
 
-    /// Empties the shared store, if it still ends at `head`.
+    /// Empties the shared store, if its head is still `head`.
     fn clear(&self, head: Head) -> Result<(), CopyError> {
-        match self.link.call_within(LONG, |request| FromEngine::Clear { request, head }) {
+        match self
+            .link
+            .call_with_timeout(BULK_TIMEOUT, |request| FromEngine::Clear { request, head })
+        {
             Some(Answer::Done) => Ok(()),
-            other => Err(self.unanswered(other)),
+            other => Err(self.answer_error(other)),
         }
     }
 
     /// Sends all records, and returns their number.
-    fn send_records(&mut self, wish: u64) -> Result<usize, CopyError> {
-        let (mut after, mut sent, mut told) = (None, 0, Instant::now());
+    fn send_records(&mut self, request_id: u64) -> Result<usize, CopyError> {
+        let mut after = None;
+        let mut sent = 0;
+        let mut reported_at = Instant::now();
         loop {
-            let page = self.copy.records(after, RECORDS)?;
-            let is_last = page.len() < RECORDS;
+            let page = self.copy.records(after, MAX_BATCH_RECORDS)?;
+            let is_last = page.len() < MAX_BATCH_RECORDS;
             after = page.last().map(|record| (record.kind, record.id)).or(after);
-            for records in parts(page) {
-                let (first, count) = (sent == 0, records.len());
+            for records in split_into_batches(page) {
+                let first = sent == 0;
+                let count = records.len();
                 let message = |request| FromEngine::Publish { request, first, records };
-                match self.link.call_within(LONG, message) {
+                match self.link.call_with_timeout(BULK_TIMEOUT, message) {
                     Some(Answer::Done) => sent += count,
-                    other => return Err(self.unanswered(other)),
+                    other => return Err(self.answer_error(other)),
                 }
-                if told.elapsed() >= Duration::from_secs(1) {
-                    told = Instant::now();
-                    self.tell(wish, format!("{sent} records are published"));
+                if reported_at.elapsed() >= Duration::from_secs(1) {
+                    reported_at = Instant::now();
+                    self.report_progress(request_id, format!("{sent} records are published"));
                 }
             }
             if is_last {
@@ -149,28 +156,31 @@ impl Copier {
         }
     }
 
-    /// Makes the shared store's first commit, and this store a copy.
+    /// Writes the shared store's first commit, which turns the local store into a copy.
     fn end_publication(&mut self, commit: Commit) -> Result<(), CopyError> {
         let last = commit.clone();
-        match self.link.call_within(LONG, |request| FromEngine::EndPublish { request, commit }) {
+        match self
+            .link
+            .call_with_timeout(BULK_TIMEOUT, |request| FromEngine::EndPublish { request, commit })
+        {
             Some(Answer::Done) => Ok(self.copy.end_publish(&last)?),
-            // It may have been made: what the shared store has next tells.
+            // The commit may have been applied. The shared store's next head will show.
             None | Some(Answer::Unknown) => Err(refused(
                 "the shared store did not confirm that its head was written; the engines \
                  will check again, and `hsm-engine store status` shows the result",
             )),
             other => {
                 self.copy.abort_publish()?;
-                Err(self.unanswered(other))
+                Err(self.answer_error(other))
             }
         }
     }
 
-    /// Finds out what became of a publication whose end nobody has seen.
+    /// Resolves a publication whose outcome is unknown.
     pub(super) fn end_interrupted_publication(&mut self) -> Result<(), CopyError> {
         let Standing::Publishing { head, .. } = self.copy.standing()? else { return Ok(()) };
         let shared = self.link.state().shared;
-        let Some(shared) = shared.filter(|_| self.link.is_in_reach()) else {
+        let Some(shared) = shared.filter(|_| self.link.is_reachable()) else {
             self.interrupted = None;
             return Ok(());
         };
@@ -178,25 +188,26 @@ impl Copier {
         if shared == Some(head) {
             let commit = self.copy.founding_commit()?;
             self.copy.end_publish(&commit)?;
-        } else if shared.is_some() || since.elapsed() >= INTERRUPTED {
+        } else if shared.is_some() || since.elapsed() >= INTERRUPTED_TIMEOUT {
             self.copy.abort_publish()?;
         }
         Ok(())
     }
 }
 
-/// Divides records into messages; at least one.
-fn parts(records: Vec<ArchivedRecord>) -> Vec<Vec<ArchivedRecord>> {
-    let (mut parts, mut bytes) = (vec![Vec::new()], 0);
+/// Splits records into batches of one message each. Returns at least one batch.
+fn split_into_batches(records: Vec<ArchivedRecord>) -> Vec<Vec<ArchivedRecord>> {
+    let mut batches = vec![Vec::new()];
+    let mut bytes = 0;
     for record in records {
-        if bytes + record.sealed.len() > BYTES {
-            parts.push(Vec::new());
+        if bytes + record.sealed.len() > MAX_BATCH_BYTES {
+            batches.push(Vec::new());
             bytes = 0;
         }
         bytes += record.sealed.len();
-        if let Some(part) = parts.last_mut() {
-            part.push(record);
+        if let Some(batch) = batches.last_mut() {
+            batch.push(record);
         }
     }
-    parts
+    batches
 }

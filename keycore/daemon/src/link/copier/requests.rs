@@ -1,4 +1,4 @@
-//! What people ask for by `hsm-engine store`.
+//! Executes the requests of `hsm-engine store`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,40 +7,45 @@ use aws_lc_rs::rand;
 use keycore_link::{Answer, Commit, CommitId, FromEngine, Head, Revision};
 use keycore_store::{Link, SharedStore, Standing};
 
-use super::{Copier, CopyError, JOINING, Purpose, refused};
+use super::{Copier, CopyError, JOIN_DELAY, Purpose, refused};
 use crate::directory::Lock;
-use crate::link::follower::{self, Finding};
+use crate::link::follower::{self, SyncStatus};
 use crate::link::number;
 use crate::link::peers::Membership;
-use crate::link::request::{Progress, Want, Wish};
+use crate::link::request::{Progress, StoreAction, StoreRequest};
 use crate::replica::read_unseal_secret;
 
-/// Longest wait for an answer that concerns all records. The link itself gives up after ten
-/// minutes.
-pub(super) const LONG: Duration = Duration::from_mins(11);
-/// Longest wait for what the shared store has now.
-const LOOK: Duration = Duration::from_secs(8);
-/// Most commits that are listed one by one.
-const LISTED: usize = 20;
+/// Timeout for operations on all records. The link itself gives up after ten minutes.
+pub(super) const BULK_TIMEOUT: Duration = Duration::from_mins(11);
+/// Timeout for an update from the shared store.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum number of commits that are listed individually.
+const MAX_LISTED_COMMITS: usize = 20;
 
 impl Copier {
-    /// Does what is asked for, and returns what to say; `None` if it goes on once this process has
-    /// been started anew.
-    pub(super) fn fulfil(&mut self, wish: Wish, alone: &Lock) -> Result<Option<String>, CopyError> {
-        match wish.want {
-            Want::Publish => self.publish(wish.number, false).map(Some),
-            Want::Replace => self.publish(wish.number, true).map(Some),
-            Want::Accept => self.accept().map(Some),
-            Want::Join => self.join(wish.number, alone),
-            Want::Leave { last } => self.leave(last).map(Some),
-            Want::Follow { confirmed } => self.follow(wish.number, confirmed, alone).map(Some),
+    /// Executes a request and returns the message for the operator. Returns `None` if the request
+    /// is still pending, as across a restart of this process.
+    pub(super) fn execute(
+        &mut self,
+        request: StoreRequest,
+        lock: &Lock,
+    ) -> Result<Option<String>, CopyError> {
+        match request.action {
+            StoreAction::Publish => self.publish(request.number, false).map(Some),
+            StoreAction::Replace => self.publish(request.number, true).map(Some),
+            StoreAction::Accept => self.accept().map(Some),
+            StoreAction::Join => self.join(request.number, lock),
+            StoreAction::Leave { last } => self.leave(last).map(Some),
+            StoreAction::Follow { confirmed } => {
+                self.follow(request.number, confirmed, lock).map(Some)
+            }
         }
     }
 
-    fn join(&mut self, wish: u64, alone: &Lock) -> Result<Option<String>, CopyError> {
+    fn join(&mut self, request_id: u64, lock: &Lock) -> Result<Option<String>, CopyError> {
         let (machine, mark) = match self.copy.standing()? {
             Standing::Shared { machine, .. } => {
-                self.check_no_trouble()?;
+                self.check_no_problem()?;
                 return Ok(Some(format!("this machine shares its store; it is machine {machine}")));
             }
             Standing::Joining { machine, mark } => (machine, mark),
@@ -54,41 +59,44 @@ impl Copier {
                     ));
                 }
                 Membership::remove(&self.config.state_dir)?;
-                let mark = random()?;
+                let mark = random_id()?;
                 let machine = match self.link.call(|request| FromEngine::Claim { request, mark }) {
                     Some(Answer::Number(machine)) => machine,
-                    other => return Err(self.unanswered(other)),
+                    other => return Err(self.answer_error(other)),
                 };
-                // Notes the number.
+                // This saves the machine's number in the store.
                 self.copy.begin_replacement(machine, mark)?;
                 self.copy.abort_replacement();
                 (machine, mark)
             }
         };
-        if machine != self.link.0.introduction.machine {
-            self.tell(wish, format!("this is machine {machine} now; its engines are started anew"));
-            self.link.note_renumbered();
+        if machine != self.link.0.info.machine {
+            self.report_progress(
+                request_id,
+                format!("this is machine {machine} now; its engines are started anew"),
+            );
+            self.link.restart_for_new_number();
             return Ok(None);
         }
-        if self.started.elapsed() < JOINING {
+        if self.started.elapsed() < JOIN_DELAY {
             return Ok(None);
         }
-        let told = std::cell::Cell::new(Instant::now());
-        let wishes = self.wishes.clone();
-        let records = self.copy_all((machine, mark), Purpose::Requested, alone, |count| {
-            if told.get().elapsed() >= Duration::from_secs(1) {
-                told.set(Instant::now());
-                let _told_again_later =
-                    wishes.tell(wish, Progress::Working(format!("{count} records are copied")));
+        let reported_at = std::cell::Cell::new(Instant::now());
+        let requests = self.requests.clone();
+        let records = self.copy_all((machine, mark), Purpose::Requested, lock, |count| {
+            if reported_at.get().elapsed() >= Duration::from_secs(1) {
+                reported_at.set(Instant::now());
+                let _best_effort = requests
+                    .report(request_id, Progress::Working(format!("{count} records are copied")));
             }
         })?;
         self.await_contact();
-        let secret = self.try_secret().unwrap_or_default();
-        Ok(Some(format!("this is machine {machine}; it has all {records} records{secret}")))
+        let advice = self.unseal_advice().unwrap_or_default();
+        Ok(Some(format!("this is machine {machine}; it has all {records} records{advice}")))
     }
 
-    /// What to do if this machine's unseal secret does not open the cluster that it has joined.
-    fn try_secret(&self) -> Option<String> {
+    /// Returns advice if this machine's unseal secret does not open the cluster that it has joined.
+    fn unseal_advice(&self) -> Option<String> {
         let secret = read_unseal_secret(&self.config).ok()??;
         let sharing = Arc::clone(&self.sharing);
         let mut store = SharedStore::open(&self.config.store_path(), sharing).ok()?;
@@ -106,13 +114,16 @@ impl Copier {
         };
         // The records are about to be erased, so the shared store must have them all.
         if !last && matches!(standing, Standing::Shared { .. }) && !self.link.refresh() {
-            let why = self.check_no_trouble().err().unwrap_or_else(|| self.out_of_reach());
+            let why = self.check_no_problem().err().unwrap_or_else(|| self.unreachable_error());
             return Err(CopyError::Refused(format!(
                 "this machine may have records that no other has: {why}. To discard them, \
                  stop the engines and move state-dir away"
             )));
         }
-        match self.link.call_within(LONG, |request| FromEngine::Leave { request, last }) {
+        match self
+            .link
+            .call_with_timeout(BULK_TIMEOUT, |request| FromEngine::Leave { request, last })
+        {
             Some(Answer::Done) => {}
             Some(Answer::Conflict(_)) => {
                 return Err(refused(
@@ -120,11 +131,11 @@ impl Copier {
                      here",
                 ));
             }
-            other => return Err(self.unanswered(other)),
+            other => return Err(self.answer_error(other)),
         }
-        // First the number: without it, a store with the anchors of this machine's logs would not
-        // open.
-        number::keep(&self.config.state_dir, if last { machine } else { 0 })?;
+        // Save the number first. Without it, a store with the anchors of this machine's audit logs
+        // would not open.
+        number::save(&self.config.state_dir, if last { machine } else { 0 })?;
         self.copy.leave(last)?;
         Membership::remove(&self.config.state_dir)?;
         Ok(if last {
@@ -143,7 +154,7 @@ impl Copier {
             let present = &state.condition.present;
             let machines = state.machines.0.iter();
             let machines = machines.filter(|seen| present.contains(&seen.machine.number));
-            let absent = state.peers.absent.iter().filter(|_| state.trouble.is_some());
+            let absent = state.peers.absent.iter().filter(|_| state.problem.is_some());
             let absent: Vec<_> = absent.map(ToString::to_string).collect();
             (absent, Membership::new(&state.condition.identity, machines))
         };
@@ -151,7 +162,7 @@ impl Copier {
             return Ok("this machine is not waiting for any other".to_owned());
         }
         membership.write(&Membership::path(&self.config.state_dir))?;
-        let deadline = Instant::now() + LOOK;
+        let deadline = Instant::now() + UPDATE_TIMEOUT;
         let mut state = self.link.state();
         while !state.peers.absent.is_empty() && Instant::now() < deadline {
             state = self.link.wait(state, deadline.saturating_duration_since(Instant::now()));
@@ -159,39 +170,44 @@ impl Copier {
         Ok(format!("this machine no longer waits for {}", absent.join(", ")))
     }
 
-    fn follow(&mut self, wish: u64, confirmed: bool, alone: &Lock) -> Result<String, CopyError> {
+    fn follow(
+        &mut self,
+        request_id: u64,
+        confirmed: bool,
+        lock: &Lock,
+    ) -> Result<String, CopyError> {
         let shared = self.shared_head()?;
         let Standing::Shared { machine, mark, head } = self.copy.standing()? else {
             return Err(refused("this machine's store is not shared"));
         };
-        let finding = {
+        let sync_status = {
             let state = self.link.state();
-            state.finding.filter(|_| !state.peers.is_other_store)
+            state.sync_status.filter(|_| !state.peers.is_other_store)
         };
-        let is_blocked = match finding {
-            Some(Finding::Parted | Finding::Older) => true,
-            Some(Finding::TooOld) => self.sharing.key().is_none(),
+        let is_blocked = match sync_status {
+            Some(SyncStatus::Diverged | SyncStatus::Older) => true,
+            Some(SyncStatus::TooOld) => self.sharing.key().is_none(),
             _ => false,
         };
         let Some(shared) = shared.filter(|_| is_blocked) else {
-            self.check_no_trouble()?;
+            self.check_no_problem()?;
             return Ok(
                 "this machine and the shared store agree: there is nothing to discard".into()
             );
         };
         if confirmed {
-            self.tell(wish, "copying all records".to_owned());
-            let records = self.copy_all((machine, mark), Purpose::Requested, alone, |_| {})?;
+            self.report_progress(request_id, "copying all records".to_owned());
+            let records = self.copy_all((machine, mark), Purpose::Requested, lock, |_| {})?;
             return Ok(format!(
                 "this machine follows the shared store again, with {records} records"
             ));
         }
-        if finding == Some(Finding::TooOld) {
+        if sync_status == Some(SyncStatus::TooOld) {
             return Ok("This machine is sealed, and can't verify the shared store's records.\n\
                        Its own records would be discarded."
                 .to_owned());
         }
-        if finding == Some(Finding::Older) {
+        if sync_status == Some(SyncStatus::Older) {
             let count = head.revision.0.saturating_sub(shared.revision.0);
             return Ok(format!(
                 "At least {count} changes are only on this machine: the shared store ends at change \
@@ -204,50 +220,50 @@ impl Copier {
         let own = self.copy.commits(Revision(0))?;
         let theirs = match own.first() {
             Some(first) => {
-                self.link.history(first.base(), head.revision.min(shared.revision), LOOK)
+                self.link.history(first.base(), head.revision.min(shared.revision), UPDATE_TIMEOUT)
             }
             None => Vec::new(),
         };
         Ok(describe_fork(&own, &theirs))
     }
 
-    pub(super) fn check_no_trouble(&self) -> Result<(), CopyError> {
-        self.link.trouble().map_or(Ok(()), |trouble| Err(CopyError::Refused(trouble)))
+    pub(super) fn check_no_problem(&self) -> Result<(), CopyError> {
+        self.link.trouble().map_or(Ok(()), |problem| Err(CopyError::Refused(problem)))
     }
 
     /// The shared store's head.
     pub(super) fn shared_head(&self) -> Result<Option<Head>, CopyError> {
-        let head = self.link.shared_head(LOOK);
+        let head = self.link.shared_head(UPDATE_TIMEOUT);
         if self.link.state().is_excluded {
-            self.check_no_trouble()?;
+            self.check_no_problem()?;
         }
-        head.ok_or_else(|| self.out_of_reach())
+        head.ok_or_else(|| self.unreachable_error())
     }
 
     /// Waits briefly for the first contact, so that the next command finds the machine ready.
     pub(super) fn await_contact(&self) {
-        let deadline = Instant::now() + LOOK;
+        let deadline = Instant::now() + UPDATE_TIMEOUT;
         let mut state = self.link.state();
         while !state.complete && Instant::now() < deadline {
             state = self.link.wait(state, deadline.saturating_duration_since(Instant::now()));
         }
     }
 
-    pub(super) fn tell(&self, wish: u64, what: String) {
-        // The command shows the next one.
-        let _not_told = self.wishes.tell(wish, Progress::Working(what));
+    pub(super) fn report_progress(&self, request_id: u64, message: String) {
+        // After a failure, the command shows the next report instead.
+        let _best_effort = self.requests.report(request_id, Progress::Working(message));
     }
 
-    pub(super) fn unanswered(&self, answer: Option<Answer>) -> CopyError {
+    pub(super) fn answer_error(&self, answer: Option<Answer>) -> CopyError {
         match answer {
             Some(Answer::Refused(why)) => CopyError::Refused(why),
             Some(Answer::Conflict(_)) => refused("another machine was faster: check the status"),
-            _ => self.out_of_reach(),
+            _ => self.unreachable_error(),
         }
     }
 }
 
-pub(super) fn random() -> Result<CommitId, CopyError> {
+pub(super) fn random_id() -> Result<CommitId, CopyError> {
     let mut id = [0; 16];
     rand::fill(&mut id).map_err(|_| refused("the system gives no random numbers"))?;
     Ok(CommitId(id))
@@ -259,11 +275,11 @@ fn describe_fork(own: &[Commit], theirs: &[Head]) -> String {
 
     let is_common = |commit: &&Commit| theirs.contains(&commit.head);
     let common = own.iter().take_while(is_common).count();
-    let alone = &own[common..];
+    let local_only = &own[common..];
     // Without a common commit, the histories may have diverged before the oldest kept one.
     let bound = if common == 0 { "At least " } else { "" };
-    let mut text = format!("{bound}{} changes are only on this machine:", alone.len());
-    for commit in alone.iter().take(LISTED) {
+    let mut text = format!("{bound}{} changes are only on this machine:", local_only.len());
+    for commit in local_only.iter().take(MAX_LISTED_COMMITS) {
         let keycore_link::Content::Changes(changes) = &commit.content else {
             let _ = write!(text, "\n  {}: all records deleted", commit.head.revision);
             continue;
@@ -272,15 +288,16 @@ fn describe_fork(own: &[Commit], theirs: &[Head]) -> String {
             .iter()
             .filter(|change| matches!(change, keycore_link::Change::Delete { .. }))
             .count();
-        let (at, machine, written) =
-            (commit.head.revision, commit.machine, changes.len() - deleted);
+        let at = commit.head.revision;
+        let machine = commit.machine;
+        let written = changes.len() - deleted;
         let _ = write!(
             text,
             "\n  {at}, by machine {machine}: {written} records written, {deleted} deleted"
         );
     }
-    if alone.len() > LISTED {
-        let _ = write!(text, "\n  and {} more", alone.len() - LISTED);
+    if local_only.len() > MAX_LISTED_COMMITS {
+        let _ = write!(text, "\n  and {} more", local_only.len() - MAX_LISTED_COMMITS);
     }
     text.push_str(
         "\nThe audit logs of the machines that made them say what they were. To keep them and \

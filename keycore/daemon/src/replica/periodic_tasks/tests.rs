@@ -1,3 +1,5 @@
+//! Tests of the background threads.
+
 use keycore_audit::{Chain, Log, Peer, Sink};
 use keycore_engine::{Options, UnsealSecret};
 use keycore_secmem::SecretBytes;
@@ -13,14 +15,14 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// A store that is locked by a stopped process: `changes_since` blocks until the test ends.
 struct BlockedStore {
     store: SqliteStore,
-    asked: mpsc::Sender<()>,
-    free: mpsc::Receiver<()>,
+    entered: mpsc::Sender<()>,
+    release: mpsc::Receiver<()>,
 }
 
 impl Store for BlockedStore {
     fn changes_since(&mut self, since: Revision) -> Result<(Revision, Changes), StoreError> {
-        self.asked.send(()).unwrap_or(());
-        let _freed_or_over = self.free.recv_timeout(TIMEOUT);
+        self.entered.send(()).unwrap_or(());
+        let _released_or_timed_out = self.release.recv_timeout(TIMEOUT);
         self.store.changes_since(since)
     }
 
@@ -77,8 +79,8 @@ impl Store for BlockedStore {
         self.store.erase()
     }
 
-    fn purge(&mut self, patience: Duration) -> Result<bool, StoreError> {
-        self.store.purge(patience)
+    fn purge(&mut self, timeout: Duration) -> Result<bool, StoreError> {
+        self.store.purge(timeout)
     }
 
     fn commit(&mut self, base: Revision, changes: &[Change]) -> Result<Revision, CommitError> {
@@ -87,35 +89,37 @@ impl Store for BlockedStore {
 }
 
 #[derive(Debug, PartialEq)]
-enum Done {
+enum SinkCall {
     Written,
     Synced,
 }
 
 /// A sink that reports each write and each sync to the test.
-struct ReportingSink(mpsc::Sender<Done>);
+struct ReportingSink(mpsc::Sender<SinkCall>);
 
 impl Sink for ReportingSink {
     fn write(&mut self, _bytes: &[u8]) -> io::Result<()> {
-        self.0.send(Done::Written).map_err(io::Error::other)
+        self.0.send(SinkCall::Written).map_err(io::Error::other)
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        self.0.send(Done::Synced).map_err(io::Error::other)
+        self.0.send(SinkCall::Synced).map_err(io::Error::other)
     }
 }
 
 #[test]
-fn records_reach_the_disk_by_themselves_while_the_store_is_stuck() {
+fn the_audit_log_is_written_while_the_store_is_blocked() {
     let dir = tempfile::tempdir().unwrap();
     let open = || SqliteStore::open(&dir.path().join("store.db")).unwrap();
-    let (asked, following) = mpsc::channel();
-    let (free, freed) = mpsc::channel();
+    let (entered, following) = mpsc::channel();
+    let (release, released) = mpsc::channel();
     let (report, reports) = mpsc::channel();
     let log = Log::new(Chain::new(0), Box::new(ReportingSink(report)));
     let secret = UnsealSecret::new(SecretBytes::copy_from(&mut [7; 32]).unwrap()).unwrap();
-    let (watch, clock) = (BlockedStore { store: open(), asked, free: freed }, Clock);
-    let (store, options) = (Box::new(open()), Options::new(0, 1));
+    let watch = BlockedStore { store: open(), entered, release: released };
+    let clock = Clock;
+    let store = Box::new(open());
+    let options = Options::new(0, 1);
     let engine = Engine::open(store, Box::new(watch), log, secret, options, clock.now()).unwrap();
     let engine = Arc::new(engine);
 
@@ -124,8 +128,8 @@ fn records_reach_the_disk_by_themselves_while_the_store_is_stuck() {
     let mut connection = engine.connect(Peer::Local { uid: 0, gid: 0, pid: 1 });
     let _refused =
         engine.begin(&mut connection, clock.now(), b"no hello", keycore_engine::LoopLoad::Busy);
-    assert_eq!(reports.recv_timeout(TIMEOUT / 2), Ok(Done::Written));
-    assert_eq!(reports.recv_timeout(TIMEOUT / 2), Ok(Done::Synced));
-    drop(free);
+    assert_eq!(reports.recv_timeout(TIMEOUT / 2), Ok(SinkCall::Written));
+    assert_eq!(reports.recv_timeout(TIMEOUT / 2), Ok(SinkCall::Synced));
+    drop(release);
     periodic_tasks.stop();
 }

@@ -19,17 +19,17 @@ impl Connection {
         Self(stream)
     }
 
-    /// A connection whose messages may be far apart.
+    /// Wraps `stream` without a read timeout.
     pub(super) fn new(stream: UnixStream) -> Self {
         Self(stream)
     }
 
-    /// The same connection, for another thread.
-    pub(super) fn another(&self) -> Self {
+    /// Returns a second handle to the connection, for another thread.
+    pub(super) fn duplicate(&self) -> Self {
         Self(self.0.try_clone().unwrap())
     }
 
-    pub(super) fn shut(&self) {
+    pub(super) fn close(&self) {
         let _closed_already = self.0.shutdown(Shutdown::Both);
     }
 
@@ -55,7 +55,7 @@ impl Connection {
     }
 
     /// Whether the engine closes the connection, perhaps after further messages.
-    pub(super) fn ends(mut self) -> bool {
+    pub(super) fn sees_disconnect(mut self) -> bool {
         while self.try_next().is_some() {}
         matches!(self.0.read(&mut [0]), Ok(0) | Err(_))
     }

@@ -19,7 +19,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::link::Connection;
 
-/// From one look to the next.
+/// Interval between two updates.
 const INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Default)]
@@ -31,11 +31,11 @@ pub(super) struct Shared {
     commits: Vec<Commit>,
     records: BTreeMap<(Kind, RecordId), ArchivedRecord>,
     machines: BTreeMap<u16, CommitId>,
-    /// What was asked for, in order, without refreshes.
+    /// The names of the received requests in order, except refreshes.
     pub(super) requests: Vec<&'static str>,
 }
 
-/// A link. Dropping it ends its process, so to speak.
+/// A simulated link. Dropping it simulates the exit of its process.
 pub(super) struct SimulatedLink {
     stopped: Arc<AtomicBool>,
     frozen: Arc<AtomicBool>,
@@ -47,22 +47,30 @@ impl SimulatedStore {
         self.0.lock().unwrap()
     }
 
-    /// Connects an engine, again and again.
+    /// Starts a link that connects to an engine, and reconnects whenever the connection closes.
     pub(super) fn link(&self, socket: PathBuf) -> SimulatedLink {
-        let [stopped, frozen] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
-        let (store, ends, hangs) = (self.clone(), Arc::clone(&stopped), Arc::clone(&frozen));
+        let stopped = Arc::new(AtomicBool::new(false));
+        let frozen = Arc::new(AtomicBool::new(false));
+        let store = self.clone();
+        let is_stopped = Arc::clone(&stopped);
+        let is_frozen = Arc::clone(&frozen);
         let thread = std::thread::spawn(move || {
-            while !ends.load(Ordering::Relaxed) {
-                let _closed = store.serve(&socket, &ends, &hangs);
+            while !is_stopped.load(Ordering::Relaxed) {
+                let _closed = store.serve(&socket, &is_stopped, &is_frozen);
                 std::thread::sleep(INTERVAL);
             }
         });
         SimulatedLink { stopped, frozen, thread: Some(thread) }
     }
 
-    fn serve(&self, socket: &Path, ends: &AtomicBool, hangs: &AtomicBool) -> std::io::Result<()> {
+    fn serve(
+        &self,
+        socket: &Path,
+        is_stopped: &AtomicBool,
+        is_frozen: &AtomicBool,
+    ) -> std::io::Result<()> {
         let mut writer = Connection::new(UnixStream::connect(socket)?);
-        let mut reader = writer.another();
+        let mut reader = writer.duplicate();
         let (sender, messages) = mpsc::channel();
         let reading = std::thread::spawn(move || {
             while let Some(message) = reader.try_next() {
@@ -71,24 +79,24 @@ impl SimulatedStore {
                 }
             }
         });
-        let served = self.speak(&mut writer, &messages, ends, hangs);
-        writer.shut();
+        let served = self.run_protocol(&mut writer, &messages, is_stopped, is_frozen);
+        writer.close();
         reading.join().unwrap();
         served
     }
 
-    fn speak(
+    fn run_protocol(
         &self,
         engine: &mut Connection,
         messages: &mpsc::Receiver<FromEngine>,
-        ends: &AtomicBool,
-        hangs: &AtomicBool,
+        is_stopped: &AtomicBool,
+        is_frozen: &AtomicBool,
     ) -> std::io::Result<()> {
         engine
             .try_send(&FromLink::Hello { version: VERSION, store: "a simulated store".into() })?;
-        let mut has = None;
-        while !ends.load(Ordering::Relaxed) {
-            if hangs.load(Ordering::Relaxed) {
+        let mut position = None;
+        while !is_stopped.load(Ordering::Relaxed) {
+            if is_frozen.load(Ordering::Relaxed) {
                 std::thread::sleep(INTERVAL);
                 continue;
             }
@@ -96,26 +104,30 @@ impl SimulatedStore {
                 Ok(FromEngine::Hello { machine, .. }) => {
                     self.locked().machines.extend(machine);
                 }
-                Ok(FromEngine::Have { copy, .. }) => has = Some(copy),
+                Ok(FromEngine::Have { copy, .. }) => position = Some(copy),
                 Ok(FromEngine::Expect { .. }) => {}
                 Ok(FromEngine::Refresh { request }) => {
-                    self.tell(engine, has)?;
+                    self.send_update(engine, position)?;
                     engine.try_send(&FromLink::Answer { request, answer: Answer::Done })?;
                 }
                 Ok(FromEngine::SendAll { request }) => self.send_all(engine, request)?,
                 Ok(other) => {
-                    let (request, answer) = self.locked().fulfil(other);
+                    let (request, answer) = self.locked().execute(other);
                     engine.try_send(&FromLink::Answer { request, answer })?;
                 }
-                Err(RecvTimeoutError::Timeout) => self.tell(engine, has)?,
+                Err(RecvTimeoutError::Timeout) => self.send_update(engine, position)?,
                 Err(RecvTimeoutError::Disconnected) => return Err(ErrorKind::UnexpectedEof.into()),
             }
         }
         Ok(())
     }
 
-    fn tell(&self, engine: &mut Connection, has: Option<Option<Head>>) -> std::io::Result<()> {
-        let Some(copy) = has else { return Ok(()) };
+    fn send_update(
+        &self,
+        engine: &mut Connection,
+        position: Option<Option<Head>>,
+    ) -> std::io::Result<()> {
+        let Some(copy) = position else { return Ok(()) };
         let now = clock_gettime(ClockId::Boottime);
         let asked_at = u64::try_from(now.tv_sec * 1000 + now.tv_nsec / 1_000_000).unwrap();
         let (head, commits) = {
@@ -141,7 +153,7 @@ impl SimulatedStore {
 }
 
 impl Shared {
-    fn fulfil(&mut self, message: FromEngine) -> (u64, Answer) {
+    fn execute(&mut self, message: FromEngine) -> (u64, Answer) {
         let (name, request, answer) = match message {
             FromEngine::Commit { request, commit } => ("commit", request, self.commit(&commit)),
             FromEngine::Restore { request, commits } => {
@@ -218,7 +230,7 @@ impl Shared {
 }
 
 impl SimulatedLink {
-    /// Stops the link, as SIGSTOP does, or lets it go on.
+    /// Suspends the link, as SIGSTOP does, or resumes it.
     pub(super) fn freeze(&self, frozen: bool) {
         self.frozen.store(frozen, Ordering::Relaxed);
     }

@@ -85,7 +85,9 @@ impl Record {
 /// Parses lines of the form `name = value`. A blank line ends a vector; lines in brackets give the
 /// parameters of the vectors that follow.
 fn records(text: &str) -> Vec<Record> {
-    let (mut section, mut records, mut values) = (String::new(), Vec::new(), BTreeMap::new());
+    let mut section = String::new();
+    let mut records = Vec::new();
+    let mut values = BTreeMap::new();
     let mut after_bracket = false;
     for line in text.lines().chain([""]) {
         match line.trim() {
@@ -122,7 +124,7 @@ fn digests(engine: &mut Engine, table: &mut Table, hash: Hash, (name, text): Fil
         let length: usize = record.text("Len").parse().unwrap();
         let message = record.bytes("Msg");
         let made = engine.call(&Digest { hash, data: &message[..length / 8] }).unwrap().bytes;
-        Verdict::of(made == record.bytes("MD"), "another digest")
+        Verdict::pass_if(made == record.bytes("MD"), "another digest")
     });
     count(table, "SHA-1, SHA-2", name, verdicts);
 }
@@ -136,11 +138,12 @@ fn blocks(
     let verdicts = records(text).into_iter().map(|record| {
         let key = engine.key(Form::Aes, Attributes::ENCRYPT, &record.bytes("KEY")).unwrap();
         let iv = if mechanism == CipherMechanism::AesCbc { record.bytes("IV") } else { Vec::new() };
-        let (plain, cipher) = (record.bytes("PLAINTEXT"), record.bytes("CIPHERTEXT"));
+        let plain = record.bytes("PLAINTEXT");
+        let cipher = record.bytes("CIPHERTEXT");
         let encrypted =
             engine.call(&Encrypt { key, mechanism, iv: &iv, data: &plain }).unwrap().bytes;
         let decrypted = engine.decrypt(key, mechanism, &iv, &cipher).unwrap();
-        Verdict::of(encrypted == cipher && decrypted == plain, "another result")
+        Verdict::pass_if(encrypted == cipher && decrypted == plain, "another result")
     });
     count(table, "AES-ECB, AES-CBC", name, verdicts);
 }
@@ -150,14 +153,14 @@ fn gcm(engine: &mut Engine, table: &mut Table, (name, text): File) {
         let key = engine.key(Form::Aes, Attributes::ENCRYPT, &record.bytes("Key")).unwrap();
         let sealed = [record.bytes("CT"), record.bytes("Tag")].concat();
         let aad = record.bytes("AAD");
-        let given = engine.decrypt(
+        let actual = engine.decrypt(
             key,
             CipherMechanism::AesGcm { aad: &aad },
             &record.bytes("IV"),
             &sealed,
         );
-        let right = if record.must_fail() { Vec::new() } else { record.bytes("PT") };
-        compare(&right, !record.must_fail(), given)
+        let expected = if record.must_fail() { Vec::new() } else { record.bytes("PT") };
+        compare(&expected, !record.must_fail(), actual)
     });
     count(table, "AES-GCM decrypt", name, verdicts);
 }
@@ -171,7 +174,8 @@ fn key_unwrap(
     let usage = Attributes::of(&[Attribute::Unwrap]);
     let verdicts = records(text).into_iter().map(|record| {
         let unwrapping = engine.key(Form::Aes, usage, &record.bytes("K")).unwrap();
-        let (template, wrapped) = (engine.template(Attributes::SIGN), record.bytes("C"));
+        let template = engine.template(Attributes::SIGN);
+        let wrapped = record.bytes("C");
         let unwrap = UnwrapKey {
             idempotency_key: new_idempotency_key(),
             unwrapping,
@@ -183,9 +187,11 @@ fn key_unwrap(
         let made = engine.call(&unwrap);
         match record.must_fail() {
             true => compare(&true, false, made.map(|_| true)),
-            false => {
-                compare(&true, true, made.map(|made| engine.holds(made.id, &record.bytes("P"))))
-            }
+            false => compare(
+                &true,
+                true,
+                made.map(|made| engine.key_equals(made.id, &record.bytes("P"))),
+            ),
         }
     });
     count(table, "AES key unwrap", name, verdicts);
@@ -218,9 +224,9 @@ fn ecdsa(engine: &mut Engine, table: &mut Table, (name, text): File) {
         let spki = point_spki(oid, &number("Qx"), &number("Qy"));
         let signature = [number("R"), number("S")].concat();
         let mechanism = SignMechanism::Ecdsa(hash_of(hash), EcdsaEncoding::Fixed);
-        let given =
+        let actual =
             engine.verifies(Signer::PublicKey(&spki), mechanism, &record.bytes("Msg"), &signature);
-        compare(&(), !record.must_fail(), given)
+        compare(&(), !record.must_fail(), actual)
     });
     count(table, "ECDSA verify", name, verdicts);
 }
@@ -237,9 +243,10 @@ fn rsa(engine: &mut Engine, table: &mut Table, (name, text): File) {
         let rsa_encryption = element(0x06, &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01]);
         let algorithm = sequence(&[&rsa_encryption, &element(0x05, &[])]);
         let spki = sequence(&[&algorithm, &bit_string(&key)]);
-        let (signer, mechanism) = (Signer::PublicKey(&spki), SignMechanism::RsaPkcs1(hash));
-        let given = engine.verifies(signer, mechanism, &record.bytes("Msg"), &record.bytes("S"));
-        compare(&(), !record.must_fail(), given)
+        let signer = Signer::PublicKey(&spki);
+        let mechanism = SignMechanism::RsaPkcs1(hash);
+        let actual = engine.verifies(signer, mechanism, &record.bytes("Msg"), &record.bytes("S"));
+        compare(&(), !record.must_fail(), actual)
     });
     count(table, "RSA PKCS#1 v1.5 verify", name, verdicts);
 }
@@ -258,14 +265,14 @@ fn ecdh(engine: &mut Engine, table: &mut Table, (name, text): File) {
         let pkcs8 = private_number(oid, &number("dsIUT"));
         let key = engine.key(Form::Pkcs8, Attributes::DERIVE, &pkcs8).unwrap();
         let peer = point_spki(oid, &number("QsCAVSx"), &number("QsCAVSy"));
-        let given =
+        let actual =
             derived(engine, key, DeriveMechanism::Ecdh { peer: &peer }, length, &number("Z"));
-        let right = if record.must_fail() {
-            matches!(given, Ok(false) | Err(RefusalCode::WrongInput))
+        let expected = if record.must_fail() {
+            matches!(actual, Ok(false) | Err(RefusalCode::WrongInput))
         } else {
-            given == Ok(true)
+            actual == Ok(true)
         };
-        Verdict::of(right, &format!("{given:?}"))
+        Verdict::pass_if(expected, &format!("{actual:?}"))
     });
     count(table, "ECDH", name, verdicts);
 }

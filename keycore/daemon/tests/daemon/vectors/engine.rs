@@ -18,7 +18,7 @@ use crate::fixture::Daemon;
 const PASSWORD: &[u8] = b"correct horse battery";
 
 /// Refusals that mean that the engine has found the vector to be invalid.
-const WRONG: [RefusalCode; 4] = [
+const INVALID_VECTOR_CODES: [RefusalCode; 4] = [
     RefusalCode::WrongSignature,
     RefusalCode::DecryptionFailed,
     RefusalCode::WrongInput,
@@ -126,8 +126,9 @@ impl Engine {
     }
 
     /// Whether the engine's key `id` consists of `bytes`: both give the same authentication code.
-    pub(super) fn holds(&mut self, id: KeyId, bytes: &[u8]) -> bool {
-        let (mechanism, data) = (SignMechanism::Hmac(Hash::Sha256), &b"which key is it"[..]);
+    pub(super) fn key_equals(&mut self, id: KeyId, bytes: &[u8]) -> bool {
+        let mechanism = SignMechanism::Hmac(Hash::Sha256);
+        let data = &b"which key is it"[..];
         let code = self.call(&SignData { key: id, mechanism, prehashed: false, data }).unwrap();
         code.bytes == hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes), data).as_ref()
     }
@@ -142,14 +143,17 @@ pub(super) fn new_idempotency_key() -> IdempotencyKey {
 
 /// Compares the expected result of a vector with the engine's.
 pub(super) fn compare<T: PartialEq>(
-    right: &T,
+    expected: &T,
     valid: bool,
-    given: Result<T, RefusalCode>,
+    actual: Result<T, RefusalCode>,
 ) -> Verdict {
-    match given {
-        Ok(given) if valid => Verdict::of(given == *right, "another result"),
+    match actual {
+        Ok(actual) if valid => Verdict::pass_if(actual == *expected, "another result"),
         Ok(_) => Verdict::Failed("an invalid vector was accepted".to_owned()),
         Err(code) if valid => Verdict::Failed(format!("a valid vector was refused: {code:?}")),
-        Err(code) => Verdict::of(WRONG.contains(&code), &format!("refused with {code:?}")),
+        Err(code) => Verdict::pass_if(
+            INVALID_VECTOR_CODES.contains(&code),
+            &format!("refused with {code:?}"),
+        ),
     }
 }

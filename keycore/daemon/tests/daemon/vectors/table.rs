@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 pub(super) enum Verdict {
     Passed,
     Failed(String),
-    /// The reason.
+    /// The vector was skipped for this reason.
     NotApplicable(&'static str),
 }
 
 impl Verdict {
     /// Passed if `holds`; otherwise failed, with the reason `otherwise`.
-    pub(super) fn of(holds: bool, otherwise: &str) -> Self {
-        if holds { Self::Passed } else { Self::Failed(otherwise.to_owned()) }
+    pub(super) fn pass_if(condition: bool, otherwise: &str) -> Self {
+        if condition { Self::Passed } else { Self::Failed(otherwise.to_owned()) }
     }
 }
 
@@ -54,7 +54,9 @@ impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "| algorithm | vectors | tests | passed of applicable | not applicable |")?;
         writeln!(f, "|---|---|---|---|---|")?;
-        let (mut tests, mut passed, mut applicable) = (0, 0, 0);
+        let mut tests = 0;
+        let mut passed = 0;
+        let mut applicable = 0;
         let mut left_out: BTreeMap<(&str, &str), (usize, usize)> = BTreeMap::new();
         for ((algorithm, file), row) in &self.rows {
             let skipped: usize = row.not_applicable.values().sum();
@@ -63,8 +65,8 @@ impl fmt::Display for Table {
             applicable += row.tests - skipped;
             match row.not_applicable.iter().next() {
                 Some((reason, _)) if skipped == row.tests && row.not_applicable.len() == 1 => {
-                    let of = left_out.entry((algorithm, reason)).or_default();
-                    *of = (of.0 + 1, of.1 + row.tests);
+                    let counts = left_out.entry((algorithm, reason)).or_default();
+                    *counts = (counts.0 + 1, counts.1 + row.tests);
                 }
                 _ => {
                     let reasons: Vec<_> = row
@@ -72,10 +74,10 @@ impl fmt::Display for Table {
                         .iter()
                         .map(|(reason, count)| format!("{count}: {reason}"))
                         .collect();
-                    let of = format!("{} of {}", row.passed, row.tests - skipped);
+                    let ratio = format!("{} of {}", row.passed, row.tests - skipped);
                     writeln!(
                         f,
-                        "| {algorithm} | {file} | {} | {of} | {} |",
+                        "| {algorithm} | {file} | {} | {ratio} | {} |",
                         row.tests,
                         reasons.join("; ")
                     )?;

@@ -1,4 +1,4 @@
-//! Project Wycheproof: vectors for mistakes that implementations have made.
+//! Project Wycheproof: vectors for known implementation bugs.
 
 use keycore_wire::{
     Attribute, Attributes, CipherMechanism, DeriveKey, DeriveMechanism, EcdsaEncoding, Encrypt,
@@ -52,10 +52,10 @@ fn verify(
     mechanism: SignMechanism,
     (message, signature, result): (&[u8], &[u8], TestResult),
 ) -> Verdict {
-    let given = engine.verifies(Signer::PublicKey(spki), mechanism, message, signature);
+    let actual = engine.verifies(Signer::PublicKey(spki), mechanism, message, signature);
     match result {
-        TestResult::Acceptable => compare(&(), given.is_ok(), given),
-        _ => compare(&(), result == TestResult::Valid, given),
+        TestResult::Acceptable => compare(&(), actual.is_ok(), actual),
+        _ => compare(&(), result == TestResult::Valid, actual),
     }
 }
 
@@ -187,11 +187,11 @@ fn rsa_oaep(engine: &mut Engine, table: &mut Table) {
                             Ok(key) => {
                                 let mechanism =
                                     CipherMechanism::RsaOaep { hash, label: &test.label };
-                                let given = engine.decrypt(key, mechanism, &[], &test.ct);
+                                let actual = engine.decrypt(key, mechanism, &[], &test.ct);
                                 compare(
                                     &test.pt.to_vec(),
                                     test.result != TestResult::Invalid,
-                                    given,
+                                    actual,
                                 )
                             }
                             Err(RefusalCode::InvalidKey) => Verdict::NotApplicable(
@@ -217,13 +217,15 @@ fn rsa_pkcs1_decrypt(engine: &mut Engine, table: &mut Table) {
         for group in TestSet::load(name).unwrap().test_groups {
             let key = engine.key(Form::Pkcs8, usage, &group.pkcs8).unwrap();
             for test in group.tests {
-                let given = engine.decrypt(key, CipherMechanism::RsaPkcs1, &[], &test.ct);
-                let verdict = match given {
-                    Ok(given) if test.result == TestResult::Invalid => Verdict::of(
-                        test.pt.is_empty() || given != **test.pt,
+                let actual = engine.decrypt(key, CipherMechanism::RsaPkcs1, &[], &test.ct);
+                let verdict = match actual {
+                    Ok(actual) if test.result == TestResult::Invalid => Verdict::pass_if(
+                        test.pt.is_empty() || actual != **test.pt,
                         "a wrong padding was accepted",
                     ),
-                    given => compare(&test.pt.to_vec(), test.result != TestResult::Invalid, given),
+                    actual => {
+                        compare(&test.pt.to_vec(), test.result != TestResult::Invalid, actual)
+                    }
                 };
                 table.count("RSA PKCS#1 v1.5 decrypt", &format!("{name:?}"), test.tc_id, verdict);
             }
@@ -293,13 +295,13 @@ fn aead(engine: &mut Engine, table: &mut Table) {
                 } else {
                     let key = engine.key(Form::Aes, Attributes::ENCRYPT, &test.key).unwrap();
                     let sealed = [&test.ct[..], &test.tag[..]].concat();
-                    let given = engine.decrypt(
+                    let actual = engine.decrypt(
                         key,
                         CipherMechanism::AesGcm { aad: &test.aad },
                         &test.nonce,
                         &sealed,
                     );
-                    compare(&test.pt.to_vec(), test.result != TestResult::Invalid, given)
+                    compare(&test.pt.to_vec(), test.result != TestResult::Invalid, actual)
                 };
                 table.count("AES-GCM decrypt", &format!("{name:?}"), test.tc_id, verdict);
             }
@@ -316,12 +318,12 @@ fn cbc(engine: &mut Engine, table: &mut Table) {
                     let key = engine.key(Form::Aes, Attributes::ENCRYPT, &test.key).unwrap();
                     let mechanism = CipherMechanism::AesCbcPad;
                     let valid = test.result != TestResult::Invalid;
-                    let given = engine.decrypt(key, mechanism, &test.nonce, &test.ct);
+                    let actual = engine.decrypt(key, mechanism, &test.nonce, &test.ct);
                     let encrypt = Encrypt { key, mechanism, iv: &test.nonce, data: &test.pt };
                     if valid && engine.call(&encrypt).unwrap().bytes != **test.ct {
                         Verdict::Failed("another ciphertext".to_owned())
                     } else {
-                        compare(&test.pt.to_vec(), valid, given)
+                        compare(&test.pt.to_vec(), valid, actual)
                     }
                 } else {
                     Verdict::NotApplicable(NO_CIPHER)
@@ -363,13 +365,13 @@ fn key_wrap(engine: &mut Engine, table: &mut Table) {
                             wrapped: &test.ct,
                             template,
                         };
-                        let given =
-                            engine.call(&unwrap).map(|made| engine.holds(made.id, &test.pt));
+                        let actual =
+                            engine.call(&unwrap).map(|made| engine.key_equals(made.id, &test.pt));
                         let valid = match test.result {
-                            TestResult::Acceptable => given.is_ok(),
+                            TestResult::Acceptable => actual.is_ok(),
                             result => result == TestResult::Valid,
                         };
-                        compare(&true, valid, given)
+                        compare(&true, valid, actual)
                     }
                 };
                 table.count("AES key unwrap", &format!("{name:?}"), test.tc_id, verdict);
@@ -397,10 +399,10 @@ fn ecdh(engine: &mut Engine, table: &mut Table) {
                         let pkcs8 = private_number(oid, &padded(&test.private_key, length));
                         let key = engine.key(Form::Pkcs8, Attributes::DERIVE, &pkcs8).unwrap();
                         let mechanism = DeriveMechanism::Ecdh { peer: &test.public_key };
-                        let given = derived(engine, key, mechanism, length, &test.shared_secret);
+                        let actual = derived(engine, key, mechanism, length, &test.shared_secret);
                         match test.result {
-                            TestResult::Acceptable => compare(&true, given.is_ok(), given),
-                            result => compare(&true, result == TestResult::Valid, given),
+                            TestResult::Acceptable => compare(&true, actual.is_ok(), actual),
+                            result => compare(&true, result == TestResult::Valid, actual),
                         }
                     }
                 };
@@ -425,8 +427,8 @@ fn hkdf(engine: &mut Engine, table: &mut Table) {
                     let key = engine.key(Form::Secret, Attributes::DERIVE, &test.ikm).unwrap();
                     let mechanism =
                         DeriveMechanism::Hkdf { hash, salt: &test.salt, info: &test.info };
-                    let given = derived(engine, key, mechanism, test.size, &test.okm);
-                    compare(&true, test.result != TestResult::Invalid, given)
+                    let actual = derived(engine, key, mechanism, test.size, &test.okm);
+                    compare(&true, test.result != TestResult::Invalid, actual)
                 } else {
                     Verdict::NotApplicable("derived keys have 14 to 512 bytes")
                 };
@@ -449,7 +451,7 @@ pub(super) fn derived(
     let derive =
         DeriveKey { idempotency_key: new_idempotency_key(), key, mechanism, algorithm, template };
     let made = engine.call(&derive)?;
-    Ok(engine.holds(made.id, expected))
+    Ok(engine.key_equals(made.id, expected))
 }
 
 /// Pads a number to the length of its field. Wycheproof writes it shorter or with leading zeros.
