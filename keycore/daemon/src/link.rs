@@ -27,6 +27,7 @@ mod copier;
 mod diagnosis;
 mod divergence;
 mod follower;
+mod json_file;
 mod listener;
 pub(crate) mod number;
 mod peers;

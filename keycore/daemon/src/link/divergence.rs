@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use keycore_link::Head;
 
 use super::follower::SyncStatus;
-use super::request;
+use super::json_file;
 
 /// The copy's head at the time when the divergence was detected.
 pub(super) struct Divergence {
@@ -23,7 +23,7 @@ pub(super) struct Divergence {
 impl Divergence {
     pub(super) fn read(state_dir: &Path, index: u16) -> Self {
         let file = state_dir.join(format!("parted-{index}"));
-        Self { head: request::read(&file), file, is_provisional: false }
+        Self { head: json_file::read(&file), file, is_provisional: false }
     }
 
     /// Reports a known divergence of the copy at head `copy` as such, rather than as a stale copy.
@@ -70,7 +70,7 @@ impl Divergence {
         }
         match head.map_or_else(
             || std::fs::remove_file(&self.file),
-            |head| request::write(&self.file, &head),
+            |head| json_file::write(&self.file, &head),
         ) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use keycore_link::{CommitId, Condition, Machine, Revision, Seen};
 use serde::{Deserialize, Serialize};
 
-use super::request;
+use super::json_file;
 
 /// The store and the machines that this machine was last in contact with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,11 +50,11 @@ impl Membership {
     }
 
     pub(super) fn read(path: &Path) -> Option<Self> {
-        request::read(path)
+        json_file::read(path)
     }
 
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
-        request::write(path, self)
+        json_file::write(path, self)
     }
 
     /// Forgets the store and the machines, for a machine that enters or leaves a cluster.

@@ -4,13 +4,13 @@
 //! only the engine can reach the shared store. The command therefore needs neither a secret nor a
 //! network.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use super::json_file;
 
 /// The requested operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,23 +75,23 @@ impl RequestFiles {
 
     /// Returns the request that is not finished yet.
     pub(crate) fn pending(&self) -> Option<StoreRequest> {
-        read(&self.request)
+        json_file::read(&self.request)
     }
 
     /// Submits a request.
     pub(crate) fn submit(&self, request: &StoreRequest) -> io::Result<()> {
-        write(&self.request, request)
+        json_file::write(&self.request, request)
     }
 
     /// Returns the latest report of an engine.
     pub(crate) fn outcome(&self) -> Option<Outcome> {
-        read(&self.outcome)
+        json_file::read(&self.outcome)
     }
 
     /// Reports the progress of request `number` to the command. A finished request is deleted.
     pub(crate) fn report(&self, number: u64, progress: Progress) -> io::Result<()> {
         let is_finished = !matches!(progress, Progress::Working(_));
-        write(&self.outcome, &Outcome { number, progress })?;
+        json_file::write(&self.outcome, &Outcome { number, progress })?;
         // The command may already have seen the outcome and removed its request, and the next
         // command may have submitted a new one.
         if !is_finished || self.pending().is_some_and(|request| request.number != number) {
@@ -109,22 +109,6 @@ impl RequestFiles {
             let _best_effort = fs::remove_file(path);
         }
     }
-}
-
-/// Reads a JSON file. Returns `None` if it is missing or invalid.
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    serde_json::from_slice(&keycore_files::read(path, keycore_files::MAX_STATE_FILE).ok()?).ok()
-}
-
-/// Writes a JSON file atomically: a reader sees either the old content or the new.
-pub(crate) fn write(path: &Path, content: &impl Serialize) -> io::Result<()> {
-    let temp_path = path.with_extension(format!("{}.new", std::process::id()));
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
-    let written = file.write_all(&serde_json::to_vec(content)?);
-    written.and_then(|()| fs::rename(&temp_path, path)).inspect_err(|_| {
-        let _best_effort = fs::remove_file(&temp_path);
-    })
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::follower::SyncStatus;
-use super::{StoreLink, request};
+use super::{StoreLink, json_file};
 use crate::config::Config;
 use crate::directory::read_pid;
 
@@ -63,7 +63,7 @@ pub(super) fn path(config: &Config, index: u16) -> PathBuf {
 }
 
 pub(super) fn write(config: &Config, index: u16, status: &ReplicaStatus) -> io::Result<()> {
-    request::write(&path(config, index), status)
+    json_file::write(&path(config, index), status)
 }
 
 /// Reads the statuses of all running replicas.
@@ -72,7 +72,7 @@ pub(crate) fn read_all(config: &Config) -> Vec<ReplicaStatus> {
         |index, status: &ReplicaStatus| read_pid(&config.pid_path(index)) == Some(status.pid);
     (0..config.replicas)
         .filter_map(|index| {
-            request::read::<ReplicaStatus>(&path(config, index))
+            json_file::read::<ReplicaStatus>(&path(config, index))
                 .filter(|status| is_running(index, status))
         })
         .collect()
