@@ -73,7 +73,7 @@ impl Copier {
         if machine != self.link.0.info.machine {
             self.report_progress(
                 request_id,
-                format!("this is machine {machine} now; its engines are started anew"),
+                format!("this is machine {machine} now; its engines restart"),
             );
             self.link.restart_for_new_number();
             return Ok(None);
