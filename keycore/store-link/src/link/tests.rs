@@ -481,7 +481,6 @@ fn twenty_eight_machines_commit_and_know_each_other() {
         let memory = initialized_store();
         let machines: Vec<_> = (0..28).map(|number| Machine::new(&memory, number)).collect();
         let work = machines.iter().map(|machine| {
-            let machine = machine;
             let memory = Rc::clone(&memory);
             async move {
                 let mut engine = machine.engine(0, Some(FIRST)).await;
@@ -497,7 +496,7 @@ fn twenty_eight_machines_commit_and_know_each_other() {
                         }
                     }
                 }
-                // 
+                // Wait until all machines report that they have applied everything.
                 let end = Revision(1 + 28 * 5);
                 engine
                     .wait_for(|message| match message {
