@@ -10,8 +10,6 @@ pub use keycore_service::log::LogFormat;
 use keycore_wire::ZoneName;
 use serde::Deserialize;
 
-use crate::exit::StartError;
-
 mod audit_retention;
 mod backup;
 mod cluster;
@@ -23,6 +21,7 @@ pub use audit_retention::AuditRetention;
 pub use backup::BackupConfig;
 pub use cluster::ClusterConfig;
 pub use error::ConfigError;
+pub(crate) use error::LoadError;
 pub use sandbox::Sandbox;
 
 /// The content of the file, with defaults for missing keys. Each value is within its bounds.
@@ -246,13 +245,13 @@ impl Config {
     const MAX_SOCKET_PATH: usize = 107;
 
     /// Reads a configuration file in any encoding that editors use.
-    pub(crate) fn load(path: &Path) -> Result<Self, StartError> {
-        let unreadable = |source| StartError::ConfigUnreadable { path: path.to_owned(), source };
+    pub(crate) fn load(path: &Path) -> Result<Self, LoadError> {
+        let unreadable = |source| LoadError::Unreadable { path: path.to_owned(), source };
         let bytes =
             keycore_files::read(path, keycore_files::MAX_CONFIG_FILE).map_err(unreadable)?;
         let text = keycore_files::text(&bytes)
             .map_err(|error| unreadable(io::Error::new(io::ErrorKind::InvalidData, error)))?;
-        Self::parse(&text).map_err(|source| StartError::Config { path: path.to_owned(), source })
+        Self::parse(&text).map_err(|source| LoadError::Invalid { path: path.to_owned(), source })
     }
 
     /// Parses the text of a configuration file. Opens none of the files that it names.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use keycore_engine::{OpenError, UnsealError};
 
-use crate::config::ConfigError;
+use crate::config::LoadError;
 use crate::sandbox::SandboxError;
 
 /// `EX_USAGE` of sysexits.h: the command line or the configuration must be corrected.
@@ -40,10 +40,8 @@ impl Drop for ExitOnPanic {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     // Errors of the configuration.
-    #[error("{path}: {source}", path = path.display())]
-    Config { path: PathBuf, source: ConfigError },
-    #[error("can't read the configuration {path}: {source}", path = path.display())]
-    ConfigUnreadable { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Config(#[from] LoadError),
     #[error("replica {index} is not among the {replicas} of the configuration")]
     NoSuchReplica { index: u16, replicas: u16 },
 
@@ -133,8 +131,7 @@ impl StartError {
     /// Returns the exit status, which distinguishes configuration errors from other failures.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
-            Self::Config { .. }
-            | Self::ConfigUnreadable { .. }
+            Self::Config(_)
             | Self::NoSuchReplica { .. }
             | Self::NoCluster { .. }
             | Self::SharedWithoutCluster { .. } => CONFIG,

@@ -13,7 +13,7 @@ use tokio::task::LocalSet;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster_name::ClusterName;
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, LoadError};
 use crate::credentials::Tls;
 use crate::etcd::Etcd;
 use crate::exit::StartError;
@@ -122,7 +122,7 @@ fn execute(command: &Command) -> Result<(), StartError> {
             execute_with(command, &config, store)
         }
         (None, None) => {
-            Err(StartError::Config { path: path.clone(), source: ConfigError::NoStore })
+            Err(LoadError::Invalid { path: path.clone(), source: ConfigError::NoStore }.into())
         }
     }
 }

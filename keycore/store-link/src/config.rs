@@ -8,7 +8,6 @@ use serde::Deserialize;
 
 use crate::cluster_name::ClusterName;
 use crate::etcd::Endpoint;
-use crate::exit::StartError;
 use crate::postgres::{Account, Host};
 use crate::tls::{ClientFiles, TlsFiles};
 
@@ -16,6 +15,7 @@ mod error;
 mod value;
 
 pub use error::ConfigError;
+pub(crate) use error::LoadError;
 
 /// The content of the file, with defaults for missing keys.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -121,13 +121,13 @@ impl Default for Config {
 
 impl Config {
     /// Reads a configuration file in any encoding that editors use.
-    pub(crate) fn load(path: &Path) -> Result<Self, StartError> {
-        let unreadable = |source| StartError::ConfigUnreadable { path: path.to_owned(), source };
+    pub(crate) fn load(path: &Path) -> Result<Self, LoadError> {
+        let unreadable = |source| LoadError::Unreadable { path: path.to_owned(), source };
         let bytes =
             keycore_files::read(path, keycore_files::MAX_CONFIG_FILE).map_err(unreadable)?;
         let text = keycore_files::text(&bytes)
             .map_err(|error| unreadable(io::Error::new(io::ErrorKind::InvalidData, error)))?;
-        Self::parse(&text).map_err(|source| StartError::Config { path: path.to_owned(), source })
+        Self::parse(&text).map_err(|source| LoadError::Invalid { path: path.to_owned(), source })
     }
 
     /// Parses the text of a configuration file. Opens none of the files that it names.

@@ -1,9 +1,8 @@
 //! Fatal errors and their exit statuses.
 
 use std::io;
-use std::path::PathBuf;
 
-use crate::config::ConfigError;
+use crate::config::LoadError;
 use crate::etcd::EtcdConfigError;
 use crate::tls::TlsError;
 
@@ -17,10 +16,8 @@ const SOFTWARE: u8 = 70;
 /// The program can't start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    #[error("{path}: {source}", path = path.display())]
-    Config { path: PathBuf, source: ConfigError },
-    #[error("can't read the configuration {path}: {source}", path = path.display())]
-    ConfigUnreadable { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Config(#[from] LoadError),
     #[error("[etcd]: {0}")]
     Etcd(#[from] EtcdConfigError),
     #[error(transparent)]
@@ -37,7 +34,7 @@ impl StartError {
     /// Returns the exit status, which distinguishes configuration errors from other failures.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
-            Self::Config { .. } | Self::ConfigUnreadable { .. } | Self::Etcd(_) => CONFIG,
+            Self::Config(_) | Self::Etcd(_) => CONFIG,
             _ => SOFTWARE,
         }
     }
