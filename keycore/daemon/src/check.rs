@@ -15,7 +15,7 @@ use rustix::fs::Access;
 
 use crate::config::{Config, Unseal};
 use crate::exit::StartError;
-use crate::{directory, peer, replica, sandbox};
+use crate::{directory, peer, replica, sandbox, unseal};
 
 /// Checks a configuration. If an engine would start with it, returns notes for the operator.
 ///
@@ -35,7 +35,7 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
             Err(problem) => problems.push(problem),
         }
     }
-    let secret = if config.unseal == Unseal::Secret && !replica::has_unseal_source(config) {
+    let secret = if config.unseal == Unseal::Secret && !unseal::has_source(config) {
         notes.push(
             "the unseal secret was not checked: without unseal-file, only the engine gets it from \
              the service manager"
@@ -43,7 +43,7 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
         );
         None
     } else {
-        replica::read_unseal_secret(config).unwrap_or_else(|problem| {
+        unseal::read(config).unwrap_or_else(|problem| {
             problems.push(problem);
             None
         })

@@ -47,6 +47,7 @@ mod store_status;
 mod supervisor;
 mod timed_job;
 mod tls;
+mod unseal;
 mod worker_pool;
 
 pub use cli::{Cli, run};

@@ -11,10 +11,8 @@ use mio::{Poll, Waker};
 use rustix::process::Signal;
 
 mod periodic_tasks;
-mod unseal;
 
 use periodic_tasks::PeriodicTasks;
-pub(crate) use unseal::{has_source as has_unseal_source, read as read_unseal_secret};
 
 use crate::backups;
 use crate::clock::Clock;
@@ -30,6 +28,7 @@ use crate::priority;
 use crate::sandbox;
 use crate::shutdown::{self, Shutdown};
 use crate::timed_job::{TimedJob, TimedResult};
+use crate::unseal;
 use crate::worker_pool::WorkerPool;
 
 /// Limits a starting replica to a quarter of a busy CPU while other replicas serve. They, and a

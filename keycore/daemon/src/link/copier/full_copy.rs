@@ -13,7 +13,7 @@ use keycore_store::{CommitKey, StoreError};
 use super::{Copier, CopyError, refused};
 use crate::directory::Lock;
 use crate::link::{Reply, Unreachable};
-use crate::replica::read_unseal_secret;
+use crate::unseal;
 
 /// Number of pages that are buffered while one is written.
 const BUFFERED_PAGES: usize = 4;
@@ -127,7 +127,7 @@ impl Copier {
         if self.sharing.key().is_some() {
             return Ok(None);
         }
-        let secret = read_unseal_secret(&self.config).ok().flatten();
+        let secret = unseal::read(&self.config).ok().flatten();
         let key = record
             .zip(secret)
             .and_then(|(record, secret)| keycore_engine::commit_key(record, &secret));

@@ -13,7 +13,7 @@ use crate::link::follower::{self, SyncStatus};
 use crate::link::number;
 use crate::link::peers::Membership;
 use crate::link::request::{Progress, StoreAction, StoreRequest};
-use crate::replica::read_unseal_secret;
+use crate::unseal;
 
 /// Timeout for operations on all records. The link itself gives up after ten minutes.
 pub(super) const BULK_TIMEOUT: Duration = Duration::from_mins(11);
@@ -97,7 +97,7 @@ impl Copier {
 
     /// Returns advice if this machine's unseal secret does not open the cluster that it has joined.
     fn unseal_advice(&self) -> Option<String> {
-        let secret = read_unseal_secret(&self.config).ok()??;
+        let secret = unseal::read(&self.config).ok()??;
         let sharing = Arc::clone(&self.sharing);
         let mut store = SharedStore::open(&self.config.store_path(), sharing).ok()?;
         let error = keycore_engine::try_secret(&mut store, &secret).err()?;
