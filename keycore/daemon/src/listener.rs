@@ -1,4 +1,4 @@
-//! The sockets that a replica listens at: a Unix socket, and a TCP port if there is one.
+//! A replica's listening sockets: a Unix socket, and optionally a TCP port.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -11,7 +11,7 @@ use mio::net::{TcpListener, UnixListener, UnixStream};
 
 use crate::exit::StartError;
 
-/// Where a replica listens.
+/// The listening sockets of a replica.
 #[derive(Debug)]
 pub(crate) struct Listeners {
     /// For processes of this machine.
@@ -35,7 +35,7 @@ pub(crate) struct Listener {
     _file: SocketFile,
 }
 
-/// The file of a listening Unix socket. Dropping it removes it, unless another socket has replaced
+/// The file of a listening Unix socket. It is removed on drop, unless another socket has replaced
 /// it.
 #[derive(Debug)]
 pub(crate) struct SocketFile {
@@ -43,7 +43,7 @@ pub(crate) struct SocketFile {
     inode: u64,
 }
 
-/// Listens like [`Listener::bind`], for a thread that waits for connections.
+/// Like [`Listener::bind`], but returns a blocking socket.
 pub(crate) fn bind_blocking(
     path: &Path,
     mode: u32,
@@ -51,18 +51,18 @@ pub(crate) fn bind_blocking(
     remove_stale(path)?;
     let socket =
         std::os::unix::net::UnixListener::bind(path).map_err(StartError::at("listen at", path))?;
-    Ok((socket, SocketFile::of(path, mode)?))
+    Ok((socket, SocketFile::new(path, mode)?))
 }
 
 impl Listener {
     /// Listens at `path` with the permissions `mode`. Replaces a socket that a killed process has
-    /// left. A socket that still answers, or a file that is no socket, stays and is an error.
+    /// left. Fails if `path` is a live socket or another kind of file.
     ///
     /// The caller has set a umask of 077, so that the socket is never more open than `mode`.
     pub(crate) fn bind(path: &Path, mode: u32) -> Result<Self, StartError> {
         remove_stale(path)?;
         let socket = UnixListener::bind(path).map_err(StartError::at("listen at", path))?;
-        Ok(Self { socket, _file: SocketFile::of(path, mode)? })
+        Ok(Self { socket, _file: SocketFile::new(path, mode)? })
     }
 
     /// The socket, for registration with an event loop.
@@ -78,7 +78,7 @@ impl Listener {
 
 impl SocketFile {
     /// Gives the new socket at `path` its permissions.
-    fn of(path: &Path, mode: u32) -> Result<Self, StartError> {
+    fn new(path: &Path, mode: u32) -> Result<Self, StartError> {
         fs::set_permissions(path, Permissions::from_mode(mode))
             .map_err(StartError::at("set the permissions of", path))?;
         let inode = fs::symlink_metadata(path).map_err(StartError::at("look at", path))?.ino();
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replaces_a_stale_socket_and_takes_its_file_along() {
+    fn replaces_a_stale_socket_and_removes_its_file_on_drop() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("engine-0.sock");
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());

@@ -1,4 +1,4 @@
-//! Reading the unseal secret.
+//! Reads the unseal secret.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -10,12 +10,12 @@ use keycore_secmem::SecretBytes;
 use crate::config::{Config, Unseal};
 use crate::exit::StartError;
 
-/// Longest secret in bytes; a longer file is not a secret. `hsm cluster unseal` has the same limit.
-const MAX: usize = keycore_wire::MAX_UNSEAL_PART;
+/// Maximum length of the secret in bytes. `hsm cluster unseal` has the same limit.
+const MAX_LEN: usize = keycore_wire::MAX_UNSEAL_PART;
 
 /// Reads the secret from `unseal-file`, or else from the service manager's credentials directory
-/// (systemd's `LoadCredential=unseal:…`), without line ends at its end. `None` if custodians unseal
-/// the cluster.
+/// (systemd's `LoadCredential=unseal:…`), and strips trailing newlines. Returns `None` if
+/// custodians unseal the cluster.
 pub(crate) fn read(config: &Config) -> Result<Option<UnsealSecret>, StartError> {
     match config.unseal {
         Unseal::Secret => read_file(config).map(Some),
@@ -23,8 +23,8 @@ pub(crate) fn read(config: &Config) -> Result<Option<UnsealSecret>, StartError> 
     }
 }
 
-/// Whether this process can find the secret. Credentials of the service manager are given to the
-/// engine only, not to a check that somebody runs.
+/// Whether this process can find the secret. The service manager passes credentials only to the
+/// engine, not to a check that is run manually.
 pub(crate) fn has_source(config: &Config) -> bool {
     config.unseal_file.is_some() || credential().is_some()
 }
@@ -45,9 +45,9 @@ fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
     })?;
     // One byte more than allowed, to notice a file that is too long. Read directly into locked
     // memory, so that no buffer has a copy.
-    let mut buffer = SecretBytes::zeroed(MAX + 1)?;
+    let mut buffer = SecretBytes::zeroed(MAX_LEN + 1)?;
     let mut length = 0;
-    while length <= MAX {
+    while length <= MAX_LEN {
         match file.read(&mut buffer.expose_mut()[length..]) {
             Ok(0) => break,
             Ok(count) => length += count,
@@ -61,8 +61,9 @@ fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
     if length == 0 && config.unseal_file.is_none() {
         return Err(StartError::EmptyUnsealCredential);
     }
-    let out_of_bounds = StartError::UnsealLength { path, length, min: UnsealSecret::MIN, max: MAX };
-    if length > MAX {
+    let out_of_bounds =
+        StartError::UnsealLength { path, length, min: UnsealSecret::MIN, max: MAX_LEN };
+    if length > MAX_LEN {
         return Err(out_of_bounds);
     }
     let secret = SecretBytes::copy_from(&mut buffer.expose_mut()[..length])?;
@@ -101,9 +102,9 @@ mod tests {
             read_content(b"", 0o600),
             Err(StartError::UnsealLength { length: 0, .. })
         ));
-        assert!(read_content(&[b'x'; MAX], 0o600).is_ok());
+        assert!(read_content(&[b'x'; MAX_LEN], 0o600).is_ok());
         assert!(matches!(
-            read_content(&[b'x'; MAX + 1], 0o600),
+            read_content(&[b'x'; MAX_LEN + 1], 0o600),
             Err(StartError::UnsealLength { .. })
         ));
     }

@@ -50,7 +50,7 @@ pub(crate) async fn check<S: Inspect>(
         return Err(StartError::WouldNotServe(problems));
     }
     let notes = notes.iter().map(|note| format!("note: {note}"));
-    Ok(notes.chain(warnings.iter().map(|risk| format!("warning: {risk}"))).collect())
+    Ok(notes.chain(warnings.iter().map(|warning| format!("warning: {warning}"))).collect())
 }
 
 /// Returns a problem if the store has a head without the records that go with it. Only engines

@@ -76,7 +76,7 @@ enum Command {
     },
 }
 
-/// Runs the command until it has ended. Errors are logged, or printed if there is no log yet.
+/// Runs the command to completion. Errors are logged, or printed if logging is not set up yet.
 pub fn run(cli: &Cli) -> ExitCode {
     let command = match &cli.command {
         AnyCommand::WithConfig(command) => command,
@@ -85,8 +85,7 @@ pub fn run(cli: &Cli) -> ExitCode {
     match execute(command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // If the log filter hides errors, standard error is the only place to say why the
-            // program has ended.
+            // If the log filter hides errors, standard error is the only place to report the failure.
             if tracing::dispatcher::has_been_set() && tracing::enabled!(tracing::Level::ERROR) {
                 tracing::error!("{error}");
             } else {
@@ -134,7 +133,7 @@ fn execute_with(
 ) -> Result<(), StartError> {
     match command {
         Command::Run { .. } => serve(config, store),
-        Command::Check { config: path } => checked(path, config, &store),
+        Command::Check { config: path } => run_check(path, config, &store),
         Command::Remove { cluster, yes, .. } => {
             println!("{}", runtime()?.block_on(remove::remove(&store, cluster, *yes))?);
             Ok(())
@@ -142,7 +141,7 @@ fn execute_with(
     }
 }
 
-fn checked(path: &Path, config: &Config, store: &impl Inspect) -> Result<(), StartError> {
+fn run_check(path: &Path, config: &Config, store: &impl Inspect) -> Result<(), StartError> {
     for line in runtime()?.block_on(check::check(config, store))? {
         println!("{line}");
     }
@@ -168,16 +167,15 @@ fn serve<S: Inspect + 'static>(config: &Config, store: S) -> Result<(), StartErr
             tracing::warn!("can't notify the service manager of startup: {error}");
         }
         let link = Link::new(store, info);
-        // A store that is badly set up still does most of its work, so this does not end the
-        // program.
+        // A misconfigured store mostly still works, so its problems are only logged.
         let inspection = async {
             link.answered().await;
             let inspection = link.store().inspect().await;
             for problem in inspection.problems {
                 tracing::error!("{problem}");
             }
-            for risk in inspection.warnings {
-                tracing::warn!("{risk}");
+            for warning in inspection.warnings {
+                tracing::warn!("{warning}");
             }
             warn_of_expiry(&link, hangup).await;
         };

@@ -134,7 +134,7 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] with the line of the mistake. For an unknown key it also suggests the most
+    /// [`ConfigError`] with the line of the error. For an unknown key it also suggests the most
     /// similar valid one.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let config: Self = toml::from_str(text).map_err(|error| ConfigError::new(text, &error))?;

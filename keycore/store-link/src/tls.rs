@@ -1,4 +1,4 @@
-//! Credentials: whom this program trusts, and the certificate or password that it shows.
+//! Loads the trust anchors, the client certificate and the password from files.
 
 use std::fmt::Display;
 use std::io;
@@ -13,9 +13,9 @@ use zeroize::Zeroizing;
 /// The PEM files for TLS to a shared store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The CA that made the certificates of the shared store.
+    /// The CA that issued the certificates of the shared store.
     pub ca: PathBuf,
-    /// The certificate that this program shows, with its private key. A database may want a
+    /// The client certificate, with its private key. A database may require a
     /// password instead.
     pub client: Option<ClientFiles>,
 }
@@ -102,7 +102,7 @@ impl TlsFiles {
     }
 }
 
-/// The password in a file, without the end of its line.
+/// Reads a password from a file, without its trailing newline.
 pub(crate) fn read_password(path: &Path) -> Result<Zeroizing<Vec<u8>>, TlsError> {
     let password = keycore_files::password(&read(path, Readers::OwnerOrSystemd)?);
     if password.is_empty() {
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_that_is_wrong_is_named() {
+    fn errors_name_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca.pem");
         let files = TlsFiles { ca: ca.clone(), client: None };
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_for_its_owner() {
+    fn a_key_must_be_private_and_unencrypted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key.pem");
         let pem = "-----BEGIN PRIVATE \

@@ -1,4 +1,4 @@
-//! Mistakes in a configuration file, with their lines.
+//! Errors in the configuration file.
 
 use std::io;
 use std::path::PathBuf;
@@ -34,7 +34,7 @@ pub enum ConfigError {
     Invalid {
         /// Line of the value, from 1.
         line: usize,
-        /// What was expected, in one line.
+        /// A one-line description of the problem.
         message: String,
     },
     /// No shared store.

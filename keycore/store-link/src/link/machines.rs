@@ -11,8 +11,8 @@ const RESEND_INTERVAL_MS: u64 = 1000;
 /// Number of clock offset samples that are kept per machine.
 const MAX_SAMPLES: usize = 8;
 
-/// If two polls are at least this far apart, in milliseconds, small clock offsets can't be told
-/// apart from the delay.
+/// If two polls are at least this far apart, in milliseconds, small clock offsets are
+/// indistinguishable from the delay.
 const FAST_POLL_GAP_MS: u64 = 200;
 
 /// Up to this gap between polls, in milliseconds, an entry still reveals a clock offset that is
