@@ -142,8 +142,8 @@ impl EventLoop {
         })
     }
 
-    /// Serves until a shutdown request, and then until the queued requests are answered or `DRAIN_TIMEOUT`
-    /// has elapsed.
+    /// Serves until a shutdown request, and then until the queued requests are answered or
+    /// `DRAIN_TIMEOUT` has elapsed.
     ///
     /// # Errors
     ///

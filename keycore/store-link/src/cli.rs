@@ -85,7 +85,8 @@ pub fn run(cli: &Cli) -> ExitCode {
     match execute(command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // If the log filter hides errors, standard error is the only place to report the failure.
+            // If the log filter hides errors, standard error is the only place to report the
+            // failure.
             if tracing::dispatcher::has_been_set() && tracing::enabled!(tracing::Level::ERROR) {
                 tracing::error!("{error}");
             } else {

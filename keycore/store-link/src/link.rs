@@ -2,8 +2,8 @@
 //! to the store.
 //!
 //! ```text
-//!  poll_loop ───▶ View ──▶ each engine's updates   every 25 ms, and when an engine asks
-//!             └─▶ own entry                         every second, and when engines have applied more
+//!  poll_loop ───▶ View ──▶ each engine's updates    every 25 ms, and when an engine asks
+//!             └─▶ own entry                         every second, and after applied commits
 //!  engine's requests ──▶ shared store               concurrently, each in its own task
 //! ```
 //!
@@ -87,6 +87,12 @@ struct View {
     condition: Condition,
 }
 
+impl View {
+    fn is_unreachable(&self) -> bool {
+        matches!(self.unavailable, Some(Unavailable::Unreachable(_)))
+    }
+}
+
 /// Why the shared store can't be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Unavailable {
@@ -164,8 +170,9 @@ impl<S: SharedStore + 'static> Link<S> {
                 biased;
                 outcome = &mut poll => outcome,
                 () = sleep_until(silent_since + UNREACHABLE_TIMEOUT) => {
-                    if !matches!(self.view.borrow().unavailable, Some(Unavailable::Unreachable(_))) {
-                        self.mark_unreachable(&format!("no answer within {} s", UNREACHABLE_TIMEOUT.as_secs()));
+                    if !self.view.borrow().is_unreachable() {
+                        let secs = UNREACHABLE_TIMEOUT.as_secs();
+                        self.mark_unreachable(&format!("no answer within {secs} s"));
                     }
                     poll.await
                 }
@@ -218,7 +225,7 @@ impl<S: SharedStore + 'static> Link<S> {
         };
         let excluded = self.own.borrow().excluded().map(Unavailable::Excluded);
         self.view.send_modify(|view| {
-            if matches!(view.unavailable, Some(Unavailable::Unreachable(_))) || view.poll == 0 {
+            if view.is_unreachable() || view.poll == 0 {
                 tracing::info!("{} answers", self.info.store);
             }
             view.poll = number;

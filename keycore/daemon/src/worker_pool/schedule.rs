@@ -51,7 +51,7 @@ impl<J> Schedule<J> {
         Ok(())
     }
 
-    /// Returns the next task for a free thread, which must call [`Schedule::on_finished`] afterwards.
+    /// Returns the next task for a free thread, which must then call [`Self::on_finished`].
     pub(super) fn pop(&mut self) -> Option<Task<J>> {
         let heavy_allowed = self.heavy_running < self.heavy_limit && self.heavy.len() > 0;
         let take_heavy = heavy_allowed && (self.heavy_next || self.light.len() == 0);

@@ -16,14 +16,14 @@ impl Inspect for Etcd {
         let mut inspection = Inspection::default();
         self.quick.resolve_names().await;
         // Each failure lengthens the timeouts.
-        let mut look = self.look().await;
+        let mut result = self.look().await;
         for _ in 0..3 {
-            if look.is_err() && self.quick.timeouts().can_grow() {
-                look = self.look().await;
+            if result.is_err() && self.quick.timeouts().can_grow() {
+                result = self.look().await;
             }
         }
-        match look {
-            Ok(look) => inspection.poll = Some(look),
+        match result {
+            Ok(result) => inspection.poll = Some(result),
             Err(error) => {
                 inspection.problems.push(format!("etcd does not answer: {error}"));
                 return inspection;
@@ -73,8 +73,8 @@ impl Etcd {
         }
         if self.keeps_old_revisions().await == Ok(true) {
             inspection.warnings.push(format!(
-                "etcd keeps more than {MAX_RETAINED_REVISIONS} revisions and may fill up: start each member \
-                 with --auto-compaction-mode=revision --auto-compaction-retention=10000"
+                "etcd keeps more than {MAX_RETAINED_REVISIONS} revisions and may fill up: start \
+                 each member with --auto-compaction-mode=revision --auto-compaction-retention=10000"
             ));
         }
     }

@@ -20,11 +20,12 @@ const BUFFERED_PAGES: usize = 4;
 /// Timeout for the next page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-const INCOMPLETE_MESSAGE: &str = "records in the shared store are missing or altered, so none were \
-                          copied: run `hsm-engine store publish --replace` on a machine that is \
-                          in contact";
-const SEALED_MESSAGE: &str = "this machine has to copy all records, and keeps its old ones until it can \
-                      verify the new ones: unseal it, or run `hsm-engine store follow`";
+const INCOMPLETE_ERROR: &str = "records in the shared store are missing or altered, so none were \
+                                copied: run `hsm-engine store publish --replace` on a machine \
+                                that is in contact";
+const SEALED_ERROR: &str = "this machine has to copy all records, and keeps its old ones until \
+                            it can verify the new ones: unseal it, or run `hsm-engine store \
+                            follow`";
 
 /// The reason for a full copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,7 +58,7 @@ impl Copier {
             Err(_) => self.copy.abort_replacement(),
         }
         copied.map_err(|error| match error {
-            CopyError::Store(StoreError::Forged { .. }) => refused(INCOMPLETE_MESSAGE),
+            CopyError::Store(StoreError::Forged { .. }) => refused(INCOMPLETE_ERROR),
             error => error,
         })
     }
@@ -114,7 +115,7 @@ impl Copier {
         let record = records.first().filter(|record| (record.kind, record.id) == CLUSTER_RECORD);
         let is_empty = last.as_ref().is_some_and(|last| last.content == Content::Erasure);
         if record.is_none() && !is_empty {
-            return Err(refused(INCOMPLETE_MESSAGE));
+            return Err(refused(INCOMPLETE_ERROR));
         }
         let own = self.copy.cluster_id()?;
         let theirs = record.and_then(|record| cluster_id(&record.sealed));
@@ -132,7 +133,7 @@ impl Copier {
             .zip(secret)
             .and_then(|(record, secret)| keycore_engine::commit_key(record, &secret));
         if key.is_none() && own.is_some() && purpose != Purpose::Requested {
-            return Err(refused(SEALED_MESSAGE));
+            return Err(refused(SEALED_ERROR));
         }
         Ok(key)
     }

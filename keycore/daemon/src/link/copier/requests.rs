@@ -210,10 +210,10 @@ impl Copier {
         if sync_status == Some(SyncStatus::Older) {
             let count = head.revision.0.saturating_sub(shared.revision.0);
             return Ok(format!(
-                "At least {count} changes are only on this machine: the shared store ends at change \
-                 {}.\nKeys made since then would be lost, and keys deleted since then would work \
-                 again. To keep the changes, answer no and run `hsm-engine store publish \
-                 --replace`.",
+                "At least {count} changes are only on this machine: the shared store ends at \
+                 change {}.\nKeys made since then would be lost, and keys deleted since then \
+                 would work again. To keep the changes, answer no and run `hsm-engine store \
+                 publish --replace`.",
                 shared.revision
             ));
         }

@@ -84,12 +84,12 @@ impl SharedStore for Rc<Network> {
         self.transmit().await?;
         self.polls.set(self.polls.get() + 1);
         let machines = self.memory.machines.borrow().values().cloned().collect();
-        let look = PollResult { head: self.memory.head(), machines };
+        let result = PollResult { head: self.memory.head(), machines };
         if self.holds_polls.get() {
             self.held.notify_one();
             self.released.notified().await;
         }
-        Ok(look)
+        Ok(result)
     }
 
     async fn commits(&self, after: Revision, last: Revision) -> Result<Vec<Commit>, Unreachable> {
