@@ -31,7 +31,7 @@ pub(crate) struct Config {
     pub(crate) forget_after: Duration,
     #[serde(deserialize_with = "whole_number::<1, 1_000_000, _, _>")]
     pub(crate) max_connections: u32,
-    #[serde(deserialize_with = "keycore_service::log::deserialize_filter")]
+    #[serde(deserialize_with = "log_filter")]
     pub(crate) log: String,
     pub(crate) log_format: LogFormat,
     pub(crate) hsm: HsmSettings,
@@ -195,6 +195,11 @@ fn duration<'de, const MIN_MS: u64, const MAX_MS: u64, D: Deserializer<'de>>(
 ) -> Result<Duration, D::Error> {
     let bounds = Duration::from_millis(MIN_MS)..=Duration::from_millis(MAX_MS);
     keycore_files::duration(&String::deserialize(source)?, bounds).map_err(D::Error::custom)
+}
+
+/// Accepts malformed directives, unlike the engine: released configurations may contain them.
+fn log_filter<'de, D: Deserializer<'de>>(source: D) -> Result<String, D::Error> {
+    keycore_files::log_filter(&String::deserialize(source)?).map_err(D::Error::custom)
 }
 
 #[cfg(test)]
