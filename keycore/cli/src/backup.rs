@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use keycore_backup::{CustodianShare, Identity};
 use keycore_client::Error as ClientError;
 use keycore_client::blocking::Client;
-use keycore_files::Foreign;
+use keycore_files::{Foreign, shell_path};
 use keycore_wire::{
     BackupChunk, BackupContent, BackupCreate, BackupEnd, BackupEndBy, BackupInfo, BackupList,
     BackupRestore, BackupVerify, ClusterState, MAX_BACKUP_CHUNK, MAX_BACKUP_PAGE, RefusalCode,
@@ -22,7 +22,7 @@ use crate::connection::Connection;
 use crate::error::CliError;
 use crate::file;
 use crate::machines::SkippedMachines;
-use crate::output::{Output, shell_path, table, timestamp};
+use crate::output::{Output, table, timestamp};
 use crate::query::list_users;
 
 mod keygen;

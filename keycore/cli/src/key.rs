@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use hsm_certs::to_pem;
+use keycore_files::{shell_path, shell_quote};
 use keycore_wire::{
     Attributes, DeleteKey, GenerateKey, ImportKey, KeyAlgorithm, KeyId, KeyInfo, KeyPage, ListKeys,
     ListSessionKeys, ListSharedKeys, MAX_PAGE, PublicKey, UserName,
@@ -15,7 +16,7 @@ use crate::error::CliError;
 use crate::file::{OutputFile, is_standard_input};
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
-use crate::output::{Output, shell_path, shell_quote};
+use crate::output::Output;
 use crate::wait::Wait;
 
 mod manage;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use keycore_client::Error;
 use keycore_client::blocking::Client;
+use keycore_files::shell_path;
 use keycore_wire::{
     ClusterState, Done, Login, LoginChallenge, Logout, MAX_OWN_KEY, PeerLogin, QuorumList,
     RefusalCode, SignedLogin, UserName,
@@ -14,7 +15,7 @@ use serde_json::json;
 use crate::connection::{Connection, stored_sessions};
 use crate::error::CliError;
 use crate::file;
-use crate::output::{Output, shell_path, timestamp};
+use crate::output::{Output, timestamp};
 use crate::session_store::{Location, Session, SessionStore};
 use crate::signer::SignatureSource;
 

@@ -1,12 +1,13 @@
 //! Lists the machines of a cluster with a shared store, for commands that span several of them.
 
 use keycore_client::{Endpoint, Member};
+use keycore_files::shell_quote;
 use keycore_wire::{Contact, ListMachines, MachineList, MachineStatus, RefusalCode};
 use serde_json::json;
 
 use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
-use crate::output::{Output, printable, shell_quote};
+use crate::output::{Output, printable};
 
 /// A machine reports every second. After this many seconds without a report it counts as silent.
 const SILENCE_THRESHOLD_SECS: u32 = 5;

@@ -1,13 +1,11 @@
 //! Prints the result of a command as text or JSON.
 
-use std::ffi::OsStr;
 use std::fmt::Write as _;
 use std::io::{self, Write};
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 use std::process::ExitCode;
 
 use clap::ValueEnum;
+use keycore_files::is_unprintable;
 use keycore_wire::UnixMillis;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -188,20 +186,6 @@ pub(crate) fn fields(fields: &[(&str, String)]) -> String {
     fields.iter().map(|(name, value)| format!("{name:width$}  {value}\n")).collect()
 }
 
-/// Whether a character can control a terminal, break a line, or reorder or hide text.
-fn is_unsafe(c: char) -> bool {
-    c.is_control()
-        || matches!(
-            c,
-            // Bidirectional controls (UAX #9), and the line and paragraph separators.
-            '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}'
-            // Invisible characters, and the bidirectional isolates. The joiners U+200C and U+200D
-            // are allowed, because several scripts need them.
-            | '\u{ad}' | '\u{180e}' | '\u{200b}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
-            | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}'
-        )
-}
-
 /// Makes one line of untrusted text safe for a terminal: unsafe characters become U+FFFD.
 pub(crate) fn printable(text: &str) -> String {
     replace_unsafe(text, &[])
@@ -216,7 +200,7 @@ fn replace_unsafe(text: &str, allowed: &[char]) -> String {
     // Leave space for a final newline: the text may be a secret, and reallocation would leave a
     // copy.
     let mut safe = String::with_capacity(text.len() + 1);
-    let is_kept = |c| !is_unsafe(c) || allowed.contains(&c);
+    let is_kept = |c| !is_unprintable(c) || allowed.contains(&c);
     safe.extend(text.chars().map(|c| if is_kept(c) { c } else { '\u{fffd}' }));
     safe
 }
@@ -227,7 +211,7 @@ pub(crate) fn json_text(value: &Value) -> String {
     let mut text = String::with_capacity(compact.len());
     // In compact JSON, these characters can occur only inside strings.
     for c in compact.chars() {
-        if is_unsafe(c) {
+        if is_unprintable(c) {
             for unit in c.encode_utf16(&mut [0; 2]) {
                 let _ = write!(text, "\\u{unit:04x}");
             }
@@ -236,40 +220,6 @@ pub(crate) fn json_text(value: &Value) -> String {
         }
     }
     text
-}
-
-/// Quotes one word of a suggested command, so that a shell passes it on unchanged.
-pub(crate) fn shell_quote(word: impl AsRef<OsStr>) -> String {
-    let word = word.as_ref();
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:@+,".contains(c);
-    match word.to_str() {
-        Some(text) if !text.is_empty() && text.chars().all(is_plain) => text.to_owned(),
-        // fish interprets backslashes inside single quotes.
-        Some(text) if !text.contains(is_unsafe) => {
-            let quote = |part: &str| part.replace('\'', r"'\''");
-            format!("'{}'", text.split('\\').map(quote).collect::<Vec<_>>().join(r"'\\'"))
-        }
-        // POSIX.1-2024 quoting, for bytes that can't be printed.
-        _ => {
-            let mut quoted = "$'".to_owned();
-            for &byte in word.as_bytes() {
-                if is_plain(byte.into()) {
-                    quoted.push(byte.into());
-                } else {
-                    let _ = write!(quoted, "\\{byte:03o}");
-                }
-            }
-            quoted + "'"
-        }
-    }
-}
-
-/// Like [`shell_quote`], and keeps a program from reading the path as an option.
-pub(crate) fn shell_path(path: &Path) -> String {
-    match path.as_os_str().as_bytes() {
-        [b'-', _, ..] => shell_quote(Path::new(".").join(path)),
-        _ => shell_quote(path),
-    }
 }
 
 /// Formats a time as RFC 3339 in UTC, to the second.
@@ -307,21 +257,6 @@ mod tests {
             assert_eq!(serde_json::from_str::<Value>(&printed).unwrap(), value);
         }
         assert_eq!(table(["A"], &[["x\ny".to_owned()]]), "A\nx\u{fffd}y\n");
-    }
-
-    #[test]
-    fn a_shell_reads_a_quoted_word_unchanged() {
-        assert_eq!(shell_quote("tls/www.example.org"), "tls/www.example.org");
-        assert_eq!(shell_path(Path::new("-rf")), "./-rf");
-        let words: [&[u8]; 8] =
-            [b"", b"$(id);<b>", b"it's", b"a b*", b"~", b"\\'\\\\", b"a\n\x1b7'", b"\xff"];
-        for word in words {
-            let quoted = shell_quote(OsStr::from_bytes(word));
-            assert_eq!(printable(&quoted), quoted);
-            let mut shell = std::process::Command::new("bash");
-            let output = shell.arg("-c").arg(format!("printf %s {quoted}")).output().unwrap();
-            assert_eq!(output.stdout, word, "{quoted}");
-        }
     }
 
     #[test]

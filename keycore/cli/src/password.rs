@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use keycore_client::{IdentityError, password_credential, read_password, read_password_file};
+use keycore_files::shell_path;
 use keycore_wire::{MAX_PASSWORD, MAX_UNSEAL_PART, MIN_PASSWORD, Secret};
 
 use crate::error::CliError;
 use crate::file;
-use crate::output::shell_path;
 
 /// Options for a new password.
 #[derive(Debug, Args)]

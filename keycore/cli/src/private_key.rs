@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use keycore_files::{Foreign, Kind, PemError, pem_blocks, pem_of_kind};
+use keycore_files::{Foreign, Kind, PemError, pem_blocks, pem_of_kind, shell_path};
 use keycore_wire::{MAX_PKCS8, Secret};
 use p256::pkcs8::der::asn1::{AnyRef, ContextSpecific, OctetStringRef};
 use p256::pkcs8::der::{Reader, SliceReader, Tag, TagNumber};
@@ -12,7 +12,6 @@ use zeroize::Zeroizing;
 
 use crate::error::CliError;
 use crate::file;
-use crate::output::shell_path;
 
 mod openssh;
 

@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use data_encoding::{BASE64, HEXLOWER};
 use keycore_client::{Endpoint, Identity};
+use keycore_files::shell_path;
 use keycore_wire::{ClusterId, Secret, SessionGrant, SessionToken, UserName};
 use rustix::fs::{FlockOperation, OFlags, flock};
 use rustix::io::Errno;
@@ -22,7 +23,6 @@ use zeroize::{Zeroize, Zeroizing};
 
 use crate::error::CliError;
 use crate::file;
-use crate::output::shell_path;
 
 /// The maximum length of a session file, in bytes.
 const MAX_FILE_LEN: u64 = 4096;

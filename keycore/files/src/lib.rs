@@ -15,9 +15,12 @@ mod password;
 mod pem;
 mod read;
 #[cfg(unix)]
+mod regular;
+#[cfg(unix)]
 mod rename;
 mod secret_file;
 mod settings;
+mod shell;
 mod stamp;
 mod text;
 
@@ -32,11 +35,14 @@ pub use read::{
     MAX_CERTIFICATE_FILE, MAX_CONFIG_FILE, MAX_STATE_FILE, open, read, read_secret, read_to_string,
 };
 #[cfg(unix)]
+pub use regular::open_regular;
+#[cfg(unix)]
 pub use rename::rename_to_new;
 pub use secret_file::{Readers, SecretFileError, open_secret_file, read_credential_file};
 pub use settings::{
     InvalidDuration, TomlError, UnknownLogLevel, correction, duration, duration_text, key_on_line,
     log_filter, nearest, typed_as, unknown_key, whole_number,
 };
+pub use shell::{is_unprintable, shell_path, shell_quote};
 pub use stamp::FileStamp;
 pub use text::{NotText, line, text, utf8};

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use data_encoding::BASE64;
+use keycore_files::shell_path;
 use keycore_wire::{
     MAX_CRYPTO_INPUT, MAX_SIGN_MESSAGE, Sign, SignData, SignMechanism, Signer, VerifyData,
 };
@@ -13,7 +14,7 @@ use crate::connection::UserClient;
 use crate::error::CliError;
 use crate::file::{self, CryptoResult};
 use crate::key_argument::{KeyArgument, SchemeArgument};
-use crate::output::{Output, shell_path};
+use crate::output::Output;
 use crate::signer;
 
 /// The maximum length of a signature in bytes. ML-DSA-87 needs 4,627.

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use clap::{Args, Subcommand, ValueEnum};
+use keycore_files::shell_path;
 use keycore_wire::{
     Attribute, AttributeTemplate, Attributes, KeyAlgorithm, KeyLabel, KeyTemplate,
     MAX_GENERIC_SECRET, PlainKey, UserName,
 };
 
 use crate::error::CliError;
-use crate::output::shell_path;
 use crate::{file, private_key};
 
 #[derive(Subcommand)]

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use clap::Subcommand;
 use keycore_client::Error;
+use keycore_files::shell_quote;
 use keycore_wire::{
     Attributes, KeyId, KeyInfo, KeySelector, KeyState, KeyVersions, ListKeyVersions, RefusalCode,
     RotateAndKeep, SetKeyState, StateChange,
@@ -16,7 +17,7 @@ use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
-use crate::output::{Output, shell_quote, table, timestamp};
+use crate::output::{Output, table, timestamp};
 use crate::wait::Wait;
 
 #[derive(Subcommand)]

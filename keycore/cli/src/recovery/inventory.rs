@@ -9,13 +9,14 @@ use std::collections::{HashMap, HashSet};
 use hsm_certs::{Certificate, ObjectStore, StoredSite, to_pem};
 use keycore_client::Error;
 use keycore_client::blocking::Client;
+use keycore_files::shell_quote;
 use keycore_wire::{
     Attribute, Attributes, KEPT_FOR_EVER, KeyId, KeyInfo, KeySelector, KeyState, KeyVersions,
     ListKeyVersions, ListShares, ObjectInfo, ObjectsWanted, RefusalCode, SpkiSha256, UnixMillis,
     UserInfo,
 };
 
-use crate::output::{shell_quote, timestamp};
+use crate::output::timestamp;
 
 /// One item for the operator to review.
 pub(super) struct Finding {

@@ -5,10 +5,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use keycore_files::shell_path;
+
 use super::files;
 use super::trust::Kind;
 use crate::error::CliError;
-use crate::output::shell_path;
 
 /// A fixed `$PATH`, because after `su` without a dash, root's lacks the directory of `useradd`.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
