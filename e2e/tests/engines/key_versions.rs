@@ -88,7 +88,9 @@ fn commands_on_one_version_name_the_older_ones() {
         .json("web", "key generate-symmetric aes --label a --usage encrypt --with extractable");
     let alone = cluster.json("web", "key set-names a --label before");
     assert_eq!(alone["versions_left_out"], json!([]));
-    cluster.json("web", "key rotate a --keep");
+    let new = cluster.json("web", "key rotate a --keep");
+    let shared = cluster.json("web", &format!("key share id:{} --with ca", id(&old)));
+    assert_eq!(shared["versions_left_out"], json!([id(&new)]));
     for command in [
         "key wrap a --wrapping-key w --mechanism aes-kwp",
         "key set-names a --label after",

@@ -11,7 +11,7 @@ use keycore_wire::{
 };
 use serde_json::json;
 
-use super::versions::OlderVersions;
+use super::versions::{OlderVersions, fetch_versions};
 use super::view::{details, view};
 use crate::connection::UserClient;
 use crate::error::CliError;
@@ -68,10 +68,19 @@ pub(super) fn share(
 ) -> Result<Output, CliError> {
     let key = resolve_id(engine, key)?;
     engine.call(&ShareKey { key, with: with.clone() })?;
-    Ok(Output::new(
+    let output = Output::new(
         format!("{with} may use key {key}"),
         json!({ "id": key.to_string(), "with": with }),
-    ))
+    );
+    // The key is shared by now, so a failed lookup must not fail the command.
+    let found = fetch_versions(engine, key).ok().flatten().filter(|found| found.current.id != key);
+    let Some(found) = found else { return Ok(output.with("versions_left_out", json!([]))) };
+    let others = found.versions.iter().filter(|version| version.id != key);
+    let others: Vec<_> = others.map(|version| version.id.to_string()).collect();
+    Ok(output.with("versions_left_out", json!(others)).note(format!(
+        "This applies to this older version only. To share all versions, use the newest: id:{}.",
+        found.current.id
+    )))
 }
 
 pub(super) fn unshare(

@@ -183,7 +183,10 @@ pub(super) fn rotate_and_keep(engine: &UserClient, key: &KeyArgument) -> Result<
 
 /// Fetches a key's versions and state. Returns `None` if the engine predates key states, the key
 /// was just deleted, or it has too many versions to be disabled.
-fn fetch_versions(engine: &UserClient, key: KeyId) -> Result<Option<KeyVersions>, CliError> {
+pub(super) fn fetch_versions(
+    engine: &UserClient,
+    key: KeyId,
+) -> Result<Option<KeyVersions>, CliError> {
     use RefusalCode::{LimitReached, NotFound, UnknownOperation};
     match engine.call(&ListKeyVersions { key: KeySelector::Id(key) }) {
         Err(CliError::Engine(Error::Refused(refusal)))

@@ -14,7 +14,7 @@ use crate::denial::Denial;
 use crate::keys;
 use crate::keys::changes::rewrite;
 use crate::keys::given_names;
-use crate::keys::versions::older_than;
+use crate::keys::versions::{older_than, other_versions};
 use crate::policy::Permission;
 use crate::state::Engine;
 use crate::store::key_index::{self, pair_record};
@@ -60,7 +60,7 @@ pub(crate) fn share(
     })
 }
 
-/// Revokes a share of a key and of its older versions, and returns the key's metadata.
+/// Revokes a share of all versions of a key, and returns the key's metadata.
 pub(crate) fn unshare(
     engine: &Engine,
     permission: &Permission,
@@ -73,14 +73,14 @@ pub(crate) fn unshare(
         let mut key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
         let with = user_index::find(records, &request.with)?.ok_or_else(Denial::no_user)?;
         let user = UserId(with.id.0);
-        let mut older = older_than(records, request.key)?;
-        older.retain(|version| version.key.content.shares.contains(&user));
+        let mut others = other_versions(records, request.key)?;
+        others.retain(|version| version.key.content.shares.contains(&user));
         if key.content.shares.contains(&user) {
             end_share(records, &mut key.content, user)?;
-        } else if older.is_empty() {
+        } else if others.is_empty() {
             return Err(Denial::no_user().because("the key is not shared with this user"));
         }
-        for mut version in older {
+        for mut version in others {
             end_share(records, &mut version.key.content, user)?;
             version.write(records)?;
         }
@@ -154,7 +154,7 @@ fn too_many(engine: &Engine) -> Denial {
     Denial::new(RefusalCode::LimitReached, format!("a key is shared with at most {max} users"))
 }
 
-/// Returns the users whom a key or one of its older versions is shared with, without deleted ones.
+/// Returns the users whom any version of a key is shared with, without deleted ones.
 pub(crate) fn list_shares(
     engine: &Engine,
     permission: &Permission,
@@ -163,8 +163,8 @@ pub(crate) fn list_shares(
     let shares = engine.transact(|records| {
         let key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
         let mut shares = key.content.shares;
-        for older in older_than(records, request.key)? {
-            for user in older.key.content.shares {
+        for version in other_versions(records, request.key)? {
+            for user in version.key.content.shares {
                 if !shares.contains(&user) {
                     shares.push(user);
                 }

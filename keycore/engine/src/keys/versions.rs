@@ -176,6 +176,16 @@ pub(crate) fn older_than(
     if lineage.ends_with(key) { lineage.older(records) } else { Ok(Vec::new()) }
 }
 
+/// Returns all versions of `key` except itself.
+pub(crate) fn other_versions(
+    records: &mut Transaction<'_>,
+    key: KeyId,
+) -> Result<Vec<Version>, Denial> {
+    let Some(version) = Version::load(records, key)? else { return Ok(Vec::new()) };
+    let others = Lineage::load(records, &version)?.versions.into_iter().filter(|it| it.id != key);
+    others.filter_map(|other| Version::load(records, other.id).transpose()).collect()
+}
+
 /// Returns the lifecycle record of a key, or the default if it has none.
 pub(crate) fn load_lifecycle(
     records: &mut Transaction<'_>,

@@ -122,6 +122,24 @@ fn a_share_begins_and_ends_for_all_kept_versions() {
 }
 
 #[test]
+fn unsharing_an_older_version_revokes_all_versions() {
+    let (_world, replica) = World::active();
+    replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
+    let mut web = replica.client_of("web");
+    let mut app = replica.client_of("app");
+    let oldest = aes(&mut web, "k");
+    let middle = web.call(&keep(oldest)).unwrap().id;
+    let newest = web.call(&keep(middle)).unwrap().id;
+    web.call(&ShareKey { key: newest, with: name("app") }).unwrap();
+    web.call(&UnshareKey { key: middle, with: name("app") }).unwrap();
+    for key in [oldest, middle, newest] {
+        assert_eq!(app.refused(&encrypt(key)), RefusalCode::NotFound);
+    }
+    web.call(&ShareKey { key: oldest, with: name("app") }).unwrap();
+    assert_eq!(web.call(&keycore_wire::ListShares { key: middle }).unwrap().with, [name("app")]);
+}
+
+#[test]
 #[ignore = "slow"]
 fn the_most_versions_change_their_state_in_one_commit_and_are_all_deleted() {
     let (world, replica) = World::active();
