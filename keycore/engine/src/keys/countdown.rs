@@ -117,6 +117,13 @@ impl<const KIND: u8> Countdown<KIND> {
             if left + TOLERANCE < min_left || left > max_left + TOLERANCE {
                 return Some(max_left);
             }
+        } else if let Some(start) = engine.clock.start() {
+            // The date is older than this process. A forward jump since startup does not count.
+            let left_at_start = Duration::from_millis(self.ends_at.0.saturating_sub(start.wall.0));
+            let min_left = (start.mono + left_at_start.min(self.period())).saturating_sub(now.mono);
+            if left + TOLERANCE < min_left {
+                return Some(min_left);
+            }
         }
         let shifted = by_date(engine.clock.clock_lag(self.machine)?).min(self.period());
         (shifted > left + TOLERANCE).then_some(shifted)

@@ -43,6 +43,8 @@ const MAX_SAMPLES: usize = 4096;
 #[derive(Default)]
 pub(crate) struct WallClock {
     steady: Mutex<Option<SteadyPeriod>>,
+    /// Both clocks when tracking began. Only set without other machines to compare with.
+    start: Mutex<Option<Now>>,
     /// Revisions of the store in ascending order, each with the first and the last monotonic time
     /// at which it was seen to be the newest.
     samples: Mutex<Vec<(Revision, Duration, Duration)>>,
@@ -128,7 +130,13 @@ impl WallClock {
         // The copy of a shared store may be old.
         if self.others.is_none() {
             self.note_revision(revision, now);
+            locked(&self.start).get_or_insert(now);
         }
+    }
+
+    /// Returns the time at which tracking began, if this machine does not share its store.
+    pub(crate) fn start(&self) -> Option<Now> {
+        *locked(&self.start)
     }
 
     /// Records that `revision` is the cluster's newest now.

@@ -83,6 +83,15 @@ fn a_time_that_lasts_for_an_hour_is_believed() {
 
 #[test]
 fn a_waiting_period_survives_the_correction_of_a_slow_clock_and_a_restart() {
+    correct_a_slow_clock(false);
+}
+
+#[test]
+fn a_waiting_period_survives_a_restart_and_then_the_correction_of_a_slow_clock() {
+    correct_a_slow_clock(true);
+}
+
+fn correct_a_slow_clock(restarts_first: bool) {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let old = rotate(&mut web, "key", DAY);
@@ -94,10 +103,15 @@ fn a_waiting_period_survives_the_correction_of_a_slow_clock_and_a_restart() {
         [old, key].iter().filter(|key| keys.contains(key)).count()
     };
     // The clock was two days behind.
-    world.set_ahead(2 * DAY);
+    if !restarts_first {
+        world.set_ahead(2 * DAY);
+    }
     assert_eq!(count(&replica), 2);
     drop((web, replica));
     let restarted = world.replica(1);
+    if restarts_first {
+        world.set_ahead(2 * DAY);
+    }
     for _ in 0..23 {
         world.pass(HOUR);
         assert_eq!(count(&restarted), 2);
