@@ -1,5 +1,6 @@
 //! Wrapping of keys.
 
+use aws_lc_rs::aead::MAX_TAG_LEN;
 use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::key_wrap::{AES_128, AES_256, AesKek, KeyWrap, KeyWrapPadded};
 use aws_lc_rs::rand;
@@ -30,10 +31,11 @@ pub(crate) fn wrap(
         (Material::Secret(secret), WrapMechanism::AesKwp) => key_wrap(secret, plain, true),
         (Material::Secret(secret), WrapMechanism::AesGcm) if secret.algorithm().is_aes() => {
             let nonce = nonce()?;
-            let mut bytes = plain.to_vec();
+            // With room for the tag: growing the buffer would leave the key in freed memory.
+            let mut bytes = Zeroizing::new(Vec::with_capacity(plain.len() + MAX_TAG_LEN));
+            bytes.extend_from_slice(plain);
             cipher::seal(secret, nonce, &[], &mut bytes)?;
-            bytes.splice(..0, nonce);
-            Ok(bytes)
+            Ok([&nonce[..], &bytes].concat())
         }
         (Material::Private(private), WrapMechanism::RsaOaep(hash)) => {
             rsa_cipher::encrypt(private, Padding::oaep(hash, &[])?, plain)
