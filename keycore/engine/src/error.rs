@@ -81,7 +81,10 @@ pub enum UnsealError {
     #[error("the store now holds another cluster; restart the engine")]
     AnotherCluster,
     /// The record is wrapped with a key that this engine does not have.
-    #[error("what unseals the cluster was changed while this engine did not follow; start it anew")]
+    #[error(
+        "what unseals the cluster was changed while this engine was not following the store; \
+        restart it"
+    )]
     MethodChanged,
     /// The cryptographic library or locked memory failed.
     #[error("the cluster's keys can't be derived: {0}")]
@@ -116,7 +119,8 @@ pub enum LeftBehind {
      anchored at record \
      {anchored}. It was cut off, put back or replaced, or the store is of another state than the \
      log. Keep its directory as \
-     evidence. To go on with the log as it is, set accept-audit-loss = [\"{replica}@{anchored}\"] \
+     evidence. To continue with the log as it is, set accept-audit-loss = \
+     [\"{replica}@{anchored}\"] \
      in the engine's \
      configuration: the loss is then recorded"
 )]

@@ -31,7 +31,7 @@ impl ContentCheck {
     /// Checks an item, and returns the record if it is one.
     pub(crate) fn push(&mut self, item: Item) -> Result<Option<SealedRecord>, BackupTaskError> {
         if self.ended {
-            return Err(bad("it goes on behind its end"));
+            return Err(bad("it has data after its end"));
         }
         match (item, &self.header) {
             (Item::Cluster { cluster, revision, keys }, None) => {
@@ -188,7 +188,7 @@ mod tests {
             (vec![cluster(), cluster(), end(0)], 0, "does not begin with the cluster"),
             (vec![cluster(), record(1, 3)], 1, "its end is missing"),
             (vec![cluster(), record(1, 3), end(2)], 2, "another number of records"),
-            (vec![cluster(), record(1, 3), end(1), record(2, 3)], 2, "goes on behind its end"),
+            (vec![cluster(), record(1, 3), end(1), record(2, 3)], 2, "data after its end"),
             (vec![cluster(), record(2, 3), record(1, 3), end(2)], 2, "not in order"),
             (vec![cluster(), record(1, 3), record(1, 3), end(2)], 2, "not in order"),
             (vec![cluster(), record(1, 10), end(1)], 1, "newer than the backup"),

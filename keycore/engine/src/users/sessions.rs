@@ -41,7 +41,7 @@ pub(crate) fn list(
     );
     drop(snapshot);
     sessions.retain(|session| request.after.is_none_or(|after| session.handle > after));
-    let limit = usize::from(request.limit.min(MAX_SESSION_PAGE));
+    let limit = usize::from(request.limit.clamp(1, MAX_SESSION_PAGE));
     let more = sessions.len() > limit;
     sessions.truncate(limit);
     Ok(SessionPage { sessions, more })

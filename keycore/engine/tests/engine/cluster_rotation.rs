@@ -315,7 +315,7 @@ fn a_replica_that_missed_the_handover_does_nothing_more() {
     first.engine.tidy(first.now()).unwrap();
     assert_eq!(second.engine.left_behind(), None);
     let error = second.engine.follow(second.now()).unwrap_err().to_string();
-    assert!(error.contains("start it anew"), "{error}");
+    assert!(error.contains("restart it"), "{error}");
     assert_eq!(second.engine.left_behind(), Some(&LeftBehind::MethodChanged));
     let sign = Sign { key, scheme: SignatureScheme::Ed25519, message: b"message" };
     assert_eq!(there.refused(&sign), RefusalCode::ShuttingDown);
