@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use keycore_engine::{BackupFile, BackupPlace, BackupPlan};
-use keycore_files::rename_to_new;
+use keycore_files::{open_regular, rename_to_new};
 use rustix::io::Errno;
 
 use crate::config::Config;
@@ -57,7 +57,8 @@ impl BackupPlace for BackupDirectory {
     }
 
     fn open(&self, name: &str) -> io::Result<(Box<dyn Read>, u64)> {
-        let file = File::open(self.directory.join(checked_name(name)?))?;
+        let file =
+            open_regular(self.directory.join(checked_name(name)?), File::options().read(true))?;
         let size = file.metadata()?.len();
         Ok((Box::new(file), size))
     }
@@ -131,6 +132,15 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+
+    #[test]
+    fn a_fifo_in_place_of_a_backup_is_an_error() {
+        let root = tempfile::tempdir().unwrap();
+        let place = BackupDirectory { directory: root.path().to_owned(), replica: 0 };
+        rustix::fs::mkfifoat(rustix::fs::CWD, root.path().join("hsm-1.age"), 0o600.into()).unwrap();
+        let error = place.open("hsm-1.age").err().unwrap();
+        assert_eq!(error.to_string(), "it is not a regular file");
+    }
 
     #[test]
     fn a_backup_gets_its_name_only_when_complete() {

@@ -124,12 +124,10 @@ impl PidFile {
     pub(crate) fn write(path: PathBuf) -> Result<Self, StartError> {
         let temp_path = path.with_extension("pid.new");
         let written = (|| {
-            let mut file = OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(0o644)
-                .open(&temp_path)?;
+            let mut file = keycore_files::open_regular(
+                &temp_path,
+                OpenOptions::new().write(true).create(true).truncate(true).mode(0o644),
+            )?;
             writeln!(file, "{}", std::process::id())?;
             fs::rename(&temp_path, &path)
         })();
@@ -212,13 +210,11 @@ impl Lock {
     }
 
     fn open(path: &Path) -> Result<File, StartError> {
-        OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(path)
-            .map_err(StartError::at("open", path))
+        keycore_files::open_regular(
+            path,
+            OpenOptions::new().write(true).create(true).truncate(false).mode(0o600),
+        )
+        .map_err(StartError::at("open", path))
     }
 }
 

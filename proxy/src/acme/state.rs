@@ -141,14 +141,11 @@ impl SiteFiles {
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory).map_err(failed)?;
         }
-        let mut options = OpenOptions::new();
-        let file = options
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .mode(0o600)
-            .open(&path)
-            .map_err(failed)?;
+        let file = keycore_files::open_regular(
+            &path,
+            OpenOptions::new().create(true).truncate(false).write(true).mode(0o600),
+        )
+        .map_err(failed)?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(Lock { _file: file })),
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
@@ -162,8 +159,10 @@ fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), AcmeError> {
     let new = path.with_extension("new");
     let failed = |source: io::Error| AcmeError::File { path: new.clone(), source };
     let write = || {
-        let mut file =
-            OpenOptions::new().create(true).truncate(true).write(true).mode(mode).open(&new)?;
+        let mut file = keycore_files::open_regular(
+            &new,
+            OpenOptions::new().create(true).truncate(true).write(true).mode(mode),
+        )?;
         // Set explicitly, since the umask and a file that was left over may say otherwise.
         file.set_permissions(fs::Permissions::from_mode(mode))?;
         file.write_all(content)?;

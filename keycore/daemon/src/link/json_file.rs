@@ -16,8 +16,10 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
 /// Writes a JSON file atomically: a reader sees either the old content or the new.
 pub(super) fn write(path: &Path, content: &impl Serialize) -> io::Result<()> {
     let temp_path = path.with_extension(format!("{}.new", std::process::id()));
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
+    let mut file = keycore_files::open_regular(
+        &temp_path,
+        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600),
+    )?;
     let written = file.write_all(&serde_json::to_vec(content)?);
     written.and_then(|()| fs::rename(&temp_path, path)).inspect_err(|_| {
         let _best_effort = fs::remove_file(&temp_path);
