@@ -93,8 +93,9 @@ impl Directory<'_> {
         (self.mode & !actual != 0).then(|| {
             format!(
                 "{path} has mode {actual:04o}, which denies access to users that the \
-                 configuration allows; run: chmod {:04o} {path}",
-                self.mode
+                 configuration allows; run: chmod {:04o} {}",
+                self.mode,
+                keycore_files::shell_path(self.path)
             )
         })
     }
@@ -231,6 +232,17 @@ mod tests {
 
     fn directory(path: &Path, mode: u32) -> Directory<'_> {
         Directory { path, mode, max_mode: mode }
+    }
+
+    #[test]
+    fn advice_quotes_the_path() {
+        let root = tempfile::Builder::new().prefix("d $(id)").tempdir().unwrap();
+        let quoted = format!(" '{}'", root.path().display());
+        chmod(root.path(), 0o700);
+        assert!(directory(root.path(), 0o750).too_restrictive().unwrap().ends_with(&quoted));
+        let error =
+            StartError::TooOpen { path: root.path().to_owned(), mode: 0o755, wanted: 0o700 };
+        assert!(error.to_string().ends_with(&quoted), "{error}");
     }
 
     fn chmod(path: &Path, mode: u32) {

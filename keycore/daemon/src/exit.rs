@@ -60,7 +60,7 @@ pub(crate) enum StartError {
 
     // Errors of the machine.
     #[error("{path} is open to others (mode {mode:04o}); run: chmod {wanted:04o} \
-             {path}", path = path.display())]
+             {quoted}", path = path.display(), quoted = keycore_files::shell_path(path))]
     TooOpen { path: PathBuf, mode: u32, wanted: u32 },
     #[error(
         "{path} belongs to user {owner}, and the engine runs as user {engine}; run it as the \

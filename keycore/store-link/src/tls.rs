@@ -42,8 +42,9 @@ pub enum TlsError {
     },
     /// Other users may read the key or the password.
     #[error(
-        "the file {path} has mode {mode:04o}; only its owner may read it: chmod 600 {path}",
-        path = .path.display()
+        "the file {path} has mode {mode:04o}; only its owner may read it: chmod 600 {quoted}",
+        path = .path.display(),
+        quoted = keycore_files::shell_path(.path)
     )]
     TooOpen {
         /// Path of the file.

@@ -4,6 +4,8 @@ use std::fmt::Write;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use keycore_files::shell_path;
+
 use super::DevOptions;
 use super::engines::{Engines, find_program};
 use super::provision::{Provisioned, WEB_USER};
@@ -123,7 +125,7 @@ fn program(name: &str) -> String {
 fn display(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_default();
     match path.strip_prefix(&here) {
-        Ok(relative) if !relative.as_os_str().is_empty() => relative.display().to_string(),
-        _ => path.display().to_string(),
+        Ok(relative) if !relative.as_os_str().is_empty() => shell_path(relative),
+        _ => shell_path(path),
     }
 }
