@@ -7,7 +7,7 @@ use std::sync::Arc;
 use keycore_client::Error;
 use keycore_wire::{
     DeleteObject, GivenId, GivenLabel, ObjectClass, ObjectContent, ObjectId, PublicKeyReply,
-    RefusalCode, UnixMillis,
+    UnixMillis,
 };
 use rustls::sign::CertifiedKey;
 use tokio::sync::Mutex;
@@ -26,9 +26,6 @@ const MAX_LOOKUP_RATE: Rate = Rate::per_second(1_000);
 /// The age in seconds after which a published answer is ignored. Otherwise an intruder could leave
 /// an answer behind, and use it to obtain a certificate after being locked out.
 const MAX_ANSWER_AGE: u64 = 3600;
-
-/// How many leftover answers for one name are deleted before a new one is published.
-const MAX_LEFTOVERS: usize = 16;
 
 /// The answers of all proxies with the same crypto user.
 pub(super) struct SharedAnswers {
@@ -56,13 +53,7 @@ impl SharedAnswers {
     pub(super) fn publish(&self, name: &str, digest: [u8; 32]) -> Result<Option<Published>, Error> {
         let Some(label) = label(name) else { return Ok(None) };
         // An object that is replaced keeps its creation time, and would be ignored as too old.
-        for _ in 0..MAX_LEFTOVERS {
-            let Some(leftover) = self.objects.labelled(&label)? else { break };
-            match self.objects.delete(DeleteObject { object: leftover.id }) {
-                Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => {}
-                deleted => deleted?,
-            }
-        }
+        self.objects.delete_all(&self.objects.all_labelled(&label)?)?;
         let id = GivenId::default();
         let value = digest.to_vec();
         let attributes = Vec::new();
