@@ -14,6 +14,7 @@ mod jws;
 mod order;
 mod renewal;
 mod site;
+mod site_key;
 mod state;
 mod storage;
 mod warnings;

@@ -30,7 +30,8 @@ pub(super) enum AcmeError {
     WrongKey(String),
     #[error(
         "the key {label} was imported or is extractable, so no certificate is ordered for it. \
-         Rename it (hsm key set-attribute id:{id} --label NEW), and the proxy generates a new key. \
+         Rename it (hsm key set-attribute id:{id} --label NEW) or delete it, and the proxy \
+         generates a new key. \
          If you did not create it, run hsm user recover and revoke its certificates"
     )]
     UnconfinedKey { label: KeyLabel, id: KeyId },

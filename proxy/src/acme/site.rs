@@ -7,9 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use hsm_certs::ServerNames;
 use keycore_client::Error;
-use keycore_wire::{
-    Attribute, Attributes, KeyLabel, KeyTemplate, PublicKeyReply, RefusalCode, SpkiSha256,
-};
+use keycore_wire::{Attributes, KeyLabel, KeyTemplate, PublicKeyReply, RefusalCode, SpkiSha256};
 use time::OffsetDateTime;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -23,7 +21,7 @@ use super::order::OrderFlow;
 use super::renewal::{self, Advice, Window};
 use super::state::{Progress, SiteFiles};
 use super::storage::{Storage, parse_chain};
-use super::{on_blocking_thread, random_fraction};
+use super::{on_blocking_thread, random_fraction, site_key};
 use crate::certs::chain::Chain;
 use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, HostPattern};
@@ -414,7 +412,8 @@ impl AcmeClient {
         let certified = current.map(|chain| (chain.spki().clone(), renewal::lifetime(chain)));
         let renew = self.settings.renew_key;
         on_blocking_thread(move || {
-            let key = match keys.find(&label)? {
+            let (label, found) = site_key::find(&*keys, label, algorithm, renew)?;
+            let key = match found {
                 Some(key) => key,
                 None => {
                     keys.make(algorithm, KeyTemplate::new(label.clone(), Attributes::TLS_SERVER))?
@@ -424,7 +423,7 @@ impl AcmeClient {
             if !key.info.is_confined() {
                 return Err(AcmeError::UnconfinedKey { label, id: key.info.id });
             }
-            if key.info.algorithm != algorithm || !key.info.attributes.has(Attribute::TlsServer) {
+            if !site_key::has_type(&key.info, algorithm) {
                 return Err(AcmeError::WrongKey(label.to_string()));
             }
             match certified {

@@ -10,6 +10,7 @@ use super::directory::Directory;
 use super::error::AcmeError;
 use super::https::HttpsClient;
 use super::site::AcmeSite;
+use super::site_key;
 use crate::certs::chain::Chain;
 use crate::config::{AcmeSettings, Config};
 use crate::signing::CertificateKeys;
@@ -91,7 +92,9 @@ fn check_keys(
     for site in config.sites.iter().filter(|site| site.cert.is_acme()) {
         let file = settings.certificate_file(site);
         let Some(site) = AcmeSite::new(&site.host, &file) else { continue };
-        if let Some(key) = keys.find(&site.key_label(settings)?)?
+        let label = site.key_label(settings)?;
+        let algorithm = settings.key_type.algorithm();
+        if let (_, Some(key)) = site_key::find(keys, label, algorithm, settings.renew_key)?
             && !key.info.is_confined()
         {
             let failure = AcmeError::UnconfinedKey { label: key.info.label, id: key.info.id };

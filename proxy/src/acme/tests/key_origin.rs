@@ -23,6 +23,19 @@ async fn no_certificate_is_ordered_for_an_imported_or_extractable_key() {
 }
 
 #[tokio::test]
+async fn a_planted_key_that_cannot_be_removed_is_skipped() {
+    let mut fixture = Fixture::new(|_, _| None).await;
+    let label = fixture.site.key_label(&fixture.client.settings).unwrap();
+    for attribute in [Attribute::Local, Attribute::Modifiable, Attribute::Destroyable] {
+        fixture.keys.remove_attribute(&label, attribute);
+    }
+    let planted = fixture.keys.find(&label).unwrap().unwrap().info.id;
+    fixture.attempt().await;
+    assert_ne!(fixture.certificate(), fixture.before);
+    assert!(fixture.keys.labels().contains(&format!("hsm-proxy-acme-after-{planted}")));
+}
+
+#[tokio::test]
 async fn the_old_key_is_certified_while_a_wrong_clock_prevents_its_rotation() {
     for clock_off in [false, true] {
         let mut fixture = Fixture::new(|_, _| None).await;

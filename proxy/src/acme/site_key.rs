@@ -1,0 +1,40 @@
+//! Finds the key that a site's next certificate is ordered for.
+
+use keycore_wire::{Attribute, KeyAlgorithm, KeyInfo, KeyLabel, PublicKeyReply};
+
+use super::error::AcmeError;
+use crate::signing::CertificateKeys;
+
+/// Returns the label of a site's key, and the key if it exists. Blocks.
+///
+/// An intruder can occupy the usual `label` with a key that can be neither renamed nor deleted. If
+/// such a key is unusable, the search continues with a label that is derived from its id, so all
+/// proxies arrive at the same one.
+pub(super) fn find(
+    keys: &dyn CertificateKeys,
+    mut label: KeyLabel,
+    algorithm: KeyAlgorithm,
+    needs_rotation: bool,
+) -> Result<(KeyLabel, Option<PublicKeyReply>), AcmeError> {
+    let is_obstacle = |key: &KeyInfo| {
+        !key.attributes.has(Attribute::Modifiable)
+            && !key.attributes.has(Attribute::Destroyable)
+            && (needs_rotation || !key.is_confined() || !has_type(key, algorithm))
+    };
+    // Terminates because each key has one label, and the first is not derived from an id.
+    loop {
+        match keys.find(&label)? {
+            Some(key) if is_obstacle(&key.info) => {
+                tracing::warn!(%label, "skipping an unusable key that can't be renamed or deleted");
+                let next = format!("hsm-proxy-acme-after-{}", key.info.id);
+                label = next.parse().map_err(|_| AcmeError::WrongKey(next))?;
+            }
+            found => return Ok((label, found)),
+        }
+    }
+}
+
+/// Whether `key` is an enabled TLS server key of this algorithm.
+pub(super) fn has_type(key: &KeyInfo, algorithm: KeyAlgorithm) -> bool {
+    key.algorithm == algorithm && key.attributes.has(Attribute::TlsServer)
+}
