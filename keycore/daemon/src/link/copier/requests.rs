@@ -300,7 +300,8 @@ fn describe_fork(own: &[Commit], theirs: &[Head]) -> String {
         let _ = write!(text, "\n  and {} more", local_only.len() - MAX_LISTED_COMMITS);
     }
     text.push_str(
-        "\nThe audit logs of the machines that made them say what they were. To keep them and \
+        "\nKeys that these changes created will be lost, and keys that they deleted will work \
+         again. The audit logs of the machines that made them list them. To keep them and \
          discard the shared store's changes instead, answer no and run `hsm-engine store publish \
          --replace`.",
     );
