@@ -239,7 +239,7 @@ mod tests {
         let root = tempfile::Builder::new().prefix("d $(id)").tempdir().unwrap();
         let quoted = format!(" '{}'", root.path().display());
         chmod(root.path(), 0o700);
-        assert!(directory(root.path(), 0o750).too_restrictive().unwrap().ends_with(&quoted));
+        assert!(directory(root.path(), 0o750).restrictive_mode_note().unwrap().ends_with(&quoted));
         let error =
             StartError::TooOpen { path: root.path().to_owned(), mode: 0o755, wanted: 0o700 };
         assert!(error.to_string().ends_with(&quoted), "{error}");
