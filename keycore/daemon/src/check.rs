@@ -88,11 +88,11 @@ fn missing_directory_note(path: &Path) -> String {
         parent.is_none_or(|parent| rustix::fs::access(parent, Access::WRITE_OK).is_ok());
     let path = path.display();
     if can_create {
-        format!("{path} is not there: the start makes it")
+        format!("{path} does not exist; it is created at startup")
     } else {
         format!(
-            "{path} is not there, and the engine's user can't make it: the service manager has to \
-             (StateDirectory=, RuntimeDirectory=)"
+            "{path} does not exist, and the engine's user can't create it: the service manager \
+             must (StateDirectory=, RuntimeDirectory=)"
         )
     }
 }

@@ -52,7 +52,10 @@ pub(super) enum AcmeError {
     #[error("an attempt was interrupted")]
     Interrupted,
     // The CA.
-    #[error("{host} can't be reached: {reason}", reason = sanitize(&source.to_string()))]
+    #[error(
+        "{host} can't be reached: {reason}{}",
+        trust_hint(source), reason = sanitize(&source.to_string())
+    )]
     Unreachable { host: String, source: io::Error },
     #[error("{host} did not answer within {after:?}")]
     RequestTimeout { host: String, after: Duration },
@@ -163,6 +166,14 @@ impl AcmeError {
 /// Whether a response with this status may be final. Server errors and rate limits are temporary.
 fn may_be_final(status: StatusCode) -> bool {
     !status.is_server_error() && status != StatusCode::TOO_MANY_REQUESTS
+}
+
+/// Returns advice if the connection failed because the server's certificate is not trusted.
+fn trust_hint(error: &io::Error) -> &'static str {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(_)) => "; for a private CA, set acme.ca to its root",
+        _ => "",
+    }
 }
 
 fn other_challenge(other: Option<&str>) -> String {

@@ -62,6 +62,7 @@ async fn untrusted_ca_is_rejected() {
         error.contains("localhost can't be reached") && error.contains("certificate"),
         "{error}"
     );
+    assert!(error.ends_with("set acme.ca to its root"), "{error}");
 }
 
 #[test]

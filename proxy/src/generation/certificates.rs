@@ -253,7 +253,7 @@ fn awaited(path: &Path, error: &CertificateError) -> Problem {
     Problem::Pending(if path.exists() {
         format!("ordering another one because of: {error}").into()
     } else {
-        "it is ordered".into()
+        "it is being ordered".into()
     })
 }
 

@@ -82,12 +82,12 @@ async fn monitor(upstream: Box<str>, server: Arc<Server>, check: Check, settings
         match found {
             Ok(()) if streak >= check.rise => {
                 server.health.mark_up();
-                tracing::info!(%upstream, server = %server.url, "up again, says its health check");
+                tracing::info!(%upstream, server = %server.url, "up again: health check passed");
             }
             Err(reason) if streak >= check.fall => {
                 server.health.mark_down();
-                tracing::warn!(%upstream, server = %server.url, %reason, "down, says its health \
-                    check");
+                tracing::warn!(%upstream, server = %server.url, %reason, "down: health check \
+                    failed");
             }
             _ => continue,
         }

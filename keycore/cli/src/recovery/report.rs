@@ -45,7 +45,7 @@ impl Report<'_> {
             return output;
         }
         let note = "Some ticket keys could not be deleted. Proxies of this release do not use \
-                    them: in those periods, each proxy has its own key.";
+            them: in those periods, each proxy has its own key.";
         output.note(note).incomplete(CliError::REFUSED)
     }
 
