@@ -21,7 +21,6 @@
 //! * [`needle`]: the forms in which a secret may appear
 //! * [`tool`]: system programs and privileges that a test has declared
 
-pub mod address;
 mod arguments;
 mod authority;
 mod browser;
@@ -34,14 +33,11 @@ mod machine;
 pub mod memory;
 pub mod needle;
 mod nginx;
-mod orphan;
 pub mod page;
-mod postgres;
 mod replica;
 mod site;
 mod stack;
 mod token;
-pub mod tool;
 mod upstream;
 pub mod writers;
 
@@ -50,12 +46,13 @@ pub use authority::{Authority, AuthorityOptions, AuthorityTools};
 pub use browser::Browser;
 pub use certificate::{SelfMadeKey, self_signed};
 pub use front::Front;
-pub use hsm_hosts::{Finished, OpensslAuthority, Program, binaries, binary, namespaces, run, wait};
+pub use hsm_hosts::{
+    Finished, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,
+    namespaces, run, tool, wait,
+};
 pub use load::Load;
 pub use machine::Machine;
 pub use nginx::nginx;
-pub use orphan::Orphan;
-pub use postgres::PostgresServer;
 pub use site::{Site, SiteOptions, write_private};
 pub use stack::{Stack, StackOptions};
 pub use token::{Frozen, Library, Token, TokenOptions};

@@ -10,6 +10,7 @@
 //! * [`namespaces`], [`Program`], [`wait`]: what they are made of
 //! * [`OpensslAuthority`]: certificates for them
 
+pub mod address;
 mod cluster;
 mod delay;
 mod etcd;
@@ -18,7 +19,10 @@ mod machine;
 pub mod namespaces;
 mod network;
 mod openssl_authority;
+mod orphan;
+mod postgres;
 mod program;
+pub mod tool;
 pub mod wait;
 
 pub use cluster::{Cluster, ClusterOptions};
@@ -27,4 +31,6 @@ pub use host::Host;
 pub use machine::{Machine, PASSWORD, SITE, TLS_NAME};
 pub use network::{Cut, Network};
 pub use openssl_authority::{NEW_KEY, OpensslAuthority};
+pub use orphan::Orphan;
+pub use postgres::PostgresServer;
 pub use program::{Finished, Program, binaries, binary, run};

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::{binaries, namespaces};
+use crate::namespaces;
+use crate::program::binaries;
 
 /// The compiler and binutils are present wherever the tests were built.
 const BUILD_TOOLS: [&str; 3] = ["cc", "nm", "readelf"];

@@ -12,7 +12,8 @@ use std::time::Duration;
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 
-use crate::{Finished, Program, address, run, tool, wait};
+use crate::program::{Finished, Program, run};
+use crate::{address, tool, wait};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
