@@ -34,7 +34,6 @@ pub mod memory;
 pub mod needle;
 mod nginx;
 pub mod page;
-mod replica;
 mod site;
 mod stack;
 mod token;
@@ -48,12 +47,12 @@ pub use certificate::{SelfMadeKey, self_signed};
 pub use front::Front;
 pub use hsm_hosts::{
     Finished, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,
-    namespaces, run, tool, wait,
+    namespaces, run, tool, wait, write_private,
 };
 pub use load::Load;
 pub use machine::Machine;
 pub use nginx::nginx;
-pub use site::{Site, SiteOptions, write_private};
+pub use site::{Site, SiteOptions};
 pub use stack::{Stack, StackOptions};
 pub use token::{Frozen, Library, Token, TokenOptions};
 pub use upstream::Upstream;

@@ -3,18 +3,22 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use hsm_hosts::engines::{EngineDirectory, Replica, Unseal, User};
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Identity};
 use keycore_wire::{Attributes, GenerateKey, IdempotencyKey, KeyAlgorithm, KeyTemplate};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{Arguments, Finished, OpensslAuthority, Program, address, binary, replica, run, wait};
+use crate::{
+    Arguments, Finished, OpensslAuthority, Program, address, binaries, binary, run, wait,
+    write_private,
+};
 
 /// Time limit for something that takes milliseconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -65,25 +69,19 @@ impl Site {
         for user in ["alice", "web", "ca"] {
             write_private(&root.join(user), &format!("the password of {user}\n"));
         }
-        let mut configuration = format!(
-            "replicas = 2\nstate-dir = \"{root}/state\"\nsocket-dir = \"{root}/run\"\n",
-            root = root.display()
-        );
-        match options.unseal {
-            Some(secret) => {
-                let file = root.join("unseal");
-                write_private(&file, secret);
-                configuration += &format!("unseal-file = {file:?}\n");
-            }
-            None => configuration += "unseal = \"custodians\"\n",
-        }
+        let mut settings = "replicas = 2\n".to_owned();
         // The configuration needs fixed ports.
         let ports = options.ports.then(address::free);
         if let Some([first, second]) = ports {
-            configuration += &format!("listen-tcp = [\"{first}\", \"{second}\"]\n");
+            settings += &format!("listen-tcp = [\"{first}\", \"{second}\"]\n");
         }
-        fs::write(root.join("engine.toml"), configuration + options.configuration)
-            .expect("a directory");
+        settings += options.configuration;
+        let engines = EngineDirectory::new(root);
+        let written = match options.unseal {
+            Some(secret) => engines.prepare(secret, &settings),
+            None => engines.configure(Unseal::Custodians, &settings),
+        };
+        written.expect("the engines' files are written");
         Self { engines: run_engines(root), directory, ports }
     }
 
@@ -113,7 +111,7 @@ impl Site {
 
     /// The socket of a replica.
     pub fn socket(&self, replica: u16) -> PathBuf {
-        replica::socket(&self.path("run"), replica)
+        self.replica(replica).socket()
     }
 
     /// The sockets of both replicas.
@@ -156,7 +154,7 @@ impl Site {
 
     /// The same, logged in as a user.
     pub fn as_user(&self, user: &str, arguments: &(impl Arguments + ?Sized)) -> Finished {
-        self.hsm(&[&["--user", user, "--password-file", user], &*arguments.list()].concat())
+        self.hsm(&User::new(user, user).run(&arguments.list()))
     }
 
     /// The result of `hsm` as JSON, logged in as a user.
@@ -180,12 +178,21 @@ impl Site {
     /// If that fails.
     #[track_caller]
     pub fn activate(&self) {
-        self.hsm("cluster activate --admin alice --new-password-file alice").success();
-        for user in ["web", "ca"] {
-            let create =
-                format!("user create {user} --role crypto-user --new-password-file {user}");
-            self.as_user("alice", &create).success();
+        let [alice, web, ca] = ["alice", "web", "ca"].map(|name| User::new(name, name));
+        for arguments in alice.activate(&[web, ca]) {
+            self.hsm(&arguments).success();
         }
+    }
+
+    /// Initializes the cluster and [activates](Self::activate) it.
+    ///
+    /// # Panics
+    ///
+    /// If that fails.
+    #[track_caller]
+    pub fn initialize(&self) {
+        self.hsm("cluster init").success();
+        self.activate();
     }
 
     /// Makes a CA, the certificate of an initialized cluster and a client's, with the commands of
@@ -253,7 +260,7 @@ impl Site {
     /// If it doesn't in time.
     #[track_caller]
     pub fn pid(&self, replica: u16) -> i32 {
-        replica::pid(&self.path("run"), replica)
+        self.replica(replica).await_running().as_raw_pid()
     }
 
     /// Kills a replica, which the supervisor then replaces. Returns its process id.
@@ -263,7 +270,7 @@ impl Site {
     /// If it doesn't run.
     #[track_caller]
     pub fn kill(&self, replica: u16) -> i32 {
-        replica::signal(&self.path("run"), replica, Signal::KILL)
+        self.replica(replica).signal(Signal::KILL).as_raw_pid()
     }
 
     /// Waits until another process listens in place of a killed replica.
@@ -277,25 +284,18 @@ impl Site {
             (self.pid(replica) != killed).then_some(())
         });
     }
+
+    pub(crate) fn replica(&self, index: u16) -> Replica {
+        EngineDirectory::new(self.directory.path()).replica(index)
+    }
 }
 
 fn run_engines(directory: &Path) -> Program {
-    let mut engine = Command::new(binary("hsm-engine"));
-    engine.args(["run", "--config"]).arg(directory.join("engine.toml")).stdin(Stdio::null());
-    let engines = Program::start(engine.env_remove("CREDENTIALS_DIRECTORY"));
-    for number in [0, 1] {
-        replica::pid(&directory.join("run"), number);
+    let directory = EngineDirectory::new(directory);
+    let mut command = directory.run_command(&binaries());
+    let engines = Program::start(command.stdin(Stdio::null()).env_remove("CREDENTIALS_DIRECTORY"));
+    for index in [0, 1] {
+        directory.replica(index).await_running();
     }
     engines
-}
-
-/// Writes a new file that only its owner can read.
-///
-/// # Panics
-///
-/// If that fails.
-pub fn write_private(path: &Path, content: &str) {
-    use std::io::Write;
-    let file = fs::File::options().write(true).create_new(true).mode(0o600).open(path);
-    file.and_then(|mut file| file.write_all(content.as_bytes())).expect("the file is written");
 }

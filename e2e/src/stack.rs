@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use hsm_hosts::engines::{EngineDirectory, Replica};
 use rustix::process::Signal;
 
-use crate::replica;
 use crate::{Program, binary};
 
 /// How to start the stack.
@@ -101,19 +101,19 @@ impl Stack {
 
     /// Socket of a replica.
     pub fn engine_socket(&self, replica: u16) -> PathBuf {
-        replica::socket(&self.state_dir.join("run"), replica)
+        self.replica(replica).socket()
     }
 
     /// Process id of a running replica.
     #[track_caller]
     pub fn engine_pid(&self, replica: u16) -> i32 {
-        replica::pid(&self.state_dir.join("run"), replica)
+        self.replica(replica).await_running().as_raw_pid()
     }
 
     /// Sends a signal to a replica. Returns its process id.
     #[track_caller]
     pub fn signal_engine(&self, replica: u16, signal: Signal) -> i32 {
-        replica::signal(&self.state_dir.join("run"), replica, signal)
+        self.replica(replica).signal(signal).as_raw_pid()
     }
 
     /// The command `curl` that trusts the CA, for requests to the proxy.
@@ -148,6 +148,10 @@ impl Stack {
     /// The file with the password of a user.
     pub fn password_file(&self, user: &str) -> PathBuf {
         self.state_dir.join(format!("secrets/{user}-password"))
+    }
+
+    fn replica(&self, index: u16) -> Replica {
+        EngineDirectory::new(&self.state_dir).replica(index)
     }
 }
 

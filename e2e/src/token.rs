@@ -16,7 +16,7 @@ use cryptoki::types::AuthPin;
 use keycore_wire::{Attributes, GenerateKey, IdempotencyKey, KeyAlgorithm, KeyInfo, KeyTemplate};
 use rustix::process::Signal;
 
-use crate::{Site, SiteOptions, binary, replica, tool, wait};
+use crate::{Site, SiteOptions, binary, tool, wait};
 
 /// Settings of a token.
 #[derive(Debug, Clone, Copy, Default)]
@@ -83,8 +83,7 @@ impl Token {
     #[track_caller]
     pub fn with(options: TokenOptions<'_>) -> Self {
         let site = Site::start(options.site);
-        site.hsm("cluster init").success();
-        site.activate();
+        site.initialize();
         let token = Self { site };
         token.write_settings(options.settings, options.slot);
         token.make_keys();
@@ -184,7 +183,7 @@ impl Token {
     /// If it doesn't run.
     #[track_caller]
     pub fn freeze(&self, replica: u16) -> Frozen {
-        Frozen(replica::signal(&self.site.path("run"), replica, Signal::STOP))
+        Frozen(self.site.replica(replica).signal(Signal::STOP).as_raw_pid())
     }
 
     /// Loads the library into the test's own process, and initializes it.

@@ -40,7 +40,6 @@ use cores::Cores;
 use figures::{Comparison, Results};
 use peers::{Peer, Setting, Stage};
 
-pub(crate) use peers::free_address;
 use scenario::{HANDSHAKES, HTTP3, REQUESTS, RESUMED, Scenario, TRANSFER};
 use tail::Tail;
 

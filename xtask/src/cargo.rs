@@ -4,8 +4,10 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use hsm_hosts::tool::find;
+
 use crate::error::Error;
-use crate::process::{find, output_of, run};
+use crate::process::{output_of, run};
 
 /// The package of the PKCS#11 library.
 pub(crate) const LIBRARY: &str = "hsm-pkcs11";

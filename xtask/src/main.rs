@@ -5,7 +5,7 @@ mod bench;
 mod cargo;
 mod dev;
 mod dist;
-mod engine_directory;
+mod engines;
 mod error;
 mod images;
 mod kms_stack;

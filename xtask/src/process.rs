@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader, PipeReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
+use std::process::{ChildStdout, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use hsm_hosts::Program;
+use rustix::process::Pid;
 use serde_json::Value;
 
 use crate::error::Error;
@@ -41,20 +42,9 @@ fn report(text: &str) -> Result<Value, Error> {
     serde_json::from_str(text).map_err(|error| Error::LoadReport(format!("{error} in {text:?}")))
 }
 
-/// Looks for a program on `PATH` and in `/usr/sbin`, where servers are installed, and for a library
-/// among Debian's.
-pub(crate) fn find(program: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let libraries = format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
-    std::env::split_paths(&path)
-        .chain(["/usr/sbin", "/usr/local/sbin", &libraries].map(PathBuf::from))
-        .map(|directory| directory.join(program))
-        .find(|candidate| candidate.is_file())
-}
-
 /// A server that is measured. Dropping it ends the process, by SIGKILL if SIGTERM is not enough.
 pub(crate) struct Server {
-    child: Child,
+    program: Program,
     log: PathBuf,
 }
 
@@ -73,30 +63,30 @@ impl Server {
     pub(crate) fn start_piped(mut command: Command) -> Result<(Self, PipeReader), Error> {
         let (reader, writer) = std::io::pipe()?;
         command.stdin(Stdio::null()).stdout(writer);
-        let child = command.spawn().map_err(|source| start_error(&command, source))?;
-        Ok((Self { child, log: PathBuf::from("/dev/null") }, reader))
+        let program = spawn(&mut command)?;
+        Ok((Self { program, log: PathBuf::from("/dev/null") }, reader))
     }
 
     fn start_with(mut command: Command, input: Stdio, log: &Path) -> Result<Self, Error> {
         let file = File::create(log).map_err(Error::file(log))?;
         let errors = file.try_clone().map_err(Error::file(log))?;
         command.stdin(input).stdout(file).stderr(errors);
-        let child = command.spawn().map_err(|source| start_error(&command, source))?;
-        Ok(Self { child, log: log.to_owned() })
+        let program = spawn(&mut command)?;
+        Ok(Self { program, log: log.to_owned() })
     }
 
     pub(crate) fn pid(&self) -> Pid {
-        Pid::from_child(&self.child)
+        self.program.pid()
     }
 
     /// Its exit status, if it has ended.
     pub(crate) fn ended(&mut self) -> Result<Option<ExitStatus>, Error> {
-        Ok(self.child.try_wait()?)
+        Ok(self.program.child().try_wait()?)
     }
 
     /// Waits until it ends by itself.
     pub(crate) fn wait(&mut self) -> Result<ExitStatus, Error> {
-        Ok(self.child.wait()?)
+        Ok(self.program.child().wait()?)
     }
 
     /// Waits until `accepts` returns true. `name` and `address` are for the error if the program
@@ -126,36 +116,14 @@ impl Server {
     /// Ends the program as an operator would. It must end by itself and succeed. `name` is for the
     /// error.
     pub(crate) fn end(mut self, name: &str) -> Result<(), Error> {
-        match self.terminate() {
+        match self.program.terminate(END_TIMEOUT) {
             Some(status) if status.success() => Ok(()),
             Some(status) => Err(Error::BadEnd { name: name.to_owned(), status, log: self.log() }),
             None => {
-                self.kill();
+                self.program.kill();
                 Err(Error::NoEnd { name: name.to_owned(), limit: END_TIMEOUT, log: self.log() })
             }
         }
-    }
-
-    /// Asks the program to end and waits. Returns its exit status, if it has ended.
-    fn terminate(&mut self) -> Option<ExitStatus> {
-        // After it has been waited for, its process id may belong to another process.
-        if let Ok(Some(status)) = self.child.try_wait() {
-            return Some(status);
-        }
-        let _gone = kill_process(self.pid(), Signal::TERM);
-        let deadline = Instant::now() + END_TIMEOUT;
-        while Instant::now() < deadline {
-            if let Ok(Some(status)) = self.child.try_wait() {
-                return Some(status);
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        None
-    }
-
-    fn kill(&mut self) {
-        let _gone = self.child.kill();
-        let _gone = self.child.wait();
     }
 
     /// The end of its output.
@@ -168,9 +136,8 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if self.terminate().is_none() {
-            self.kill();
-        }
+        // If this times out, dropping `program` kills the process.
+        self.program.terminate(END_TIMEOUT);
     }
 }
 
@@ -178,7 +145,7 @@ impl Drop for Server {
 /// process.
 pub(crate) struct HelperProgram {
     name: String,
-    child: Child,
+    program: Program,
     output: Option<BufReader<ChildStdout>>,
 }
 
@@ -186,14 +153,14 @@ impl HelperProgram {
     /// Starts it with pipes to its standard input and from its standard output.
     pub(crate) fn start(mut command: Command) -> Result<Self, Error> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().map_err(|source| start_error(&command, source))?;
-        let output = child.stdout.take().map(BufReader::new);
-        Ok(Self { name: name(&command), child, output })
+        let mut program = spawn(&mut command)?;
+        let output = program.child().stdout.take().map(BufReader::new);
+        Ok(Self { name: name(&command), program, output })
     }
 
     /// Sends it a line.
     pub(crate) fn tell(&mut self, line: &str) -> Result<(), Error> {
-        if let Some(input) = &mut self.child.stdin {
+        if let Some(input) = &mut self.program.child().stdin {
             writeln!(input, "{line}")?;
         }
         Ok(())
@@ -206,7 +173,10 @@ impl HelperProgram {
             output.read_line(&mut line)?;
         }
         if line.is_empty() {
-            return Err(Error::Failed { what: self.name.clone(), status: self.child.wait()? });
+            return Err(Error::Failed {
+                what: self.name.clone(),
+                status: self.program.child().wait()?,
+            });
         }
         Ok(line.trim().to_owned())
     }
@@ -217,12 +187,8 @@ impl HelperProgram {
     }
 }
 
-impl Drop for HelperProgram {
-    fn drop(&mut self) {
-        drop(self.child.stdin.take());
-        let _gone = self.child.kill();
-        let _gone = self.child.wait();
-    }
+fn spawn(command: &mut Command) -> Result<Program, Error> {
+    Program::try_start(command).map_err(|source| start_error(command, source))
 }
 
 fn start_error(command: &Command, source: std::io::Error) -> Error {
@@ -235,6 +201,9 @@ fn name(command: &Command) -> String {
 
 #[cfg(test)]
 mod tests {
+    use hsm_hosts::tool::find;
+    use rustix::process::{Signal, kill_process};
+
     use super::*;
 
     #[test]

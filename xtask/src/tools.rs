@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use hsm_hosts::tool::find;
+
 use crate::error::Error;
-use crate::process::{find, run};
+use crate::process::run;
 
 pub(crate) mod pypi;
 

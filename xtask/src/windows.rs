@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
+use hsm_hosts::tool::find;
 
 use crate::cargo::{Workspace, sysroot};
 use crate::error::Error;
-use crate::process::{find, output_of, run};
+use crate::process::{output_of, run};
 use crate::tools;
 
 /// Builds `hsm_ksp.dll` with its scripts into `target/windows/hsm-ksp`.

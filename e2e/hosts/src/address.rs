@@ -1,5 +1,6 @@
 //! Free addresses of this machine, and waiting until a program listens.
 
+use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -13,28 +14,31 @@ use crate::wait;
 /// Time limit for something that takes milliseconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns loopback addresses for programs that can't report a port that they chose themselves.
+/// Reserves a loopback address, for a program that can't report a port that it chose itself.
 ///
-/// Each TCP port stays reserved until this process exits, so tests that run in parallel never get
+/// The TCP port stays reserved until this process exits, so tests that run in parallel never get
 /// the same one, not even while a server restarts. The reservation is a socket that is bound with
 /// `SO_REUSEADDR` and does not listen. Linux then gives the port to no `bind` to port 0 and to no
 /// outgoing connection, but lets a server with `SO_REUSEADDR` listen on it. The UDP port with the
 /// same number is not reserved.
+pub fn reserve() -> io::Result<SocketAddr> {
+    static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into())?;
+    // Set after binding. Otherwise the kernel may choose a port that is already reserved.
+    socket.set_reuse_address(true)?;
+    let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    RESERVED.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
+    Ok(address)
+}
+
+/// Returns `COUNT` addresses from [`reserve`].
 ///
 /// # Panics
 ///
-/// If there are none.
+/// If no port is free.
 pub fn free<const COUNT: usize>() -> [SocketAddr; COUNT] {
-    static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
-    [(); COUNT].map(|()| {
-        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-        socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a free port");
-        // Set after binding: before it, the kernel may choose a port that is reserved already.
-        socket.set_reuse_address(true).expect("SO_REUSEADDR");
-        let address = socket.local_addr().ok().and_then(|address| address.as_socket());
-        RESERVED.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
-        address.expect("its address")
-    })
+    [(); COUNT].map(|()| reserve().expect("a free port"))
 }
 
 /// Waits until `who` accepts connections at a port.

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
+use crate::engines::User;
 use crate::etcd::Etcd;
+use crate::file::write_private;
 use crate::host::Host;
-use crate::machine::{Machine, PASSWORD, SITE, Setting, TLS_NAME, write_private};
+use crate::machine::{Machine, PASSWORD, SITE, Setting, TLS_NAME};
 use crate::network::Network;
 use crate::openssl_authority::OpensslAuthority;
 
@@ -111,9 +113,10 @@ impl Cluster {
         certify("cluster");
         let files = "--signed-certificate ../cluster.crt --trust-anchor ../ca.crt";
         first.hsm(&format!("cluster set-certificate {files}")).success();
-        first.hsm("cluster activate --admin alice --new-password-file ../password").success();
-        let create = "user create web --role crypto-user --new-password-file ../password";
-        first.hsm_as("alice", create).success();
+        let [alice, web] = ["alice", "web"].map(|name| User::new(name, "../password"));
+        for arguments in alice.activate(&[web]) {
+            first.hsm(&arguments.join(" ")).success();
+        }
         let key = "key generate-asymmetric-pair ec --curve p256 --label www --usage tls-server";
         first.hsm_as("web", key).success();
         first.hsm_as("web", &format!("cert csr --key www --dns {SITE} --out ../www.csr")).success();

@@ -1,19 +1,29 @@
-//! Several hosts on this machine, for tests and for `cargo xtask dev --machines`.
+//! The test kit, shared by the end-to-end tests, the crates' own tests and `cargo xtask`.
 //!
-//! Each host has its own network and processes, in namespaces of the kernel. A bridge in a
-//! namespace of its own connects them; no packet gets out of it, or to this machine's interfaces.
-//! All of it ends with the process that made it, also if that is killed.
+//! Most functions panic on failure, as suits a test. Those that xtask uses return [`io::Result`].
 //!
-//! * [`Cluster`], [`Machine`]: the product on such hosts, set up by its own commands
-//! * [`Network`], [`Host`]: hosts that can be killed, frozen, and cut off
-//! * [`Etcd`]: the store that engines on several machines share
-//! * [`namespaces`], [`Program`], [`wait`]: what they are made of
-//! * [`OpensslAuthority`]: certificates for them
+//! * [`Program`], [`Orphan`]: processes that are killed on drop
+//! * [`tool`]: system programs and privileges that a test has declared
+//! * [`address`], [`wait`]: reserved ports, and polling with a timeout
+//! * [`engines`]: configuration, sockets, pid files and first users of local engines
+//! * [`Etcd`], [`PostgresServer`]: shared stores
+//! * [`OpensslAuthority`]: a certificate authority
+//!
+//! # Several hosts
+//!
+//! Each [`Host`] has its own network and PID [`namespaces`], and can be killed, frozen and
+//! partitioned. The [`Network`] is a bridge in a separate namespace, so no packet reaches this
+//! machine's interfaces. Everything exits with the process that created it, even if that is killed.
+//! [`Cluster`] and [`Machine`] set up the product on such hosts with its own commands.
+//!
+//! [`io::Result`]: std::io::Result
 
 pub mod address;
 mod cluster;
 mod delay;
+pub mod engines;
 mod etcd;
+mod file;
 mod host;
 mod machine;
 pub mod namespaces;
@@ -27,6 +37,7 @@ pub mod wait;
 
 pub use cluster::{Cluster, ClusterOptions};
 pub use etcd::Etcd;
+pub use file::write_private;
 pub use host::Host;
 pub use machine::{Machine, PASSWORD, SITE, TLS_NAME};
 pub use network::{Cut, Network};

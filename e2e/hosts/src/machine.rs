@@ -1,19 +1,17 @@
 //! The product on one host: etcd, the link, two engines and a proxy.
 
-use std::fs;
-use std::io::Write;
 use std::net::Ipv4Addr;
 use std::ops::Deref;
-use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::engines::{EngineDirectory, Unseal};
 use crate::etcd::Etcd;
+use crate::file::write_private;
 use crate::host::Host;
 use crate::program::{Finished, run};
 use crate::{delay, wait};
@@ -64,16 +62,13 @@ impl Machine {
 
     /// Writes `engine.toml`. It ends with `more`, which has the table `[cluster]` if there is one.
     pub fn configure_engines(&self, more: &str) {
-        let text = format!(
-            "state-dir = {:?}\nsocket-dir = {:?}\nunseal-file = {:?}\nlisten-tcp = {:?}\n\
-             zone = \"zone-{}\"\n{more}",
-            self.path("state"),
-            self.path("run"),
-            self.setting.directory.join("unseal"),
+        let settings = format!(
+            "listen-tcp = {:?}\nzone = \"zone-{}\"\n{more}",
             PORTS.map(|port| format!("{}:{port}", self.address())),
             self.number(),
         );
-        self.write("engine.toml", &text);
+        let unseal = self.setting.directory.join("unseal");
+        self.engines().configure(Unseal::File(&unseal), &settings).expect("the file is written");
     }
 
     /// Writes `link.toml`. It ends with `more`, which has the table of the shared store.
@@ -127,7 +122,7 @@ impl Machine {
 
     /// The sockets of its engines. This process can open them, also while the host is cut off.
     pub fn sockets(&self) -> [PathBuf; 2] {
-        [0, 1].map(|index| self.path(&format!("run/engine-{index}.sock")))
+        [0, 1].map(|index| self.engines().replica(index).socket())
     }
 
     /// The `tcp://` addresses of its engines.
@@ -171,7 +166,7 @@ impl Machine {
         wait::patiently("the engines listen", || {
             assert!(self.runs("engines"), "{}", self.log("engines"));
             ["run/engine-0", "run/engine-1"].iter().all(|replica| self.runs(replica))
-                && self.sockets().iter().all(|socket| UnixStream::connect(socket).is_ok())
+                && (0..2).all(|index| self.engines().replica(index).is_listening())
         });
     }
 
@@ -206,6 +201,10 @@ impl Machine {
         self.start_etcd();
         self.start_engines();
         self.start_link();
+    }
+
+    fn engines(&self) -> EngineDirectory {
+        EngineDirectory::new(&self.path(""))
     }
 
     fn serve(&self, name: &str, program: &str, file: &str) {
@@ -310,9 +309,4 @@ impl Deref for Machine {
     fn deref(&self) -> &Host {
         &self.host
     }
-}
-
-pub(crate) fn write_private(path: &Path, text: &str) {
-    let file = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-    file.and_then(|mut file| file.write_all(text.as_bytes())).expect("the file is written");
 }

@@ -1,8 +1,9 @@
 //! Child processes, which end with the test.
 
+use std::io;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -99,8 +100,12 @@ impl Program {
     ///
     /// If it can't be started.
     pub fn start(command: &mut Command) -> Self {
-        let child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-        Self { child }
+        Self::try_start(command).unwrap_or_else(|error| panic!("{command:?}: {error}"))
+    }
+
+    /// Like [`Self::start`], but returns the error.
+    pub fn try_start(command: &mut Command) -> io::Result<Self> {
+        Ok(Self { child: command.spawn()? })
     }
 
     /// The process itself.
@@ -126,11 +131,33 @@ impl Program {
     pub fn wait(&mut self, limit: Duration) -> Option<i32> {
         wait::until("the process ends", limit, || self.child.try_wait().expect("own child")).code()
     }
+
+    /// Sends `SIGTERM` and waits. Returns the exit status, or `None` on timeout.
+    pub fn terminate(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        // Once the child has been reaped, its process id may belong to another process.
+        if let Ok(Some(status)) = self.child.try_wait() {
+            return Some(status);
+        }
+        let _ = kill_process(self.pid(), Signal::TERM);
+        let deadline = Instant::now() + timeout;
+        while Instant::now() < deadline {
+            if let Ok(Some(status)) = self.child.try_wait() {
+                return Some(status);
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        None
+    }
+
+    /// Sends `SIGKILL` unless the process has exited, and reaps it.
+    pub fn kill(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
 }
 
 impl Drop for Program {
     fn drop(&mut self) {
-        let _already_gone = self.child.kill();
-        let _reaped = self.child.wait();
+        self.kill();
     }
 }

@@ -72,16 +72,22 @@ pub fn from_environment(environment: &str, program: &str) -> PathBuf {
     path
 }
 
-/// The paths of these programs, or the names of those that are missing.
-fn search<const COUNT: usize>(names: [&str; COUNT]) -> Result<[PathBuf; COUNT], Vec<&str>> {
+/// Looks for a program on `PATH` and in the `sbin` directories, or for a library in Debian's
+/// multiarch directory. Tests use [`require`] instead, which also checks their declaration.
+pub fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let libraries = format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
-    let further = ["/usr/sbin", "/usr/local/sbin", &libraries].map(PathBuf::from);
-    let directories: Vec<_> = std::env::split_paths(&path).chain(further).collect();
+    std::env::split_paths(&path)
+        .chain(["/usr/sbin", "/usr/local/sbin", &libraries].map(PathBuf::from))
+        .map(|directory| directory.join(name))
+        .find(|candidate| candidate.is_file())
+}
+
+/// Returns the paths of these programs, or the names of those that are missing.
+fn search<const COUNT: usize>(names: [&str; COUNT]) -> Result<[PathBuf; COUNT], Vec<&str>> {
     let mut absent = Vec::new();
     let found = names.map(|name| {
-        let mut candidates = directories.iter().map(|directory| directory.join(name));
-        candidates.find(|candidate| candidate.is_file()).unwrap_or_else(|| {
+        find(name).unwrap_or_else(|| {
             absent.push(name);
             PathBuf::new()
         })

@@ -4,9 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use hsm_hosts::tool::find;
+
 use super::scenario::Site;
 use crate::error::Error;
-use crate::process::{find, run};
+use crate::process::run;
 
 /// The CA and the certificates that it has issued.
 pub(crate) struct Certificates {

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use hsm_hosts::tool::find;
 use serde_json::Value;
 
 use super::cores::Cores;
@@ -10,7 +11,6 @@ use super::figures::{Figure, Latency};
 use super::peers::Peer;
 use super::scenario::{Driver, Scenario, Unit};
 use crate::error::Error;
-use crate::process::find;
 
 /// Seconds before the measurement. They warm up caches, allocators and the connections to engines.
 const WARM_UP: u16 = 1;

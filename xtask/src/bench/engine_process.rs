@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use hsm_hosts::engines::EngineDirectory;
 use rustix::process::Pid;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::cores::Cores;
-use crate::engine_directory::EngineDirectory;
+use crate::engines::{self, UNSEAL_KEY};
 use crate::error::Error;
 use crate::process::{HelperProgram, Server, report_of};
 
@@ -48,8 +49,11 @@ impl EngineSetup {
         programs: &Path,
         settings: &str,
     ) -> Result<Self, Error> {
-        let directory = EngineDirectory::at(directory);
-        directory.prepare(&format!("replicas = {replicas}\nworker-threads = 2\n{settings}"))?;
+        let directory = EngineDirectory::new(directory);
+        directory.prepare(
+            UNSEAL_KEY,
+            &format!("replicas = {replicas}\nworker-threads = 2\n{settings}"),
+        )?;
         Ok(Self { directory, programs: programs.to_owned(), replicas })
     }
 
@@ -61,19 +65,18 @@ impl EngineSetup {
 
     /// Starts the supervisor on the server's core and returns at once.
     pub(super) fn start(&self, cores: &Cores) -> Result<Server, Error> {
-        let mut command = Command::new(self.programs.join("hsm-engine"));
-        command.args(["run", "--config"]).arg(self.directory.configuration());
+        let command = self.directory.run_command(&self.programs);
         cores.on_server(|| Server::start(command, &self.directory.path("log")))
     }
 
     /// Waits until its replicas accept connections.
     pub(super) fn await_ready(&self, engine: &mut Server) -> Result<(), Error> {
-        self.directory.await_ready(engine, self.replicas)
+        engines::await_ready(&self.directory, engine, self.replicas)
     }
 
     /// Process id of a replica.
     pub(super) fn replica(&self, index: u16) -> Result<Pid, Error> {
-        self.directory.replica(index)
+        Ok(self.directory.replica(index).pid()?)
     }
 
     /// Runs a client of this engine on the client's core.
@@ -93,7 +96,8 @@ impl EngineSetup {
         command: &str,
         arguments: &[&str],
     ) -> Result<Value, Error> {
-        let (settings, engines) = (self.directory.path("pkcs11.toml"), [self.directory.socket(0)]);
+        let (settings, engines) =
+            (self.directory.path("pkcs11.toml"), [self.directory.replica(0).socket()]);
         let text = format!("engines = {engines:?}\n[[slot]]\nlabel = \"web\"\nuser = \"web\"\n");
         std::fs::write(&settings, text).map_err(Error::file(&settings))?;
         let mut client = self.speaking(0, command, arguments);
@@ -145,7 +149,7 @@ impl EngineSetup {
 
     fn speaking(&self, replica: u16, command: &str, arguments: &[&str]) -> Command {
         let mut client = Command::new(self.programs.join("hsm-bench-signatures"));
-        client.arg(command).arg("--socket").arg(self.directory.socket(replica));
+        client.arg(command).arg("--socket").arg(self.directory.replica(replica).socket());
         client.arg("--token").arg(self.directory.path("token")).args(arguments);
         client
     }

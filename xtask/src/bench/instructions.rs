@@ -12,6 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use hsm_hosts::tool::find;
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,7 @@ use super::cores::{Cores, version_of};
 use super::peers::{Peer, Setting, Stage};
 use super::scenario::Site;
 use crate::error::Error;
-use crate::process::{find, output_of};
+use crate::process::output_of;
 use crate::tools;
 
 /// How far a figure may be above the baseline. Scheduling and hash seeds change it by less.

@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
+use hsm_hosts::address;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
@@ -60,7 +61,7 @@ struct Setting<'a> {
 impl Setting<'_> {
     /// Starts engines, a gateway, and a proxy in front of it. Returns also the proxy's address.
     fn start(&self, name: &str, engines: u16) -> Result<(KmsStack, SocketAddr), Error> {
-        let (state, proxy) = (self.scratch.join(name), super::free_address()?);
+        let (state, proxy) = (self.scratch.join(name), address::reserve()?);
         let options = [
             format!("--replicas={engines}"),
             format!("--listen={proxy}"),

@@ -5,10 +5,12 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use hsm_hosts::address;
+use hsm_hosts::tool::find;
+
 use super::cores::Cores;
-use super::peers::free_address;
 use crate::error::Error;
-use crate::process::{Server, find};
+use crate::process::Server;
 
 /// Length of `/large`: 100 MB.
 const LARGE: u64 = 100_000_000;
@@ -24,7 +26,7 @@ pub(crate) struct Origin {
 impl Origin {
     pub(crate) fn start(scratch: &Path, cores: &Cores) -> Result<Self, Error> {
         let nginx = find("nginx").ok_or(Error::MissingTool("nginx"))?;
-        let (address, home) = (free_address()?, scratch.join("origin"));
+        let (address, home) = (address::reserve()?, scratch.join("origin"));
         std::fs::create_dir(&home).map_err(Error::file(&home))?;
         let large = home.join("large");
         std::fs::File::create(&large)

@@ -6,12 +6,12 @@ mod nginx;
 mod ours;
 mod token;
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use hsm_hosts::tool::find;
 use rustix::process::Pid;
 use serde::Serialize;
 use tempfile::TempDir;
@@ -20,7 +20,7 @@ use super::certificates::Certificates;
 use super::cores::{Cores, count_processes, cpu_time};
 use super::origin::Origin;
 use crate::error::Error;
-use crate::process::{Server, find};
+use crate::process::Server;
 
 pub(crate) use ours::Cluster;
 pub(crate) use token::{PIN, Token};
@@ -286,23 +286,4 @@ fn home(setting: &Setting<'_>, name: &str) -> Result<PathBuf, Error> {
 /// Writes a server's configuration.
 fn write(path: &Path, text: &str) -> Result<(), Error> {
     std::fs::write(path, text).map_err(Error::file(path))
-}
-
-/// An address where nobody listens and that was not returned before. Another program could still
-/// take the port first. Then the server doesn't start and reports it.
-pub(crate) fn free_address() -> Result<SocketAddr, Error> {
-    static RETURNED: Mutex<Vec<SocketAddr>> = Mutex::new(Vec::new());
-    let mut given = RETURNED.lock().unwrap_or_else(PoisonError::into_inner);
-    // Ports in use are kept open until a new one is found, because the kernel may return a free
-    // port again.
-    let mut refused = Vec::new();
-    loop {
-        let listener = TcpListener::bind("127.0.0.1:0")?;
-        let address = listener.local_addr()?;
-        if !given.contains(&address) {
-            given.push(address);
-            return Ok(address);
-        }
-        refused.push(listener);
-    }
 }

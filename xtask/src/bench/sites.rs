@@ -5,10 +5,13 @@
 //! All files are in memory if possible, so that the programs are measured and not the disk.
 
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use hsm_hosts::address;
+use hsm_hosts::engines::EngineDirectory;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -17,9 +20,7 @@ use super::cores::{Cores, check_accounting, cpu_time};
 use super::engine_process::{EngineSetup, PASSWORD, memory_directory};
 use super::figures::{median, now, round, write_json};
 use super::machine::{self, Machine};
-use super::peers::free_address;
 use super::scale::resident_kib;
-use crate::engine_directory::EngineDirectory;
 use crate::error::Error;
 use crate::process::Server;
 
@@ -183,9 +184,13 @@ impl<'a> SitesSetup<'a> {
         in_cluster: bool,
     ) -> Result<Self, Error> {
         let engine = EngineSetup::prepare(scratch, programs, SETTINGS)?;
-        let directory = EngineDirectory::at(scratch);
+        let directory = EngineDirectory::new(scratch);
         directory.write_secret("password", PASSWORD)?;
-        directory.make_directories(&["certificates"])?;
+        let certificates = directory.path("certificates");
+        std::fs::DirBuilder::new()
+            .mode(0o700)
+            .create(&certificates)
+            .map_err(Error::file(&certificates))?;
         Ok(Self { engine, scratch, programs, cores, in_cluster })
     }
 
@@ -224,8 +229,8 @@ impl<'a> SitesSetup<'a> {
     /// Starts both programs and waits for the first handshake. Returns the milliseconds from the
     /// start to its end.
     fn start(&self) -> Result<(Running, f64), Error> {
-        let (address, path) = (free_address()?, |name: &str| self.scratch.join(name));
-        let directory = EngineDirectory::at(self.scratch);
+        let (address, path) = (address::reserve()?, |name: &str| self.scratch.join(name));
+        let directory = EngineDirectory::new(self.scratch);
         let config = path("hsm-proxy.toml");
         let text = format!(
             "[proxy]\nlisten = [\"{address}\"]\n\
@@ -233,7 +238,7 @@ impl<'a> SitesSetup<'a> {
              [log]\naccess = {log:?}\nformat = \"combined\"\n\
              [[site]]\nhost = \"*\"\ncert = \"{certificates}\"\nto = \"http://127.0.0.1:9\"\n",
             password = path("password"),
-            socket = directory.socket(0),
+            socket = directory.replica(0).socket(),
             log = path("access.log"),
             certificates =
                 if self.in_cluster { "cluster".into() } else { path("certificates/") }.display(),

@@ -4,9 +4,11 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
+use hsm_hosts::tool::find;
+
 use crate::cargo::Workspace;
 use crate::error::Error;
-use crate::process::{find, run};
+use crate::process::run;
 use crate::tools;
 
 const KUBERNETES: [&str; 4] = ["helm", "kubectl", "kube-apiserver", "kube-controller-manager"];

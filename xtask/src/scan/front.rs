@@ -8,13 +8,15 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::ValueEnum;
+use hsm_hosts::address;
+use hsm_hosts::engines::{EngineDirectory, User};
+use hsm_hosts::tool::find;
 use tempfile::TempDir;
 
 use super::Target;
-use crate::bench::free_address;
-use crate::engine_directory::EngineDirectory;
+use crate::engines::{self, UNSEAL_KEY};
 use crate::error::Error;
-use crate::process::{Server, find, run};
+use crate::process::{Server, run};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -43,32 +45,15 @@ pub(super) struct Front {
 impl Front {
     pub(super) fn start(programs: &Path) -> Result<Self, Error> {
         let directory = tempfile::Builder::new().prefix("hsm-scan-").tempdir()?;
-        let engine = EngineDirectory::at(directory.path());
-        engine.prepare("")?;
+        let engine = EngineDirectory::new(directory.path());
+        engine.prepare(UNSEAL_KEY, "")?;
         engine.write_secret("password", PASSWORD)?;
-        let mut command = Command::new(programs.join("hsm-engine"));
-        command.args(["run", "--config"]).arg(engine.configuration());
+        let command = engine.run_command(programs);
         let mut engines = Server::start(command, &engine.path("engine.log"))?;
-        engine.await_ready(&mut engines, 2)?;
+        engines::await_ready(&engine, &mut engines, 2)?;
 
-        let hsm = |arguments: &[&str]| {
-            let mut command = Command::new(programs.join("hsm"));
-            command.arg("--engine").arg(engine.socket(0)).args(arguments);
-            // The output of a successful command is not needed.
-            let output = command.output()?;
-            if output.status.success() {
-                return Ok(());
-            }
-            eprint!("{}", String::from_utf8_lossy(&output.stderr));
-            Err(Error::Failed { what: "hsm".to_owned(), status: output.status })
-        };
         let password = engine.path("password").display().to_string();
-        let by = |user: &'static str| ["--user", user, "--password-file", &password];
-        hsm(&["cluster", "init"])?;
-        hsm(&["cluster", "activate", "--admin", "admin", "--new-password-file", &password])?;
-        let user =
-            ["user", "create", "web", "--role", "crypto-user", "--new-password-file", &password];
-        hsm(&[&by("admin")[..], &user].concat())?;
+        engines::initialize(&engine, programs, &password)?;
 
         let openssl = find("openssl").ok_or(Error::MissingTool("openssl"))?;
         let ca = Pair::authority(&openssl, directory.path())?;
@@ -87,8 +72,8 @@ impl Front {
                 "--file",
                 &key,
             ];
-            hsm(&[&by("web")[..], &import].concat())?;
-            let address = free_address()?;
+            engine.hsm(programs, &User::new("web", &password).run(&import))?;
+            let address = address::reserve()?;
             let config = engine.path(&format!("{}.toml", target.name()));
             let text = format!(
                 "[proxy]\nlisten = [\"{address}\"]\n[tls]\npreset = \"{preset}\"\n\
@@ -97,7 +82,7 @@ impl Front {
                  [[site]]\nhost = \"{HOST}\"\ncert = {chain:?}\nto = \"http://{origin}\"\n\
                  {HEADERS}",
                 preset = target.preset(),
-                sockets = [engine.socket(0), engine.socket(1)],
+                sockets = [engine.replica(0).socket(), engine.replica(1).socket()],
                 chain = pair.certificate,
             );
             std::fs::write(&config, text).map_err(Error::file(&config))?;

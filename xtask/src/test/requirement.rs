@@ -3,10 +3,10 @@
 use std::process::{Command, Stdio};
 
 use hsm_hosts::namespaces;
+use hsm_hosts::tool::find;
 
 use crate::cargo::Workspace;
 use crate::error::Error;
-use crate::process::find;
 use crate::tools::{self, pypi};
 
 /// Something that a test needs and a machine may lack.
@@ -189,7 +189,7 @@ impl Requirement {
         }
     }
 
-    /// The names that a test with this requirement may pass to `hsm_e2e::tool`.
+    /// The names that a test with this requirement may pass to `hsm_hosts::tool`.
     pub(super) fn provides(&self) -> Vec<&'static str> {
         match self.kind {
             Kind::Programs { programs, .. } => programs.to_vec(),

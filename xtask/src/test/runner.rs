@@ -20,7 +20,7 @@ impl<'a> Runner<'a> {
 
     /// Returns whether all tests passed.
     pub(super) fn run(&self, tests: &[&TestCase]) -> Result<bool, Error> {
-        // `hsm_e2e::tool` reads this, and fails a test that uses what it has not declared.
+        // `hsm_hosts::tool` reads this, and fails a test that uses what it has not declared.
         let declared: BTreeMap<_, Vec<_>> = tests
             .iter()
             .map(|test| {

@@ -6,9 +6,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use hsm_hosts::tool::find;
+
 use super::found_or_installed;
 use crate::error::Error;
-use crate::process::{find, run};
+use crate::process::run;
 
 const PACKAGES: [&str; 3] = ["aioquic==1.9.3", "pkcs11-check==0.2.3", "python-pkcs11==0.10.1"];
 

@@ -1,12 +1,13 @@
 //! Runs a daemon in a temporary directory. Dropping it kills the daemon and its replicas.
 
-use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::Write;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
 
+use hsm_hosts::engines::EngineDirectory;
+use hsm_hosts::{Program, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -17,13 +18,13 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The directories and the configuration of a daemon, whether it runs or not.
 pub(crate) struct Site {
-    dir: TempDir,
+    engines: EngineDirectory,
+    _dir: TempDir,
 }
 
 pub(crate) struct Daemon {
     site: Site,
-    child: Child,
-    stdin: Option<ChildStdin>,
+    supervisor: Program,
 }
 
 impl Site {
@@ -31,37 +32,22 @@ impl Site {
     pub(crate) fn new(config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o700)).unwrap();
-        let site = Self { dir };
-        site.write_unseal("an unseal secret of a test\n");
-        let text = format!(
-            "state-dir = {:?}\nsocket-dir = {:?}\nunseal-file = {:?}\nworker-threads = 2\n\
-             {config}\n",
-            site.path("state"),
-            site.path("run"),
-            site.path("unseal")
-        );
-        fs::write(site.config(), text).unwrap();
-        site
+        let engines = EngineDirectory::new(dir.path());
+        let settings = format!("worker-threads = 2\n{config}\n");
+        engines.prepare("an unseal secret of a test\n", &settings).unwrap();
+        Self { engines, _dir: dir }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.engines.path(name)
     }
 
     pub(crate) fn config(&self) -> PathBuf {
-        self.path("engine.toml")
+        self.engines.config()
     }
 
     pub(crate) fn write_unseal(&self, secret: &str) {
-        let path = self.path("unseal");
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(path)
-            .unwrap();
-        file.write_all(secret.as_bytes()).unwrap();
+        self.engines.write_secret("unseal", secret).unwrap();
     }
 
     /// Returns the program's log so far.
@@ -71,8 +57,8 @@ impl Site {
 
     /// Runs the program until it exits, and returns its exit status and its log.
     pub(crate) fn run_to_exit(&self, command: &str) -> (ExitStatus, String) {
-        let mut child = self.command(command).stdin(Stdio::null()).spawn().unwrap();
-        let status = await_some("the program to end", || child.try_wait().unwrap());
+        let mut program = Program::start(self.command(command).stdin(Stdio::null()));
+        let status = await_some("the program to end", || program.child().try_wait().unwrap());
         (status, self.log())
     }
 
@@ -89,11 +75,9 @@ impl Site {
 
     /// Starts the daemon. `prefix` is empty, or a program with arguments that starts another, such
     /// as `unshare`.
-    fn spawn(&self, prefix: &[&str]) -> (Child, Option<ChildStdin>) {
+    fn spawn(&self, prefix: &[&str]) -> Program {
         let mut run = self.command_under(prefix, "run");
-        let mut child = run.arg("--exit-with-stdin").stdin(Stdio::piped()).spawn().unwrap();
-        let stdin = child.stdin.take();
-        (child, stdin)
+        Program::start(run.arg("--exit-with-stdin").stdin(Stdio::piped()))
     }
 
     fn command(&self, command: &str) -> Command {
@@ -124,8 +108,8 @@ impl Daemon {
     /// Like `start`, but through a program that starts another, such as `unshare`.
     pub(crate) fn start_under(prefix: &[&str], config: &str) -> Self {
         let site = Site::new(config);
-        let (child, stdin) = site.spawn(prefix);
-        let daemon = Self { site, child, stdin };
+        let supervisor = site.spawn(prefix);
+        let daemon = Self { site, supervisor };
         let replicas =
             if fs::read_to_string(daemon.site.config()).unwrap().contains("replicas = 1\n") {
                 1
@@ -140,7 +124,7 @@ impl Daemon {
 
     /// Starts another supervisor after the first has exited.
     pub(crate) fn restart(&mut self) {
-        (self.child, self.stdin) = self.site.spawn(&[]);
+        self.supervisor = self.site.spawn(&[]);
     }
 
     pub(crate) fn site(&self) -> &Site {
@@ -148,11 +132,11 @@ impl Daemon {
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
+        self.supervisor.pid().as_raw_pid().cast_unsigned()
     }
 
     pub(crate) fn socket(&self, index: u16) -> PathBuf {
-        self.site.path(&format!("run/engine-{index}.sock"))
+        self.site.engines.replica(index).socket()
     }
 
     pub(crate) fn connect(&self, index: u16) -> Peer {
@@ -160,7 +144,8 @@ impl Daemon {
     }
 
     pub(crate) fn replica_pid(&self, index: u16) -> Option<u32> {
-        read_pid(&self.site.path(&format!("run/engine-{index}.pid")))
+        let pid = self.site.engines.replica(index).pid().ok()?;
+        Some(pid.as_raw_pid().cast_unsigned())
     }
 
     /// Waits until replica `index` serves in a process other than `before`; returns its process id.
@@ -179,13 +164,13 @@ impl Daemon {
 
     /// Closes the daemon's standard input, which makes the daemon stop.
     pub(crate) fn close_stdin(&mut self) {
-        self.stdin = None;
+        self.supervisor.child().stdin = None;
     }
 
     pub(crate) fn await_exit(&mut self) -> ExitStatus {
         let log = self.site.log();
         await_some(&format!("the supervisor to end; the log:\n{log}"), || {
-            self.child.try_wait().unwrap()
+            self.supervisor.child().try_wait().unwrap()
         })
     }
 }
@@ -193,8 +178,7 @@ impl Daemon {
 impl Drop for Daemon {
     fn drop(&mut self) {
         // The replicas exit as well, because their standard input closes. Other tests check that.
-        let _gone = self.child.kill();
-        let _reaped = self.child.wait();
+        self.supervisor.kill();
         if std::thread::panicking() {
             eprintln!("the daemon's log:\n{}", self.site.log());
         }
@@ -202,15 +186,9 @@ impl Drop for Daemon {
 }
 
 /// Calls `poll` until it returns a value. For events in other processes that have no notification.
-pub(crate) fn await_some<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(found) = poll() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+#[track_caller]
+pub(crate) fn await_some<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    wait::until(what, TIMEOUT, poll)
 }
 
 pub(crate) fn send_signal(pid: u32, signal: Signal) {
@@ -218,16 +196,7 @@ pub(crate) fn send_signal(pid: u32, signal: Signal) {
 }
 
 pub(crate) fn await_gone(pid: u32) {
-    await_some(&format!("process {pid} to be gone"), || is_gone(pid).then_some(()));
-}
-
-/// Whether a process has exited, even if its parent has not reaped it yet.
-fn is_gone(pid: u32) -> bool {
-    let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else { return true };
-    let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
-    matches!(state, None | Some('Z' | 'X'))
-}
-
-fn read_pid(path: &Path) -> Option<u32> {
-    fs::read_to_string(path).ok()?.strip_suffix('\n')?.parse().ok()
+    await_some(&format!("process {pid} to be gone"), || {
+        (!wait::is_running(pid.cast_signed())).then_some(())
+    });
 }

@@ -32,7 +32,7 @@ fn ca() -> (Issuer<'static, KeyPair>, rcgen::Certificate) {
 #[test]
 fn a_confined_engine_serves_other_machines_once_the_cluster_has_a_certificate() {
     // The configuration can't ask for any free port.
-    let port = hsm_e2e::address::free::<1>()[0].port();
+    let port = hsm_hosts::address::free::<1>()[0].port();
     let daemon = Daemon::start(&format!(
         "replicas = 1\nsandbox = 'required'\nlisten-tcp = ['127.0.0.1:{port}']\n"
     ));

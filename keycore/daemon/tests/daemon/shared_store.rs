@@ -29,8 +29,10 @@ fn without_the_section_nothing_listens_for_a_link() {
 
 #[test]
 fn only_one_live_link_is_accepted() {
-    let daemon =
-        Daemon::start(&format!("listen-tcp = ['{}']\n{CLUSTER}", hsm_e2e::address::free::<1>()[0]));
+    let daemon = Daemon::start(&format!(
+        "listen-tcp = ['{}']\n{CLUSTER}",
+        hsm_hosts::address::free::<1>()[0]
+    ));
     let socket = daemon.site().path("run/link-0.sock");
     assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o600);
     let mut link = Connection::open(&socket);

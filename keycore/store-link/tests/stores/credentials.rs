@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use hsm_e2e::{PostgresServer, Program, address, run, tool, wait, write_private};
+use hsm_hosts::{PostgresServer, Program, address, run, tool, wait, write_private};
 use keycore_link::{Answer, FromEngine, FromLink};
 use rustix::process::Signal;
 use tempfile::TempDir;

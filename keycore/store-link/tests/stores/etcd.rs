@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hsm_e2e::{Program, address, run, tool};
+use hsm_hosts::{Program, address, run, tool};
 use hsm_store_link::{Endpoint, Etcd, LimitsError, SharedStore, WriteOutcome};
 use keycore_link::Revision;
 use rustix::process::Signal;

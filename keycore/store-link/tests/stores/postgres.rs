@@ -3,7 +3,7 @@
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 
-use hsm_e2e::{OpensslAuthority, PostgresServer, tool};
+use hsm_hosts::{OpensslAuthority, PostgresServer, tool};
 use hsm_store_link::{Account, ClientFiles, Postgres, SharedStore, TlsFiles, WriteOutcome};
 use keycore_link::{Commit, Head, Revision};
 

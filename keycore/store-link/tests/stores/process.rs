@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use hsm_e2e::Program;
+use hsm_hosts::Program;
 use rustix::fs::{CWD, Mode, mkfifoat};
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use hsm_e2e::{PostgresServer, Program, address, run, tool, wait};
+use hsm_hosts::{PostgresServer, Program, address, run, tool, wait};
 use keycore_link::{
     Answer, Commit, CommitId, Content, FromEngine, FromLink, Head, Revision, VERSION, decode, frame,
 };

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use hsm_hosts::address;
 use serde_json::json;
 
 use super::Setting;
-use crate::bench::free_address;
 use crate::error::Error;
 use crate::process::{Server, output_of, report_of};
 
@@ -24,7 +24,7 @@ impl OpenBao {
     pub(super) fn start(setting: &Setting<'_>, bao: &Path, audited: bool) -> Result<Self, Error> {
         let home = setting.scratch.join(if audited { "openbao-audited" } else { "openbao" });
         fs::create_dir(&home).map_err(Error::file(&home))?;
-        let (address, config) = (free_address()?, home.join("bao.hcl"));
+        let (address, config) = (address::reserve()?, home.join("bao.hcl"));
         let mut text = format!(
             "disable_clustering = true\nstorage \"file\" {{ path = \"data\" }}\n\
              listener \"tcp\" {{\naddress = \"{address}\"\ntls_disable = true\n}}\n"

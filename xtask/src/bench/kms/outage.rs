@@ -6,12 +6,12 @@ use std::os::fd::OwnedFd;
 use std::thread::sleep;
 use std::time::Duration;
 
+use hsm_hosts::engines::EngineDirectory;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
 use super::{Setting, report};
 use crate::bench::cores::cpu_time;
-use crate::engine_directory::EngineDirectory;
 use crate::error::Error;
 
 const ENGINES: u16 = 3;
@@ -60,8 +60,9 @@ fn round(setting: &Setting<'_>, number: u16) -> Result<Round, Error> {
     client.args([format!("--per-second={rate}"), format!("--connections={connections}")]);
     client.arg("--ca").arg(stack.cluster.path("ca.pem"));
     let mut client = setting.connected(client)?;
-    let directory = EngineDirectory::at(&stack.cluster.path(""));
-    let mut engines = (0..ENGINES).map(|it| directory.replica(it)).collect::<Result<_, _>>()?;
+    let directory = EngineDirectory::new(&stack.cluster.path(""));
+    let mut engines =
+        (0..ENGINES).map(|it| directory.replica(it).pid()).collect::<Result<_, _>>()?;
 
     client.tell("begin")?;
     let mut frozen = None;

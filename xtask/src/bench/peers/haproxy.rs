@@ -3,13 +3,15 @@
 use std::path::Path;
 use std::process::Command;
 
-use super::{Kind, Peer, Program, Setting, free_address, home, write};
+use hsm_hosts::address;
+
+use super::{Kind, Peer, Program, Setting, home, write};
 use crate::bench::cores::version_with_library;
 use crate::error::Error;
 
 pub(super) fn start(program: &Path, kind: Kind, setting: &Setting<'_>) -> Result<Peer, Error> {
     let home = home(setting, if kind == Kind::Haproxy { "haproxy" } else { "given-haproxy" })?;
-    let (address, config) = (free_address()?, home.join("haproxy.cfg"));
+    let (address, config) = (address::reserve()?, home.join("haproxy.cfg"));
     let p256 = setting.certificates.p256.both.display();
     let quic = format!("  bind quic4@{address} ssl crt {p256} alpn h3\n");
     let quic = if setting.http3 && kind == Kind::GivenHaproxy { &quic[..] } else { "" };

@@ -3,18 +3,20 @@
 
 use std::process::Command;
 
-use super::{Kind, Peer, Program, Setting, free_address, home, ours, write};
+use hsm_hosts::address;
+
+use super::{Kind, Peer, Program, Setting, home, ours, write};
 use crate::bench::cores::version_of;
 use crate::bench::scenario::Site;
 use crate::error::Error;
 
 pub(super) fn start(setting: &Setting<'_>) -> Result<Peer, Error> {
     let home = home(setting, "in-process")?;
-    let (address, config) = (free_address()?, home.join("hsm-proxy.toml"));
+    let (address, config) = (address::reserve()?, home.join("hsm-proxy.toml"));
     let mut text = format!(
         "[proxy]\nlisten = [\"{address}\"]\nadmin-listen = \"{admin}\"\n[tls]\n\
          ticket-keys = \"process\"\n[log]\naccess = {log:?}\nformat = \"combined\"\n",
-        admin = free_address()?,
+        admin = address::reserve()?,
         log = home.join("access.log"),
     );
     text.push_str(&ours::sites(setting, &[Site::P256]));

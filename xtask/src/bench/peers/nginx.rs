@@ -3,8 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
+use hsm_hosts::address;
+
 use super::token::{PIN, Token};
-use super::{Kind, Peer, Program, Setting, free_address, home, write};
+use super::{Kind, Peer, Program, Setting, home, write};
 use crate::bench::cores::version_with_library;
 use crate::bench::scenario::Site;
 use crate::error::Error;
@@ -22,7 +24,7 @@ pub(super) fn start(program: &Path, setting: &Setting<'_>, keys: Keys) -> Result
         Keys::Token(Kind::Softhsm, _) => (Kind::Softhsm, "nginx-softhsm"),
         Keys::Token(kind, _) => (*kind, "nginx-library"),
     };
-    let (address, home) = (free_address()?, home(setting, name)?);
+    let (address, home) = (address::reserve()?, home(setting, name)?);
     let config = home.join("nginx.conf");
     // If root starts nginx, its workers run as nobody, who can't read the scratch directory.
     let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };

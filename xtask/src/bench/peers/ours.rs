@@ -4,13 +4,15 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use hsm_hosts::address;
+use hsm_hosts::engines::{EngineDirectory, User};
 use rustix::process::Pid;
 
-use super::{Kind, Peer, Program, Setting, free_address, home, write};
+use super::{Kind, Peer, Program, Setting, home, write};
 use crate::bench::cores::version_of;
 use crate::bench::engine_process::PASSWORD;
 use crate::bench::scenario::Site;
-use crate::engine_directory::EngineDirectory;
+use crate::engines::{self, UNSEAL_KEY};
 use crate::error::Error;
 use crate::process::Server;
 
@@ -25,12 +27,12 @@ pub(super) fn start(setting: &Setting<'_>) -> Result<Peer, Error> {
     let cluster = Cluster::of(setting);
     let engines = cluster.start(setting, "tls-server")?;
 
-    let (address, config) = (free_address()?, home.join("hsm-proxy.toml"));
+    let (address, config) = (address::reserve()?, home.join("hsm-proxy.toml"));
     let mut text = format!(
         "[proxy]\nlisten = [\"{address}\"]\nadmin-listen = \"{admin}\"\n{http3}\
          [hsm]\nuser = \"web\"\npassword-file = {password:?}\nengines = {engines:?}\n\
          [log]\naccess = {log:?}\nformat = \"combined\"\n",
-        admin = free_address()?,
+        admin = address::reserve()?,
         http3 = if setting.http3 { "http3 = true\n" } else { "" },
         password = cluster.password(),
         engines = (0..replicas(setting)).map(|index| cluster.socket(index)).collect::<Vec<_>>(),
@@ -94,24 +96,24 @@ impl Cluster {
 
     /// A cluster in another directory, which must exist.
     pub(super) fn at(setting: &Setting<'_>, home: &Path) -> Self {
-        Self { directory: EngineDirectory::at(home), programs: setting.programs.to_owned() }
+        Self { directory: EngineDirectory::new(home), programs: setting.programs.to_owned() }
     }
 
     /// Starts its engines, and imports the keys of the certificates with this usage.
     pub(super) fn start(&self, setting: &Setting<'_>, usage: &str) -> Result<Program, Error> {
         let mut engines = self.start_engines(setting)?;
-        self.directory.await_ready(&mut engines.server, replicas(setting))?;
+        engines::await_ready(&self.directory, &mut engines.server, replicas(setting))?;
         self.provision(setting, usage)?;
         Ok(engines)
     }
 
     /// Process id of a replica.
     pub(crate) fn replica(&self, index: u16) -> Result<Pid, Error> {
-        self.directory.replica(index)
+        Ok(self.directory.replica(index).pid()?)
     }
 
     pub(crate) fn socket(&self, index: u16) -> PathBuf {
-        self.directory.socket(index)
+        self.directory.replica(index).socket()
     }
 
     pub(crate) fn password(&self) -> PathBuf {
@@ -120,45 +122,43 @@ impl Cluster {
 
     /// Makes a crypto user.
     pub(crate) fn add_user(&self, name: &str) -> Result<(), Error> {
-        self.hsm(&["--user", "admin", "--password-file"], |command| {
-            command.arg(self.password()).args(["user", "create", name, "--role", "crypto-user"]);
-            command.arg("--new-password-file").arg(self.password());
-        })
+        let password = self.password().display().to_string();
+        let [admin, user] = ["admin", name].map(|name| User::new(name, &password));
+        Ok(self.directory.hsm(&self.programs, &admin.create(user))?)
     }
 
     /// Runs `hsm` as a crypto user.
     pub(crate) fn as_user(&self, user: &str, arguments: &[&str]) -> Result<(), Error> {
-        self.hsm(&["--user", user, "--password-file"], |command| {
-            command.arg(self.password()).args(arguments);
-        })
+        let password = self.password().display().to_string();
+        Ok(self.directory.hsm(&self.programs, &User::new(user, &password).run(arguments))?)
     }
 
     fn start_engines(&self, setting: &Setting<'_>) -> Result<Program, Error> {
         let (directory, by_valgrind) = (&self.directory, setting.valgrind.is_some());
         // valgrind asks the kernel for more than the engine may.
-        directory.prepare(if by_valgrind { "replicas = 1\nsandbox = \"off\"" } else { "" })?;
+        directory.prepare(
+            UNSEAL_KEY,
+            if by_valgrind { "replicas = 1\nsandbox = \"off\"" } else { "" },
+        )?;
         directory.write_secret("password", PASSWORD)?;
         let program = self.programs.join("hsm-engine");
         let mut command = counted(setting, &program, &directory.path("engine.callgrind"));
         let log = directory.path("engine.log");
         if !by_valgrind {
-            command.args(["run", "--config"]).arg(directory.configuration());
+            command.args(["run", "--config"]).arg(directory.config());
             return Program::start("hsm-engine", command, setting, &log);
         }
         // A supervisor can't be used here: the kernel reports valgrind as its program, so it would
         // start that as a replica.
-        directory.make_directories(&["state", "run"])?;
-        command.args(["replica", "--index", "0", "--config"]).arg(directory.configuration());
+        directory.create_subdirectories()?;
+        command.args(["replica", "--index", "0", "--config"]).arg(directory.config());
         let server = setting.cores.on_server(|| Server::start_with_lifeline(command, &log))?;
         Ok(Program { name: "hsm-engine", server })
     }
 
     fn provision(&self, setting: &Setting<'_>, usage: &str) -> Result<(), Error> {
-        self.hsm(&["cluster", "init"], |_| {})?;
-        self.hsm(&["cluster", "activate", "--admin", "admin", "--new-password-file"], |command| {
-            command.arg(self.password());
-        })?;
-        self.add_user("web")?;
+        let password = self.password().display().to_string();
+        engines::initialize(&self.directory, &self.programs, &password)?;
         for site in Site::ALL {
             let key = setting.certificates.of(site).key.display().to_string();
             self.as_user(
@@ -167,18 +167,5 @@ impl Cluster {
             )?;
         }
         Ok(())
-    }
-
-    fn hsm(&self, first: &[&str], more: impl FnOnce(&mut Command)) -> Result<(), Error> {
-        let mut command = Command::new(self.programs.join("hsm"));
-        command.arg("--engine").arg(self.socket(0)).args(first);
-        more(&mut command);
-        // The command's output is only shown if it fails.
-        let output = command.output()?;
-        if output.status.success() {
-            return Ok(());
-        }
-        eprint!("{}", String::from_utf8_lossy(&output.stderr));
-        Err(Error::Failed { what: format!("hsm {}", first.join(" ")), status: output.status })
     }
 }

@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use hsm_hosts::tool::find;
 use rustix::process::Pid;
 
 use super::ours::Cluster;
 use super::{Program, Setting, home, write};
 use crate::bench::scenario::Site;
 use crate::error::Error;
-use crate::process::{find, output_of};
+use crate::process::output_of;
 
 /// Not a secret: the tokens exist only while the benchmark runs. Ours logs in by a file, and takes
 /// any PIN.

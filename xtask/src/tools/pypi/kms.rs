@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use hsm_hosts::tool::find;
+
 use super::{install, is_current, keep_or_make, pip_install, python_from, receipt};
 use crate::error::Error;
-use crate::process::{find, run};
+use crate::process::run;
 use crate::tools::found_or_installed;
 
 const REQUIREMENTS: &str = include_str!("kms.txt");
