@@ -58,14 +58,11 @@ fn check_attributes(content: &[u8]) -> Result<(), NotDer> {
 
 #[cfg(test)]
 mod tests {
+    use keycore_wire::der::element;
+
     use super::*;
 
     const SPKI: &[u8] = &[0x30, 3, 1, 1, 0xff];
-
-    fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
-        let content = parts.concat();
-        [&[tag, u8::try_from(content.len()).unwrap()], &content[..]].concat()
-    }
 
     fn name() -> Vec<u8> {
         let pair = element(SEQUENCE, &[&[6, 3, 0x55, 4, 3], &[0x0c, 1, b'x']]);

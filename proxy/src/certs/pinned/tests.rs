@@ -1,3 +1,4 @@
+use keycore_wire::der::element;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     PublicKeyData,
@@ -21,29 +22,16 @@ pub(crate) fn self_signed_ca(
 /// Creates a version 1 certificate, as `openssl x509 -req` does without extensions. It is valid
 /// until 2049. Its signature is empty, because an anchor's self-signature is never verified.
 pub(crate) fn version_1(key: &KeyPair, common_name: &str) -> CertificateDer<'static> {
-    fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
-        let content = parts.concat();
-        let mut element = vec![tag];
-        match u8::try_from(content.len()) {
-            Ok(short) if short < 128 => element.push(short),
-            Ok(length) => element.extend([0x81, length]),
-            Err(_) => {
-                element.extend(
-                    [&[0x82][..], &u16::try_from(content.len()).unwrap().to_be_bytes()].concat(),
-                );
-            }
-        }
-        element.extend(content);
-        element
-    }
-    let common_name = der(0x30, &[&[6, 3, 0x55, 4, 3], &der(0x0c, &[common_name.as_bytes()])]);
-    let name = der(0x30, &[&der(0x31, &[&common_name])]);
+    let common_name =
+        element(0x30, &[&[6, 3, 0x55, 4, 3], &element(0x0c, &[common_name.as_bytes()])]);
+    let name = element(0x30, &[&element(0x31, &[&common_name])]);
     // ecdsa-with-SHA256
-    let algorithm = der(0x30, &[&[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2]]);
-    let validity = der(0x30, &[&der(0x17, &[b"200101000000Z"]), &der(0x17, &[b"491231235959Z"])]);
+    let algorithm = element(0x30, &[&[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2]]);
+    let validity =
+        element(0x30, &[&element(0x17, &[b"200101000000Z"]), &element(0x17, &[b"491231235959Z"])]);
     let spki = key.subject_public_key_info();
-    let content = der(0x30, &[&[2, 1, 7], &algorithm, &name, &validity, &name, &spki]);
-    der(0x30, &[&content, &algorithm, &[3, 2, 0, 0]]).into()
+    let content = element(0x30, &[&[2, 1, 7], &algorithm, &name, &validity, &name, &spki]);
+    element(0x30, &[&content, &algorithm, &[3, 2, 0, 0]]).into()
 }
 
 fn refusal() -> Error {

@@ -2,12 +2,7 @@
 
 /// Encodes an element whose content is shorter than 64 KiB.
 pub(super) fn element(tag: u8, content: &[u8]) -> Vec<u8> {
-    let [high, low] = u16::try_from(content.len()).unwrap().to_be_bytes();
-    match (high, low) {
-        (0, 0..0x80) => [&[tag, low], content].concat(),
-        (0, _) => [&[tag, 0x81, low], content].concat(),
-        _ => [&[tag, 0x82, high, low], content].concat(),
-    }
+    keycore_wire::der::element(tag, &[content])
 }
 
 pub(super) fn sequence(elements: &[&[u8]]) -> Vec<u8> {
