@@ -6,6 +6,7 @@
 //! * [`tool`]: system programs and privileges that a test has declared
 //! * [`address`], [`wait`]: reserved ports, and polling with a timeout
 //! * [`engines`]: configuration, sockets, pid files and first users of local engines
+//! * `fake_engine` (feature `fake-engine`): the engine's side of the wire protocol
 //! * [`Etcd`], [`PostgresServer`]: shared stores
 //! * [`OpensslAuthority`]: a certificate authority
 //!
@@ -23,6 +24,8 @@ mod cluster;
 mod delay;
 pub mod engines;
 mod etcd;
+#[cfg(feature = "fake-engine")]
+pub mod fake_engine;
 mod file;
 mod host;
 mod machine;

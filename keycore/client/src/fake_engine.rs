@@ -7,11 +7,10 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use keycore_wire::frame::{self, MAX_FRAME};
+use hsm_hosts::fake_engine::{RequestFrame, hello, next_request};
 use keycore_wire::{
-    ClusterState, Contact, Done, HelloReply, Limits, MachineList, RandomBytes, Refusal,
-    RefusalCode, Reply, Request, Role, Secret, SessionGrant, SessionToken, Signature, UnixMillis,
-    UserId, VERSION,
+    ClusterState, Contact, Done, Limits, MachineList, RandomBytes, Refusal, RefusalCode, Reply,
+    Request, Role, Secret, SessionGrant, SessionToken, Signature, UnixMillis, UserId,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -189,13 +188,10 @@ async fn serve(
     let mut user = User::default();
     loop {
         wait_until_thawed(frozen).await;
-        while let Some((frame, frame_len)) = frame::split(&bytes, MAX_FRAME).unwrap() {
-            for (delay, bytes) in
-                handle_request(behaviour, cluster, &mut user, frame.id, frame.body)
-            {
+        while let Some(frame) = next_request(&mut bytes) {
+            for (delay, bytes) in handle_request(behaviour, cluster, &mut user, &frame) {
                 let _ = replies.send((Instant::now() + delay, bytes));
             }
-            bytes.drain(..frame_len);
         }
         match read.read_buf(&mut bytes).await {
             Ok(1..) => behaviour.reads.set(behaviour.reads.get() + 1),
@@ -214,28 +210,18 @@ fn handle_request(
     behaviour: &Behaviour,
     cluster: &Cluster,
     user: &mut User,
-    id: u32,
-    body: &[u8],
+    frame: &RequestFrame,
 ) -> Vec<(Duration, Vec<u8>)> {
-    let request = Request::decode(body).unwrap();
+    let request = frame.decode();
     behaviour.seen.borrow_mut().push(request.name());
     let action = (behaviour.script.borrow_mut())(&request);
-    let framed = |body: &[u8]| {
-        let mut out = Vec::new();
-        frame::append::<()>(&mut out, id, |out| {
-            out.extend_from_slice(body);
-            Ok(())
-        })
-        .unwrap();
-        out
-    };
     let mut reply = Vec::new();
     let mut wait = Duration::ZERO;
     let mut times = 1;
     match action {
         Action::Ignore => return Vec::new(),
         Action::Bytes(bytes) => return vec![(wait, bytes)],
-        Action::Body(body) => return vec![(wait, framed(&body))],
+        Action::Body(body) => return vec![(wait, frame.raw_reply(&body))],
         Action::Refuse(code) => Reply::encode(&Err(Refusal::new(code, "as scripted")), &mut reply),
         Action::Reply => {}
         Action::Delay(delay) => wait = delay,
@@ -247,7 +233,7 @@ fn handle_request(
         }
         Reply::encode(&reply_to(behaviour, cluster, user, &request), &mut reply);
     }
-    (0..times).map(|_| (wait, framed(&reply))).collect()
+    (0..times).map(|_| (wait, frame.raw_reply(&reply))).collect()
 }
 
 fn reply_to(
@@ -267,13 +253,8 @@ fn reply_to(
     };
     match request {
         Request::Hello(_) => {
-            return Ok(Reply::Hello(HelloReply {
-                version: VERSION,
-                cluster: None,
-                state: ClusterState::Active,
-                replica: 0,
-                limits: Limits { max_frame: 70_000, max_in_flight: behaviour.max_in_flight.get() },
-            }));
+            let limits = Limits { max_frame: 70_000, max_in_flight: behaviour.max_in_flight.get() };
+            return Ok(hello(ClusterState::Active, limits));
         }
         Request::Ping(_) => return Ok(Reply::Done(Done)),
         Request::Login(login) => {

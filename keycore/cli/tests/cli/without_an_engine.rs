@@ -5,7 +5,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use keycore_wire::{ClusterState, Done, HelloReply, Limits, Reply, Request, frame};
+use hsm_hosts::fake_engine::{hello, next_request};
+use keycore_wire::{ClusterState, Done, Limits, Reply, Request};
 
 struct Hsm {
     directory: tempfile::TempDir,
@@ -163,29 +164,15 @@ fn serve_until_cluster_creation(listener: &UnixListener) {
             return;
         }
         received.extend_from_slice(&bytes[..length]);
-        while let Some((frame, length)) = frame::split(&received, frame::MAX_FRAME).unwrap() {
+        while let Some(frame) = next_request(&mut received) {
             let limits = Limits { max_frame: 128 * 1024, max_in_flight: 9 };
-            let state = ClusterState::Uninitialized;
-            let reply = match Request::decode(frame.body).unwrap() {
-                Request::Hello(hello) => Reply::Hello(HelloReply {
-                    version: hello.max_version,
-                    cluster: None,
-                    state,
-                    replica: 0,
-                    limits,
-                }),
+            let reply = match frame.decode() {
+                Request::Hello(_) => hello(ClusterState::Uninitialized, limits),
                 Request::BackupRestore(_) | Request::BackupChunk(_) => Reply::Done(Done),
                 Request::InitializeBy(_) | Request::BackupEndBy(_) => return,
                 other => panic!("asked for {}", other.name()),
             };
-            let mut out = Vec::new();
-            frame::append::<()>(&mut out, frame.id, |out| {
-                Reply::encode(&Ok(reply), out);
-                Ok(())
-            })
-            .unwrap();
-            stream.write_all(&out).unwrap();
-            received.drain(..length);
+            stream.write_all(&frame.reply(&Ok(reply))).unwrap();
         }
     }
 }

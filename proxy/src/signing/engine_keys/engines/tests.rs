@@ -1,8 +1,8 @@
 use handshake_fiber::{Fiber, StackPool};
-use keycore_wire::frame::{self, MAX_FRAME};
+use hsm_hosts::fake_engine::{hello, next_request};
 use keycore_wire::{
-    ClusterState, Done, HelloReply, Limits, Refusal, Reply, Request, Role, Secret, SessionGrant,
-    SessionToken, SignatureScheme, TimedSignature, TlsSign, UnixMillis, UserId, VERSION,
+    ClusterState, Done, Limits, Refusal, Reply, Request, Role, Secret, SessionGrant, SessionToken,
+    SignatureScheme, TimedSignature, TlsSign, UnixMillis, UserId,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -71,14 +71,8 @@ impl FakeEngine {
         while let Ok(count @ 1..) = stream.read(&mut chunk).await {
             received.extend_from_slice(&chunk[..count]);
             let mut replies = Vec::new();
-            while let Some((frame, consumed)) = frame::split(&received, MAX_FRAME).unwrap() {
-                let reply = self.answer(&Request::decode(frame.body).unwrap());
-                frame::append::<()>(&mut replies, frame.id, |out| {
-                    Reply::encode(&reply, out);
-                    Ok(())
-                })
-                .unwrap();
-                received.drain(..consumed);
+            while let Some(frame) = next_request(&mut received) {
+                replies.extend(frame.reply(&self.answer(&frame.decode())));
             }
             if stream.write_all(&replies).await.is_err() {
                 return;
@@ -89,13 +83,9 @@ impl FakeEngine {
     fn answer(&self, request: &Request<'_>) -> Result<Reply, Refusal> {
         let count = |counter: &Cell<usize>| counter.set(counter.get() + 1);
         match request {
-            Request::Hello(_) => Ok(Reply::Hello(HelloReply {
-                version: VERSION,
-                cluster: None,
-                state: ClusterState::Active,
-                replica: 0,
-                limits: Limits { max_frame: 1 << 20, max_in_flight: 1024 },
-            })),
+            Request::Hello(_) => {
+                Ok(hello(ClusterState::Active, Limits { max_frame: 1 << 20, max_in_flight: 1024 }))
+            }
             Request::TlsSignTimed(timed) => {
                 count(&self.timed);
                 match self.supports_timing.get() {
