@@ -37,10 +37,10 @@ pub struct AuthorityOptions {
     /// Percentage of valid nonces that it refuses.
     pub bad_nonces: u8,
     /// Longest delay of a validation, in seconds; 0 for none.
-    pub slowness: u8,
+    pub max_validation_delay: u8,
 }
 
-/// A running authority. All names have the address 127.0.0.1 until [`Authority::let_name_have`]
+/// A running authority. All names have the address 127.0.0.1 until [`Authority::set_address`]
 /// changes that.
 #[derive(Debug)]
 pub struct Authority {
@@ -140,7 +140,7 @@ impl Authority {
         command
             .env("PEBBLE_WFE_NONCEREJECT", self.options.bad_nonces.to_string())
             .env("PEBBLE_AUTHZREUSE", "0");
-        match self.options.slowness {
+        match self.options.max_validation_delay {
             0 => command.env("PEBBLE_VA_NOSLEEP", "1"),
             seconds => command.env("PEBBLE_VA_SLEEPTIME", seconds.to_string()),
         };
@@ -151,7 +151,7 @@ impl Authority {
     }
 
     /// Has it ask another name server from its next start on.
-    pub fn resolve_by(&mut self, server: SocketAddr) {
+    pub fn set_resolver(&mut self, server: SocketAddr) {
         self.dns = server;
     }
 
@@ -209,7 +209,7 @@ impl Authority {
     ///
     /// If that fails.
     #[track_caller]
-    pub fn let_name_have(&self, name: &str, address: Option<&str>) {
+    pub fn set_address(&self, name: &str, address: Option<&str>) {
         let (path, content) = match address {
             Some(address) => ("add-a", serde_json::json!({ "host": name, "addresses": [address] })),
             None => ("clear-a", serde_json::json!({ "host": name })),

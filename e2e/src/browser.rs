@@ -26,7 +26,7 @@ impl Browser {
 
     /// Loads a page in a window of `size` (`WIDTH,HEIGHT` in pixels) and lets some seconds of
     /// virtual time pass, which take only as long as the page is busy.
-    pub fn look(&self, size: &str, url: &str, arguments: &[&str]) -> Finished {
+    pub fn load(&self, size: &str, url: &str, arguments: &[&str]) -> Finished {
         let mut command = Command::new("timeout");
         command.arg("120").arg(&self.program).args([
             "--headless",
@@ -48,7 +48,7 @@ impl Browser {
     ///
     /// If the browser fails.
     pub fn document(&self, size: &str, url: &str) -> String {
-        self.look(size, url, &["--dump-dom"]).success()
+        self.load(size, url, &["--dump-dom"]).success()
     }
 
     /// A screenshot in PNG. If `HSM_E2E_SCREENSHOTS` names a directory, a copy stays there as
@@ -60,7 +60,7 @@ impl Browser {
     pub fn screenshot(&self, name: &str, size: &str, url: &str, arguments: &[&str]) -> Vec<u8> {
         let file = self.directory.path().join(name);
         let to = format!("--screenshot={}", file.display());
-        self.look(size, url, &[&[&*to], arguments].concat()).success();
+        self.load(size, url, &[&[&*to], arguments].concat()).success();
         if let Some(directory) = std::env::var_os("HSM_E2E_SCREENSHOTS") {
             std::fs::copy(&file, Path::new(&directory).join(name)).expect("it is copied");
         }

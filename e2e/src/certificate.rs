@@ -7,7 +7,7 @@ use hsm_hosts::{NEW_KEY, run};
 
 /// A P-256 key in a file, and its private scalar, so that tests can search for its bytes.
 #[derive(Debug)]
-pub struct SelfMadeKey {
+pub struct ExternalKey {
     /// The file with the key, in PKCS#8 PEM.
     pub pem: PathBuf,
     /// A self-signed certificate for `localhost` with this key.
@@ -16,7 +16,7 @@ pub struct SelfMadeKey {
     pub scalar: [u8; 32],
 }
 
-impl SelfMadeKey {
+impl ExternalKey {
     /// Generates a key with openssl.
     ///
     /// # Panics

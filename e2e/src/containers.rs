@@ -61,7 +61,7 @@ impl Container {
         let log = File::options().create(true).append(true).open(folder.join("log"));
         let log = log.expect("an own directory");
         let mut command = Command::new("nsenter");
-        command.args(["--net", "--uts", "--pid", "--target", &outer.first().to_string()]);
+        command.args(["--net", "--uts", "--pid", "--target", &outer.init_pid().to_string()]);
         command.args(["unshare", "--mount", "--ipc"]);
         if specification.has_own_processes {
             command.args(["--pid", "--fork"]);
@@ -74,7 +74,7 @@ impl Container {
         command.stdin(Stdio::null()).stderr(log.try_clone().expect("a file")).stdout(log);
         let mut program = Program::start(&mut command);
         let read = |name| fs::read_to_string(folder.join(name)).unwrap_or_default();
-        let pids = wait::until("the container starts", wait::PATIENCE, || {
+        let pids = wait::until("the container starts", wait::DEFAULT_TIMEOUT, || {
             let ended = program.child().try_wait().expect("own child");
             let pids = Some(read("pids")).filter(|pids| pids.ends_with('\n'));
             assert!(pids.is_some() || ended.is_none(), "{}", read("log"));
@@ -83,7 +83,7 @@ impl Container {
         let pids: Vec<i32> = pids.split_whitespace().flat_map(str::parse).collect();
         let enter = format!("exec nsenter -a -t {} {}\n", pids[1], specification.confine(folder));
         fs::write(folder.join("enter"), enter).expect("an own directory");
-        Self { program, pid: pids[0], outer: outer.first(), folder: folder.to_owned() }
+        Self { program, pid: pids[0], outer: outer.init_pid(), folder: folder.to_owned() }
     }
 
     /// Runs a command in it, to its end.
@@ -106,13 +106,13 @@ impl Container {
 
     /// Sends its first process a signal, if that runs.
     pub fn signal(&mut self, signal: Signal) {
-        if let (None, Some(pid)) = (self.ended(), Pid::from_raw(self.pid)) {
+        if let (None, Some(pid)) = (self.exit_status(), Pid::from_raw(self.pid)) {
             let _has_just_ended = kill_process(pid, signal);
         }
     }
 
     /// How its first process has ended, if it has.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.program.child().try_wait().expect("own child")
     }
 }

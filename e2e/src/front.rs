@@ -33,7 +33,7 @@ impl Front {
     /// If it isn't.
     pub fn start(stack: &Stack, directory: &Path, to: &str) -> Self {
         let [address] = address::free();
-        Self::start_by(Command::new(binary("hsm-proxy")), address, stack, directory, to)
+        Self::start_with_command(Command::new(binary("hsm-proxy")), address, stack, directory, to)
     }
 
     /// The same with another command, to which the arguments are added.
@@ -41,7 +41,7 @@ impl Front {
     /// # Panics
     ///
     /// If it isn't ready in time.
-    pub fn start_by(
+    pub fn start_with_command(
         command: Command,
         address: SocketAddr,
         stack: &Stack,

@@ -43,7 +43,7 @@ pub mod writers;
 pub use arguments::Arguments;
 pub use authority::{Authority, AuthorityOptions, AuthorityTools};
 pub use browser::Browser;
-pub use certificate::{SelfMadeKey, self_signed};
+pub use certificate::{ExternalKey, self_signed};
 pub use front::Front;
 pub use hsm_hosts::{
     Finished, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,

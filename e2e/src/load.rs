@@ -32,7 +32,7 @@ impl Load {
     }
 
     /// Starts clients for which each connection takes a signature.
-    pub fn of_full_handshakes(address: SocketAddr, host: &'static str, ca: &Path) -> Self {
+    pub fn with_full_handshakes(address: SocketAddr, host: &'static str, ca: &Path) -> Self {
         Self::with(address, host, ca, Resumption::disabled())
     }
 
@@ -59,8 +59,8 @@ impl Load {
     }
 
     /// Waits until some more requests are answered.
-    pub fn go_on(&self) {
-        self.go_on_for(40);
+    pub fn await_progress(&self) {
+        self.await_requests(40);
     }
 
     /// Waits until so many more are answered. Returns their number since the start.
@@ -68,7 +68,7 @@ impl Load {
     /// # Panics
     ///
     /// If one has failed.
-    pub fn go_on_for(&self, requests: usize) -> usize {
+    pub fn await_requests(&self, requests: usize) -> usize {
         let enough = self.served.load(Relaxed) + requests;
         wait::until("clients are served", TIMEOUT, || {
             assert!(!self.clients.iter().any(JoinHandle::is_finished), "a client has failed");

@@ -279,7 +279,7 @@ impl Site {
     ///
     /// If none does in time.
     #[track_caller]
-    pub fn await_another(&self, replica: u16, killed: i32) {
+    pub fn await_replacement(&self, replica: u16, killed: i32) {
         wait::until("another replica is in its place", TIMEOUT, || {
             (self.pid(replica) != killed).then_some(())
         });

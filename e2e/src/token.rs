@@ -173,7 +173,7 @@ impl Token {
     #[track_caller]
     pub fn restart(&self, replica: u16) {
         let killed = self.site.kill(replica);
-        self.site.await_another(replica, killed);
+        self.site.await_replacement(replica, killed);
     }
 
     /// Freezes a replica, until the result is dropped.

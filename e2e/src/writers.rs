@@ -31,7 +31,7 @@ pub struct Writer {
     name: String,
     admin: Client,
     crypto_user: Client,
-    chance: Chance,
+    chance: Rng,
     made: usize,
     history: History,
     /// The pause after each change, if the store is shared.
@@ -57,7 +57,7 @@ struct Fates<T, F>(BTreeMap<T, Option<F>>);
 
 /// What the audit logs say was done: operations with their objects.
 #[derive(Debug, Default)]
-pub struct Recorded(BTreeSet<(String, String)>);
+pub struct AuditRecords(BTreeSet<(String, String)>);
 
 impl Writer {
     /// Logs in as `admin`, creates a crypto user and logs in as that, too. `password` is the
@@ -69,7 +69,9 @@ impl Writer {
     pub fn new(name: &str, admin: &str, password: &str, endpoints: &[Endpoint]) -> Self {
         let mut admin = log_in(admin, password, endpoints);
         let request = creation(name, &password_of(name, 0));
-        wait::patiently("the writer has a user", || answered(true, admin.call(&request)).is_some());
+        wait::eventually("the writer has a user", || {
+            answered(true, admin.call(&request)).is_some()
+        });
         let crypto_user = log_in(name, &password_of(name, 0), endpoints);
         let history = History {
             name: name.to_owned(),
@@ -78,7 +80,7 @@ impl Writer {
             passwords: Fates(BTreeMap::new()),
             changes: Vec::new(),
         };
-        let (name, chance) = (name.to_owned(), Chance::new());
+        let (name, chance) = (name.to_owned(), Rng::new());
         Self {
             name,
             admin,
@@ -93,7 +95,7 @@ impl Writer {
 
     /// For a shared store: engines may say that it is out of reach. Pauses after each change.
     #[must_use]
-    pub const fn of_shared_store(mut self, pause: Duration) -> Self {
+    pub const fn with_shared_store(mut self, pause: Duration) -> Self {
         self.pause = Some(pause);
         self
     }
@@ -122,7 +124,11 @@ impl Writer {
         let label = format!("key-{}", self.made).parse().expect("a label");
         let (algorithm, template) =
             (KeyAlgorithm::Ed25519, KeyTemplate::new(label, Attributes::SIGN));
-        let request = GenerateKey { idempotency_key: fresh(&mut self.chance), algorithm, template };
+        let request = GenerateKey {
+            idempotency_key: random_idempotency_key(&mut self.chance),
+            algorithm,
+            template,
+        };
         // If the reply is lost, the key may exist, but its id is unknown.
         if let Some(key) = answered(self.pause.is_some(), self.crypto_user.call(&request)) {
             self.history.keys.0.insert(key.id, Some(true));
@@ -238,7 +244,7 @@ impl History {
     ///
     /// If one is not.
     #[track_caller]
-    pub fn check_audit(&self, recorded: &Recorded) {
+    pub fn check_audit(&self, recorded: &AuditRecords) {
         for (operation, subject) in &self.changes {
             let found = recorded.0.contains(&((*operation).to_owned(), subject.clone()));
             assert!(found, "{operation} of {subject} was acknowledged and is not in the audit log");
@@ -246,7 +252,7 @@ impl History {
     }
 }
 
-impl Recorded {
+impl AuditRecords {
     /// Adds what `hsm audit tail --output json` shows.
     ///
     /// # Panics
@@ -281,7 +287,7 @@ impl<T: Ord + core::fmt::Debug> Fates<T, bool> {
 }
 
 /// One object that exists.
-fn pick<T: Ord + Clone>(fates: &Fates<T, bool>, chance: &mut Chance) -> Option<T> {
+fn pick<T: Ord + Clone>(fates: &Fates<T, bool>, chance: &mut Rng) -> Option<T> {
     let there: Vec<_> = fates.0.iter().filter(|(_, fate)| **fate == Some(true)).collect();
     let at = usize::try_from(chance.below(there.len().max(1) as u64)).expect("a small number");
     there.get(at).map(|(thing, _)| (*thing).clone())
@@ -296,13 +302,13 @@ fn answered<T>(is_shared: bool, result: Result<T, Error>) -> Option<T> {
         Err(Error::OutcomeUnknown { .. } | Error::NoEngine { .. } | Error::DeadlineExceeded) => {
             None
         }
-        Err(Error::Refused(refusal)) if is_shared && is_of_an_outage(refusal.code) => None,
+        Err(Error::Refused(refusal)) if is_shared && is_outage(refusal.code) => None,
         Err(error) => panic!("{error}"),
     }
 }
 
 /// Whether an engine may refuse so because other machines are dead or out of reach.
-pub const fn is_of_an_outage(code: RefusalCode) -> bool {
+pub const fn is_outage(code: RefusalCode) -> bool {
     matches!(
         code,
         RefusalCode::StoreUnavailable
@@ -313,7 +319,7 @@ pub const fn is_of_an_outage(code: RefusalCode) -> bool {
 }
 
 fn creation(user: &str, password: &str) -> UserCreate {
-    let idempotency_key = fresh(&mut Chance::new());
+    let idempotency_key = random_idempotency_key(&mut Rng::new());
     let password = Some(Secret::new(password.as_bytes().to_vec()));
     let (name, role) = (user.parse().expect("a name"), Role::CryptoUser);
     UserCreate { idempotency_key, name, role, password, peer_uid: None }
@@ -340,7 +346,7 @@ fn password_of(user: &str, number: usize) -> String {
 }
 
 /// An idempotency key that no other request has.
-pub fn fresh(chance: &mut Chance) -> IdempotencyKey {
+pub fn random_idempotency_key(chance: &mut Rng) -> IdempotencyKey {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&chance.next().to_le_bytes());
     key[8..].copy_from_slice(&chance.next().to_le_bytes());
@@ -349,15 +355,15 @@ pub fn fresh(chance: &mut Chance) -> IdempotencyKey {
 
 /// Random numbers.
 #[derive(Debug)]
-pub struct Chance(u64);
+pub struct Rng(u64);
 
-impl Default for Chance {
+impl Default for Rng {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Chance {
+impl Rng {
     /// A series that is seeded by the clock, so that every run differs.
     pub fn new() -> Self {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("a clock");

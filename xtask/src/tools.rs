@@ -42,7 +42,7 @@ pub(crate) fn for_load() -> Result<(), Error> {
 
 /// Checks for the rights and the programs that hosts in namespaces need.
 pub(crate) fn for_hosts() -> Result<(), Error> {
-    if !hsm_hosts::namespaces::may_be_made() {
+    if !hsm_hosts::namespaces::can_create() {
         return Err(Error::NoNamespaces);
     }
     require(&[

@@ -83,7 +83,7 @@ impl Cluster {
     /// Makes the cluster on host 1, publishes it, and has all others join. Starts no proxy.
     pub fn start(&self) {
         self.start_etcd();
-        self.found();
+        self.bootstrap();
         self.machine(1).publish();
         self.machines[1..].iter().for_each(Machine::join);
     }
@@ -102,7 +102,7 @@ impl Cluster {
 
     /// Starts the engines of host 1 and makes a cluster in their own store: its certificate for
     /// [`TLS_NAME`], the admin `alice`, the crypto user `web`, and the key `www` of [`SITE`].
-    pub fn found(&self) {
+    pub fn bootstrap(&self) {
         let first = self.machine(1);
         first.start_engines();
         first.hsm("cluster init").success();
@@ -134,7 +134,7 @@ impl Cluster {
     }
 
     /// One more host, for clients, or for a proxy without engines beside it.
-    pub const fn visitor(&self) -> &Machine {
+    pub const fn client_host(&self) -> &Machine {
         &self.visitor
     }
 
@@ -149,7 +149,7 @@ impl Cluster {
     }
 
     /// A file that all hosts have, as `../NAME`: `password`, `unseal`, and once the cluster is
-    /// [founded](Self::found), `ca.crt`, `client.crt`, `client.key` and `www.crt`.
+    /// [founded](Self::bootstrap), `ca.crt`, `client.crt`, `client.key` and `www.crt`.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }

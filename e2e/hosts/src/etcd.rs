@@ -95,7 +95,7 @@ impl Etcd {
     pub fn control(&self, host: &Host, members: &[u8], arguments: &[&str]) -> Finished {
         let urls: Vec<_> = members.iter().map(|&number| url(number, 2379)).collect();
         let mut command = Command::new("nsenter");
-        command.args(["--net", "--target", &host.namespaces().first().to_string(), "etcdctl"]);
+        command.args(["--net", "--target", &host.namespaces().init_pid().to_string(), "etcdctl"]);
         command.env("ETCDCTL_API", "3").args(["--endpoints", &urls.join(",")]);
         for (option, file) in
             [("--cacert", "ca.crt"), ("--cert", "client.crt"), ("--key", "client.key")]
@@ -121,7 +121,7 @@ impl Etcd {
     /// If it doesn't in time.
     #[track_caller]
     pub fn await_member(&self, host: &Host) {
-        wait::patiently("etcd answers", || {
+        wait::eventually("etcd answers", || {
             let asked = self.control(host, &[host.number()], &["--command-timeout=2s", "get", "/"]);
             asked.code == Some(0)
         });

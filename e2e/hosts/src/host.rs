@@ -12,7 +12,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::namespaces::Namespaces;
 use crate::network::Network;
 use crate::program::run;
-use crate::wait::{self, PATIENCE};
+use crate::wait::{self, DEFAULT_TIMEOUT};
 
 /// A host. Dropping this ends all its processes.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ impl Host {
         std::fs::create_dir_all(directory).expect("a new directory");
         let namespaces = Namespaces::with_shell(&["--net", "--uts", "--ipc"]);
         network.connect(&namespaces, number);
-        namespaces.tell(&format!("hostname host-{number}"));
+        namespaces.send_line(&format!("hostname host-{number}"));
         Self { number, directory: directory.to_owned(), namespaces, clock: Mutex::default() }
     }
 
@@ -64,7 +64,7 @@ impl Host {
     ///
     /// If the host has ended.
     pub fn enter_network(&self) {
-        let network = File::open(format!("/proc/{}/ns/net", self.namespaces.first()));
+        let network = File::open(format!("/proc/{}/ns/net", self.namespaces.init_pid()));
         let network = network.expect("a host that runs");
         move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))
             .expect("a network that this process made");
@@ -79,19 +79,19 @@ impl Host {
         let words = arguments.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
         let _was_not_there = std::fs::remove_file(self.path(&format!("{name}.pid")));
         // `$!` would be the process id of faketime, which passes no signals on.
-        self.namespaces.tell(&format!(
+        self.namespaces.send_line(&format!(
             "cd {}; {} sh -c 'echo $$ >{name}.pid; exec \"$@\"' sh {} {words} \
              >>{name}.log 2>&1 </dev/null &",
             quoted(&self.directory.display().to_string()),
             self.clock(),
             quoted(&program.display().to_string()),
         ));
-        wait::until("the program starts", PATIENCE, || self.pid(name));
+        wait::until("the program starts", DEFAULT_TIMEOUT, || self.pid(name));
     }
 
     /// Whether the process in the file `NAME.pid` runs.
-    pub fn runs(&self, name: &str) -> bool {
-        let first = self.namespaces.first();
+    pub fn is_running(&self, name: &str) -> bool {
+        let first = self.namespaces.init_pid();
         let process = |pid| PathBuf::from(format!("/proc/{first}/root/proc/{pid}"));
         self.pid(name).is_some_and(|pid| {
             // The first thread may be a zombie while others still hold its files and ports.
@@ -115,12 +115,14 @@ impl Host {
     #[track_caller]
     pub fn stop(&self, name: &str, signal: &str) {
         self.signal(name, signal);
-        wait::until(&format!("{name} ends"), PATIENCE, || (!self.runs(name)).then_some(()));
+        wait::until(&format!("{name} ends"), DEFAULT_TIMEOUT, || {
+            (!self.is_running(name)).then_some(())
+        });
     }
 
     /// The id that a program from [`Self::start`] has outside the host.
     pub fn process(&self, name: &str) -> Option<i32> {
-        let (first, inside) = (self.namespaces.first(), format!("\t{}", self.pid(name)?));
+        let (first, inside) = (self.namespaces.init_pid(), format!("\t{}", self.pid(name)?));
         let children = std::fs::read_to_string(format!("/proc/{first}/task/{first}/children"));
         children.ok()?.split_whitespace().filter_map(|pid| pid.parse().ok()).find(|pid| {
             let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
@@ -155,12 +157,12 @@ impl Host {
     /// If they are not in time.
     pub fn kill(&self) {
         self.signal_all("KILL");
-        let first = self.namespaces.first();
+        let first = self.namespaces.init_pid();
         let children = format!("/proc/{first}/task/{first}/children");
-        wait::until("all processes of the host have ended", PATIENCE, || {
+        wait::until("all processes of the host have ended", DEFAULT_TIMEOUT, || {
             // While the shell waits for a child, it takes the exit codes of orphans, too. Without
             // that they would stay as zombies.
-            self.namespaces.tell("(:)");
+            self.namespaces.send_line("(:)");
             std::thread::sleep(Duration::from_millis(20));
             std::fs::read_to_string(&children).is_ok_and(|pids| pids.is_empty()).then_some(())
         });

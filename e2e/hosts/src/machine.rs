@@ -110,7 +110,7 @@ impl Machine {
 
     /// Writes `proxy.toml` for the host's own engines, with a file for the other machines. Such a
     /// proxy can log in after a boot, before its own engines are in contact.
-    pub fn let_proxy_keep_members(&self) {
+    pub fn enable_members_file(&self) {
         let more = format!("members-file = {:?}\n", self.path("members.json"));
         self.configure_proxy(&self.sockets().map(|path| path.display().to_string()), &more);
     }
@@ -137,7 +137,7 @@ impl Machine {
 
     /// Starts its member of etcd, if it has one. Does not wait for it.
     pub fn start_etcd(&self) {
-        if self.has_etcd() && !self.runs("etcd") {
+        if self.has_etcd() && !self.is_running("etcd") {
             let is_relayed = !self.setting.round_trip.is_zero();
             let listen = if is_relayed { Ipv4Addr::LOCALHOST } else { self.address() };
             self.setting.etcd.start_at(self, listen);
@@ -163,9 +163,9 @@ impl Machine {
     #[track_caller]
     pub fn start_engines(&self) {
         self.serve("engines", "hsm-engine", "engine.toml");
-        wait::patiently("the engines listen", || {
-            assert!(self.runs("engines"), "{}", self.log("engines"));
-            ["run/engine-0", "run/engine-1"].iter().all(|replica| self.runs(replica))
+        wait::eventually("the engines listen", || {
+            assert!(self.is_running("engines"), "{}", self.log("engines"));
+            ["run/engine-0", "run/engine-1"].iter().all(|replica| self.is_running(replica))
                 && (0..2).all(|index| self.engines().replica(index).is_listening())
         });
     }
@@ -179,8 +179,8 @@ impl Machine {
     #[track_caller]
     pub fn start_proxy(&self) {
         self.spawn_proxy();
-        wait::patiently("the proxy serves", || {
-            assert!(self.runs("proxy"), "{}", self.log("proxy"));
+        wait::eventually("the proxy serves", || {
+            assert!(self.is_running("proxy"), "{}", self.log("proxy"));
             self.curl(self, "/").code == Some(0)
         });
     }
@@ -208,7 +208,7 @@ impl Machine {
     }
 
     fn serve(&self, name: &str, program: &str, file: &str) {
-        if !self.runs(name) {
+        if !self.is_running(name) {
             let arguments =
                 ["run".into(), "--config".into(), self.path(file).display().to_string()];
             self.start(name, &self.setting.programs.join(program), &arguments);
@@ -232,7 +232,7 @@ impl Machine {
         self.start_engines();
         self.start_link();
         // On a busy machine etcd may be silent for a moment. Both commands can be repeated.
-        wait::patiently(&format!("hsm-engine store {command} succeeds"), || {
+        wait::eventually(&format!("hsm-engine store {command} succeeds"), || {
             let ended = self.store(command);
             if ended.code != Some(0) {
                 eprintln!("host {}: {}", self.number(), ended.stderr.trim());
@@ -247,7 +247,7 @@ impl Machine {
     pub fn await_contact(&self) {
         for index in [0, 1] {
             let line = format!("--engine run/engine-{index}.sock crypto random --length 1");
-            wait::patiently("the engine is in contact", || {
+            wait::eventually("the engine is in contact", || {
                 self.hsm_as("web", &line).code == Some(0)
             });
         }

@@ -17,7 +17,7 @@ const TIMEOUT: &str = "120";
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Whether this process may create namespaces, as root may outside of most containers.
-pub fn may_be_made() -> bool {
+pub fn can_create() -> bool {
     let mut command = Command::new("unshare");
     command.args(["--mount", "--pid", "--fork", "--net", "sh", "-c", "mount --make-rprivate /"]);
     command.output().is_ok_and(|output| output.status.success())
@@ -43,9 +43,8 @@ impl Namespaces {
         Self::unshare(Command::new("unshare"), flags, command, Stdio::null())
     }
 
-    /// The same with a shell as the first process. It runs the lines that it is
-    /// [told](Self::tell). When this process ends, also if it is killed, the shell does, and all
-    /// other processes in the namespaces with it.
+    /// Like [`Self::start`], with a shell that runs the lines of [`Self::send_line`] as PID 1. The
+    /// shell exits when this process exits or is killed, and takes its descendants with it.
     ///
     /// # Panics
     ///
@@ -91,13 +90,13 @@ impl Namespaces {
     ///
     /// If the first process is no shell, or has ended.
     #[track_caller]
-    pub fn tell(&self, line: &str) {
+    pub fn send_line(&self, line: &str) {
         let mut shell = self.shell.as_ref().expect("a shell");
         shell.write_all(format!("{line}\n").as_bytes()).expect("a shell that runs");
     }
 
     /// Process id of the first process, as seen from this process.
-    pub const fn first(&self) -> i32 {
+    pub const fn init_pid(&self) -> i32 {
         self.first
     }
 
@@ -141,7 +140,7 @@ impl Namespaces {
     ///
     /// If the terminal fails.
     pub fn type_line(&self, folder: &Path, line: &str, password: &str) -> Finished {
-        self.type_line_by(&[], folder, line, password)
+        self.type_line_with(&[], folder, line, password)
     }
 
     /// The same through a program that drops privileges and changes the environment.
@@ -149,7 +148,7 @@ impl Namespaces {
     /// # Panics
     ///
     /// As [`Self::type_line`].
-    pub fn type_line_by(
+    pub fn type_line_with(
         &self,
         by: &[String],
         folder: &Path,

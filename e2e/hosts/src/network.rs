@@ -58,7 +58,7 @@ impl Network {
     ///
     /// If the number is taken.
     pub fn connect(&self, host: &Namespaces, number: u8) {
-        let (cable, first) = (cable(number), host.first());
+        let (cable, first) = (cable(number), host.init_pid());
         self.switch.in_network(&[
             "sh",
             "-ec",
@@ -97,7 +97,7 @@ impl Network {
     }
 
     /// Mends all cables.
-    pub fn mend(&self) {
+    pub fn heal(&self) {
         for set in ["send_nothing", "receive_nothing"] {
             self.rule(&format!("flush set bridge cables {set}"));
         }

@@ -21,7 +21,7 @@ impl Orphan {
     }
 
     /// Waits until it has ended.
-    pub fn gone(&self) {
+    pub fn await_exit(&self) {
         wait::until("the process ends", Duration::from_secs(30), || {
             (!wait::is_running(self.0)).then_some(())
         });

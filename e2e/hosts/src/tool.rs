@@ -42,7 +42,7 @@ pub fn require_root() {
 pub fn require_privileged() {
     assert_declared(&["privileged"]);
     require_root();
-    assert!(namespaces::may_be_made(), "this test needs mount, PID and network namespaces");
+    assert!(namespaces::can_create(), "this test needs mount, PID and network namespaces");
 }
 
 /// Returns a Python that has these modules: the first on `PATH`, or else the system's own, which

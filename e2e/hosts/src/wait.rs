@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Time limit for something that takes a few seconds at most on an idle machine.
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Calls `probe` until it returns something.
 ///
@@ -28,10 +28,10 @@ pub fn until<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Option<T
 ///
 /// # Panics
 ///
-/// If it isn't met within [`PATIENCE`]; the message contains `what`.
+/// If it isn't met within [`DEFAULT_TIMEOUT`]; the message contains `what`.
 #[track_caller]
-pub fn patiently(what: &str, mut is_met: impl FnMut() -> bool) {
-    until(what, PATIENCE, || {
+pub fn eventually(what: &str, mut is_met: impl FnMut() -> bool) {
+    until(what, DEFAULT_TIMEOUT, || {
         is_met().then_some(()).or_else(|| {
             std::thread::sleep(Duration::from_millis(200));
             None

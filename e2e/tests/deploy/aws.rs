@@ -59,7 +59,7 @@ fn three_machines_serve_the_site_and_the_first_can_be_replaced() {
     // A login is a commit, which now takes the vote of the new member of etcd.
     machines[2].power_off();
     let login = "hsm --user web --password-file /etc/hsm-proxy/password key info www";
-    hsm_e2e::wait::patiently("a commit", || machines[0].run(login).code == Some(0));
+    hsm_e2e::wait::eventually("a commit", || machines[0].run(login).code == Some(0));
     machines[2].boot(&operator, &network);
     await_site(&machines[2]);
 

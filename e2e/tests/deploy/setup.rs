@@ -134,7 +134,7 @@ fn the_page_leads_to_a_site_and_later_runs_keep_what_the_operator_wrote() {
     machine.run("test ! -e /etc/hsm-engine/unseal").success();
     machine.run("! systemctl start hsm-engine").success();
     let is_said = || machine.log().contains("/etc/hsm-engine/unseal, is missing or empty");
-    wait::patiently("the engine names the missing file", is_said);
+    wait::eventually("the engine names the missing file", is_said);
 }
 
 #[test]

@@ -31,7 +31,13 @@ impl Workstation {
     pub(crate) fn attempt(&self, lines: &str) -> Finished {
         let mut shell = Command::new("timeout");
         // Not among the host's processes: from there `kubectl exec` could enter no pod.
-        shell.args(["900", "nsenter", "--net", "--target", &self.namespaces().first().to_string()]);
+        shell.args([
+            "900",
+            "nsenter",
+            "--net",
+            "--target",
+            &self.namespaces().init_pid().to_string(),
+        ]);
         run(shell.arg("env").args(self.shell(lines)))
     }
 
@@ -46,7 +52,7 @@ impl Workstation {
     /// Repeats them until they succeed.
     #[track_caller]
     pub(crate) fn until(&self, lines: &str) {
-        wait::until(lines, 4 * wait::PATIENCE, || {
+        wait::until(lines, 4 * wait::DEFAULT_TIMEOUT, || {
             assert!(!self.has_given_up.load(Ordering::Relaxed), "gave up: {lines}");
             std::thread::sleep(std::time::Duration::from_secs(1));
             (self.attempt(lines).code == Some(0)).then_some(())
@@ -77,13 +83,13 @@ impl Workstation {
         self.serve("visits", "until [ -e enough ]; do visit || true; sleep 0.2; done");
         let await_more = || {
             let before = self.log("visits").lines().count();
-            wait::patiently("visits", || self.log("visits").lines().count() > before + 10);
+            wait::eventually("visits", || self.log("visits").lines().count() > before + 10);
         };
         await_more();
         action();
         await_more();
         self.sh("touch enough");
-        wait::patiently("the last visit", || !self.runs("visits"));
+        wait::eventually("the last visit", || !self.is_running("visits"));
         let log = self.log("visits");
         let (served, failed): (Vec<_>, Vec<_>) = log.lines().partition(|line| *line == "a page");
         println!("{what}: {} visits served, {} failed", served.len(), failed.len());

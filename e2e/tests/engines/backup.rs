@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use hsm_e2e::needle::forms;
-use hsm_e2e::{SelfMadeKey, Site, SiteOptions, binary, files, run, tool, wait};
+use hsm_e2e::{ExternalKey, Site, SiteOptions, binary, files, run, tool, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -161,7 +161,7 @@ fn flip(content: &[u8]) -> Vec<u8> {
 fn no_secret_is_in_a_backup_or_left_behind_by_one() {
     let openssl = tool::require("openssl");
     let safe = tempfile::tempdir().unwrap();
-    let key = SelfMadeKey::generate(&openssl, safe.path());
+    let key = ExternalKey::generate(&openssl, safe.path());
     let identity = safe.path().join("identity").display().to_string();
     let mut keygen = Command::new(binary("hsm"));
     keygen.args(["--output", "json", "backup", "keygen", "--out", &identity]);
@@ -245,7 +245,7 @@ fn an_engine_killed_while_it_makes_a_backup_leaves_no_half_of_one() {
         killed_in_the_middle += u32::from(size().is_some());
         create.wait().unwrap();
         for (replica, pid) in killed {
-            site.await_another(replica, pid);
+            site.await_replacement(replica, pid);
         }
     }
     let whole = site.json("alice", "backup create");

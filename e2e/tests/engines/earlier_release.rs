@@ -100,7 +100,7 @@ impl Installation {
         self.install(version, &["hsm-proxy"]);
         proxy.signal(Signal::USR2);
         let successor = Orphan(self.await_installed("hsm-proxy", "proxy.pid"));
-        std::mem::replace(proxy, successor).gone();
+        std::mem::replace(proxy, successor).await_exit();
     }
 
     /// What an administrator does, in the session that the old `hsm` began.
@@ -132,10 +132,10 @@ fn the_programs_are_replaced_and_put_back_and_no_handshake_is_lost() {
     let mut proxy = Orphan(here.await_installed("hsm-proxy", "proxy.pid"));
     address::await_port("the proxy", address);
     here.hsm("login --user app --password-file pw-app").success();
-    let load = Load::of_full_handshakes(address, "www.example.org", &here.path("root.pem"));
+    let load = Load::with_full_handshakes(address, "www.example.org", &here.path("root.pem"));
     let all_works = |step: &str| {
         here.administer();
-        println!("{step:32}{:6} handshakes so far, none lost", load.go_on_for(HANDSHAKES));
+        println!("{step:32}{:6} handshakes so far, none lost", load.await_requests(HANDSHAKES));
     };
     all_works("all old");
 

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hsm_e2e::writers::{Chance, History, Recorded, Writer, log_in};
+use hsm_e2e::writers::{AuditRecords, History, Rng, Writer, log_in};
 use hsm_e2e::{Site, SiteOptions, run, wait};
 use keycore_client::blocking::Client;
 use keycore_wire::{ActivateCluster, InitializeCluster, Secret};
@@ -34,7 +34,7 @@ fn killed_engines_lose_nothing_that_was_acknowledged() {
                 scope.spawn(move || writer.write_until(stop))
             })
             .collect();
-        let mut chance = Chance::new();
+        let mut chance = Rng::new();
         for _ in 0..kills {
             // The moment is random on purpose; this waits for no event.
             std::thread::sleep(Duration::from_millis(chance.below(60)));
@@ -75,7 +75,7 @@ fn kill_one(site: &mut Site, lot: u64) {
         }
         _ => {
             let number = u16::from(lot % 2 == 1);
-            site.await_another(number, site.kill(number));
+            site.await_replacement(number, site.kill(number));
         }
     }
 }
@@ -87,7 +87,7 @@ fn check_audit(site: &Site, histories: &[History]) {
         run(&mut site.hsm_at(&[], &arguments))
     };
     audit(&["verify"]).success();
-    let mut recorded = Recorded::default();
+    let mut recorded = AuditRecords::default();
     recorded.add(&audit(&["tail", "--count", "100000", "--output", "json"]).json());
     histories.iter().for_each(|history| history.check_audit(&recorded));
 }

@@ -81,7 +81,7 @@ fn certificates_by_openssl_let_clients_in_and_a_killed_engine_costs_no_signature
     for replica in [0, 1] {
         let killed = site.kill(replica);
         sign(100);
-        site.await_another(replica, killed);
+        site.await_replacement(replica, killed);
         sign(100);
     }
 }

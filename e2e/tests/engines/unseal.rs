@@ -38,7 +38,7 @@ fn await_state(site: &Site, replica: u16, expected: &str) {
 
 /// Kills a replica and waits until the new one is in a state.
 fn kill(site: &Site, replica: u16, expected: &str) {
-    site.await_another(replica, site.kill(replica));
+    site.await_replacement(replica, site.kill(replica));
     await_state(site, replica, expected);
 }
 

@@ -17,7 +17,7 @@ fn endless_and_oversized_files_are_refused() {
         let mut command = Command::new(binary("hsm-kms"));
         command.current_dir(directory.path()).args(["check", "--config", config]);
         command.stdin(Stdio::null()).stderr(File::create(path("stderr")).unwrap());
-        let code = Program::start(&mut command).wait(wait::PATIENCE);
+        let code = Program::start(&mut command).wait(wait::DEFAULT_TIMEOUT);
         let message = fs::read_to_string(path("stderr")).unwrap();
         assert_eq!(code, Some(64), "{message}");
         assert!(message.contains(file) && message.contains(reason), "{message}");

@@ -41,7 +41,7 @@ impl Cluster {
         fs::write(&file, settings).unwrap();
         let mut command = self.site.command(&binary("hsm-kms"), &["run", "--config"]);
         let mut program = Program::start(command.arg(file).stderr(File::create(&log).unwrap()));
-        let url = wait::until("the gateway listens", wait::PATIENCE, || {
+        let url = wait::until("the gateway listens", wait::DEFAULT_TIMEOUT, || {
             let ended = program.child().try_wait().unwrap();
             let said = fs::read_to_string(&log).unwrap();
             assert_eq!(ended, None, "{said}");

@@ -244,7 +244,7 @@ impl<'a> Machine<'a> {
 #[track_caller]
 fn await_success(what: &str, command: &mut Command) -> String {
     let mut last_error = String::new();
-    wait::until(what, wait::PATIENCE, || {
+    wait::until(what, wait::DEFAULT_TIMEOUT, || {
         let finished = run(command);
         if finished.stderr != last_error {
             eprintln!("{what}: {}", finished.stderr.trim());

@@ -34,8 +34,8 @@ fn hosts_can_be_killed_frozen_and_cut_off() {
         network.cut(1, cut);
         assert!(!can_write(&hosts[0]), "{cut:?}");
         etcd.await_member(&hosts[1]);
-        wait::patiently("the others write", || can_write(&hosts[1]));
-        network.mend();
+        wait::eventually("the others write", || can_write(&hosts[1]));
+        network.heal();
         etcd.await_member(&hosts[0]);
     }
 
@@ -83,7 +83,7 @@ fn an_owner() {
     let network = Network::create();
     let host = Host::boot(&network, 1, directory.path());
     host.start("sleep", Path::new("sleep"), &["600".to_owned()]);
-    let first = host.namespaces().first();
+    let first = host.namespaces().init_pid();
     let children = format!("/proc/{first}/task/{first}/children");
     let pid = wait::until("it sleeps", Duration::from_secs(10), || {
         std::fs::read_to_string(&children).ok()?.split_whitespace().next()?.parse::<i32>().ok()

@@ -11,7 +11,7 @@ use crate::fixture::{self, with_one_etcd};
 #[track_caller]
 fn eventually(mut command: impl FnMut() -> Finished) -> String {
     let mut printed = String::new();
-    wait::patiently("the command succeeds", || {
+    wait::eventually("the command succeeds", || {
         let ended = command();
         eprint!("{}", ended.stderr);
         printed = ended.stdout;
@@ -37,7 +37,7 @@ fn has(machine: &Machine, label: &str) -> bool {
 
 #[track_caller]
 fn await_trouble(machine: &Machine, words: &str) {
-    wait::patiently(words, || machine.status()["trouble"].to_string().contains(words));
+    wait::eventually(words, || machine.status()["trouble"].to_string().contains(words));
 }
 
 /// Stops etcd, runs a line of the shell on its data, and starts it.
@@ -53,11 +53,11 @@ fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
     let cluster = fixture::boot(with_one_etcd(3));
     let [first, second, third] = [1, 2, 3].map(|host| cluster.machine(host));
     cluster.start_etcd();
-    cluster.found();
+    cluster.bootstrap();
     first.publish();
     second.join();
     make(second, "made-on-second");
-    wait::patiently("only the last machine takes the cluster with it", || {
+    wait::eventually("only the last machine takes the cluster with it", || {
         second.store("leave --last").stderr.contains("other machines remain")
     });
 
@@ -68,7 +68,7 @@ fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
     assert_eq!(second.status()["standing"], "own");
     third.join();
     assert_eq!(third.status()["machine"], 2);
-    wait::patiently("the machine is shown as one that has left", || {
+    wait::eventually("the machine is shown as one that has left", || {
         third.hsm_as("alice", "cluster info").stdout.contains("machine 1 (host-2) has left")
     });
     eventually(|| third.hsm_as("alice", "cluster forget 1 --yes"));
@@ -103,16 +103,16 @@ fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
         let mut series = metrics.lines().filter(|it| it.starts_with("hsm_proxy_engine_signs_for"));
         series.next()?.rsplit(' ').next()?.parse::<u32>().ok()
     };
-    wait::patiently("the gauge is full", || seconds_left() >= Some(3598));
+    wait::eventually("the gauge is full", || seconds_left() >= Some(3598));
     // The test's certificates are valid for 30 days.
-    wait::patiently("only the certificates are reported", || {
+    wait::eventually("only the certificates are reported", || {
         let ready = page("/readyz");
         ready.contains("expires within 30 days") && !ready.contains("\"problem\":\"store\"")
     });
     cluster.stop_etcd();
-    wait::patiently("the gauge counts down", || seconds_left().is_some_and(|left| left < 3597));
+    wait::eventually("the gauge counts down", || seconds_left().is_some_and(|left| left < 3597));
     for path in ["/readyz", "/status.json"] {
-        wait::patiently(path, || page(path).contains("signing stops in 3"));
+        wait::eventually(path, || page(path).contains("signing stops in 3"));
     }
     assert!(
         page("/metrics")
@@ -161,22 +161,22 @@ fn a_shared_store_that_went_back_in_time_is_mended_or_a_person_chooses() {
     make(first, "in-its-place");
     second.start_link();
     await_trouble(second, "have diverged");
-    wait::patiently("clients are told what to do", || {
+    wait::eventually("clients are told what to do", || {
         second.hsm_as("web", "key list").stderr.contains("hsm-engine store follow")
     });
-    wait::patiently("it lists what would be given up", || {
+    wait::eventually("it lists what would be given up", || {
         second.store("follow").stdout.contains("changes are only on this machine")
     });
     assert_eq!(second.status()["parted"], true);
     assert_ne!(second.store("join").code, Some(0));
-    wait::patiently("the others see that it applies nothing", || {
+    wait::eventually("the others see that it applies nothing", || {
         first.hsm_as("alice", "cluster info").stdout.contains(" 0 (")
     });
 
     eventually(|| second.store("follow --yes"));
     second.await_contact();
     assert!(has(second, "in-its-place") && !has(second, "given-up"));
-    wait::patiently("the trouble is over", || second.status()["trouble"] == Value::Null);
+    wait::eventually("the trouble is over", || second.status()["trouble"] == Value::Null);
 }
 
 #[test]
@@ -204,10 +204,10 @@ fn a_machine_that_is_cut_off_signs_after_a_restart_and_stops_after_stale_for() {
     alone.start_engines();
     for engine in ["run/engine-0.sock", "run/engine-1.sock"] {
         let line = format!("--engine {engine} --user web --peer key info www");
-        wait::patiently("the engine stops", || alone.hsm(&line).stderr.contains("(stale-for)"));
+        wait::eventually("the engine stops", || alone.hsm(&line).stderr.contains("(stale-for)"));
     }
     assert_ne!(alone.curl(alone, "/").code, Some(0));
 
-    cluster.network().mend();
+    cluster.network().heal();
     assert!(!has(alone, "www"));
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use hsm_e2e::writers::{Chance, fresh};
+use hsm_e2e::writers::{Rng, random_idempotency_key};
 use hsm_e2e::{Finished, Program, address, binary, run, tool, wait, write_private};
 use hsm_hosts::PASSWORD;
 use keycore_client::blocking::Client;
@@ -71,7 +71,7 @@ impl Etcd {
             .stderr(File::create(self.directory.path().join("log")).unwrap());
         self.program = Some(Program::start(&mut command));
         address::await_port("etcd", self.addresses[0]);
-        wait::patiently("etcd answers", || self.control(&["get", "/"]).code == Some(0));
+        wait::eventually("etcd answers", || self.control(&["get", "/"]).code == Some(0));
     }
 
     pub(crate) fn control(&self, arguments: &[&str]) -> Finished {
@@ -144,7 +144,7 @@ impl Node {
         });
         // Each machine has to have seen all the others.
         for node in &nodes {
-            wait::patiently("all machines are known", || {
+            wait::eventually("all machines are known", || {
                 let known = fs::read(node.path("state/membership.json")).unwrap_or_default();
                 let known: Value = serde_json::from_slice(&known).unwrap_or_default();
                 known["machines"].as_array().is_some_and(|machines| machines.len() == COUNT)
@@ -237,7 +237,7 @@ impl Node {
             && let Some(mut engines) = self.engines.take()
         {
             engines.signal(Signal::TERM);
-            engines.wait(wait::PATIENCE);
+            engines.wait(wait::DEFAULT_TIMEOUT);
         }
     }
 
@@ -246,7 +246,7 @@ impl Node {
     }
 
     pub(crate) fn await_engines(&self) {
-        wait::patiently("the engine listens", || self.connect().is_ok());
+        wait::eventually("the engine listens", || self.connect().is_ok());
     }
 
     /// The log of `engine` or `link`.
@@ -315,7 +315,7 @@ impl Node {
     /// Waits until `store status` has these words, and returns how it has ended.
     #[track_caller]
     pub(crate) fn await_status(&self, words: &str) -> Finished {
-        wait::until(words, wait::PATIENCE, || {
+        wait::until(words, wait::DEFAULT_TIMEOUT, || {
             Some(self.store("status")).filter(|status| status.stdout.contains(words))
         })
     }
@@ -332,7 +332,7 @@ impl Node {
     }
 
     pub(crate) fn try_generate(&self) -> Result<KeyId, Error> {
-        let idempotency_key = fresh(&mut Chance::new());
+        let idempotency_key = random_idempotency_key(&mut Rng::new());
         let label = format!("key-{:x}", u128::from_le_bytes(idempotency_key.0));
         let template = KeyTemplate::new(label.parse().unwrap(), Attributes::SIGN);
         let request = GenerateKey { idempotency_key, algorithm: KeyAlgorithm::P256, template };
@@ -341,12 +341,12 @@ impl Node {
 
     #[track_caller]
     pub(crate) fn generate(&self) -> KeyId {
-        wait::until("a key is generated", wait::PATIENCE, || self.try_generate().ok())
+        wait::until("a key is generated", wait::DEFAULT_TIMEOUT, || self.try_generate().ok())
     }
 
     #[track_caller]
     pub(crate) fn delete(&self, key: KeyId) {
-        wait::patiently("the key is deleted", || match self.call(&DeleteKey { key }) {
+        wait::eventually("the key is deleted", || match self.call(&DeleteKey { key }) {
             Err(Error::Refused(refusal)) => refusal.code == keycore_wire::RefusalCode::NotFound,
             deleted => deleted.is_ok(),
         });
@@ -370,13 +370,13 @@ impl Drop for Node {
 
 /// 32 bytes in hexadecimal that the engine accepts as a random key.
 pub(crate) fn unseal_secret(seed: u64) -> String {
-    let mut chance = Chance::seeded(seed);
+    let mut chance = Rng::seeded(seed);
     [(); 4].map(|()| format!("{:016x}", chance.below(u64::MAX))).concat()
 }
 
 #[track_caller]
 fn until_success(command: impl Fn() -> Finished) -> String {
-    wait::until("the command succeeds", wait::PATIENCE, || {
+    wait::until("the command succeeds", wait::DEFAULT_TIMEOUT, || {
         let ended = command();
         eprint!("{}", ended.stderr);
         (ended.code == Some(0)).then_some(ended.stdout)

@@ -21,10 +21,10 @@ fn a_proxy_follows_the_machines_and_starts_without_its_configured_one() {
     let cluster = fixture::boot(with_one_etcd(3));
     let [first, second, third] = [1, 2, 3].map(|host| cluster.machine(host));
     cluster.start_etcd();
-    cluster.found();
+    cluster.bootstrap();
     first.publish();
     second.join();
-    let proxy = cluster.visitor();
+    let proxy = cluster.client_host();
     let file = proxy.path("members.json");
     let more = format!("zone = \"zone-3\"\nmembers-file = {file:?}\n");
     proxy.configure_proxy(&first.addresses()[..1], &more);
@@ -40,11 +40,11 @@ fn a_proxy_follows_the_machines_and_starts_without_its_configured_one() {
     second.kill();
     let unasked = first.hsm_as("alice", "cluster forget 1");
     assert!(unasked.stderr.contains("--yes"), "{}", unasked.stderr);
-    wait::patiently("it is forgotten", || {
+    wait::eventually("it is forgotten", || {
         first.hsm_as("alice", "cluster forget 1 --yes").code == Some(0)
     });
     await_engines(proxy, &[first.addresses(), third.addresses()]);
-    wait::patiently("the file follows", || {
+    wait::eventually("the file follows", || {
         let kept = fs::read_to_string(&file).unwrap();
         kept.contains(&third.addresses()[0]) && !kept.contains(&second.addresses()[0])
     });
@@ -68,19 +68,19 @@ fn a_proxy_without_a_password_takes_its_session_to_other_machines() {
     await_preference(second, ".sock");
 
     first.hsm_as("alice", "user logout web --wait").success();
-    wait::patiently("the new session is at all engines", || {
+    wait::eventually("the new session is at all engines", || {
         let listed = data(first, "alice", "session list --of web");
         listed["sessions"][0]["engines"].as_array().is_some_and(|engines| engines.len() == 4)
     });
     second.stop_engines();
-    wait::patiently("the other machine signs", || second.curl(second, "/").code == Some(0));
+    wait::eventually("the other machine signs", || second.curl(second, "/").code == Some(0));
 }
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2"]
 fn the_library_signs_on_without_its_configured_machine() {
     let cluster = fixture::start(with_one_etcd(2));
-    let (second, visitor) = (cluster.machine(2), cluster.visitor());
+    let (second, visitor) = (cluster.machine(2), cluster.client_host());
     second.hsm_as("web", &format!("{NEW_KEY} ec")).success();
     let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(|it| cluster.path(it));
     let settings = format!(
@@ -111,7 +111,7 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     let anonymous = first.hsm("cluster info");
     assert!(anonymous.stderr.contains("requires a login"), "{}", anonymous.stderr);
     anonymous.success();
-    wait::patiently("both are in touch", || {
+    wait::eventually("both are in touch", || {
         let other = &data(first, "alice", "cluster info")["machines"][1];
         other["state"] == "in-touch" && other["zone"] == "zone-2"
     });
@@ -132,7 +132,7 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     first.hsm_as("alice", "user change-password --new-password-file new --wait").success();
 
     cluster.network().cut(2, Cut::BothWays);
-    wait::patiently("it knows that it is cut off", || {
+    wait::eventually("it knows that it is cut off", || {
         let info = second.hsm("--output json cluster info").json();
         // After stale-for it lets nobody in.
         info["data"]["contact"]["state"] == "cut-off" || refusal(second, "key list") == "CutOff"
@@ -142,7 +142,7 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     let waited = &data(first, "web", "key delete late --yes --wait")["waited"];
     assert_eq!(waited["stopped_machines"], json!([1]));
     assert_eq!(refusal(second, "key info late"), "CutOff");
-    wait::patiently("it is shown as silent", || {
+    wait::eventually("it is shown as silent", || {
         first.hsm_as("web", "cluster info").success().contains("hsm cluster forget 1")
             && data(first, "web", "session list")["machines_not_asked"][0]["machine"] == 1
     });
@@ -159,14 +159,14 @@ fn hsm_warns_of_a_clock_that_differs() {
     second.stop_link();
     second.set_clock("+15m");
     second.start_link();
-    wait::patiently("both machines see it", || {
+    wait::eventually("both machines see it", || {
         info(first).contains("the clock of machine 1 (host-2) differs")
             && info(second).contains("s ahead of most others")
     });
     second.stop_link();
     second.correct_clock();
     second.start_link();
-    wait::patiently("the warning ends", || {
+    wait::eventually("the warning ends", || {
         let info = info(first);
         info.contains("host-2") && !info.contains("differs")
     });
@@ -215,7 +215,7 @@ fn by_engine(proxy: &Machine, metric: &str) -> BTreeMap<String, u64> {
 #[track_caller]
 fn await_engines(proxy: &Machine, engines: &[[String; 2]]) {
     let up: BTreeMap<_, _> = engines.concat().into_iter().map(|engine| (engine, 1)).collect();
-    wait::patiently(&format!("the proxy uses {engines:?}"), || by_engine(proxy, "up") == up);
+    wait::eventually(&format!("the proxy uses {engines:?}"), || by_engine(proxy, "up") == up);
 }
 
 /// Waits for a row of handshakes that only engines with `near` in their names have signed.
@@ -226,7 +226,7 @@ fn await_preference(proxy: &Machine, near: &str) {
         answers.retain(|engine, _| !engine.contains(near));
         answers
     };
-    wait::patiently("the near engines sign", || {
+    wait::eventually("the near engines sign", || {
         let before = of_others();
         !before.is_empty() && (0..6).all(|_| of_others() == before)
     });

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use hsm_e2e::wait;
-use hsm_e2e::writers::{Chance, fresh};
+use hsm_e2e::writers::{Rng, random_idempotency_key};
 use keycore_wire::{FindKey, KeyId, KeySelector, RotateKey};
 use tempfile::TempDir;
 
@@ -44,7 +44,7 @@ struct World {
     /// An etcd that the cluster must never write its records to.
     stray: Etcd,
     snapshots: TempDir,
-    chance: Chance,
+    chance: Rng,
     /// Acknowledged keys that must sign on all machines.
     live: Vec<KeyId>,
     /// Rotated keys whose grace period has not ended.
@@ -80,7 +80,7 @@ fn simulate(mut actions: Vec<Action>) {
         etcd,
         stray: Etcd::start(&[]),
         snapshots: tempfile::tempdir().unwrap(),
-        chance: Chance::seeded(seed),
+        chance: Rng::seeded(seed),
         live: Vec::new(),
         retired: Vec::new(),
         deleted: Vec::new(),
@@ -119,7 +119,7 @@ impl World {
         let victim = self.live.swap_remove(victim);
         self.nodes[deleter].delete(victim);
         let made = self.nodes[maker].generate();
-        wait::patiently("all machines know", || self.nodes.iter().all(|node| node.signs(made)));
+        wait::eventually("all machines know", || self.nodes.iter().all(|node| node.signs(made)));
         self.live.push(made);
         self.deleted.push(victim);
     }
@@ -149,7 +149,7 @@ impl World {
                 }
                 self.nodes[machine].restore(&state);
                 self.nodes[machine].start();
-                wait::patiently("the engine reports that its audit log is older", || {
+                wait::eventually("the engine reports that its audit log is older", || {
                     self.assert_no_deleted_key_signs(&self.nodes[machine]);
                     (0..3).for_each(|machine| drop(self.follow_advice(machine)));
                     self.reported_rollbacks > reported
@@ -176,7 +176,7 @@ impl World {
 
     fn commit_without(&mut self, stopped: usize) {
         let made = self.nodes[(stopped + 1) % 3].generate();
-        wait::patiently("both know the key", || self.nodes[(stopped + 2) % 3].signs(made));
+        wait::eventually("both know the key", || self.nodes[(stopped + 2) % 3].signs(made));
         self.live.push(made);
     }
 
@@ -185,7 +185,7 @@ impl World {
         let mut clone = Node::new(&self.etcd);
         clone.restore(state);
         clone.start();
-        wait::patiently("the clone is shut out", || {
+        wait::eventually("the clone is shut out", || {
             self.assert_no_deleted_key_signs(&clone);
             assert!(clone.try_generate().is_err(), "the clone accepts changes");
             clone.log("link").contains("is in use by")
@@ -202,16 +202,19 @@ impl World {
         node.clock = Some("-2d");
         node.start();
         let key = node.generate();
-        let idempotency_key = fresh(&mut self.chance);
+        let idempotency_key = random_idempotency_key(&mut self.chance);
         let _refused = node.call(&RotateKey { idempotency_key, key, grace_secs: 86_400 });
         self.retired.push(key);
         // The others delete a key that is due, so they have also considered the first one.
         let other = &self.nodes[(machine + 1) % 3];
         let due = other.generate();
-        let rotation =
-            RotateKey { idempotency_key: fresh(&mut self.chance), key: due, grace_secs: 1 };
-        wait::patiently("the key is rotated", || other.call(&rotation).is_ok());
-        wait::patiently("the key is deleted", || !exists(other, due));
+        let rotation = RotateKey {
+            idempotency_key: random_idempotency_key(&mut self.chance),
+            key: due,
+            grace_secs: 1,
+        };
+        wait::eventually("the key is rotated", || other.call(&rotation).is_ok());
+        wait::eventually("the key is deleted", || !exists(other, due));
         let node = &mut self.nodes[machine];
         node.stop();
         node.clock = None;
@@ -227,7 +230,7 @@ impl World {
     /// Points one link at the stray etcd until the advice is to check the link's settings.
     fn misdirect(&mut self, machine: usize) {
         self.relink(machine, &[self.stray.url()]);
-        wait::patiently("the operator is sent to link.toml", || {
+        wait::eventually("the operator is sent to link.toml", || {
             let advice = self.follow_advice(machine);
             assert!(self.nodes[machine].try_generate().is_err(), "two halves accept changes");
             advice.contains("check link.toml")
@@ -262,7 +265,7 @@ impl World {
     /// Follows advice until each machine has made a change, and all have every key.
     fn converge(&mut self) {
         let mut has_changed = [false; 3];
-        wait::patiently("all machines accept changes and have all keys", || {
+        wait::eventually("all machines accept changes and have all keys", || {
             for (machine, has_changed) in has_changed.iter_mut().enumerate() {
                 self.follow_advice(machine);
                 self.assert_no_deleted_key_signs(&self.nodes[machine]);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
-use hsm_e2e::writers::{Chance, History, Recorded, Writer};
+use hsm_e2e::writers::{AuditRecords, History, Rng, Writer};
 use hsm_e2e::{run, tool, wait};
 use hsm_hosts::{Cluster, ClusterOptions, Cut, Machine, PASSWORD, TLS_NAME};
 use keycore_client::{Endpoint, TlsFiles};
@@ -58,11 +58,11 @@ fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
             .map(|(machine, index)| scope.spawn(move || contest.contend(machine, index, stop)))
             .collect();
         let beside = PROXIES.map(|host| cluster.machine(host)).to_vec();
-        let loads = [beside, vec![cluster.visitor()]]
+        let loads = [beside, vec![cluster.client_host()]]
             .map(|proxies| scope.spawn(move || handshakes::make(cluster, &proxies, stop)));
 
         // Five outages and three hosts: fifteen rounds have each pair.
-        let first = usize::try_from(Chance::new().below(3)).unwrap();
+        let first = usize::try_from(Rng::new().below(3)).unwrap();
         let rounds = OUTAGES.iter().cycle().zip(cluster.machines().iter().cycle().skip(first));
         let began = Instant::now();
         for (round, (&outage, victim)) in rounds.enumerate() {
@@ -96,11 +96,11 @@ fn start() -> Cluster {
     }
     cluster.start();
     for machine in PROXIES.map(|host| cluster.machine(host)) {
-        machine.let_proxy_keep_members();
+        machine.enable_members_file();
         machine.start_proxy();
     }
     // This proxy survives every outage, so its clients need no other. It is told of one engine.
-    let visitor = cluster.visitor();
+    let visitor = cluster.client_host();
     visitor.configure_proxy(&cluster.machine(1).addresses()[..1], "");
     visitor.start_proxy();
     await_all_engines(visitor);
@@ -109,7 +109,7 @@ fn start() -> Cluster {
 
 /// Waits until a proxy uses all six engines.
 fn await_all_engines(proxy: &Machine) {
-    wait::patiently("the proxy uses all engines", || {
+    wait::eventually("the proxy uses all engines", || {
         let is_up = |line: &&str| line.starts_with("hsm_proxy_engine_up") && line.ends_with(" 1");
         proxy.curl(proxy, "/metrics").stdout.lines().filter(is_up).count() == 6
     });
@@ -127,13 +127,13 @@ fn start_writers<'a>(
             machine.enter_network();
             Writer::new(&format!("writer-{}", machine.number()), "alice", PASSWORD, &endpoints)
         });
-        let writer = new.join().unwrap().of_shared_store(PAUSE);
+        let writer = new.join().unwrap().with_shared_store(PAUSE);
         scope.spawn(move || {
             machine.enter_network();
             writer.write_until(stop)
         })
     };
-    local.chain([(cluster.visitor(), remote_endpoints(cluster))]).map(start).collect()
+    local.chain([(cluster.client_host(), remote_endpoints(cluster))]).map(start).collect()
 }
 
 fn remote_endpoints(cluster: &Cluster) -> Vec<Endpoint> {
@@ -159,7 +159,7 @@ fn suffer(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage
     contest.await_changes(&others);
     let went_on = began.elapsed();
     thread::sleep(OUTAGE.saturating_sub(went_on));
-    wait::patiently("etcd is compacted", || cluster.etcd().compact(others[0]));
+    wait::eventually("etcd is compacted", || cluster.etcd().compact(others[0]));
     if has_proxy && matches!(outage, Outage::CutOff(_)) {
         // Clients in its own zone are still served.
         victim.curl(victim, "/readyz").success();
@@ -169,7 +169,7 @@ fn suffer(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage
     match outage {
         Outage::Killed => victim.revive(),
         Outage::Frozen => victim.thaw(),
-        Outage::CutOff(_) => cluster.network().mend(),
+        Outage::CutOff(_) => cluster.network().heal(),
     }
     if has_proxy {
         // As after a boot: its own engines are not in contact yet.
@@ -178,7 +178,7 @@ fn suffer(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage
     contest.await_changes(&[victim]);
     let back = ended.elapsed();
     cluster.etcd().await_member(victim);
-    await_all_engines(cluster.visitor());
+    await_all_engines(cluster.client_host());
     println!(
         "         changes went on after {went_on:.1?}; on this host {back:.1?} after its return"
     );
@@ -194,7 +194,7 @@ fn await_equal_copies(cluster: &Cluster) {
         let mut sqlite = Command::new("sqlite3");
         run(sqlite.args(["-readonly", "-cmd", ".timeout 30000"]).arg(copy).arg(DIGEST)).success()
     };
-    wait::patiently("all copies are equal", || {
+    wait::eventually("all copies are equal", || {
         let first = digest(1);
         first == digest(2) && first == digest(3)
     });
@@ -212,10 +212,10 @@ fn check_changes(cluster: &Cluster, histories: &[History]) {
 }
 
 fn check_audit(cluster: &Cluster, histories: &[History]) {
-    let mut recorded = Recorded::default();
+    let mut recorded = AuditRecords::default();
     for machine in cluster.machines() {
         // A login takes a commit, and on a busy machine etcd may be silent for a moment.
-        wait::patiently("alice logs in", || machine.hsm_as("alice", "login").code == Some(0));
+        wait::eventually("alice logs in", || machine.hsm_as("alice", "login").code == Some(0));
         machine.hsm("audit verify --dir state/audit --live").success();
     }
     for machine in cluster.machines() {
@@ -224,7 +224,7 @@ fn check_audit(cluster: &Cluster, histories: &[History]) {
             ["GenerateKey", "DeleteKey", "UserCreate", "UserDelete", "UserChangePassword"];
         let changes = changes.join(" --operation ");
         // User by user, because the last 100,000 records of all don't go back for hours.
-        let writers = [machine, cluster.visitor()].map(|it| format!("writer-{}", it.number()));
+        let writers = [machine, cluster.client_host()].map(|it| format!("writer-{}", it.number()));
         for user in ["alice", &writers[0], &writers[1]] {
             let tail = "audit tail --dir state/audit --count 100000 --output json";
             recorded

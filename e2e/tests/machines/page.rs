@@ -21,7 +21,7 @@ fn the_first_machine_is_set_up_as_the_page_says() {
     tool::require("etcd");
     let machine = Machine::with_library();
     machine.run(START_ETCD).success();
-    wait::patiently("etcd serves", || {
+    wait::eventually("etcd serves", || {
         machine.run("grep 'serving client' /run/etcd.log").code == Some(0)
     });
     let instead = [
@@ -32,7 +32,7 @@ fn the_first_machine_is_set_up_as_the_page_says() {
     ];
     machine.follow(&[PAGE], "### On every machine", &instead);
     let status = "hsm-engine store status --config /etc/hsm-engine/engine.toml";
-    wait::patiently("the link is connected", || {
+    wait::eventually("the link is connected", || {
         machine.run(status).stdout.contains("hsm-store-link is connected: etcd")
     });
     let screen = machine.follow(&[PAGE], "### The first machine publishes its store", &[]);
@@ -41,7 +41,7 @@ fn the_first_machine_is_set_up_as_the_page_says() {
     // Root has run the commands, and the engines' own user can still open all files.
     machine.run(&format!("systemctl stop hsm-engine && {status}")).success();
     machine.run("systemctl start hsm-engine").success();
-    wait::patiently("the machine is in touch", || {
+    wait::eventually("the machine is in touch", || {
         let info = machine.run("hsm cluster info").stdout;
         info.contains("in-touch") && info.contains("tcp://127.0.0.7:2224")
     });

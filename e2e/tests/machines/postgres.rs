@@ -46,7 +46,7 @@ fn keys_sign_everywhere_and_survive_a_standby_that_was_behind() {
 fn generate(machine: &Machine, label: &str) {
     let line =
         format!("key generate-asymmetric-pair ec --curve p256 --label {label} --usage tls-server");
-    wait::patiently("the key is made", || {
+    wait::eventually("the key is made", || {
         machine.hsm_as("web", &line).code == Some(0)
             || machine.hsm_as("web", &format!("key info {label}")).code == Some(0)
     });
@@ -55,7 +55,7 @@ fn generate(machine: &Machine, label: &str) {
 /// Signs a certificate request, which openssl verifies.
 fn sign(machine: &Machine, label: &str) {
     let line = format!("cert csr --key {label} --dns {label}.hsm.test --out {label}.csr");
-    wait::patiently("the key signs", || machine.hsm_as("web", &line).code == Some(0));
+    wait::eventually("the key signs", || machine.hsm_as("web", &line).code == Some(0));
     let verified = machine.run(&format!("openssl req -in {label}.csr -verify -noout 2>&1"));
     assert!(verified.contains("verify OK"), "{verified}");
 }

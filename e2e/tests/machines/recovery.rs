@@ -13,7 +13,7 @@ fn an_old_snapshot_is_overwritten_by_the_newest_machine_only() {
     etcd.save(&snapshot);
     first.delete(deleted);
     let seen = first.generate();
-    wait::patiently("both machines have the key", || second.signs(seen));
+    wait::eventually("both machines have the key", || second.signs(seen));
     second.stop_link();
     let newest = [first.generate(), first.generate()];
     etcd.stop();
@@ -34,7 +34,9 @@ fn an_old_snapshot_is_overwritten_by_the_newest_machine_only() {
     assert!(count >= 4 && offer.contains("would work again"), "{offer}");
 
     first.insist("publish --replace");
-    wait::patiently("the other machine catches up", || newest.iter().all(|key| second.signs(*key)));
+    wait::eventually("the other machine catches up", || {
+        newest.iter().all(|key| second.signs(*key))
+    });
     assert!(!first.signs(deleted) && !second.signs(deleted));
     second.generate();
     // One copy when it joined, and one now. A third would wait for its own lock.
@@ -56,7 +58,7 @@ fn a_lost_store_is_filled_without_a_dead_machine_once_the_operator_accepts_that(
     first.insist("publish");
     first.generate();
     second.start();
-    wait::patiently("the machine returns", || second.signs(key));
+    wait::eventually("the machine returns", || second.signs(key));
 }
 
 #[test]
@@ -69,7 +71,7 @@ fn a_store_with_missing_records_is_not_joined_and_is_filled_again() {
     second.start();
     second.await_engines();
     let join_fails = || {
-        wait::patiently("the join fails", || {
+        wait::eventually("the join fails", || {
             let joined = second.store("join");
             assert_ne!(joined.code, Some(0), "{joined:?}");
             joined.stderr.contains("missing or altered")
@@ -83,7 +85,7 @@ fn a_store_with_missing_records_is_not_joined_and_is_filled_again() {
     let checked = first.run("hsm-store-link", "check --config link.toml");
     assert!(checked.code == Some(70) && checked.stderr.contains("lost records"), "{checked:?}");
 
-    wait::patiently("the store is filled", || first.store("publish").stdout.contains("has all"));
+    wait::eventually("the store is filled", || first.store("publish").stdout.contains("has all"));
     second.insist("join");
     second.admin("user list");
     let info = second.hsm(&format!("--user web --password-file password key info id:{key}"));
@@ -115,7 +117,7 @@ fn a_machine_stays_out_of_another_cluster_and_keeps_its_records() {
         node.configure_engines("");
         node.start();
     }
-    wait::patiently("both have their records", || first.signs(key) && second.signs(key));
+    wait::eventually("both have their records", || first.signs(key) && second.signs(key));
     let entries = etcd.control(&["get", "--prefix", "--keys-only", "/hsm/other/machine/"]);
     assert_eq!(entries.success().trim(), "/hsm/other/machine/0");
 
@@ -153,7 +155,7 @@ fn a_machine_that_missed_a_new_unseal_secret_catches_up_first() {
     second.start_engines();
     hsm_e2e::address::await_socket("the link's socket", &second.path("run/link-0.sock"));
     second.start_link();
-    wait::patiently("the machine serves", || second.signs(key));
+    wait::eventually("the machine serves", || second.signs(key));
 }
 
 #[test]
@@ -163,7 +165,7 @@ fn a_full_etcd_and_an_unwritable_copy_are_named() {
     let [first, mut second] = Node::cluster(&etcd);
     let key = first.generate();
     let refusal = |node: &Node, words: &str| {
-        wait::patiently(words, || {
+        wait::eventually(words, || {
             node.try_generate().is_err_and(|it| it.to_string().contains(words))
         });
     };
@@ -176,18 +178,20 @@ fn a_full_etcd_and_an_unwritable_copy_are_named() {
     second.generate();
 
     let filler = "x".repeat(120_000);
-    wait::patiently("etcd is full", || etcd.control(&["put", "filler", &filler]).code != Some(0));
+    wait::eventually("etcd is full", || etcd.control(&["put", "filler", &filler]).code != Some(0));
     refusal(&first, "etcd is full");
     assert_eq!(first.await_status("etcd is full").code, Some(69));
     let checked = first.run("hsm-store-link", "check --config link.toml");
     assert!(checked.code == Some(70) && checked.stderr.contains("etcd is full"), "{checked:?}");
     second.stop_link();
     second.start_link();
-    wait::patiently("the link says why", || second.log("link").matches("etcd is full").count() > 1);
+    wait::eventually("the link says why", || {
+        second.log("link").matches("etcd is full").count() > 1
+    });
     second.await_status("It is in contact");
     refusal(&second, "etcd is full");
     assert!(second.signs(key));
-    wait::patiently("nobody is called gone", || {
+    wait::eventually("nobody is called gone", || {
         let info = first.hsm("--user web --peer cluster info").stdout;
         info.contains("but not write to it") && !info.contains("cluster forget")
     });

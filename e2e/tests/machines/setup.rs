@@ -17,7 +17,7 @@ fn machines_that_have_joined_serve_the_keys_of_the_first() {
     }
 
     cluster.machine(1).kill();
-    let visitor = cluster.visitor();
+    let visitor = cluster.client_host();
     visitor.configure_proxy(&cluster.machine(3).addresses(), "");
     visitor.start_proxy();
     let metrics = cluster.machine(2).curl(visitor, "/metrics").success();
@@ -25,5 +25,5 @@ fn machines_that_have_joined_serve_the_keys_of_the_first() {
 
     cluster.machine(1).revive();
     let line = format!("--engine {} key info www", cluster.machine(1).addresses()[0]);
-    wait::patiently("the first is back", || visitor.hsm_as("web", &line).code == Some(0));
+    wait::eventually("the first is back", || visitor.hsm_as("web", &line).code == Some(0));
 }

@@ -98,7 +98,7 @@ fn any_proxy_answers_the_authority_and_finishes_the_renewal_of_a_machine_that_di
         tls_port: 443,
         lifetime: 3600,
         bad_nonces: 5,
-        slowness: 0,
+        max_validation_delay: 0,
     };
     let address = survivor.address();
     let mut authority = Authority::prepare_at(address, tools, &cluster.path(""), options);
@@ -122,7 +122,7 @@ fn any_proxy_answers_the_authority_and_finishes_the_renewal_of_a_machine_that_di
 
     dying.write("hang", "");
     survivor.hsm_as("web", "site renew *.wild.hsm.test").success();
-    wait::patiently("the order is begun", || dying.path("hanging").exists());
+    wait::eventually("the order is begun", || dying.path("hanging").exists());
     assert_eq!(site(survivor, "*.wild.hsm.test")["state"], "renewing");
     configure(survivor, &dns_settings(survivor, &authority));
     survivor.signal("proxy", "HUP");

@@ -271,7 +271,7 @@ fn a_session_with_keys_ends_with_all_its_processes() {
 
     let killed = [0, 1].map(|replica| (replica, token.site().kill(replica)));
     for (replica, killed) in killed {
-        token.site().await_another(replica, killed);
+        token.site().await_replacement(replica, killed);
     }
     for _ in 0..10 {
         use_key(&session, key).unwrap();

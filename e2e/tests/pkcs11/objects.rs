@@ -11,7 +11,7 @@ use cryptoki::object::{
     Attribute, AttributeType, CertificateType, KeyType, ObjectClass, ObjectHandle,
 };
 use cryptoki::session::Session;
-use hsm_e2e::{SelfMadeKey, Token, TokenOptions, files, needle, tool, wait};
+use hsm_e2e::{ExternalKey, Token, TokenOptions, files, needle, tool, wait};
 use keycore_wire::{Attributes, DeleteKey, FindKey, KeyAlgorithm, KeySelector};
 use rustix::process::Signal;
 use rustls_pki_types::CertificateDer;
@@ -262,7 +262,7 @@ fn a_copy_of_a_sessions_key_stays_when_the_original_is_destroyed() {
 fn an_imported_key_and_its_certificate_are_found_together() {
     let openssl = tool::require("openssl");
     let token = Token::start();
-    let made = SelfMadeKey::generate(&openssl, &token.site().path(""));
+    let made = ExternalKey::generate(&openssl, &token.site().path(""));
     let certificate = CertificateDer::from_pem_file(&made.certificate).unwrap();
     let library = token.open();
     let session = library.session();

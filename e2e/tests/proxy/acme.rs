@@ -38,7 +38,13 @@ impl Front {
 
     fn options(&self) -> AuthorityOptions {
         let (http_port, tls_port) = (self.plain.port(), self.tls.port());
-        AuthorityOptions { http_port, tls_port, lifetime: 3600, bad_nonces: 30, slowness: 0 }
+        AuthorityOptions {
+            http_port,
+            tls_port,
+            lifetime: 3600,
+            bad_nonces: 30,
+            max_validation_delay: 0,
+        }
     }
 
     /// Configures two sites: localhost with a certificate from a file, and one with ACME.
@@ -209,13 +215,13 @@ fn failures_leave_the_others_and_what_is_there_and_http_challenges_come_at_last(
     assert!(front.metrics().contains("hsm_proxy_handshakes_total{result=\"no-certificate\"} 1\n"));
 
     // The authority starts, but one of the names has another server's address.
-    authority.let_name_have(&format!("www.{HOST}."), Some("127.0.0.2"));
+    authority.set_address(&format!("www.{HOST}."), Some("127.0.0.2"));
     authority.start();
     wait::until("the log says that a name is not proven", TIMEOUT, || {
         front.log().contains(&format!("could not validate www.{HOST}")).then_some(())
     });
     assert!(front.certificate().is_none());
-    authority.let_name_have(&format!("www.{HOST}."), None);
+    authority.set_address(&format!("www.{HOST}."), None);
     front.await_served(&authority.root());
 
     // Without the authority the existing certificate is served, even after a restart.
@@ -243,7 +249,7 @@ fn an_order_outlives_a_killed_engine_and_a_killed_proxy() {
     let mut authority = Authority::prepare(
         tools,
         directory.path(),
-        AuthorityOptions { slowness: 8, ..front.options() },
+        AuthorityOptions { max_validation_delay: 8, ..front.options() },
     );
     authority.start();
     front.configure(&stack, &upstream.url(), &authority.settings());

@@ -36,7 +36,7 @@ fn a_browser_has_a_page_with_many_parts_over_http_2() {
     hash.args(["-c", pipeline]).arg(&openssl).arg(stack.state_dir().join("localhost.pem"));
     let pinned = |hash: &str| format!("--ignore-certificate-errors-spki-list={}", hash.trim());
     let look =
-        |hash: &str| browser.look(SIZE, &stack.url("/"), &["--dump-dom", &pinned(hash)]).success();
+        |hash: &str| browser.load(SIZE, &stack.url("/"), &["--dump-dom", &pinned(hash)]).success();
 
     let document = look(&run(&mut hash).success());
     assert!(document.contains("11010010; took 300000 bytes; h2; true; true"), "{document}");

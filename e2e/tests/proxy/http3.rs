@@ -106,7 +106,7 @@ fn reloads_and_upgrades_end_connections_only_in_order() {
         }
         served();
         serving.signal(Signal::USR2);
-        std::mem::replace(&mut serving, Orphan(site.front.successor())).gone();
+        std::mem::replace(&mut serving, Orphan(site.front.successor())).await_exit();
     }
     served();
     end(passing);

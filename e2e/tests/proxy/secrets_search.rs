@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hsm_e2e::needle::{Needle, forms};
-use hsm_e2e::{SelfMadeKey, Stack, binary, files, memory, run, tool, wait};
+use hsm_e2e::{ExternalKey, Stack, binary, files, memory, run, tool, wait};
 use rustix::process::Signal;
 
 /// A process whose memory is searched.
@@ -33,7 +33,7 @@ fn keys_are_in_the_engines_alone_and_passwords_in_no_engine_and_neither_in_any_f
     tool::require_root();
     let openssl = tool::require("openssl");
     let outside = tempfile::tempdir().unwrap();
-    let key = SelfMadeKey::generate(&openssl, outside.path());
+    let key = ExternalKey::generate(&openssl, outside.path());
     let stack = Stack::start();
     let secrets = stack.state_dir().join("secrets");
     let import = ["key", "import", "--label", "self-made", "--file"];

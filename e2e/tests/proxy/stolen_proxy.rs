@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hsm_e2e::front::configuration;
 use hsm_e2e::needle::{Needle, forms};
-use hsm_e2e::{SelfMadeKey, Stack, address, binary, files, memory, run, tool};
+use hsm_e2e::{ExternalKey, Stack, address, binary, files, memory, run, tool};
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, Identity};
 use keycore_wire::{
@@ -107,7 +107,7 @@ fn the_key_is_in_no_file_and_not_in_the_proxys_memory() {
     tool::require_root();
     let openssl = tool::require("openssl");
     let directory = tempfile::tempdir().unwrap();
-    let key = SelfMadeKey::generate(&openssl, directory.path());
+    let key = ExternalKey::generate(&openssl, directory.path());
     let stack = Stack::start();
     let import = ["key", "import", "--label", "self-made", "--usage", "tls-server", "--file"];
     run(stack.hsm_as("web").args(import).arg(&key.pem)).success();
@@ -163,7 +163,7 @@ fn the_key_is_in_no_file_and_not_in_the_proxys_memory() {
 fn serve(
     stack: &Stack,
     directory: &std::path::Path,
-    key: &SelfMadeKey,
+    key: &ExternalKey,
 ) -> (hsm_e2e::Program, SocketAddr) {
     let [address] = address::free();
     let file = directory.join("second.toml");
@@ -179,7 +179,7 @@ fn serve(
 /// Sends an unfinished request with the key's bytes in hexadecimal in a header.
 fn plant(
     address: SocketAddr,
-    key: &SelfMadeKey,
+    key: &ExternalKey,
 ) -> rustls::StreamOwned<rustls::ClientConnection, std::net::TcpStream> {
     use rustls_pki_types::pem::PemObject;
     use std::io::{Read, Write};

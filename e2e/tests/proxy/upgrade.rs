@@ -15,12 +15,12 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
         (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
     let mut front = Front::start(&stack, directory.path(), &upstream.url());
     let load = Load::start(front.address, &stack.ca());
-    load.go_on();
+    load.await_progress();
 
     front.program().signal(Signal::USR2);
     let second = Orphan(front.successor());
     assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0), "the first one has drained");
-    load.go_on();
+    load.await_progress();
 
     // A new process that can't start: the old one continues.
     let good = configuration(&stack, &front.certificate, front.address, &upstream.url());
@@ -28,19 +28,19 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
     second.signal(Signal::USR2);
     let message = front.reloaded(); // the second one sees the file, too
     assert!(message.contains("missing.pem"), "{message}");
-    load.go_on();
+    load.await_progress();
     assert!(wait::is_running(second.0));
 
     replace(&front.file, good);
     assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
     second.signal(Signal::USR2);
     let third = Orphan(front.successor());
-    second.gone();
-    load.go_on();
+    second.await_exit();
+    load.await_progress();
     load.end();
     third.signal(Signal::TERM);
     assert_eq!(front.next_message(), "STOPPING=1");
-    third.gone();
+    third.await_exit();
     assert!(TcpStream::connect(front.address).is_err(), "nobody listens any more");
 }
 
@@ -61,10 +61,10 @@ fn a_certificate_that_is_better_than_its_file_is_handed_on() {
     assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0));
     // These clients trust only the former certificate.
     let load = Load::start(front.address, &stack.ca());
-    load.go_on();
+    load.await_progress();
     load.end();
     second.signal(Signal::TERM);
-    second.gone();
+    second.await_exit();
 }
 
 /// The running child process of a process.
@@ -99,7 +99,7 @@ fn whoever_ends_the_proxy_ends_the_one_that_is_about_to_take_over() {
         stack.signal_engine(replica, Signal::CONT);
     }
     assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0), "it has drained");
-    second.gone();
+    second.await_exit();
     assert!(TcpStream::connect(front.address).is_err(), "nobody listens any more");
 }
 
@@ -114,7 +114,8 @@ fn a_service_manager_may_hold_the_socket() {
     let mut command = Command::new("sh");
     command.args(["-c", "LISTEN_PID=$$ LISTEN_FDS=1 exec \"$0\" \"$@\" 3<&0 0</dev/null"]);
     command.arg(binary("hsm-proxy")).stdin(OwnedFd::from(listener.try_clone().unwrap()));
-    let mut front = Front::start_by(command, address, &stack, directory.path(), &upstream.url());
+    let mut front =
+        Front::start_with_command(command, address, &stack, directory.path(), &upstream.url());
     front.get(&stack, &curl);
 
     // While it is restarted, clients wait in the kernel's queue.

@@ -26,7 +26,8 @@ fn a_container_outlives_the_process_that_it_began_with() {
     let mut container = Command::new("unshare");
     container.args(["--pid", "--fork", "--kill-child", "--mount-proc"]).arg(binary("hsm-proxy"));
     let [address] = address::free();
-    let mut front = Front::start_by(container, address, &stack, directory.path(), &upstream.url());
+    let mut front =
+        Front::start_with_command(container, address, &stack, directory.path(), &upstream.url());
     let outside = front.program().pid().as_raw_pid();
     let [first] = children(outside)[..] else { panic!("one process is in the container") };
     let signal = |signal| kill_process(Pid::from_raw(first).unwrap(), signal).unwrap();

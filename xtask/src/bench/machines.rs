@@ -19,7 +19,7 @@ use crate::error::Error;
 pub(super) fn run(bench: &Bench, keys: u64, programs: &Path, root: &Path) -> Result<(), Error> {
     let single = hosts::boot(programs, 1, 0)?;
     single.machine(1).configure_engines("");
-    single.found();
+    single.bootstrap();
     let shared = hosts::boot(programs, 3, 3)?;
     revocation::prepare(&shared);
     shared.start();

@@ -19,7 +19,7 @@ pub(super) fn run(programs: &Path, machines: u8) -> Result<(), Error> {
     let cluster = Cluster::boot(programs, options);
     cluster.start();
     for machine in cluster.machines() {
-        machine.let_proxy_keep_members();
+        machine.enable_members_file();
         machine.start_proxy();
     }
 
@@ -69,7 +69,8 @@ fn obey(cluster: &Cluster, line: &str) -> Option<()> {
 fn shell_functions(cluster: &Cluster, programs: &Path) -> String {
     let (root, programs) = (cluster.path(""), programs.display());
     let root = root.display();
-    let visitor = format!("nsenter --net --target {}", cluster.visitor().namespaces().first());
+    let visitor =
+        format!("nsenter --net --target {}", cluster.client_host().namespaces().init_pid());
     let proxies: Vec<_> =
         cluster.machines().iter().map(|machine| format!("{}:443", machine.address())).collect();
     let proxies = proxies.join(" --fallback ");

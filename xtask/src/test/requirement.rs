@@ -152,8 +152,8 @@ impl Requirement {
             Kind::Pypi => pypi::is_installed(workspace.target()),
             Kind::KmsClients => pypi::kms::is_installed(workspace.target()),
             Kind::Root => is_root(),
-            Kind::Privileged => is_root() && namespaces::may_be_made(),
-            Kind::Namespaces if namespaces::may_be_made() => true,
+            Kind::Privileged => is_root() && namespaces::can_create(),
+            Kind::Namespaces if namespaces::can_create() => true,
             Kind::Namespaces | Kind::UserNamespaces => {
                 let user = ["--user", "--map-root-user"];
                 let others = ["--net", "--pid", "--fork", "--mount-proc", "true"];

@@ -60,17 +60,17 @@ impl Instance {
              ip address flush eth0; ip address add {address}/16 dev eth0"
         );
         namespaces.in_network(&["sh", "-ec", &connect]);
-        let name = format!("/proc/{}/comm", namespaces.first());
+        let name = format!("/proc/{}/comm", namespaces.init_pid());
         self.namespaces = Some(namespaces);
-        wait::patiently("systemd runs", || fs::read_to_string(&name).unwrap() == "systemd\n");
-        wait::patiently("it boots", || {
+        wait::eventually("systemd runs", || fs::read_to_string(&name).unwrap() == "systemd\n");
+        wait::eventually("it boots", || {
             self.run("systemctl is-active basic.target").code == Some(0)
         });
     }
 
     /// Waits as CloudFormation does.
     pub(super) fn await_signal(&self) {
-        let signal = wait::until("the machine's signal", 10 * wait::PATIENCE, || {
+        let signal = wait::until("the machine's signal", 10 * wait::DEFAULT_TIMEOUT, || {
             std::thread::sleep(std::time::Duration::from_millis(200));
             fs::read_to_string(self.folder.with_extension("signal"))
                 .ok()
@@ -81,7 +81,7 @@ impl Instance {
 
     /// Runs lines of a shell as root.
     pub(super) fn run(&self, lines: &str) -> Finished {
-        let first = self.namespaces.as_ref().unwrap().first().to_string();
+        let first = self.namespaces.as_ref().unwrap().init_pid().to_string();
         let mut shell = Command::new("timeout");
         shell.args(["600", "nsenter", "--all", "--target", &first, "env", "-i", "HOME=/root"]);
         shell.arg("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin");

@@ -43,14 +43,14 @@ impl Pod {
         let name = text(&manifest["metadata"]["name"]);
         let namespaces = Namespaces::with_shell(&["--net", "--uts"]);
         network.connect(&namespaces, host);
-        namespaces.tell(&format!("hostname {name}"));
+        namespaces.send_line(&format!("hostname {name}"));
         let folder = operator.path(&format!("pods/{name}"));
         let _was_not_there = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).unwrap();
         let annotations = &manifest["metadata"]["annotations"];
         let default = annotations.get("kubectl.kubernetes.io/default-container");
         let default = text(default.unwrap_or(&manifest["spec"]["containers"][0]["name"]));
-        let (first, enter) = (namespaces.first(), folder.join(default).join("enter"));
+        let (first, enter) = (namespaces.init_pid(), folder.join(default).join("enter"));
         let exec = format!("exec nsenter -a -t {first} sh '{}' \"$@\"\n", enter.display());
         fs::write(folder.join("exec"), exec).unwrap();
         Self {
@@ -88,7 +88,9 @@ impl Pod {
     pub(super) fn advance(&mut self) -> Option<Value> {
         let (spec, name) = (&self.manifest["spec"], &self.manifest["metadata"]["name"]);
         let inits = items(&spec["initContainers"]);
-        if let Some(end) = self.running.iter_mut().find_map(|(_, container)| container.ended()) {
+        if let Some(end) =
+            self.running.iter_mut().find_map(|(_, container)| container.exit_status())
+        {
             let may_end = self.stage < inits.len() || spec["restartPolicy"] == "Never";
             assert!(may_end && end.success(), "a container of {name} has ended: {end}");
             self.running.clear();
@@ -120,7 +122,7 @@ impl Pod {
             return true;
         }
         let seconds = self.deleted.get_or_insert_with(Instant::now).elapsed().as_secs();
-        self.running.retain_mut(|(_, container)| container.ended().is_none());
+        self.running.retain_mut(|(_, container)| container.exit_status().is_none());
         for (manifest, container) in &mut self.running {
             let name = &manifest["name"];
             assert!(seconds < 120, "the container {name} ignores SIGTERM");

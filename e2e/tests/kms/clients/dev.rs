@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use hsm_e2e::wait::{self, PATIENCE};
+use hsm_e2e::wait::{self, DEFAULT_TIMEOUT};
 use hsm_e2e::{Program, binaries, binary, run, tool};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ impl Dev {
         let output = home.join("dev.out");
         let mut command = command(home, "127.0.0.1:0");
         let mut xtask = Program::start(command.stdout(File::create(&output).unwrap()));
-        let (text, proxy) = wait::until("dev --kms is ready", PATIENCE, || {
+        let (text, proxy) = wait::until("dev --kms is ready", DEFAULT_TIMEOUT, || {
             assert_eq!(xtask.child().try_wait().unwrap(), None);
             let text = fs::read_to_string(&output).unwrap();
             let proxy = text.split_once("\nready on ")?.1.split_once(';')?.0.parse().unwrap();
@@ -81,7 +81,7 @@ fn a_second_start_keeps_keys_and_credentials_and_each_end_ends_all() {
     let sealed = first.transit(&curl, "encrypt/dev", &json!({ "plaintext": "a2VwdA==" }));
     assert!(processes(home).len() >= 6, "xtask, proxy, gateway, supervisor, two engines");
     first.xtask.signal(Signal::INT);
-    assert_eq!(first.xtask.wait(PATIENCE), Some(0));
+    assert_eq!(first.xtask.wait(DEFAULT_TIMEOUT), Some(0));
     assert_eq!(processes(home), []);
 
     let second = Dev::start(home);
@@ -91,7 +91,7 @@ fn a_second_start_keeps_keys_and_credentials_and_each_end_ends_all() {
     let request = json!({ "ciphertext": sealed["ciphertext"] });
     assert_eq!(second.transit(&curl, "decrypt/dev", &request)["plaintext"], "a2VwdA==");
     second.xtask.signal(Signal::KILL);
-    wait::patiently("all end with xtask", || processes(home).is_empty());
+    wait::eventually("all end with xtask", || processes(home).is_empty());
 }
 
 #[test]
@@ -107,5 +107,5 @@ fn a_gateway_that_does_not_start_or_dies_ends_the_rest() {
     let mut dev = Dev::start(home);
     let (_, gateway) = processes(home).into_iter().find(|(name, _)| name == "hsm-kms").unwrap();
     kill_process(gateway, Signal::KILL).unwrap();
-    assert_eq!((dev.xtask.wait(PATIENCE), processes(home)), (Some(1), vec![]));
+    assert_eq!((dev.xtask.wait(DEFAULT_TIMEOUT), processes(home)), (Some(1), vec![]));
 }

@@ -45,7 +45,7 @@ fn unseals_itself(kind: &str) {
     let status = || serde_json::from_str::<Value>(&bao("status").stdout).unwrap_or_default();
     let start_until = |field: &str| {
         let mut server = start();
-        wait::patiently(&format!("OpenBao runs and is not {field}"), || {
+        wait::eventually(&format!("OpenBao runs and is not {field}"), || {
             assert_eq!(server.child().try_wait().unwrap(), None, "{}", terminal.read("bao.log"));
             status()[field] == false
         });
@@ -59,7 +59,7 @@ fn unseals_itself(kind: &str) {
     let server = start_until("initialized");
     let made = bao("operator init -recovery-shares=1 -recovery-threshold=1").json();
     terminal.write(".vault-token", made["root_token"].as_str().unwrap());
-    wait::patiently("OpenBao is unsealed", || status()["sealed"] == false);
+    wait::eventually("OpenBao is unsealed", || status()["sealed"] == false);
     bao("write cubbyhole/kept value=@secret.txt").success();
     drop(server);
     terminal.change_key("rotate_key_on_demand");
@@ -67,8 +67,8 @@ fn unseals_itself(kind: &str) {
 
     terminal.change_key("disable_key");
     let mut server = start();
-    wait::patiently("OpenBao is refused", || terminal.read("bao.log").contains("is disabled."));
-    wait::patiently("OpenBao stays sealed, or gives up", || {
+    wait::eventually("OpenBao is refused", || terminal.read("bao.log").contains("is disabled."));
+    wait::eventually("OpenBao stays sealed, or gives up", || {
         server.child().try_wait().unwrap().is_some() || status()["sealed"] == true
     });
     assert_ne!(bao("read cubbyhole/kept").code, Some(0));

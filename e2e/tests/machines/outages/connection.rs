@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use hsm_e2e::wait::PATIENCE;
+use hsm_e2e::wait::DEFAULT_TIMEOUT;
 use keycore_wire::{
     Hello, Operation, Refusal, ReplyError, Resume, SessionToken, decode_reply, encode_request,
     frame,
@@ -17,7 +17,7 @@ impl Connection {
     /// Connects and resumes a session; `None` if the engine is not ready for that.
     pub(super) fn open(socket: &Path, token: SessionToken) -> Option<Self> {
         let mut connection = Self(UnixStream::connect(socket).ok()?);
-        connection.0.set_read_timeout(Some(PATIENCE)).unwrap();
+        connection.0.set_read_timeout(Some(DEFAULT_TIMEOUT)).unwrap();
         connection.ask(&Hello::new("a test"))?.ok()?;
         connection.ask(&Resume { token })?.ok()?;
         Some(connection)

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use hsm_e2e::wait::{self, PATIENCE};
-use hsm_e2e::writers::{Chance, fresh, is_of_an_outage};
+use hsm_e2e::wait::{self, DEFAULT_TIMEOUT};
+use hsm_e2e::writers::{Rng, is_outage, random_idempotency_key};
 use hsm_history::{Event, Verdict};
 use hsm_hosts::{Cluster, Machine};
 use keycore_client::Identity;
@@ -46,15 +46,15 @@ impl Contest {
         let identity = Identity::from_file("web".parse().unwrap(), &cluster.path("password"));
         let identity = identity.unwrap();
         let mut client =
-            Client::connect(&fixture::endpoints(cluster.machine(1)), PATIENCE).unwrap();
-        wait::patiently("web logs in", || client.login(&identity).is_ok());
+            Client::connect(&fixture::endpoints(cluster.machine(1)), DEFAULT_TIMEOUT).unwrap();
+        wait::eventually("web logs in", || client.login(&identity).is_ok());
         let changes = cluster.machines().iter().map(|it| (it.number(), 0.into())).collect();
         Self { began: Instant::now(), identity, histories: Mutex::default(), changes }
     }
 
     /// Is the client of one engine until it is told to stop.
     pub(super) fn contend(&self, machine: &Machine, index: usize, stop: &AtomicBool) {
-        let (mut chance, mut connection, mut last_change) = (Chance::new(), None, 0);
+        let (mut chance, mut connection, mut last_change) = (Rng::new(), None, 0);
         while !stop.load(Ordering::Relaxed) {
             // The spread lets the slower machines win sometimes.
             let pause = BEAT - self.now() % BEAT + chance.below(20_000);
@@ -99,24 +99,25 @@ impl Contest {
     pub(super) fn await_changes(&self, machines: &[&Machine]) {
         let count = |machine: &&Machine| self.changes[&machine.number()].load(Ordering::Relaxed);
         let before: Vec<_> = machines.iter().map(count).collect();
-        wait::patiently("the machines change keys", || {
+        wait::eventually("the machines change keys", || {
             machines.iter().map(count).zip(&before).all(|(now, &before)| now > before)
         });
     }
 
     /// Checks that each label's history is linearizable, and ends with what a machine has now.
     pub(super) fn check(&self, machine: &Machine) {
-        let mut engine = wait::until("the session is resumed", PATIENCE, || {
+        let mut engine = wait::until("the session is resumed", DEFAULT_TIMEOUT, || {
             Connection::open(&machine.sockets()[0], self.identity.token().unwrap())
         });
         let mut histories = self.histories.lock().unwrap();
         let mut wrong = 0;
         for (&epoch, history) in &mut *histories {
             let began = self.now();
-            let operation = wait::until("an answer", PATIENCE, || match find(&mut engine, epoch) {
-                Outcome::Answered(step) => Some(step),
-                Outcome::Open(_) => None,
-            });
+            let operation =
+                wait::until("an answer", DEFAULT_TIMEOUT, || match find(&mut engine, epoch) {
+                    Outcome::Answered(step) => Some(step),
+                    Outcome::Open(_) => None,
+                });
             history.push(Event { began, ended: Some(self.now()), operation });
             let verdict = label::check(history);
             if verdict != Verdict::Linearizable {
@@ -151,9 +152,9 @@ impl Contest {
     }
 }
 
-fn make(engine: &mut Connection, epoch: u64, chance: &mut Chance) -> Outcome {
+fn make(engine: &mut Connection, epoch: u64, chance: &mut Rng) -> Outcome {
     let template = KeyTemplate::new(label_of(epoch), Attributes::SIGN);
-    let (idempotency_key, algorithm) = (fresh(chance), KeyAlgorithm::Ed25519);
+    let (idempotency_key, algorithm) = (random_idempotency_key(chance), KeyAlgorithm::Ed25519);
     let answer = engine.ask(&GenerateKey { idempotency_key, algorithm, template });
     let no = (RefusalCode::AlreadyExists, Step::Taken);
     outcome(answer, |key| Step::Made(Some(key.id)), no, Some(Step::Made(None)))
@@ -188,7 +189,7 @@ fn outcome<T>(
             code if code == no.0 => Outcome::Answered(no.1),
             RefusalCode::StoreUnavailable => Outcome::Open(perhaps),
             // The others promise that nothing was done, and the history holds the engine to that.
-            code if is_of_an_outage(code) => Outcome::Open(None),
+            code if is_outage(code) => Outcome::Open(None),
             _ => panic!("{refusal}"),
         },
         None => Outcome::Open(perhaps),

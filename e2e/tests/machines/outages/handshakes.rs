@@ -49,7 +49,7 @@ pub(super) fn make(cluster: &Cluster, proxies: &[&Machine], stop: &AtomicBool) -
     let line = format!("handshakes {RUN} --server-name {SITE} --connect {addresses}");
     let mut tally = Tally::default();
     while !stop.load(Ordering::Relaxed) {
-        let ended = run(&mut cluster.visitor().command("hsm-loadtest", &line));
+        let ended = run(&mut cluster.client_host().command("hsm-loadtest", &line));
         let report: Value = serde_json::from_str(&ended.stdout).expect(&ended.stderr);
         let count = |name: &str| report[name].as_u64().unwrap();
         if count("failed") > 0 {

@@ -140,7 +140,7 @@ fn a_wildcard_is_proven_when_all_name_servers_have_its_record_and_is_renewed_und
     let _primary = servers.start_primary();
     let options = AuthorityOptions { lifetime: 30, bad_nonces: 5, ..front.options() };
     let mut authority = Authority::prepare(tools, home.path(), options);
-    authority.resolve_by(following_the_alias(secondary));
+    authority.set_resolver(following_the_alias(secondary));
     authority.start();
     let root = authority.root();
     import(&stack, home.path(), "right", SECRET.0);
@@ -174,12 +174,12 @@ fn a_wildcard_is_proven_when_all_name_servers_have_its_record_and_is_renewed_und
     let first = front.certificate().unwrap();
     assert_eq!(servers.records(), 0);
 
-    let load = Load::of_full_handshakes(front.tls, "any.by-itself.example", &root);
+    let load = Load::with_full_handshakes(front.tls, "any.by-itself.example", &root);
     wait::until("it is renewed", TIMEOUT, || {
-        load.go_on();
+        load.await_progress();
         front.certificate().filter(|now| *now != first)
     });
-    load.go_on_for(500);
+    load.await_requests(500);
     load.end();
     assert!(!front.log().contains("could not see"), "{}", front.log());
 }

@@ -62,6 +62,6 @@ fn chromium_shows_a_page() {
     let forced = format!("--origin-to-force-quic-on={origin}");
     let trusted = format!("--ignore-certificate-errors-spki-list={}", key.trim());
     let url = format!("https://{origin}/");
-    let page = browser.look("800,600", &url, &["--dump-dom", &forced, &trusted]).success();
+    let page = browser.load("800,600", &url, &["--dump-dom", &forced, &trusted]).success();
     assert!(page.contains("by h3"), "{page}");
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use hsm_e2e::{Program, SelfMadeKey, Stack, StackOptions, address, tool};
+use hsm_e2e::{ExternalKey, Program, Stack, StackOptions, address, tool};
 
 use super::client::Client;
 use super::recorder::Recorder;
@@ -69,9 +69,9 @@ pub(crate) fn haproxy(recorder: &Recorder) -> Front {
 
 fn prepared(
     [openssl, program]: [PathBuf; 2],
-) -> (PathBuf, tempfile::TempDir, SelfMadeKey, SocketAddr) {
+) -> (PathBuf, tempfile::TempDir, ExternalKey, SocketAddr) {
     let directory = tempfile::tempdir().unwrap();
-    let key = SelfMadeKey::generate(&openssl, directory.path());
+    let key = ExternalKey::generate(&openssl, directory.path());
     let [address] = address::free();
     (program, directory, key, address)
 }
@@ -79,7 +79,7 @@ fn prepared(
 fn started(
     program: Program,
     directory: tempfile::TempDir,
-    key: &SelfMadeKey,
+    key: &ExternalKey,
     address: SocketAddr,
 ) -> Front {
     let client = Client::new(address, &key.certificate);

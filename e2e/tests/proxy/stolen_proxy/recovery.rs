@@ -92,7 +92,7 @@ impl Scene {
         command.stderr(fs::File::create(self.file("proxy.log")).unwrap());
         let [address] = address::free();
         let to = self.upstream.url();
-        Front::start_by(command, address, &self.stack, self.directory.path(), &to)
+        Front::start_with_command(command, address, &self.stack, self.directory.path(), &to)
     }
 
     fn log(&self) -> String {

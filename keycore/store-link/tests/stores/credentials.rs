@@ -200,7 +200,7 @@ fn check_rejects_a_pooler_in_transaction_mode() {
         // It refuses to run as root.
         command.args(rustix::process::geteuid().is_root().then_some("--user=nobody"));
         let _pooler = Program::start(command.arg(&config).stderr(Stdio::null()));
-        wait::patiently("PgBouncer listens", || std::net::TcpStream::connect(pooler).is_ok());
+        wait::eventually("PgBouncer listens", || std::net::TcpStream::connect(pooler).is_ok());
         check(&postgres_table(&[pooler.to_string()]), code, words);
     }
 }

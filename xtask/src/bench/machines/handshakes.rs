@@ -68,9 +68,9 @@ fn load(cluster: &Cluster, seconds: u16, concurrency: u16) -> Result<Round, Erro
         cluster.machine(1).address()
     );
     let before = cpu_time(cluster)?;
-    hsm_hosts::run(&mut cluster.visitor().command("hsm-loadtest", &line)).success();
+    hsm_hosts::run(&mut cluster.client_host().command("hsm-loadtest", &line)).success();
     let micros = cpu_time(cluster)?.saturating_sub(before).as_secs_f64() * 1e6;
-    let report = std::fs::read(cluster.visitor().path("report.json"))?;
+    let report = std::fs::read(cluster.client_host().path("report.json"))?;
     let report = serde_json::from_slice(&report).map_err(std::io::Error::from)?;
     Ok(Round { rate: number(&report, "rate")?, micros: micros / number(&report, "handshakes")? })
 }

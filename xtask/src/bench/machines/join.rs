@@ -46,7 +46,7 @@ fn fill(cluster: &Cluster, keys: u64) -> Result<(), Error> {
     let (fast, lasting) = (memory.path().join("state"), first.path("state"));
     let settings = fs::read_to_string(first.path("engine.toml"))?;
     first.write("engine.toml", &settings.replace(&format!("{lasting:?}"), &format!("{fast:?}")));
-    cluster.found();
+    cluster.bootstrap();
     // The site's key is the first.
     for from in (1..keys).step_by(BATCH.into()) {
         let to = keys.min(from + u64::from(BATCH));

@@ -45,7 +45,7 @@ pub(super) fn measure(cluster: &Cluster, keys: u16) -> Result<Value, Error> {
     let seconds = cut.elapsed().as_secs_f64() + delete(&mut client)? / 1e3;
     println!("on a host that is cut off, stale-for {STALE_FOR} s: {seconds:.2} s after the cut\n");
     end(client)?;
-    cluster.network().mend();
+    cluster.network().heal();
     cluster.machine(VICTIM).await_contact();
     Ok(json!({
         "keys": keys, "p50_ms": p50, "p99_ms": p99, "most_ms": most,
