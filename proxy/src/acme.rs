@@ -169,7 +169,7 @@ fn start(
             return None;
         }
     };
-    let dns_timeout = settings.changes_dns().then_some(settings.dns_timeout);
+    let dns_timeout = settings.can_update_dns().then_some(settings.dns_timeout);
     Some(Arc::new(AcmeClient {
         settings: settings.clone(),
         https,

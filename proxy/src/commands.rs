@@ -1,4 +1,4 @@
-//! What `hsm-proxy` does for each of its commands.
+//! The subcommands of `hsm-proxy`.
 
 pub(crate) mod check;
 pub mod cli;

@@ -6,10 +6,10 @@ mod certificate;
 mod coding;
 mod destination;
 mod error;
-mod fault;
+mod violation;
 mod fields;
 mod files;
-mod foreign_words;
+mod foreign_directives;
 mod host;
 mod host_header;
 mod hsm;
@@ -45,7 +45,7 @@ pub use certificate::CertificateSource;
 pub use coding::Coding;
 pub use destination::{Destination, InvalidUpstreamName, UpstreamName};
 pub use error::ConfigError;
-use fault::Fault;
+use violation::Violation;
 pub use fields::{AddedField, Hsts, InvalidField, RemovedField};
 pub use host::{HostPattern, InvalidHost};
 pub use host_header::HostHeader;
@@ -54,7 +54,7 @@ pub use limits::Limits;
 pub use log::{LogFormat, LogSettings};
 pub use network::{InvalidNetwork, Network};
 pub use passthrough::{InvalidPassthroughTarget, PassthroughSettings, PassthroughTarget};
-pub(crate) use proxy::Entrance;
+pub(crate) use proxy::ListenerKind;
 pub use proxy::{ForwardedHeader, ProxySettings};
 pub use rate::{InvalidRate, Rate};
 pub use redirect::Redirect;
@@ -91,17 +91,17 @@ pub struct Config {
     pub limits: Limits,
     /// The access log.
     pub log: LogSettings,
-    /// Traces of requests, for a collector.
+    /// Export of request traces to a collector.
     pub traces: TraceSettings,
     /// Defaults for every site, already applied by [`Config::parse`].
     pub site_defaults: SiteDefaults,
     /// The sites to serve.
     #[serde(rename = "site")]
     pub sites: Vec<SiteSettings>,
-    /// Other upstreams for parts of sites.
+    /// Path-based routes within sites.
     #[serde(rename = "route")]
     pub routes: Vec<RouteSettings>,
-    /// Servers that share the requests of sites.
+    /// Load-balanced groups of upstream servers.
     #[serde(rename = "upstream")]
     pub upstreams: Vec<UpstreamSettings>,
     /// Connections forwarded without TLS termination.
@@ -110,18 +110,18 @@ pub struct Config {
 }
 
 impl Config {
-    /// The JSON Schema (draft 2020-12) of the file, for editors; `docs/hsm-proxy.schema.json` is
-    /// this text.
+    /// Returns the JSON Schema (draft 2020-12) of the file, for editors.
+    /// `docs/hsm-proxy.schema.json` holds a copy.
     pub fn json_schema() -> String {
         let schema = schemars::schema_for!(Self);
         format!("{:#}\n", schema.as_value())
     }
 
-    /// Reads a configuration from its text.
+    /// Parses and validates a configuration.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] with the line, and what to write instead.
+    /// Returns a [`ConfigError`] with the line number and a suggested fix.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let mut config: Self =
             toml::from_str(text).map_err(|error| ConfigError::syntax(text, &error))?;
@@ -130,15 +130,15 @@ impl Config {
             site.is_default =
                 config.tls.default_site.as_ref().is_some_and(|host| site.host.contains(host));
         }
-        config.check().map_err(|fault| fault.into_error(text))?;
+        config.check().map_err(|violation| violation.into_error(text))?;
         Ok(config)
     }
 
-    /// Reads a configuration file. Relative paths in it are relative to the working directory.
+    /// Loads a configuration file. Relative paths in it are relative to the working directory.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] with the file, the line, and what to write instead.
+    /// Returns a [`ConfigError`] with the file name, the line number and a suggested fix.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let bytes = keycore_files::read(path, keycore_files::MAX_CONFIG_FILE)
             .map_err(|error| ConfigError::unreadable(path, &error))?;
@@ -147,35 +147,35 @@ impl Config {
         Self::parse(&text).map_err(|error| error.in_file(path))
     }
 
-    /// Returns the limits. Load balancers are among the exempt networks, since their connections
-    /// belong to many clients.
+    /// Returns the limits with trusted load balancers added to the exempt networks, since their
+    /// connections carry many clients.
     pub(crate) fn limits_for_clients(&self) -> Limits {
         let mut limits = self.limits.clone();
         limits.exempt.extend(&self.proxy.accept_forwarded_from);
         limits
     }
 
-    /// Returns warnings about settings that are valid and probably mistakes: for `check`, and for
-    /// the log at each start and reload.
+    /// Returns warnings about settings that are valid but probably unintended. They are printed by
+    /// `check` and logged at each start and reload.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let of_site = |site: &SiteSettings| {
+        let site_warnings = |site: &SiteSettings| {
             let responses = site.add_headers.iter().map(|field| ("add-headers", field));
             let requests =
                 site.add_request_headers.iter().map(|field| ("add-request-headers", field));
             let fields = responses.chain(requests);
             fields
-                .filter_map(|(key, field)| Some(format!("{key}: {}", field.doubt()?)))
+                .filter_map(|(key, field)| Some(format!("{key}: {}", field.warning()?)))
                 .collect::<Vec<_>>()
         };
-        let mut warnings: Vec<_> = self.sites.iter().flat_map(of_site).collect();
-        // Each site has the defaults of all sites, so their warnings come several times.
+        let mut warnings: Vec<_> = self.sites.iter().flat_map(site_warnings).collect();
+        // A warning about `[site-defaults]` is repeated for every site.
         warnings.sort_unstable();
         warnings.dedup();
         warnings
     }
 
-    /// Returns the files that a reload reads again, and whose changes cause one. A file may come
-    /// several times.
+    /// Returns the files that are watched for changes and read again on reload. May contain
+    /// duplicates.
     pub(crate) fn files(&self) -> impl Iterator<Item = PathBuf> {
         let certificates = self.sites.iter().flat_map(|site| self.certificate_files(site));
         let others = self
@@ -183,18 +183,17 @@ impl Config {
             .iter()
             .flat_map(|site| site.ocsp.iter().chain(&site.client_ca).chain(&site.client_crl));
         let anchors = self.upstreams.iter().filter_map(|upstream| upstream.tls_ca.as_ref());
-        let shown = self.upstreams.iter().filter_map(|upstream| upstream.client_cert.as_ref());
+        let client_certs = self.upstreams.iter().filter_map(|upstream| upstream.client_cert.as_ref());
         let traces = self.traces.headers_file.iter().chain(&self.traces.ca);
-        certificates.chain(others.chain(anchors).chain(shown).chain(traces).cloned())
+        certificates.chain(others.chain(anchors).chain(client_certs).chain(traces).cloned())
     }
 
-    /// Returns the files of a site's certificates. The file of a certificate by ACME may not exist
-    /// yet. Empty for a directory.
+    /// Returns a site's certificate files. An ACME certificate's file may not exist yet.
     pub(crate) fn certificate_files(&self, site: &SiteSettings) -> Vec<PathBuf> {
         match &site.cert {
             CertificateSource::Files(files) => files.clone(),
             CertificateSource::Acme => vec![self.acme.certificate_file(site)],
-            // These are read when a client asks for them, so they are not part of a generation.
+            // These certificates are loaded on demand, so they are not part of a generation.
             CertificateSource::Directory(_) | CertificateSource::Cluster => Vec::new(),
         }
     }
@@ -210,8 +209,8 @@ impl Config {
         sites.chain(self.routes.iter().map(|route| &route.to))
     }
 
-    /// Checks the rules between keys, which serde can't check.
-    fn check(&self) -> Result<(), Fault> {
+    /// Checks constraints between keys, which serde can't express.
+    fn check(&self) -> Result<(), Violation> {
         validate::validate(self)?;
         route::validate(self)?;
         upstream::validate(self)?;

@@ -27,7 +27,7 @@ use crate::admin::views::{Questions, Views, is_ready};
 use crate::admin::{self, Admin};
 use crate::capacity::Capacity;
 use crate::challenges::Challenges;
-use crate::config::Entrance;
+use crate::config::ListenerKind;
 use crate::forward::recorder::Recorder;
 use crate::forward::{Forwarder, NewConnection, Role};
 use crate::generation::Generation;
@@ -86,7 +86,7 @@ pub(crate) type CloseSignal = std::sync::mpsc::Sender<Infallible>;
 /// A command to a running worker.
 pub(crate) enum WorkerCommand {
     /// Accept connections on this socket, too.
-    Listen(StdListener, Entrance),
+    Listen(StdListener, ListenerKind),
     /// Accept the connections that are already waiting at this address, and close its sockets.
     Close(SocketAddr, CloseSignal),
     /// Serve QUIC on this socket of the port's bank, too.
@@ -345,7 +345,7 @@ impl Worker {
                 () = shutdown.requested() => break,
             };
             match command {
-                WorkerCommand::Listen(listener, entrance) => {
+                WorkerCommand::Listen(listener, kind) => {
                     let address = listener.local_addr()?;
                     let copy = listener.try_clone()?;
                     let listener = TcpListener::from_std(listener)?;
@@ -354,7 +354,7 @@ impl Worker {
                     accepting.spawn_local(Rc::clone(&self).accept_all(
                         Rc::clone(&closed),
                         listener,
-                        entrance,
+                        kind,
                         stop,
                         alive.clone(),
                     ));
@@ -429,11 +429,11 @@ impl Worker {
         // Parameters are dropped in reverse order, so this is dropped after the listener.
         _closed: Rc<Cell<Option<CloseSignal>>>,
         listener: TcpListener,
-        entrance: Entrance,
+        kind: ListenerKind,
         mut stop: Shutdown,
         alive: mpsc::Sender<Infallible>,
     ) {
-        let listener_info = ListenerInfo::new(entrance, &listener);
+        let listener_info = ListenerInfo::new(kind, &listener);
         loop {
             let accepted = tokio::select! {
                 biased;

@@ -50,7 +50,7 @@ impl Published {
         name: &str,
         digest: [u8; 32],
     ) -> Result<Self, AcmeError> {
-        if !settings.changes_dns() {
+        if !settings.can_update_dns() {
             let reason = "set acme.dns-tsig-key or acme.dns-program, or no record can be created";
             return Err(AcmeError::Dns(reason.to_owned()));
         }

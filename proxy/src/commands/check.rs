@@ -3,7 +3,7 @@
 mod certificate;
 mod directory;
 mod start;
-mod surroundings;
+mod environment;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -25,19 +25,18 @@ use crate::sites::policy::TlsPolicy;
 /// The results for all sites, in the configuration's order.
 #[derive(Debug, Clone)]
 pub struct Report {
-    /// One report for each certificate of each `[[site]]`, then one for each `client-cert` of an
-    /// `[[upstream]]`, one for `[traces]` if its files can't be used, and one for all other reasons
-    /// why `hsm-proxy run` would not start.
+    /// One report per certificate of each `[[site]]`, followed by one per `client-cert` of an
+    /// `[[upstream]]`, one for `[traces]` if its files are unusable, and one for any other errors
+    /// that would prevent `hsm-proxy run` from starting.
     pub sites: Vec<SiteReport>,
-    /// Warnings besides those of the sites: upstreams that can't be reached, files that others may
-    /// change.
+    /// Warnings that belong to no site, such as unreachable upstreams and world-writable files.
     pub warnings: Vec<String>,
 }
 
 /// The result for one certificate.
 #[derive(Debug, Clone, Default)]
 pub struct SiteReport {
-    /// All hosts of the site, with commas, or the name of the upstream.
+    /// The site's hosts, comma-separated, or the name of the upstream.
     pub hosts: String,
     /// The certificate's file, if the site has more than one.
     pub file: Option<PathBuf>,
@@ -45,57 +44,58 @@ pub struct SiteReport {
     pub key: String,
     /// Whole days until the certificate expires, or its key is deleted.
     pub days_left: Option<i64>,
-    /// How long it took to prove the key, connecting and logging in (at the first site) included.
+    /// Duration of the test signature. For the first site, this includes connecting and logging in.
     pub proof: Option<Duration>,
-    /// What will not work, one line each.
+    /// Problems that prevent the site from working, one line each.
     pub errors: Vec<String>,
-    /// What works and should still be looked at.
+    /// Problems that need attention but don't prevent the site from working.
     pub warnings: Vec<String>,
 }
 
-/// Checks every site, and every certificate that the proxy shows to upstreams: its chain, names and
-/// expiry, and a signature by an engine that the certificate verifies. Also checks what the sites
-/// rely on: connects to each upstream and to the ACME authority, and finds out which users may
-/// change the files. `file` is the path of the configuration.
+/// Checks the configuration, which was loaded from `file`.
+///
+/// For every site certificate and upstream client certificate, this checks the chain, names and
+/// expiry, and verifies a test signature made by an engine. It also connects to each upstream and
+/// to the ACME CA, and checks file permissions.
 pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTime) -> Report {
     let certificates = config.sites.iter().flat_map(|site| {
         let files = config.certificate_files(site).into_iter();
         files.map(move |path| (site, path))
     });
     let sites = certificates.map(|(site, path)| check_certificate(config, site, &path, keys, now));
-    let looked_up = config.sites.iter().filter_map(|site| Some((site, site.cert.directory()?)));
-    let looked_up =
-        looked_up.flat_map(|(site, path)| directory::check(config, site, path, keys, now));
-    let shown = config
+    let directories = config.sites.iter().filter_map(|site| Some((site, site.cert.directory()?)));
+    let directories =
+        directories.flat_map(|(site, path)| directory::check(config, site, path, keys, now));
+    let client_certs = config
         .upstreams
         .iter()
         .filter_map(|upstream| Some((upstream, upstream.client_cert.as_ref()?)));
-    let shown = shown.map(|(upstream, path)| check_shown(upstream, path, keys, now));
+    let client_certs = client_certs.map(|(upstream, path)| check_client_cert(upstream, path, keys, now));
     let traces = Exporter::check(&config.traces).err().map(|error| SiteReport {
         hosts: "[traces]".to_owned(),
         errors: vec![error.to_string()],
         ..SiteReport::default()
     });
-    let mut sites: Vec<SiteReport> = sites.chain(looked_up).chain(shown).chain(traces).collect();
-    let (mut obstacles, doubts) = start::check(config, file, keys);
-    // Errors that are already in a site's own report are left out.
-    obstacles.retain(|obstacle| {
-        !sites.iter().flat_map(|site| &site.errors).any(|error| obstacle.contains(error))
+    let mut sites: Vec<SiteReport> = sites.chain(directories).chain(client_certs).chain(traces).collect();
+    let (mut start_errors, start_warnings) = start::check(config, file, keys);
+    // Skip errors that a site's report already contains.
+    start_errors.retain(|start_error| {
+        !sites.iter().flat_map(|site| &site.errors).any(|error| start_error.contains(error))
     });
-    if !obstacles.is_empty() {
+    if !start_errors.is_empty() {
         sites.push(SiteReport {
             hosts: "start".to_owned(),
-            errors: obstacles,
+            errors: start_errors,
             ..SiteReport::default()
         });
     }
-    let nobody = (config.sites.is_empty() && config.passthroughs.is_empty())
+    let no_sites = (config.sites.is_empty() && config.passthroughs.is_empty())
         .then(|| "no [[site]] is configured: every client will be refused".to_owned());
-    let warnings = nobody
+    let warnings = no_sites
         .into_iter()
-        .chain(doubts)
-        .chain(surroundings::open_files(config, file))
-        .chain(surroundings::unreachable_upstreams(config))
+        .chain(start_warnings)
+        .chain(environment::loose_permissions(config, file))
+        .chain(environment::unreachable_upstreams(config))
         .chain(Exporter::doubt(&config.traces))
         .chain(acme::config_warnings(config))
         .chain(keys.certificate_keys().iter().flat_map(|keys| acme::key_warnings(config, &**keys)))
@@ -109,8 +109,8 @@ fn hosts(site: &SiteSettings) -> String {
     hosts.join(", ")
 }
 
-/// Checks the certificate that the proxy shows to the servers of an upstream.
-fn check_shown(
+/// Checks the client certificate that the proxy presents to an upstream.
+fn check_client_cert(
     upstream: &UpstreamSettings,
     path: &Path,
     keys: &EngineKeys,
@@ -119,14 +119,14 @@ fn check_shown(
     let hosts = format!("upstream {}", upstream.name);
     let mut report = SiteReport { hosts, file: Some(path.to_owned()), ..SiteReport::default() };
     match Chain::load(path) {
-        Ok(chain) => prove(End::Client, &chain, upstream.name.as_str(), keys, now, &mut report),
+        Ok(chain) => check_chain(End::Client, &chain, upstream.name.as_str(), keys, now, &mut report),
         Err(error) => report.errors.push(error.to_string()),
     }
     report
 }
 
-/// Makes the checks that are the same for the certificates of both ends.
-fn prove(
+/// Runs the checks common to server and client certificates.
+fn check_chain(
     end: End,
     chain: &Chain,
     name: &str,
@@ -182,12 +182,12 @@ fn check_certificate(
     };
     report.errors.extend(uncovered_site_hosts(chain.names(), site).iter().map(ToString::to_string));
     report.warnings.extend(ocsp::inspect(site, &chain, now));
-    prove(End::Server, &chain, site.name(), keys, now, &mut report);
+    check_chain(End::Server, &chain, site.name(), keys, now, &mut report);
     report
 }
 
 impl Report {
-    /// Whether every site works, and the proxy starts.
+    /// Whether no errors were found.
     pub fn is_good(&self) -> bool {
         self.sites.iter().all(|site| site.errors.is_empty())
     }

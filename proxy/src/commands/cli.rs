@@ -17,8 +17,8 @@ use crate::process::reload::Watched;
 use crate::process::upgrade::Inherited;
 use crate::signing::engine_keys::EngineKeys;
 
-/// Exit code for a configuration or command line that can't be used (`EX_USAGE` of `sysexits.h`).
-const USAGE: u8 = 64;
+/// Exit code for an invalid configuration or command line (`EX_USAGE` in `sysexits.h`).
+const EX_USAGE: u8 = 64;
 
 /// Terminates TLS with keys that only the HSM engines hold.
 #[derive(Debug, Parser)]
@@ -118,9 +118,9 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
     let arguments: Arguments = match keycore_service::manual::try_parse_with_version(version) {
         Ok(arguments) => arguments,
         Err(error) => {
-            // A failed write is ignored: nobody reads the output.
+            // There is nowhere to report a failed write.
             let _ = error.print();
-            return if error.use_stderr() { ExitCode::from(USAGE) } else { ExitCode::SUCCESS };
+            return if error.use_stderr() { ExitCode::from(EX_USAGE) } else { ExitCode::SUCCESS };
         }
     };
     start_logging(match arguments.command {
@@ -133,31 +133,31 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
             if let Some(user) = user
                 && let Err(error) = crate::process::become_user(&user)
             {
-                return failed(&error, USAGE);
+                return fail(&error, EX_USAGE);
             }
-            prove(&file.config)
+            run_check(&file.config)
         }
-        Command::Drill(options) => exercise(&options),
+        Command::Drill(options) => run_drill(&options),
         Command::Manual(manual) => manual.run::<Arguments>(),
         Command::Schema => {
-            // A failed write is ignored: nobody reads the output.
+            // There is nowhere to report a failed write.
             let _ = write!(std::io::stdout(), "{}", Config::json_schema());
             ExitCode::SUCCESS
         }
         Command::Dev(Dev { to, listen, state_dir, replicas, keep_header_case }) => {
             match dev::run(&DevOptions { to, listen, state_dir, replicas, keep_header_case }) {
                 Ok(()) => ExitCode::SUCCESS,
-                Err(error) => failed(&error, 1),
+                Err(error) => fail(&error, 1),
             }
         }
     }
 }
 
-/// Libraries that write a log line for much of what clients and servers send, without a limit. The
-/// proxy reports what is important of it in its own lines, whose number is limited.
-const TALKATIVE: [&str; 5] = ["rustls", "tokio_rustls", "h2", "hyper", "quinn_proto"];
+/// Crates that log peer-triggered events without rate limiting. The proxy logs the important ones
+/// itself, with a rate limit.
+const NOISY_CRATES: [&str; 5] = ["rustls", "tokio_rustls", "h2", "hyper", "quinn_proto"];
 
-/// Logs to stderr. `RUST_LOG` chooses what.
+/// Starts logging to stderr, filtered by `RUST_LOG` or else by `default`.
 fn start_logging(default: &str) {
     let filter = std::env::var("RUST_LOG")
         .ok()
@@ -167,22 +167,22 @@ fn start_logging(default: &str) {
     keycore_service::log::init_with_targets(&filter.unwrap_or_else(|| log_filter(default)));
 }
 
-/// The filter `wanted`. Of the [talkative](TALKATIVE) libraries it lets only errors through, unless
-/// it names them or asks for everything.
-fn log_filter(wanted: &str) -> String {
+/// Extends `requested` to restrict [`NOISY_CRATES`] to errors, unless it names them or sets the
+/// global level to `debug` or `trace`.
+fn log_filter(requested: &str) -> String {
     let wants_all = |directive: &str| {
         let level = directive.trim();
         level.eq_ignore_ascii_case("debug") || level.eq_ignore_ascii_case("trace")
     };
-    let mut filter = wanted.to_owned();
-    if !wanted.split(',').any(wants_all) {
+    let mut filter = requested.to_owned();
+    if !requested.split(',').any(wants_all) {
         let is_named = |library: &str| {
-            wanted.split(',').any(|directive| {
+            requested.split(',').any(|directive| {
                 let target = directive.trim().split(['=', ':', '[']).next();
                 target == Some(library)
             })
         };
-        for library in TALKATIVE.into_iter().filter(|library| !is_named(library)) {
+        for library in NOISY_CRATES.into_iter().filter(|library| !is_named(library)) {
             filter.push_str(&format!(",{library}=error"));
         }
     }
@@ -198,55 +198,55 @@ fn run(file: &Path) -> ExitCode {
     };
     let inherited = match Inherited::from_environment() {
         Ok(inherited) => inherited,
-        Err(error) => return failed(&error, 1),
+        Err(error) => return fail(&error, 1),
     };
     match Proxy::builder(config, Arc::new(keys)).config_file(watched).inherit(inherited).bind() {
         Ok(proxy) => match proxy.run(|| ()) {
             Ok(()) => ExitCode::SUCCESS,
-            Err(error) => failed(&error, 1),
+            Err(error) => fail(&error, 1),
         },
-        Err(error) if error.is_configuration() => failed(&error, USAGE),
-        Err(error) => failed(&error, 1),
+        Err(error) if error.is_configuration() => fail(&error, EX_USAGE),
+        Err(error) => fail(&error, 1),
     }
 }
 
-fn prove(file: &Path) -> ExitCode {
+fn run_check(file: &Path) -> ExitCode {
     let (config, keys) = match load(file) {
         Ok(loaded) => loaded,
         Err(code) => return code,
     };
     let report = crate::commands::check::check(&config, file, &keys, OffsetDateTime::now_utc());
-    // A failed write is ignored: the exit code says the same.
+    // If the write fails, the exit code still gives the result.
     let _ = write!(std::io::stdout(), "{report}");
     if report.is_good() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn exercise(options: &drill::Options) -> ExitCode {
+fn run_drill(options: &drill::Options) -> ExitCode {
     let config = match Config::load(&options.config) {
         Ok(config) => config,
-        Err(error) => return failed(&error, USAGE),
+        Err(error) => return fail(&error, EX_USAGE),
     };
     let report = match drill::run(options, &config) {
         Ok(report) => report,
-        Err(error) => return failed(&error, if error.is_usage() { USAGE } else { 1 }),
+        Err(error) => return fail(&error, if error.is_usage() { EX_USAGE } else { 1 }),
     };
     let text = match serde_json::to_string_pretty(&report) {
         Ok(json) if options.json => format!("{json}\n"),
         _ => report.to_string(),
     };
-    // A failed write is ignored: the exit code says the same.
+    // If the write fails, the exit code still gives the result.
     let _ = write!(std::io::stdout(), "{text}");
     if report.passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn load(file: &Path) -> Result<(Config, EngineKeys), ExitCode> {
-    let config = Config::load(file).map_err(|error| failed(&error, USAGE))?;
+    let config = Config::load(file).map_err(|error| fail(&error, EX_USAGE))?;
     let keys = EngineKeys::from_settings(&config.hsm, config.timeouts.sign);
-    let keys = keys.map_err(|error| failed(&error, USAGE))?;
+    let keys = keys.map_err(|error| fail(&error, EX_USAGE))?;
     Ok((config, keys))
 }
 
-fn failed(error: &dyn std::error::Error, code: u8) -> ExitCode {
+fn fail(error: &dyn std::error::Error, code: u8) -> ExitCode {
     eprintln!("hsm-proxy: {error}");
     ExitCode::from(code)
 }
@@ -263,13 +263,13 @@ mod tests {
     }
 
     #[test]
-    fn what_libraries_say_of_clients_is_left_out_unless_it_is_asked_for() {
+    fn noisy_crates_log_only_errors_unless_requested() {
         let bounded = "rustls=error,tokio_rustls=error,h2=error,hyper=error,quinn_proto=error";
-        for wanted in ["info", "warn", "hsm_proxy=debug,info"] {
-            assert_eq!(log_filter(wanted), format!("{wanted},{bounded}"));
+        for requested in ["info", "warn", "hsm_proxy=debug,info"] {
+            assert_eq!(log_filter(requested), format!("{requested},{bounded}"));
         }
-        for wanted in ["debug", "TRACE", "info,hsm_proxy=warn,trace"] {
-            assert_eq!(log_filter(wanted), wanted);
+        for requested in ["debug", "TRACE", "info,hsm_proxy=warn,trace"] {
+            assert_eq!(log_filter(requested), requested);
         }
         assert_eq!(
             log_filter("info,h2=debug"),

@@ -1,12 +1,12 @@
-//! `hsm-proxy dev`: the whole product in one directory, for trying it out and for tests.
+//! `hsm-proxy dev`: a complete installation in one directory, for demos and tests.
 //!
-//! The first run makes a cluster, its users, a CA and a key for `localhost`, all inside the
-//! engines; later runs reuse them. The engines run as children and end when this process does,
-//! however it ends.
+//! The first run creates a cluster, its users, a CA and a key for `localhost`, all inside the
+//! engines. Later runs reuse them. The engines are child processes and exit when this process does,
+//! even if it is killed.
 
 mod engines;
 mod error;
-mod greeting;
+mod banner;
 mod page;
 mod provision;
 mod state;
@@ -28,38 +28,37 @@ use engines::Engines;
 pub(crate) use error::DevError;
 use state::StateDir;
 
-/// How long open connections may hold up Ctrl-C.
-const DRAIN: Duration = Duration::from_secs(3);
+/// How long open connections may delay exit after Ctrl-C.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Enough for any load from one machine, and within the usual limit of open files.
-const CONNECTIONS: usize = 2_000;
+const MAX_CONNECTIONS: usize = 2_000;
 
-/// How long a connection to the built-in page stays open without a request.
-const PAGE_IDLE: Duration = Duration::from_secs(2);
+/// Idle timeout for connections to the built-in page.
+const PAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What `hsm-proxy dev` was asked for.
+/// Options of `hsm-proxy dev`.
 #[derive(Debug, Clone)]
 pub(crate) struct DevOptions {
-    /// The upstream; the built-in page if there is none.
+    /// The upstream, or `None` to serve the built-in page.
     pub(crate) to: Option<UpstreamUrl>,
-    /// Where to listen; port 0 takes a free one.
+    /// The listen address. Port 0 selects a free port.
     pub(crate) listen: SocketAddr,
-    /// Where everything is kept.
     pub(crate) state_dir: PathBuf,
-    /// How many engines.
+    /// The number of engines.
     pub(crate) replicas: u16,
-    /// The setting of this name for the upstream.
+    /// The upstream's `keep-header-case` setting.
     pub(crate) keep_header_case: bool,
 }
 
-/// Starts everything, serves until SIGTERM or SIGINT, and stops everything.
+/// Starts the engines and the proxy, and serves until SIGTERM or SIGINT.
 ///
 /// # Errors
 ///
-/// [`DevError`], before anything is served; the engines are stopped then too.
+/// Returns a [`DevError`] if start-up or serving fails. The engines are stopped in any case.
 pub(crate) fn run(options: &DevOptions) -> Result<(), DevError> {
     let state = StateDir::open(&options.state_dir)?;
-    is_free(options.listen)?;
+    check_bindable(options.listen)?;
     let engines = Engines::start(&state, options.replicas)?;
     let certificate = provision::provision(&state, &engines)?;
 
@@ -73,7 +72,7 @@ pub(crate) fn run(options: &DevOptions) -> Result<(), DevError> {
     let proxy = builder.bind().map_err(DevError::proxy)?;
 
     let address = proxy.local_addresses().first().copied().unwrap_or(options.listen);
-    let greeting = greeting::Greeting {
+    let banner = banner::Banner {
         address,
         admin: proxy.admin_address(),
         options,
@@ -81,15 +80,14 @@ pub(crate) fn run(options: &DevOptions) -> Result<(), DevError> {
         engines: &engines,
         certificate: &certificate,
     };
-    let served = proxy.run(|| greeting.print()).map_err(DevError::proxy);
+    let served = proxy.run(|| banner.print()).map_err(DevError::proxy);
     engines.stop();
     served
 }
 
-/// Checks that the address can be listened on. This comes first, so that no engines are started and
-/// no cluster is made in vain. A port on which another proxy listens with `SO_REUSEPORT` is taken,
-/// too, because this listener does not set that option.
-fn is_free(address: SocketAddr) -> Result<(), DevError> {
+/// Checks that the address can be bound, before any engine is started or cluster created. This
+/// socket doesn't set `SO_REUSEPORT`, so it also detects another proxy on the port.
+fn check_bindable(address: SocketAddr) -> Result<(), DevError> {
     TcpListener::bind(address).map(drop).map_err(|source| DevError::Listen { address, source })
 }
 
@@ -111,10 +109,10 @@ fn configuration(
         None => Destination::Upstream("built-in".parse().map_err(DevError::proxy)?),
     };
     let host: HostPattern = "localhost".parse().map_err(DevError::proxy)?;
-    let mut timeouts = Timeouts { drain: DRAIN, ..Timeouts::default() };
+    let mut timeouts = Timeouts { drain: DRAIN_TIMEOUT, ..Timeouts::default() };
     if options.to.is_none() {
-        // The page is about connections: a browser that comes back soon has to make another one.
-        timeouts.idle = PAGE_IDLE;
+        // The page describes the handshake, so a reload should use a new connection.
+        timeouts.idle = PAGE_IDLE_TIMEOUT;
     }
     Ok(Config {
         proxy: ProxySettings {
@@ -131,11 +129,10 @@ fn configuration(
         },
         sites: vec![SiteSettings::new(vec![host.clone()], vec![state.certificate()], to)],
         upstreams,
-        // The certificate is also for the machine's own addresses. Clients that connect by address
-        // ask for no name.
+        // The certificate also covers the loopback addresses, for which clients send no SNI.
         tls: TlsSettings { default_site: Some(host), ..TlsSettings::default() },
         timeouts,
-        limits: Limits { connections: CONNECTIONS, ..Limits::default() },
+        limits: Limits { connections: MAX_CONNECTIONS, ..Limits::default() },
         ..Config::default()
     })
 }
@@ -150,9 +147,9 @@ mod tests {
             crate::worker::listener::bind(SocketAddr::from(([127, 0, 0, 1], 0)), 1).unwrap();
         let taken = other[0].local_addr().unwrap();
         assert!(
-            matches!(is_free(taken), Err(DevError::Listen { address, .. }) if address == taken)
+            matches!(check_bindable(taken), Err(DevError::Listen { address, .. }) if address == taken)
         );
         drop(other);
-        is_free(taken).unwrap();
+        check_bindable(taken).unwrap();
     }
 }

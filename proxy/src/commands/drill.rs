@@ -1,12 +1,13 @@
-//! `hsm-proxy drill`: kills or freezes an engine of a proxy that serves, and reports what clients
-//! noticed.
+//! `hsm-proxy drill`: kills or freezes an engine of a running proxy and reports the effect on
+//! clients.
 //!
-//! The clients are this process: full handshakes through the proxy's own listener, before, during
-//! and after. Load, signals and judgement are those of `hsm-loadtest`.
+//! This process acts as the clients: it makes full handshakes with the proxy's listener before,
+//! during and after the failure. `hsm-loadtest` generates the load, sends the signals and evaluates
+//! the result.
 
 mod engines;
 mod report;
-mod signed;
+mod signature_counts;
 
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -23,15 +24,15 @@ use crate::config::{Config, HostPattern, SiteSettings};
 use engines::ChosenEngine;
 pub(crate) use report::DrillReport;
 use report::{EngineReport, Phase};
-use signed::Answers;
+use signature_counts::SignatureCounts;
 
-/// The time from the beginning of the load to the engine's end, so that the load is under way.
-const SETTLED: Duration = Duration::from_millis(300);
+/// How long the load runs before the engine is killed or frozen.
+const WARM_UP: Duration = Duration::from_millis(300);
 
-/// The least time that a killed engine has to come back.
-const RESTART: Duration = Duration::from_secs(10);
+/// Minimum time allowed for a killed engine to restart.
+const MIN_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What is to be done.
+/// Options of `hsm-proxy drill`.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("disturbance").required(true))]
 pub(crate) struct Options {
@@ -67,8 +68,8 @@ pub(crate) struct Options {
     pub(crate) json: bool,
 }
 
-/// Why a drill could not be made. If clients noticed the failure of the engine, that is no error:
-/// the report says so.
+/// An error that prevents a drill from running. Failed handshakes during the drill are part of the
+/// report instead.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("there is no engine {wanted}: the configuration has {}", .known.join(", "))]
@@ -76,7 +77,7 @@ pub(crate) enum Error {
     #[error("there is no engine: no socket engine-*.sock in {}", .0.display())]
     NoSockets(PathBuf),
     #[error("engine {0} is on another machine ({1}): run the drill there")]
-    Elsewhere(u16, String),
+    RemoteEngine(u16, String),
     #[error("no [[site]] matches {0}")]
     NoSite(String),
     #[error("every [[site]] host is a wildcard: specify a name with --site")]
@@ -86,7 +87,7 @@ pub(crate) enum Error {
     #[error("[proxy] listen has no address with a fixed port")]
     NoAddress,
     #[error("can't ask for confirmation; pass --yes to run the drill without it")]
-    NobodyToAsk,
+    NoTerminal,
     #[error("not confirmed; nothing was done")]
     NotConfirmed,
     #[error(transparent)]
@@ -97,7 +98,7 @@ pub(crate) enum Error {
         "before the drill, {failed} of {all} handshakes failed ({reasons}); fix that first, \
          nothing was done"
     )]
-    Ill { failed: u64, all: u64, reasons: String },
+    BaselineFailed { failed: u64, all: u64, reasons: String },
     #[error(transparent)]
     Load(#[from] LoadError),
     #[error(transparent)]
@@ -107,12 +108,12 @@ pub(crate) enum Error {
 }
 
 impl Error {
-    /// Whether the command line or the configuration is to blame.
+    /// Whether the error is in the command line or the configuration.
     pub(crate) fn is_usage(&self) -> bool {
         !matches!(
             self,
             Self::Engine(_)
-                | Self::Ill { .. }
+                | Self::BaselineFailed { .. }
                 | Self::Load(_)
                 | Self::Drill(_)
                 | Self::Runtime(_)
@@ -121,12 +122,12 @@ impl Error {
     }
 }
 
-/// Kills or freezes the engine under load, and reports what clients saw.
+/// Kills or freezes the engine under load and reports the effect on clients.
 ///
 /// # Errors
 ///
-/// [`Error`] if the drill can't be made. A frozen engine continues in any case, unless this process
-/// is killed by SIGKILL.
+/// Returns an [`Error`] if the drill can't run. A frozen engine is always resumed, unless this
+/// process is killed with SIGKILL.
 pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Error> {
     let engine = ChosenEngine::find(options.kill.or(options.freeze).unwrap_or(0), &config.hsm)?;
     let address = address_of(&config.proxy.listen)?;
@@ -135,7 +136,7 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
         target: target(address, config, site)?,
         extent: Extent::Duration(options.around),
         rate: Some(f64::from(options.rate)),
-        // A frozen engine may hold up all handshakes, while new ones go on coming.
+        // A frozen engine may stall all handshakes while new ones keep starting.
         concurrency: u16::try_from(options.rate.saturating_mul(2))
             .unwrap_or(u16::MAX)
             .clamp(16, 2_000),
@@ -152,14 +153,14 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
         .build()
         .map_err(Error::Runtime)?;
     runtime.block_on(async {
-        let start = Answers::ask(admin);
-        let before = undisturbed(&load).await?;
+        let start = SignatureCounts::fetch(admin);
+        let before = run_load(&load).await?;
         if before.failed > 0 || before.handshakes == 0 {
             let reasons: Vec<_> = before.examples.values().cloned().collect();
             let all = before.failed + before.handshakes;
-            return Err(Error::Ill { failed: before.failed, all, reasons: reasons.join("; ") });
+            return Err(Error::BaselineFailed { failed: before.failed, all, reasons: reasons.join("; ") });
         }
-        let between = Answers::ask(admin);
+        let between = SignatureCounts::fetch(admin);
         let drill = Drill {
             replica: engine.replica.clone(),
             number: engine.number,
@@ -167,19 +168,19 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
                 Some(_) => Disturbance::Kill,
                 None => Disturbance::Stop(options.time),
             },
-            at: Moment::After(SETTLED),
-            load: Load { extent: Extent::Duration(SETTLED + options.time), ..load.clone() },
+            at: Moment::After(WARM_UP),
+            load: Load { extent: Extent::Duration(WARM_UP + options.time), ..load.clone() },
             rounds: 1,
             pause: Duration::ZERO,
             max_latency: options.max_latency,
             baseline: false,
-            max_restart: options.time.max(RESTART),
+            max_restart: options.time.max(MIN_RESTART_TIMEOUT),
         };
-        let mut drilled = drill.run(|_| ()).await?;
-        let Some(round) = drilled.rounds.pop() else { return Err(DrillError::Interrupted.into()) };
-        let then = Answers::ask(admin);
-        let after = undisturbed(&load).await?;
-        let end = Answers::ask(admin);
+        let mut outcome = drill.run(|_| ()).await?;
+        let Some(round) = outcome.rounds.pop() else { return Err(DrillError::Interrupted.into()) };
+        let then = SignatureCounts::fetch(admin);
+        let after = run_load(&load).await?;
+        let end = SignatureCounts::fetch(admin);
         let mut problems = round.problems.clone();
         if after.failed > 0 {
             problems.push(format!("{} handshakes failed afterwards", after.failed));
@@ -189,22 +190,22 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
             engine: EngineReport::new(&engine, process, options.kill.is_some(), &round),
             address: address.to_string(),
             site: host(site).unwrap_or_default().to_owned(),
-            before: Phase::new(&before, start.until(&between)),
-            during: Phase::new(&round.load, between.until(&then)),
-            after: Phase::new(&after, then.until(&end)),
+            before: Phase::new(&before, start.delta_to(&between)),
+            during: Phase::new(&round.load, between.delta_to(&then)),
+            after: Phase::new(&after, then.delta_to(&end)),
             problems,
         })
     })
 }
 
-async fn undisturbed(load: &Load) -> Result<Report, LoadError> {
-    let begun = Instant::now();
+async fn run_load(load: &Load) -> Result<Report, LoadError> {
+    let started = Instant::now();
     let mut running = load.clone().start()?;
     running.finished().await?;
-    Ok(Report::new(load, begun.elapsed(), running.tally()))
+    Ok(Report::new(load, started.elapsed(), running.tally()))
 }
 
-/// Returns the first address of the proxy with a known port, as this machine reaches it.
+/// Returns the first listen address with a fixed port, replacing a wildcard IP with loopback.
 fn address_of(listen: &[SocketAddr]) -> Result<SocketAddr, Error> {
     listen
         .iter()
@@ -242,8 +243,7 @@ fn site<'a>(wanted: Option<&str>, sites: &'a [SiteSettings]) -> Result<&'a SiteS
     }
 }
 
-/// Returns the server for the load's clients. They trust the certificate that the configuration
-/// names, so that no CA has to be given.
+/// Returns the load target. Clients trust the site's own certificate, so no CA file is needed.
 fn target(address: SocketAddr, config: &Config, site: &SiteSettings) -> Result<Target, Error> {
     let name = host(site).ok_or(Error::OnlyWildcards)?;
     let files = config.certificate_files(site);
@@ -270,14 +270,14 @@ fn confirm(
     address: SocketAddr,
 ) -> Result<(), Error> {
     if !io::stdin().is_terminal() {
-        return Err(Error::NobodyToAsk);
+        return Err(Error::NoTerminal);
     }
     let what = match options.kill {
         Some(_) => "killed".to_owned(),
         None => format!("frozen for {}", human(options.time)),
     };
     let mut out = io::stderr().lock();
-    // A failed write is ignored: without an answer nothing happens.
+    // Write errors are ignored: nothing happens without a confirmation.
     let _ = writeln!(
         out,
         "Engine {} ({}, process {process}) will be {what}.",
@@ -288,7 +288,7 @@ fn confirm(
         "It serves the proxy at {address}; the drill adds {} handshakes per second.",
         options.rate
     );
-    if engine.of <= 1 {
+    if engine.total <= 1 {
         let _ = writeln!(out, "It is the only engine: full handshakes will FAIL while it is down.");
     }
     let _ = write!(out, "Type yes to continue: ");
@@ -315,18 +315,18 @@ mod tests {
     }
 
     #[test]
-    fn engines_are_named_by_their_place_and_those_of_other_machines_are_left_alone() {
+    fn engines_are_selected_by_index_and_remote_ones_rejected() {
         let config = config("engines = [\"/run/a.sock\", \"tcp://hsm.example\"]");
         let first = ChosenEngine::find(0, &config.hsm).unwrap();
-        assert_eq!((first.name.as_str(), first.of), ("/run/a.sock", 2));
-        let elsewhere = ChosenEngine::find(1, &config.hsm).err().unwrap();
-        assert!(matches!(elsewhere, Error::Elsewhere(1, _)), "{elsewhere}");
+        assert_eq!((first.name.as_str(), first.total), ("/run/a.sock", 2));
+        let remote = ChosenEngine::find(1, &config.hsm).err().unwrap();
+        assert!(matches!(remote, Error::RemoteEngine(1, _)), "{remote}");
         let none = ChosenEngine::find(2, &config.hsm).err().unwrap().to_string();
         assert!(none.contains("there is no engine 2") && none.contains("0: /run/a.sock"), "{none}");
     }
 
     #[test]
-    fn clients_go_where_the_proxy_listens_and_ask_for_a_host_that_it_has() {
+    fn the_target_is_a_listen_address_and_a_configured_host() {
         let config = config("");
         assert_eq!(address_of(&config.proxy.listen).unwrap(), "[::1]:443".parse().unwrap());
         assert!(matches!(address_of(&config.proxy.listen[..1]), Err(Error::NoAddress)));

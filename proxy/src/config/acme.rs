@@ -1,3 +1,5 @@
+//! The `[acme]` table.
+
 mod dns;
 
 use std::fmt;
@@ -10,7 +12,7 @@ use keycore_wire::{KeyAlgorithm, KeyLabel};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::fault::Fault;
+use super::violation::Violation;
 use super::site::SiteSettings;
 use super::{Config, units};
 pub use dns::{InvalidNameServer, NameServer, TsigAlgorithm};
@@ -97,13 +99,13 @@ pub enum AcmeKeyType {
     /// ECDSA on P-384.
     #[serde(rename = "p384")]
     P384,
-    /// RSA of 2,048 bits.
+    /// RSA, 2,048 bits.
     #[serde(rename = "rsa-2048")]
     Rsa2048,
-    /// RSA of 3,072 bits.
+    /// RSA, 3,072 bits.
     #[serde(rename = "rsa-3072")]
     Rsa3072,
-    /// RSA of 4,096 bits.
+    /// RSA, 4,096 bits.
     #[serde(rename = "rsa-4096")]
     Rsa4096,
 }
@@ -132,16 +134,16 @@ impl ChallengeKind {
     }
 }
 
-/// An `https://` address with a host, of at most 2,048 characters. ACME is spoken over nothing else
-/// (RFC 8555, section 6.1).
+/// An `https://` URL with a host, at most 2,048 characters long. ACME requires HTTPS (RFC 8555,
+/// section 6.1).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcmeUrl(Uri);
 
-/// Text that is no `https://` address.
+/// Error parsing an [`AcmeUrl`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{text:?} is not an https:// URL of at most {LONGEST_URL} characters: ACME requires HTTPS, as \
-     in {DEFAULT:?}"
+    "{text:?} is not an https:// URL of at most {MAX_URL_LEN} characters: ACME requires HTTPS, as \
+     in {DEFAULT_DIRECTORY:?}"
 )]
 pub struct InvalidAcmeUrl {
     text: String,
@@ -153,12 +155,12 @@ pub struct InvalidAcmeUrl {
 #[schemars(inline, with = "String")]
 pub struct Contact(String);
 
-/// The default directory, of Let's Encrypt.
-const DEFAULT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+/// The Let's Encrypt directory.
+const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
-/// The longest address, in characters. The proxy signs, sends, stores and logs the addresses that
-/// an authority gives.
-const LONGEST_URL: usize = 2048;
+/// Maximum URL length in characters. The proxy signs, sends, stores and logs URLs supplied by the
+/// CA.
+const MAX_URL_LEN: usize = 2048;
 
 impl AcmeUrl {
     pub(crate) fn uri(&self) -> &Uri {
@@ -173,7 +175,7 @@ impl AcmeUrl {
         self.0.port_u16().unwrap_or(443)
     }
 
-    /// Whether both addresses belong to the same server: host and port (RFC 6454, section 4).
+    /// Whether both URLs have the same host and port (RFC 6454, section 4).
     pub(crate) fn same_origin(&self, other: &Self) -> bool {
         self.host().eq_ignore_ascii_case(other.host()) && self.port() == other.port()
     }
@@ -189,15 +191,15 @@ impl FromStr for AcmeUrl {
     type Err = InvalidAcmeUrl;
 
     fn from_str(text: &str) -> Result<Self, InvalidAcmeUrl> {
-        let invalid = || InvalidAcmeUrl { text: text.chars().take(LONGEST_URL).collect() };
-        if text.len() > LONGEST_URL {
+        let invalid = || InvalidAcmeUrl { text: text.chars().take(MAX_URL_LEN).collect() };
+        if text.len() > MAX_URL_LEN {
             return Err(invalid());
         }
         let uri: Uri = text.parse().map_err(|_| invalid())?;
         let has_user = uri.authority().is_some_and(|authority| authority.as_str().contains('@'));
-        let good =
+        let is_https =
             uri.scheme_str() == Some("https") && uri.host().is_some_and(|host| !host.is_empty());
-        if good && !has_user { Ok(Self(uri)) } else { Err(invalid()) }
+        if is_https && !has_user { Ok(Self(uri)) } else { Err(invalid()) }
     }
 }
 
@@ -225,11 +227,11 @@ impl<'de> Deserialize<'de> for Contact {
     }
 }
 
-#[expect(clippy::unwrap_used, reason = "constants; a test makes the default")]
+#[expect(clippy::unwrap_used, reason = "constants, covered by a test")]
 impl Default for AcmeSettings {
     fn default() -> Self {
         Self {
-            directory: DEFAULT.parse().unwrap(),
+            directory: DEFAULT_DIRECTORY.parse().unwrap(),
             terms_agreed: false,
             contact: Vec::new(),
             state_dir: PathBuf::from("/var/lib/hsm-proxy/acme"),
@@ -254,30 +256,30 @@ impl Default for AcmeSettings {
 }
 
 impl AcmeSettings {
-    /// Returns the file of a site's certificate, which is named after the site's first host. No
-    /// other site has this host, and it has no character that leads out of the directory.
+    /// Returns the path of a site's certificate, named after the site's first host. Hosts are
+    /// unique among sites and can't contain path separators.
     pub(crate) fn certificate_file(&self, site: &SiteSettings) -> PathBuf {
         self.state_dir.join(format!("{}.pem", site.name().replacen('*', "_", 1)))
     }
 
-    /// Whether the proxy can make records in the DNS.
-    pub(crate) fn changes_dns(&self) -> bool {
+    /// Whether a method for creating DNS records is configured.
+    pub(crate) fn can_update_dns(&self) -> bool {
         self.dns_tsig_key.is_some() || self.dns_program.is_some()
     }
 
-    /// The TSIG key's label in the engines, and its name in the DNS.
+    /// Returns the TSIG key's label in the engines and its DNS name.
     pub(crate) fn tsig(&self) -> Option<(&KeyLabel, hsm_certs::DnsName)> {
         let label = self.dns_tsig_key.as_ref()?;
         let name = self.dns_tsig_name.clone().unwrap_or_else(|| label.to_string());
         Some((label, name.strip_suffix('.').unwrap_or(&name).parse().ok()?))
     }
 
-    /// The key for DNS-01 that is wrong, and why.
-    fn dns_fault(&self) -> Option<(&'static str, &'static str)> {
+    /// Returns the first invalid DNS-01 key and the error message.
+    fn dns_violation(&self) -> Option<(&'static str, &'static str)> {
         let has_key = self.dns_tsig_key.is_some();
-        let faults = [
+        let violations = [
             (
-                self.challenge == ChallengeKind::Dns01 && !self.changes_dns(),
+                self.challenge == ChallengeKind::Dns01 && !self.can_update_dns(),
                 ("challenge", "\"dns-01\" needs acme.dns-tsig-key or acme.dns-program"),
             ),
             (
@@ -301,36 +303,36 @@ impl AcmeSettings {
                 ("dns-tsig-name", "acme.dns-tsig-name needs acme.dns-tsig-key"),
             ),
         ];
-        faults.into_iter().find_map(|(is_so, fault)| is_so.then_some(fault))
+        violations.into_iter().find_map(|(applies, violation)| applies.then_some(violation))
     }
 }
 
-/// Checks the rules between the keys of `[acme]` and others.
-pub(super) fn validate(config: &Config) -> Result<(), Fault> {
+/// Checks constraints that involve `[acme]`.
+pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let settings = &config.acme;
-    let of_acme = |key, message| Err(Fault::of_key("acme", key, message));
+    let acme_error = |key, message| Err(Violation::at_key("acme", key, message));
     match (&settings.eab_kid, &settings.eab_key_file) {
-        (Some(_), None) => return of_acme("eab-kid", "acme.eab-kid needs acme.eab-key-file"),
-        (None, Some(_)) => return of_acme("eab-key-file", "acme.eab-key-file needs acme.eab-kid"),
+        (Some(_), None) => return acme_error("eab-kid", "acme.eab-kid needs acme.eab-key-file"),
+        (None, Some(_)) => return acme_error("eab-key-file", "acme.eab-key-file needs acme.eab-kid"),
         _ => {}
     }
     if settings.retry < Duration::from_secs(1) {
-        return of_acme("retry", "acme.retry is less than a second: CAs rate-limit failures");
+        return acme_error("retry", "acme.retry is less than a second: CAs rate-limit failures");
     }
-    if let Some((key, message)) = settings.dns_fault() {
-        return of_acme(key, message);
+    if let Some((key, message)) = settings.dns_violation() {
+        return acme_error(key, message);
     }
     for (at, site) in config.sites.iter().enumerate().filter(|(_, site)| config.may_order(site)) {
-        let wrong = |reason: String| Err(Fault::of_table("site", at, reason));
+        let site_error = |reason: String| Err(Violation::at_table("site", at, reason));
         if !settings.terms_agreed {
-            return wrong(format!(
+            return site_error(format!(
                 "cert = \"acme\" needs `terms-agreed = true` in [acme]: read the terms of service \
                  of {} first",
                 settings.directory.host()
             ));
         }
         if settings.challenge == ChallengeKind::Http01 && config.proxy.redirect_listen.is_empty() {
-            return wrong(
+            return site_error(
                 "acme.challenge = \"http-01\" needs proxy.redirect-listen, which the CA connects \
                  to on port 80"
                     .to_owned(),
@@ -340,14 +342,14 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
             continue;
         }
         let wildcard = site.host.iter().find(|host| host.wildcard_suffix().is_some());
-        if let Some(wildcard) = wildcard.filter(|_| !settings.changes_dns()) {
-            return wrong(format!(
+        if let Some(wildcard) = wildcard.filter(|_| !settings.can_update_dns()) {
+            return site_error(format!(
                 "cert = \"acme\" can't validate the wildcard {wildcard} without a DNS record: \
                  set acme.dns-tsig-key or acme.dns-program, or list the hosts individually"
             ));
         }
         if site.host.len() > hsm_certs::ServerNames::MAX {
-            return wrong(format!(
+            return site_error(format!(
                 "cert = \"acme\" allows at most {} hosts per site",
                 hsm_certs::ServerNames::MAX
             ));
@@ -358,13 +360,13 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
             .map(|host| host.as_str().parse::<hsm_certs::DnsName>())
             .find(Result::is_err)
         {
-            return wrong(format!("cert = \"acme\": {error}"));
+            return site_error(format!("cert = \"acme\": {error}"));
         }
     }
     Ok(())
 }
 
-/// Whether this path is the word for ACME, and not a file.
+/// Whether `path` is the keyword `acme` rather than a file name.
 pub(super) fn is_acme(path: &Path) -> bool {
     path == Path::new("acme")
 }

@@ -1,3 +1,5 @@
+//! The `cert` key of a site.
+
 use std::path::{Path, PathBuf};
 
 use schemars::JsonSchema;
@@ -11,19 +13,19 @@ use super::{files, host};
 #[schemars(inline, with = "host::OneOrMore")]
 #[non_exhaustive]
 pub enum CertificateSource {
-    /// From these PEM files, one for each kind of key.
+    /// PEM files, one per key type.
     Files(Vec<PathBuf>),
-    /// From the authority that `[acme]` names.
+    /// The CA configured in `[acme]`.
     Acme,
-    /// From a directory of PEM files, each named by its host, when a client asks for it: a path
-    /// that ends with `/`.
+    /// A directory of PEM files named after their hosts, loaded on demand. Written as a path that
+    /// ends with `/`.
     Directory(PathBuf),
-    /// From the engines' store, where `hsm site add` puts them, when a client asks for one.
+    /// The engines' store, filled by `hsm site add`. Certificates are loaded on demand.
     Cluster,
 }
 
 impl CertificateSource {
-    /// The files that are named; none for the other sources.
+    /// Returns the configured files, or an empty slice for other sources.
     pub fn files(&self) -> &[PathBuf] {
         match self {
             Self::Files(files) => files,
@@ -31,7 +33,7 @@ impl CertificateSource {
         }
     }
 
-    /// The directory, if it is one.
+    /// Returns the path if the source is a directory.
     pub fn directory(&self) -> Option<&Path> {
         match self {
             Self::Directory(path) => Some(path),
@@ -39,17 +41,18 @@ impl CertificateSource {
         }
     }
 
-    /// Whether each name has a certificate of its own, which is found when a client asks for it.
+    /// Whether each host name has its own certificate, looked up on demand.
     pub fn is_looked_up(&self) -> bool {
         matches!(self, Self::Directory(_) | Self::Cluster)
     }
 
-    /// Whether any proxy of the pool may order it, so that an authority may ask this one.
+    /// Whether any proxy in the pool may order the certificate, in which case this proxy must
+    /// answer the CA's challenges.
     pub(crate) fn may_be_ordered(&self) -> bool {
         matches!(self, Self::Acme | Self::Cluster)
     }
 
-    /// Whether it comes by ACME.
+    /// Whether the certificate is obtained through ACME.
     pub fn is_acme(&self) -> bool {
         matches!(self, Self::Acme)
     }

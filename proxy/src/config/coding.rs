@@ -1,3 +1,5 @@
+//! Content codings for response compression.
+
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -17,7 +19,7 @@ pub enum Coding {
 }
 
 impl Coding {
-    /// Its name in `Content-Encoding`.
+    /// Returns the `Content-Encoding` token.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Brotli => "br",

@@ -1,3 +1,5 @@
+//! The `to` key of sites and routes.
+
 use std::fmt;
 use std::str::FromStr;
 
@@ -7,26 +9,25 @@ use serde::{Deserialize, Deserializer};
 use super::redirect::Redirect;
 use super::upstream_url::{InvalidUpstream, UpstreamUrl};
 
-/// Where the requests of a site go: to one server, to those of an `[[upstream]]`, or to another
-/// address.
+/// The destination of requests: a single server, an `[[upstream]]`, or a redirect.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 #[non_exhaustive]
 pub enum Destination {
-    /// To this server.
+    /// A single server.
     Server(UpstreamUrl),
-    /// To the servers of the `[[upstream]]` of this name.
+    /// The servers of the named `[[upstream]]`.
     Upstream(UpstreamName),
-    /// To no server: clients are sent elsewhere.
+    /// A redirect, answered by the proxy itself.
     Redirect(Redirect),
 }
 
-/// What an `[[upstream]]` is called: 1 to 64 lower-case letters, digits, `-` and `_`.
+/// The name of an `[[upstream]]`: 1 to 64 lower-case letters, digits, `-` and `_`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct UpstreamName(Box<str>);
 
-/// Text that is no name of an upstream.
+/// Error parsing an [`UpstreamName`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a name of an upstream: it has 1 to 64 lower-case letters, digits, '-' and '_'"
@@ -34,9 +35,9 @@ pub struct UpstreamName(Box<str>);
 pub struct InvalidUpstreamName(String);
 
 impl UpstreamName {
-    /// The name of the upstream for a server that a site names directly. The configuration can't
-    /// name it.
-    pub(super) fn of_one() -> Self {
+    /// Returns the name of the implicit upstream created when `to` is a URL. It is empty, so no
+    /// configured name can collide with it.
+    pub(super) fn implicit() -> Self {
         Self("".into())
     }
 
@@ -64,7 +65,7 @@ impl FromStr for UpstreamName {
 impl FromStr for Destination {
     type Err = InvalidUpstream;
 
-    /// Text that is no name is a URL, or a mistake in one.
+    /// Anything that is not a redirect or a valid upstream name is parsed as a URL.
     fn from_str(text: &str) -> Result<Self, InvalidUpstream> {
         if let Some(redirect) = Redirect::parse(text) {
             return redirect
@@ -98,8 +99,8 @@ impl<'de> Deserialize<'de> for UpstreamName {
 
 impl<'de> Deserialize<'de> for Destination {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // For a number, serde's own message would ask for a string. But digits in quotes are the
-        // name of an upstream, so this message says what is wanted.
+        // Given a bare port number, serde's default message would ask for a string, but quoted
+        // digits parse as an upstream name. This visitor gives better advice.
         struct Visitor;
 
         impl serde::de::Visitor<'_> for Visitor {

@@ -1,3 +1,5 @@
+//! Configuration errors with positions and suggested fixes.
+
 use std::fmt;
 use std::io;
 use std::ops::Range;
@@ -5,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use keycore_files::{NotText, correction, key_on_line, nearest, unknown_key};
 
-use super::{Config, foreign_words};
+use super::{Config, foreign_directives};
 
-/// A configuration that can't be used: where it is wrong, and what to write instead.
+/// An invalid configuration, with the position of the error and a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError {
     file: Option<PathBuf>,
@@ -19,8 +21,8 @@ pub struct ConfigError {
 impl ConfigError {
     pub(super) fn syntax(text: &str, error: &toml::de::Error) -> Self {
         let (message, span) = (error.message(), error.span());
-        let better = meant(message)
-            .or_else(|| table_of_its_own(text, span.as_ref()?, message))
+        let improved = unknown_key_hint(message)
+            .or_else(|| array_of_tables_hint(text, span.as_ref()?, message))
             .or_else(|| {
                 correction(text, span.clone()?, message, |changed| {
                     let Err(error) = toml::from_str::<Config>(changed) else { return Ok(()) };
@@ -31,7 +33,7 @@ impl ConfigError {
                     ))
                 })
             });
-        let message = better.as_deref().unwrap_or(message);
+        let message = improved.as_deref().unwrap_or(message);
         let mut message = match advice(message) {
             Some(advice) => format!("{message}: {advice}"),
             None => message.to_owned(),
@@ -69,7 +71,7 @@ impl ConfigError {
         Self { file: Some(path.to_owned()), ..self }
     }
 
-    /// The line, from 1, if one can be named.
+    /// Returns the 1-based line number, if known.
     pub fn line(&self) -> Option<usize> {
         self.position.map(|(line, _)| line)
     }
@@ -90,23 +92,23 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// Returns the key that was probably meant by an unknown one.
-fn meant(message: &str) -> Option<String> {
+/// Returns a message that suggests a replacement for an unknown key.
+fn unknown_key_hint(message: &str) -> Option<String> {
     let (unknown, known) = unknown_key(message)?;
-    let advice = foreign_words::advice(unknown, &known)
+    let advice = foreign_directives::advice(unknown, &known)
         .or_else(|| table_with(unknown).map(|table| format!("it belongs in {table}")))
         .or_else(|| nearest(unknown, known).map(|known| format!("did you mean `{known}`?")))
         .or_else(|| {
-            let meant = foreign_words::elsewhere(unknown)?;
-            Some(match meant {
-                "site" | "route" | "upstream" => format!("did you mean a table [[{meant}]]?"),
-                _ => format!("did you mean `{meant}` in {}?", table_with(meant)?),
+            let suggestion = foreign_directives::equivalent_key(unknown)?;
+            Some(match suggestion {
+                "site" | "route" | "upstream" => format!("did you mean a table [[{suggestion}]]?"),
+                _ => format!("did you mean `{suggestion}` in {}?", table_with(suggestion)?),
             })
         })?;
     Some(format!("unknown key `{unknown}`; {advice}"))
 }
 
-/// Returns the table that has this key. serde says which keys a table has.
+/// Returns the table that accepts `key`.
 fn table_with(key: &str) -> Option<&'static str> {
     const TABLES: [&str; 13] = [
         "[proxy]",
@@ -131,21 +133,20 @@ fn table_with(key: &str) -> Option<&'static str> {
     })
 }
 
-/// Returns what to write for a table that may come several times (`[[site]]`), if it was written
-/// like a single table or a value.
-fn table_of_its_own(text: &str, value: &Range<usize>, message: &str) -> Option<String> {
+/// Returns a hint if an array of tables (`[[site]]`) was written as a single table or a value.
+fn array_of_tables_hint(text: &str, value: &Range<usize>, message: &str) -> Option<String> {
     let line = text.get(..value.start)?.rfind('\n').map_or(0, |at| at + 1);
     let key = text[line..].trim_start_matches(['[', ' ']).split([']', ' ', '=', '.']).next()?;
-    let is_one = message.ends_with("expected a sequence")
+    let is_array_of_tables = message.ends_with("expected a sequence")
         && ["site", "route", "upstream", "passthrough"].contains(&key);
-    is_one.then(|| {
+    is_array_of_tables.then(|| {
         format!(
             "each {key} is a table of its own, headed [[{key}]], with its keys on the lines below"
         )
     })
 }
 
-/// Returns what to write instead, where the parser only says that it did not understand.
+/// Returns advice to append to a parser message that gives none.
 fn advice(message: &str) -> Option<&'static str> {
     message
         .contains("socket address")

@@ -1,10 +1,12 @@
+//! Headers that a site adds or removes.
+
 use std::str::FromStr;
 
 use http::header::{HeaderName, HeaderValue};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-/// A header field that a site adds: `Name: value`.
+/// A header to add, written as `Name: value`.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct AddedField {
@@ -12,7 +14,7 @@ pub struct AddedField {
     pub(crate) value: HeaderValue,
 }
 
-/// The name of a header field that a site removes.
+/// The name of a header to remove.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct RemovedField(pub(crate) HeaderName);
@@ -22,7 +24,7 @@ pub struct RemovedField(pub(crate) HeaderName);
 #[schemars(inline, with = "String")]
 pub struct Hsts(pub(crate) HeaderValue);
 
-/// Text that is no header field, or one that is not the configuration's to change.
+/// A header that is malformed or that only the proxy may set.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?}: {reason}")]
 pub struct InvalidField {
@@ -31,20 +33,20 @@ pub struct InvalidField {
 }
 
 impl AddedField {
-    /// Returns a warning if the value has characters that are not ASCII: others will hardly
-    /// understand them (RFC 9110, section 5.5).
-    pub(super) fn doubt(&self) -> Option<String> {
+    /// Returns a warning if the value has non-ASCII characters, which recipients are unlikely to
+    /// decode as intended (RFC 9110, section 5.5).
+    pub(super) fn warning(&self) -> Option<String> {
         let value = String::from_utf8_lossy(self.value.as_bytes());
-        let strange = value.chars().find(|c| !c.is_ascii())?;
-        let shown = if strange.is_whitespace() { ' ' } else { strange };
-        let advice = keycore_files::typed_as(strange).map_or_else(
+        let non_ascii = value.chars().find(|c| !c.is_ascii())?;
+        let shown = if non_ascii.is_whitespace() { ' ' } else { non_ascii };
+        let advice = keycore_files::typed_as(non_ascii).map_or_else(
             || "browsers and servers read it as other characters".to_owned(),
             |ascii| format!("write {ascii} in its place"),
         );
         Some(format!(
             "the value of {} has the character {shown} (U+{:04X}), which is not ASCII: {advice}",
             self.name,
-            u32::from(strange)
+            u32::from(non_ascii)
         ))
     }
 }
@@ -85,9 +87,9 @@ impl FromStr for Hsts {
     type Err = InvalidField;
 
     fn from_str(text: &str) -> Result<Self, InvalidField> {
-        const FORM: &str = "write it as \"max-age=31536000; includeSubDomains\", in seconds, \
+        const SYNTAX_HINT: &str = "write it as \"max-age=31536000; includeSubDomains\", in seconds, \
              optionally followed by `preload`";
-        let invalid = || InvalidField { text: text.to_owned(), reason: FORM };
+        let invalid = || InvalidField { text: text.to_owned(), reason: SYNTAX_HINT };
         let mut directives = text.split(';').map(str::trim);
         let age = directives
             .next()
@@ -120,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_read_and_those_of_the_proxy_refused() {
+    fn headers_parse_and_reserved_names_are_rejected() {
         let field: AddedField = "X-Frame-Options:  DENY ".parse().unwrap();
         assert_eq!(
             (field.name.as_str(), field.value.to_str().unwrap()),
@@ -142,16 +144,16 @@ mod tests {
     }
 
     #[test]
-    fn quotes_of_a_word_processor_are_shown() {
-        let doubt = |text: &str| text.parse::<AddedField>().unwrap().doubt();
-        assert_eq!(doubt("Content-Security-Policy: default-src 'self'"), None);
+    fn non_ascii_values_cause_a_warning() {
+        let warning = |text: &str| text.parse::<AddedField>().unwrap().warning();
+        assert_eq!(warning("Content-Security-Policy: default-src 'self'"), None);
         assert_eq!(
-            doubt("Content-Security-Policy: default-src \u{2018}self\u{2019}").unwrap(),
+            warning("Content-Security-Policy: default-src \u{2018}self\u{2019}").unwrap(),
             "the value of content-security-policy has the character \u{2018} (U+2018), which is \
              not ASCII: write ' in its place"
         );
-        assert!(doubt("X-City: K\u{f6}ln").unwrap().contains("\u{f6} (U+00F6)"));
-        assert!(doubt("X-A: a\u{a0}b").unwrap().ends_with("write a blank in its place"));
+        assert!(warning("X-City: K\u{f6}ln").unwrap().contains("\u{f6} (U+00F6)"));
+        assert!(warning("X-A: a\u{a0}b").unwrap().ends_with("write a blank in its place"));
     }
 
     #[test]

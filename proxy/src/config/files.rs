@@ -1,13 +1,15 @@
+//! Deserialization of keys that accept one or more file paths.
+
 use std::fmt;
 use std::path::PathBuf;
 
 use serde::Deserializer;
 use serde::de::{Error, SeqAccess};
 
-/// How many certificates a site may have. No client knows more kinds of keys.
-const MOST: usize = 8;
+/// Maximum certificates per site. No client supports more key types.
+const MAX_FILES: usize = 8;
 
-/// Reads a path, or an array of paths that is not empty.
+/// Deserializes a path or a non-empty array of paths.
 pub(super) fn one_or_more<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<PathBuf>, D::Error> {
@@ -31,7 +33,7 @@ pub(super) fn one_or_more<'de, D: Deserializer<'de>>(
                     return Err(Error::custom(format!("{} is named twice", path.display())));
                 }
                 paths.push(path);
-                if paths.len() > MOST {
+                if paths.len() > MAX_FILES {
                     return Err(Error::custom(
                         "more than eight files: one for each kind of key is enough",
                     ));

@@ -1,3 +1,5 @@
+//! Host name patterns.
+
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -10,7 +12,7 @@ use serde::{Deserialize, Deserializer};
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct HostPattern(Box<str>);
 
-/// Text that is no host name.
+/// Error parsing a [`HostPattern`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a host name: {reason}")]
 pub struct InvalidHost {
@@ -19,7 +21,7 @@ pub struct InvalidHost {
 }
 
 /// Clients that connect by IP address send no name (RFC 6066, section 3).
-const BY_ADDRESS: &str = "SNI can't carry an IP address. Give the site any name and set \
+const IP_ADDRESS_HINT: &str = "SNI can't carry an IP address. Give the site any name and set \
      tls.default-site to it: clients that send no name get its certificate";
 
 impl HostPattern {
@@ -28,12 +30,12 @@ impl HostPattern {
         &self.0
     }
 
-    /// Whether it stands for all names.
+    /// Whether this is `*`, which matches all names.
     pub fn is_any(&self) -> bool {
         &*self.0 == "*"
     }
 
-    /// The part behind `*.`; `None` for an exact name, and for `*`.
+    /// Returns the part after `*.`, or `None` for an exact name and for `*`.
     pub fn wildcard_suffix(&self) -> Option<&str> {
         self.0.strip_prefix("*.")
     }
@@ -42,8 +44,8 @@ impl HostPattern {
 impl FromStr for HostPattern {
     type Err = InvalidHost;
 
-    /// Accepts the names of RFC 1123, section 2.1, up to 253 bytes; upper case is lowered. Names
-    /// with other letters than ASCII are written in their `xn--` form (RFC 5890).
+    /// Accepts names as in RFC 1123, section 2.1, up to 253 bytes, and lowercases them.
+    /// Internationalized names must be in `xn--` form (RFC 5890).
     fn from_str(text: &str) -> Result<Self, InvalidHost> {
         let invalid = |reason| InvalidHost { text: text.to_owned(), reason };
         if text == "*" {
@@ -57,7 +59,7 @@ impl FromStr for HostPattern {
             return Err(invalid("a '*' may only be the whole first label, as in *.example.org"));
         }
         if text.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
-            return Err(invalid(BY_ADDRESS));
+            return Err(invalid(IP_ADDRESS_HINT));
         }
         if name.contains(':') {
             return Err(invalid("it must not include a port or a scheme"));
@@ -79,7 +81,7 @@ impl FromStr for HostPattern {
             .next()
             .is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()))
         {
-            return Err(invalid(BY_ADDRESS));
+            return Err(invalid(IP_ADDRESS_HINT));
         }
         Ok(Self(text.to_ascii_lowercase().into()))
     }
@@ -97,7 +99,7 @@ impl<'de> Deserialize<'de> for HostPattern {
     }
 }
 
-/// How [`one_or_more`] looks in the JSON Schema.
+/// The JSON Schema of [`one_or_more`].
 #[derive(JsonSchema)]
 #[schemars(inline, untagged)]
 #[expect(dead_code, reason = "a schema, never a value")]
@@ -106,7 +108,7 @@ pub(super) enum OneOrMore {
     More(#[schemars(length(min = 1))] Vec<String>),
 }
 
-/// Reads a string, or an array of strings that is not empty.
+/// Deserializes a string or a non-empty array of strings.
 pub(super) fn one_or_more<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<HostPattern>, D::Error> {

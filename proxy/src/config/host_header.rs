@@ -1,10 +1,12 @@
+//! The `host-header` key of an upstream.
+
 use http::HeaderValue;
 use http::uri::Authority;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-/// The `Host` that servers get in place of the client's: a name or an IP address, and a port if one
-/// belongs to it.
+/// The `Host` header sent to the upstream instead of the client's: a name or an IP address, with an
+/// optional port.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct HostHeader(pub(crate) HeaderValue);
@@ -12,7 +14,7 @@ pub struct HostHeader(pub(crate) HeaderValue);
 impl HostHeader {
     /// The value as text.
     pub fn as_str(&self) -> &str {
-        // The value was made from text, so this does not fail.
+        // The value was parsed from ASCII text, so this can't fail.
         self.0.to_str().unwrap_or_default()
     }
 

@@ -1,3 +1,5 @@
+//! The `[hsm]` table.
+
 use std::path::PathBuf;
 
 use keycore_client::EngineAddress;
@@ -27,10 +29,10 @@ pub struct HsmSettings {
     pub tls_ca: Option<PathBuf>,
     /// The client certificate for engines at `tcp://`, in PEM.
     pub tls_certificate: Option<PathBuf>,
-    /// Its private key, in PEM, readable by its owner only.
+    /// The client certificate's private key, in PEM. Must be readable only by its owner.
     pub tls_key: Option<PathBuf>,
-    /// The name that the certificate of engines at `tcp://` must have; the host in their address if
-    /// absent.
+    /// The name expected in the certificates of `tcp://` engines. Defaults to the host in their
+    /// address.
     pub tls_name: Option<TlsName>,
     /// The zone whose engines are preferred. Defaults to the zone of the local engines.
     #[schemars(with = "Option<String>")]
@@ -47,7 +49,7 @@ fn engine_addresses<'de, D: serde::Deserializer<'de>>(
     texts.iter().map(|text| text.parse().map_err(serde::de::Error::custom)).collect()
 }
 
-#[expect(clippy::unwrap_used, reason = "a constant; a test makes the default")]
+#[expect(clippy::unwrap_used, reason = "a constant, covered by a test")]
 impl Default for HsmSettings {
     fn default() -> Self {
         Self {

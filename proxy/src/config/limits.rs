@@ -1,10 +1,12 @@
+//! The `[limits]` table.
+
 use std::net::{IpAddr, SocketAddr};
 
 use keycore_files::whole_number;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::fault::Fault;
+use super::violation::Violation;
 use super::network::{self, Network};
 use super::rate::Rate;
 use super::{Config, TicketKeySource, units};
@@ -54,7 +56,7 @@ pub struct Limits {
     #[serde(deserialize_with = "whole_number::<0, 1_000_000, _, _>")]
     pub signature_queue: usize,
     /// Maximum size of a request head, in bytes.
-    // The least is that of hyper's buffer.
+    // The lower bound is hyper's minimum buffer size.
     #[serde(
         serialize_with = "units::size::serialize",
         deserialize_with = "units::size::between::<8_192, 1_048_576, _>"
@@ -83,22 +85,22 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Whether this client is exempt from the limits for each client.
+    /// Whether `client` is exempt from per-client limits.
     pub(crate) fn is_exempt(&self, client: IpAddr) -> bool {
         self.exempt.iter().any(|network| network.contains(client))
     }
 }
 
-/// The most proxies that share limits. Each sends to all others.
-const MOST_SHARING: usize = 64;
+/// Maximum number of proxies that share limits. Each sends to all the others.
+const MAX_PEERS: usize = 64;
 
 /// Checks the rules for sharing limits.
-pub(super) fn validate(config: &Config) -> Result<(), Fault> {
+pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let Limits { share_listen, share_with, .. } = &config.limits;
     let (key, message) = match share_listen {
         None if share_with.is_empty() => return Ok(()),
         None => ("share-with", "limits.share-with needs limits.share-listen"),
-        Some(_) if share_with.is_empty() || share_with.len() > MOST_SHARING => {
+        Some(_) if share_with.is_empty() || share_with.len() > MAX_PEERS => {
             ("share-listen", "limits.share-listen needs 1 to 64 addresses in limits.share-with")
         }
         Some(own) if share_with.iter().any(|other| other.is_ipv4() != own.is_ipv4()) => {
@@ -111,7 +113,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
         ),
         Some(_) => return Ok(()),
     };
-    Err(Fault::of_key("limits", key, message))
+    Err(Violation::at_key("limits", key, message))
 }
 
 impl Default for Limits {

@@ -1,3 +1,5 @@
+//! The `[log]` table.
+
 use std::path::PathBuf;
 
 use schemars::JsonSchema;
@@ -21,8 +23,8 @@ pub struct LogSettings {
     pub local_time: bool,
 }
 
-/// Reads where the log goes. Some words mean no log or a stream, in upper or lower case. A file of
-/// such a name has to be written with its directory, as in `./off`.
+/// Deserializes the log destination. Keywords such as `off` and `stdout` are case-insensitive. A
+/// file with such a name needs a directory prefix, as in `./off`.
 fn access<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {
     let text = String::deserialize(deserializer)?;
     let word = text.to_ascii_lowercase();
@@ -42,15 +44,15 @@ fn access<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>,
     }
 }
 
-/// A format of access logs.
+/// An access log format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogFormat {
-    /// A JSON object on each line.
+    /// One JSON object per line.
     #[default]
     Json,
     /// NCSA's Common Log Format.
     Common,
-    /// The same with `Referer` and `User-Agent`.
+    /// The Common Log Format plus `Referer` and `User-Agent`.
     Combined,
 }

@@ -1,3 +1,5 @@
+//! IP networks in CIDR notation.
+
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -12,7 +14,7 @@ pub struct Network {
     length: u8,
 }
 
-/// Text that is no network.
+/// Error parsing a [`Network`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a network: {reason}")]
 pub struct InvalidNetwork {
@@ -21,8 +23,8 @@ pub struct InvalidNetwork {
 }
 
 impl Network {
-    /// Whether the address belongs to the network. An IPv4 address that is written as IPv6 counts
-    /// as IPv4 (RFC 4291, section 2.5.5.2).
+    /// Whether the network contains `address`. An IPv4-mapped IPv6 address counts as IPv4 (RFC
+    /// 4291, section 2.5.5.2).
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address.to_canonical()) {
             (IpAddr::V4(network), IpAddr::V4(address)) => {
@@ -47,18 +49,18 @@ impl FromStr for Network {
         let address: IpAddr = address.parse().map_err(|_| {
             invalid("write an address and the length of its prefix, like \"10.0.0.0/8\"")
         })?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
+        let max_length = if address.is_ipv4() { 32 } else { 128 };
         let length = match length {
-            None => most,
+            None => max_length,
             Some(length) => {
-                length.parse().ok().filter(|&length| length <= most).ok_or_else(|| {
+                length.parse().ok().filter(|&length| length <= max_length).ok_or_else(|| {
                     invalid(
                         "the prefix's length is a number up to 32 for IPv4, and up to 128 for IPv6",
                     )
                 })?
             }
         };
-        let has_more_bits = match address {
+        let has_host_bits = match address {
             IpAddr::V4(address) => {
                 address.to_bits().checked_shl(u32::from(length)).unwrap_or(0) != 0
             }
@@ -66,7 +68,7 @@ impl FromStr for Network {
                 address.to_bits().checked_shl(u32::from(length)).unwrap_or(0) != 0
             }
         };
-        if has_more_bits {
+        if has_host_bits {
             return Err(invalid(
                 "the address has bits set beyond the prefix: correct the address or the prefix \
                  length",
@@ -82,15 +84,15 @@ impl<'de> Deserialize<'de> for Network {
     }
 }
 
-/// Reads a list of networks. It must be short, since the address of each client is compared with
-/// all of them.
+/// Deserializes a list of networks. The length is limited because each client address is checked
+/// against it linearly.
 pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Network>, D::Error> {
-    const MOST: usize = 1_000;
+    const MAX_NETWORKS: usize = 1_000;
     let networks = Vec::<Network>::deserialize(deserializer)?;
     match networks.len() {
-        0..=MOST => Ok(networks),
-        many => Err(serde::de::Error::custom(format_args!(
-            "expected at most {MOST} networks, got {many}"
+        0..=MAX_NETWORKS => Ok(networks),
+        count => Err(serde::de::Error::custom(format_args!(
+            "expected at most {MAX_NETWORKS} networks, got {count}"
         ))),
     }
 }
@@ -100,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_has_its_addresses_and_no_others() {
+    fn contains_only_addresses_within_the_prefix() {
         for (network, inside, outside) in [
             ("10.0.0.0/8", "10.255.0.1", "11.0.0.0"),
             ("192.0.2.7", "192.0.2.7", "192.0.2.6"),

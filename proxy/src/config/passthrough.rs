@@ -1,3 +1,5 @@
+//! The `[[passthrough]]` tables.
+
 use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
 use super::Config;
-use super::fault::Fault;
+use super::violation::Violation;
 use super::host::{self, HostPattern};
 use super::upstream::ProxyProtocol;
 use super::upstream_url::{UpstreamPlace, UpstreamUrl};
@@ -16,7 +18,7 @@ use super::upstream_url::{UpstreamPlace, UpstreamUrl};
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct PassthroughSettings {
-    /// Names: exact ones, or `*.` and a domain.
+    /// Host names, exact or with a `*.` wildcard.
     #[serde(deserialize_with = "host::one_or_more")]
     #[schemars(with = "host::OneOrMore")]
     pub host: Vec<HostPattern>,
@@ -27,12 +29,12 @@ pub struct PassthroughSettings {
     pub proxy_protocol: Option<ProxyProtocol>,
 }
 
-/// A server that speaks TLS itself: `tcp://host:port`, or `unix:/path` of its socket.
+/// A server that terminates TLS itself: `tcp://host:port` or `unix:/path`.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct PassthroughTarget(UpstreamPlace);
 
-/// Text that is no such server.
+/// Error parsing a [`PassthroughTarget`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a valid passthrough server: write it as tcp://10.0.0.5:443 or unix:/run/app.sock"
@@ -40,7 +42,7 @@ pub struct PassthroughTarget(UpstreamPlace);
 pub struct InvalidPassthroughTarget(String);
 
 impl PassthroughSettings {
-    /// The name that stands for it in logs: its first host.
+    /// Returns the name used in logs, which is the first host.
     pub(crate) fn name(&self) -> &str {
         self.host.first().map_or("", HostPattern::as_str)
     }
@@ -84,18 +86,18 @@ impl<'de> Deserialize<'de> for PassthroughTarget {
 }
 
 /// Checks that each host belongs to one site or passthrough only.
-pub(super) fn validate(config: &Config) -> Result<(), Fault> {
-    let mut taken = HashMap::new();
-    let of_sites = config.sites.iter().flat_map(|site| &site.host);
-    taken.extend(of_sites.map(|host| (host, "a [[site]]".to_owned())));
+pub(super) fn validate(config: &Config) -> Result<(), Violation> {
+    let mut seen = HashMap::new();
+    let from_sites = config.sites.iter().flat_map(|site| &site.host);
+    seen.extend(from_sites.map(|host| (host, "a [[site]]".to_owned())));
     for (at, passthrough) in config.passthroughs.iter().enumerate() {
         for host in &passthrough.host {
-            if let Some(of) = taken.insert(host, format!("passthrough {}", at + 1)) {
+            if let Some(owner) = seen.insert(host, format!("passthrough {}", at + 1)) {
                 let message = format!(
-                    "host {host} belongs to {of} already: a host can be passed through or \
+                    "host {host} belongs to {owner} already: a host can be passed through or \
                          served, not both"
                 );
-                return Err(Fault::of_table("passthrough", at, message));
+                return Err(Violation::at_table("passthrough", at, message));
             }
         }
     }

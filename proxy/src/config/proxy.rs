@@ -1,3 +1,5 @@
+//! The `[proxy]` table.
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -58,23 +60,23 @@ fn optional_port<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u1
 }
 
 impl ProxySettings {
-    /// Returns all addresses that clients connect to, and what is spoken there.
-    pub(crate) fn entrances(&self) -> impl Iterator<Item = (SocketAddr, Entrance)> {
-        let tls = self.listen.iter().map(|&address| (address, Entrance::Tls));
-        tls.chain(self.redirect_listen.iter().map(|&address| (address, Entrance::Redirect)))
+    /// Returns all client-facing listen addresses with their protocols.
+    pub(crate) fn listeners(&self) -> impl Iterator<Item = (SocketAddr, ListenerKind)> {
+        let tls = self.listen.iter().map(|&address| (address, ListenerKind::Tls));
+        tls.chain(self.redirect_listen.iter().map(|&address| (address, ListenerKind::Redirect)))
     }
 }
 
-/// The protocol that clients speak at an address.
+/// The protocol served on a listen address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Entrance {
+pub(crate) enum ListenerKind {
     /// TLS.
     Tls,
-    /// Plain HTTP, whose clients are sent to HTTPS.
+    /// Plain HTTP, redirected to HTTPS.
     Redirect,
 }
 
-/// The name of a field that says whose a request is.
+/// The name of the header that carries the client's address.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct ForwardedHeader(pub(crate) HeaderName);

@@ -1,10 +1,12 @@
+//! Rates for rate limits.
+
 use std::str::FromStr;
 use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-/// So many in a time: `10/s`, `600/m`, `1000/h`. As many may come at once after a silence.
+/// A rate such as `10/s`, `600/m` or `1000/h`. The count is also the burst size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct Rate {
@@ -12,7 +14,7 @@ pub struct Rate {
     per: Duration,
 }
 
-/// Text that is no rate.
+/// Error parsing a [`Rate`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a rate: write a number from 1 to 1000000 and a time, /s, /m or /h, as in \"10/s\""
@@ -25,12 +27,12 @@ impl Rate {
         Self { count, per: Duration::from_secs(1) }
     }
 
-    /// Returns how much time of the rate one event uses up.
+    /// Returns the interval between events at this rate.
     pub(crate) fn period(self) -> Duration {
         self.per / self.count
     }
 
-    /// Returns how much time `count` events use up, which may come at once.
+    /// Returns the burst size as a duration: `count` periods.
     pub(crate) fn burst(self) -> Duration {
         self.period() * self.count
     }

@@ -1,15 +1,17 @@
+//! Redirect destinations.
+
 use std::str::FromStr;
 
 use http::HeaderValue;
 use http::uri::{PathAndQuery, Uri};
 
-/// Where clients are sent, as in `redirect:https://www.example.org`.
+/// A redirect target, such as `redirect:https://www.example.org`.
 ///
-/// An address without a path, or with one that ends with a slash, gets the request's path and query
-/// behind it. Any other address is where all requests are sent.
+/// If the URL has no path or ends with a slash, the request's path and query are appended. Any
+/// other URL is used unchanged for all requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Redirect {
-    /// The address. If the request's path follows, it has no slash at its end.
+    /// The target URL, without a trailing slash if `keeps_path` is set.
     address: Box<str>,
     keeps_path: bool,
     is_permanent: bool,
@@ -19,52 +21,51 @@ const PERMANENT: &str = "redirect:";
 const TEMPORARY: &str = "redirect-temporary:";
 
 impl Redirect {
-    /// Returns `None` if the text is no redirect, and otherwise the redirect, or what is wrong with
-    /// it.
+    /// Parses a redirect. Returns `None` if `text` has no redirect prefix.
     pub(super) fn parse(text: &str) -> Option<Result<Self, &'static str>> {
         let (address, is_permanent) = match text.strip_prefix(PERMANENT) {
             Some(address) => (address, true),
             None => (text.strip_prefix(TEMPORARY)?, false),
         };
-        Some(Self::to(address.trim_start(), is_permanent))
+        Some(Self::new(address.trim_start(), is_permanent))
     }
 
-    fn to(address: &str, is_permanent: bool) -> Result<Self, &'static str> {
-        const HOW: &str = "write it as redirect:https://www.example.org";
-        let uri = Uri::from_str(address).map_err(|_| HOW)?;
+    fn new(address: &str, is_permanent: bool) -> Result<Self, &'static str> {
+        const SYNTAX_HINT: &str = "write it as redirect:https://www.example.org";
+        let uri = Uri::from_str(address).map_err(|_| SYNTAX_HINT)?;
         if !matches!(uri.scheme_str(), Some("http" | "https"))
             || HeaderValue::from_str(address).is_err()
         {
-            return Err(HOW);
+            return Err(SYNTAX_HINT);
         }
         if uri.authority().is_none_or(|authority| authority.as_str().contains('@')) {
             return Err("it names a host, without a user name");
         }
-        let is_whole = address.contains(['?', '#']);
+        let has_query_or_fragment = address.contains(['?', '#']);
         // `http::Uri` gives an address without a path the path "/".
-        let keeps_path = !is_whole && uri.path().ends_with('/');
+        let keeps_path = !has_query_or_fragment && uri.path().ends_with('/');
         let address = if keeps_path { address.trim_end_matches('/') } else { address };
         Ok(Self { address: address.into(), keeps_path, is_permanent })
     }
 
-    /// Whether clients may remember the redirect.
+    /// Whether clients may cache the redirect.
     pub(crate) fn is_permanent(&self) -> bool {
         self.is_permanent
     }
 
-    /// Returns host and port of the address, if clients come back by HTTPS.
+    /// Returns the target's host and port if its scheme is HTTPS.
     pub(super) fn https(&self) -> Option<(String, u16)> {
         let uri = Uri::from_str(&self.address).ok()?;
         let port = uri.port_u16().unwrap_or(443);
         (uri.scheme_str() == Some("https")).then(|| Some((uri.host()?.to_owned(), port)))?
     }
 
-    /// Whether a request's path is the same at the other address.
+    /// Whether the redirect leaves the request's path unchanged.
     pub(super) fn keeps_whole_path(&self) -> bool {
         self.keeps_path && Uri::from_str(&self.address).is_ok_and(|uri| uri.path() == "/")
     }
 
-    /// Returns the address for a request with this target.
+    /// Returns the `Location` for a request with this target.
     pub(crate) fn location(&self, target: &Uri) -> String {
         let path = target.path_and_query().map_or("/", PathAndQuery::as_str);
         match (self.keeps_path, path.starts_with('/')) {
@@ -112,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_of_the_web_are_redirected_to() {
+    fn target_must_be_an_http_url() {
         assert_eq!(Redirect::parse("http://127.0.0.1:3000"), None);
         for wrong in [
             "",

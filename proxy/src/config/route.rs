@@ -1,3 +1,5 @@
+//! The `[[route]]` tables.
+
 use std::collections::HashSet;
 use std::str::FromStr;
 
@@ -6,10 +8,10 @@ use serde::{Deserialize, Deserializer};
 
 use super::Config;
 use super::destination::Destination;
-use super::fault::Fault;
+use super::violation::Violation;
 use super::host::HostPattern;
 
-/// `[[route]]`: another upstream for a part of a site.
+/// `[[route]]`: a separate destination for a path prefix of a site.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct RouteSettings {
@@ -27,12 +29,12 @@ pub struct RouteSettings {
     pub rewrite: Option<RoutePath>,
 }
 
-/// The beginning of a path: `/`, or segments without anything that could be written in another way.
+/// A path prefix in normalized form: no percent-encoding and no empty or dot segments.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct RoutePath(pub(crate) Box<str>);
 
-/// Text that is no beginning of a path.
+/// Error parsing a [`RoutePath`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a route's path: {reason}")]
 pub struct InvalidRoutePath {
@@ -72,9 +74,9 @@ impl<'de> Deserialize<'de> for RoutePath {
     }
 }
 
-/// Rules between the keys of routes and sites.
-pub(super) fn validate(config: &Config) -> Result<(), Fault> {
-    let mut taken = HashSet::new();
+/// Checks constraints between routes and sites.
+pub(super) fn validate(config: &Config) -> Result<(), Violation> {
+    let mut seen = HashSet::new();
     for (at, route) in config.routes.iter().enumerate() {
         let RouteSettings { site, path, .. } = route;
         let reason = match config.sites.iter().position(|settings| settings.host.contains(site)) {
@@ -82,13 +84,13 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
             Some(_) if route.strip_prefix && route.rewrite.is_some() => {
                 "strip-prefix and rewrite exclude each other: rewrite = \"/\" strips"
             }
-            Some(owner) if !taken.insert((owner, path)) => {
+            Some(owner) if !seen.insert((owner, path)) => {
                 "this path of the site has a route already"
             }
             Some(_) => continue,
         };
         let message = format!("route {} of {site}: {reason}", path.0);
-        return Err(Fault::of_table("route", at, message));
+        return Err(Violation::at_table("route", at, message));
     }
     Ok(())
 }
@@ -98,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_paths_with_one_reading_are_routes() {
+    fn ambiguous_paths_are_rejected() {
         for good in ["/", "/api", "/api/", "/a/b.c/@x"] {
             assert!(good.parse::<RoutePath>().is_ok(), "{good}");
         }

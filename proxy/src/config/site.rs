@@ -1,3 +1,5 @@
+//! The `[[site]]` tables.
+
 use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -21,12 +23,12 @@ use super::upgrade::UpgradeProtocol;
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct SiteSettings {
-    /// Names: exact ones, or `*.` and a domain.
+    /// Host names, exact or with a `*.` wildcard.
     #[serde(deserialize_with = "host::one_or_more")]
     #[schemars(with = "host::OneOrMore")]
     pub host: Vec<HostPattern>,
-    /// PEM file of the certificate chain, the site's own certificate first; several for keys of
-    /// several kinds; or "acme".
+    /// PEM file of the certificate chain, leaf first; an array of files for several key types; or
+    /// "acme".
     pub cert: CertificateSource,
     /// DER files of OCSP responses for these certificates, to be stapled.
     #[serde(default, deserialize_with = "files::one_or_more")]
@@ -55,7 +57,7 @@ pub struct SiteSettings {
     #[serde(default, with = "units::optional_size")]
     #[schemars(with = "Option<units::Size>")]
     pub body_bytes: Option<usize>,
-    /// How long a request's or response's body may make no progress; `timeouts.stall` if absent.
+    /// How long a request or response body may make no progress. Defaults to `timeouts.stall`.
     #[serde(default, with = "units::optional_duration")]
     #[schemars(with = "Option<units::Duration>")]
     pub stall: Option<Duration>,
@@ -88,7 +90,7 @@ pub struct SiteSettings {
     /// Protocols that clients may switch to besides WebSockets, like "tcp" or "SPDY/3.1".
     #[serde(default)]
     pub upgrades: Vec<UpgradeProtocol>,
-    /// The codings for responses, the preferred one first; nothing is compressed if empty.
+    /// Content codings for responses, in order of preference. If empty, compression is disabled.
     #[serde(default)]
     pub compress: Vec<Coding>,
     /// Minimum size of a response to compress, in bytes.
@@ -96,29 +98,29 @@ pub struct SiteSettings {
     #[serde(default = "units::number::<1024, usize>", with = "units::size")]
     #[schemars(with = "units::Size")]
     pub compress_min_size: usize,
-    /// Whether clients that ask for no name get it, as `tls.default-site` says.
+    /// Whether this site is the `tls.default-site`.
     #[serde(skip)]
     pub is_default: bool,
 }
 
-/// A site that has only the required keys. It has the defaults of all others, which serde knows.
+/// A site parsed from only the required keys, so that serde fills in the defaults.
 #[expect(clippy::unwrap_used, reason = "a constant")]
-static PLAIN: LazyLock<SiteSettings> =
+static DEFAULTS: LazyLock<SiteSettings> =
     LazyLock::new(|| toml::from_str("host = \"a\"\ncert = \"a\"\nto = \"http://a\"").unwrap());
 
 impl SiteSettings {
-    /// A site with the three required keys, and the defaults of all others.
+    /// Creates a site from the three required keys, with defaults for the rest.
     pub fn new(host: Vec<HostPattern>, cert: Vec<PathBuf>, to: Destination) -> Self {
-        Self { host, cert: CertificateSource::Files(cert), to, ..PLAIN.clone() }
+        Self { host, cert: CertificateSource::Files(cert), to, ..DEFAULTS.clone() }
     }
 
-    /// The name that stands for the site in logs: its first host.
+    /// Returns the name used in logs, which is the first host.
     pub(crate) fn name(&self) -> &str {
         self.host.first().map_or("", HostPattern::as_str)
     }
 }
 
-/// Reads the value of `hsts`. With `off`, a site overrides the default for all sites.
+/// Deserializes `hsts`. The value `off` lets a site override `[site-defaults]`.
 pub(super) fn hsts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Hsts>, D::Error> {
     match &*String::deserialize(deserializer)? {
         "off" => Ok(None),
@@ -130,7 +132,7 @@ fn yes() -> bool {
     true
 }
 
-/// An empty list reads as "nobody" and would let everybody in, so it is refused.
+/// Rejects an empty list, which looks like "nobody" but would admit everybody.
 fn client_names<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<String>, D::Error> {
     let names = Vec::<String>::deserialize(source)?;
     let reason = if names.is_empty() {

@@ -1,3 +1,5 @@
+//! The `[site-defaults]` table.
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
@@ -31,7 +33,7 @@ pub struct SiteDefaults {
     pub rewrite_location: Option<bool>,
     /// Directory with pages like `502.html` for errors of this proxy.
     pub error_pages: Option<PathBuf>,
-    /// The codings for responses, the preferred one first.
+    /// Content codings for responses, in order of preference.
     pub compress: Option<Vec<Coding>>,
     /// Minimum size of a response to compress, in bytes.
     #[serde(with = "units::optional_size")]
@@ -40,50 +42,48 @@ pub struct SiteDefaults {
 }
 
 impl SiteDefaults {
-    /// Gives sites the defaults for keys that they don't have. `text` is the configuration file
-    /// that they are from.
+    /// Applies the defaults to keys that a site does not set. `text` is the configuration's source.
     pub(super) fn apply(&self, sites: &mut [SiteSettings], text: &str) {
         if !text.contains("site-defaults") {
             return;
         }
-        // The text says which keys a site has. Their values don't say it, since a key may be
-        // written with its default.
-        let written = Written::of(text);
+        // The parsed values can't distinguish an absent key from one set to its default.
+        let written = ExplicitKeys::parse(text);
         for (at, site) in sites.iter_mut().enumerate() {
-            let says = |key: &str| written.site.get(at).is_some_and(|keys| keys.0.contains(key));
+            let is_set = |key: &str| written.site.get(at).is_some_and(|keys| keys.0.contains(key));
             add(&mut site.add_headers, &self.add_headers);
             add(&mut site.add_request_headers, &self.add_request_headers);
             site.remove_headers.extend(self.remove_headers.iter().cloned());
             site.remove_request_headers.extend(self.remove_request_headers.iter().cloned());
-            if !says("hsts") {
+            if !is_set("hsts") {
                 site.hsts.clone_from(&self.hsts);
             }
-            if let Some(rewrite) = self.rewrite_location.filter(|_| !says("rewrite-location")) {
+            if let Some(rewrite) = self.rewrite_location.filter(|_| !is_set("rewrite-location")) {
                 site.rewrite_location = rewrite;
             }
-            if !says("error-pages") {
+            if !is_set("error-pages") {
                 site.error_pages.clone_from(&self.error_pages);
             }
-            if let Some(codings) = self.compress.as_ref().filter(|_| !says("compress")) {
+            if let Some(codings) = self.compress.as_ref().filter(|_| !is_set("compress")) {
                 site.compress.clone_from(codings);
             }
-            if let Some(size) = self.compress_min_size.filter(|_| !says("compress-min-size")) {
+            if let Some(size) = self.compress_min_size.filter(|_| !is_set("compress-min-size")) {
                 site.compress_min_size = size;
             }
         }
     }
 }
 
-/// Adds those defaults whose names are in none of the site's own fields.
+/// Appends the default headers whose names the site does not set itself.
 fn add(own: &mut Vec<AddedField>, defaults: &[AddedField]) {
     let names: Vec<_> = own.iter().map(|field| field.name.clone()).collect();
     own.extend(defaults.iter().filter(|field| !names.contains(&field.name)).cloned());
 }
 
-/// The keys that each site has in the file.
+/// The keys that each site sets explicitly.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Written {
+struct ExplicitKeys {
     site: Vec<Keys>,
 }
 
@@ -96,9 +96,9 @@ impl<'de> Deserialize<'de> for Keys {
     }
 }
 
-impl Written {
-    fn of(text: &str) -> Self {
-        // The text was read already, so this does not fail.
+impl ExplicitKeys {
+    fn parse(text: &str) -> Self {
+        // The text has been parsed once already, so this can't fail.
         toml::from_str(text).unwrap_or_default()
     }
 }

@@ -1,3 +1,5 @@
+//! Tests of configuration parsing, validation and documentation.
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -51,7 +53,7 @@ fn a_file_that_cannot_be_read_is_named() {
 }
 
 #[test]
-fn a_file_is_read_however_it_was_saved() {
+fn utf8_and_utf16_files_are_loaded() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("hsm-proxy.toml");
     let text = "# Schlüssel\r\n[hsm]\r\nuser = \"shop\"\r\n";
@@ -70,7 +72,7 @@ fn a_file_is_read_however_it_was_saved() {
 }
 
 #[test]
-fn the_access_log_is_where_the_word_says() {
+fn access_log_keywords_select_the_destination() {
     let access =
         |word: &str| Config::parse(&format!("[log]\naccess = \"{word}\"")).unwrap().log.access;
     for (word, expected) in [
@@ -86,7 +88,7 @@ fn the_access_log_is_where_the_word_says() {
 }
 
 #[test]
-fn a_site_may_send_clients_to_one_of_its_routes() {
+fn a_site_may_redirect_to_one_of_its_routes() {
     let site = "[[site]]\nhost = \"a.b\"\ncert = \"/c\"\nto = \"redirect:https://a.b/app/\"\n";
     let route = "[[route]]\nsite = \"a.b\"\npath = \"/app/\"\nto = \"http://b\"\n";
     assert!(Config::parse(&format!("{site}{route}")).is_ok());
@@ -377,7 +379,7 @@ fn hosts_are_dns_names() {
     }
 }
 
-/// The keys of the table that `[section]` (or the file itself) holds, as serde knows them.
+/// Returns the keys that serde accepts in `section`, or at the top level if it is empty.
 fn keys_of(prefix: &str, section: &str) -> BTreeSet<String> {
     let error =
         Config::parse(&format!("{section}\nno-such-key-at-all = 1\n")).unwrap_err().to_string();
@@ -385,8 +387,7 @@ fn keys_of(prefix: &str, section: &str) -> BTreeSet<String> {
     known.split('`').skip(1).step_by(2).map(|key| format!("{prefix}{key}")).collect()
 }
 
-/// The keys that the manual lists, each with its section: the first column of tables below its
-/// heading.
+/// Returns the (section, key) pairs in the first column of the manual's tables.
 fn documented_keys() -> BTreeSet<(String, String)> {
     let manual =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md"))
@@ -405,10 +406,10 @@ fn documented_keys() -> BTreeSet<(String, String)> {
 #[test]
 fn the_complete_sample_has_every_key() {
     let sample = include_str!("../../../docs/samples/hsm-proxy-complete.toml");
-    let is_there = |key: &str| {
+    let in_sample = |key: &str| {
         sample.lines().any(|line| line.trim_start_matches("# ").starts_with(&format!("{key} = ")))
     };
-    let missing: Vec<_> = documented_keys().into_iter().filter(|(_, key)| !is_there(key)).collect();
+    let missing: Vec<_> = documented_keys().into_iter().filter(|(_, key)| !in_sample(key)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -433,8 +434,8 @@ fn the_examples_in_the_manual_can_be_used() {
         let manual = std::fs::read_to_string(path).unwrap();
         let examples =
             manual.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
-        let faults: Vec<_> = examples.filter_map(|example| Config::parse(example).err()).collect();
-        assert!(faults.is_empty(), "{page}: {faults:?}");
+        let violations: Vec<_> = examples.filter_map(|example| Config::parse(example).err()).collect();
+        assert!(violations.is_empty(), "{page}: {violations:?}");
     }
 }
 
@@ -454,7 +455,7 @@ fn the_defaults_in_the_manual_are_the_defaults() {
             && matches!(section.as_str(), "timeouts" | "limits")
         {
             let cells: Vec<&str> = row.split('`').collect();
-            // `none` stands there without quotes: the key has no default.
+            // A key without a default has a plain `none`, which doesn't match here.
             if let [key, " | ", default, ..] = cells[..] {
                 text += &format!("{key} = {default}\n");
             }
@@ -494,7 +495,7 @@ fn every_sample_is_valid() {
 }
 
 #[test]
-fn all_names_need_a_directory_of_certificates() {
+fn the_catch_all_host_needs_a_certificate_directory() {
     let parse = |rest: &str| Config::parse(rest).map_err(|error| error.to_string());
     let site = |host: &str, cert: &str| {
         format!("[[site]]\nhost = \"{host}\"\ncert = {cert}\nto = \"http://127.0.0.1:1\"\n")

@@ -1,3 +1,5 @@
+//! The `[timeouts]` table.
+
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -9,40 +11,40 @@ use super::units;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Timeouts {
-    /// From a connection's acceptance to the end of its TLS handshake.
-    #[serde(with = "units::some_duration")]
+    /// Time from accepting a connection to completing its TLS handshake.
+    #[serde(with = "units::nonzero_duration")]
     #[schemars(with = "units::Duration")]
     pub handshake: Duration,
     /// Timeout for one signature, across all engines tried.
-    #[serde(with = "units::some_duration")]
+    #[serde(with = "units::nonzero_duration")]
     #[schemars(with = "units::Duration")]
     pub sign: Duration,
-    /// From a request's first byte (the handshake's end, for the first request) to the end of its
-    /// head.
-    #[serde(with = "units::some_duration")]
+    /// Time to receive a request head, from its first byte (for the first request, from the end of
+    /// the handshake).
+    #[serde(with = "units::nonzero_duration")]
     #[schemars(with = "units::Duration")]
     pub header: Duration,
     /// Idle timeout of a client connection.
-    #[serde(with = "units::some_duration")]
+    #[serde(with = "units::nonzero_duration")]
     #[schemars(with = "units::Duration")]
     pub idle: Duration,
     /// How long a request or response body may make no progress.
-    #[serde(with = "units::some_duration")]
+    #[serde(with = "units::nonzero_duration")]
     #[schemars(with = "units::Duration")]
     pub stall: Duration,
-    /// Connecting to an upstream.
-    #[serde(with = "units::some_duration")]
+    /// Timeout for connecting to an upstream.
+    #[serde(with = "units::nonzero_duration")]
     #[schemars(with = "units::Duration")]
     pub upstream_connect: Duration,
-    /// From a request's end to the head of the upstream's response.
-    #[serde(with = "units::some_duration")]
+    /// Time from the end of a request to the upstream's response head.
+    #[serde(with = "units::nonzero_duration")]
     #[schemars(with = "units::Duration")]
     pub upstream_response: Duration,
     /// Idle timeout of an upstream connection.
     #[serde(with = "units::duration")]
     #[schemars(with = "units::Duration")]
     pub upstream_idle: Duration,
-    /// From SIGTERM to the end of the last connection.
+    /// Time that open connections get to finish after SIGTERM.
     #[serde(with = "units::duration")]
     #[schemars(with = "units::Duration")]
     pub drain: Duration,

@@ -1,3 +1,5 @@
+//! The `[tls]` table.
+
 use schemars::JsonSchema;
 use serde::Deserialize;
 

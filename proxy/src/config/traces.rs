@@ -1,3 +1,5 @@
+//! The `[traces]` table.
+
 use std::borrow::Cow;
 use std::fmt;
 use std::path::PathBuf;
@@ -12,8 +14,8 @@ use serde::{Deserialize, Deserializer};
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct TraceSettings {
-    /// The collector, as in "http://127.0.0.1:4318"; `/v1/traces` is added unless it ends with
-    /// `/traces`. Nothing is traced if absent.
+    /// The collector's URL, like "http://127.0.0.1:4318". `/v1/traces` is appended unless it ends
+    /// with `/traces`. Tracing is disabled by default.
     #[schemars(with = "Option<String>")]
     pub endpoint: Option<CollectorUrl>,
     /// The sampling ratio for traces that start at this proxy, from 0.0 to 1.0.
@@ -26,7 +28,7 @@ pub struct TraceSettings {
     pub service_name: String,
     /// File of headers for the collector, one `Name: value` per line. Put tokens here.
     pub headers_file: Option<PathBuf>,
-    /// PEM file of trust anchors for an `https` collector; the system's if absent.
+    /// PEM file of trust anchors for an `https` collector. Defaults to the system trust store.
     pub ca: Option<PathBuf>,
 }
 
@@ -43,31 +45,31 @@ impl Default for TraceSettings {
     }
 }
 
-/// Where spans are sent: an `http://` or `https://` address.
+/// The `http://` or `https://` URL that spans are exported to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CollectorUrl(Uri);
 
-/// Text that is not a collector URL.
+/// Error parsing a [`CollectorUrl`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{text} is not a collector URL: write one as \"http://127.0.0.1:4318\"; tokens belong in \
      headers-file"
 )]
 pub struct InvalidCollectorUrl {
-    /// The text in quotes. It is left out if it may contain a password.
+    /// The quoted input, or a placeholder if it may contain a password.
     text: String,
 }
 
 impl CollectorUrl {
-    /// Returns the path that spans are sent to (OTLP specification, "OTLP/HTTP Request"). Vendors
-    /// publish a base URL, since other exporters want that.
+    /// Returns the path that spans are posted to (OTLP specification, "OTLP/HTTP Request"). Vendors
+    /// publish a base URL, because other exporters expect one.
     pub(crate) fn path(&self) -> Cow<'_, str> {
-        let path = self.written_path().trim_end_matches('/');
+        let path = self.configured_path().trim_end_matches('/');
         if path.ends_with("/traces") { path.into() } else { format!("{path}/v1/traces").into() }
     }
 
-    /// Returns the path as it is written, which is tried if the other one is not found.
-    pub(crate) fn written_path(&self) -> &str {
+    /// Returns the path as configured, the fallback if [`Self::path`] is not found.
+    pub(crate) fn configured_path(&self) -> &str {
         self.0.path()
     }
 
@@ -103,15 +105,14 @@ impl FromStr for CollectorUrl {
             text: if text.contains(['@', '?']) { "this".to_owned() } else { format!("{text:?}") },
         };
         let uri: Uri = text.parse().map_err(|_| invalid())?;
-        let is_web = matches!(uri.scheme_str(), Some("http" | "https"));
-        // The address must have a host, and a port if there is a colon. It must have no user, and
-        // no text that could be taken for another port.
-        let is_whole = uri.authority().is_some_and(|authority| {
+        let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
+        // Require exactly `host` or `host:port`. This rejects user info and malformed ports.
+        let is_host_and_port = uri.authority().is_some_and(|authority| {
             let port = authority.port_u16().map_or(String::new(), |port| format!(":{port}"));
             !authority.host().is_empty()
                 && authority.as_str() == format!("{}{port}", authority.host())
         });
-        if is_web && is_whole && uri.query().is_none() { Ok(Self(uri)) } else { Err(invalid()) }
+        if is_http && is_host_and_port && uri.query().is_none() { Ok(Self(uri)) } else { Err(invalid()) }
     }
 }
 
@@ -121,23 +122,21 @@ impl<'de> Deserialize<'de> for CollectorUrl {
     }
 }
 
-/// A number from 0 to 1.
+/// A sampling ratio from 0 to 1.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Share(f64);
 
 impl Share {
-    /// `None` outside of 0 to 1.
+    /// Returns `None` if `share` is not between 0 and 1.
     pub fn new(share: f64) -> Option<Self> {
         (0.0..=1.0).contains(&share).then_some(Self(share))
     }
 
-    /// Whether a trace belongs to this share, by a number that was drawn evenly from all of its
-    /// type.
+    /// Whether to sample a trace, given a uniformly distributed random number.
     #[expect(clippy::cast_precision_loss, reason = "a share needs no more precision than it has")]
-    pub(crate) fn holds(self, drawn: u64) -> bool {
-        // The share of 2^64. The largest numbers are rounded up to 2^64, and belong to a share of
-        // 1.
-        self.0 >= 1.0 || (drawn as f64) < self.0 * 18_446_744_073_709_551_616.0
+    pub(crate) fn samples(self, random: u64) -> bool {
+        // The largest values round up to 2^64 as `f64`, so a ratio of 1 is a special case.
+        self.0 >= 1.0 || (random as f64) < self.0 * 18_446_744_073_709_551_616.0
     }
 }
 
@@ -158,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_collector_is_asked_where_otlp_says_below_its_base_address() {
+    fn the_otlp_path_is_appended_to_a_base_url() {
         for (text, host, port, path) in [
             ("http://127.0.0.1:4318", "127.0.0.1", 4318, "/v1/traces"),
             ("http://collector/", "collector", 80, "/v1/traces"),
@@ -190,16 +189,16 @@ mod tests {
     }
 
     #[test]
-    fn a_share_holds_as_many_as_it_says() {
+    fn sampling_follows_the_ratio() {
         let share = |share: f64| Share::new(share).unwrap();
-        for (of, drawn, held) in [
+        for (ratio, random, sampled) in [
             (0.0, 0, false),
             (1.0, u64::MAX, true),
             (0.5, u64::MAX / 2 - 2048, true),
             (0.5, u64::MAX / 2 + 2048, false),
             (0.01, 0, true),
         ] {
-            assert_eq!(share(of).holds(drawn), held, "{of} {drawn}");
+            assert_eq!(share(ratio).samples(random), sampled, "{ratio} {random}");
         }
         assert_eq!((Share::new(-0.1), Share::new(1.1), Share::new(f64::NAN)), (None, None, None));
     }

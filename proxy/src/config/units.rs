@@ -1,25 +1,25 @@
-//! Durations and sizes as people write them.
+//! Deserialization of durations and sizes with units.
 
 use schemars::JsonSchema;
 
-/// How a duration looks in the JSON Schema.
+/// The JSON Schema of a duration.
 #[derive(JsonSchema)]
 #[schemars(inline, transparent)]
 #[expect(dead_code, reason = "a schema, never a value")]
 pub(super) struct Duration(#[schemars(regex(pattern = r"^[0-9]+ *(ms|s|m|h|d)$"))] String);
 
-/// How a size looks in the JSON Schema.
+/// The JSON Schema of a size.
 #[derive(JsonSchema)]
 #[schemars(inline, transparent)]
 #[expect(dead_code, reason = "a schema, never a value")]
 pub(super) struct Size(#[schemars(regex(pattern = r"^[0-9]+ *(B|KiB|MiB|GiB)$"))] String);
 
-/// Returns this number, as a default.
+/// Returns `N`, for `#[serde(default)]`.
 pub(super) fn number<const N: u16, T: From<u16>>() -> T {
     N.into()
 }
 
-/// Returns this many seconds, as a default.
+/// Returns `N` seconds, for `#[serde(default)]`.
 pub(super) fn seconds<const N: u64>() -> std::time::Duration {
     std::time::Duration::from_secs(N)
 }
@@ -30,8 +30,8 @@ pub(super) mod duration {
 
     use serde::{Deserialize, Deserializer, Serializer};
 
-    /// Longest duration that makes sense here; keeps sums with the clock from overflowing.
-    const LONGEST: Duration = Duration::from_hours(24 * 365);
+    /// Upper bound that keeps `Instant + Duration` from overflowing.
+    const MAX_DURATION: Duration = Duration::from_hours(24 * 365);
 
     pub(in crate::config) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
@@ -40,11 +40,11 @@ pub(super) mod duration {
     }
 
     pub(super) fn at_least<'de, D: Deserializer<'de>>(
-        shortest: Duration,
+        min: Duration,
         deserializer: D,
     ) -> Result<Duration, D::Error> {
         let text = String::deserialize(deserializer)?;
-        keycore_files::duration(&text, shortest..=LONGEST).map_err(serde::de::Error::custom)
+        keycore_files::duration(&text, min..=MAX_DURATION).map_err(serde::de::Error::custom)
     }
 
     /// For the defaults in the JSON Schema.
@@ -56,8 +56,8 @@ pub(super) mod duration {
     }
 }
 
-/// Durations that are not zero, for limits: nothing could ever succeed in no time.
-pub(super) mod some_duration {
+/// Non-zero durations, for timeouts.
+pub(super) mod nonzero_duration {
     use std::time::Duration;
 
     use serde::Deserializer;
@@ -114,7 +114,7 @@ pub(super) mod size {
         serializer.serialize_str(&text(*size))
     }
 
-    /// Returns the size in the largest unit of which it is a whole number.
+    /// Formats the size in the largest unit that divides it evenly.
     fn text(size: usize) -> String {
         if size.is_multiple_of(1 << 20) {
             format!("{}MiB", size >> 20)
@@ -139,7 +139,7 @@ pub(super) mod size {
     }
 }
 
-/// Durations that may be absent.
+/// Optional durations.
 pub(super) mod optional_duration {
     use std::time::Duration;
 
@@ -163,7 +163,7 @@ pub(super) mod optional_duration {
     }
 }
 
-/// Sizes that may be absent.
+/// Optional sizes.
 pub(super) mod optional_size {
     use serde::{Deserializer, Serializer};
 

@@ -1,16 +1,17 @@
+//! The `upgrades` key of a site.
+
 use std::str::FromStr;
 
 use http::header::{HeaderName, HeaderValue};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-/// A protocol that clients of a site may switch to, besides WebSockets: as `Upgrade` names it, like
-/// `tcp` or `SPDY/3.1`.
+/// An `Upgrade` protocol, such as `tcp` or `SPDY/3.1`, that a site allows besides WebSockets.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct UpgradeProtocol(pub(crate) HeaderValue);
 
-/// Text that is no such protocol, or one that is not passed on.
+/// An upgrade protocol that is malformed or not allowed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?}: {reason}")]
 pub struct InvalidUpgradeProtocol {
@@ -54,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn protocols_that_hide_requests_are_refused() {
+    fn protocols_that_tunnel_http_are_rejected() {
         for good in ["tcp", "SPDY/3.1", "irc/6.9"] {
             assert!(good.parse::<UpgradeProtocol>().is_ok(), "{good}");
         }

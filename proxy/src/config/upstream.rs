@@ -1,3 +1,5 @@
+//! The `[[upstream]]` tables.
+
 use std::collections::HashSet;
 use std::path::PathBuf;
 use std::sync::LazyLock;
@@ -11,18 +13,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
 use super::destination::{Destination, UpstreamName};
-use super::fault::Fault;
+use super::violation::Violation;
 use super::host_header::HostHeader;
 use super::upstream_url::{UpstreamScheme, UpstreamUrl};
 use super::{Config, units};
 
-/// How many servers an upstream may have: hashing looks at each of them for each request.
+/// Maximum servers per upstream. Hash balancing scans all of them for each request.
 const MAX_SERVERS: usize = 256;
 
 /// The largest weight of a server.
 const MAX_WEIGHT: u32 = 1000;
 
-/// `[[upstream]]`: servers that share the requests of the sites that name it.
+/// `[[upstream]]`: a load-balanced group of servers.
 #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..UpstreamSettings::new(…)`.")]
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -44,7 +46,7 @@ pub struct UpstreamSettings {
     pub hash_by: HashBy,
     /// A cookie that routes a client to the same server as before. Disabled by default.
     pub sticky_cookie: Option<CookieName>,
-    /// How many more servers a request may be sent to.
+    /// Maximum number of other servers on which a request is retried.
     #[serde(default = "units::number::<2, usize>")]
     pub retries: usize,
     /// Consecutive failures that eject a server; 0 disables ejection.
@@ -71,18 +73,17 @@ pub struct UpstreamSettings {
     #[serde(with = "units::duration", default = "units::seconds::<10>")]
     #[schemars(with = "units::Duration")]
     pub resolve_interval: Duration,
-    /// How the health of each server is checked: `tcp`, or `http:` and a path; not at all if
-    /// absent.
+    /// The active health check: `tcp`, or `http:` and a path. Disabled by default.
     #[schemars(with = "Option<String>")]
     pub health_check: Option<HealthCheck>,
     /// The status that an HTTP check expects. Defaults to any 2xx or 3xx.
     pub health_status: Option<HealthStatus>,
     /// Interval between health checks.
-    #[serde(with = "units::some_duration", default = "units::seconds::<5>")]
+    #[serde(with = "units::nonzero_duration", default = "units::seconds::<5>")]
     #[schemars(with = "units::Duration")]
     pub health_interval: Duration,
     /// How long a check may take.
-    #[serde(with = "units::some_duration", default = "units::seconds::<2>")]
+    #[serde(with = "units::nonzero_duration", default = "units::seconds::<2>")]
     #[schemars(with = "units::Duration")]
     pub health_timeout: Duration,
     /// Consecutive successful checks that mark a server as up.
@@ -99,9 +100,9 @@ pub struct UpstreamSettings {
     pub health_fall: u32,
     /// The `Host` header sent to the servers. Defaults to the host that the client requested.
     pub host_header: Option<HostHeader>,
-    /// PEM file of the trust anchors of `https://` servers; the system's if absent.
+    /// PEM file of trust anchors for `https://` servers. Defaults to the system trust store.
     pub tls_ca: Option<PathBuf>,
-    /// The name that certificates of `https://` servers must have; the URL's host if absent.
+    /// The name expected in the certificates of `https://` servers. Defaults to the URL's host.
     pub tls_name: Option<TlsName>,
     /// The PROXY protocol version that sends the client's address to the server. Disabled by
     /// default.
@@ -126,13 +127,13 @@ pub enum ProxyProtocol {
 /// How the health of a server is checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HealthCheck {
-    /// The server accepts a connection, and makes the TLS handshake if it is `https://`.
+    /// The server must accept a connection and, for `https://`, complete the TLS handshake.
     Tcp,
     /// The server answers a GET of this path.
     Http(PathAndQuery),
 }
 
-/// A status of HTTP, from 100 to 599.
+/// An HTTP status code from 100 to 599.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "u16")]
 pub struct HealthStatus(pub(crate) StatusCode);
@@ -163,7 +164,7 @@ pub enum HashBy {
     /// The client's address.
     #[default]
     ClientAddress,
-    /// A header field.
+    /// A request header.
     Header(HeaderName),
     /// A cookie.
     Cookie(CookieName),
@@ -174,29 +175,28 @@ pub enum HashBy {
 #[schemars(inline, with = "String")]
 pub struct CookieName(Box<str>);
 
-/// An upstream that has only the required keys. It has the defaults of all others, which serde
-/// knows.
+/// An upstream parsed from only the required keys, so that serde fills in the defaults.
 #[expect(clippy::unwrap_used, reason = "a constant")]
-static PLAIN: LazyLock<UpstreamSettings> =
+static DEFAULTS: LazyLock<UpstreamSettings> =
     LazyLock::new(|| toml::from_str("name = \"a\"\nservers = []").unwrap());
 
 impl UpstreamSettings {
-    /// An upstream with these servers, and the defaults of all other keys.
+    /// Creates an upstream with these servers and defaults for all other keys.
     pub fn new(name: UpstreamName, servers: Vec<UpstreamUrl>) -> Self {
-        Self { name, servers, ..PLAIN.clone() }
+        Self { name, servers, ..DEFAULTS.clone() }
     }
 
-    /// The upstream for a server that a site names directly.
-    pub(crate) fn of_one(server: UpstreamUrl) -> Self {
-        Self::new(UpstreamName::of_one(), vec![server])
+    /// Creates the implicit upstream for a `to` that is a URL.
+    pub(crate) fn implicit(server: UpstreamUrl) -> Self {
+        Self::new(UpstreamName::implicit(), vec![server])
     }
 
-    /// An upstream without servers, in place of one that does not exist.
+    /// Creates an upstream without servers, as a placeholder for an unknown name.
     pub(crate) fn empty() -> Self {
-        Self::new(UpstreamName::of_one(), Vec::new())
+        Self::new(UpstreamName::implicit(), Vec::new())
     }
 
-    /// Returns the upstream's name, or the URL of the server that a site names directly.
+    /// Returns the upstream's name, or the server's URL for an implicit upstream.
     pub(crate) fn label(&self) -> String {
         match (self.name.as_str(), self.servers.first()) {
             ("", Some(server)) => server.to_string(),
@@ -209,7 +209,7 @@ impl UpstreamSettings {
         self.weights.get(at).copied().unwrap_or(1)
     }
 
-    fn fault(&self) -> Option<String> {
+    fn violation(&self) -> Option<String> {
         let name = &self.name;
         if self.servers.is_empty() {
             return Some(format!("upstream {name} has no servers"));
@@ -256,20 +256,19 @@ fn max_connections<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
     whole_number::<1, 10_000_000, _, _>(deserializer).map(Some)
 }
 
-/// Checks the rules between the keys of upstreams, and that there is an upstream for each name in
-/// use.
-pub(super) fn validate(config: &Config) -> Result<(), Fault> {
+/// Checks constraints between the keys of upstreams, and that every referenced upstream exists.
+pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let mut names = HashSet::new();
     for (at, upstream) in config.upstreams.iter().enumerate() {
         let twice = (!names.insert(&upstream.name))
             .then(|| format!("two upstreams are named {}", upstream.name));
-        if let Some(message) = twice.or_else(|| upstream.fault()) {
-            return Err(Fault::of_table("upstream", at, message));
+        if let Some(message) = twice.or_else(|| upstream.violation()) {
+            return Err(Violation::at_table("upstream", at, message));
         }
     }
-    let of_sites = config.sites.iter().map(|site| &site.to).enumerate();
-    let of_routes = config.routes.iter().map(|route| &route.to).enumerate();
-    let all = of_sites.map(|to| ("site", to)).chain(of_routes.map(|to| ("route", to)));
+    let from_sites = config.sites.iter().map(|site| &site.to).enumerate();
+    let from_routes = config.routes.iter().map(|route| &route.to).enumerate();
+    let all = from_sites.map(|to| ("site", to)).chain(from_routes.map(|to| ("route", to)));
     for (table, (at, to)) in all {
         if let Destination::Upstream(name) = to
             && !names.contains(name)
@@ -278,7 +277,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
                 "there is no [[upstream]] named {name}; `to` is such a name, or a server like \
                  http://127.0.0.1:3000"
             );
-            return Err(Fault::of_table(table, at, message));
+            return Err(Violation::at_table(table, at, message));
         }
     }
     Ok(())
@@ -291,7 +290,7 @@ impl CookieName {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        // The syntax is that of field names, but upper and lower case differ.
+        // Same syntax as header names, but case-sensitive.
         (text.len() <= 64 && HeaderName::from_bytes(text.as_bytes()).is_ok())
             .then(|| Self(text.into()))
     }

@@ -1,3 +1,5 @@
+//! URLs of upstream servers.
+
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -21,7 +23,7 @@ pub struct UpstreamUrl {
 pub enum UpstreamScheme {
     /// HTTP/1.1.
     Http,
-    /// HTTP/2 or HTTP/1.1, as the server chooses, in TLS.
+    /// HTTP/2 or HTTP/1.1 over TLS, negotiated with ALPN.
     Https,
     /// HTTP/2 without TLS, with prior knowledge (RFC 9113, section 3.3).
     H2c,
@@ -30,18 +32,18 @@ pub enum UpstreamScheme {
 /// Where an upstream listens.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum UpstreamPlace {
-    /// At a TCP port.
+    /// A TCP address.
     Tcp {
         /// Host and port as written.
         authority: Authority,
-        /// The port; the scheme's if none is written.
+        /// The port, or the scheme's default.
         port: u16,
     },
-    /// At a Unix socket.
+    /// A Unix socket.
     Unix(PathBuf),
 }
 
-/// Text that is no upstream.
+/// Error parsing an [`UpstreamUrl`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not an upstream: {reason}")]
 pub struct InvalidUpstream {
@@ -49,10 +51,10 @@ pub struct InvalidUpstream {
     reason: &'static str,
 }
 
-/// The length of the path in a `sockaddr_un`, with the zero byte at its end (`unix(7)`).
-const UNIX_PATH: usize = 108;
+/// Size of `sockaddr_un::sun_path`, including the terminating NUL (`unix(7)`).
+const SUN_PATH_LEN: usize = 108;
 
-const HOW: &str = "write it as http://127.0.0.1:3000 or unix:/run/app.sock";
+const SYNTAX_HINT: &str = "write it as http://127.0.0.1:3000 or unix:/run/app.sock";
 
 impl InvalidUpstream {
     pub(super) fn new(text: &str, reason: &'static str) -> Self {
@@ -75,7 +77,7 @@ impl UpstreamUrl {
         if !Path::new(path).is_absolute() {
             return Err("the socket path must be absolute, as in unix:/run/app.sock");
         }
-        if path.len() >= UNIX_PATH {
+        if path.len() >= SUN_PATH_LEN {
             return Err("the socket path must be at most 107 bytes");
         }
         Ok(UpstreamPlace::Unix(path.into()))
@@ -115,12 +117,12 @@ impl FromStr for UpstreamUrl {
                 place: Self::unix(path).map_err(invalid)?,
             });
         }
-        let uri: Uri = text.parse().map_err(|_| invalid(HOW))?;
+        let uri: Uri = text.parse().map_err(|_| invalid(SYNTAX_HINT))?;
         let (scheme, port) = match uri.scheme_str() {
             Some("http") => (UpstreamScheme::Http, 80),
             Some("https") => (UpstreamScheme::Https, 443),
             Some("h2c") => (UpstreamScheme::H2c, 80),
-            _ => return Err(invalid(HOW)),
+            _ => return Err(invalid(SYNTAX_HINT)),
         };
         Ok(Self { scheme, place: Self::tcp(&uri, port).map_err(invalid)? })
     }
@@ -175,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_the_reason() {
+    fn invalid_urls_are_rejected_with_a_reason() {
         let long = format!("unix:/{}", "a".repeat(107));
         for (text, reason) in [
             ("backend:3000", "write it as"),

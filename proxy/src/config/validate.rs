@@ -1,12 +1,12 @@
-//! Checks that concern several keys, or bounds of values.
+//! Checks of listeners and sites that involve several keys.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
-use super::fault::Fault;
+use super::violation::Violation;
 use super::{Config, Destination, HostPattern};
 
-pub(super) fn validate(config: &Config) -> Result<(), Fault> {
+pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     listeners(config)?;
     hosts(config)?;
     directories(config)?;
@@ -15,7 +15,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Fault> {
     client_certificates(config)
 }
 
-fn client_certificates(config: &Config) -> Result<(), Fault> {
+fn client_certificates(config: &Config) -> Result<(), Violation> {
     for (at, site) in config.sites.iter().enumerate() {
         let reason = match (site.client_auth, &site.client_ca) {
             (Some(_), None) => {
@@ -30,37 +30,37 @@ fn client_certificates(config: &Config) -> Result<(), Fault> {
             }
             _ => continue,
         };
-        return Err(Fault::of_table("site", at, reason));
+        return Err(Violation::at_table("site", at, reason));
     }
     Ok(())
 }
 
-fn listeners(config: &Config) -> Result<(), Fault> {
+fn listeners(config: &Config) -> Result<(), Violation> {
     let proxy = &config.proxy;
-    let of_proxy = |key, message: String| Err(Fault::of_key("proxy", key, message));
+    let proxy_error = |key, message: String| Err(Violation::at_key("proxy", key, message));
     if proxy.listen.is_empty() {
-        return of_proxy(
+        return proxy_error(
             "listen",
             "proxy.listen is empty: name at least one address, like \"[::]:443\"".to_owned(),
         );
     }
     if proxy.http3_port.is_some() && !proxy.http3 {
-        return of_proxy("http3-port", "proxy.http3-port needs http3 = true".to_owned());
+        return proxy_error("http3-port", "proxy.http3-port needs http3 = true".to_owned());
     }
-    let mut taken = HashSet::new();
+    let mut seen = HashSet::new();
     for (key, addresses) in [
         ("listen", &proxy.listen[..]),
         ("redirect-listen", &proxy.redirect_listen),
         ("admin-listen", proxy.admin_listen.as_slice()),
     ] {
         for address in addresses {
-            if address.port() != 0 && !taken.insert(address) {
-                return of_proxy(key, format!("{address} is listened on twice"));
+            if address.port() != 0 && !seen.insert(address) {
+                return proxy_error(key, format!("{address} is listened on twice"));
             }
         }
     }
     if let Some(wildcard) = proxy.admin_hosts.iter().find(|host| host.wildcard_suffix().is_some()) {
-        return of_proxy(
+        return proxy_error(
             "admin-hosts",
             format!("proxy.admin-hosts has {}: wildcards are not allowed", wildcard.as_str()),
         );
@@ -68,52 +68,52 @@ fn listeners(config: &Config) -> Result<(), Fault> {
     Ok(())
 }
 
-fn hosts(config: &Config) -> Result<(), Fault> {
-    let mut taken = HashMap::new();
+fn hosts(config: &Config) -> Result<(), Violation> {
+    let mut seen = HashMap::new();
     for (at, site) in config.sites.iter().enumerate() {
         for host in &site.host {
-            if let Some(before) = taken.insert(host, at) {
-                let of = if before == at {
+            if let Some(before) = seen.insert(host, at) {
+                let owner = if before == at {
                     "this site".to_owned()
                 } else {
                     format!("site {}", before + 1)
                 };
-                let message = format!("host {host} belongs to {of} already");
-                return Err(Fault::of_table("site", at, message));
+                let message = format!("host {host} belongs to {owner} already");
+                return Err(Violation::at_table("site", at, message));
             }
         }
     }
     Ok(())
 }
 
-/// Checks that redirects don't lead in circles. A redirect to another path of the same site may be
-/// meant for a route.
-fn redirects(config: &Config) -> Result<(), Fault> {
+/// Rejects redirect loops. A redirect to another path of the same site is allowed if a route may
+/// handle it.
+fn redirects(config: &Config) -> Result<(), Violation> {
     let ports: Vec<u16> = config.proxy.listen.iter().map(SocketAddr::port).collect();
     for (at, site) in config.sites.iter().enumerate() {
         let routes: Vec<_> =
             config.routes.iter().filter(|route| site.host.contains(&route.site)).collect();
-        let is_here = |(host, port): (String, u16)| {
+        let is_this_site = |(host, port): (String, u16)| {
             site.host.iter().any(|own| own.as_str().eq_ignore_ascii_case(&host))
                 && (port == config.proxy.redirect_port || ports.contains(&port))
         };
         let destinations = std::iter::once(&site.to).chain(routes.iter().map(|route| &route.to));
         for to in destinations {
             if let Destination::Redirect(redirect) = to
-                && redirect.https().is_some_and(is_here)
+                && redirect.https().is_some_and(is_this_site)
                 && (routes.is_empty() || redirect.keeps_whole_path())
             {
                 let message = format!(
                     "{redirect} leads to this site again, which would cause a redirect loop"
                 );
-                return Err(Fault::of_table("site", at, message));
+                return Err(Violation::at_table("site", at, message));
             }
         }
     }
     Ok(())
 }
 
-fn directories(config: &Config) -> Result<(), Fault> {
+fn directories(config: &Config) -> Result<(), Violation> {
     for (at, site) in config.sites.iter().enumerate() {
         let any = site.host.iter().any(HostPattern::is_any);
         let reason = match site.cert.is_looked_up() {
@@ -128,20 +128,20 @@ fn directories(config: &Config) -> Result<(), Fault> {
             }
             _ => continue,
         };
-        return Err(Fault::of_table("site", at, reason));
+        return Err(Violation::at_table("site", at, reason));
     }
     let is_any = |hosts: &[HostPattern]| hosts.iter().any(HostPattern::is_any);
     let message = "host \"*\" is for a [[site]] with a directory of certificates only";
-    if let Some(at) = config.passthroughs.iter().position(|passed| is_any(&passed.host)) {
-        return Err(Fault::of_table("passthrough", at, message));
+    if let Some(at) = config.passthroughs.iter().position(|passthrough| is_any(&passthrough.host)) {
+        return Err(Violation::at_table("passthrough", at, message));
     }
     if is_any(&config.proxy.admin_hosts) {
-        return Err(Fault::of_key("proxy", "admin-hosts", message));
+        return Err(Violation::at_key("proxy", "admin-hosts", message));
     }
     Ok(())
 }
 
-fn default_site(config: &Config) -> Result<(), Fault> {
+fn default_site(config: &Config) -> Result<(), Violation> {
     let Some(name) = &config.tls.default_site else { return Ok(()) };
     let reason = match config.sites.iter().find(|site| site.host.contains(name)) {
         Some(site) if site.cert.is_looked_up() => {
@@ -151,5 +151,5 @@ fn default_site(config: &Config) -> Result<(), Fault> {
         None => "which is no [[site]]'s host: use a host exactly as it is written in the site",
     };
     let message = format!("tls.default-site is {name}, {reason}");
-    Err(Fault::of_key("tls", "default-site", message))
+    Err(Violation::at_key("tls", "default-site", message))
 }

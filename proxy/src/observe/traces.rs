@@ -96,7 +96,7 @@ impl Tracer {
     /// Begins a new trace. Also returns whether it is in the sample that is exported.
     fn begin(&self) -> (TraceId, bool) {
         let trace = self.ids.trace();
-        (trace, self.exporter.settings().sample.holds(trace.random()))
+        (trace, self.exporter.settings().sample.samples(trace.random()))
     }
 
     /// Exports a handshake that has ended, if it is in the sample. It is a trace of its own: many

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use crate::admin::views::{Questions, Views};
 use crate::capacity::Capacity;
 use crate::certs::files::LoadedCertificate;
-use crate::config::{Config, Entrance};
+use crate::config::{Config, ListenerKind};
 use crate::generation::{SharedResources, StartError};
 use crate::process::reload::{Parts, Reloader, Watched};
 use crate::process::upgrade::{Inherited, Predecessor};
@@ -33,7 +33,7 @@ pub struct Proxy {
     workers: Vec<WorkerSetup>,
     /// The sockets with the numbers of their workers. The workers get them when they are to accept
     /// connections.
-    listeners: Vec<(usize, TcpListener, Entrance)>,
+    listeners: Vec<(usize, TcpListener, ListenerKind)>,
     predecessor: Option<Predecessor>,
     admin: Option<SocketAddr>,
     addresses: Vec<SocketAddr>,

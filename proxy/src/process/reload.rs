@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 use crate::capacity::Capacity;
-use crate::config::{Config, Entrance, ProxySettings};
+use crate::config::{Config, ListenerKind, ProxySettings};
 use crate::generation::{Generation, SharedResources, StartError};
 use crate::quic::Port;
 use crate::worker::{CloseSignal, WorkerCommand, listener};
@@ -53,7 +53,7 @@ pub(crate) struct Listening {
     pub(crate) configured: SocketAddr,
     /// The same address with the port that it got.
     pub(crate) actual: SocketAddr,
-    pub(crate) entrance: Entrance,
+    pub(crate) kind: ListenerKind,
 }
 
 /// What a [`Reloader`] is made of, besides the configuration.
@@ -121,9 +121,9 @@ impl Reloader {
     }
 
     /// Makes workers accept connections.
-    pub(crate) fn listen(&self, listeners: Vec<(usize, TcpListener, Entrance)>) {
-        for (worker, listener, entrance) in listeners {
-            self.inner.command(worker, WorkerCommand::Listen(listener, entrance));
+    pub(crate) fn listen(&self, listeners: Vec<(usize, TcpListener, ListenerKind)>) {
+        for (worker, listener, kind) in listeners {
+            self.inner.command(worker, WorkerCommand::Listen(listener, kind));
         }
         self.ports().iter().for_each(|port| self.inner.serve(port));
         self.steer();
@@ -194,10 +194,10 @@ impl Inner {
         let generation = self.resources.generation(&config, Some(&previous))?;
         let mut closed = state.listening.clone();
         let mut listening = Vec::new();
-        let mut opened: Vec<(TcpListener, Entrance)> = Vec::new();
-        for (configured, entrance) in config.proxy.entrances() {
+        let mut opened: Vec<(TcpListener, ListenerKind)> = Vec::new();
+        for (configured, kind) in config.proxy.listeners() {
             let is_it =
-                |known: &Listening| known.configured == configured && known.entrance == entrance;
+                |known: &Listening| known.configured == configured && known.kind == kind;
             if let Some(at) = closed.iter().position(is_it) {
                 listening.push(closed.swap_remove(at));
                 continue;
@@ -208,8 +208,8 @@ impl Inner {
                 .first()
                 .and_then(|listener| listener.local_addr().ok())
                 .unwrap_or(configured);
-            listening.push(Listening { configured, actual, entrance });
-            opened.extend(listeners.into_iter().map(|listener| (listener, entrance)));
+            listening.push(Listening { configured, actual, kind });
+            opened.extend(listeners.into_iter().map(|listener| (listener, kind)));
         }
         let mut ports = Vec::new();
         for address in udp_addresses(&config.proxy, &listening) {
@@ -225,8 +225,8 @@ impl Inner {
         self.fibers.resize(generation.limits.handshakes);
         self.resources.logged_problems.log_changes(&generation.health());
         self.generation.send_replace(Arc::new(generation));
-        for (at, (listener, entrance)) in opened.into_iter().enumerate() {
-            self.command(at % self.workers.len(), WorkerCommand::Listen(listener, entrance));
+        for (at, (listener, kind)) in opened.into_iter().enumerate() {
+            self.command(at % self.workers.len(), WorkerCommand::Listen(listener, kind));
         }
         self.replace_ports(&mut state.ports, ports);
         let (all_closed, closing) = std::sync::mpsc::channel();
@@ -282,7 +282,7 @@ impl Inner {
 
 /// The addresses at which HTTP/3 is served.
 pub(crate) fn udp_addresses(settings: &ProxySettings, listening: &[Listening]) -> Vec<SocketAddr> {
-    let with_tls = listening.iter().filter(|known| known.entrance == Entrance::Tls);
+    let with_tls = listening.iter().filter(|known| known.kind == ListenerKind::Tls);
     with_tls.filter(|_| settings.http3).map(|known| known.actual).collect()
 }
 

@@ -80,7 +80,7 @@ impl ServerGroup {
     ///
     /// [`TrustError`] if the server needs TLS and the system has no trust anchors.
     pub fn to(url: UpstreamUrl) -> Result<Arc<Self>, TrustError> {
-        Self::from_settings(&UpstreamSettings::of_one(url), None)
+        Self::from_settings(&UpstreamSettings::implicit(url), None)
     }
 
     /// Creates a group without servers, which answers every request with 503.

@@ -30,7 +30,7 @@ impl ServerGroups {
     ) -> Result<Self, (String, TrustError)> {
         let mut groups = HashMap::new();
         let standalone = config.destinations().filter_map(|to| match to {
-            Destination::Server(url) => Some(UpstreamSettings::of_one(url.clone())),
+            Destination::Server(url) => Some(UpstreamSettings::implicit(url.clone())),
             Destination::Upstream(_) | Destination::Redirect(_) => None,
         });
         for settings in config.upstreams.iter().cloned().chain(standalone) {

@@ -13,7 +13,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::passthrough::PassthroughConnection;
 use super::{Worker, WorkerGeneration};
-use crate::config::Entrance;
+use crate::config::ListenerKind;
 use crate::forward::Role;
 use crate::generation::Generation;
 use crate::metrics::{HandshakeResult, Metrics, RefusedConnection};
@@ -31,7 +31,7 @@ const MAX_PENDING_HEADERS: usize = 1024;
 
 /// State shared by all connections of a listening socket.
 pub(super) struct ListenerInfo {
-    entrance: Entrance,
+    kind: ListenerKind,
     /// The proxy's address on all of these connections. `None` if it differs between them.
     local: Option<SocketAddr>,
     /// Permits for connections that wait for their PROXY header.
@@ -39,9 +39,9 @@ pub(super) struct ListenerInfo {
 }
 
 impl ListenerInfo {
-    pub(super) fn new(entrance: Entrance, listener: &TcpListener) -> Self {
+    pub(super) fn new(kind: ListenerKind, listener: &TcpListener) -> Self {
         Self {
-            entrance,
+            kind,
             local: listener::fixed_local_addr(listener),
             headers: Arc::new(Semaphore::new(MAX_PENDING_HEADERS)),
         }
@@ -95,9 +95,9 @@ impl Worker {
         let ends = Endpoints::new(remote, local);
         let worker = Rc::clone(self);
         let alive = alive.clone();
-        let entrance = listener_info.entrance;
+        let kind = listener_info.kind;
         tokio::task::spawn_local(async move {
-            worker.client(stream, ends, admission, entrance, &serving, permit).await;
+            worker.client(stream, ends, admission, kind, &serving, permit).await;
             drop(alive);
         });
     }
@@ -130,7 +130,7 @@ impl Worker {
         mut stream: TcpStream,
         mut ends: Endpoints,
         admission: Admission,
-        entrance: Entrance,
+        kind: ListenerKind,
         serving: &WorkerGeneration,
         permit: OwnedSemaphorePermit,
     ) {
@@ -150,9 +150,9 @@ impl Worker {
                 counted
             }
         };
-        match entrance {
-            Entrance::Tls => self.tls_client(stream, ends, accepted, serving).await,
-            Entrance::Redirect => self.plain_client(stream, ends, serving).await,
+        match kind {
+            ListenerKind::Tls => self.tls_client(stream, ends, accepted, serving).await,
+            ListenerKind::Redirect => self.plain_client(stream, ends, serving).await,
         }
     }
 

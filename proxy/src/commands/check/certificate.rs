@@ -1,4 +1,4 @@
-//! Finds the reasons for which clients may refuse a certificate chain.
+//! Checks for problems that make clients reject a certificate chain.
 
 use time::OffsetDateTime;
 use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, Oid};
@@ -22,11 +22,11 @@ pub(super) fn inspect(
     }
     let mut parsed: Vec<Numbered<'_>> = Vec::new();
     for (number, der) in (1..).zip(chain.certificates()) {
-        let twin = chain.certificates().iter().take(number - 1).position(|before| before == der);
-        match (parse(der), twin) {
-            (_, Some(twin)) => report.warnings.push(format!(
+        let duplicate = chain.certificates().iter().take(number - 1).position(|before| before == der);
+        match (parse(der), duplicate) {
+            (_, Some(duplicate)) => report.warnings.push(format!(
                 "certificate {number} is the same as certificate {}: leave it out",
-                twin + 1
+                duplicate + 1
             )),
             (Ok(certificate), None) => parsed.push(Numbered { number, certificate }),
             (Err(reason), None) => {
@@ -35,12 +35,12 @@ pub(super) fn inspect(
         }
     }
     let Some((leaf, issuers)) = parsed.split_first() else { return };
-    purpose(end, &leaf.certificate, report);
-    parsed.iter().for_each(|certificate| signature(certificate, report));
-    path(leaf, issuers, now, report);
+    check_key_usage(end, &leaf.certificate, report);
+    parsed.iter().for_each(|certificate| check_signature(certificate, report));
+    check_path(leaf, issuers, now, report);
 }
 
-/// A certificate and its place in the file, from 1.
+/// A certificate and its 1-based position in the file.
 struct Numbered<'a> {
     number: usize,
     certificate: X509Certificate<'a>,
@@ -51,8 +51,8 @@ impl Numbered<'_> {
         self.certificate.issuer().as_raw() == issuer.certificate.subject().as_raw()
     }
 
-    /// Why it is not valid now, if it is not.
-    fn is_out_of_date(&self, now: OffsetDateTime) -> Option<String> {
+    /// Returns an error message if the certificate is expired or not yet valid.
+    fn validity_error(&self, now: OffsetDateTime) -> Option<String> {
         let (validity, number) = (self.certificate.validity(), self.number);
         let (from, until) = (validity.not_before.to_datetime(), validity.not_after.to_datetime());
         if now < from {
@@ -65,8 +65,8 @@ impl Numbered<'_> {
     }
 }
 
-fn signature(certificate: &Numbered<'_>, report: &mut SiteReport) {
-    // Nobody verifies the signature of a certificate that signs itself.
+fn check_signature(certificate: &Numbered<'_>, report: &mut SiteReport) {
+    // Clients don't verify the signature of a self-signed certificate.
     if certificate.is_issued_by(certificate) {
         return;
     }
@@ -82,16 +82,16 @@ fn signature(certificate: &Numbered<'_>, report: &mut SiteReport) {
     }
 }
 
-fn purpose(end: End, leaf: &X509Certificate<'_>, report: &mut SiteReport) {
+fn check_key_usage(end: End, leaf: &X509Certificate<'_>, report: &mut SiteReport) {
     if let Ok(Some(usage)) = leaf.extended_key_usage()
         && !usage.value.any
     {
-        let (is_for, whom) = match end {
+        let (is_allowed, purpose_name) = match end {
             End::Server => (usage.value.server_auth, "servers (extended key usage serverAuth)"),
             End::Client => (usage.value.client_auth, "clients (extended key usage clientAuth)"),
         };
-        if !is_for {
-            report.errors.push(format!("the certificate is not for TLS {whom}"));
+        if !is_allowed {
+            report.errors.push(format!("the certificate is not for TLS {purpose_name}"));
         }
     }
     if let Ok(Some(usage)) = leaf.key_usage()
@@ -108,9 +108,9 @@ fn purpose(end: End, leaf: &X509Certificate<'_>, report: &mut SiteReport) {
     }
 }
 
-/// Whether clients find a path to a CA that they know. They look for issuers by name, in whatever
-/// order these come (RFC 8446, section 4.4.2), and need none above a CA that they know.
-fn path(
+/// Checks that clients can build a path to a trusted CA. Clients match issuers by name, in any
+/// order (RFC 8446, section 4.4.2), and ignore certificates above a CA that they trust.
+fn check_path(
     leaf: &Numbered<'_>,
     others: &[Numbered<'_>],
     now: OffsetDateTime,
@@ -128,9 +128,9 @@ fn path(
         ));
     }
     let is_usable =
-        issuers.is_empty() || issuers.iter().any(|issuer| issuer.is_out_of_date(now).is_none());
+        issuers.is_empty() || issuers.iter().any(|issuer| issuer.validity_error(now).is_none());
     for other in others {
-        let Some(problem) = other.is_out_of_date(now) else { continue };
+        let Some(problem) = other.validity_error(now) else { continue };
         if leaf.is_issued_by(other) && !is_usable {
             report.errors.push(format!("{problem}, and issued certificate 1"));
         } else {

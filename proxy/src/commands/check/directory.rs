@@ -1,10 +1,10 @@
-//! Checks directories of certificates by samples, since a directory may have millions of files.
+//! Checks a sample of the files in a certificate directory, which may hold millions.
 
 use std::path::Path;
 
 use time::OffsetDateTime;
 
-use super::{SiteReport, hosts, prove};
+use super::{SiteReport, hosts, check_chain};
 use crate::certs::chain::Chain;
 use crate::certs::directory::host_from_file_name;
 use crate::certs::health::uncovered_hosts;
@@ -13,14 +13,14 @@ use crate::signing::End;
 use crate::signing::engine_keys::EngineKeys;
 use crate::sites::policy::TlsPolicy;
 
-/// How many files are checked.
-const SAMPLES: usize = 20;
+/// Maximum number of files to check.
+const MAX_SAMPLES: usize = 20;
 
-/// How many entries of the directory are searched for these files.
-const LOOKED_AT: usize = 1_000;
+/// Maximum number of directory entries to scan.
+const MAX_ENTRIES: usize = 1_000;
 
-/// Returns a report for each of the first files of the directory, or one about the directory if
-/// there are no files.
+/// Returns a report for each sampled file, preceded by one for the directory itself if it has
+/// problems.
 pub(super) fn check(
     config: &Config,
     site: &SiteSettings,
@@ -28,41 +28,41 @@ pub(super) fn check(
     keys: &EngineKeys,
     now: OffsetDateTime,
 ) -> Vec<SiteReport> {
-    let mut about = SiteReport {
+    let mut directory_report = SiteReport {
         hosts: hosts(site),
         file: Some(directory.to_owned()),
         ..SiteReport::default()
     };
     if let Err(error) = TlsPolicy::from_settings(&config.tls, site) {
-        about.errors.push(error.to_string());
+        directory_report.errors.push(error.to_string());
     }
     let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) => {
-            about.errors.push(format!("{}: {error}", directory.display()));
-            return vec![about];
+            directory_report.errors.push(format!("{}: {error}", directory.display()));
+            return vec![directory_report];
         }
     };
     let mut reports = Vec::new();
-    for entry in entries.take(LOOKED_AT).flatten() {
+    for entry in entries.take(MAX_ENTRIES).flatten() {
         let name = entry.file_name();
         let Some(name) = name.to_str().filter(|name| name.ends_with(".pem")) else { continue };
         match host_from_file_name(name) {
             Some(host) => reports.push(check_file(&entry.path(), &host, keys, now)),
-            None => about.warnings.push(format!(
+            None => directory_report.warnings.push(format!(
                 "{name} is never served: the name must be that of a host in lower case, or _. and \
                  a domain"
             )),
         }
-        if reports.len() + about.warnings.len() == SAMPLES {
+        if reports.len() + directory_report.warnings.len() == MAX_SAMPLES {
             break;
         }
     }
-    if reports.is_empty() && about.warnings.is_empty() {
-        about.warnings.push("there is no certificate in this directory".to_owned());
+    if reports.is_empty() && directory_report.warnings.is_empty() {
+        directory_report.warnings.push("there is no certificate in this directory".to_owned());
     }
-    if !about.errors.is_empty() || !about.warnings.is_empty() {
-        reports.insert(0, about);
+    if !directory_report.errors.is_empty() || !directory_report.warnings.is_empty() {
+        reports.insert(0, directory_report);
     }
     reports
 }
@@ -84,7 +84,7 @@ fn check_file(
             report
                 .errors
                 .extend(uncovered_hosts(chain.names(), hosts).iter().map(ToString::to_string));
-            prove(End::Server, &chain, host.as_str(), keys, now, &mut report);
+            check_chain(End::Server, &chain, host.as_str(), keys, now, &mut report);
         }
         Err(error) => report.errors.push(error.to_string()),
     }

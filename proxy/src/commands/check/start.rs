@@ -1,5 +1,5 @@
-//! Checks what `hsm-proxy run` opens besides the files that sites name: addresses, the access log,
-//! the file with its process id. Changes nothing, and takes nothing from a proxy that runs.
+//! Checks the other resources that `hsm-proxy run` opens: listen addresses, the access log and the
+//! PID file. Modifies nothing and does not disturb a running proxy.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use rustix::fs::{Access, OFlags, access};
 use rustix::process::geteuid;
 
-use super::surroundings;
+use super::environment;
 use crate::config::Config;
 use crate::generation::{SharedResources, StartError};
 use crate::observe::access_log;
@@ -19,7 +19,7 @@ use crate::quic::{Port, SOCKET_BUFFER_SIZE};
 use crate::signing::engine_keys::EngineKeys;
 use crate::worker::listener;
 
-/// Returns errors that keep the proxy from starting, and warnings about what may keep it.
+/// Returns the errors that prevent the proxy from starting, and warnings about those that might.
 pub(super) fn check(config: &Config, file: &Path, keys: &EngineKeys) -> (Vec<String>, Vec<String>) {
     let (mut errors, mut warnings) = (Vec::new(), Vec::new());
     match SharedResources::new(Arc::new(keys.share())) {
@@ -37,13 +37,13 @@ pub(super) fn check(config: &Config, file: &Path, keys: &EngineKeys) -> (Vec<Str
         log.map(|path| (path, true)).into_iter().chain(pid_file.map(|path| (path, false)))
     {
         let Err(source) = writable(path) else { continue };
-        let (path, is_made) = (path.to_owned(), is_made_by_systemd(path));
+        let (path, is_created_later) = (path.to_owned(), is_created_by_systemd(path));
         let error = if is_log {
             StartError::AccessLog { path, source }
         } else {
             StartError::PidFile { path, source }
         };
-        if is_made {
+        if is_created_later {
             warnings.push(format!(
                 "{error}: this is fine if systemd creates the directory (LogsDirectory=, \
                  RuntimeDirectory=)"
@@ -54,14 +54,14 @@ pub(super) fn check(config: &Config, file: &Path, keys: &EngineKeys) -> (Vec<Str
     }
     addresses(config, &mut errors, &mut warnings);
     if geteuid().is_root() {
-        warnings.extend(surroundings::files_for_root(config, file));
+        warnings.extend(environment::root_only_files(config, file));
     }
     (errors, warnings)
 }
 
-/// Checks that a file could be written, or made.
+/// Checks that a file is writable or could be created.
 fn writable(path: &Path) -> io::Result<()> {
-    // Opening a pipe would block until somebody reads from it.
+    // Without `O_NONBLOCK`, opening a FIFO blocks until it has a reader.
     let nonblock = OFlags::NONBLOCK.bits().cast_signed();
     match OpenOptions::new().append(true).custom_flags(nonblock).open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -72,17 +72,17 @@ fn writable(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether the file's directory is missing, but is one that systemd may make when it starts the
-/// service (`systemd.exec(5)`).
-fn is_made_by_systemd(path: &Path) -> bool {
-    let places = ["/run", "/var/lib", "/var/log"].map(Path::new);
+/// Whether the file's directory is missing but may be created by systemd when it starts the service
+/// (`systemd.exec(5)`).
+fn is_created_by_systemd(path: &Path) -> bool {
+    let roots = ["/run", "/var/lib", "/var/log"].map(Path::new);
     let directory = path.parent().filter(|directory| !directory.exists());
-    directory.and_then(Path::parent).is_some_and(|place| places.contains(&place))
+    directory.and_then(Path::parent).is_some_and(|root| roots.contains(&root))
 }
 
 fn addresses(config: &Config, errors: &mut Vec<String>, warnings: &mut Vec<String>) {
-    let entrances = config.proxy.entrances().map(|(address, _)| address);
-    let all: Vec<SocketAddr> = entrances.chain(config.proxy.admin_listen).collect();
+    let listeners = config.proxy.listeners().map(|(address, _)| address);
+    let all: Vec<SocketAddr> = listeners.chain(config.proxy.admin_listen).collect();
     let mut in_use = Vec::new();
     for (at, &address) in all.iter().enumerate() {
         let failed = |source| StartError::Listen { address, source }.to_string();
@@ -90,7 +90,7 @@ fn addresses(config: &Config, errors: &mut Vec<String>, warnings: &mut Vec<Strin
             errors.push(format!("can't listen on {address}: {before} already uses this port"));
             continue;
         }
-        // Tries any port, to see whether the machine has this address.
+        // Bind to port 0 first, to check that the IP address is local.
         if let Err(error) = listener::probe(SocketAddr::new(address.ip(), 0)) {
             errors.push(failed(error));
             continue;
@@ -123,15 +123,15 @@ fn addresses(config: &Config, errors: &mut Vec<String>, warnings: &mut Vec<Strin
 }
 
 fn small_udp_buffer() -> Option<String> {
-    let most = std::fs::read_to_string("/proc/sys/net/core/rmem_max").ok()?;
-    let most = most.trim().parse().ok().filter(|most: &usize| *most < SOCKET_BUFFER_SIZE)?;
+    let max = std::fs::read_to_string("/proc/sys/net/core/rmem_max").ok()?;
+    let max = max.trim().parse().ok().filter(|max: &usize| *max < SOCKET_BUFFER_SIZE)?;
     Some(format!(
-        "proxy.http3: the kernel limits UDP socket buffers to {most} bytes, so packets are lost \
+        "proxy.http3: the kernel limits UDP socket buffers to {max} bytes, so packets are lost \
          under load; run: sysctl net.core.rmem_max={SOCKET_BUFFER_SIZE}"
     ))
 }
 
-/// Whether the kernel refuses to listen on both addresses.
+/// Whether the two addresses conflict, so that only one of them can be bound.
 fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() != 0
         && one.port() == other.port()

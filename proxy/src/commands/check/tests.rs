@@ -1,3 +1,5 @@
+//! Tests of `hsm-proxy check`.
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use crate::config::{CertificateSource, Config, SiteSettings};
 use crate::signing::engine_keys::EngineKeys;
 use crate::signing::{ProofError, verify};
 
-struct Made {
+struct TestChain {
     directory: tempfile::TempDir,
     leaf: rcgen::Certificate,
     leaf_key: KeyPair,
@@ -22,12 +24,12 @@ struct Made {
     root: rcgen::Certificate,
 }
 
-fn make(names: &[&str]) -> Made {
-    make_for(names, 60)
+fn generate(names: &[&str]) -> TestChain {
+    generate_valid_for(names, 60)
 }
 
-/// Makes a chain that is valid for this many days from now on.
-fn make_for(names: &[&str], days: i64) -> Made {
+/// Generates a chain that is valid for `days` from now.
+fn generate_valid_for(names: &[&str], days: i64) -> TestChain {
     let ca = |name: &str| {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -45,10 +47,10 @@ fn make_for(names: &[&str], days: i64) -> Made {
     params.not_before = OffsetDateTime::now_utc() - time::Duration::HOUR;
     params.not_after = OffsetDateTime::now_utc() + time::Duration::days(days);
     let leaf = params.signed_by(&leaf_key, &issuer).unwrap();
-    Made { directory: tempfile::tempdir().unwrap(), leaf, leaf_key, intermediate, root }
+    TestChain { directory: tempfile::tempdir().unwrap(), leaf, leaf_key, intermediate, root }
 }
 
-impl Made {
+impl TestChain {
     fn chain(&self, certificates: &[&rcgen::Certificate]) -> Chain {
         let path = self.directory.path().join("chain.pem");
         let pem: String = certificates.iter().map(|certificate| certificate.pem()).collect();
@@ -72,28 +74,28 @@ impl Made {
 
 #[test]
 fn a_good_chain_has_no_problem_and_wrong_orders_are_named() {
-    let made = make(&["www.example.org"]);
-    let good = made.inspect(&[&made.leaf, &made.intermediate], 0);
+    let generated = generate(&["www.example.org"]);
+    let good = generated.inspect(&[&generated.leaf, &generated.intermediate], 0);
     assert!(good.errors.is_empty() && good.warnings.is_empty(), "{good:?}");
-    let with_root = made.inspect(&[&made.leaf, &made.intermediate, &made.root], 0);
+    let with_root = generated.inspect(&[&generated.leaf, &generated.intermediate, &generated.root], 0);
     assert!(with_root.errors.is_empty() && with_root.warnings[0].contains("root"), "{with_root:?}");
-    let alone = made.inspect(&[&made.leaf], 0);
+    let alone = generated.inspect(&[&generated.leaf], 0);
     assert!(alone.warnings[0].contains("intermediate"), "{alone:?}");
-    let skipping = made.inspect(&[&made.leaf, &made.root], 0);
+    let skipping = generated.inspect(&[&generated.leaf, &generated.root], 0);
     assert!(skipping.errors[0].contains("certificate 1 was issued by"), "{skipping:?}");
-    let reversed = made.inspect(&[&made.intermediate, &made.leaf], 0);
+    let reversed = generated.inspect(&[&generated.intermediate, &generated.leaf], 0);
     assert!(!reversed.errors.is_empty() && reversed.warnings[0].contains("CA"), "{reversed:?}");
 }
 
 #[test]
-fn what_clients_put_up_with_is_a_warning() {
-    let made = make(&["www.example.org"]);
-    let (leaf, intermediate, root) = (&made.leaf, &made.intermediate, &made.root);
+fn defects_that_clients_tolerate_are_warnings() {
+    let generated = generate(&["www.example.org"]);
+    let (leaf, intermediate, root) = (&generated.leaf, &generated.intermediate, &generated.root);
     for (chain, warning) in [
         (vec![leaf, leaf, intermediate], "certificate 2 is the same as certificate 1"),
         (vec![leaf, root, intermediate], "not in order"),
     ] {
-        let report = made.inspect(&chain, 0);
+        let report = generated.inspect(&chain, 0);
         assert!(report.errors.is_empty(), "{report:?}");
         assert!(report.warnings.iter().any(|line| line.contains(warning)), "{report:?}");
     }
@@ -110,63 +112,63 @@ fn what_clients_put_up_with_is_a_warning() {
         };
         ca(name).signed_by(&key, &Issuer::new(ca(issuer), &key)).unwrap()
     };
-    let crossed = made.inspect(&[leaf, intermediate, &old("root", "an older root")], 0);
+    let crossed = generated.inspect(&[leaf, intermediate, &old("root", "an older root")], 0);
     assert!(
         crossed.errors.is_empty() && crossed.warnings[0].contains("certificate 3 expired on"),
         "{crossed:?}"
     );
-    let broken = made.inspect(&[leaf, &old("intermediate", "root")], 0);
+    let broken = generated.inspect(&[leaf, &old("intermediate", "root")], 0);
     assert!(broken.errors[0].contains("certificate 2 expired on"), "{broken:?}");
 }
 
 #[test]
-fn expiry_is_told_before_and_after() {
-    let made = make(&["www.example.org"]);
-    let chain = [&made.leaf, &made.intermediate];
-    let soon = made.inspect(&chain, 50);
+fn expiry_is_a_warning_before_and_an_error_after() {
+    let generated = generate(&["www.example.org"]);
+    let chain = [&generated.leaf, &generated.intermediate];
+    let soon = generated.inspect(&chain, 50);
     assert!(
         soon.errors.is_empty() && soon.warnings[0].contains("the certificate expires on"),
         "{soon:?}"
     );
-    let late = made.inspect(&chain, 61);
+    let late = generated.inspect(&chain, 61);
     assert!(late.errors[0].contains("the certificate expired on"), "{late:?}");
-    let short = make_for(&["www.example.org"], 6);
+    let short = generate_valid_for(&["www.example.org"], 6);
     for (in_days, warnings) in [(0, 0), (3, 0), (4, 1), (5, 1)] {
         let report = short.inspect(&[&short.leaf, &short.intermediate], in_days);
         assert_eq!(report.warnings.len(), warnings, "after {in_days} of six days: {report:?}");
     }
-    let early = made.inspect(&chain, -365 * 100);
+    let early = generated.inspect(&chain, -365 * 100);
     assert!(early.errors[0].contains("is not valid before"), "{early:?}");
 }
 
 #[test]
 fn the_proof_accepts_the_right_key_only() {
-    let made = make(&["www.example.org"]);
-    let chain = made.chain(&[&made.leaf]);
+    let generated = generate(&["www.example.org"]);
+    let chain = generated.chain(&[&generated.leaf]);
     let sign = |key: &KeyPair| {
         let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der()).into();
         let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).unwrap();
         key.choose_scheme(&[TlsScheme::ECDSA_NISTP256_SHA256]).unwrap().sign(b"message").unwrap()
     };
     let scheme = SignatureScheme::EcdsaP256Sha256;
-    verify(chain.spki(), scheme, b"message", &sign(&made.leaf_key)).unwrap();
-    verify(chain.spki(), scheme, b"another", &sign(&made.leaf_key)).unwrap_err();
+    verify(chain.spki(), scheme, b"message", &sign(&generated.leaf_key)).unwrap();
+    verify(chain.spki(), scheme, b"another", &sign(&generated.leaf_key)).unwrap_err();
     verify(chain.spki(), scheme, b"message", &sign(&KeyPair::generate().unwrap())).unwrap_err();
-    verify(chain.spki(), SignatureScheme::Ed25519, b"message", &sign(&made.leaf_key)).unwrap_err();
+    verify(chain.spki(), SignatureScheme::Ed25519, b"message", &sign(&generated.leaf_key)).unwrap_err();
 }
 
 #[test]
-fn a_key_of_another_usage_is_told_from_one_that_is_not_there_and_one_that_does_not_answer() {
-    let told = |end, code| {
+fn wrong_usage_missing_key_and_overload_have_distinct_errors() {
+    let message = |end, code| {
         let detail = "some detail".to_owned();
         ProofError::from_client_error(end, &Error::Refused(Refusal { code, detail })).to_string()
     };
     for code in [RefusalCode::NotATlsHandshake, RefusalCode::KeyNotSuitable] {
-        assert!(told(End::Client, code).contains("is not of usage tls-client"), "{code:?}");
-        assert!(told(End::Server, code).contains("is not of usage tls-server"), "{code:?}");
+        assert!(message(End::Client, code).contains("is not of usage tls-client"), "{code:?}");
+        assert!(message(End::Server, code).contains("is not of usage tls-server"), "{code:?}");
     }
-    assert!(told(End::Client, RefusalCode::NotFound).contains("have no key of this user"));
-    assert!(told(End::Client, RefusalCode::Overloaded).starts_with("no engine signed"));
+    assert!(message(End::Client, RefusalCode::NotFound).contains("have no key of this user"));
+    assert!(message(End::Client, RefusalCode::Overloaded).starts_with("no engine signed"));
 }
 
 fn checked(cert: &[&Path], host: &str) -> Report {
@@ -190,10 +192,10 @@ fn no_engine() -> EngineKeys {
 }
 
 #[test]
-fn a_site_says_everything_that_is_wrong_with_it() {
-    let made = make(&["www.example.org"]);
-    made.chain(&[&made.leaf, &made.intermediate]);
-    let report = checked(&[&made.directory.path().join("chain.pem")], "shop.example.org");
+fn all_errors_of_a_site_are_reported() {
+    let generated = generate(&["www.example.org"]);
+    generated.chain(&[&generated.leaf, &generated.intermediate]);
+    let report = checked(&[&generated.directory.path().join("chain.pem")], "shop.example.org");
     assert!(!report.is_good());
     let text = report.to_string();
     assert!(text.starts_with("FAILED  shop.example.org: p256, 59 days left\n"), "{text}");
@@ -210,7 +212,7 @@ fn a_site_says_everything_that_is_wrong_with_it() {
     assert_eq!(text.matches("/nonexistent.pem").count(), 1, "{text}");
     // Each of several certificates has a report of its own.
     let report = checked(
-        &[&made.directory.path().join("chain.pem"), Path::new("/none.pem")],
+        &[&generated.directory.path().join("chain.pem"), Path::new("/none.pem")],
         "www.example.org",
     );
     assert_eq!(report.sites.len(), 2);
@@ -223,10 +225,10 @@ fn a_site_says_everything_that_is_wrong_with_it() {
 }
 
 #[test]
-fn what_ends_a_start_fails_the_check() {
-    let made = make(&["a.example"]);
-    made.chain(&[&made.leaf, &made.intermediate]);
-    let chain = made.directory.path().join("chain.pem");
+fn start_up_errors_fail_the_check() {
+    let generated = generate(&["a.example"]);
+    generated.chain(&[&generated.leaf, &generated.intermediate]);
+    let chain = generated.directory.path().join("chain.pem");
     let config = format!(
         "[proxy]\nlisten = [\"127.0.0.1:0\"]\npid-file = \"/nonexistent/pid\"\n[log]\n\
          access = \"/nonexistent/log\"\n\
@@ -248,27 +250,27 @@ fn what_ends_a_start_fails_the_check() {
 }
 
 #[test]
-fn a_configuration_without_any_site_is_worth_a_warning() {
+fn a_configuration_without_sites_causes_a_warning() {
     let text = |config: &str| {
         let config = Config::parse(config).unwrap();
         check(&config, Path::new("/nonexistent.toml"), &no_engine(), OffsetDateTime::now_utc())
             .to_string()
     };
     assert!(text("").contains("warning no [[site]] is configured"), "{}", text(""));
-    let passed = text("[[passthrough]]\nhost = \"a.example\"\nto = \"tcp://127.0.0.1:1\"\n");
-    assert!(!passed.contains("[[site]]"), "{passed}");
+    let passthrough = text("[[passthrough]]\nhost = \"a.example\"\nto = \"tcp://127.0.0.1:1\"\n");
+    assert!(!passthrough.contains("[[site]]"), "{passthrough}");
 }
 
 #[test]
-fn files_of_a_directory_are_tried_and_those_that_nobody_gets_are_named() {
-    let made = make(&["a.example"]);
+fn directory_files_are_checked_and_misnamed_ones_reported() {
+    let generated = generate(&["a.example"]);
     let checked =
         |directory: &Path| checked_from(CertificateSource::Directory(directory.into()), "*");
-    let directory = made.directory.path();
+    let directory = generated.directory.path();
     let text = checked(directory).to_string();
     assert!(text.contains("there is no certificate in this directory"), "{text}");
 
-    made.chain(&[&made.leaf, &made.intermediate]);
+    generated.chain(&[&generated.leaf, &generated.intermediate]);
     for file in ["a.example.pem", "_.b.example.pem", "Upper.example.pem"] {
         std::fs::copy(directory.join("chain.pem"), directory.join(file)).unwrap();
     }

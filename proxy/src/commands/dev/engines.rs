@@ -1,4 +1,4 @@
-//! The engines as a child process, tied to this one by a pipe.
+//! Runs the engine supervisor as a child process that exits with its parent.
 
 use std::fs::File;
 use std::os::unix::net::UnixStream;
@@ -15,17 +15,17 @@ use super::state::StateDir;
 /// How long the engines may take to start, and to stop.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A running supervisor with its replicas. They end when this value or this process does.
+/// A running supervisor and its replicas. They exit when this value is dropped or the process
+/// exits.
 pub(super) struct Engines {
     supervisor: Child,
-    /// The supervisor ends when this end of its standard input is closed, also when this process is
-    /// killed.
-    lifeline: Option<ChildStdin>,
+    /// The supervisor exits when this pipe is closed, which also happens if this process is killed.
+    stdin: Option<ChildStdin>,
     sockets: Vec<PathBuf>,
 }
 
 impl Engines {
-    /// Starts them and waits until each one accepts connections.
+    /// Starts the engines and waits until each accepts connections.
     pub(super) fn start(state: &StateDir, replicas: u16) -> Result<Self, DevError> {
         state.secret(&state.unseal_file())?;
         let config = state.root().join("engine.toml");
@@ -38,21 +38,21 @@ impl Engines {
             .map_err(|source| DevError::io(&log, source))?;
 
         let program =
-            find_program("hsm-engine").map_err(|beside| DevError::NoEngineProgram { beside })?;
+            find_program("hsm-engine").map_err(|exe_dir| DevError::NoEngineProgram { exe_dir })?;
         let mut supervisor = Command::new(&program)
             .args(["run", "--exit-with-stdin", "--config"])
             .arg(&config)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(output)
-            // Ctrl-C at the terminal goes to the foreground group: this process decides when the
-            // engines stop.
+            // Leave the foreground process group, so that Ctrl-C doesn't reach the engines and this
+            // process controls when they stop.
             .process_group(0)
             .spawn()
             .map_err(|source| DevError::io(&program, source))?;
-        let lifeline = supervisor.stdin.take();
+        let stdin = supervisor.stdin.take();
         let sockets = (0..replicas).map(|n| state.run().join(format!("engine-{n}.sock"))).collect();
-        let mut engines = Self { supervisor, lifeline, sockets };
+        let mut engines = Self { supervisor, stdin, sockets };
         engines.wait_until_up(&log)?;
         Ok(engines)
     }
@@ -62,9 +62,9 @@ impl Engines {
         &self.sockets
     }
 
-    /// Stops them and waits until they are gone.
+    /// Stops the engines and waits for them to exit.
     pub(super) fn stop(mut self) {
-        self.end();
+        self.shut_down();
     }
 
     fn wait_until_up(&mut self, log: &Path) -> Result<(), DevError> {
@@ -87,8 +87,8 @@ impl Engines {
         Ok(())
     }
 
-    fn end(&mut self) {
-        drop(self.lifeline.take());
+    fn shut_down(&mut self) {
+        drop(self.stdin.take());
         let deadline = Instant::now() + ENGINE_TIMEOUT;
         while matches!(self.supervisor.try_wait(), Ok(None)) {
             if Instant::now() > deadline {
@@ -107,21 +107,21 @@ impl Engines {
 
 impl Drop for Engines {
     fn drop(&mut self) {
-        self.end();
+        self.shut_down();
     }
 }
 
-/// Finds a program of this product beside this one, or on `PATH`. If it is in neither place,
-/// returns the directory of this program as the error.
+/// Looks for a program next to the current executable, then on `PATH`. On failure, returns the
+/// executable's directory.
 pub(super) fn find_program(name: &str) -> Result<PathBuf, PathBuf> {
     let own = std::env::current_exe().unwrap_or_default();
-    let beside = own.parent().unwrap_or(Path::new("")).to_owned();
+    let exe_dir = own.parent().unwrap_or(Path::new("")).to_owned();
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::iter::once(beside.clone())
+    std::iter::once(exe_dir.clone())
         .chain(std::env::split_paths(&path))
         .map(|directory| directory.join(name))
         .find(|candidate| candidate.is_file())
-        .ok_or(beside)
+        .ok_or(exe_dir)
 }
 
 fn configuration(state: &StateDir, replicas: u16) -> String {

@@ -1,32 +1,29 @@
+//! Errors of `hsm-proxy dev`.
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Why `hsm-proxy dev` could not start.
+/// An error from `hsm-proxy dev`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DevError {
-    /// The state directory can't be made or entered.
+    /// The state directory can't be created or accessed.
     #[error("can't store state in {}: {source}; choose another --state-dir", .path.display())]
     StateDir {
-        /// Which directory.
         path: PathBuf,
-        /// The cause.
         source: std::io::Error,
     },
-    /// A file of the state directory can't be used.
+    /// A file in the state directory can't be read or written.
     #[error("can't use {}: {source}", .path.display())]
     Io {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         source: std::io::Error,
     },
     /// The path is too long for a Unix socket.
     #[error("{} is too long for a Unix socket (at most {limit} bytes): choose a shorter \
              --state-dir", .path.display())]
     PathTooLong {
-        /// The socket's path.
         path: PathBuf,
-        /// The length of the longest path, in bytes.
+        /// The maximum length in bytes.
         limit: usize,
     },
     /// Another `hsm-proxy dev` runs in this directory.
@@ -35,43 +32,39 @@ pub(crate) enum DevError {
     InUse {
         /// The lock file.
         lock: PathBuf,
-        /// The id of the process that has the lock.
+        /// The PID of the lock holder.
         pid: String,
     },
-    /// The address is taken, or not this machine's.
+    /// The address is in use or not local.
     #[error(
         "can't listen on {address}: {source}; choose another --listen, port 0 selects a free one"
     )]
     Listen {
-        /// The address.
         address: SocketAddr,
-        /// The cause.
         source: std::io::Error,
     },
     /// The system's random generator failed.
     #[error("the system random number generator failed")]
     NoRandomness,
-    /// There is no engine program.
+    /// `hsm-engine` was not found.
     #[error("hsm-engine is neither beside {} nor on PATH: put it there; in a clone of the source \
-             code `cargo xtask dev` builds everything", .beside.display())]
+             code `cargo xtask dev` builds everything", .exe_dir.display())]
     NoEngineProgram {
-        /// This program's directory.
-        beside: PathBuf,
+        /// The directory of the current executable.
+        exe_dir: PathBuf,
     },
-    /// The engines did not come up.
+    /// The engines did not start.
     #[error("the engines are not up: {reason}; their log is {}", .log.display())]
     EnginesNotUp {
-        /// What happened instead.
         reason: String,
         /// The engines' log file.
         log: PathBuf,
     },
-    /// The engines refused something while the cluster was being set up.
-    #[error("{doing}: {source}")]
+    /// An engine request failed during provisioning.
+    #[error("{step}: {source}")]
     Engine {
-        /// What was being done.
-        doing: &'static str,
-        /// The client's error.
+        /// The step that failed, such as "logging in".
+        step: &'static str,
         source: keycore_client::Error,
     },
     /// A key that was found by its label may exist outside the engines.
@@ -80,7 +73,7 @@ pub(crate) enum DevError {
              --state-dir"
     )]
     UnconfinedKey(keycore_wire::KeyLabel),
-    /// A certificate could not be made.
+    /// A certificate could not be issued.
     #[error("making the certificate: {0}")]
     Certificate(#[from] hsm_certs::Error),
     /// The proxy itself could not start.
@@ -97,8 +90,8 @@ impl DevError {
         Self::Proxy(Box::new(error))
     }
 
-    /// For `map_err` on the engine client's calls.
-    pub(super) fn engine(doing: &'static str) -> impl FnOnce(keycore_client::Error) -> Self {
-        move |source| Self::Engine { doing, source }
+    /// Returns a `map_err` adapter for engine client errors.
+    pub(super) fn engine(step: &'static str) -> impl FnOnce(keycore_client::Error) -> Self {
+        move |source| Self::Engine { step, source }
     }
 }

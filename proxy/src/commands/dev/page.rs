@@ -10,7 +10,7 @@ use http::{HeaderValue, Method, Response, StatusCode};
 use crate::peers::connection::ClientConnection;
 use crate::sites::Handler;
 
-/// A handler that answers every GET with the page: HTML for browsers, text for the rest.
+/// Returns a handler that serves the page as HTML to browsers and as plain text to other clients.
 pub(super) fn handler(replicas: u16, run: PathBuf) -> Handler {
     Handler::new(move |connection, request| {
         if request.method != Method::GET && request.method != Method::HEAD {
@@ -23,11 +23,11 @@ pub(super) fn handler(replicas: u16, run: PathBuf) -> Handler {
             .get(ACCEPT)
             .and_then(|accept| accept.to_str().ok())
             .is_some_and(|accept| accept.contains("text/html"));
-        let facts = facts(connection, replicas, &run);
+        let rows = rows(connection, replicas, &run);
         let (content_type, body) = if wants_html {
-            ("text/html; charset=utf-8", html(&facts))
+            ("text/html; charset=utf-8", html(&rows))
         } else {
-            ("text/plain; charset=utf-8", text(&facts))
+            ("text/plain; charset=utf-8", text(&rows))
         };
         let mut response = Response::new(Bytes::from(body));
         let headers = response.headers_mut();
@@ -41,28 +41,28 @@ pub(super) fn handler(replicas: u16, run: PathBuf) -> Handler {
     })
 }
 
-struct Fact {
+struct Row {
     name: &'static str,
     value: String,
 }
 
-fn facts(connection: &ClientConnection, replicas: u16, run: &std::path::Path) -> Vec<Fact> {
+fn rows(connection: &ClientConnection, replicas: u16, run: &std::path::Path) -> Vec<Row> {
     let handshake = &connection.handshake;
     let signed_by = match &handshake.signed_by {
         Some(engine) => engine_name(engine),
         None if handshake.resumed => {
             "no engine this time: your client resumed an earlier session".to_owned()
         }
-        None => "nobody knows".to_owned(),
+        None => "unknown".to_owned(),
     };
-    let mut facts = vec![
-        Fact { name: "handshake signed by", value: signed_by },
-        Fact { name: "protocol", value: handshake.version.to_owned() },
-        Fact { name: "cipher suite", value: handshake.cipher_suite.to_owned() },
-        Fact { name: "key exchange", value: handshake.group.to_owned() },
-        Fact { name: "proxy", value: format!("pid {}, no private key", std::process::id()) },
+    let mut rows = vec![
+        Row { name: "handshake signed by", value: signed_by },
+        Row { name: "protocol", value: handshake.version.to_owned() },
+        Row { name: "cipher suite", value: handshake.cipher_suite.to_owned() },
+        Row { name: "key exchange", value: handshake.group.to_owned() },
+        Row { name: "proxy", value: format!("pid {}, no private key", std::process::id()) },
     ];
-    facts.extend((0..replicas).map(|number| {
+    rows.extend((0..replicas).map(|number| {
         let path = run.join(format!("engine-{number}.pid"));
         let pid =
             keycore_files::read_to_string(path, keycore_files::MAX_STATE_FILE).unwrap_or_default();
@@ -70,12 +70,12 @@ fn facts(connection: &ClientConnection, replicas: u16, run: &std::path::Path) ->
             "" => format!("engine {number}: down"),
             pid => format!("engine {number}: pid {pid}    (kill -9 {pid} and reload)"),
         };
-        Fact { name: "engines", value }
+        Row { name: "engines", value }
     }));
-    facts
+    rows
 }
 
-/// Returns `…/engine-0.sock` as people call it.
+/// Turns `…/engine-0.sock` into `engine 0`.
 fn engine_name(endpoint: &str) -> String {
     let name = endpoint.rsplit('/').next().unwrap_or(endpoint);
     match name.strip_prefix("engine-").and_then(|rest| rest.strip_suffix(".sock")) {
@@ -84,20 +84,20 @@ fn engine_name(endpoint: &str) -> String {
     }
 }
 
-fn text(facts: &[Fact]) -> String {
+fn text(rows: &[Row]) -> String {
     let mut text = String::from(
         "hsm-proxy: this TLS connection was made without a private key in the proxy\n\n",
     );
-    for fact in facts {
-        let _ = writeln!(text, "{:<20} {}", fact.name, fact.value);
+    for row in rows {
+        let _ = writeln!(text, "{:<20} {}", row.name, row.value);
     }
     text
 }
 
-fn html(facts: &[Fact]) -> String {
-    let mut rows = String::new();
-    for fact in facts {
-        let _ = write!(rows, "<tr><th scope=row>{}<td>{}", escape(fact.name), escape(&fact.value));
+fn html(rows: &[Row]) -> String {
+    let mut table = String::new();
+    for row in rows {
+        let _ = write!(table, "<tr><th scope=row>{}<td>{}", escape(row.name), escape(&row.value));
     }
     format!(
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport \
@@ -109,7 +109,7 @@ fn html(facts: &[Fact]) -> String {
          vertical-align:top}}td{{font-family:ui-monospace,monospace}}</style>\
          <h1>No private key here</h1><p>hsm-proxy terminated your TLS connection. The key that \
          signed its handshake is in \
-         another process, which never gives it away.</p><table>{rows}</table>\
+         another process, which never gives it away.</p><table>{table}</table>\
          <p>Reload after a few seconds for another connection. Browsers resume their sessions, \
          which takes no signature: a \
          private window makes a full handshake, as curl does each time. Kill an engine in between: \
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn values_are_escaped() {
-        let page = html(&[Fact { name: "a", value: "<script>&".to_owned() }]);
+        let page = html(&[Row { name: "a", value: "<script>&".to_owned() }]);
         assert!(page.contains("&lt;script&gt;&amp;") && !page.contains("<script>"));
     }
 }

@@ -1,5 +1,5 @@
-//! Makes what is missing: the cluster, its users, the CA, the key of `localhost` and its
-//! certificate.
+//! Creates whatever is missing of the cluster, its users, the CA, and the key and certificate for
+//! `localhost`.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -22,8 +22,8 @@ use super::state::StateDir;
 /// The crypto user of the proxy.
 pub(super) const WEB_USER: &str = "web";
 
-/// The crypto user that owns the CA's key. It is another one than the proxy's, so that a thief of
-/// the proxy can't sign certificates.
+/// The crypto user that owns the CA's key. It is separate from the proxy's user, so that a
+/// compromised proxy can't sign certificates.
 const CA_USER: &str = "ca";
 const ADMIN: &str = "admin";
 
@@ -31,31 +31,31 @@ const CA_LABEL: &str = "dev-ca";
 const SITE_LABEL: &str = "localhost";
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-const DAYS: u32 = 397;
-/// A certificate with less time left is made anew at the start.
+const VALIDITY_DAYS: u32 = 397;
+/// A certificate with less remaining validity is reissued at start-up.
 const RENEW_BEFORE: time::Duration = time::Duration::days(7);
 
-/// What exists for `localhost` now.
+/// The result of provisioning.
 pub(super) struct Provisioned {
-    /// Whether this run made the cluster.
+    /// Whether this run created the cluster.
     pub(super) is_new: bool,
     /// The site's key.
     pub(super) key: KeyInfo,
 }
 
-/// Makes what is missing.
+/// Runs all provisioning steps, skipping those already done.
 pub(super) fn provision(state: &StateDir, engines: &Engines) -> Result<Provisioned, DevError> {
     let endpoints: Vec<Endpoint> =
         engines.sockets().iter().map(|socket| Endpoint::Unix(socket.clone())).collect();
-    let is_new = make_cluster(state, &endpoints)?;
-    let ca_key = make_key(&log_in(state, &endpoints, CA_USER)?, CA_LABEL, Attributes::SIGN)?;
+    let is_new = ensure_cluster(state, &endpoints)?;
+    let ca_key = ensure_key(&log_in(state, &endpoints, CA_USER)?, CA_LABEL, Attributes::SIGN)?;
     let site_key =
-        make_key(&log_in(state, &endpoints, WEB_USER)?, SITE_LABEL, Attributes::TLS_SERVER)?;
-    certify(state, &endpoints, &ca_key, &site_key)?;
+        ensure_key(&log_in(state, &endpoints, WEB_USER)?, SITE_LABEL, Attributes::TLS_SERVER)?;
+    ensure_certificates(state, &endpoints, &ca_key, &site_key)?;
     Ok(Provisioned { is_new, key: site_key })
 }
 
-fn make_cluster(state: &StateDir, endpoints: &[Endpoint]) -> Result<bool, DevError> {
+fn ensure_cluster(state: &StateDir, endpoints: &[Endpoint]) -> Result<bool, DevError> {
     let mut client = connect(endpoints)?;
     let mut cluster = client.hello().state;
     let is_new = cluster != ClusterState::Active;
@@ -89,7 +89,7 @@ fn make_cluster(state: &StateDir, endpoints: &[Endpoint]) -> Result<bool, DevErr
     Ok(is_new)
 }
 
-fn make_key(client: &RefCell<Client>, label: &str, usage: Attributes) -> Result<KeyInfo, DevError> {
+fn ensure_key(client: &RefCell<Client>, label: &str, usage: Attributes) -> Result<KeyInfo, DevError> {
     let label: KeyLabel = label.parse().map_err(DevError::proxy)?;
     let mut client = client.borrow_mut();
     match client.call(&FindKey { key: KeySelector::Label(label.clone()) }) {
@@ -106,25 +106,25 @@ fn make_key(client: &RefCell<Client>, label: &str, usage: Attributes) -> Result<
     client.call(&generate).map_err(DevError::engine("generating the key"))
 }
 
-/// Makes the certificates that are missing, about to expire, or not of these keys.
-fn certify(
+/// Issues the certificates that are missing, about to expire, or for other keys.
+fn ensure_certificates(
     state: &StateDir,
     endpoints: &[Endpoint],
     ca_key: &KeyInfo,
     site_key: &KeyInfo,
 ) -> Result<(), DevError> {
     let now = OffsetDateTime::now_utc();
-    let validity = Validity::starting(now, Days::new(DAYS).map_err(DevError::proxy)?);
+    let validity = Validity::starting(now, Days::new(VALIDITY_DAYS).map_err(DevError::proxy)?);
     let ca_client = log_in(state, endpoints, CA_USER)?;
     let ca_remote = RemoteKey::load(&ca_client, KeySelector::Id(ca_key.id))?;
     let mut renew_site = false;
-    if !is_good(&state.ca(), ca_key, now) {
+    if !is_current(&state.ca(), ca_key, now) {
         let name = "hsm-proxy dev CA".parse().map_err(DevError::proxy)?;
         let ca = hsm_certs::root_ca(&ca_remote, &CaProfile::new(name, validity))?;
         state.write(&state.ca(), ca.chain_pem().as_bytes(), 0o644)?;
         renew_site = true;
     }
-    if renew_site || !is_good(&state.certificate(), site_key, now) {
+    if renew_site || !is_current(&state.certificate(), site_key, now) {
         let site_client = log_in(state, endpoints, WEB_USER)?;
         let site_remote = RemoteKey::load(&site_client, KeySelector::Id(site_key.id))?;
         let names = ["localhost", "127.0.0.1", "::1"].map(str::parse);
@@ -139,8 +139,8 @@ fn certify(
     Ok(())
 }
 
-/// Whether the first certificate of a file is of this key and lasts a while.
-fn is_good(path: &Path, key: &KeyInfo, now: OffsetDateTime) -> bool {
+/// Whether the first certificate in the file matches `key` and is not due for renewal.
+fn is_current(path: &Path, key: &KeyInfo, now: OffsetDateTime) -> bool {
     let Ok(certificate) = crate::certs::chain::Chain::load(path) else { return false };
     Some(certificate.spki_sha256()) == key.spki_sha256
         && certificate.not_after() > now + RENEW_BEFORE

@@ -1,4 +1,4 @@
-//! The state directory: which file is where, and which process uses it.
+//! Layout and locking of the state directory.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -15,22 +15,22 @@ use super::error::DevError;
 /// Longest path of a Unix socket, in bytes (`unix(7)`).
 const MAX_SOCKET_PATH: usize = 107;
 
-/// Everything that `dev` keeps, in one directory that only its owner may enter.
+/// The state directory of `dev`, accessible only to its owner.
 pub(super) struct StateDir {
     root: PathBuf,
     _lock: File,
 }
 
 impl StateDir {
-    /// Makes or opens it, for this process alone.
+    /// Creates or opens the directory and locks it exclusively.
     pub(super) fn open(path: &Path) -> Result<Self, DevError> {
-        make_directory(path)?;
+        create_private_dir(path)?;
         let root = path
             .canonicalize()
             .map_err(|source| DevError::StateDir { path: path.to_owned(), source })?;
         let run = root.join("run");
         for directory in [&run, &root.join("secrets"), &root.join("engine")] {
-            make_directory(directory)?;
+            create_private_dir(directory)?;
         }
         let socket = run.join("engine-10.sock");
         if socket.as_os_str().as_bytes().len() > MAX_SOCKET_PATH {
@@ -40,7 +40,7 @@ impl StateDir {
         Ok(Self { root, _lock: lock })
     }
 
-    /// The directory of sockets and process ids.
+    /// The directory of sockets and PID files.
     pub(super) fn run(&self) -> PathBuf {
         self.root.join("run")
     }
@@ -75,7 +75,7 @@ impl StateDir {
         self.root.join("secrets/unseal")
     }
 
-    /// Reads a secret, or makes one: 256 random bits as hexadecimal, in a file of mode 0600.
+    /// Reads a secret, creating it if missing: 256 random bits in hex, in a file with mode 0600.
     pub(super) fn secret(&self, path: &Path) -> Result<Zeroizing<String>, DevError> {
         let mut text = Zeroizing::new(String::new());
         match keycore_files::read_to_string(path, MAX_STATE_FILE) {
@@ -97,7 +97,7 @@ impl StateDir {
         Ok(text)
     }
 
-    /// Writes a file whole or not at all.
+    /// Writes a file atomically.
     pub(super) fn write(&self, path: &Path, content: &[u8], mode: u32) -> Result<(), DevError> {
         let partial = path.with_extension("partial");
         let write = || {
@@ -115,9 +115,9 @@ impl StateDir {
     }
 }
 
-/// Makes a directory for this user alone. One that exists must not be writable for others, who
-/// could put secrets of their own there.
-fn make_directory(path: &Path) -> Result<(), DevError> {
+/// Creates a private directory. An existing one must not be writable by other users, who could
+/// plant their own secrets in it.
+fn create_private_dir(path: &Path) -> Result<(), DevError> {
     let failed = |source| DevError::StateDir { path: path.to_owned(), source };
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
     let found = fs::metadata(path).map_err(failed)?;
@@ -129,7 +129,7 @@ fn make_directory(path: &Path) -> Result<(), DevError> {
     Ok(())
 }
 
-/// Locks the directory until the process ends. The lock file contains the id of the process.
+/// Takes an exclusive lock, held until the file is closed, and writes this process's PID to it.
 fn lock(path: &Path) -> Result<File, DevError> {
     let mut file = OpenOptions::new()
         .read(true)
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_in_use_names_its_user() {
+    fn a_locked_directory_reports_the_holders_pid() {
         let directory = tempfile::tempdir().unwrap();
         let _held = StateDir::open(directory.path()).unwrap();
         let Err(DevError::InUse { pid, .. }) = StateDir::open(directory.path()) else {

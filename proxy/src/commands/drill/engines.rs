@@ -1,3 +1,5 @@
+//! Selection of the engine to kill or freeze.
+
 use std::path::Path;
 
 use hsm_loadtest::Replica;
@@ -9,18 +11,18 @@ use crate::signing::engine_keys::engine_addresses;
 
 /// The engine that is killed or frozen.
 pub(super) struct ChosenEngine {
-    /// Its place in the configuration.
+    /// Its index in the configuration.
     pub(super) number: u16,
     /// Its socket.
     pub(super) name: String,
     /// How many engines there are.
-    pub(super) of: usize,
+    pub(super) total: usize,
     pub(super) replica: Replica,
 }
 
 impl ChosenEngine {
-    /// Finds the engine at this place of the configuration. If the configuration names none, that
-    /// is the place among the sockets in the default directory.
+    /// Finds the engine with this index in `hsm.engines` or, if that is empty, among the sockets in
+    /// the default directory.
     pub(super) fn find(number: u16, settings: &HsmSettings) -> Result<Self, Error> {
         let all = engine_addresses(settings);
         if all.is_empty() {
@@ -33,10 +35,10 @@ impl ChosenEngine {
             Some(EngineAddress::Unix(socket)) => Ok(Self {
                 number,
                 name: socket.display().to_string(),
-                of: all.len(),
+                total: all.len(),
                 replica: Replica::listening_at(socket, number),
             }),
-            Some(elsewhere) => Err(Error::Elsewhere(number, elsewhere.to_string())),
+            Some(remote) => Err(Error::RemoteEngine(number, remote.to_string())),
             None => Err(Error::NoEngine {
                 wanted: number,
                 known: all.iter().enumerate().map(named).collect(),

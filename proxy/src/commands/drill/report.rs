@@ -1,3 +1,5 @@
+//! The report of `hsm-proxy drill`.
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
@@ -7,11 +9,11 @@ use serde::Serialize;
 
 use super::engines::ChosenEngine;
 
-/// The results of a drill, as clients saw it.
+/// The results of a drill from the clients' point of view.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct DrillReport {
-    /// Whether no client noticed.
+    /// Whether clients were unaffected.
     pub(crate) passed: bool,
     pub(super) engine: EngineReport,
     /// Where clients connected, and the host that they asked for.
@@ -38,8 +40,8 @@ pub(super) struct EngineReport {
     back_after_ms: Option<f64>,
 }
 
-/// Handshakes of one part of the drill. Latencies are in milliseconds, from when a handshake was
-/// due.
+/// Handshake statistics for one phase of the drill. Latencies are in milliseconds, measured from
+/// the scheduled start of each handshake.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) struct Phase {
@@ -49,7 +51,8 @@ pub(super) struct Phase {
     p50_ms: f64,
     p99_ms: f64,
     worst_ms: f64,
-    /// Signatures of each engine, also those for other clients; `None` if the proxy gave no report.
+    /// Signatures per engine, including those for other clients. `None` if the proxy's status
+    /// report was unavailable.
     signed_by: Option<BTreeMap<String, u64>>,
 }
 

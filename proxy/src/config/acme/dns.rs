@@ -1,4 +1,4 @@
-//! The values of `[acme]`'s keys for DNS-01.
+//! Value types for the DNS-01 keys of `[acme]`.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -17,14 +17,14 @@ pub struct NameServer {
     port: u16,
 }
 
-/// Text that names no name server.
+/// Error parsing a [`NameServer`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a valid name server: write \"ns1.example.org\", \"192.0.2.1\" or \"[::1]:5353\""
 )]
 pub struct InvalidNameServer(String);
 
-/// How updates of the DNS are signed (RFC 8945, section 6).
+/// The algorithm that signs DNS updates (RFC 8945, section 6).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum TsigAlgorithm {

@@ -205,7 +205,7 @@ impl Sender {
     /// Sends one request. Returns how many of its spans the collector rejects for good.
     async fn send(&self, body: Bytes) -> Result<u64, Refusal> {
         let Some(endpoint) = &self.settings.endpoint else { return Ok(0) };
-        let (path, written) = (endpoint.path(), endpoint.written_path());
+        let (path, written) = (endpoint.path(), endpoint.configured_path());
         if !self.as_written.get() {
             let answer = self.send_to(endpoint, &path, body.clone()).await;
             let is_elsewhere = matches!(

@@ -8,14 +8,14 @@ use tokio::sync::mpsc;
 
 use super::RunError;
 use super::pid_file::PidFile;
-use crate::config::Entrance;
+use crate::config::ListenerKind;
 use crate::process::certificate_watch::Watch;
 use crate::shutdown::ShutdownHandle;
 
 pub(super) struct Running {
     pub(super) workers: Workers,
     /// The sockets on which workers don't accept connections yet, with the workers' numbers.
-    pub(super) listeners: Vec<(usize, TcpListener, Entrance)>,
+    pub(super) listeners: Vec<(usize, TcpListener, ListenerKind)>,
     /// A message for each worker that ended.
     pub(super) ended: mpsc::UnboundedReceiver<()>,
 }

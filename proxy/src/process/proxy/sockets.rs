@@ -2,7 +2,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use super::StartError;
-use crate::config::{Entrance, ProxySettings};
+use crate::config::{ListenerKind, ProxySettings};
 use crate::process::reload::{Listening, udp_addresses};
 use crate::process::upgrade::Inherited;
 use crate::quic::Port;
@@ -12,7 +12,7 @@ use crate::worker::listener;
 pub(super) struct Sockets {
     pub(super) listening: Vec<Listening>,
     /// The sockets with the numbers of their workers: at least one for each worker and address.
-    pub(super) listeners: Vec<(usize, TcpListener, Entrance)>,
+    pub(super) listeners: Vec<(usize, TcpListener, ListenerKind)>,
     pub(super) admin: Option<TcpListener>,
     pub(super) ports: Vec<Arc<Port>>,
 }
@@ -33,16 +33,16 @@ impl Sockets {
             opened.map_err(|source| StartError::Listen { address, source })
         };
         let (mut listening, mut listeners) = (Vec::new(), Vec::new());
-        for (configured, entrance) in settings.entrances() {
+        for (configured, kind) in settings.listeners() {
             let opened = open(configured, workers)?;
             let actual = opened.first().and_then(|listener| listener.local_addr().ok());
             listening.push(Listening {
                 configured,
                 actual: actual.unwrap_or(configured),
-                entrance,
+                kind,
             });
             let opened = opened.into_iter().enumerate();
-            listeners.extend(opened.map(|(at, listener)| (at % workers, listener, entrance)));
+            listeners.extend(opened.map(|(at, listener)| (at % workers, listener, kind)));
         }
         let admin = match settings.admin_listen {
             Some(address) => open(address, 1)?.pop(),

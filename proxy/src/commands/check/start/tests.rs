@@ -1,3 +1,5 @@
+//! Tests of the start-up checks.
+
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
@@ -13,8 +15,8 @@ fn listening(listen: &[&str], admin: &str) -> (Vec<String>, Vec<String>) {
 }
 
 #[test]
-fn an_address_that_is_not_there_is_an_error_and_a_port_in_use_a_warning() {
-    // A range for documentation (RFC 5737), which machines do not have.
+fn a_foreign_address_is_an_error_and_a_port_in_use_a_warning() {
+    // These addresses are reserved for documentation (RFC 5737), so they are never local.
     let (errors, warnings) = listening(&["127.0.0.1:0", "203.0.113.1:443"], "203.0.113.2:9443");
     assert!(
         errors[0].starts_with("can't listen on 203.0.113.1:443: ") && errors.len() == 2,
@@ -31,7 +33,7 @@ fn an_address_that_is_not_there_is_an_error_and_a_port_in_use_a_warning() {
 }
 
 #[test]
-fn addresses_of_which_one_is_part_of_the_other_are_an_error() {
+fn overlapping_addresses_are_an_error() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let (any, one) = (format!("0.0.0.0:{port}"), format!("127.0.0.1:{port}"));
     let (errors, _) = listening(&[&any], &one);
@@ -41,7 +43,7 @@ fn addresses_of_which_one_is_part_of_the_other_are_an_error() {
 }
 
 #[test]
-fn files_that_a_start_would_make_are_not_made() {
+fn the_write_check_does_not_create_or_modify_files() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("access.log");
     writable(&path).unwrap();

@@ -1,5 +1,4 @@
-//! Checks what a configuration relies on besides its sites: that upstreams answer, and that only
-//! the right users can change files.
+//! Checks the proxy's environment: upstream reachability and file permissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::ToSocketAddrs;
@@ -17,16 +16,16 @@ use crate::http::authority::without_brackets;
 use crate::observe::access_log::is_stream;
 use crate::upstream::UpstreamProbe;
 
-/// How long the checks of all upstreams may take together.
-const REACH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Overall timeout for probing all upstreams.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the connection to one server may take, over all of its addresses.
-const CONNECT: Duration = Duration::from_secs(2);
+/// Timeout for connecting to one server, across all of its addresses.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many servers are tried.
-const TRIED: usize = 128;
+/// Maximum number of servers to probe.
+const MAX_PROBED_SERVERS: usize = 128;
 
-/// A server to be tried.
+/// A server to probe.
 #[derive(Clone)]
 struct Server {
     place: UpstreamPlace,
@@ -35,16 +34,16 @@ struct Server {
     upstream: Option<Arc<UpstreamSettings>>,
 }
 
-/// Returns the servers of upstreams that can't be connected to. A connection is made and closed:
-/// with the TLS handshake if the server is `https://`, but without a request.
+/// Returns a warning for each unreachable upstream server. The probe connects and, for `https://`,
+/// completes the TLS handshake, but sends no request.
 pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
-    let by_themselves = config.destinations().filter_map(|to| match to {
-        Destination::Server(url) => Some(UpstreamSettings::of_one(url.clone())),
+    let implicit = config.destinations().filter_map(|to| match to {
+        Destination::Server(url) => Some(UpstreamSettings::implicit(url.clone())),
         Destination::Upstream(_) | Destination::Redirect(_) => None,
     });
-    // Lists each server once, in an order that does not change.
+    // The map removes duplicates and gives a stable order.
     let mut servers = BTreeMap::new();
-    for upstream in by_themselves.chain(config.upstreams.iter().cloned()) {
+    for upstream in implicit.chain(config.upstreams.iter().cloned()) {
         let upstream = Arc::new(upstream);
         servers.extend(upstream.servers.iter().map(|url| {
             let (place, scheme, upstream) =
@@ -52,34 +51,33 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
             (url.to_string(), Server { place, scheme, upstream })
         }));
     }
-    servers.extend(config.passthroughs.iter().map(|passed| {
+    servers.extend(config.passthroughs.iter().map(|passthrough| {
         let server = Server {
-            place: passed.to.place().clone(),
+            place: passthrough.to.place().clone(),
             scheme: UpstreamScheme::Http,
             upstream: None,
         };
-        (passed.to.to_string(), server)
+        (passthrough.to.to_string(), server)
     }));
-    // These connections are logged, since addresses in a copied configuration may belong to
-    // somebody else.
-    for name in servers.keys().take(TRIED) {
+    // Log each probe: a copied configuration may point at someone else's servers.
+    for name in servers.keys().take(MAX_PROBED_SERVERS) {
         tracing::info!(server = name, "checking that it accepts connections");
     }
-    let (answers, results) = mpsc::channel();
+    let (sender, results) = mpsc::channel();
     let mut waiting = BTreeMap::new();
-    for (name, server) in servers.iter().take(TRIED) {
-        let (server, answers, sent) = (server.clone(), answers.clone(), name.clone());
-        // The thread may hang while it looks up a name. Then it is left behind.
+    for (name, server) in servers.iter().take(MAX_PROBED_SERVERS) {
+        let (server, sender, sent) = (server.clone(), sender.clone(), name.clone());
+        // The thread is detached, because name resolution may block indefinitely.
         let started = thread::Builder::new().name("reach".to_owned()).spawn(move || {
-            let _nobody_waits = answers.send((sent, reach(&server)));
+            let _ = sender.send((sent, probe(&server)));
         });
         match started {
-            Ok(_left) => drop(waiting.insert(name.clone(), "no answer within 5 s".to_owned())),
+            Ok(_detached) => drop(waiting.insert(name.clone(), "no answer within 5 s".to_owned())),
             Err(error) => drop(waiting.insert(name.clone(), error.to_string())),
         }
     }
-    drop(answers);
-    let deadline = Instant::now() + REACH_TIMEOUT;
+    drop(sender);
+    let deadline = Instant::now() + PROBE_TIMEOUT;
     while let Ok((name, result)) =
         results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
     {
@@ -92,32 +90,32 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
         .into_iter()
         .map(|(name, reason)| format!("upstream {name} can't be reached: {reason}"))
         .collect();
-    if let Some(more) = servers.len().checked_sub(TRIED).filter(|&more| more > 0) {
+    if let Some(more) = servers.len().checked_sub(MAX_PROBED_SERVERS).filter(|&more| more > 0) {
         warnings.push(format!("{more} more upstream servers were not checked"));
     }
     warnings
 }
 
-/// Connects to a server. One address that answers is enough.
-fn reach(server: &Server) -> Result<(), String> {
+/// Connects to a server. One reachable address is enough.
+fn probe(server: &Server) -> Result<(), String> {
     let failed = |error: std::io::Error| error.to_string();
     match &server.place {
         UpstreamPlace::Unix(path) => UnixStream::connect(path).map(drop).map_err(failed),
         UpstreamPlace::Tcp { authority, port } => {
             let host = without_brackets(authority.host());
             let addresses: Vec<_> = (host, *port).to_socket_addrs().map_err(failed)?.collect();
-            let stream = connect_blocking(&addresses, CONNECT).map_err(failed)?;
+            let stream = connect_blocking(&addresses, CONNECT_TIMEOUT).map_err(failed)?;
             let Some(upstream) = &server.upstream else { return Ok(()) };
-            let greeting =
+            let upstream_probe =
                 UpstreamProbe::from_settings(upstream).map_err(|error| error.to_string())?;
-            stream.set_read_timeout(Some(CONNECT)).map_err(failed)?;
-            greeting.run(authority.host(), server.scheme, stream).map_err(failed)
+            stream.set_read_timeout(Some(CONNECT_TIMEOUT)).map_err(failed)?;
+            upstream_probe.run(authority.host(), server.scheme, stream).map_err(failed)
         }
     }
 }
 
-/// Returns the configuration file and the files that it names, without those that the proxy writes.
-fn relied_on(config: &Config, file: &Path) -> BTreeSet<PathBuf> {
+/// Returns the configuration file and the input files that it refers to.
+fn input_files(config: &Config, file: &Path) -> BTreeSet<PathBuf> {
     let sites = config.sites.iter().flat_map(|site| {
         let named = site.client_ca.iter().chain(&site.client_crl).chain(&site.error_pages);
         let directory = site.cert.directory().map(Path::to_owned);
@@ -137,14 +135,14 @@ fn relied_on(config: &Config, file: &Path) -> BTreeSet<PathBuf> {
         .collect()
 }
 
-/// Returns a warning about files that only root may read, like those in certbot's directories. A
-/// check by root does not notice that the proxy can't read them.
-pub(super) fn files_for_root(config: &Config, file: &Path) -> Option<String> {
-    const SHOWN: usize = 3;
+/// Returns a warning about files that only root can read, such as those in certbot's directories.
+/// When run as root, the other checks can't detect that the proxy lacks access.
+pub(super) fn root_only_files(config: &Config, file: &Path) -> Option<String> {
+    const MAX_LISTED: usize = 3;
     let all: Vec<_> =
-        relied_on(config, file).into_iter().filter(|path| is_for_root(path)).collect();
-    let shown: Vec<_> = all.iter().take(SHOWN).map(|path| path.display().to_string()).collect();
-    let more = match all.len().saturating_sub(SHOWN) {
+        input_files(config, file).into_iter().filter(|path| is_root_only(path)).collect();
+    let shown: Vec<_> = all.iter().take(MAX_LISTED).map(|path| path.display().to_string()).collect();
+    let more = match all.len().saturating_sub(MAX_LISTED) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
@@ -159,11 +157,11 @@ pub(super) fn files_for_root(config: &Config, file: &Path) -> Option<String> {
     })
 }
 
-/// Whether a file, or a directory on the way to it, is closed to everybody but root.
-fn is_for_root(path: &Path) -> bool {
+/// Whether only root has access to the file or to one of its parent directories.
+fn is_root_only(path: &Path) -> bool {
     let Ok(path) = path.canonicalize() else { return false };
     path.ancestors().any(|part| {
-        // The right to read a file or a directory with pages, and to pass a directory on the way.
+        // Read permission on the path itself, search permission on its parents.
         let right = if part == path { 0o4 } else { 0o1 };
         part.metadata().is_ok_and(|metadata| {
             let may = |shift: u32| metadata.mode() >> shift & right != 0;
@@ -174,13 +172,13 @@ fn is_for_root(path: &Path) -> bool {
     })
 }
 
-/// Returns warnings about files that everybody may write, and logs that everybody may read. Secrets
-/// that others may read are refused earlier.
-pub(super) fn open_files(config: &Config, file: &Path) -> Vec<String> {
+/// Returns warnings about world-writable files and world-readable logs. Secret files with loose
+/// permissions are rejected earlier.
+pub(super) fn loose_permissions(config: &Config, file: &Path) -> Vec<String> {
     // Other checks report a file that is missing.
     let mode = |path: &Path| path.metadata().ok().map(|metadata| metadata.mode() & 0o7777);
     let mut warnings = Vec::new();
-    for path in relied_on(config, file) {
+    for path in input_files(config, file) {
         if let Some(mode) = mode(&path).filter(|mode| mode & 0o002 != 0) {
             warnings.push(format!(
                 "{} is world-writable (mode {mode:04o}): chmod o-w it",
@@ -210,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upstreams_that_nobody_listens_for_are_named_once_with_the_reason() {
+    fn unreachable_upstreams_are_reported_once_with_the_reason() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("app.sock");
         let _unix = UnixListener::bind(&socket).unwrap();
@@ -228,13 +226,13 @@ mod tests {
         let log = directory.path().join("log");
         let lines =
             tracing_subscriber::fmt().with_writer(Arc::new(fs::File::create(&log).unwrap()));
-        let of_this_thread = tracing::subscriber::set_default(lines.finish());
+        let guard = tracing::subscriber::set_default(lines.finish());
         let warnings = unreachable_upstreams(&Config::parse(&config).unwrap());
-        drop(of_this_thread);
-        let told = fs::read_to_string(&log).unwrap();
+        drop(guard);
+        let logged = fs::read_to_string(&log).unwrap();
         assert!(
-            [good, dead].iter().all(|server| told.contains(&format!("http://{server}"))),
-            "{told}"
+            [good, dead].iter().all(|server| logged.contains(&format!("http://{server}"))),
+            "{logged}"
         );
         assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(
@@ -246,16 +244,16 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_requests_would_refuse_is_a_finding() {
-        let made = rcgen::generate_simple_self_signed(["upstream.test".to_owned()]).unwrap();
+    fn an_invalid_upstream_certificate_is_reported() {
+        let generated = rcgen::generate_simple_self_signed(["upstream.test".to_owned()]).unwrap();
         let directory = tempfile::tempdir().unwrap();
         let ca = directory.path().join("ca.pem");
-        fs::write(&ca, made.cert.pem()).unwrap();
-        let key = made.signing_key.serialize_der().try_into().unwrap();
+        fs::write(&ca, generated.cert.pem()).unwrap();
+        let key = generated.signing_key.serialize_der().try_into().unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let tls = rustls::ServerConfig::builder_with_provider(provider);
         let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-        let tls = Arc::new(tls.with_single_cert(vec![made.cert.der().clone()], key).unwrap());
+        let tls = Arc::new(tls.with_single_cert(vec![generated.cert.der().clone()], key).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         thread::spawn(move || {
@@ -277,27 +275,27 @@ mod tests {
     }
 
     #[test]
-    fn files_that_root_alone_may_read_are_told_from_others() {
+    fn root_only_files_are_detected() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("a.pem");
         fs::write(&file, "").unwrap();
         let is_root = file.metadata().unwrap().uid() == 0;
         let mode =
             |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
-        for (of_directory, of_file, expected) in
+        for (directory_mode, file_mode, expected) in
             [(0o755, 0o644, false), (0o700, 0o644, is_root), (0o755, 0o600, is_root)]
         {
-            mode(directory.path(), of_directory);
-            mode(&file, of_file);
-            assert_eq!(is_for_root(&file), expected, "{of_directory:o} {of_file:o}");
+            mode(directory.path(), directory_mode);
+            mode(&file, file_mode);
+            assert_eq!(is_root_only(&file), expected, "{directory_mode:o} {file_mode:o}");
         }
         mode(directory.path(), 0o700);
-        let warning = files_for_root(&Config::default(), &file);
+        let warning = root_only_files(&Config::default(), &file);
         assert_eq!(warning.is_some_and(|text| text.contains("a.pem: this check could")), is_root);
     }
 
     #[test]
-    fn files_that_others_may_change_and_logs_that_they_may_read_are_named() {
+    fn world_writable_files_and_world_readable_logs_are_reported() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         let config = format!(
@@ -314,7 +312,7 @@ mod tests {
             fs::set_permissions(path(name), Permissions::from_mode(mode)).unwrap();
         }
         let parsed = Config::parse(&config).unwrap();
-        let warnings = open_files(&parsed, &path("proxy.toml"));
+        let warnings = loose_permissions(&parsed, &path("proxy.toml"));
         let named = |name: &str| warnings.iter().filter(|warning| warning.contains(name)).count();
         assert_eq!(
             (warnings.len(), named("proxy.toml"), named("a.pem"), named("access.log")),
@@ -324,6 +322,6 @@ mod tests {
         for name in ["proxy.toml", "a.pem", "access.log"] {
             fs::set_permissions(path(name), Permissions::from_mode(0o640)).unwrap();
         }
-        assert_eq!(open_files(&parsed, &path("proxy.toml")), Vec::<String>::new());
+        assert_eq!(loose_permissions(&parsed, &path("proxy.toml")), Vec::<String>::new());
     }
 }

@@ -1,4 +1,4 @@
-//! The text that `hsm-proxy dev` shows to the person who started it.
+//! The start-up banner of `hsm-proxy dev`.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -11,8 +11,8 @@ use super::engines::{Engines, find_program};
 use super::provision::{Provisioned, WEB_USER};
 use super::state::StateDir;
 
-/// Everything that the greeting mentions.
-pub(super) struct Greeting<'a> {
+/// The data shown in the banner.
+pub(super) struct Banner<'a> {
     pub(super) address: SocketAddr,
     pub(super) admin: Option<SocketAddr>,
     pub(super) options: &'a DevOptions,
@@ -21,8 +21,8 @@ pub(super) struct Greeting<'a> {
     pub(super) certificate: &'a Provisioned,
 }
 
-impl Greeting<'_> {
-    /// Prints it. A failed write is ignored: the proxy serves without a reader, too.
+impl Banner<'_> {
+    /// Prints the banner. Write errors are ignored, since the proxy works without stdout.
     pub(super) fn print(&self) {
         use std::io::Write;
         let mut out = std::io::stdout().lock();
@@ -105,8 +105,7 @@ impl Greeting<'_> {
     }
 }
 
-/// Returns what to type to start a program of this product: its name where that is enough, and
-/// otherwise its path.
+/// Returns the command that runs a program: its name if `PATH` resolves to it, otherwise its path.
 fn program(name: &str) -> String {
     let on_path = |found: &Path| {
         let directories = std::env::var_os("PATH").unwrap_or_default();
@@ -121,7 +120,7 @@ fn program(name: &str) -> String {
     }
 }
 
-/// A path as a person would type it: relative to the working directory if it is below.
+/// Formats a path relative to the working directory, if it is inside it.
 fn display(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_default();
     match path.strip_prefix(&here) {

@@ -1,15 +1,14 @@
-//! The names that other web servers have for the keys of this file. They help people who are used
-//! to those servers.
+//! Suggestions for unknown keys that are directives of other web servers.
 
-/// The advice for keys that name a private key.
-const KEYS_ARE_IN_ENGINES: &str = "private keys are in the engines, not in files here: bring this \
+/// Advice for a configuration key that names a private key file.
+const PRIVATE_KEY_HINT: &str = "private keys are in the engines, not in files here: bring this \
                                    one there \
                                    with `hsm key import --usage tls-server`, and name its \
                                    certificate in `cert`";
 
-/// Words of nginx, HAProxy, Traefik, Apache and Caddy, without `-` and `_`, and the key of this
-/// file that they mean.
-const MEANT: [(&[&str], &str); 26] = [
+/// Directives of nginx, HAProxy, Traefik, Apache and Caddy (normalized by [`normalize`]), with the
+/// equivalent key here.
+const EQUIVALENTS: [(&[&str], &str); 26] = [
     (&["servername", "serveralias", "hosts", "domain", "domains", "names"], "host"),
     (
         &["sslcertificate", "certificate", "certfile", "crt", "tlscert", "sslcertificatefile"],
@@ -41,10 +40,10 @@ const MEANT: [(&[&str], &str); 26] = [
     (&["accesslog", "customlog"], "access"),
 ];
 
-/// Returns what to write instead of an unknown key, if it is another server's word. `known` are the
-/// keys of its table.
+/// Suggests a replacement if `unknown` is another server's directive. `known` lists the valid keys
+/// of the current table.
 pub(super) fn advice(unknown: &str, known: &[&str]) -> Option<String> {
-    let word = plain(unknown);
+    let word = normalize(unknown);
     let is_private_key = [
         "key",
         "keyfile",
@@ -56,19 +55,19 @@ pub(super) fn advice(unknown: &str, known: &[&str]) -> Option<String> {
     ]
     .contains(&&*word);
     if is_private_key && known.contains(&"cert") {
-        return Some(KEYS_ARE_IN_ENGINES.to_owned());
+        return Some(PRIVATE_KEY_HINT.to_owned());
     }
-    let (_, meant) =
-        MEANT.iter().find(|(words, meant)| words.contains(&&*word) && known.contains(meant))?;
-    Some(format!("did you mean `{meant}`?"))
+    let (_, equivalent) =
+        EQUIVALENTS.iter().find(|(words, equivalent)| words.contains(&&*word) && known.contains(equivalent))?;
+    Some(format!("did you mean `{equivalent}`?"))
 }
 
-/// Returns the key of another table that an unknown key may stand for.
-pub(super) fn elsewhere(unknown: &str) -> Option<&'static str> {
-    let word = plain(unknown);
-    MEANT.iter().find(|(words, _)| words.contains(&&*word)).map(|(_, meant)| *meant)
+/// Returns the equivalent of `unknown` in any table.
+pub(super) fn equivalent_key(unknown: &str) -> Option<&'static str> {
+    let word = normalize(unknown);
+    EQUIVALENTS.iter().find(|(words, _)| words.contains(&&*word)).map(|(_, equivalent)| *equivalent)
 }
 
-fn plain(word: &str) -> String {
+fn normalize(word: &str) -> String {
     word.chars().filter(|c| !matches!(c, '-' | '_')).flat_map(char::to_lowercase).collect()
 }

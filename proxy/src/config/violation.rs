@@ -1,0 +1,57 @@
+//! Violations of constraints between configuration keys.
+
+use std::ops::Range;
+
+use toml::Spanned;
+use toml::de::DeTable;
+
+use super::ConfigError;
+
+/// A violated constraint between keys, and its location in the file.
+#[derive(Debug)]
+pub(super) struct Violation {
+    table: &'static str,
+    location: Location,
+    message: String,
+}
+
+#[derive(Debug)]
+enum Location {
+    /// A key of the table.
+    Key(&'static str),
+    /// The index of a table in an array of tables.
+    Table(usize),
+}
+
+impl Violation {
+    /// Reports `key` in `[table]`. `message` must name both, since the key may be absent from the
+    /// file.
+    pub(super) fn at_key(
+        table: &'static str,
+        key: &'static str,
+        message: impl Into<String>,
+    ) -> Self {
+        Self { table, location: Location::Key(key), message: message.into() }
+    }
+
+    /// Reports the `[[table]]` at index `at`.
+    pub(super) fn at_table(table: &'static str, at: usize, message: impl Into<String>) -> Self {
+        Self { table, location: Location::Table(at), message: message.into() }
+    }
+
+    /// Converts to a [`ConfigError`], looking up the position in the configuration's source `text`.
+    pub(super) fn into_error(self, text: &str) -> ConfigError {
+        let span = self.span(text);
+        ConfigError::at(text, span, self.message)
+    }
+
+    fn span(&self, text: &str) -> Option<Range<usize>> {
+        let file = DeTable::parse(text).ok()?;
+        let table = file.get_ref().get(self.table)?.get_ref();
+        match self.location {
+            Location::Key(key) => table.get(key),
+            Location::Table(at) => table.get(at),
+        }
+        .map(Spanned::span)
+    }
+}
